@@ -135,9 +135,10 @@ impl Run for Command {
                 };
                 report_verification(verify_export(path, key)?.into())
             }
-            Command::Verify { against, .. } => {
-                report_verification(verify_token_audit_log(context.require_existing_token()?, against.as_deref())?)
-            }
+            Command::Verify { against, .. } => report_verification(verify_token_audit_log(
+                context.require_existing_token()?,
+                against.as_deref(),
+            )?),
             Command::Prune { before, exported } => prune_log(context, before, exported),
             Command::Key => Ok(Output::text(pem::encode_ed25519_public_key(&read_audit_public_key(
                 context.require_existing_token()?,
@@ -327,8 +328,8 @@ fn export_log(token: &Token, access: Access<'_>, from: u64, output: Option<&Path
 /// Verifies an exported audit log with `key`, the Ed25519 public key of the token's audit log.
 fn verify_export(path: &Path, key: [u8; 32]) -> Result<AuditChainReport, Failure> {
     let read_error = |e: std::io::Error| Failure::new(format!("{}: {e}.", path.display()));
-    let mut found =
-        verify_exported_audit_log(BufReader::new(File::open(path).map_err(read_error)?), key).map_err(read_error)?;
+    let mut found = verify_exported_audit_log(BufReader::new(File::open(path).map_err(read_error)?), key)
+        .map_err(read_error)?;
     if found.entries > 0 {
         // A valid export ends with a checkpoint (a signed entry). Report any later entries, because anybody could have
         // written them.

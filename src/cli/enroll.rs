@@ -286,7 +286,11 @@ fn pin_host_keys(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> C
 
 /// Returns whether one of the slot's hosts presents one of these TLS keys and accepts this client. This guards against
 /// pinning another token's keys, which would lock the client out.
-fn is_client_accepted_by_any_host(slot: &RemoteSlot, path: &Path, hosts: &[PublicKey]) -> Result<bool, Failure> {
+fn is_client_accepted_by_any_host(
+    slot: &RemoteSlot,
+    path: &Path,
+    hosts: &[PublicKey],
+) -> Result<bool, Failure> {
     let mut identity = read_client_identity(path)?;
     identity.hosts = hosts.to_vec();
     let mut trial = tempfile::NamedTempFile::new_in(parent_directory(path)).map_err(map_write_error(path))?;

@@ -123,7 +123,12 @@ fn parse_region(text: &str) -> Result<String, String> {
 
 fn open_user_view(context: &mut Context) -> Result<LoggedInUserSession, Failure> {
     let LocalLogin { login, session, .. } = context.log_in_crypto_user()?;
-    Ok(LoggedInUserSession { library: context.library()?, token: context.require_ready_token()?, login, session })
+    Ok(LoggedInUserSession {
+        library: context.library()?,
+        token: context.require_ready_token()?,
+        login,
+        session,
+    })
 }
 
 fn find_store(view: &LoggedInUserSession, name: &str) -> Result<XksKeyStore, Failure> {

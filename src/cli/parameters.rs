@@ -137,7 +137,11 @@ impl Parameters {
         let has_context = matches!(shape, ParamShape::SignContext | ParamShape::HashSignContext);
         let takes_hash = matches!(shape, ParamShape::Pss | ParamShape::Oaep | ParamShape::HashSignContext);
         for (option, is_used, reason) in [
-            ("--iv", prepended_iv_length(shape) > 0 || matches!(shape, ParamShape::OptionalIv(_)), "takes no IV"),
+            (
+                "--iv",
+                prepended_iv_length(shape) > 0 || matches!(shape, ParamShape::OptionalIv(_)),
+                "takes no IV",
+            ),
             (
                 "--aad",
                 matches!(shape, ParamShape::Gcm | ParamShape::Ccm | ParamShape::ChaCha20Poly1305),

@@ -61,7 +61,10 @@ mod tests {
         write("memory.stat", "anon 60\nfile 30\ninactive_file 20\nactive_file 10\nslab_reclaimable 5\n");
         assert_eq!(available_bytes_in_cgroup(group.path(), 0), None);
         write("memory.max", "100\n");
-        assert_eq!((available_bytes_in_cgroup(group.path(), 0), available_bytes_in_cgroup(group.path(), 7)), (Some(45), Some(52)));
+        assert_eq!(
+            (available_bytes_in_cgroup(group.path(), 0), available_bytes_in_cgroup(group.path(), 7)),
+            (Some(45), Some(52))
+        );
         write("memory.swap.max", "5\n");
         write("memory.swap.current", "2\n");
         assert_eq!(available_bytes_in_cgroup(group.path(), 7), Some(48));

@@ -88,9 +88,13 @@ fn encode_der(key: &PrivateKey) -> ::der::Result<Secret> {
             &[DH_OID, &encode_dh_parameters(group)?],
             &der::encode_secret(&der::number(private)?)?,
         ),
-        PrivateKey::MlDsa(set, parts) => encode_private_key_info(&[set.oid_der()], &encode_seed_and_expanded_key(parts)?),
+        PrivateKey::MlDsa(set, parts) => {
+            encode_private_key_info(&[set.oid_der()], &encode_seed_and_expanded_key(parts)?)
+        }
         PrivateKey::SlhDsa(set, bytes) => encode_private_key_info(&[&set.oid_der()], bytes),
-        PrivateKey::MlKem(set, parts) => encode_private_key_info(&[set.oid_der()], &encode_seed_and_expanded_key(parts)?),
+        PrivateKey::MlKem(set, parts) => {
+            encode_private_key_info(&[set.oid_der()], &encode_seed_and_expanded_key(parts)?)
+        }
     }
 }
 
@@ -159,7 +163,10 @@ fn parse_private_key_info(der: &[u8]) -> ::der::Result<PrivateKeyInfoFields<'_>>
         while !info.is_finished() {
             let part = AnyRef::decode(info)?;
             match part.tag() {
-                IMPLICIT_PUBLIC_KEY_TAG => public = Some(part.value().strip_prefix(&[0]).ok_or(IMPLICIT_PUBLIC_KEY_TAG.value_error())?),
+                IMPLICIT_PUBLIC_KEY_TAG => {
+                    public =
+                        Some(part.value().strip_prefix(&[0]).ok_or(IMPLICIT_PUBLIC_KEY_TAG.value_error())?)
+                }
                 ATTRIBUTES_TAG | EXPLICIT_PUBLIC_KEY_TAG => {}
                 other => return Err(other.unexpected_error(None).into()),
             }
@@ -193,12 +200,14 @@ fn parse(der: &[u8]) -> Option<PrivateKey> {
         kind if Edwards::from_params(kind).is_some() => {
             let curve = Edwards::from_params(kind)?;
             let own = |seed: &[u8]| Some(edwards::PrivateKey::new(curve, seed).ok()?.public());
-            parse_rfc8410_private_key(curve.length(), inner, public, own).map(|seed| PrivateKey::Edwards(curve, seed))
+            parse_rfc8410_private_key(curve.length(), inner, public, own)
+                .map(|seed| PrivateKey::Edwards(curve, seed))
         }
         kind if Montgomery::from_params(kind).is_some() => {
             let curve = Montgomery::from_params(kind)?;
             let own = |scalar: &[u8]| curve.public(scalar).ok();
-            parse_rfc8410_private_key(curve.length(), inner, public, own).map(|value| PrivateKey::Montgomery(curve, value))
+            parse_rfc8410_private_key(curve.length(), inner, public, own)
+                .map(|value| PrivateKey::Montgomery(curve, value))
         }
         kind if slh_dsa_set(kind).is_some() => {
             let set = slh_dsa_set(kind)?;
@@ -298,7 +307,10 @@ pub fn decode_pkcs1_public(der: &[u8]) -> Option<RsaPublic> {
 }
 
 fn rsa_public(modulus: UintRef<'_>, exponent: UintRef<'_>) -> RsaPublic {
-    RsaPublic { modulus: der::uint_to_bytes(modulus).to_vec(), public_exponent: der::uint_to_bytes(exponent).to_vec() }
+    RsaPublic {
+        modulus: der::uint_to_bytes(modulus).to_vec(),
+        public_exponent: der::uint_to_bytes(exponent).to_vec(),
+    }
 }
 
 fn parse_rsa(der: &[u8]) -> Option<RsaParts> {

@@ -144,7 +144,7 @@ pub(crate) fn remove_padding(mut text: Secret, block: usize) -> Option<Secret> {
 /// Reads an unsigned INTEGER. Returns `None` if it does not fit into a `u32`.
 fn read_u32(reader: &mut Reader<'_>) -> Option<u32> {
     let digits = reader.unsigned()?;
-    (digits.len() <= 4).then(|| digits.iter().fold(0, |read_u32, digit| read_u32 << 8 | u32::from(*digit)))
+    (digits.len() <= 4).then(|| digits.iter().fold(0, |bytes, digit| bytes << 8 | u32::from(*digit)))
 }
 
 /// What the PKCS#12 KDF derives. The values are the ID bytes of RFC 7292 §B.3.

@@ -74,8 +74,8 @@ pub(crate) fn parse_jwk_file(path: &Path, text: &str) -> Option<Result<Vec<KeyFi
         let name = key.kid.as_ref().map(|name| name.to_string());
         Ok(kinds.into_iter().map(move |kind| KeyFileItem { kind, name: name.clone() }))
     };
-    let parse_jwk_file: Result<Vec<_>, _> = keys.iter().map(read).collect();
-    Some(parse_jwk_file.map(|parse_jwk_file| parse_jwk_file.into_iter().flatten().collect()))
+    let parsed: Result<Vec<_>, _> = keys.iter().map(read).collect();
+    Some(parsed.map(|parsed| parsed.into_iter().flatten().collect()))
 }
 
 fn is_supported_curve(curve: &str) -> bool {

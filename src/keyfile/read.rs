@@ -72,7 +72,9 @@ pub fn looks_like_hex_or_base64(bytes: &[u8]) -> bool {
     /// The minimum number of characters for a file to count as a hex or base64 key. A shorter binary key could look
     /// like text by chance. For a random 16-byte key, that chance is below 2^-31; for 32 bytes, below 2^-55.
     const MIN_TEXT_KEY_LENGTH: usize = 16;
-    let Some(text) = compact_key_text(bytes).filter(|text| text.len() >= MIN_TEXT_KEY_LENGTH) else { return false };
+    let Some(text) = compact_key_text(bytes).filter(|text| text.len() >= MIN_TEXT_KEY_LENGTH) else {
+        return false;
+    };
     let padding = text.iter().rev().take_while(|byte| **byte == b'=').count();
     let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/-_".contains(byte);
     let is_hex = |byte: &u8| byte.is_ascii_hexdigit() || b":,xX".contains(byte);
@@ -440,7 +442,10 @@ fn decrypt_private_key(
 }
 
 /// Reads the keys and certificates in a PKCS#12 file. Rejects any other format.
-pub fn read_pkcs12_file(path: &Path, passwords: &mut PasswordSource<'_>) -> Result<Vec<KeyFileItem>, Problem> {
+pub fn read_pkcs12_file(
+    path: &Path,
+    passwords: &mut PasswordSource<'_>,
+) -> Result<Vec<KeyFileItem>, Problem> {
     let bytes = file(path)?;
     if is_der(&bytes) { parse_pkcs12(path, &bytes, passwords) } else { Err(not_pkcs12_error(path)) }
 }

@@ -108,8 +108,9 @@ pub(crate) fn parse_putty_private_key(
         false => None,
     };
     let key = ssh_key::PrivateKey::from_ppk(text, password);
-    let to_problem =
-        |_| if is_encrypted { wrong_password_error(path) } else { import_error(path, "its PuTTY key is damaged") };
+    let to_problem = |_| {
+        if is_encrypted { wrong_password_error(path) } else { import_error(path, "its PuTTY key is damaged") }
+    };
     pair(path, key.map_err(to_problem)?.key_data())
 }
 

@@ -56,7 +56,8 @@ const COSIGN_ADVICE: &str = "generate a new key in Strongroom; cosign can sign w
 const AGE_DESCRIPTION: &str = "encrypted by age";
 const AGE_ADVICE: &str =
     "run `age --decrypt --output new.pem FILE`, which decrypts the file, and import new.pem.";
-const GENERATE_NEW_KEY_ADVICE: &str = "this kind of key cannot be exported; generate a new key in Strongroom.";
+const GENERATE_NEW_KEY_ADVICE: &str =
+    "this kind of key cannot be exported; generate a new key in Strongroom.";
 
 const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
     unsupported_format_entry(
@@ -126,9 +127,21 @@ const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
     ),
     unsupported_format_entry(Prefix(b"age-encryption.org/"), AGE_DESCRIPTION, AGE_ADVICE),
     unsupported_format_entry(Substring("AGE-SECRET-KEY-"), "an age key", GENERATE_NEW_KEY_ADVICE),
-    unsupported_format_entry(Substring("untrusted comment: minisign"), "a minisign key", GENERATE_NEW_KEY_ADVICE),
-    unsupported_format_entry(Substring("untrusted comment: signify"), "a signify key", GENERATE_NEW_KEY_ADVICE),
-    unsupported_format_entry(Substring("[Interface]"), "a WireGuard configuration file", GENERATE_NEW_KEY_ADVICE),
+    unsupported_format_entry(
+        Substring("untrusted comment: minisign"),
+        "a minisign key",
+        GENERATE_NEW_KEY_ADVICE,
+    ),
+    unsupported_format_entry(
+        Substring("untrusted comment: signify"),
+        "a signify key",
+        GENERATE_NEW_KEY_ADVICE,
+    ),
+    unsupported_format_entry(
+        Substring("[Interface]"),
+        "a WireGuard configuration file",
+        GENERATE_NEW_KEY_ADVICE,
+    ),
     unsupported_format_entry(
         Substring("<RSAKeyValue>"),
         "a .NET key (RSAKeyValue)",
@@ -186,13 +199,21 @@ const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
     unsupported_format_entry(PemLabel(DH_PARAMETERS_LABEL), DH_PARAMETERS_DESCRIPTION, IMPORT_KEY_ADVICE),
     unsupported_format_entry(PemLabel("X9.42 DH PARAMETERS"), DH_PARAMETERS_DESCRIPTION, IMPORT_KEY_ADVICE),
     unsupported_format_entry(PemLabel(DSA_PARAMETERS_LABEL), "DSA parameters, not a key", IMPORT_KEY_ADVICE),
-    unsupported_format_entry(PemLabel(EC_PARAMETERS_LABEL), "EC parameters (a curve), not a key", IMPORT_KEY_ADVICE),
+    unsupported_format_entry(
+        PemLabel(EC_PARAMETERS_LABEL),
+        "EC parameters (a curve), not a key",
+        IMPORT_KEY_ADVICE,
+    ),
     unsupported_format_entry(
         PemLabel(DSA_PRIVATE_KEY_LABEL),
         "a DSA key, which is not supported",
         SUPPORTED_KEYS_ADVICE,
     ),
-    unsupported_format_entry(PemLabel("DSA PUBLIC KEY"), "a DSA key, which is not supported", SUPPORTED_KEYS_ADVICE),
+    unsupported_format_entry(
+        PemLabel("DSA PUBLIC KEY"),
+        "a DSA key, which is not supported",
+        SUPPORTED_KEYS_ADVICE,
+    ),
     unsupported_format_entry(
         PemLabel("PGP SIGN"),
         "an OpenPGP signature, not a key",

@@ -1,8 +1,8 @@
 //! Reads templates from the caller's memory, and writes attribute values into it.
 
 use super::memory::{bytes, output_buffer, read, write};
-use super::remote::{declare_output_count, declare_in_out, declare_output, is_recording};
-use super::{trace_format, trace};
+use super::remote::{declare_in_out, declare_output, declare_output_count, is_recording};
+use super::{trace, trace_format};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::object::attribute::{self, AttributeShape};

@@ -8,7 +8,8 @@
 
 mod asynchronous;
 mod attributes;
-mod trace_format;
+#[cfg(target_env = "gnu")]
+mod dns_timeout;
 mod fork;
 mod general;
 mod keys;
@@ -18,13 +19,12 @@ mod objects;
 mod operations;
 mod params;
 pub mod remote;
-#[cfg(target_env = "gnu")]
-mod dns_timeout;
 mod sessions;
 mod signals;
 mod tables;
 mod tokens;
 mod trace;
+mod trace_format;
 
 use cryptoki_sys::{CK_RV, CK_SESSION_HANDLE, CKR_GENERAL_ERROR, CKR_OK};
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -11,7 +11,7 @@
 //! get a result that matches neither version.
 
 use super::remote::{
-    MemoryAccess, declare_output_count, declare_output, is_recording, is_serving_client, translate_address,
+    MemoryAccess, declare_output, declare_output_count, is_recording, is_serving_client, translate_address,
 };
 use super::{require_non_null, trace};
 use cryptoki_sys::CK_ULONG;

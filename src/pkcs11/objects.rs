@@ -2,7 +2,7 @@
 
 use super::attributes::{TemplatePurpose, read_requested_types, read_template, write_attributes};
 use super::memory::{write, write_list};
-use super::remote::{declare_output_count, declare_output};
+use super::remote::{declare_output, declare_output_count};
 use super::{c_functions, require_non_null};
 use cryptoki_sys::*;
 

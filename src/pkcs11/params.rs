@@ -16,7 +16,7 @@ pub(crate) use tls::write_derivation_outputs;
 
 use super::memory::{bytes, output_buffer, read};
 use super::remote::{declare_in_out, is_recording};
-use super::{trace_format, trace};
+use super::{trace, trace_format};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
@@ -289,7 +289,12 @@ unsafe fn read_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -
                 let input: CK_RSA_AES_KEY_WRAP_PARAMS = read_struct(pointer, length)?;
                 let inner = read(input.pOAEPParams).map_err(|_| Error::MechanismParamInvalid)?;
                 let (hash, mgf, label) = read_oaep_params(inner)?;
-                Ok(Params::RsaAes { key_bits: to_usize_within_param_limit(input.ulAESKeyBits)?, hash, mgf, label })
+                Ok(Params::RsaAes {
+                    key_bits: to_usize_within_param_limit(input.ulAESKeyBits)?,
+                    hash,
+                    mgf,
+                    label,
+                })
             }
             ParamShape::Ctr => {
                 let input: CK_AES_CTR_PARAMS = read_struct(pointer, length)?;
@@ -356,9 +361,8 @@ unsafe fn read_params(shape: ParamShape, pointer: *const u8, length: CK_ULONG) -
             ParamShape::PublicValue if length > 0 => {
                 Ok(Params::Other(BytesOrKey::Bytes(copy_bytes(pointer, length)?)))
             }
-            ParamShape::BitPosition => {
-                to_usize_within_param_limit(read_struct::<CK_ULONG>(pointer, length)?).map(Params::BitPosition)
-            }
+            ParamShape::BitPosition => to_usize_within_param_limit(read_struct::<CK_ULONG>(pointer, length)?)
+                .map(Params::BitPosition),
             ParamShape::TlsMaster
             | ParamShape::TlsMasterDh
             | ParamShape::TlsExtendedMaster
@@ -493,14 +497,14 @@ pub(crate) unsafe fn write_iv(input: *const CK_MECHANISM, generated: &[u8]) -> R
 unsafe fn read_gcm_params_into(out: &mut Params, pointer: *const u8, length: CK_ULONG) -> Result<()> {
     // SAFETY: the caller guarantees that the parameter is valid; its length identifies the layout.
     unsafe {
-        let (iv, iv_length, aad, aad_length, tag_bits) = if length == size_of::<GcmParamsWithoutIvBits>() as CK_ULONG
-        {
-            let input: GcmParamsWithoutIvBits = read_struct(pointer, length)?;
-            (input.pIv, input.ulIvLen, input.pAAD, input.ulAADLen, input.ulTagBits)
-        } else {
-            let input: CK_GCM_PARAMS = read_struct(pointer, length)?;
-            (input.pIv, input.ulIvLen, input.pAAD, input.ulAADLen, input.ulTagBits)
-        };
+        let (iv, iv_length, aad, aad_length, tag_bits) =
+            if length == size_of::<GcmParamsWithoutIvBits>() as CK_ULONG {
+                let input: GcmParamsWithoutIvBits = read_struct(pointer, length)?;
+                (input.pIv, input.ulIvLen, input.pAAD, input.ulAADLen, input.ulTagBits)
+            } else {
+                let input: CK_GCM_PARAMS = read_struct(pointer, length)?;
+                (input.pIv, input.ulIvLen, input.pAAD, input.ulAADLen, input.ulTagBits)
+            };
         to_usize_within_param_limit(iv_length)?;
         let input = bytes(iv, iv_length).map_err(|_| Error::MechanismParamInvalid)?;
         let (aad, tag_bits) = (copy_bytes(aad, aad_length)?, to_usize_within_param_limit(tag_bits)?);

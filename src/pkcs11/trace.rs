@@ -8,8 +8,8 @@
 //! A new function needs no change here. New code that reads the caller's memory must add an annotation.
 
 use super::catch_to_rv;
-use super::trace_format;
 use super::memory::read;
+use super::trace_format;
 use cryptoki_sys::*;
 use std::any::TypeId;
 use std::cell::RefCell;

@@ -6,8 +6,8 @@
 //! an unrelated etcd, and mistake that for a majority.
 
 use super::error::ReplicationError;
-use super::etcd_messages::{KeyValue, ResponseHeader};
 use super::etcd_client::{EtcdClient, KeyChange};
+use super::etcd_messages::{KeyValue, ResponseHeader};
 use super::pages::{PAGE_SIZE, Paginator};
 use super::replica::Replica;
 use super::report;

@@ -4,8 +4,8 @@
 //! etcd again. It delegates to the process that replicates this token, if there is one.
 
 use super::error::ReplicationError;
-use super::etcd_messages::KeyValue;
 use super::etcd_client::EtcdClient;
+use super::etcd_messages::KeyValue;
 use super::membership::Membership;
 use super::pages::{PAGE_SIZE, Paginator};
 use super::replica::Replica;

@@ -82,7 +82,9 @@ impl EtcdStream {
         traffic: Arc<TrafficCounters>,
     ) -> io::Result<EtcdStream> {
         let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
-        let stream = connect_to_any(resolve_host_name(host, uri.port_u16().unwrap_or(443), lookup_mode).await?).await?;
+        let stream =
+            connect_to_any(resolve_host_name(host, uri.port_u16().unwrap_or(443), lookup_mode).await?)
+                .await?;
         stream.set_nodelay(true)?;
         Ok(EtcdStream { _registration: DescriptorRegistration::register(&stream)?, stream, traffic })
     }

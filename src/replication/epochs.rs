@@ -93,14 +93,20 @@ impl EpochTransition {
         }
         self.phase = match std::mem::replace(&mut self.phase, TransitionPhase::start_file_scan()) {
             TransitionPhase::ScanFile { mark, found } => reencrypt_token_file_batch(host, mark, found)?,
-            TransitionPhase::ScanEtcd { pages, found, .. } => scan_etcd_page_for_old_epochs(host, client, pages, found).await?,
+            TransitionPhase::ScanEtcd { pages, found, .. } => {
+                scan_etcd_page_for_old_epochs(host, client, pages, found).await?
+            }
             TransitionPhase::Done => TransitionPhase::start_file_scan(),
         };
         Ok(!matches!(self.phase, TransitionPhase::Done))
     }
 }
 
-fn reencrypt_token_file_batch(host: &Replica<'_>, mark: ReencryptCursor, found: bool) -> Result<TransitionPhase> {
+fn reencrypt_token_file_batch(
+    host: &Replica<'_>,
+    mark: ReencryptCursor,
+    found: bool,
+) -> Result<TransitionPhase> {
     match host.member.write(|change| change.reencrypt_batch(mark, REENCRYPT_BATCH_SIZE))? {
         Some(mark) => Ok(TransitionPhase::ScanFile { mark, found: true }),
         None if found => Ok(TransitionPhase::start_file_scan()),
@@ -109,7 +115,10 @@ fn reencrypt_token_file_batch(host: &Replica<'_>, mark: ReencryptCursor, found: 
             log::info!(
                 "cluster: all records in this token file are now encrypted with the key of epoch {current}"
             );
-            TransitionPhase::start_etcd_scan(host, SCAN_STAGGER_DELAY * count_members_scanning_first(&host.member)?)
+            TransitionPhase::start_etcd_scan(
+                host,
+                SCAN_STAGGER_DELAY * count_members_scanning_first(&host.member)?,
+            )
         }
     }
 }

@@ -2,9 +2,9 @@
 //! It deals in keys, values and revisions, not in records.
 
 use super::connection::{EtcdConnector, TrafficCounters};
-use super::etcd_messages::*;
 pub(crate) use super::etcd_errors::EtcdError;
 use super::etcd_errors::{ErrorClass, error_class, to_etcd_error};
+use super::etcd_messages::*;
 use super::name_lookup::LookupMode;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

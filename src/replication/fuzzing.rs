@@ -4,8 +4,8 @@
 //! cluster member would, except for raw etcd values and join requests.
 #![allow(clippy::unwrap_used)]
 
-use crate::etcd_messages::KeyValue;
 use crate::etcd_client::KeyChange;
+use crate::etcd_messages::KeyValue;
 use crate::host_status::HostStatus;
 use crate::membership::Membership;
 use crate::replica::Replica;
@@ -36,9 +36,8 @@ pub fn run(token: &Token, input: &[u8]) -> bool {
             end.map(|end| (pair[..end].to_vec(), pair[end + 1..].to_vec()))
         }
         Some((&INPUT_TAG_RECORD, plaintext)) => Some(build_etcd_key_and_value(member, plaintext)),
-        Some((&INPUT_TAG_RECORD_BODY, record)) => {
-            encrypt_body(member, record).map(|row| build_etcd_key_and_value(member, &wire::encode_plaintext(&row)))
-        }
+        Some((&INPUT_TAG_RECORD_BODY, record)) => encrypt_body(member, record)
+            .map(|row| build_etcd_key_and_value(member, &wire::encode_plaintext(&row))),
         Some((&INPUT_TAG_HOST_STATUS, status)) => {
             fuzz_host_status_parser(member, status);
             None
@@ -66,12 +65,18 @@ pub fn seeds(token: &Token) -> Vec<Vec<u8>> {
     let member = Membership::new(token, PREFIX).unwrap();
     let status = serde_json::to_vec(&HostStatus::collect(token, &member.store).unwrap()).unwrap();
     let request = JoinRequest::from_member(token.members().unwrap().remove(0)).encode();
-    let mut seeds = vec![[vec![INPUT_TAG_HOST_STATUS], status].concat(), [vec![INPUT_TAG_JOIN_REQUEST], request].concat()];
+    let mut seeds = vec![
+        [vec![INPUT_TAG_HOST_STATUS], status].concat(),
+        [vec![INPUT_TAG_JOIN_REQUEST], request].concat(),
+    ];
     for id in member.store.all_ids().unwrap() {
         let row = member.store.full_record(id).unwrap().unwrap();
         let plaintext = wire::encode_plaintext(&row);
         let (key, value) = build_etcd_key_and_value(&member, &plaintext);
-        seeds.extend([[vec![INPUT_TAG_RAW_VALUE], key, vec![b'\n'], value].concat(), [vec![INPUT_TAG_RECORD], plaintext].concat()]);
+        seeds.extend([
+            [vec![INPUT_TAG_RAW_VALUE], key, vec![b'\n'], value].concat(),
+            [vec![INPUT_TAG_RECORD], plaintext].concat(),
+        ]);
         if let Ok(body) = member.store.decrypt_body(&row.record, BodyKey::Seal) {
             let newer = RecordHeader { version: row.record.header.version + 1, ..row.record.header };
             seeds.push([&[INPUT_TAG_RECORD_BODY][..], &newer.to_bytes(), &body].concat());

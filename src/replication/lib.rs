@@ -35,17 +35,15 @@ mod catch_up;
 mod commit_watch;
 mod compaction;
 pub mod compare;
-#[cfg(test)]
-mod user_key_conflict_tests;
 mod connection;
 #[cfg(test)]
 mod convergence_tests;
 mod direct_write;
 pub mod epochs;
 mod error;
-mod etcd_messages;
 pub mod etcd_client;
 mod etcd_errors;
+mod etcd_messages;
 mod etcd_view;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -67,6 +65,8 @@ mod send;
 pub mod status;
 #[cfg(test)]
 mod test_cluster;
+#[cfg(test)]
+mod user_key_conflict_tests;
 pub mod versions;
 mod wire;
 

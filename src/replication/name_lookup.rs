@@ -20,7 +20,11 @@ const MAX_CONCURRENT_LOOKUPS: usize = 8;
 
 static LOOKUPS_IN_FLIGHT: AtomicUsize = AtomicUsize::new(0);
 
-pub(crate) async fn resolve_host_name(host: &str, port: u16, mode: LookupMode) -> io::Result<Vec<SocketAddr>> {
+pub(crate) async fn resolve_host_name(
+    host: &str,
+    port: u16,
+    mode: LookupMode,
+) -> io::Result<Vec<SocketAddr>> {
     if let Ok(number) = host.parse::<IpAddr>() {
         return Ok(vec![(number, port).into()]);
     }

@@ -1,7 +1,7 @@
 //! Paginated reads of all keys under a prefix in etcd, in key order. Used for catching up, comparing and re-encrypting.
 
-use super::etcd_messages::KeyValue;
 use super::etcd_client::{EtcdClient, EtcdError, Result};
+use super::etcd_messages::KeyValue;
 
 /// The default number of records per page.
 pub(crate) const PAGE_SIZE: i64 = 2_000;

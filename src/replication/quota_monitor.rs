@@ -3,8 +3,8 @@
 //!
 //! The replicating process runs the checks, and publishes the warnings in its state for other processes.
 
-use super::etcd_messages::{KeyValue, StatusResponse};
 use super::etcd_client::{EtcdClient, EtcdError, Result};
+use super::etcd_messages::{KeyValue, StatusResponse};
 use super::replica::Replica;
 use std::time::{Duration, Instant};
 

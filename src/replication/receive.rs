@@ -8,8 +8,8 @@
 //! * It is skipped if it may become valid later. That covers an unknown signer, an unknown cluster key, and a newer
 //!   format. A later full resync reads it again.
 
-use super::etcd_messages::KeyValue;
 use super::etcd_client::KeyChange;
+use super::etcd_messages::KeyValue;
 use super::replica::Replica;
 use super::wire::{self, ValueRejection};
 use strongroom_base::error::{Result, printable};
@@ -60,8 +60,12 @@ impl Replica<'_> {
             };
             self.etcd.update_newest(&key, &value, revision);
             let location = (&self.member.etcd_keys, &key[..], signed);
-            let record =
-                wire::unpack_record_with_batch_result(&self.member.store, &self.member.signers, location, &value);
+            let record = wire::unpack_record_with_batch_result(
+                &self.member.store,
+                &self.member.signers,
+                location,
+                &value,
+            );
             if let Err(rejection) = &record {
                 self.report_rejection(&key, rejection, value.get(..16));
             } else if let Ok(RecordRow { record: taken, .. }) = &record

@@ -5,8 +5,8 @@
 //! such list. For them, this module checks whether their last error message names this host as an unknown signer.
 
 use super::error::ReplicationError;
-use super::etcd_messages::KeyValue;
 use super::etcd_client::EtcdClient;
+use super::etcd_messages::KeyValue;
 use super::host_status::HostStatus;
 use super::replica::Replica;
 use super::versions;

@@ -52,7 +52,8 @@ impl<'a> Replica<'a> {
         if self.member.store.position()? != position {
             self.member.write(|change| {
                 self.etcd.newest.as_ref().map_or(Ok(()), |newest| newest.save(change))?;
-                change.set_local_value(SKIPPED_VALUES_FLAG_NAME, &[u8::from(self.etcd.has_skipped_values)])?;
+                change
+                    .set_local_value(SKIPPED_VALUES_FLAG_NAME, &[u8::from(self.etcd.has_skipped_values)])?;
                 change.set_replication_position(position)
             })?;
         }

@@ -1,8 +1,8 @@
 //! Detects that etcd was restored from an older snapshot. The host remembers the newest value that it has read from or
 //! written to etcd. A restored etcd lacks that value, even if its revision has since overtaken the old one.
 
-use super::etcd_messages::KeyValue;
 use super::etcd_client::{self, EtcdClient, EtcdError};
+use super::etcd_messages::KeyValue;
 use strongroom_base::error::Result;
 use strongroom_crypto::Hash;
 use strongroom_token::store::{ReadRecords, Store, WriteTransaction};
@@ -43,7 +43,8 @@ impl EtcdWitness {
     }
 
     pub(crate) fn save(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
-        change.set_local_value(WITNESS_ROW, &[&self.revision.to_le_bytes(), &self.hash[..], &self.key].concat())
+        change
+            .set_local_value(WITNESS_ROW, &[&self.revision.to_le_bytes(), &self.hash[..], &self.key].concat())
     }
 
     fn matches(&self, stored: Option<&KeyValue>) -> bool {

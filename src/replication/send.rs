@@ -2,8 +2,8 @@
 //! one as sent and prepares the next.
 
 use super::error::ReplicationError;
-use super::etcd_messages::KeyValue;
 use super::etcd_client::{ConditionalPut, EtcdClient, EtcdError, KeyChange};
+use super::etcd_messages::KeyValue;
 use super::replica::Replica;
 use super::wire::{self, ValueRejection};
 use std::collections::HashSet;

@@ -97,7 +97,11 @@ pub(crate) async fn publish_host_status(
     rejection.map_or(Ok(()), Err)
 }
 
-fn observe_peers(host: &mut Replica<'_>, all: &etcd_messages::RangeResponse, local: &HostStatus) -> Result<()> {
+fn observe_peers(
+    host: &mut Replica<'_>,
+    all: &etcd_messages::RangeResponse,
+    local: &HostStatus,
+) -> Result<()> {
     let members = host.member.token.members()?;
     let others = members.iter().filter(|member| member.id != host.member.signer.id);
     let peer_statuses = others.map(|member| PeerStatus {

@@ -55,7 +55,11 @@ impl ConnectionAdmission {
         }
         let pending_connections =
             PendingConnections::within(usable_memory(config.memory_mib), MAX_HANDSHAKE_MEMORY_BYTES);
-        Box::leak(Box::new(ConnectionAdmission { pending_connections, max_threads, threads: AtomicUsize::new(0) }))
+        Box::leak(Box::new(ConnectionAdmission {
+            pending_connections,
+            max_threads,
+            threads: AtomicUsize::new(0),
+        }))
     }
 
     /// Serves a connection on a new thread, or closes it if no thread is available.
@@ -99,7 +103,9 @@ pub fn run_listener(listener: impl Future<Output = io::Result<()>>) -> io::Resul
 pub(crate) async fn accept_with_retry<T>(accept: impl AsyncFn() -> io::Result<T>) -> io::Result<T> {
     loop {
         match accept().await {
-            Err(error) if is_transient_accept_error(&error) => log::warn!("a connection could not be accepted: {error}"),
+            Err(error) if is_transient_accept_error(&error) => {
+                log::warn!("a connection could not be accepted: {error}")
+            }
             accepted => return accepted,
         }
         tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;

@@ -269,8 +269,8 @@ impl<'a> RequestBody<'a> {
     }
 
     fn decode_aad(&self) -> Result<Option<Vec<u8>>, XksError> {
-        let decode_aad = self.additional_authenticated_data.as_deref();
-        decode_aad.map(|decode_aad| Ok(decode_base64_field(decode_aad, MAX_AAD_LENGTH)?.to_vec())).transpose()
+        let aad = self.additional_authenticated_data.as_deref();
+        aad.map(|aad| Ok(decode_base64_field(aad, MAX_AAD_LENGTH)?.to_vec())).transpose()
     }
 
     pub(crate) fn to_encrypt_request(&self) -> Result<EncryptRequest, XksError> {

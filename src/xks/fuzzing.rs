@@ -97,12 +97,16 @@ impl KeyStoreFixture {
             "encryptionAlgorithm": "AES_GCM",
             "ciphertextDataIntegrityValueAlgorithm": "SHA_256",
         });
-        let encrypted = self.send(&build_request_head("keys/key/encrypt"), encryption.to_string().as_bytes(), true);
+        let encrypted =
+            self.send(&build_request_head("keys/key/encrypt"), encryption.to_string().as_bytes(), true);
         let encrypted = serde_json::from_slice(&encrypted.unwrap().1.unwrap()).unwrap();
         let body = build_decrypt_request_body(&encryption, &encrypted);
         let authorization = authorization(DAY, "host;x-amz-date", &[0; 32]);
         let request = |operation| {
-            format!("{}\nx-amz-date:{TIME}\nauthorization:{authorization}\n\n{body}", build_request_head(operation))
+            format!(
+                "{}\nx-amz-date:{TIME}\nauthorization:{authorization}\n\n{body}",
+                build_request_head(operation)
+            )
         };
         ["health", "keys/key/metadata", "keys/key/encrypt", "keys/key/decrypt"].map(request).to_vec()
     }

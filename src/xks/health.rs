@@ -81,24 +81,26 @@ pub(crate) fn build_health_status_response(account: &XksAccount) -> Json {
 fn collect_host_statuses(token: &Token, self_test_result: bool) -> Vec<(String, &'static str)> {
     let in_cluster = token.config().cluster.is_some();
     let condition = sync_lock::read_status(token.path());
-    let status = if self_test_result { local_host_health_status(condition.as_ref(), in_cluster) } else { "UNAVAILABLE" };
+    let status = if self_test_result {
+        local_host_health_status(condition.as_ref(), in_cluster)
+    } else {
+        "UNAVAILABLE"
+    };
     let serial = token.info().map(|info| info.serial).unwrap_or_default();
     let own_id = token.host_identity().ok().flatten().map(|host| host.id.to_string());
-    let mut collect_host_statuses = Vec::new();
+    let mut host_statuses = Vec::new();
     let members = condition.map(|condition| condition.members).unwrap_or_default();
     for member in token.members().unwrap_or_default() {
         let id = member.id.to_string();
         if own_id.as_ref() == Some(&id) {
-            collect_host_statuses.insert(0, (member.name, status));
+            host_statuses.insert(0, (member.name, status));
         } else {
             let seen = members.iter().find(|seen| seen.id == id);
-            collect_host_statuses
-                .push((member.name, seen.map_or("UNAVAILABLE", |seen| peer_host_health_status(seen.standing))));
+            host_statuses.push((
+                member.name,
+                seen.map_or("UNAVAILABLE", |seen| peer_host_health_status(seen.standing)),
+            ));
         }
     }
-    if collect_host_statuses.is_empty() {
-        vec![(format!("token {serial}"), status)]
-    } else {
-        collect_host_statuses
-    }
+    if host_statuses.is_empty() { vec![(format!("token {serial}"), status)] } else { host_statuses }
 }

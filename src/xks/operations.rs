@@ -4,7 +4,9 @@
 //! is the key's version in 4 bytes, and is empty for version 1.
 
 use crate::accounts::{ServedStore, XksAccount};
-use crate::api::{DecryptRequest, EncryptRequest, EncryptResponse, PROXY_NOT_LOGGED_IN_ERROR, XksError, XksErrorKind};
+use crate::api::{
+    DecryptRequest, EncryptRequest, EncryptResponse, PROXY_NOT_LOGGED_IN_ERROR, XksError, XksErrorKind,
+};
 use crate::store::KeyStoreKey;
 use cryptoki_sys::*;
 use serde_json::{Value as Json, json};

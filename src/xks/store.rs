@@ -99,7 +99,9 @@ impl LoggedInUserSession {
     /// Returns the user's key stores, sorted by name. A store with malformed settings is logged and skipped.
     pub fn stores(&self) -> Result<Vec<XksKeyStore>> {
         let mut stores = Vec::new();
-        for object in self.find_objects_created_by_user(CKO_DATA, &[text(CKA_APPLICATION, STORE_APPLICATION)])? {
+        for object in
+            self.find_objects_created_by_user(CKO_DATA, &[text(CKA_APPLICATION, STORE_APPLICATION)])?
+        {
             let values = self.attributes(object, &[CKA_LABEL, CKA_VALUE])?;
             let name = attribute_to_string(values.first());
             match serde_json::from_str(&attribute_to_string(values.get(1))) {
@@ -161,23 +163,29 @@ impl LoggedInUserSession {
 
     /// Returns the HMAC keys for an access key ID. Normally there is exactly one.
     pub(crate) fn find_credential_keys(&self, store: &str, access_key_id: &str) -> Result<Vec<Handle>> {
-        self.find_objects_created_by_user(CKO_SECRET_KEY, &[text(CKA_LABEL, &credentials_label(store, access_key_id))])
+        self.find_objects_created_by_user(
+            CKO_SECRET_KEY,
+            &[text(CKA_LABEL, &credentials_label(store, access_key_id))],
+        )
     }
 
     fn find_key_entries(&self, store: &XksKeyStore, key_id: &str) -> Result<Vec<Handle>> {
         let label = format!("{}/{key_id}", store.name);
-        self.find_objects_created_by_user(CKO_DATA, &[text(CKA_APPLICATION, KEY_APPLICATION), text(CKA_LABEL, &label)])
+        self.find_objects_created_by_user(
+            CKO_DATA,
+            &[text(CKA_APPLICATION, KEY_APPLICATION), text(CKA_LABEL, &label)],
+        )
     }
 
     /// Returns the XKS key IDs of all keys that this key store makes available to KMS, sorted.
     pub fn list_key_ids(&self, store: &XksKeyStore) -> Result<Vec<String>> {
         let in_store = |label: String| Some(label.strip_prefix(&store.name)?.strip_prefix('/')?.to_owned());
-        let mut list_key_ids = Vec::new();
+        let mut key_ids = Vec::new();
         for entry in self.find_objects_created_by_user(CKO_DATA, &[text(CKA_APPLICATION, KEY_APPLICATION)])? {
-            list_key_ids.extend(in_store(attribute_to_string(self.attributes(entry, &[CKA_LABEL])?.first())));
+            key_ids.extend(in_store(attribute_to_string(self.attributes(entry, &[CKA_LABEL])?.first())));
         }
-        list_key_ids.sort();
-        Ok(list_key_ids)
+        key_ids.sort();
+        Ok(key_ids)
     }
 
     /// Looks up a key of this key store by its XKS key ID, with all its versions. Returns `None` if the key was never

@@ -71,7 +71,9 @@ fn build_raw_operation(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
         CKM_AES_XTS => cipher(aws::EVP_aes_256_xts),
         CKM_DES3_ECB | CKM_DES3_CBC => rustcrypto::build_triple_des_operation(DATA_LENGTH),
         // Padding adds a block, and so does the subkey that CMAC mixes into the last one.
-        CKM_DES3_CBC_PAD | CKM_DES3_CMAC | CKM_DES3_CMAC_GENERAL => rustcrypto::build_triple_des_operation(DATA_LENGTH + 8),
+        CKM_DES3_CBC_PAD | CKM_DES3_CMAC | CKM_DES3_CMAC_GENERAL => {
+            rustcrypto::build_triple_des_operation(DATA_LENGTH + 8)
+        }
         CKM_AES_GCM | CKM_AES_GMAC => build_aead_operation(DATA_LENGTH, select_aead(true)),
         // CloudHSM's GCM mechanism generates its own IV, so the baseline generates one too.
         CLOUDHSM_AES_GCM => {
@@ -114,7 +116,11 @@ fn key(fixture: &Fixture, kind: CK_MECHANISM_TYPE) -> CK_OBJECT_HANDLE {
 }
 
 /// Returns a closure that runs the mechanism through Strongroom: the Init call, then the single-part call.
-fn build_module_operation(fixture: &'static Fixture, kind: CK_MECHANISM_TYPE, flags: CK_FLAGS) -> Operation<'static> {
+fn build_module_operation(
+    fixture: &'static Fixture,
+    kind: CK_MECHANISM_TYPE,
+    flags: CK_FLAGS,
+) -> Operation<'static> {
     let (module, session) = (&fixture.module, fixture.session);
     let mut with = if kind == CKM_AES_CCM { ccm(DATA_LENGTH) } else { mechanism(kind) };
     let (mut data, mut out, size) = ([5u8; DATA_LENGTH], [0u8; 2 * DATA_LENGTH], DATA_LENGTH as CK_ULONG);
@@ -150,8 +156,10 @@ fn lookup_mechanism_name(kind: CK_MECHANISM_TYPE) -> String {
 fn micros_per_call(fixture: &'static Fixture, kind: CK_MECHANISM_TYPE, quick: bool) -> Option<[f64; 2]> {
     let mut info = CK_MECHANISM_INFO::default();
     assert_eq!(call!(fixture.module, C_GetMechanismInfo, 0, kind, &mut info), CKR_OK);
-    let rates =
-        median_rates(&mut [Some(build_raw_operation(kind)?), Some(build_module_operation(fixture, kind, info.flags))], quick);
+    let rates = median_rates(
+        &mut [Some(build_raw_operation(kind)?), Some(build_module_operation(fixture, kind, info.flags))],
+        quick,
+    );
     Some([rates[0], rates[1]].map(|rate| 1e6 / rate.expect("a rate")))
 }
 

@@ -116,7 +116,12 @@ fn median_rates(subjects: &mut [Option<Operation<'_>>], quick: bool) -> Vec<Opti
 }
 
 /// Runs the rows of `BENCHMARKS` whose name contains `only`. Our module is also measured with a token key.
-fn run_benchmarks(subjects: &[BenchmarkedModule], quick: bool, only: &str, missed_targets: &mut Vec<String>) -> Report {
+fn run_benchmarks(
+    subjects: &[BenchmarkedModule],
+    quick: bool,
+    only: &str,
+    missed_targets: &mut Vec<String>,
+) -> Report {
     let openssl = openssl::Openssl::load();
     let names = ["aws-lc", "openssl", "rustcrypto"].into_iter();
     let names = names.chain(subjects.iter().map(|subject| &subject.name[..])).map(str::to_owned).collect();
@@ -195,7 +200,8 @@ fn main() {
     let Arguments { quick, objects, out, modules } = Arguments::read();
     let path = &modules.first().expect("a module").1;
     let tool = Path::new(path).with_file_name("strongroom");
-    let mut subjects: Vec<BenchmarkedModule> = modules.iter().map(|(name, path)| BenchmarkedModule::load(name, path)).collect();
+    let mut subjects: Vec<BenchmarkedModule> =
+        modules.iter().map(|(name, path)| BenchmarkedModule::load(name, path)).collect();
     let mut missed_targets = Vec::new();
     // For profiling: `ONLY="GCM 1 KiB"` runs only the rows that contain the text, and `ONLY=threads` and the like run
     // one of the sections below.

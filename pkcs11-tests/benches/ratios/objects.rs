@@ -1,7 +1,7 @@
 //! Measures how lookups and start-up scale with the number of objects (they must stay nearly constant), and the cost of
 //! creating a token key.
 
-use crate::subject::{PIN, BenchmarkedModule};
+use crate::subject::{BenchmarkedModule, PIN};
 use crate::task::Task;
 use cryptoki_sys::*;
 use pkcs11_tests::call;
@@ -152,7 +152,11 @@ fn generate_keys(subject: &BenchmarkedModule, have: usize, wanted: usize) {
 
 /// Compares operation times on a token with few keys and on one with many. "Many" is `max_objects` for Strongroom, and
 /// `PEER_KEY_COUNT` for other modules.
-pub fn measure_object_scaling(subjects: &mut [BenchmarkedModule], max_objects: usize, missed_targets: &mut Vec<String>) {
+pub fn measure_object_scaling(
+    subjects: &mut [BenchmarkedModule],
+    max_objects: usize,
+    missed_targets: &mut Vec<String>,
+) {
     println!("\nAES keys on the token, median microseconds:");
     for (number, subject) in subjects.iter_mut().enumerate() {
         let many = if number == 0 { max_objects } else { PEER_KEY_COUNT };

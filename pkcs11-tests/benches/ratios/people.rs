@@ -1,6 +1,6 @@
 //! Account benchmarks: login latency, listing many users, and signing with a key that another user shares.
 
-use crate::subject::{OTHER_USER, PIN, SO_PIN, BenchmarkedModule};
+use crate::subject::{BenchmarkedModule, OTHER_USER, PIN, SO_PIN};
 use crate::task::{KeyPairType, Task};
 use crate::{median_rates, thread_cpu_time};
 use cryptoki_sys::CKO_PRIVATE_KEY;
@@ -89,7 +89,11 @@ pub fn measure_user_listing(tool: &Path, missed_targets: &mut Vec<String>) {
 }
 
 /// Compares one user's P-256 signing rate with their own key and with a key that another user shares with them.
-pub fn measure_shared_key_signing(module: &mut BenchmarkedModule, tool: &Path, missed_targets: &mut Vec<String>) {
+pub fn measure_shared_key_signing(
+    module: &mut BenchmarkedModule,
+    tool: &Path,
+    missed_targets: &mut Vec<String>,
+) {
     let made = strongroom(tool, &["user", "create", OTHER_USER]).run();
     assert!(made.status.success(), "{made:?}");
     module.restart(true);

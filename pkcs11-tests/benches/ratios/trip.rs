@@ -137,8 +137,11 @@ pub fn measure_round_trips(ours: &BenchmarkedModule, path: &str, missed_targets:
     for (number, (name, _, lengths, promised)) in MEASURED_CALLS.into_iter().enumerate() {
         let mut rounds: Vec<[f64; 4]> = (0..ROUNDS)
             .map(|_| {
-                let all =
-                    [there.run_batch(number, Some(server.id())), here.run_batch(number, None), measure_echo_cpu_seconds(lengths)];
+                let all = [
+                    there.run_batch(number, Some(server.id())),
+                    here.run_batch(number, None),
+                    measure_echo_cpu_seconds(lengths),
+                ];
                 let [there, here, bare] = all.map(|seconds| seconds * 1e6);
                 [(there - here) / bare, there, here, bare]
             })

@@ -202,7 +202,11 @@ impl UserSession {
                 &Operation::SECRET_KEY_OPERATIONS
             };
             for operation in operations {
-                let new = || ActiveOperation { session: open_session_on_slot(module, self.slot), copy: 0, is_active: false };
+                let new = || ActiveOperation {
+                    session: open_session_on_slot(module, self.slot),
+                    copy: 0,
+                    is_active: false,
+                };
                 let begun = self.operations.entry((id.clone(), *operation)).or_insert_with(new);
                 begun.is_active = begun.is_active || operation.begin(module, begun, *key);
             }

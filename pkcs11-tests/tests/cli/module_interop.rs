@@ -364,7 +364,8 @@ fn single_login_needs_at_most_six_fsyncs() {
     vault.checked_output(&["key", "create", "signing"]);
     let (directory, log) =
         (vault.directory().canonicalize().expect("the canonical path"), tools.path().join("steps"));
-    let counting = steps::environment(&steps::build_fault_injection_library(tools.path()), &directory, "count", 0);
+    let counting =
+        steps::environment(&steps::build_fault_injection_library(tools.path()), &directory, "count", 0);
     for words in [&["key", "list"][..], &["crypto", "sign", "signing", "--data", "a text"]] {
         let ran = vault.command(words).envs(counting.clone()).env("STEPS_LOG", &log).output();
         assert!(ran.expect("strongroom").status.success(), "{words:?}");

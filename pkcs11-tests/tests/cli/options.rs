@@ -10,7 +10,7 @@ mod round_trips;
 mod sandbox;
 mod tree;
 
-use cases::{Case, ExpectedOptionEffect, OptionTrial, CommandRequirement};
+use cases::{Case, CommandRequirement, ExpectedOptionEffect, OptionTrial};
 use sandbox::{Sandbox, ScriptOutput};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -123,10 +123,9 @@ impl<'a> CaseChecker<'a> {
         let Case { line, then, trials, needs, .. } = self.case;
         let baseline = self.run("", line, then.as_deref());
         self.expect(self.case.fails || !baseline.is_usage_error(), "", "parse", &baseline);
-        if trials
-            .iter()
-            .any(|trial| matches!(trial.expectation, ExpectedOptionEffect::Effect | ExpectedOptionEffect::OtherFailure))
-        {
+        if trials.iter().any(|trial| {
+            matches!(trial.expectation, ExpectedOptionEffect::Effect | ExpectedOptionEffect::OtherFailure)
+        }) {
             // Run the command again without the option under test. If its output varied between runs, every option
             // would appear to have an effect.
             let again = self.run("", line, then.as_deref());
@@ -162,10 +161,16 @@ impl<'a> CaseChecker<'a> {
         let run = self.run("", &trial.applied_to(self.case), then);
         let (is_same, warns) = (run.normalized() == baseline.normalized(), run.warns_of(option));
         let (holds, expectation) = match trial.expectation {
-            ExpectedOptionEffect::Effect => (run.succeeded && !is_same && !warns, "succeed with another result"),
-            ExpectedOptionEffect::Refusal => (baseline.succeeded && !run.succeeded, "fail, and succeed without it"),
+            ExpectedOptionEffect::Effect => {
+                (run.succeeded && !is_same && !warns, "succeed with another result")
+            }
+            ExpectedOptionEffect::Refusal => {
+                (baseline.succeeded && !run.succeeded, "fail, and succeed without it")
+            }
             ExpectedOptionEffect::OtherFailure => (!run.succeeded && !is_same, "fail in another way"),
-            ExpectedOptionEffect::Warning => (run.succeeded == baseline.succeeded && warns, "warn, and not fail"),
+            ExpectedOptionEffect::Warning => {
+                (run.succeeded == baseline.succeeded && warns, "warn, and not fail")
+            }
             _ => (run.succeeded && is_same, "make no difference, as its exception says"),
         };
         let is_mistyped = run.stderr.contains("unexpected argument");
@@ -204,7 +209,9 @@ impl<'a> CaseChecker<'a> {
             }
         }
         let options = match needs {
-            CommandRequirement::Login => "--json --config config.toml --slot 0 --durability quorum".to_owned(),
+            CommandRequirement::Login => {
+                "--json --config config.toml --slot 0 --durability quorum".to_owned()
+            }
             _ => format!("--json{harmless}"),
         };
         let run = self.run(&options, line, None);

@@ -24,14 +24,11 @@ fn bare_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
-fn build_context_params(
-    hedge: CK_HEDGE_TYPE,
-    build_context_params: &'static [u8],
-) -> CK_SIGN_ADDITIONAL_CONTEXT {
+fn build_context_params(hedge: CK_HEDGE_TYPE, context_params: &'static [u8]) -> CK_SIGN_ADDITIONAL_CONTEXT {
     CK_SIGN_ADDITIONAL_CONTEXT {
         hedgeVariant: hedge,
-        pContext: build_context_params.as_ptr().cast_mut(),
-        ulContextLen: build_context_params.len() as CK_ULONG,
+        pContext: context_params.as_ptr().cast_mut(),
+        ulContextLen: context_params.len() as CK_ULONG,
     }
 }
 

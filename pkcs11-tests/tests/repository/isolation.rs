@@ -41,7 +41,8 @@ fn role_failing() {
 #[test]
 fn failure_or_crash_of_a_module_fails_the_program() {
     for (failure, expected) in [("none", true), ("panic", false), ("kill", false)] {
-        let (succeeded, output) = run_test_executable(&["--ignored", "role_failing"], &[("FAILURE", failure)]);
+        let (succeeded, output) =
+            run_test_executable(&["--ignored", "role_failing"], &[("FAILURE", failure)]);
         assert_eq!(succeeded, expected, "{failure}: {output}");
     }
 }

@@ -67,17 +67,17 @@ impl AttackSession {
         log_in(CKU_USER, pkcs11_tests::PIN);
     }
 
-    fn open_on_slot(open_on_slot: usize) -> AttackSession {
+    fn open_on_slot(opened: usize) -> AttackSession {
         let AttackFixture { module, initialized_slots, .. } = attack_fixture();
         let mut initialized_slots = initialized_slots.lock().unwrap_or_else(PoisonError::into_inner);
-        let slot_id = open_on_slot as CK_SLOT_ID;
+        let slot_id = opened as CK_SLOT_ID;
         let open = || {
             let mut session = 0;
             check(call!(module, C_OpenSession, slot_id, RW, null_mut(), None, &mut session))
                 .expect("session");
             session
         };
-        if !std::mem::replace(&mut initialized_slots[open_on_slot], true) {
+        if !std::mem::replace(&mut initialized_slots[opened], true) {
             let (pin, mut label) = (SO_PIN.as_ptr().cast_mut(), [b' '; 32]);
             check(call!(module, C_InitToken, slot_id, pin, SO_PIN.len() as CK_ULONG, label.as_mut_ptr()))
                 .expect("C_InitToken");

@@ -51,7 +51,7 @@ impl Deployment {
             .as_array()
             .expect("users")
             .iter()
-            .find(|read_user_info| read_user_info["username"] == name)
+            .find(|user_info| user_info["username"] == name)
             .expect("the user")
             .clone()
     }

@@ -76,15 +76,15 @@ struct CrashScenario {
     check: fn(&Path, &str) -> bool,
 }
 
-fn to_owned_args(to_owned_args: &[&str]) -> Vec<String> {
-    to_owned_args.iter().map(|word| (*word).to_owned()).collect()
+fn to_owned_args(owned_args: &[&str]) -> Vec<String> {
+    owned_args.iter().map(|word| (*word).to_owned()).collect()
 }
 
 fn list_user_names(directory: &Path) -> Vec<String> {
     let json: serde_json::Value =
         serde_json::from_str(&run_ok(directory, &["user", "list", "--json"])).expect("JSON");
-    let list_user_names = json["data"]["users"].as_array().expect("users");
-    let names = list_user_names.iter().map(|user| user["username"].as_str().expect("name").to_owned());
+    let user_names = json["data"]["users"].as_array().expect("users");
+    let names = user_names.iter().map(|user| user["username"].as_str().expect("name").to_owned());
     // Skip `appliance`, the built-in account that represents the host; a restore does not replace it.
     names.filter(|name| name != "appliance").collect()
 }
@@ -165,7 +165,13 @@ fn run_with_fault_injection(
     (output, steps)
 }
 
-fn inject_fault(fixture: &CrashFixture, scenario: &CrashScenario, mode: &str, step: usize, kind: &str) -> bool {
+fn inject_fault(
+    fixture: &CrashFixture,
+    scenario: &CrashScenario,
+    mode: &str,
+    step: usize,
+    kind: &str,
+) -> bool {
     let directory = fixture.copy_template(scenario.base);
     let path = directory.path();
     let (output, _) = run_with_fault_injection(fixture, scenario, path, mode, step);

@@ -114,8 +114,8 @@ impl SubjectOptions {
     fn report_inherited(&self, renewed: &StoredCertificate, alternative_extension: Option<&Extension>) {
         let subject =
             self.subject.is_none().then(|| format!("the subject {}", format_name(renewed.subject())));
-        let alternative_extension =
-            alternative_extension.map(|names| format!("the names {}", list_alternative_names(names).join(", ")));
+        let alternative_extension = alternative_extension
+            .map(|names| format!("the names {}", list_alternative_names(names).join(", ")));
         let inherited: Vec<_> = [subject, alternative_extension].into_iter().flatten().collect();
         if !inherited.is_empty() {
             queue_notice(format!(

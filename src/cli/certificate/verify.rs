@@ -105,7 +105,8 @@ pub(crate) fn algorithm_name(oid: &ObjectIdentifier) -> String {
 
 fn parse_hash(identifier: Option<AlgorithmIdentifierOwned>) -> Result<Hash, Failure> {
     let oid = identifier.map_or(ID_SHA_1, |identifier| identifier.oid);
-    let nist = Hash::ALL.into_iter().find(|hash| hash.is_sha2_or_sha3() && hash.oid_der()[2..] == *oid.as_bytes());
+    let nist =
+        Hash::ALL.into_iter().find(|hash| hash.is_sha2_or_sha3() && hash.oid_der()[2..] == *oid.as_bytes());
     nist.or((oid == ID_SHA_1).then_some(Hash::Sha1)).ok_or_else(|| build_unsupported_algorithm_error(&oid))
 }
 

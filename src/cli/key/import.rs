@@ -234,7 +234,12 @@ pub(crate) fn files(
     let paths = expand_directories(paths, extensions)?;
     let files: Vec<_> = paths.iter().map(|path| (path.display().to_string(), path)).collect();
     import_each(context, "file", &files, placing, false, |path, session| {
-        plan::import_items(session, placing, &read(path).map_err(Failure::from)?, &read::default_label_from_path(path))
+        plan::import_items(
+            session,
+            placing,
+            &read(path).map_err(Failure::from)?,
+            &read::default_label_from_path(path),
+        )
     })
 }
 

@@ -9,7 +9,9 @@ use serde::Serialize;
 use serde_json::json;
 use strongroom_base::error::Error;
 use strongroom_replication::ReplicationError;
-use strongroom_replication::compare::{ComparisonFinding, RecordDifference, ResyncError, compare_with_etcd, resync};
+use strongroom_replication::compare::{
+    ComparisonFinding, RecordDifference, ResyncError, compare_with_etcd, resync,
+};
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
 use strongroom_token::store::sync_lock::MemberSyncState;
 

@@ -18,7 +18,11 @@ pub(super) fn read_text(token: &dyn Calls, object: Handle, attribute: AttributeT
     Ok(String::from_utf8_lossy(&read_bytes(token, object, attribute)?).into_owned())
 }
 
-pub(super) fn read_bool_attribute(token: &dyn Calls, object: Handle, attribute: AttributeType) -> Result<bool> {
+pub(super) fn read_bool_attribute(
+    token: &dyn Calls,
+    object: Handle,
+    attribute: AttributeType,
+) -> Result<bool> {
     Ok(read_value(token, object, attribute)? == Value::Bool(true))
 }
 

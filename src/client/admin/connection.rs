@@ -2,9 +2,9 @@
 
 use super::{ADMIN_PROTOCOL_BYTE, frame};
 use crate::transport::dial::{self, AddressChoice, ConnectionTimeouts, Dialer};
+use crate::transport::dns_cache::LookupUrgency;
 use crate::transport::health;
 use crate::transport::receive_buffer::ReceiveBuffer;
-use crate::transport::dns_cache::LookupUrgency;
 use crate::transport::stream::Stream;
 use std::cell::{Cell, RefCell};
 use std::io::{self, ErrorKind, Read, Write};

@@ -6,7 +6,7 @@
 //! The token runs this policy as the single call `rotate_key`. It is written against the other [`Calls`], so that a client
 //! can run it for an older service that lacks that call.
 
-use super::attributes::{read_bytes, read_display_name, read_bool_attribute, read_text, read_value};
+use super::attributes::{read_bool_attribute, read_bytes, read_display_name, read_text, read_value};
 use super::{Calls, key_stores};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};

@@ -8,9 +8,9 @@ mod pooled;
 use crate::pkcs11::outage::{CircuitBreaker, MAX_OUTAGE_WAIT};
 use crate::protocol::{self, ApplicationCredential, VERSION};
 use crate::transport::dial::{self, AddressChoice, ConnectionTimeouts, Dialer};
+use crate::transport::dns_cache::{self, LookupUrgency};
 use crate::transport::health;
 use crate::transport::receive_buffer::ReceiveBuffer;
-use crate::transport::dns_cache::{self, LookupUrgency};
 use crate::transport::stream::Stream;
 use pooled::PooledConnection;
 use rustix::net::{SendFlags, send};
@@ -307,7 +307,9 @@ impl ConnectionPool {
         let may_be_starting = self.address.host().is_none() && self.breaker.is_refused_locally();
         match self.breaker.remaining_outage_wait() {
             Some(left) if self.breaker.has_responded() => timeouts.capped_at(left.max(SHORT_WAIT_TIMEOUT)),
-            None if self.breaker.is_open() && !may_be_starting => timeouts.capped_at(POST_OUTAGE_CONNECT_TIMEOUT),
+            None if self.breaker.is_open() && !may_be_starting => {
+                timeouts.capped_at(POST_OUTAGE_CONNECT_TIMEOUT)
+            }
             _ => timeouts,
         }
     }
@@ -528,7 +530,8 @@ impl ConnectionPool {
         // Other connections are still open, so only stop the pool from growing. If the service has exited, those
         // connections will fail too.
         if state.has_connection() {
-            let pause = (start.elapsed() * POOL_GROWTH_BACKOFF_FACTOR).clamp(MIN_GROWTH_PAUSE, MAX_GROWTH_PAUSE);
+            let pause =
+                (start.elapsed() * POOL_GROWTH_BACKOFF_FACTOR).clamp(MIN_GROWTH_PAUSE, MAX_GROWTH_PAUSE);
             state.no_growth_until = Some(Instant::now() + pause);
             drop(state);
             log::warn!(

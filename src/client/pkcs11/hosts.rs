@@ -4,11 +4,13 @@
 //! After that, the next call that would use it runs a health check first. During a long outage of all hosts, the
 //! circuit breaker in `outage` decides which call probes them.
 
-use crate::pkcs11::connection::{CallError, CallOptions, CallOutcome, ConnectionPool, host_index_of_application};
-use crate::pkcs11::outage::{CircuitBreakerDecision, CircuitBreaker, HostSet};
+use crate::pkcs11::connection::{
+    CallError, CallOptions, CallOutcome, ConnectionPool, host_index_of_application,
+};
+use crate::pkcs11::outage::{CircuitBreaker, CircuitBreakerDecision, HostSet};
 use crate::transport::dial::Dialer;
-use crate::transport::health::{self, PROBE_TIMEOUT};
 use crate::transport::dns_cache::{self, LookupUrgency};
+use crate::transport::health::{self, PROBE_TIMEOUT};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -343,7 +345,9 @@ impl LoadBalancer {
                 return Err(CallError::Unreachable(Error::TokenNotPresent.because(reason)));
             }
             Destination::Host(host) => (host, None),
-            Destination::Application(application) => (host_index_of_application(application), Some(application)),
+            Destination::Application(application) => {
+                (host_index_of_application(application), Some(application))
+            }
         };
         let responded =
             self.hosts[host].service.call(application, self.options(host, options), messages, on_response);

@@ -32,7 +32,8 @@ impl IdempotencyKeyGenerator {
     /// Returns the generator for a forked child, whose counter continues after the parent's.
     pub(crate) fn for_child(&self) -> IdempotencyKeyGenerator {
         let seed = self.seed.get().copied().flatten();
-        let counter = seed.map(|seed| seed.start + self.count.load(Ordering::Relaxed) * COUNTER_INCREMENT_PER_REQUEST);
+        let counter =
+            seed.map(|seed| seed.start + self.count.load(Ordering::Relaxed) * COUNTER_INCREMENT_PER_REQUEST);
         IdempotencyKeyGenerator {
             inherited: counter.or(self.inherited),
             ..IdempotencyKeyGenerator::default()

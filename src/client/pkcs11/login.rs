@@ -6,7 +6,7 @@ use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::objects::ReportedObject;
 use crate::pkcs11::recovery::{
-    AttemptResult, RemoteApplication, PLACEHOLDER_BUFFER_ADDRESS, build_request, build_request_with_input,
+    AttemptResult, PLACEHOLDER_BUFFER_ADDRESS, RemoteApplication, build_request, build_request_with_input,
 };
 use crate::pkcs11::response::Response;
 use crate::pkcs11::routing::Route;
@@ -57,7 +57,8 @@ impl LoginCheckSchedule {
 
     fn is_due(&self) -> bool {
         let now = Instant::now();
-        let due = (self.last_response + IDLE_LOGIN_CHECK_INTERVAL).min(self.last_check + BUSY_LOGIN_CHECK_INTERVAL);
+        let due =
+            (self.last_response + IDLE_LOGIN_CHECK_INTERVAL).min(self.last_check + BUSY_LOGIN_CHECK_INTERVAL);
         now >= due.max(self.not_before)
     }
 }
@@ -104,8 +105,10 @@ impl ClientSlotState {
         let Some(application) = self.application(id) else { return };
         let had_login = std::mem::replace(&mut application.login, number).is_some();
         self.objects.record_login_change(id, had_login);
-        for session in
-            self.sessions.values_mut().filter(|session| had_login && session.host == host_index_of_application(id))
+        for session in self
+            .sessions
+            .values_mut()
+            .filter(|session| had_login && session.host == host_index_of_application(id))
         {
             let left = session.operations.mark_pending_replay(session.operations.private());
             session.schedule_cancellation_on_host(left);
@@ -203,7 +206,9 @@ impl Slot {
             kept.iter().flat_map(|response| &response.trailer).flat_map(|trailer| &trailer.objects);
         state.store_objects(
             call,
-            resealed.map(|object| ReportedObject::from_encrypted_copy(object, self.check_allocation)).collect(),
+            resealed
+                .map(|object| ReportedObject::from_encrypted_copy(object, self.check_allocation))
+                .collect(),
             true,
         );
         Ok(CKR_OK)

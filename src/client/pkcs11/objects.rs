@@ -121,7 +121,8 @@ impl SessionObject {
     }
 
     fn set_replica(&mut self, application: u64, is_current: bool) {
-        self.replicas.retain(|(other, _)| host_index_of_application(*other) != host_index_of_application(application));
+        self.replicas
+            .retain(|(other, _)| host_index_of_application(*other) != host_index_of_application(application));
         self.replicas.push((application, is_current));
     }
 }

@@ -30,7 +30,11 @@ pub(crate) struct SavedOperationState {
 
 impl SavedOperationState {
     pub(crate) fn for_child(&self) -> SavedOperationState {
-        SavedOperationState { bytes: self.bytes.clone(), application: None, operations: self.operations.clone() }
+        SavedOperationState {
+            bytes: self.bytes.clone(),
+            application: None,
+            operations: self.operations.clone(),
+        }
     }
 }
 
@@ -64,7 +68,8 @@ impl Slot {
         let input = call.request.first_input();
         let saved = locked(&self.state).saved.iter().find(|saved| Some(&*saved.bytes) == input).cloned();
         let Some(saved) = saved else { return self.restore_at_any_host(call, deliver) };
-        call.host = saved.application.filter(|id| self.hosts.has_application(*id)).map(host_index_of_application);
+        call.host =
+            saved.application.filter(|id| self.hosts.has_application(*id)).map(host_index_of_application);
         let mut code = self.call(call, deliver)?;
         if code == CKR_SAVED_STATE_INVALID {
             let (host, bytes) = self.replay_and_save_state(number, &saved)?;
@@ -87,8 +92,11 @@ impl Slot {
     /// Runs C_SetOperationState on each host in turn until one accepts the state. This is the fallback when the client
     /// no longer knows which host saved the state.
     fn restore_at_any_host(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
-        let mut others =
-            self.hosts.services().filter_map(|service| service.current_application()).map(host_index_of_application);
+        let mut others = self
+            .hosts
+            .services()
+            .filter_map(|service| service.current_application())
+            .map(host_index_of_application);
         loop {
             let code = self.call(call, deliver)?;
             call.host = others.next().filter(|_| code == CKR_SAVED_STATE_INVALID && self.hosts.count() > 1);

@@ -233,9 +233,9 @@ impl ClientSessionOperations {
             }
             return stale;
         }
-        let reported = outcome
-            .status
-            .unwrap_or_else(|| infer_operation_status(self.status.restricted_to(self.at_host), call, outcome.code));
+        let reported = outcome.status.unwrap_or_else(|| {
+            infer_operation_status(self.status.restricted_to(self.at_host), call, outcome.code)
+        });
         let rejected =
             replay.failed | replaceable & reported.active & !affected_operations(call, outcome.code);
         let mut stale = self.mark_pending_replay(rejected);
@@ -401,12 +401,10 @@ fn infer_operation_status(before: OperationStatus, call: &Call<'_>, code: CK_RV)
         (Class::Operation(kinds, _), CKR_USER_NOT_LOGGED_IN) => {
             OperationStatus { replaceable: before.replaceable | kinds & before.active, ..before }
         }
-        (Class::Operation(kinds, _), _) if kinds.count_ones() == 1 && kinds & MESSAGE_BASED_OPERATION_FLAGS == 0 => {
-            if call.function == Function::C_DigestKey {
-                before
-            } else {
-                before.restricted_to(!kinds)
-            }
+        (Class::Operation(kinds, _), _)
+            if kinds.count_ones() == 1 && kinds & MESSAGE_BASED_OPERATION_FLAGS == 0 =>
+        {
+            if call.function == Function::C_DigestKey { before } else { before.restricted_to(!kinds) }
         }
         _ => before,
     }

@@ -276,7 +276,10 @@ mod tests {
         breaker.record_failure(0, Instant::now() - MAX_OUTAGE_WAIT, false);
         assert!(matches!(breaker.admit(), CircuitBreakerDecision::All));
         breaker.record_failure(1, Instant::now(), false);
-        assert!(matches!([breaker.admit(), breaker.admit()], [CircuitBreakerDecision::Probe(_), CircuitBreakerDecision::Only(0)]));
+        assert!(matches!(
+            [breaker.admit(), breaker.admit()],
+            [CircuitBreakerDecision::Probe(_), CircuitBreakerDecision::Only(0)]
+        ));
         breaker.record_probe(0b10, PROBE_TIMEOUT, false);
         assert!(matches!(breaker.admit(), CircuitBreakerDecision::Only(0b10)));
         breaker.record_failure(1, Instant::now() - MAX_OUTAGE_WAIT, false);
@@ -290,7 +293,10 @@ mod tests {
         let breaker = breaker("idle");
         (0..2).for_each(|host| breaker.record_failure(host, Instant::now() - MAX_OUTAGE_WAIT, false));
         breaker.with_outage(|outage| outage.next_probe -= MAX_OUTAGE_WAIT);
-        assert!(matches!([breaker.admit(), breaker.admit()], [CircuitBreakerDecision::Probe(_), CircuitBreakerDecision::Probe(_)]));
+        assert!(matches!(
+            [breaker.admit(), breaker.admit()],
+            [CircuitBreakerDecision::Probe(_), CircuitBreakerDecision::Probe(_)]
+        ));
         breaker.record_probe(0, PROBE_TIMEOUT, false);
         assert!(matches!(breaker.admit(), CircuitBreakerDecision::Only(0)));
     }

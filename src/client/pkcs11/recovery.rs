@@ -47,7 +47,8 @@ pub(crate) fn build_request(function: Function, words: Vec<u64>, output_length: 
 /// Builds a request that the client sends on its own behalf. `words` are the C arguments as integers. The request
 /// carries `input` at the placeholder address [`PLACEHOLDER_BUFFER_ADDRESS`].
 pub(crate) fn build_request_with_input(function: Function, words: Vec<u64>, input: &[u8]) -> Request<'_> {
-    let memory = MemoryRegion { address: PLACEHOLDER_BUFFER_ADDRESS, length: input.len(), content: Some(input) };
+    let memory =
+        MemoryRegion { address: PLACEHOLDER_BUFFER_ADDRESS, length: input.len(), content: Some(input) };
     Request::new(function.name(), words, vec![memory])
 }
 

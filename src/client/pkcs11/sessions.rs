@@ -122,7 +122,10 @@ impl Session {
     fn is_reusable(&self) -> bool {
         let has_stale_operations = self.remotes.iter().any(|remote| remote.stale & !CKF_FIND_OBJECTS != 0);
         let is_in_call = Arc::strong_count(&self.calls) > 1;
-        self.operations.active_on_host() == 0 && !has_stale_operations && !self.has_unknown_objects && !is_in_call
+        self.operations.active_on_host() == 0
+            && !has_stale_operations
+            && !self.has_unknown_objects
+            && !is_in_call
     }
 }
 

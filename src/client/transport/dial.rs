@@ -1,8 +1,8 @@
 //! Connects to a slot's service, and authenticates the service before any PIN is sent to it.
 
+use crate::transport::dns_cache::{self, LookupUrgency};
 use crate::transport::health::{self, HealthMonitor};
 use crate::transport::identity::ClientIdentity;
-use crate::transport::dns_cache::{self, LookupUrgency};
 use crate::transport::stream::Stream;
 use crate::transport::tls::{self, PublicKey};
 use crate::transport::{polling, socket};

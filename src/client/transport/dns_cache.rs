@@ -66,7 +66,9 @@ pub(crate) struct DnsCacheEntry {
 impl DnsCacheEntry {
     fn is_lookup_due(&self, urgency: LookupUrgency) -> bool {
         self.host.parse::<SocketAddr>().is_err()
-            && self.last_lookup.is_none_or(|(ended, cost)| ended.elapsed() >= urgency.min_lookup_interval(cost))
+            && self
+                .last_lookup
+                .is_none_or(|(ended, cost)| ended.elapsed() >= urgency.min_lookup_interval(cost))
     }
 
     /// Stores the result of a DNS lookup, and returns whether it contains new addresses. New addresses are tried first,

@@ -4,8 +4,8 @@
 //! A call may take minutes, for example to generate an 8192-bit RSA key, but it blocks only its own connection. So when
 //! no data has arrived for a while, the client probes the service over a separate connection.
 
-use crate::transport::polling::{ConnectAttempt, wait_for_next_attempt};
 use crate::transport::dns_cache;
+use crate::transport::polling::{ConnectAttempt, wait_for_next_attempt};
 use crate::transport::socket::open;
 use crate::transport::stream::{NO_SIGPIPE, Stream};
 use rustix::event::PollFlags;

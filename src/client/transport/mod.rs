@@ -8,12 +8,12 @@
 //! | `receive_buffer` | the receive buffer |
 
 pub(crate) mod dial;
+pub mod dns_cache;
 pub mod enrolment;
 pub mod health;
 pub mod identity;
-pub mod receive_buffer;
 pub(crate) mod polling;
-pub mod dns_cache;
+pub mod receive_buffer;
 pub mod stream;
 pub mod tls;
 #[cfg(unix)]

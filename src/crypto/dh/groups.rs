@@ -87,5 +87,8 @@ pub fn is_known(number: &[u8]) -> bool {
 /// Returns all supported primes, shortest first. For each length, the RFC 7919 prime precedes the RFC 3526 prime.
 #[cfg(any(test, feature = "testing"))]
 pub fn all() -> Vec<Vec<u8>> {
-    PRIME_SIZES_AND_OFFSETS.iter().flat_map(|(bits, e, pi)| [prime(*bits, E, *e), prime(*bits, PI, *pi)]).collect()
+    PRIME_SIZES_AND_OFFSETS
+        .iter()
+        .flat_map(|(bits, e, pi)| [prime(*bits, E, *e), prime(*bits, PI, *pi)])
+        .collect()
 }

@@ -12,8 +12,10 @@ use strongroom_base::error::{Error, Result};
 
 /// The primality test for RSA primes: trial division, a Lucas test, and 8 Miller-Rabin rounds, which is more than FIPS
 /// 186-4 table C.3 requires.
-const RSA_PRIME_TEST_OPTIONS: FipsOptions = FipsOptions::with_mr_iterations(8).with_trial_division_test().with_lucas_test();
-const AUXILIARY_PRIME_TEST_OPTIONS: FipsOptions = FipsOptions::with_mr_iterations(64).with_trial_division_test();
+const RSA_PRIME_TEST_OPTIONS: FipsOptions =
+    FipsOptions::with_mr_iterations(8).with_trial_division_test().with_lucas_test();
+const AUXILIARY_PRIME_TEST_OPTIONS: FipsOptions =
+    FipsOptions::with_mr_iterations(64).with_trial_division_test();
 
 /// Returns the size in bits of the auxiliary primes for a modulus size (FIPS 186-5, table A.1).
 fn auxiliary_prime_bits(modulus_bits: u32) -> u32 {
@@ -64,7 +66,10 @@ struct Prime {
 impl Prime {
     fn new(bits: u32, exponent: &BoxedUint) -> Result<Self> {
         Self::with_factors(
-            [auxiliary_prime(auxiliary_prime_bits(2 * bits))?, auxiliary_prime(auxiliary_prime_bits(2 * bits))?],
+            [
+                auxiliary_prime(auxiliary_prime_bits(2 * bits))?,
+                auxiliary_prime(auxiliary_prime_bits(2 * bits))?,
+            ],
             bits,
             exponent,
         )
@@ -132,8 +137,10 @@ mod tests {
     fn p_minus_1_and_p_plus_1_have_large_factors() {
         let exponent = BoxedUint::from(65537u32).resize_unchecked(1024);
         let one = BoxedUint::one_with_precision(1024);
-        let factors =
-            [auxiliary_prime(auxiliary_prime_bits(2048)).unwrap(), auxiliary_prime(auxiliary_prime_bits(2048)).unwrap()];
+        let factors = [
+            auxiliary_prime(auxiliary_prime_bits(2048)).unwrap(),
+            auxiliary_prime(auxiliary_prime_bits(2048)).unwrap(),
+        ];
         let Prime { value, start } = Prime::with_factors(factors.clone(), 1024, &exponent).unwrap();
         assert!(value >= start && value.bit_width() == 1024);
         for (beside, factor) in [value.wrapping_sub(&one), value.wrapping_add(&one)].iter().zip(factors) {

@@ -160,16 +160,23 @@ fn subjects_are_compared_without_their_string_types() {
 fn malformed_or_repeated_extension_does_not_affect_the_others() {
     let ca = extension(BasicConstraints::OID, &[SEQUENCE, 7, BOOLEAN, 1, 0xff, INTEGER, 2, 1, 0]);
     let usage = extension(KeyUsage::OID, &[BIT_STRING, 3, 7, 0x04, 0x80]);
-    let certificate = certificate_with_extensions(&[&extension(SubjectAltName::OID, &[SEQUENCE, 9]), &ca, &usage]);
+    let certificate =
+        certificate_with_extensions(&[&extension(SubjectAltName::OID, &[SEQUENCE, 9]), &ca, &usage]);
     assert!(certificate.is_ca() && certificate.format_alternative_names().is_empty());
     assert!(certificate.decode_extension::<SubjectAltName>().is_err());
     assert!(certificate.has_key_usage(KeyUsages::KeyCertSign));
     assert!(certificate.has_key_usage(KeyUsages::DecipherOnly));
     assert!(!certificate.has_key_usage(KeyUsages::DigitalSignature));
-    assert!(certificate_with_extensions(&[&extension(BasicConstraints::OID, &[SEQUENCE, 3, BOOLEAN, 1, 1])]).is_ca());
+    assert!(
+        certificate_with_extensions(&[&extension(BasicConstraints::OID, &[SEQUENCE, 3, BOOLEAN, 1, 1])])
+            .is_ca()
+    );
     let repeated = certificate_with_extensions(&[&ca, &ca, &usage]);
     assert!(!repeated.is_ca() && repeated.has_key_usage(KeyUsages::KeyCertSign));
-    assert!(!certificate_with_extensions(&[&extension(BasicConstraints::OID, &[SEQUENCE, 3, BOOLEAN, 1, 0])]).is_ca());
+    assert!(
+        !certificate_with_extensions(&[&extension(BasicConstraints::OID, &[SEQUENCE, 3, BOOLEAN, 1, 0])])
+            .is_ca()
+    );
 }
 
 #[test]
@@ -185,7 +192,8 @@ fn alternative_names_of_every_kind_are_formatted() {
         (0x88, &[0x88, 0x37, 1], "RegisteredID(2.999.1)"),
     ];
     let encoded = names.map(|(tag, contents, _)| encode(tag, &[contents])).concat();
-    let certificate = certificate_with_extensions(&[&extension(SubjectAltName::OID, &encode(SEQUENCE, &[&encoded]))]);
+    let certificate =
+        certificate_with_extensions(&[&extension(SubjectAltName::OID, &encode(SEQUENCE, &[&encoded]))]);
     assert_eq!(certificate.format_alternative_names(), names.map(|(.., text)| text));
     assert_eq!(certificate.dns_names().collect::<Vec<_>>(), ["bücher.example"]);
 }
@@ -194,7 +202,10 @@ fn alternative_names_of_every_kind_are_formatted() {
 fn extended_key_usages_may_be_uuids() {
     let (uuid, short) = (encode(OID, &[&[0x69, 0x83], &[0xff; 17], &[0x7f]]), encode(OID, &[&[0x2a, 3]]));
     let usages = extension(ExtendedKeyUsage::OID, &encode(SEQUENCE, &[&uuid, &short, &uuid]));
-    assert_eq!(certificate_with_extensions(&[&usages]).extended_key_usages(), [&format!("2.25.{}", u128::MAX), "1.2.3"]);
+    assert_eq!(
+        certificate_with_extensions(&[&usages]).extended_key_usages(),
+        [&format!("2.25.{}", u128::MAX), "1.2.3"]
+    );
 }
 
 #[test]

@@ -40,6 +40,7 @@ pub mod prehashed;
 mod public;
 mod rsa;
 mod rsa_aes;
+pub mod rsa_weakness;
 #[cfg(any(test, feature = "testing"))]
 pub mod sample_params;
 mod secret;
@@ -50,7 +51,6 @@ pub mod strength;
 pub mod table;
 pub mod tls12;
 mod triple_des;
-pub mod rsa_weakness;
 mod xcbc;
 
 pub use key::Key;

@@ -399,7 +399,9 @@ impl Restrictions {
                 if is_permanent { rule.stricter.pick_stricter(recorded, &own) } else { recorded },
             );
         }
-        if self.is_superseded_version(object, id) || self.is_marked_retired(id) && !version::is_retired(object) {
+        if self.is_superseded_version(object, id)
+            || self.is_marked_retired(id) && !version::is_retired(object)
+        {
             *object = version::retire(object);
         }
     }

@@ -99,7 +99,9 @@ pub fn matches(object: &Object, template: &Template) -> bool {
     template.iter().all(|(kind, wanted)| {
         let Ok(value) = rows.read_borrowed(object, *kind) else { return false };
         match (value.bytes(), wanted.bytes()) {
-            (Some(value), Some(wanted)) => value == wanted || encodes_same_value(object, *kind, value, wanted),
+            (Some(value), Some(wanted)) => {
+                value == wanted || encodes_same_value(object, *kind, value, wanted)
+            }
             _ => *value == *wanted,
         }
     })

@@ -73,7 +73,12 @@ fn resolve_class_or_type(
     }
 }
 
-fn check_attribute_allowed_in_template(rule: &AttributeRule, value: &Value, origin: Origin, caller: CallerRole) -> Result<()> {
+fn check_attribute_allowed_in_template(
+    rule: &AttributeRule,
+    value: &Value,
+    origin: Origin,
+    caller: CallerRole,
+) -> Result<()> {
     if rule.has(rules::COMPUTED_BY_TOKEN) {
         return Err(Error::AttributeReadOnly);
     }
@@ -214,7 +219,8 @@ impl ObjectBuilder {
             if template[..position].iter().any(|(earlier, _)| earlier == kind) {
                 return Err(attribute_error_mapper(*kind)(Error::TemplateInconsistent));
             }
-            check_attribute_allowed_in_template(rule, value, origin, caller).map_err(attribute_error_mapper(*kind))?;
+            check_attribute_allowed_in_template(rule, value, origin, caller)
+                .map_err(attribute_error_mapper(*kind))?;
         }
         template.into_iter().for_each(|(kind, value)| object.set(kind, value));
         if matches!(class, CKO_SECRET_KEY | CKO_PRIVATE_KEY) {
@@ -293,7 +299,8 @@ impl ObjectBuilder {
             }
             self.object.set(kind, value);
         }
-        check_value::validate_or_compute_check_value(&mut self.object).map_err(attribute_error_mapper(CKA_CHECK_VALUE))?;
+        check_value::validate_or_compute_check_value(&mut self.object)
+            .map_err(attribute_error_mapper(CKA_CHECK_VALUE))?;
         set_default_key_id(&mut self.object);
         Ok(self.object)
     }

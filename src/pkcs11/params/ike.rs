@@ -33,7 +33,10 @@ fn optional_key(is_present: CK_BBOOL, handle: CK_OBJECT_HANDLE) -> Vec<BytesOrKe
 }
 
 /// Concatenates the IKE initiator's and responder's nonces or cookies. Fails if either is empty.
-unsafe fn concat_initiator_and_responder_values(one: (*mut u8, CK_ULONG), other: (*mut u8, CK_ULONG)) -> Result<Vec<u8>> {
+unsafe fn concat_initiator_and_responder_values(
+    one: (*mut u8, CK_ULONG),
+    other: (*mut u8, CK_ULONG),
+) -> Result<Vec<u8>> {
     // SAFETY: the caller guarantees that both pointers are valid for their lengths.
     let both = unsafe { [copy_bytes(one.0, one.1)?, copy_bytes(other.0, other.1)?] };
     if both.iter().any(Vec::is_empty) { Err(Error::MechanismParamInvalid) } else { Ok(both.concat()) }
@@ -61,15 +64,20 @@ pub(crate) unsafe fn read_ike_params(
                 Ike {
                     prf: ike_prf_from_mechanism(input.prfMechanism)?,
                     keys: optional_key(input.bRekey, input.hNewKey),
-                    data: concat_initiator_and_responder_values((input.pNi, input.ulNiLen), (input.pNr, input.ulNrLen))?,
+                    data: concat_initiator_and_responder_values(
+                        (input.pNi, input.ulNiLen),
+                        (input.pNr, input.ulNrLen),
+                    )?,
                     data_as_key,
                     default_template: prf_key_template(input.prfMechanism)?,
                 }
             }
             ParamShape::Ike1Prf => {
                 let input: CK_IKE1_PRF_DERIVE_PARAMS = read_struct(pointer, length)?;
-                let mut data =
-                    concat_initiator_and_responder_values((input.pCKYi, input.ulCKYiLen), (input.pCKYr, input.ulCKYrLen))?;
+                let mut data = concat_initiator_and_responder_values(
+                    (input.pCKYi, input.ulCKYiLen),
+                    (input.pCKYr, input.ulCKYrLen),
+                )?;
                 data.push(input.keyNumber);
                 let mut keys = optional_key(input.bHasPrevKey, input.hPrevKey);
                 keys.push(BytesOrKey::Key(input.hKeygxy));

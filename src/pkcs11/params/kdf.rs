@@ -1,6 +1,8 @@
 //! The parameters of key derivation: HKDF, SP 800-108, PBKDF2.
 
-use super::{to_usize_within_param_limit, copy_bytes, find_hash, hash_from_mechanism, prf_from_mechanism, read_struct};
+use super::{
+    copy_bytes, find_hash, hash_from_mechanism, prf_from_mechanism, read_struct, to_usize_within_param_limit,
+};
 use crate::attributes::{TemplatePurpose, read_template};
 use crate::memory::{bytes, read, read_if_mapped, write};
 use crate::remote::declare_output;

@@ -1,10 +1,10 @@
 //! The per-message parameters of AEAD mechanisms. They point to a nonce and a tag in the caller's memory, which are
 //! read before the operation and written after it.
 
-use super::{to_usize_within_param_limit, copy_bytes, read_chacha20_nonce, read_struct};
+use super::{copy_bytes, read_chacha20_nonce, read_struct, to_usize_within_param_limit};
 use crate::memory::{output_buffer, read};
 use crate::remote::{declare_in_out, declare_output};
-use crate::{trace_format, trace};
+use crate::{trace, trace_format};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::{self, Mechanism, MessageParams, MessageParamsType};

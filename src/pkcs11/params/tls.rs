@@ -1,6 +1,6 @@
 //! The parameters of TLS 1.2's mechanisms, and the results that a derivation writes into them.
 
-use super::{to_usize_within_param_limit, copy_bytes, hash_from_mechanism, read_struct};
+use super::{copy_bytes, hash_from_mechanism, read_struct, to_usize_within_param_limit};
 use crate::memory::{output_buffer, read, write};
 use crate::remote::{declare_in_out, declare_output};
 use cryptoki_sys::*;

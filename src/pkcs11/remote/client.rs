@@ -2,7 +2,7 @@
 //! service.
 
 use super::memory_recording::{self, RecordedRegion};
-use super::{Argument, response_validation, client_memory};
+use super::{Argument, client_memory, response_validation};
 use crate::{catch_to_rv, intercept_calls};
 use cryptoki_sys::*;
 use std::cell::RefCell;
@@ -197,8 +197,11 @@ fn call(
         role: one.role(),
     }));
     let words = arguments.iter().map(|argument| argument.word).collect();
-    let memory =
-        regions.iter().filter(|region| region.must_be_sent_to_service()).map(RecordedRegion::as_wire_region).collect();
+    let memory = regions
+        .iter()
+        .filter(|region| region.must_be_sent_to_service())
+        .map(RecordedRegion::as_wire_region)
+        .collect();
     let mut call = Call::new(function, Request::new(function.name(), words, memory), session);
     call.init = extract_init_arguments(function, arguments, &regions);
     // In PKCS#11, the names of handle arguments start with `h`.
@@ -209,8 +212,9 @@ fn call(
     // that an argument is invalid.
     call.argument_error = (!matches!(dry_run, CKR_OK | CKR_SESSION_HANDLE_INVALID | CKR_SLOT_ID_INVALID))
         .then(|| Error::of(dry_run));
-    let code = slot
-        .execute(&mut call, &mut |response| response_validation::copy_response_to_caller(function, response, &regions))?;
+    let code = slot.execute(&mut call, &mut |response| {
+        response_validation::copy_response_to_caller(function, response, &regions)
+    })?;
     if function == Function::C_GetTokenInfo && code == CKR_OK {
         let (all, can_write) = slot.session_counts();
         let info: *mut CK_TOKEN_INFO = with_exposed_provenance_mut(arguments[1].word as usize);

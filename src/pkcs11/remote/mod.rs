@@ -16,15 +16,15 @@
 
 mod by_name;
 mod client;
+mod client_memory;
 mod memory_recording;
 mod response_validation;
-mod client_memory;
 
 pub(crate) use client::{after_fork, before_fork, forward_if_remote, record_fork, slot_presence_flags};
 pub use client::{finalize, initialize, slots};
-pub(crate) use memory_recording::is_recording;
 pub(crate) use client_memory::is_serving_client;
 pub use client_memory::reply;
+pub(crate) use memory_recording::is_recording;
 
 use crate::calls_are_intercepted;
 use cryptoki_sys::{CK_BYTE, CK_NOTIFY, CK_ULONG};
@@ -83,9 +83,17 @@ pub(crate) fn declare_in_out<T>(pointer: *const T, length: usize) {
 /// space for `capacity` items of `size` bytes each. The client uses this to reject a response whose count exceeds the
 /// items actually sent. A `size` of 0 skips that comparison, for items that may stay unchanged.
 #[inline(always)]
-pub(crate) fn declare_output_count<T>(count: *const CK_ULONG, list: *const T, capacity: CK_ULONG, size: usize) {
+pub(crate) fn declare_output_count<T>(
+    count: *const CK_ULONG,
+    list: *const T,
+    capacity: CK_ULONG,
+    size: usize,
+) {
     if calls_are_intercepted() && !list.is_null() {
-        memory_recording::record_output_count_location(count as u64, OutputList { address: list as u64, capacity, size });
+        memory_recording::record_output_count_location(
+            count as u64,
+            OutputList { address: list as u64, capacity, size },
+        );
     }
 }
 

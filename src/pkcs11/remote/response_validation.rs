@@ -34,7 +34,8 @@ pub(crate) fn copy_response_to_caller(
             response.code != CKR_OK || writes_whole_range(response, region.address, region.length as u64)
         }
         RegionRole::Count(items) => {
-            !return_code_implies_outputs(function, response.code) || is_output_count_valid(response, region.address, items)
+            !return_code_implies_outputs(function, response.code)
+                || is_output_count_valid(response, region.address, items)
         }
         _ => true,
     };

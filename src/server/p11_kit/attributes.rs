@@ -171,7 +171,10 @@ fn build_attribute_pointing_to_storage(
 }
 
 /// Reads an attribute with its value.
-fn read_attribute_with_value(exchange: &mut Exchange<'_, '_, '_>, depth: usize) -> Result<(CK_ATTRIBUTE, AttributeStorage)> {
+fn read_attribute_with_value(
+    exchange: &mut Exchange<'_, '_, '_>,
+    depth: usize,
+) -> Result<(CK_ATTRIBUTE, AttributeStorage)> {
     let version = exchange.version;
     let request = &mut exchange.request;
     let kind = request.uint32()? as CK_ATTRIBUTE_TYPE;

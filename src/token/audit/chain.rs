@@ -227,7 +227,10 @@ impl ChainVerifier {
 }
 
 /// Checks an exported log, line by line, with the token's public key. Fails only if the file cannot be read.
-pub fn verify_exported_audit_log(mut export: impl BufRead, key: [u8; 32]) -> std::io::Result<AuditChainReport> {
+pub fn verify_exported_audit_log(
+    mut export: impl BufRead,
+    key: [u8; 32],
+) -> std::io::Result<AuditChainReport> {
     let mut chain = ChainVerifier::for_excerpt(key);
     let mut line = Vec::new();
     while {

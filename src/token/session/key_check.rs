@@ -165,7 +165,9 @@ impl Library {
         let outcome = revalidate_key(&session, &mut origin, last_entry, covered);
         let mut state = session.state()?;
         // Another thread may have ended the operation while the session lock was released.
-        let Some(operation) = state.operations.find_matching_active_operation(&origin) else { return Ok(state) };
+        let Some(operation) = state.operations.find_matching_active_operation(&origin) else {
+            return Ok(state);
+        };
         match outcome {
             Ok(Revalidation::Usable { key, recorded }) => {
                 operation.refresh_key(origin.generation, key, recorded)

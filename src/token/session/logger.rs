@@ -20,11 +20,11 @@ static LOGGER: Logger = Logger { sink: None, next: OnceLock::new() };
 
 impl Logger {
     fn last_logger(&self) -> &Logger {
-        let mut last_logger = self;
-        while let Some(next) = last_logger.next.get() {
-            last_logger = next;
+        let mut last = self;
+        while let Some(next) = last.next.get() {
+            last = next;
         }
-        last_logger
+        last
     }
 }
 

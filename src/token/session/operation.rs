@@ -273,7 +273,9 @@ impl Library {
         let mut state = self.lock_session_state(session)?;
         let flags =
             if flags & CKF_VERIFY != 0 { flags | VERIFY_SIGNATURE } else { flags & !VERIFY_SIGNATURE };
-        state.operations.end_operations_matching(|operation| flags & purpose_flag(operation.origin.purpose) != 0);
+        state
+            .operations
+            .end_operations_matching(|operation| flags & purpose_flag(operation.origin.purpose) != 0);
         if flags & CKF_FIND_OBJECTS != 0 {
             state.search = None;
         }
@@ -293,9 +295,9 @@ impl Library {
         session: u64,
         purpose: Purpose,
         ends: bool,
-        run_operation_step: impl FnOnce(&mut Operation) -> Result<Option<T>>,
+        step_fn: impl FnOnce(&mut Operation) -> Result<Option<T>>,
     ) -> Result<Option<T>> {
-        self.lock_state_and_check_key(session, purpose)?.operations.step(purpose, ends, run_operation_step)
+        self.lock_state_and_check_key(session, purpose)?.operations.step(purpose, ends, step_fn)
     }
 
     /// Implements the single-part functions C_Encrypt, C_Decrypt, C_Digest, C_Sign, C_SignRecover and C_VerifyRecover.

@@ -352,7 +352,10 @@ impl SessionOperations {
 
     /// Returns the active operation that has the kind, mechanism and key in `origin`, or `None` if there is no such
     /// operation.
-    pub(crate) fn find_matching_active_operation(&mut self, origin: &OperationOrigin) -> Option<&mut Operation> {
+    pub(crate) fn find_matching_active_operation(
+        &mut self,
+        origin: &OperationOrigin,
+    ) -> Option<&mut Operation> {
         let same =
             |now: &OperationOrigin| std::ptr::eq(now.mechanism, origin.mechanism) && now.key == origin.key;
         self.operation_for(origin.purpose)
@@ -462,7 +465,9 @@ impl SessionOperations {
     /// Caches a key that was just looked up. Finished operations that were kept for reuse with the previous key are
     /// dropped.
     pub(crate) fn cache_key(&mut self, origin: &OperationOrigin, key: Arc<Key>) {
-        self.end_operations_matching(|operation| !operation.is_active() && operation.origin.key != NO_KEY_HANDLE);
+        self.end_operations_matching(|operation| {
+            !operation.is_active() && operation.origin.key != NO_KEY_HANDLE
+        });
         self.cached_key = Some(CachedKey { handle: origin.key, generation: origin.generation, key });
     }
 

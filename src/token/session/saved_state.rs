@@ -218,7 +218,7 @@ fn parse_saved_operations(body: &[u8]) -> Option<Vec<SavedOperation<'_>>> {
     let mut operations = Vec::new();
     while let [purpose_code, is_multi_part, audits_at_end, after @ ..] = rest {
         rest = after;
-        let (_, purpose) = SAVEABLE_PURPOSES.iter().find(|(read_u64, _)| read_u64 == purpose_code)?;
+        let (_, purpose) = SAVEABLE_PURPOSES.iter().find(|(code, _)| code == purpose_code)?;
         let (mechanism, key) = (read_u64(&mut rest)?, read_u64(&mut rest)?);
         let (parameter, state) = (read_length_prefixed(&mut rest)?, read_length_prefixed(&mut rest)?);
         operations.push(SavedOperation {

@@ -50,10 +50,9 @@ impl LogSink {
     pub(crate) fn has_same_destination(&self, other: &LogSink) -> bool {
         match (self, other) {
             (LogSink::StandardError, LogSink::StandardError) => true,
-            (
-                LogSink::File { path, file_id: has_same_destination, .. },
-                LogSink::File { path: other, file_id: other_id, .. },
-            ) => (path, has_same_destination) == (other, other_id),
+            (LogSink::File { path, file_id, .. }, LogSink::File { path: other, file_id: other_id, .. }) => {
+                (path, file_id) == (other, other_id)
+            }
             _ => false,
         }
     }

@@ -270,7 +270,9 @@ impl WriteTransaction<'_> {
     pub fn drop_old_epochs(&mut self) -> Result<Vec<u32>> {
         let mut ring = self.ring()?;
         let current_epoch = ring.current_epoch();
-        if !records_needing_reencryption(self.connection, ReencryptCursor::default(), current_epoch, 1)?.is_empty() {
+        if !records_needing_reencryption(self.connection, ReencryptCursor::default(), current_epoch, 1)?
+            .is_empty()
+        {
             return Ok(Vec::new());
         }
         let dropped = ring.epochs.keys().copied().filter(|number| *number != current_epoch).collect();

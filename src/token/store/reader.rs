@@ -154,7 +154,11 @@ impl Reader {
         }
     }
 
-    pub(crate) fn with_metadata_snapshot(path: &Path, connection: Connection, files: TokenFilesSnapshot) -> Reader {
+    pub(crate) fn with_metadata_snapshot(
+        path: &Path,
+        connection: Connection,
+        files: TokenFilesSnapshot,
+    ) -> Reader {
         Reader { connection, path: path.to_owned(), detection: ChangeDetection::FileMetadata(files) }
     }
 

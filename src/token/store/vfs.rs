@@ -21,7 +21,9 @@ mod wal_hooks;
 #[cfg(test)]
 pub(crate) mod work_counter;
 
-pub(crate) use descriptors::{revoke_all_if_any_closed as check_descriptors, is_revoked, revoke_all as revoke_descriptors};
+pub(crate) use descriptors::{
+    is_revoked, revoke_all as revoke_descriptors, revoke_all_if_any_closed as check_descriptors,
+};
 pub(crate) use marker_locks::is_used_by_others;
 pub(crate) use shared_wal::{find_unlinked_wal, is_only_user_of_unlinked_wal};
 pub(crate) use wal_hooks::last_wal_conflict;

@@ -20,7 +20,8 @@ pub fn fault_injection_env(
     step: usize,
 ) -> Vec<(String, String)> {
     let library = hosts.directory().join("steps.so");
-    let library = if library.exists() { library } else { steps::build_fault_injection_library(hosts.directory()) };
+    let library =
+        if library.exists() { library } else { steps::build_fault_injection_library(hosts.directory()) };
     let directory = hosts.file(host).parent().expect("the parent directory").to_owned();
     let full = hosts.directory().join("full").to_str().expect("path").to_owned();
     let mut environment = steps::environment(&library, &directory, mode, step);

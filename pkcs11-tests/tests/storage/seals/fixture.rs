@@ -97,9 +97,9 @@ impl SealFixture {
     pub fn list_seal_states(&self, config: &Path) -> Vec<(u64, String)> {
         let text = stdout_of_success(&self.command(config, &["seal", "status", "--json"]).run());
         let result: serde_json::Value = serde_json::from_str(&text).expect("JSON");
-        let list_seal_states = result["data"]["seals"].as_array().expect("an array");
+        let seal_states = result["data"]["seals"].as_array().expect("an array");
         let text = |value: &serde_json::Value| value.as_str().expect("text").to_owned();
-        list_seal_states
+        seal_states
             .iter()
             .map(|seal| (seal["number"].as_u64().expect("a number"), text(&seal["state"])))
             .collect()

@@ -58,7 +58,8 @@ pub fn run_shake_vector(vector: &Vector) -> bool {
 }
 
 pub fn run_hmac_vector(vector: &Vector) -> bool {
-    let (hash, key) = (hash_for_vector(vector), secret_key_template(CKK_GENERIC_SECRET, &vector.bytes("Key")));
+    let (hash, key) =
+        (hash_for_vector(vector), secret_key_template(CKK_GENERIC_SECRET, &vector.bytes("Key")));
     let mechanisms =
         [(parameterless_mechanism(hash.hmac), usize::MAX), (with(hash.hmac_general, 5 as CK_ULONG), 5)];
     check_macs(vector, &key, mechanisms, &vector.bytes("Msg"), &vector.bytes("MAC"))

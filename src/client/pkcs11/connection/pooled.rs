@@ -1,8 +1,8 @@
 //! One connection in the client's connection pool. It sends requests to a service, and reads the responses.
 
 use crate::protocol::{CHANGE_NOTICE, MAX_WRITE_TOKEN_LENGTH};
-use crate::transport::receive_buffer::ReceiveBuffer;
 use crate::transport::polling::wait_until_ready;
+use crate::transport::receive_buffer::ReceiveBuffer;
 use crate::transport::stream::Stream;
 use rustix::event::PollFlags;
 use rustix::io::Errno;

@@ -156,8 +156,11 @@ pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Problem> {
         .joined
         .match_indices('/')
         .filter_map(|(start, _)| Some((start, words.slot_and_secret_at(start)?)));
-    let mut lines: Vec<EnrolmentLine> =
-        tails.filter_map(|(start, tail)| choose_invitation_candidate(words.parse_invitation_candidates(start, tail))).collect();
+    let mut lines: Vec<EnrolmentLine> = tails
+        .filter_map(|(start, tail)| {
+            choose_invitation_candidate(words.parse_invitation_candidates(start, tail))
+        })
+        .collect();
     let Some(last) = lines.pop() else {
         if parse_host_keys(text).is_ok() {
             return Err(Problem::usage("This line is a list of host keys from `strongroom serve host-key`, not an enrolment invitation.")

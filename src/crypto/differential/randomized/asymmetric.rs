@@ -61,7 +61,8 @@ pub(crate) fn ed25519(rng: &mut InputGenerator) {
     let ours = aws_lc::ed25519::PrivateKey::new(&seed).unwrap();
     let theirs = portable::ed25519::PrivateKey::new(&seed).unwrap();
     assert_eq!(ours.public(), theirs.public());
-    let scheme = if rng.next_below(2) == 0 { EdScheme::Pure } else { EdScheme::Prehash(rng.bytes_up_to(255)) };
+    let scheme =
+        if rng.next_below(2) == 0 { EdScheme::Pure } else { EdScheme::Prehash(rng.bytes_up_to(255)) };
     let (mut first, mut second) = ([0; 64], [0; 64]);
     ours.sign_as(&scheme, &message, &mut first).unwrap();
     theirs.sign_as(&scheme, &message, &mut second).unwrap();

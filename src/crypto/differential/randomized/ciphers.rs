@@ -37,7 +37,8 @@ pub(crate) fn aes_modes(rng: &mut InputGenerator) {
 
 pub(crate) fn aes_gcm(rng: &mut InputGenerator) {
     let (key, tag) = (rng.aes_key(), rng.choose(&[4, 8, 12, 13, 14, 15, 16]));
-    let iv = if rng.next_below(2) == 0 { rng.bytes(12) } else { [rng.bytes(1), rng.bytes_up_to(70)].concat() };
+    let iv =
+        if rng.next_below(2) == 0 { rng.bytes(12) } else { [rng.bytes(1), rng.bytes_up_to(70)].concat() };
     let (aad, plain) = (rng.bytes_up_to(100), rng.bytes_up_to(600));
     let ours = aws_lc::aes::GcmKey::new(&key).unwrap();
     let theirs = portable::aes::GcmKey::new(&key).unwrap();

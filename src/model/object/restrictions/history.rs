@@ -4,7 +4,7 @@
 //! numbers were used, and which versions were retired as compromised. Older releases preserve these CRDT entries but
 //! ignore them.
 
-use super::{RawId, Restrictions, StatementAuthor, RestrictionTarget, StricterValue, WILDCARD_ID};
+use super::{RawId, RestrictionTarget, Restrictions, StatementAuthor, StricterValue, WILDCARD_ID};
 use crate::object::attribute::{AttributeType, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED};
 
 /// The (attribute, user) pair under which rotation history is stored in the restrictions CRDT. The entry for all key
@@ -34,7 +34,8 @@ struct RotationHistory {
 impl Restrictions {
     fn history(&self) -> RotationHistory {
         let mut all = RotationHistory::default();
-        let subject = RestrictionTarget::for_all_versions(ROTATION_HISTORY_TARGET.0, ROTATION_HISTORY_TARGET.1);
+        let subject =
+            RestrictionTarget::for_all_versions(ROTATION_HISTORY_TARGET.0, ROTATION_HISTORY_TARGET.1);
         for statement in self.statements.iter().filter(|one| one.subject == subject) {
             let fields = [&mut all.compromised_below, &mut all.last_accounted_rotation, &mut all.highest];
             for (field, bytes) in fields.into_iter().zip(statement.value.as_chunks().0) {
@@ -60,7 +61,8 @@ impl Restrictions {
         history: RotationHistory,
     ) {
         self.set_active_record(writer, active.number, active.id, ended);
-        let subject = RestrictionTarget::for_all_versions(ROTATION_HISTORY_TARGET.0, ROTATION_HISTORY_TARGET.1);
+        let subject =
+            RestrictionTarget::for_all_versions(ROTATION_HISTORY_TARGET.0, ROTATION_HISTORY_TARGET.1);
         self.statements.retain(|one| one.subject != subject);
         let value = [history.compromised_below, ended, history.highest.max(active.number)];
         self.add_statement(writer, subject, value.map(u64::to_be_bytes).as_flattened(), Vec::new());
@@ -117,14 +119,19 @@ impl Restrictions {
     /// Returns whether a version is explicitly marked as retired. Such a version may have a higher number than the
     /// active version.
     pub fn is_marked_retired(&self, version: RawId) -> bool {
-        let subject = RestrictionTarget { kind: ROTATION_HISTORY_TARGET.0, user: ROTATION_HISTORY_TARGET.1, version };
+        let subject =
+            RestrictionTarget { kind: ROTATION_HISTORY_TARGET.0, user: ROTATION_HISTORY_TARGET.1, version };
         let values = self.statements.iter().filter(|one| one.subject == subject).map(|one| &one.value[..]);
         values.reduce(|one, other| StricterValue::Greater.pick_stricter(one, other)) == Some(&[1])
     }
 
     pub fn mark_retired(&mut self, writer: StatementAuthor, version: RawId, retired: bool) {
         if self.is_marked_retired(version) != retired {
-            let subject = RestrictionTarget { kind: ROTATION_HISTORY_TARGET.0, user: ROTATION_HISTORY_TARGET.1, version };
+            let subject = RestrictionTarget {
+                kind: ROTATION_HISTORY_TARGET.0,
+                user: ROTATION_HISTORY_TARGET.1,
+                version,
+            };
             self.statements.retain(|one| one.subject != subject);
             self.add_statement(writer, subject, &[u8::from(retired)], Vec::new());
         }

@@ -6,7 +6,7 @@
 //! The token detects which release last wrote a key (`token/objects/restrictions.rs`).
 
 use super::{
-    RESTRICTION_RULES, RawId, RestrictionRule, Restrictions, RestrictionTarget, WILDCARD_ID, bytes,
+    RESTRICTION_RULES, RawId, RestrictionRule, RestrictionTarget, Restrictions, WILDCARD_ID, bytes,
     set_attribute_bytes,
 };
 use crate::object::{Object, Template, version};
@@ -51,7 +51,8 @@ impl Restrictions {
         id: RawId,
     ) -> impl Iterator<Item = &'static RestrictionRule> {
         // A retired version always keeps its own end date.
-        let rules = reversible_restriction_rules().filter(|rule| rule.kind != CKA_END_DATE || !version::is_retired(object));
+        let rules = reversible_restriction_rules()
+            .filter(|rule| rule.kind != CKA_END_DATE || !version::is_retired(object));
         rules.filter(move |rule| {
             let own = bytes(object, rule.kind);
             self.value(rule, id)

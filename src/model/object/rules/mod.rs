@@ -104,7 +104,11 @@ const fn flag(kind: AttributeType, default: bool, flags: u32) -> AttributeRule {
     rule(kind, Default::Flag(default), flags)
 }
 
-const fn rule_defaulting_to_attribute(kind: AttributeType, other: AttributeType, flags: u32) -> AttributeRule {
+const fn rule_defaulting_to_attribute(
+    kind: AttributeType,
+    other: AttributeType,
+    flags: u32,
+) -> AttributeRule {
     rule(kind, Default::Follows(other), flags)
 }
 

@@ -5,9 +5,9 @@
 
 use super::table::{RuleTable, tables};
 use super::{
-    AttributeRule, COMPUTED_BY_TOKEN, MAY_BE_SET_TO_EMPTY, MODIFIABLE, MODIFIABLE_ON_COPY, OFFICER_ONLY, REQUIRED_ON_CREATE,
-    REQUIRED_ON_GENERATE, SECRET_MATERIAL, SET_BY_MECHANISM, READ_ONLY_ONCE_FALSE, READ_ONLY_ONCE_TRUE, bytes, flag, number,
-    rule_defaulting_to_attribute, rule_defaulting_to_true_unless,
+    AttributeRule, COMPUTED_BY_TOKEN, MAY_BE_SET_TO_EMPTY, MODIFIABLE, MODIFIABLE_ON_COPY, OFFICER_ONLY,
+    READ_ONLY_ONCE_FALSE, READ_ONLY_ONCE_TRUE, REQUIRED_ON_CREATE, REQUIRED_ON_GENERATE, SECRET_MATERIAL,
+    SET_BY_MECHANISM, bytes, flag, number, rule_defaulting_to_attribute, rule_defaulting_to_true_unless,
 };
 use crate::object::AttributeType;
 use crate::object::attribute::{

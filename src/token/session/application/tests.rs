@@ -17,8 +17,8 @@ const USER_PIN: &[u8] = b"pw-user";
 /// Creates an `ApplicationHost` in a temporary directory, with an initialised token and one user.
 fn create_initialized_host() -> (tempfile::TempDir, ApplicationHost) {
     let directory = tempfile::tempdir().unwrap();
-    let create_initialized_host = ApplicationHost::new(vec![SlotConfig::for_test(directory.path())]).unwrap();
-    let initializer = initialized_application(&create_initialized_host);
+    let initialized_host = ApplicationHost::new(vec![SlotConfig::for_test(directory.path())]).unwrap();
+    let initializer = initialized_application(&initialized_host);
     let refused = initializer.run(|| Library::current().unwrap().init_token(0, OFFICER_PIN, "a client's"));
     assert_eq!(refused, Err(Error::ActionProhibited));
     initializer.mark_privileged();
@@ -30,7 +30,7 @@ fn create_initialized_host() -> (tempfile::TempDir, ApplicationHost) {
         library.init_pin(session, USER_PIN).unwrap();
     });
     drop(initializer);
-    (directory, create_initialized_host)
+    (directory, initialized_host)
 }
 
 fn initialized_application(host: &ApplicationHost) -> Application<'_> {

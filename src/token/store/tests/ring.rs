@@ -55,7 +55,10 @@ fn epoch_rotation_reencrypts_records_and_retires_old_secret() {
     // the rest.
     store.write(|change| change.reencrypt_batch(ReencryptCursor::default(), 2)).unwrap();
     let again = Store::open(&config).unwrap();
-    assert_eq!((again.records_needing_reencryption(), reencrypt_all(&again), again.records_needing_reencryption()), (Ok(3), 2, Ok(0)));
+    assert_eq!(
+        (again.records_needing_reencryption(), reencrypt_all(&again), again.records_needing_reencryption()),
+        (Ok(3), 2, Ok(0))
+    );
     assert_eq!(again.write(|change| change.drop_old_epochs()), Ok(vec![1]));
     again.refresh().unwrap();
     for store in [&store, &other, &again, &Store::open(&config).unwrap()] {

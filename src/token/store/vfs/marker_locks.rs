@@ -43,9 +43,9 @@ impl MarkerLock {
 
 /// FNV-1a folded to 32 bits. Must be stable, because different builds interpret each other's locks.
 fn fnv_hash(bytes: &[u8]) -> u32 {
-    let mix = |fnv_hash: u64, byte: &u8| (fnv_hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
-    let fnv_hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325, mix);
-    (fnv_hash ^ (fnv_hash >> 32)) as u32
+    let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3);
+    let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325, mix);
+    (hash ^ (hash >> 32)) as u32
 }
 
 /// Takes the byte-range lock on the token file that tells other processes which WAL and WAL index this process uses.

@@ -437,9 +437,8 @@ fn load_version_headers(
     scopes: &[Id],
     series: Id,
 ) -> Result<Vec<RecordHeader>> {
-    let mut load_version_headers = change.find(RecordKind::Object, scopes, &[series_term(series)])?;
+    let mut version_headers = change.find(RecordKind::Object, scopes, &[series_term(series)])?;
     // Ignore load errors, so that a damaged record can still be replaced from the backup.
-    load_version_headers
-        .extend(change.load(RecordKind::Object, series).ok().flatten().map(|first| first.header));
-    Ok(load_version_headers)
+    version_headers.extend(change.load(RecordKind::Object, series).ok().flatten().map(|first| first.header));
+    Ok(version_headers)
 }

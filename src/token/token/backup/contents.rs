@@ -160,14 +160,14 @@ pub(super) struct BackupReadState {
 }
 
 impl BackupReadState {
-    fn verify_row(&mut self, identity: &TokenIdentity, verify_row: &ExportedRow) -> Result<()> {
-        match verify_row {
+    fn verify_row(&mut self, identity: &TokenIdentity, row: &ExportedRow) -> Result<()> {
+        match row {
             ExportedRow::TokenIdentity(_) => {
                 Err(Error::EncryptedDataInvalid.because("the backup contains two tokens"))
             }
-            ExportedRow::Record(verify_row) => {
-                self.check.add_record_to_digest(verify_row)?;
-                self.tally_record(identity, verify_row)
+            ExportedRow::Record(row) => {
+                self.check.add_record_to_digest(row)?;
+                self.tally_record(identity, row)
             }
             ExportedRow::Line(sequence, body) => {
                 let line = self.check.verified_audit_line(*sequence, body)?;

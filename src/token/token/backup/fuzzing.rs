@@ -80,7 +80,9 @@ pub fn seeds(token: &Token, officer: Access<'_>, path: &Path) -> Vec<Vec<u8>> {
             (ExportedRow::TokenIdentity(identity), _) => verifier = ExportVerifier::new(&identity).ok(),
             (ExportedRow::Record(RecordRow { record, .. }), Some(verifier)) => {
                 let body = verifier.decrypt_body(&record).ok();
-                seeds.extend(body.map(|body| [&[INPUT_KIND_RECORD][..], &record.header.to_bytes(), &body].concat()));
+                seeds.extend(
+                    body.map(|body| [&[INPUT_KIND_RECORD][..], &record.header.to_bytes(), &body].concat()),
+                );
             }
             (ExportedRow::Line(sequence, body), Some(verifier)) => {
                 log.extend([verifier.verified_audit_line(sequence, &body).unwrap(), vec![b'\n']].concat());

@@ -112,12 +112,11 @@ pub(super) fn build_restore_audit_entry(
     header: &BackupHeader,
     forced: bool,
 ) -> PendingAuditEntry {
-    let build_restore_audit_entry =
+    let restore_audit_entry =
         PendingAuditEntry::of(Event::Restore).detail("what", what).detail("file", path.display());
-    let build_restore_audit_entry = build_restore_audit_entry
-        .detail("backup_sequence", header.sequence)
-        .detail("backup_hash", &header.hash);
-    if forced { build_restore_audit_entry.detail("forced", true) } else { build_restore_audit_entry }
+    let restore_audit_entry =
+        restore_audit_entry.detail("backup_sequence", header.sequence).detail("backup_hash", &header.hash);
+    if forced { restore_audit_entry.detail("forced", true) } else { restore_audit_entry }
 }
 
 impl Token {

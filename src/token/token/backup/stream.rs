@@ -23,10 +23,10 @@ pub(crate) const CHECKSUM_LENGTH: u64 = 32;
 const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 
 fn build_chunk_nonce(chunk_index: u64, last: bool) -> [u8; 12] {
-    let mut build_chunk_nonce = [0; 12];
-    build_chunk_nonce[3..11].copy_from_slice(&chunk_index.to_be_bytes());
-    build_chunk_nonce[11] = last.into();
-    build_chunk_nonce
+    let mut chunk_nonce = [0; 12];
+    chunk_nonce[3..11].copy_from_slice(&chunk_index.to_be_bytes());
+    chunk_nonce[11] = last.into();
+    chunk_nonce
 }
 
 /// The stream's key, derived from the backup key and the header's hash.

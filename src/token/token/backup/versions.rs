@@ -243,23 +243,23 @@ impl KeyRestore<'_> {
         change: &WriteTransaction<'_>,
         force: bool,
     ) -> Result<(BTreeSet<Id>, bool)> {
-        let (mut find_versions_to_restore, mut replaced) = (BTreeSet::new(), false);
+        let (mut versions_to_restore, mut replaced) = (BTreeSet::new(), false);
         for row in self.selected_rows() {
             let id = row.record.header.id;
             let exists = change.load(RecordKind::Object, id)?.is_some();
             if !exists || force && id == self.id {
-                find_versions_to_restore.insert(id);
+                versions_to_restore.insert(id);
                 replaced |= exists;
             }
         }
-        if find_versions_to_restore.is_empty() {
+        if versions_to_restore.is_empty() {
             return Err(build_prohibited_error(format_args!(
                 "object {} exists, and no version is missing: use --force to replace it with the one in the \
                  backup",
                 self.id
             )));
         }
-        Ok((find_versions_to_restore, replaced))
+        Ok((versions_to_restore, replaced))
     }
 
     /// Checks that the key's existing versions have the same owner as in the backup. Fails with `ActionProhibited`.

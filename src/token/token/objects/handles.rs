@@ -225,21 +225,21 @@ impl HandleTable {
 
     /// Returns a record's handle, assigning one if necessary.
     pub(crate) fn get_or_assign_handle(&mut self, id: Id) -> Handle {
-        if let Some(get_or_assign_handle) = self.by_id.get(&id) {
-            return *get_or_assign_handle;
+        if let Some(handle) = self.by_id.get(&id) {
+            return *handle;
         }
         let stable = match &self.scheme {
             HandleScheme::Stable(Some(key)) => {
                 let named = key.sha256(&[&id.0]).first_chunk().map_or(0, |first| u64::from_be_bytes(*first));
                 Some((named % STABLE_HANDLE_BIT) | STABLE_HANDLE_BIT)
-                    .filter(|get_or_assign_handle| !self.entries.contains_key(get_or_assign_handle))
+                    .filter(|handle| !self.entries.contains_key(handle))
             }
             _ => None,
         };
-        let get_or_assign_handle = stable.unwrap_or_else(|| self.next_sequential_handle());
-        self.by_id.insert(id, get_or_assign_handle);
-        self.entries.insert(get_or_assign_handle, HandleTarget::Token { id, open: None });
-        get_or_assign_handle
+        let handle = stable.unwrap_or_else(|| self.next_sequential_handle());
+        self.by_id.insert(id, handle);
+        self.entries.insert(handle, HandleTarget::Token { id, open: None });
+        handle
     }
 
     /// Appends the handles of these records to `handles`, which has capacity for them.

@@ -223,8 +223,8 @@ pub(crate) fn list_restricted_key_ids(records: &impl ReadRecords) -> Result<Vec<
 /// Returns all restrictions records in the file.
 pub(crate) fn load_restrictions_rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
     let headers = records.find(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])?;
-    let load_restrictions_rows = headers.into_iter().map(|header| records.full_record(header.id));
-    load_restrictions_rows.filter_map(Result::transpose).collect()
+    let restrictions_rows = headers.into_iter().map(|header| records.full_record(header.id));
+    restrictions_rows.filter_map(Result::transpose).collect()
 }
 
 /// Decrypts restrictions records of this token. Returns a map from the id of each key's first version to the key's

@@ -277,7 +277,8 @@ impl Token {
             // Also retire pending versions, and replaced versions that may still sign for a short grace period. Anyone
             // who could use the current version could use those too.
             let is_usable = |other: &DecryptedObject| {
-                !version::is_retired(other.key.object()) || version::is_retired_key_in_grace_period(other.key.object())
+                !version::is_retired(other.key.object())
+                    || version::is_retired_key_in_grace_period(other.key.object())
             };
             for other in family.into_iter().filter(|other| other.header.id != old_id && is_usable(other)) {
                 replaced.extend(self.unretired_public_keys(access, &other.key)?);
@@ -290,7 +291,9 @@ impl Token {
                 // For a secret key, the new version does not inherit `CKA_ID`, because the old version keeps it. See
                 // `version::retire_immediately`.
                 Activation::Immediate { .. } if key.class() == CKO_SECRET_KEY => {}
-                Activation::Immediate { .. } => version::copy_cka_id_from_replaced_key(&mut rotation.new, key.object()),
+                Activation::Immediate { .. } => {
+                    version::copy_cka_id_from_replaced_key(&mut rotation.new, key.object())
+                }
                 Activation::Pending => {
                     replaced.clear();
                     let mut label = rotation.new.bytes(CKA_LABEL).to_vec();

@@ -245,7 +245,8 @@ fn write_record(
     check_login_valid(change, login)?;
     let mut terms = search::index_terms_for_object(object);
     terms.extend(
-        restrictions::should_mark_key_as_reconciled(change, &header, object)?.then(restrictions::reconciled_marker_term),
+        restrictions::should_mark_key_as_reconciled(change, &header, object)?
+            .then(restrictions::reconciled_marker_term),
     );
     let id = header.id;
     header.set_strictness(compute_protection_level(object));
@@ -396,19 +397,19 @@ fn compute_owner_and_grantees(
     sharing_changes: &[SharingChange],
 ) -> (Id, BTreeSet<Id>) {
     let mut owner = if header.owner == Id::NONE { login.user } else { header.owner };
-    let mut compute_owner_and_grantees = before.clone();
+    let mut owner_and_grantees = before.clone();
     for change in sharing_changes {
         match change {
-            SharingChange::Share(user) => drop(compute_owner_and_grantees.insert(*user)),
-            SharingChange::Unshare(user) => drop(compute_owner_and_grantees.remove(user)),
-            SharingChange::ShareWith(users) => compute_owner_and_grantees = users.iter().copied().collect(),
+            SharingChange::Share(user) => drop(owner_and_grantees.insert(*user)),
+            SharingChange::Unshare(user) => drop(owner_and_grantees.remove(user)),
+            SharingChange::ShareWith(users) => owner_and_grantees = users.iter().copied().collect(),
             SharingChange::TransferTo(user) => {
-                compute_owner_and_grantees.remove(&owner);
+                owner_and_grantees.remove(&owner);
                 owner = *user;
             }
         }
     }
-    (owner, compute_owner_and_grantees)
+    (owner, owner_and_grantees)
 }
 
 /// Looks up the encryption public key of each user in `wanted`, who is to have access to an object. Fails with

@@ -36,20 +36,19 @@ impl Token {
         object: &Object,
     ) -> Result<Vec<DecryptedObject>> {
         let (series, class) = (version::series(object), (CKA_CLASS, Value::Ulong(object.class())));
-        let mut find_key_versions: Vec<DecryptedObject> = Vec::new();
+        let mut key_versions: Vec<DecryptedObject> = Vec::new();
         // The first version of a key only gets CKA_STRONGROOM_SERIES when it is rotated. A first version restored from
         // a backup may lack that attribute, so search by CKA_UNIQUE_ID as well.
         for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID] {
             for handle in self.find(access, &vec![(kind, Value::Bytes(series.clone())), class.clone()])? {
                 let found = self.resolve_handle(access, handle)?.0;
-                let known = |found: &DecryptedObject| {
-                    find_key_versions.iter().any(|one| one.header.id == found.header.id)
-                };
-                find_key_versions.extend(found.filter(|found| !known(found)));
+                let known =
+                    |found: &DecryptedObject| key_versions.iter().any(|one| one.header.id == found.header.id);
+                key_versions.extend(found.filter(|found| !known(found)));
             }
         }
-        find_key_versions.sort_by_key(|one| (version::number(one.key.object()), one.header.id));
-        Ok(find_key_versions)
+        key_versions.sort_by_key(|one| (version::number(one.key.object()), one.header.id));
+        Ok(key_versions)
     }
 
     /// The versions of a key that belong to the caller.
@@ -85,7 +84,9 @@ impl Token {
         access: Access<'_>,
         found: &DecryptedObject,
     ) -> Result<bool> {
-        if !version::is_rotatable_key(found.key.object()) || self.index.read().is_single_version(access.session) {
+        if !version::is_rotatable_key(found.key.object())
+            || self.index.read().is_single_version(access.session)
+        {
             return Ok(false);
         }
         let family = self.find_own_key_versions(access, found.key.object())?;

@@ -136,7 +136,8 @@ pub(crate) fn check_new_object(allowed: AllowedSwitches, object: &Object) -> Res
     }
     // Weak public keys are allowed, because old signatures must remain verifiable.
     let verifies_only = object.class() == CKO_PUBLIC_KEY && !object.flag(CKA_WRAP);
-    match rsa_weakness::find_rsa_key_weakness(object).filter(|_| !verifies_only && !allowed.has(AllowSwitch::WeakRsaKeys))
+    match rsa_weakness::find_rsa_key_weakness(object)
+        .filter(|_| !verifies_only && !allowed.has(AllowSwitch::WeakRsaKeys))
     {
         Some(reason) => {
             reject_with_switch_hint(AllowSwitch::WeakRsaKeys, Error::AttributeValueInvalid, reason)

@@ -189,8 +189,8 @@ const KDF_PASSES_FIELD: u64 = 4;
 const WRAPPED_KEYS_FIELD: u64 = 5;
 const ESCROWED_KEYS_FIELD: u64 = 6;
 
-fn to_bytes_value(to_bytes_value: &[u8]) -> Value {
-    Value::Bytes(to_bytes_value.to_vec())
+fn to_bytes_value(bytes_value: &[u8]) -> Value {
+    Value::Bytes(bytes_value.to_vec())
 }
 
 fn encode_list(of: impl Iterator<Item = Value>) -> Option<Value> {

@@ -79,9 +79,9 @@ pub(in crate::token) fn load_or_generate_identity(change: &mut WriteTransaction<
 
 fn load_identity_seed(records: &impl ReadRecords) -> Result<Option<Secret>> {
     let Some(sealed) = records.local_value(HOST_IDENTITY_ROW_NAME)? else { return Ok(None) };
-    let load_identity_seed =
+    let identity_seed =
         user_keys::unwrap(&records.derived_secret(WRAPPING_KEY_LABEL), &records.token_id().0, &sealed);
-    load_identity_seed
+    identity_seed
         .map(Some)
         .map_err(|_| Error::DeviceError.because("this host's identity key (appliance user, AU) was altered"))
 }

@@ -274,7 +274,8 @@ fn data_keys_are_rewrapped_for_users_with_different_keys() {
         let alice = log_in_user(&clones.original, "alice");
         let handle =
             clones.original.find(read_write_access(&alice), &label_template("by an officer")).unwrap()[0];
-        let id = clones.original.resolve_handle(read_write_access(&alice), handle).unwrap().0.unwrap().header.id;
+        let id =
+            clones.original.resolve_handle(read_write_access(&alice), handle).unwrap().0.unwrap().header.id;
         let keeps = policy == ResetPolicy::Keeps;
         let taken = if keeps { Ok(ImportOutcome::Imported) } else { Err(Error::ActionProhibited) };
         assert_eq!((clones.copy_object_as_officer(id), opens("by an officer")), (taken, [keeps; 2]));

@@ -15,7 +15,8 @@ fn change_password(token: &Token, name: &str, password: &[u8]) -> Arc<Login> {
 }
 
 fn object_ids_of_handles(token: &Token, login: &Arc<Login>, handles: &[u64]) -> Vec<Id> {
-    let id = |handle: &u64| token.resolve_handle(read_write_access(login), *handle).unwrap().0.unwrap().header.id;
+    let id =
+        |handle: &u64| token.resolve_handle(read_write_access(login), *handle).unwrap().0.unwrap().header.id;
     handles.iter().map(id).collect()
 }
 

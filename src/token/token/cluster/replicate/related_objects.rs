@@ -163,7 +163,8 @@ impl Token {
             let kind = version::pair_identifying_attribute(opened.key.key_type());
             (kind, Value::Bytes(opened.key.object().bytes(kind).to_vec()))
         });
-        let mut objects = self.find_and_decrypt_token_objects(access, CKO_PUBLIC_KEY, public_value.as_ref())?;
+        let mut objects =
+            self.find_and_decrypt_token_objects(access, CKO_PUBLIC_KEY, public_value.as_ref())?;
         objects.retain(|public_key| owner_of(public_key) == key.owner());
         objects.extend(self.find_and_decrypt_token_objects(access, CKO_CERTIFICATE, None)?);
         objects.retain(|object| key.has_public_key_of(&store, object.key.object()));
@@ -185,7 +186,9 @@ impl Token {
         let mut live = family.iter().filter(|header| !is_retired(header)).map(|header| header.id);
         let only_live = live.next().filter(|_| live.next().is_none());
         let Some(active) = active_version(&*store, series)?.or(only_live) else { return Ok(Vec::new()) };
-        let Some(active) = self.load_private_key_record(&store, access, active)? else { return Ok(Vec::new()) };
+        let Some(active) = self.load_private_key_record(&store, access, active)? else {
+            return Ok(Vec::new());
+        };
         let mut renamed = Vec::new();
         for header in family.iter().filter(|header| header.id != active.id()) {
             let Some(key) = self.load_private_key_record(&store, access, header.id)? else { continue };

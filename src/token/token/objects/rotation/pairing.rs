@@ -63,7 +63,8 @@ impl Token {
     ) -> Result<Vec<DecryptedObject>> {
         let mut template = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_TOKEN, Value::Bool(true))];
         template.extend(attribute.cloned());
-        let resolved = self.find(access, &template)?.into_iter().map(|handle| self.resolve_handle(access, handle));
+        let resolved =
+            self.find(access, &template)?.into_iter().map(|handle| self.resolve_handle(access, handle));
         resolved.filter_map(|result| result.map(|(found, _)| found).transpose()).collect()
     }
 
@@ -86,7 +87,8 @@ impl Token {
         }
         // The blind index has no public value for post-quantum keys, so compare their public key objects instead.
         if keys.is_empty() || extract_public_key_attribute(certificate).is_none() {
-            let public_keys = self.find_and_decrypt_token_objects(ANONYMOUS_ACCESS, CKO_PUBLIC_KEY, Some(name))?;
+            let public_keys =
+                self.find_and_decrypt_token_objects(ANONYMOUS_ACCESS, CKO_PUBLIC_KEY, Some(name))?;
             let is_certified = |key: &DecryptedObject| is_same_key(certificate, key.key.object());
             return Ok(!public_keys.is_empty() && !public_keys.iter().any(is_certified));
         }

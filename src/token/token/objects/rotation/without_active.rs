@@ -119,13 +119,16 @@ impl Token {
             )
         } else {
             let public_keys = self.find_public_keys(access, &newest.key)?;
-            let mut public = public_keys.first().map(|object| build_template_from_retired_key(object.key.object()));
+            let mut public =
+                public_keys.first().map(|object| build_template_from_retired_key(object.key.object()));
             public.iter_mut().for_each(|public| adopt_key_names(public, &family));
             infer_usages(&mut key, public.as_mut());
             let orphans = self.find_orphaned_public_objects(access, &key, public.as_ref())?;
             let (mut public, mut private) =
                 generate_next_key_pair(self.relaxed_rules(), (public.as_ref(), &key), login)?;
-            [&mut public, &mut private].into_iter().for_each(|object| version::copy_cka_id_from_replaced_key(object, &key));
+            [&mut public, &mut private]
+                .into_iter()
+                .for_each(|object| version::copy_cka_id_from_replaced_key(object, &key));
             (vec![ObjectRotation::new(Some(newest), private)?, ObjectRotation::new(None, public)?], orphans)
         };
         for rotation in &mut rotations {

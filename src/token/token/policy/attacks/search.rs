@@ -49,13 +49,13 @@ fn run_attack_search(
     brute_force_bits: u64,
     trusted: TrustedKeyUsage,
 ) -> (AttackSearch, Option<String>) {
-    let mut run_attack_search = AttackSearch::new(shapes, brute_force_bits, trusted);
+    let mut search_state = AttackSearch::new(shapes, brute_force_bits, trusted);
     loop {
-        let more = run_attack_search.run_round();
-        let compromised = run_attack_search.compromised_values();
+        let more = search_state.run_round();
+        let compromised = search_state.compromised_values();
         if !compromised.is_empty() || !more {
-            let attack_trace = trace::render_shortest_attack(&run_attack_search, &compromised);
-            return (run_attack_search, attack_trace);
+            let attack_trace = trace::render_shortest_attack(&search_state, &compromised);
+            return (search_state, attack_trace);
         }
     }
 }

@@ -39,7 +39,7 @@ fn differing_defaults(
 /// Builds the rows of the documentation table that compares attribute defaults. Each row is (object kinds, attribute
 /// names, the default in the emulated product). Object kinds and attributes with the same default share a row.
 fn build_table_rows(token: Defaults) -> Vec<(Vec<String>, String, bool)> {
-    let mut build_table_rows: Vec<(Vec<String>, String, bool)> = Vec::new();
+    let mut table_rows: Vec<(Vec<String>, String, bool)> = Vec::new();
     for (name, class, key_type) in OBJECT_KINDS {
         let of = |generated| differing_defaults(token, (*class, *key_type), generated);
         let (generated, otherwise) = (of(true), of(false));
@@ -59,18 +59,15 @@ fn build_table_rows(token: Defaults) -> Vec<(Vec<String>, String, bool)> {
                     .map(|(kind, _)| format!("`{}`", attribute_label(*kind)))
                     .collect::<Vec<_>>()
                     .join(", ");
-                match build_table_rows
-                    .iter_mut()
-                    .find(|(_, same, emulated)| *same == kinds && *emulated == value)
-                {
+                match table_rows.iter_mut().find(|(_, same, emulated)| *same == kinds && *emulated == value) {
                     _ if kinds.is_empty() => {}
                     Some((names, ..)) => names.push(name.clone()),
-                    None => build_table_rows.push((vec![name.clone()], kinds, value)),
+                    None => table_rows.push((vec![name.clone()], kinds, value)),
                 }
             }
         }
     }
-    build_table_rows
+    table_rows
 }
 
 fn render_defaults_table(token: Defaults) -> String {

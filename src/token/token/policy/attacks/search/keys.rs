@@ -340,9 +340,9 @@ impl AttributeSetTable {
     fn create_attacker_key(&mut self) -> Arc<Key> {
         let open = [(CKA_SENSITIVE, false), (CKA_EXTRACTABLE, true), (CKA_DERIVE, true)];
         let open = open.map(|(kind, flag)| (kind, Value::Bool(flag))).into();
-        let create_attacker_key =
+        let attacker_key =
             self.create_shape(Generic, Origin::Created, open).expect("a key of the attacker's own");
-        Arc::clone(&self.all[create_attacker_key].key)
+        Arc::clone(&self.all[attacker_key].key)
     }
 
     fn run_cached_query(&mut self, query: ShapeQuery) -> Rc<ShapeSet> {
@@ -392,15 +392,15 @@ impl AttributeSetTable {
         derivation: Derivation,
         to: usize,
     ) -> Option<&DerivationCall> {
-        let derives = |find_derivation_call: usize| {
-            let answer = self.memo.get(ShapeQuery::Derive(from, derivation, find_derivation_call));
+        let derives = |derivation_call: usize| {
+            let answer = self.memo.get(ShapeQuery::Derive(from, derivation, derivation_call));
             answer.is_some_and(|shapes| shapes.contains(to))
         };
         self.calls[&derivation]
             .iter()
             .enumerate()
-            .find(|(find_derivation_call, _)| derives(*find_derivation_call))
-            .map(|(_, find_derivation_call)| find_derivation_call)
+            .find(|(derivation_call, _)| derives(*derivation_call))
+            .map(|(_, derivation_call)| derivation_call)
     }
 
     fn evaluate_change(&mut self, shape_index: usize) -> ShapeSet {
