@@ -180,7 +180,7 @@ fn input_too_long_for_the_mechanism_gets_a_clear_error() {
         let output = String::from_utf8_lossy(&ran.stderr).into_owned();
         assert_eq!(ran.status.success(), fits, "{output}");
         assert!(
-            fits || output.contains("AES-CCM with a nonce of 12 bytes takes up to 16777215 bytes"),
+            fits || output.contains("AES-CCM with a nonce of 12 bytes is limited to 16777215 bytes"),
             "{output}"
         );
     }
