@@ -11,10 +11,7 @@ use super::replica;
 use super::{BodyKey, ChangeSet, Id, IndexTerm, Record, RecordHeader, RecordKind, RecordRow, select_record};
 use rusqlite::{Connection, OptionalExtension, TransactionBehavior, params};
 use std::collections::{BTreeMap, HashSet};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result};
-use strongroom_base::lock::locked;
 use strongroom_crypto::Secret;
 
 /// The minimum number of entries kept in the table of recent record changes, which other processes read to update their
@@ -27,37 +24,6 @@ const CHANGE_LOG_PRUNE_BATCH: i64 = 1_000;
 /// The size of the range of version numbers that a record uses under one owner. When the owner changes, the version
 /// jumps to the next range, so that the new owner's writes win replication conflicts.
 const VERSIONS_PER_OWNER: u64 = 1 << 32;
-
-/// Tracks when cached account data becomes invalid. It holds the token file's last seen integrity hash (the state
-/// digest root), and a counter that changes whenever account records may have changed.
-#[derive(Default)]
-pub(crate) struct AccountGeneration(Mutex<(DigestSum, u64)>);
-
-/// Returns a new, unique value for the counter that invalidates cached account data. The counter is process-wide,
-/// because a login can outlive the `Store` that created it.
-fn next_generation() -> u64 {
-    static LAST: AtomicU64 = AtomicU64::new(0);
-    LAST.fetch_add(1, Ordering::Relaxed) + 1
-}
-
-impl AccountGeneration {
-    /// Returns the counter that invalidates cached account data. `root` is the token file's current integrity hash. If
-    /// it differs from the last one seen, another process has written to the file, and the counter advances.
-    fn for_root(&self, root: DigestSum) -> u64 {
-        let mut last = locked(&self.0);
-        if last.1 == 0 || last.0 != root {
-            *last = (root, next_generation());
-        }
-        last.1
-    }
-
-    /// Records the token file's integrity hash (`root`) after a write by this process. The account cache counter
-    /// advances only if the write `changed` an account.
-    fn record_write(&self, root: DigestSum, changed: bool) {
-        let mut last = locked(&self.0);
-        *last = (root, if changed { next_generation() } else { last.1 });
-    }
-}
 
 /// An open write transaction.
 pub struct WriteTransaction<'a> {

@@ -5,7 +5,7 @@
 //! repeats. The associated data is the token id and all header fields; for an audit line, it is the token id, "audit"
 //! and the sequence number (u64 LE). A private object restored by an officer is encrypted twice: see `restored.rs`.
 
-use super::change::AccountGeneration;
+use super::account_generation::AccountGeneration;
 use super::key_ring::{CachedRing, KeyRing};
 use super::{BodyKey, Id, IndexTerm, Record, RecordHeader, restored};
 use strongroom_base::error::{Error, Result};

@@ -10,6 +10,7 @@
 //!
 //! docs/file-format.md describes the format, and `format.rs` defines its version.
 
+mod account_generation;
 mod audit_table;
 mod bulk_read;
 mod busy;
