@@ -233,7 +233,7 @@ fn small_rsa_exponents_require_weak_rsa_keys_option() {
         let file = format!("{name}.pem");
         vault.configure("");
         let output = vault.expect_failure(1, &["key", "import", &file]);
-        assert!(output.contains(&format!("{file}: Its RSA key is weak")), "{output}");
+        assert!(output.contains(&format!("{file}: The RSA key is weak")), "{output}");
         assert!(output.contains("set `weak_rsa_keys = true`"), "{output}");
         vault.configure("allow = { weak_rsa_keys = true }");
         vault.checked_output(&["key", "import", &file]);

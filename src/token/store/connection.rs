@@ -21,7 +21,7 @@ use strongroom_base::lock::{Rank, RwLock};
 pub(crate) static FORK_LOCK: RwLock<()> = RwLock::new(Rank::StoreGate, ());
 
 /// The SQLite busy handler, which sleeps briefly while another process holds the write lock. It gives up by returning
-/// `false` after ten seconds, or after one second inside [`busy::with_short_timeout`].
+/// `false` after ten seconds, or after one second inside [`busy::with_short_busy_timeout`].
 ///
 /// SQLite's default handler backs off to only ten polls per second, so a process that writes continuously could starve
 /// it.

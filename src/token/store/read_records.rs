@@ -110,7 +110,7 @@ pub trait ReadRecords: RecordSource {
         })
     }
 
-    /// Reads a value stored with [`WriteTransaction::set_local_value`](super::WriteTransaction::set_local).
+    /// Reads a value stored with [`WriteTransaction::set_local_value`](super::WriteTransaction::set_local_value).
     fn local_value(&self, name: &str) -> Result<Option<Vec<u8>>> {
         self.with_connection(|connection| read_meta(connection, name))
     }
