@@ -63,7 +63,7 @@ mod order {
     #[derive(Debug)]
     pub(crate) struct Held;
     #[inline(always)]
-    pub fn take(_: super::Rank) -> Held {
+    pub(crate) fn take(_: super::Rank) -> Held {
         Held
     }
 }

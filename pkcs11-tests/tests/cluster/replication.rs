@@ -224,7 +224,7 @@ fn tampered_etcd_values_are_rejected_and_repaired() {
     hosts.etcd.put(&one, &altered);
     poll_until_some("A refuses it", || (hosts.status(A)["refused"].as_u64() > Some(refused)).then_some(()));
     let output = hosts.status(A)["last_error"].to_string();
-    assert!(output.contains("was refused: the value was altered"), "{output}");
+    assert!(output.contains("was refused: the value cannot be decrypted: it was altered"), "{output}");
     let right = || (hosts.etcd.get(&one) != altered).then_some(());
     poll_until_some("the right one is back", right);
     // Also overwrite the etcd entry with another record's value, replay an older value, delete an entry, and add junk
