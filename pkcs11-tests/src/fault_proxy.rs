@@ -1,20 +1,27 @@
-//! Fault-injecting TCP proxies, whose connections tests can cut, block in one direction or slow down. They sit between
-//! a host and etcd, and between etcd members. They also count the forwarded chunks (the data of one read each), and can
-//! kill a process just before a chosen chunk.
+//! Fault-injecting proxies, whose connections tests can cut, block in one direction or slow down. They sit between
+//! a host and etcd, between etcd members, and, as a [`Relay`](crate::relay::Relay), between a client and a service. They
+//! also count round trips and the forwarded chunks (the data of one read each), and can kill a process just before a
+//! chosen chunk.
 
-use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
+mod socket;
+mod traffic;
+
+pub(crate) use socket::Socket;
+pub use traffic::Traffic;
+
+use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
+use traffic::{ConnectionMeter, Flight};
 
 /// The direction in which data flows through a proxy.
 #[derive(Clone, Copy, Debug)]
 pub enum Direction {
-    /// Requests, to etcd.
+    /// From the client to the server.
     Request,
-    /// Responses, from etcd.
+    /// From the server to the client.
     Response,
 }
 
@@ -29,10 +36,11 @@ pub struct FaultProxies {
 pub struct FaultyLink {
     cut: AtomicBool,
     held: [AtomicBool; 2],
-    delay_ms: AtomicU64,
+    delay_micros: AtomicU64,
     /// The bandwidth limit for each direction, in bytes per second, or 0 for no limit.
     bytes_per_second: AtomicUsize,
-    open: Mutex<Vec<TcpStream>>,
+    open: Mutex<Vec<Weak<Connection>>>,
+    traffic: Arc<Mutex<Traffic>>,
     trigger: Arc<KillTrigger>,
 }
 
@@ -109,8 +117,9 @@ impl FaultyLink {
     }
 
     fn close_connections(&self) {
-        for end in self.open.lock().expect("list").drain(..) {
-            let _ = end.shutdown(Shutdown::Both);
+        for connection in self.open.lock().expect("list").drain(..).filter_map(|open| open.upgrade()) {
+            connection.client.shut_down();
+            connection.server.shut_down();
         }
     }
 
@@ -121,7 +130,16 @@ impl FaultyLink {
 
     /// Delays all forwarded data by `delay`, in each direction.
     pub fn add_latency(&self, delay: Duration) {
-        self.delay_ms.store(delay.as_millis() as u64, Ordering::Release);
+        self.delay_micros.store(delay.as_micros() as u64, Ordering::Release);
+    }
+
+    fn delay(&self) -> Duration {
+        Duration::from_micros(self.delay_micros.load(Ordering::Acquire))
+    }
+
+    /// Returns the totals since the link was created.
+    pub fn traffic(&self) -> Traffic {
+        *self.traffic.lock().expect("lock the totals")
     }
 
     /// Limits each direction of each connection to `bytes` per second.
@@ -139,59 +157,93 @@ impl FaultyLink {
 
     /// Forwards a client's connection to a local port, unless the link is cut.
     pub fn forward_connection(self: &Arc<Self>, client: TcpStream, port: u16) {
+        self.forward(Socket::Tcp(client), || TcpStream::connect(("127.0.0.1", port)).map(Socket::Tcp), false);
+    }
+
+    /// Forwards a client's connection to the server that `connect` reaches, unless the link is cut. The kernel completes
+    /// a handshake with the proxy at once, so `has_handshake` adds the round trip that it would take on a network.
+    pub(crate) fn forward(
+        self: &Arc<Self>,
+        client: Socket,
+        connect: impl FnOnce() -> std::io::Result<Socket>,
+        has_handshake: bool,
+    ) {
         if self.cut.load(Ordering::Acquire) {
             return;
         }
-        if let Ok(server) = TcpStream::connect(("127.0.0.1", port)) {
-            self.connect(client, server);
-        }
-    }
-
-    fn connect(self: &Arc<Self>, client: TcpStream, server: TcpStream) {
-        let ends = || [&client, &server].map(|end| end.try_clone().expect("socket"));
-        self.open.lock().expect("list").extend(ends());
+        let established_at = Instant::now() + if has_handshake { 2 * self.delay() } else { Duration::ZERO };
+        let meter = ConnectionMeter::new(&self.traffic, has_handshake);
+        let Ok(server) = connect() else { return };
+        let connection = Arc::new(Connection { client, server, established_at, meter });
+        self.open.lock().expect("list").push(Arc::downgrade(&connection));
         if self.cut.load(Ordering::Acquire) {
             // The link was cut while the connection was being set up.
             return self.close_connections();
         }
         for direction in [Direction::Request, Direction::Response] {
-            let [client, server] = ends();
-            let (from, to) =
-                if matches!(direction, Direction::Request) { (client, server) } else { (server, client) };
             let (chunks, arriving) = channel();
-            let link = Arc::clone(self);
-            std::thread::spawn(move || read_chunks(from, &chunks));
-            std::thread::spawn(move || write_chunks(to, &arriving, &link, direction));
+            let (reader, writer, link) = (Arc::clone(&connection), Arc::clone(&connection), Arc::clone(self));
+            std::thread::spawn(move || reader.read_chunks(direction, &chunks));
+            std::thread::spawn(move || writer.write_chunks(direction, &arriving, &link));
         }
     }
 }
 
-type Chunk = (Instant, Vec<u8>);
-
-fn read_chunks(mut from: TcpStream, chunks: &Sender<Chunk>) {
-    let mut bytes = [0; 16384];
-    while let Ok(length) = from.read(&mut bytes) {
-        if length == 0 || chunks.send((Instant::now(), bytes[..length].to_vec())).is_err() {
-            break;
-        }
-    }
+/// A forwarded connection. Each direction has a reading and a writing thread with an unbounded queue between them, so a
+/// delay does not limit the throughput.
+struct Connection {
+    client: Socket,
+    server: Socket,
+    /// When the handshake ends. Data that the client sends earlier counts as sent at this time.
+    established_at: Instant,
+    meter: ConnectionMeter,
 }
 
-fn write_chunks(mut to: TcpStream, chunks: &Receiver<Chunk>, link: &FaultyLink, direction: Direction) {
-    while let Ok((received_at, chunk)) = chunks.recv() {
-        let at = received_at + Duration::from_millis(link.delay_ms.load(Ordering::Acquire));
-        std::thread::sleep(at.saturating_duration_since(Instant::now()));
-        while link.held[direction as usize].load(Ordering::Acquire) && !link.cut.load(Ordering::Acquire) {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        let pace = link.bytes_per_second.load(Ordering::Acquire);
-        if pace > 0 {
-            std::thread::sleep(Duration::from_secs_f64(chunk.len() as f64 / pace as f64));
-        }
-        link.trigger.count_chunk();
-        if to.write_all(&chunk).is_err() {
-            break;
+struct Chunk {
+    sent_at: Instant,
+    flight: Flight,
+    bytes: Vec<u8>,
+}
+
+impl Connection {
+    /// Returns the sender and the receiver.
+    fn ends(&self, direction: Direction) -> (&Socket, &Socket) {
+        match direction {
+            Direction::Request => (&self.client, &self.server),
+            Direction::Response => (&self.server, &self.client),
         }
     }
-    let _ = to.shutdown(Shutdown::Both);
+
+    fn read_chunks(&self, direction: Direction, chunks: &Sender<Chunk>) {
+        let (from, _) = self.ends(direction);
+        let mut bytes = [0; 16384];
+        while let Ok(length @ 1..) = from.read(&mut bytes) {
+            let (sent_at, flight) =
+                (Instant::now().max(self.established_at), self.meter.sent(direction, length));
+            if chunks.send(Chunk { sent_at, flight, bytes: bytes[..length].to_vec() }).is_err() {
+                break;
+            }
+        }
+    }
+
+    fn write_chunks(&self, direction: Direction, chunks: &Receiver<Chunk>, link: &FaultyLink) {
+        let (_, to) = self.ends(direction);
+        while let Ok(Chunk { sent_at, flight, bytes }) = chunks.recv() {
+            std::thread::sleep((sent_at + link.delay()).saturating_duration_since(Instant::now()));
+            while link.held[direction as usize].load(Ordering::Acquire) && !link.cut.load(Ordering::Acquire) {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            let pace = link.bytes_per_second.load(Ordering::Acquire);
+            if pace > 0 {
+                std::thread::sleep(Duration::from_secs_f64(bytes.len() as f64 / pace as f64));
+            }
+            link.trigger.count_chunk();
+            // Counting comes first, so that a client which has its response also sees the round trip in the totals.
+            self.meter.delivered(direction, flight);
+            if to.write_all(&bytes).is_err() {
+                break;
+            }
+        }
+        to.shut_down();
+    }
 }

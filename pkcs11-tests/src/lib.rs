@@ -27,6 +27,8 @@ pub mod model_based;
 pub mod native;
 pub mod network;
 pub mod params;
+pub mod relay;
+pub mod remote_token;
 pub mod role;
 pub mod seeded_rng;
 pub mod service;

@@ -3,6 +3,7 @@
 mod endurance;
 mod instructions;
 mod memory_limits;
+mod round_trips;
 mod scalability;
 
 pkcs11_tests::isolate_modules!();

@@ -1,0 +1,1 @@
+//! Round trips of programs that start and look for their keys.
