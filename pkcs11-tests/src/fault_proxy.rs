@@ -224,6 +224,7 @@ impl Connection {
                 break;
             }
         }
+        self.meter.closed(direction);
     }
 
     fn write_chunks(&self, direction: Direction, chunks: &Receiver<Chunk>, link: &FaultyLink) {

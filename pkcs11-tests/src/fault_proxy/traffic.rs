@@ -4,13 +4,14 @@
 //! any connection had delivered when it was sent, and a response inherits the step of the request before it.
 
 use super::Direction;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The traffic on a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// The sum over all connections. A round trip is a flight of requests followed by a flight of responses, or a TCP
-    /// handshake.
+    /// handshake. A response that arrives after the client has closed the connection does not count.
     pub round_trips: u64,
     /// The longest chain of round trips in which each began after the previous one had ended: the number of latencies
     /// that the client waited for. Concurrent and pipelined requests count once only if they overlap on the link, which
@@ -49,6 +50,7 @@ pub(super) struct ConnectionMeter {
     handshake_step: u64,
     /// The step of the last request that the server received, until the server responds.
     unanswered_step: Mutex<Option<u64>>,
+    is_closed_by_client: AtomicBool,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -61,7 +63,12 @@ impl ConnectionMeter {
         traffic.connections += 1;
         traffic.round_trips += u64::from(has_handshake);
         let handshake_step = traffic.sequential_round_trips + u64::from(has_handshake);
-        ConnectionMeter { totals: Arc::clone(totals), handshake_step, unanswered_step: Mutex::default() }
+        ConnectionMeter {
+            totals: Arc::clone(totals),
+            handshake_step,
+            unanswered_step: Mutex::default(),
+            is_closed_by_client: AtomicBool::new(false),
+        }
     }
 
     /// Records that the proxy has read a chunk from its sender.
@@ -81,10 +88,16 @@ impl ConnectionMeter {
         }
     }
 
+    /// Records that the sender in this direction has closed the connection.
+    pub(super) fn closed(&self, direction: Direction) {
+        self.is_closed_by_client.fetch_or(matches!(direction, Direction::Request), Ordering::AcqRel);
+    }
+
     /// Records that the proxy is about to write a chunk to its receiver.
     pub(super) fn delivered(&self, direction: Direction, flight: Flight) {
         match direction {
             Direction::Request => *lock(&self.unanswered_step) = Some(flight.step),
+            Direction::Response if self.is_closed_by_client.load(Ordering::Acquire) => {}
             Direction::Response => {
                 let mut traffic = lock(&self.totals);
                 traffic.round_trips += u64::from(flight.ends_round_trip);
