@@ -3,42 +3,31 @@
 //! All connections belong to one PKCS#11 application at the service, so all threads share sessions and logins. A call
 //! uses one connection exclusively. If the service accepts no more connections, calls wait for a free one.
 
+mod dialing;
 mod pooled;
+mod state;
 
-use crate::pkcs11::outage::{CircuitBreaker, MAX_OUTAGE_WAIT};
-use crate::protocol::{self, ApplicationCredential, VERSION};
-use crate::transport::dial::{self, AddressChoice, ConnectionTimeouts, Dialer};
+use crate::pkcs11::outage::CircuitBreaker;
+use crate::transport::dial::{AddressChoice, ConnectionTimeouts, Dialer};
 use crate::transport::dns_cache::{self, LookupUrgency};
-use crate::transport::health;
-use crate::transport::receive_buffer::ReceiveBuffer;
-use crate::transport::stream::Stream;
-use pooled::PooledConnection;
+use dialing::AcquiredConnection;
 use rustix::net::{SendFlags, send};
-use std::io::{self, Read, Write};
+use state::PoolState;
+use std::io::{self, Write};
 use std::net::SocketAddr;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 use strongroom_base::AllocationCheck;
-use strongroom_base::descriptors::DescriptorRegistration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::config::{Address, MAX_HOSTS};
 
+/// The maximum length, in bytes, of the requests that are sent together with a greeting. A host reads at most 8 KiB
+/// before its TLS handshake is complete, and drains no more than that from a client that it rejects.
+const MAX_EARLY_REQUESTS_LENGTH: usize = 4 << 10;
+
 /// A short timeout, for waiting on a service that may be down.
 const SHORT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The connect timeout for a host on which the program has no sessions yet. It applies only if failover to another host
-/// is possible.
-const INITIAL_CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
-
-/// The timeout for connecting to a service that has just passed a health probe after a long outage.
-const POST_OUTAGE_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// If opening an additional connection fails, the connection pool stops growing for a while. The pause is the duration
-/// of the failed attempt times this factor, clamped between `MIN_GROWTH_PAUSE` and `MAX_GROWTH_PAUSE`.
-const POOL_GROWTH_BACKOFF_FACTOR: u32 = 60;
-const MIN_GROWTH_PAUSE: Duration = Duration::from_secs(5);
-const MAX_GROWTH_PAUSE: Duration = Duration::from_secs(60);
 
 /// Returns the index of the host that holds `application` (this client's sessions and login on one server). The host
 /// index is the application number modulo `MAX_HOSTS`.
@@ -57,36 +46,6 @@ pub(crate) struct ConnectionPool {
     /// Signalled when a connection becomes free, a connection attempt finishes, or the service loses this client's
     /// sessions.
     changed: Condvar,
-}
-
-#[derive(Default)]
-struct PoolState {
-    /// Identifies the latest application (this client's sessions and login at the service). The number is never 0, and
-    /// is unique across hosts (see [`host_index_of_application`]). The service discards an application when the service exits or
-    /// the application's last connection closes.
-    number: u64,
-    application: Option<ApplicationCredential>,
-    /// Connections that are not in use.
-    idle: Vec<PooledConnection>,
-    /// The number of connections that calls are currently using.
-    in_use: usize,
-    /// The network address of the machine that holds this client's sessions. `None` for a Unix socket, or while
-    /// disconnected.
-    peer: Option<SocketAddr>,
-    /// Whether a thread is opening a connection, which can be slow. Meanwhile, other threads wait for the result or for
-    /// a free connection.
-    is_connecting: bool,
-    /// The number of threads that are waiting for a connection.
-    waiting: usize,
-    /// The pool opens no new connection until this time. It is set when opening an additional connection fails.
-    no_growth_until: Option<Instant>,
-    /// Whether a warning that the service is unreachable has been logged.
-    has_logged_failure: bool,
-    /// The number of failed attempts to reach the service.
-    failures: u64,
-    /// A counter that is incremented whenever the program's login ends. It identifies connections that belong to an
-    /// earlier login.
-    login_generation: u64,
 }
 
 /// The reason why a remote call got no response.
@@ -113,6 +72,9 @@ impl From<Error> for CallError {
 pub(crate) struct CallOptions {
     /// The call must not be executed twice, so check before sending that the service has not closed the connection.
     pub(crate) at_most_once: bool,
+    /// Executing the requests twice in the same application does no harm, so they may be sent with the greeting of a new
+    /// connection.
+    pub(crate) is_repeatable: bool,
     /// Whether the call creates a resumable login (one that the client can restore without the PIN). A server on a Unix
     /// socket keeps that login only while the connection that created it stays open.
     pub(crate) keeps_login: bool,
@@ -125,86 +87,6 @@ pub(crate) struct CallOutcome {
     pub application: u64,
     /// The read-your-writes token that identifies the changes made by these calls. Empty if the host sent no token.
     pub(crate) write_token: Vec<u8>,
-}
-
-impl PoolState {
-    /// Forgets the current application (this client's sessions and login at the service), and returns its idle
-    /// connections.
-    fn end(&mut self) -> Vec<PooledConnection> {
-        (self.application, self.peer, self.in_use, self.no_growth_until) = (None, None, 0, None);
-        std::mem::take(&mut self.idle)
-    }
-
-    fn is_current(&self, number: u64) -> bool {
-        self.number == number && self.application.is_some()
-    }
-
-    fn has_connection(&self) -> bool {
-        self.in_use > 0 || !self.idle.is_empty()
-    }
-
-    /// Takes an idle connection, but leaves `reserved` connections for threads that have waited longer.
-    fn take_idle(&mut self, options: CallOptions, reserved: usize) -> Option<PooledConnection> {
-        while self.idle.len() > reserved {
-            let connection = self.idle.pop()?;
-            if connection.is_open() && (!options.at_most_once || connection.is_peer_connected()) {
-                return Some(connection);
-            }
-        }
-        None
-    }
-}
-
-/// A guard that counts one connection as in use until the guard is dropped, even during a panic.
-struct ConnectionLease<'a> {
-    service: &'a ConnectionPool,
-    /// Identifies the application (this client's sessions and login at the service) that the connection belongs to.
-    number: u64,
-}
-
-impl ConnectionLease<'_> {
-    /// Returns the connection to the connection pool. Set `keeps_login` if the server retains the program's resumable
-    /// login only while this connection is open (see [`CallOptions`]).
-    fn release(self, mut connection: PooledConnection, keeps_login: bool) {
-        let mut state = locked(&self.service.state);
-        if state.is_current(self.number) {
-            if keeps_login {
-                connection.login_generation = Some(state.login_generation);
-                connection.entry.keep_open_in_children();
-            }
-            if connection.login_generation.is_none_or(|login| login == state.login_generation) {
-                state.idle.push(connection);
-            }
-        }
-        self.end(&mut state);
-        std::mem::forget(self);
-    }
-
-    fn end(&self, state: &mut PoolState) {
-        if state.is_current(self.number) {
-            state.in_use -= 1;
-        }
-        // Notify only if a thread is waiting, because every notification costs a system call.
-        if state.waiting > 0 {
-            self.service.changed.notify_one();
-        }
-    }
-}
-
-impl Drop for ConnectionLease<'_> {
-    fn drop(&mut self) {
-        self.end(&mut locked(&self.service.state));
-    }
-}
-
-/// Resets `PoolState::is_connecting` when this guard is dropped, even during a panic.
-struct ConnectingGuard<'a>(&'a ConnectionPool);
-
-impl Drop for ConnectingGuard<'_> {
-    fn drop(&mut self) {
-        locked(&self.0.state).is_connecting = false;
-        self.0.changed.notify_all();
-    }
 }
 
 impl ConnectionPool {
@@ -222,7 +104,7 @@ impl ConnectionPool {
             host,
             address: dialer.slot.service[host].clone(),
             check_allocation,
-            state: Mutex::new(PoolState { number: host as u64, ..PoolState::default() }),
+            state: Mutex::new(PoolState::new(host)),
             changed: Condvar::new(),
         }
     }
@@ -244,8 +126,9 @@ impl ConnectionPool {
         self.breaker.record_failure(self.host, since, self.is_local());
     }
 
-    /// Checks whether the service is reachable.
-    pub(crate) fn is_reachable(&self, options: CallOptions) -> bool {
+    /// Checks whether the service is reachable. If a TLS host has no connection yet, `connect` must make a call to it,
+    /// and return whether it responded.
+    pub(crate) fn is_reachable(&self, options: CallOptions, connect: impl FnOnce() -> bool) -> bool {
         let (is_known, has_logged_failure) = {
             let mut state = locked(&self.state);
             state.idle.retain(|connection| connection.is_open() && connection.is_peer_connected());
@@ -256,7 +139,7 @@ impl ConnectionPool {
         }
         if let Address::Tls(_) = self.address {
             // Only a full handshake shows whether the host accepts this client.
-            return self.call(None, options, (&[], 0), |_| Ok(())).is_ok();
+            return connect();
         }
         let (address, start) = (&self.address, Instant::now());
         let Err(error) = self.dialer.dial(
@@ -277,41 +160,6 @@ impl ConnectionPool {
         self.report_failure(start);
         locked(&self.state).has_logged_failure = true;
         false
-    }
-
-    /// Returns the timeouts for a remote host, which are shorter if failover is possible.
-    fn host_timeouts(&self, options: CallOptions) -> ConnectionTimeouts {
-        match options.can_fail_over {
-            true => ConnectionTimeouts::WITH_FAILOVER,
-            false if self.dialer.slot.service.len() > 1 => ConnectionTimeouts::LAST_HOST,
-            false => ConnectionTimeouts::SINGLE_HOST,
-        }
-    }
-
-    /// Returns the timeouts for a new connection. During an outage, calls wait for the service only until a deadline,
-    /// so the timeouts are capped at that deadline.
-    fn timeouts(&self, has_application: bool, options: CallOptions) -> ConnectionTimeouts {
-        let timeouts = match &self.address {
-            Address::Tls(_) if options.can_fail_over && !has_application => {
-                ConnectionTimeouts { connect: INITIAL_CONNECT_TIMEOUT, ..ConnectionTimeouts::WITH_FAILOVER }
-            }
-            Address::Tls(_) => self.host_timeouts(options),
-            Address::Unix(_) => ConnectionTimeouts::for_socket(if self.breaker.has_responded() {
-                MAX_OUTAGE_WAIT
-            } else {
-                health::SERVICE_START_TIMEOUT
-            }),
-        };
-        // If the Unix socket refused connections earlier, systemd may now be starting the service on demand, so allow
-        // the full startup timeout.
-        let may_be_starting = self.address.host().is_none() && self.breaker.is_refused_locally();
-        match self.breaker.remaining_outage_wait() {
-            Some(left) if self.breaker.has_responded() => timeouts.capped_at(left.max(SHORT_WAIT_TIMEOUT)),
-            None if self.breaker.is_open() && !may_be_starting => {
-                timeouts.capped_at(POST_OUTAGE_CONNECT_TIMEOUT)
-            }
-            _ => timeouts,
-        }
     }
 
     /// The network address of the machine that holds this client's sessions. `None` for a Unix socket, or while
@@ -339,13 +187,18 @@ impl ConnectionPool {
         (messages, count): (&[u8], usize),
         on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> std::result::Result<CallOutcome, CallError> {
-        let (lease, mut connection) = self.connection(application, options)?;
-        let number = lease.number;
         let is_socket = matches!(self.address, Address::Unix(_));
+        // If a new connection fails, its requests are sent again on another one. At a Unix socket, only the response to
+        // the greeting shows that the peer is a Strongroom service, and waiting for it costs little.
+        let is_repeatable = options.is_repeatable || application.is_none() && !options.at_most_once;
+        let may_send_early = is_repeatable && !is_socket && messages.len() <= MAX_EARLY_REQUESTS_LENGTH;
+        let AcquiredConnection { lease, mut connection, has_sent_requests } =
+            self.acquire(application, options, may_send_early.then_some(messages))?;
+        let number = lease.number;
         if !is_socket {
             connection.stream.set_health_check_timeout(self.host_timeouts(options).health_check);
         }
-        if connection.stream.write_all(messages).is_err() {
+        if !has_sent_requests && connection.stream.write_all(messages).is_err() {
             // The service closed the connection, or stopped reading, before it received the whole request.
             self.mark_application_lost(number);
             if let Some(since) = connection.stream.unresponsive_since() {
@@ -393,6 +246,28 @@ impl ConnectionPool {
         }
     }
 
+    /// Sends a request to a TLS host without waiting for its response, and returns whether it did so. The host must
+    /// execute the request before any later one. So this needs a pool with a single, idle connection, and the pool does
+    /// not grow until the response has been read.
+    pub(crate) fn send_without_waiting(&self, number: u64, message: &[u8]) -> bool {
+        let mut state = locked(&self.state);
+        let has_single_idle_connection = matches!(&state.idle[..], [only] if !only.has_abandoned_response)
+            && state.in_use + state.connecting == 0;
+        if self.address.host().is_none() || !state.is_current(number) || !has_single_idle_connection {
+            return false;
+        }
+        let Some(mut connection) = state.take_idle(CallOptions::default(), 0) else { return false };
+        let lease = self.create_lease(&mut state);
+        state.has_unconfirmed_request = true;
+        drop(state);
+        connection.has_abandoned_response = true;
+        match connection.stream.write_all(message) {
+            Ok(()) => lease.release(connection, false),
+            Err(_) => self.mark_application_lost(number),
+        }
+        true
+    }
+
     /// Records that the service has lost the application (this client's sessions and login) with this number.
     pub(crate) fn mark_application_lost(&self, number: u64) {
         let mut state = locked(&self.state);
@@ -432,7 +307,7 @@ impl ConnectionPool {
         drop(state);
         last.login_generation = None;
         match self.connect(
-            application,
+            (application, &[]),
             AddressChoice::Any(LookupUrgency::Urgent),
             ConnectionTimeouts::for_socket(SHORT_WAIT_TIMEOUT),
         ) {
@@ -441,149 +316,5 @@ impl ConnectionPool {
             // The service accepts no further connection, so keep using the old one.
             Err(_) => lease.release(last, false),
         }
-    }
-
-    fn create_lease(&self, state: &mut PoolState) -> ConnectionLease<'_> {
-        state.in_use += 1;
-        ConnectionLease { service: self, number: state.number }
-    }
-
-    /// Acquires a connection for one call. If `wanted` is set, the connection must belong to the application (this
-    /// client's sessions and login at the service) with that number.
-    fn connection(
-        &self,
-        wanted: Option<u64>,
-        options: CallOptions,
-    ) -> std::result::Result<(ConnectionLease<'_>, PooledConnection), CallError> {
-        let mut state = locked(&self.state);
-        let (failures, mut reserved) = (state.failures, state.waiting);
-        loop {
-            if wanted.is_some_and(|number| !state.is_current(number)) {
-                return Err(CallError::ApplicationEnded);
-            }
-            if let Some(connection) = state.take_idle(options, reserved) {
-                return Ok((self.create_lease(&mut state), connection));
-            }
-            if state.failures != failures && state.application.is_none() {
-                return Err(CallError::Unreachable(Error::TokenNotPresent));
-            }
-            let is_full =
-                state.has_connection() && state.no_growth_until.is_some_and(|at| Instant::now() < at);
-            if state.is_connecting || is_full {
-                state.waiting += 1;
-                state = self
-                    .changed
-                    .wait_timeout(state, SHORT_WAIT_TIMEOUT)
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .0;
-                state.waiting -= 1;
-            } else {
-                match self.add_connection(state, options)? {
-                    Some((lease, connection)) if wanted.is_none_or(|number| number == lease.number) => {
-                        return Ok((lease, connection));
-                    }
-                    Some((lease, connection)) => lease.release(connection, false),
-                    None => {}
-                }
-                state = locked(&self.state);
-            }
-            reserved = 0;
-        }
-    }
-
-    /// Opens one more connection, and releases the pool's lock while connecting. Returns `None` if connecting fails
-    /// while other connections to the service are still open.
-    fn add_connection(
-        &self,
-        mut state: MutexGuard<'_, PoolState>,
-        options: CallOptions,
-    ) -> std::result::Result<Option<(ConnectionLease<'_>, PooledConnection)>, CallError> {
-        let (known, peer, is_additional) = (state.application, state.peer, state.has_connection());
-        state.is_connecting = true;
-        drop(state);
-        let (_connecting, start) = (ConnectingGuard(self), Instant::now());
-        let need = if options.can_fail_over { LookupUrgency::Optional } else { LookupUrgency::Urgent };
-        let mut timeouts = self.timeouts(known.is_some(), options);
-        if is_additional && peer.is_some() {
-            timeouts.connect = timeouts.connect.min(ConnectionTimeouts::WITH_FAILOVER.connect);
-        }
-        let connected = self.connect(
-            known.unwrap_or([0; 24]),
-            peer.map_or(AddressChoice::Any(need), AddressChoice::Pinned),
-            timeouts,
-        );
-        let mut state = locked(&self.state);
-        let (address, error) = match connected {
-            Ok((application, connection)) => {
-                if state.application != Some(application) {
-                    state.end();
-                    (state.application, state.peer) = (Some(application), connection.stream.peer());
-                    state.number += MAX_HOSTS as u64;
-                }
-                let lease = self.create_lease(&mut state);
-                drop(state);
-                self.breaker.record_success();
-                return Ok(Some((lease, connection)));
-            }
-            Err(error) => (&self.address, health::normalize_timeout_error(error)),
-        };
-        // Other connections are still open, so only stop the pool from growing. If the service has exited, those
-        // connections will fail too.
-        if state.has_connection() {
-            let pause =
-                (start.elapsed() * POOL_GROWTH_BACKOFF_FACTOR).clamp(MIN_GROWTH_PAUSE, MAX_GROWTH_PAUSE);
-            state.no_growth_until = Some(Instant::now() + pause);
-            drop(state);
-            log::warn!(
-                "cannot open an additional connection to {address}, so calls will wait for a free one: {error}"
-            );
-            return Ok(None);
-        }
-        state.end();
-        state.failures += 1;
-        drop(state);
-        self.report_failure(start);
-        let reason = self
-            .dialer
-            .client_key_error_message()
-            .unwrap_or_else(|| format!("no service responds at {address}: {error}"));
-        Err(CallError::Unreachable(Error::TokenNotPresent.because(reason)))
-    }
-
-    /// Opens a connection and presents `application`, the credential for this client's existing sessions and login at
-    /// the service. If the service does not know the credential, it starts with empty state and returns a new
-    /// credential.
-    fn connect(
-        &self,
-        application: ApplicationCredential,
-        target: AddressChoice,
-        timeouts: ConnectionTimeouts,
-    ) -> io::Result<(ApplicationCredential, PooledConnection)> {
-        self.dialer.dial_and_handshake(&self.address, target, timeouts, |stream| {
-            self.handshake(application, stream?)
-        })
-    }
-
-    fn handshake(
-        &self,
-        application: ApplicationCredential,
-        stream: Stream,
-    ) -> io::Result<(ApplicationCredential, PooledConnection)> {
-        let (entry, incoming) =
-            (DescriptorRegistration::register(stream.socket())?, ReceiveBuffer::new(self.check_allocation));
-        let mut connection = PooledConnection {
-            entry,
-            stream,
-            incoming,
-            login_generation: None,
-            has_abandoned_response: false,
-        };
-        connection.stream.write_all(&[&[VERSION][..], &application].concat())?;
-        let (mut version, mut response) = ([0], [0; 24]);
-        connection.stream.read_exact(&mut version)?;
-        protocol::check_version(version[0]).map_err(io::Error::other)?;
-        connection.stream.read_exact(&mut response)?;
-        dial::finish_handshake(&mut connection.stream, &self.address)?;
-        Ok((response, connection))
     }
 }

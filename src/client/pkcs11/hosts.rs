@@ -137,11 +137,13 @@ impl LoadBalancer {
     ///
     /// NSS and Java check a non-removable token only once, so they keep their keys through a longer outage. A program
     /// that initializes during a long outage must see the token as absent, or NSS disables the slot permanently.
-    pub(crate) fn is_token_present(&self) -> bool {
+    ///
+    /// `connect` makes the first call to the TLS host with the given index, and returns whether it responded.
+    pub(crate) fn is_token_present(&self, connect: impl Fn(usize) -> bool) -> bool {
         // Avoid probing remote hosts if possible: programs check for the token often, and an unreachable host would
         // delay every check.
         self.dialer.slot.uses_tls() && self.should_wait_for_service()
-            || self.is_any_reachable()
+            || self.is_any_reachable(connect)
             || self.should_wait_for_service() && !self.breaker.has_exceeded_outage_wait()
     }
 
@@ -152,11 +154,13 @@ impl LoadBalancer {
     }
 
     /// Checks whether any of the services is reachable.
-    pub(crate) fn is_any_reachable(&self) -> bool {
+    fn is_any_reachable(&self, connect: impl Fn(usize) -> bool) -> bool {
         (0..self.count()).any(|_| {
             let host = self.preferred_host();
             let is_reachable = self.circuit_breaker_allows_host(host)
-                && self.hosts[host].service.is_reachable(self.options(host, CallOptions::default()));
+                && self.hosts[host]
+                    .service
+                    .is_reachable(self.options(host, CallOptions::default()), || connect(host));
             self.record_health(host, is_reachable);
             is_reachable
         })

@@ -139,6 +139,8 @@ impl Slot {
     /// are safe to retry.
     fn check_may_log_in(&self, session: Option<u64>, user_type: CK_USER_TYPE) -> Result<()> {
         self.verify_login(session, None)?;
+        // An SO login needs all read-only server-side sessions closed, including those that are being opened.
+        let _sessions = (user_type == CKU_SO).then(|| self.recovery.lock_all_sessions());
         let mut state = locked(&self.state);
         match state.user_type() {
             Some(present) if present == user_type => return Err(Error::UserAlreadyLoggedIn),
@@ -150,9 +152,10 @@ impl Slot {
             if state.sessions.values().any(|session| session.flags & CKF_RW_SESSION == 0) {
                 return Err(Error::SessionReadOnlyExists);
             }
-            let spare = std::mem::take(&mut state.spare);
+            let read_only = state.spare.extract_if(.., |(flags, _)| *flags & CKF_RW_SESSION == 0);
+            let read_only = read_only.map(|(_, remote)| remote).collect();
             drop(state);
-            spare.into_iter().for_each(|(_, remote)| self.close_remote_session(remote));
+            self.close_remote_sessions(read_only);
         }
         Ok(())
     }
@@ -215,7 +218,7 @@ impl Slot {
     }
 
     /// Makes a host's login state match the program's: ends any outdated login there, then restores the current login.
-    /// `id` identifies this client's state on that host. The caller must hold the `recovery` lock.
+    /// `id` identifies this client's state on that host. The caller must hold that host's recovery lock.
     pub(crate) fn sync_login_to_host(&self, id: u64) -> AttemptResult<()> {
         let (application, login) = {
             let mut state = locked(&self.state);
@@ -269,9 +272,12 @@ impl Slot {
     /// Ends the login in the client and at every host that has it.
     fn log_out_everywhere(&self, is_lost: bool) {
         locked(&self.state).end_login(is_lost);
-        let _recovery = locked(&self.recovery);
-        let applications = locked(&self.state).applications;
-        for application in applications.into_iter().flatten().filter(|one| one.login.is_some()) {
+        let _sessions = self.recovery.keep_sessions_open();
+        for host in 0..self.hosts.count() {
+            // Take the lock first, because another thread may be restoring the login on this host.
+            let _host = self.recovery.lock_host(host);
+            let application = locked(&self.state).applications[host];
+            let Some(application) = application.filter(|one| one.login.is_some()) else { continue };
             // Ignore errors: a failure means that the host has already discarded this client's state, including the
             // login.
             let _ = self.sync_login_to_host(application.id);

@@ -11,7 +11,7 @@
 //! | `slot`, `attempt`, `retry`, `idempotency` | the calls of one slot: retry loop, one round trip, backoff, idempotency keys |
 //! | `routing`, `read_your_writes` | which host gets a call, and which writes it must have seen first |
 //! | `sessions`, `login`, `objects`, `operations`, `operation_journal`, `operation_state`, `search` | the state that the client owns |
-//! | `recovery`, `replay` | rebuild that state at a host |
+//! | `recovery`, `remote_sessions`, `replay` | rebuild that state at a host |
 //! | `fork` | the process-wide locks that a fork holds |
 
 mod attempt;
@@ -28,6 +28,7 @@ mod operations;
 pub(crate) mod outage;
 mod read_your_writes;
 mod recovery;
+mod remote_sessions;
 mod replay;
 pub mod response;
 mod retry;

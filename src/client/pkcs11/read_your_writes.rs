@@ -45,6 +45,11 @@ impl WriteTracker {
         }
     }
 
+    /// Returns the number of changes that the program has made.
+    pub(crate) fn count(&self) -> u64 {
+        self.count
+    }
+
     fn replicated_count(&self, application: u64) -> u64 {
         let (known, count) = self.replicated[host_index_of_application(application)];
         if known == application { count.max(self.abandoned) } else { self.abandoned }
@@ -62,12 +67,15 @@ impl WriteTracker {
 }
 
 impl Slot {
-    /// Waits until a host has received the changes that the program made on other hosts. Returns `ApplicationEnded` if
-    /// the host is still behind, and the caller should fail over to another one.
-    pub(crate) fn wait_for_own_writes_on_host(&self, application: u64) -> Result<(), CallError> {
+    /// Waits until a host has received the program's first `needed` changes. Returns `ApplicationEnded` if the host is
+    /// still behind, and the caller should fail over to another one.
+    pub(crate) fn wait_for_own_writes_on_host(&self, application: u64, needed: u64) -> Result<(), CallError> {
         let (host, start) = (host_index_of_application(application), Instant::now());
         let (count, write_token) = {
             let state = locked(&self.state);
+            if state.changes.replicated_count(application) >= needed {
+                return Ok(());
+            }
             (state.changes.count, state.changes.missing_write_tokens(application))
         };
         let request =

@@ -11,8 +11,12 @@ use crate::pkcs11::sessions::RemoteSession;
 use crate::pkcs11::slot::{ClientSlotState, Slot};
 use crate::protocol::{MemoryRegion, Request, Writer};
 use cryptoki_sys::*;
-use strongroom_base::error::{Error, Result};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::time::Instant;
+use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
+use strongroom_model::config::MAX_HOSTS;
 
 /// A placeholder buffer address for requests that the client generates itself. The wire protocol identifies each buffer
 /// by its address in the caller's memory, and these requests have no real buffer.
@@ -31,6 +35,43 @@ pub(crate) struct RemoteApplication {
     /// The sequence number of the program's login that this host currently has, or `None` if it has none (see
     /// [`crate::pkcs11::login::Login`]).
     pub login: Option<u64>,
+    /// When the host opened the anchor session.
+    pub(crate) opened_at: Instant,
+}
+
+/// The locks that order the work on a slot's server-side state. A call that finds its host prepared takes none of them.
+///
+/// Lock order: `sessions`, a host's `restore`, a host's `anchor`.
+#[derive(Default)]
+pub(crate) struct RecoveryLocks {
+    sessions: RwLock<()>,
+    restore: [Mutex<()>; MAX_HOSTS],
+    anchor: [Mutex<()>; MAX_HOSTS],
+    /// For each host, whether a thread is opening spare sessions there.
+    pub(crate) is_opening_spares: [AtomicBool; MAX_HOSTS],
+}
+
+impl RecoveryLocks {
+    /// Keeps other threads from closing all server-side sessions. Any number of threads can hold this lock, and each
+    /// must do so while it opens a server-side session or restores state.
+    pub(crate) fn keep_sessions_open(&self) -> RwLockReadGuard<'_, ()> {
+        self.sessions.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until no thread is opening a server-side session or restoring state, and keeps them from starting.
+    pub(crate) fn lock_all_sessions(&self) -> RwLockWriteGuard<'_, ()> {
+        self.sessions.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lets one thread bring a host up to date, while the others that need the same state wait.
+    pub(crate) fn lock_host(&self, host: usize) -> MutexGuard<'_, ()> {
+        locked(&self.restore[host])
+    }
+
+    /// Lets one thread open the anchor session of a new application.
+    pub(crate) fn lock_anchor(&self, host: usize) -> MutexGuard<'_, ()> {
+        locked(&self.anchor[host])
+    }
 }
 
 /// Builds a request that the client sends on its own behalf. `words` are the C arguments as integers. The request has
@@ -80,15 +121,23 @@ impl Slot {
         &self,
         to: Destination,
         requests: &[Request<'_>],
+        read: impl FnMut(&Response<'_>),
+    ) -> AttemptResult<u64> {
+        self.send_requests_with(to, CallOptions::default(), requests, read)
+    }
+
+    /// Like [`Slot::send_requests`], with options.
+    pub(crate) fn send_requests_with(
+        &self,
+        to: Destination,
+        options: CallOptions,
+        requests: &[Request<'_>],
         mut read: impl FnMut(&Response<'_>),
     ) -> AttemptResult<u64> {
         let mut messages = Writer::default();
         requests.iter().for_each(|request| request.write(&mut messages));
         let read = |message: Result<&[u8]>| Response::parse(message?).map(|response| read(&response));
-        Ok(self
-            .hosts
-            .call(to, CallOptions::default(), (messages.written(), requests.len()), read)?
-            .application)
+        Ok(self.hosts.call(to, options, (messages.written(), requests.len()), read)?.application)
     }
 
     /// Prepares a host for a call in session `number`: opens a server-side session, waits for replication, and restores
@@ -107,95 +156,21 @@ impl Slot {
                 return Ok(remote);
             }
         }
-        let _recovery = locked(&self.recovery);
+        let _sessions = self.recovery.keep_sessions_open();
         let remote = self.get_or_open_remote_session(number, host)?;
-        self.wait_for_own_writes_on_host(remote.application)?;
+        let own_writes = {
+            let mut state = locked(&self.state);
+            if state.is_host_up_to_date(remote.application, needs_objects) {
+                return Ok(remote);
+            }
+            state.changes.count()
+        };
+        let _host = self.recovery.lock_host(host);
+        self.wait_for_own_writes_on_host(remote.application, own_writes)?;
         self.sync_login_to_host(remote.application)?;
         if needs_objects {
             self.restore_objects(remote.application)?;
         }
         Ok(remote)
-    }
-
-    fn find_remote_session(
-        &self,
-        state: &mut ClientSlotState,
-        number: u64,
-        host: usize,
-    ) -> Result<Option<RemoteSession>> {
-        let session = state.session(number)?;
-        session.retain_live_remote_sessions(|application| self.hosts.has_application(application));
-        Ok(session.remote(host).copied())
-    }
-
-    /// Returns the server-side session that represents the program's session `number` on a host, and opens it if
-    /// necessary. The caller must hold the `recovery` lock.
-    pub(crate) fn get_or_open_remote_session(
-        &self,
-        number: u64,
-        host: usize,
-    ) -> AttemptResult<RemoteSession> {
-        let flags = {
-            let mut state = locked(&self.state);
-            if let Some(remote) = self.find_remote_session(&mut state, number, host)? {
-                return Ok(remote);
-            }
-            state.session(number)?.flags
-        };
-        // Fail over if the host failed while this thread was waiting for the `recovery` lock.
-        if self.hosts.is_in_backoff(host) && self.hosts.can_fail_over(host) {
-            return Err(CallError::ApplicationEnded);
-        }
-        let remote = self.open_remote_session(flags, host)?;
-        let state = &mut *locked(&self.state);
-        let Some(session) = state.sessions.get_mut(&number) else {
-            state.spare.push((flags, remote));
-            return Err(Error::SessionHandleInvalid.into());
-        };
-        session.remotes.push(remote);
-        Ok(remote)
-    }
-
-    /// Opens a server-side session on a host, or reuses an unused one. If this is the client's first session there,
-    /// also opens the anchor session, which keeps the login alive. The caller must hold the `recovery` lock.
-    pub(crate) fn open_remote_session(&self, flags: CK_FLAGS, host: usize) -> AttemptResult<RemoteSession> {
-        let known = {
-            let mut state = locked(&self.state);
-            state.spare.retain(|(_, remote)| self.hosts.has_application(remote.application));
-            let fits = |(spare, remote): &(CK_FLAGS, RemoteSession)| {
-                *spare == flags && host_index_of_application(remote.application) == host
-            };
-            if let Some(index) = state.spare.iter().position(fits) {
-                return Ok(state.spare.swap_remove(index).1);
-            }
-            state.applications[host]
-                .map(|application| application.id)
-                .filter(|id| self.hosts.has_application(*id))
-        };
-        let open = |flags| {
-            let words = vec![self.config.service_slot, flags, 0, 0, PLACEHOLDER_BUFFER_ADDRESS];
-            Request { wants_trailer: true, ..build_request(Function::C_OpenSession, words, 8) }
-        };
-        // Open the anchor session (which keeps the login alive) as read-write, because PKCS#11 forbids an SO login
-        // while a read-only session exists.
-        let anchor = known.is_none().then(|| open(CKF_SERIAL_SESSION | CKF_RW_SESSION));
-        let requests: Vec<_> = anchor.into_iter().chain([open(flags)]).collect();
-        let mut handles = Vec::new();
-        let application = self.send_requests(
-            known.map_or(Destination::Host(host), Destination::Application),
-            &requests,
-            |response| {
-                if handles.is_empty() {
-                    response.log_reasons();
-                }
-                let handle = response.word_at(PLACEHOLDER_BUFFER_ADDRESS).filter(|_| response.code == CKR_OK);
-                handles.push(handle.ok_or(Error::of(response.code)));
-            },
-        )?;
-        if let [anchor, _] = handles[..] {
-            let new = RemoteApplication { id: application, anchor_session: anchor?, login: None };
-            locked(&self.state).applications[host] = Some(new);
-        }
-        Ok(RemoteSession { application, handle: handles.pop().ok_or(Error::GeneralError)??, stale: 0 })
     }
 }

@@ -1,19 +1,14 @@
 //! The program's sessions. The client owns them, so they survive a restart of the service. A server-side session is
-//! opened at a host when a call first needs it (see `recovery`).
+//! opened at a host when a call first needs it (see `remote_sessions`).
 
 use crate::pkcs11::connection::{CallError, host_index_of_application};
-use crate::pkcs11::function::{Function, OperationSet};
-use crate::pkcs11::hosts::Destination;
+use crate::pkcs11::function::OperationSet;
 use crate::pkcs11::operations::ClientSessionOperations;
-use crate::pkcs11::recovery::build_request;
 use crate::pkcs11::slot::{ClientSlotState, Slot};
 use cryptoki_sys::*;
 use std::sync::{Arc, Mutex};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
-
-/// The maximum number of unused server-side sessions that are kept per host.
-const MAX_SPARE_SESSIONS: usize = 16;
 
 /// A server-side session.
 #[derive(Clone, Copy)]
@@ -144,7 +139,7 @@ impl ClientSlotState {
 }
 
 impl Slot {
-    /// Implements C_OpenSession. Only the first session with these flags causes a round trip.
+    /// Implements C_OpenSession. Only the first session with these flags can cause a round trip.
     ///
     /// Once a service has responded, this succeeds even during an outage, and the next call waits for the service. This
     /// is needed for libp11, which opens a session in each new worker process and hangs forever if that fails.
@@ -155,12 +150,12 @@ impl Slot {
                 return state.add_session(number, flags, None);
             }
         }
-        // Hold the `recovery` lock until the new session is registered. Otherwise another thread could close the last
+        // Hold this lock until the new session is registered. Otherwise another thread could close the last
         // session, which closes all server-side sessions including our new one.
-        let _recovery = locked(&self.recovery);
+        let _sessions = self.recovery.keep_sessions_open();
         let mut failures = 0;
         let remote = loop {
-            match self.open_remote_session(flags, self.hosts.preferred_host()) {
+            match self.open_checked_remote_session(flags, self.hosts.preferred_host()) {
                 Ok(remote) => break Some(remote),
                 Err(CallError::Refused(error)) => return Err(error),
                 Err(_) if self.hosts.has_ever_responded() => break None,
@@ -170,7 +165,7 @@ impl Slot {
             }
         };
         let added = locked(&self.state).add_session(number, flags, remote);
-        added.inspect_err(|_| remote.into_iter().for_each(|remote| self.close_remote_session(remote)))
+        added.inspect_err(|_| self.close_remote_sessions(remote.into_iter().collect()))
     }
 
     /// Implements C_CloseSession.
@@ -187,60 +182,71 @@ impl Slot {
         if may_destroy_shared_keys {
             self.send_deferred_calls();
         }
-        let mut recovery = None;
-        let mut state = loop {
+        loop {
+            if self.close_unless_last(number)? {
+                return Ok(());
+            }
+            let _sessions = self.recovery.lock_all_sessions();
             let mut state = locked(&self.state);
             state.session(number)?;
-            if state.sessions.len() > 1 {
-                break state;
-            }
-            if recovery.is_some() {
+            if state.sessions.len() == 1 {
                 self.end_all_sessions(state);
                 return Ok(());
             }
-            drop(state);
-            recovery = Some(locked(&self.recovery));
-        };
+        }
+    }
+
+    /// Closes a session, and returns true. If it is the program's last session, only returns false.
+    fn close_unless_last(&self, number: u64) -> Result<bool> {
+        let _sessions = self.recovery.keep_sessions_open();
+        let mut state = locked(&self.state);
+        state.session(number)?;
+        if state.sessions.len() == 1 {
+            return Ok(false);
+        }
         let session = state.sessions.remove(&number).ok_or(Error::SessionHandleInvalid)?;
+        let has_room = self.has_room_for_spares(&mut state);
         if state.objects.remove_session_objects(number) || session.has_unknown_objects {
             state.generation += 1;
-        } else if session.is_reusable() && state.spare.len() < MAX_SPARE_SESSIONS * self.hosts.count() {
+        } else if session.is_reusable() && has_room {
             state.spare.extend(session.remotes.iter().map(|remote| (session.flags, *remote)));
-            return Ok(());
+            return Ok(true);
         }
         drop(state);
-        session.remotes.iter().for_each(|remote| self.close_remote_session(*remote));
+        match has_room {
+            true => {
+                session.remotes.iter().for_each(|remote| self.replace_remote_session(*remote, session.flags))
+            }
+            false => self.close_remote_sessions(session.remotes),
+        }
         // Increment the key-change counter again, because another thread may have used one of this session's keys
         // before the host destroyed it.
         locked(&self.state).generation += 1;
-        Ok(())
-    }
-
-    /// Closes a server-side session. Errors are ignored, because a failure means that the host has already discarded
-    /// the session.
-    pub(crate) fn close_remote_session(&self, remote: RemoteSession) {
-        let close = build_request(Function::C_CloseSession, vec![remote.handle], 0);
-        let _ = self.send_request(Destination::Application(remote.application), &close);
+        Ok(true)
     }
 
     /// Implements C_CloseAllSessions.
     pub fn close_all_sessions(&self) {
-        let _recovery = locked(&self.recovery);
+        let _sessions = self.recovery.lock_all_sessions();
         self.end_all_sessions(locked(&self.state));
     }
 
-    /// Ends all sessions, which also ends the login. The caller must hold the `recovery` lock, so that no other thread
+    /// Closes the server-side sessions that were opened ahead for a program without sessions. They would make
+    /// C_InitToken fail.
+    pub(crate) fn close_sessions_opened_ahead(&self) {
+        let _sessions = self.recovery.lock_all_sessions();
+        let state = locked(&self.state);
+        if state.sessions.is_empty() && state.applications.iter().any(Option::is_some) {
+            self.end_all_sessions(state);
+        }
+    }
+
+    /// Ends all sessions, which also ends the login. The caller must have locked all sessions, so that no other thread
     /// opens a server-side session in the meantime.
     fn end_all_sessions(&self, mut state: std::sync::MutexGuard<'_, ClientSlotState>) {
         state.clear_sessions();
         drop(state);
-        let close = build_request(Function::C_CloseAllSessions, vec![self.config.service_slot], 0);
-        for service in self.hosts.services() {
-            if let Some(application) = service.current_application() {
-                let _ = self.send_request(Destination::Application(application), &close);
-            }
-            service.close_resumable_login_connections();
-        }
+        self.close_all_remote_sessions();
     }
 
     /// Implements C_GetSessionInfo.

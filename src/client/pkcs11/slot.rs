@@ -12,7 +12,7 @@ use crate::pkcs11::objects::SessionObjects;
 use crate::pkcs11::operation_state::SavedOperationState;
 use crate::pkcs11::operations::InitArguments;
 use crate::pkcs11::read_your_writes::WriteTracker;
-use crate::pkcs11::recovery::{RemoteApplication, build_request};
+use crate::pkcs11::recovery::{RecoveryLocks, RemoteApplication, build_request};
 use crate::pkcs11::response::Response;
 use crate::pkcs11::retry::RetryBackoff;
 use crate::pkcs11::sessions::{RemoteSession, Session};
@@ -34,8 +34,7 @@ pub struct Slot {
     pub(crate) hosts: LoadBalancer,
     /// The client-side state. This lock is never held during a round trip.
     pub(crate) state: Mutex<ClientSlotState>,
-    /// Held during session recovery on a host, so that one thread does the work while the others wait.
-    pub(crate) recovery: Mutex<()>,
+    pub(crate) recovery: RecoveryLocks,
     /// Held during a login, a logout or a PIN change, which could otherwise succeed at two hosts at once.
     pub(crate) login_change: Mutex<()>,
     idempotency_keys: IdempotencyKeyGenerator,
@@ -44,7 +43,7 @@ pub struct Slot {
 #[derive(Default)]
 pub struct ClientSlotState {
     pub(crate) sessions: HashMap<u64, Session>,
-    /// Server-side sessions left over from closed sessions. The next session with the same flags reuses one.
+    /// Unused server-side sessions. The next session with the same flags takes one (see `remote_sessions`).
     pub(crate) spare: Vec<(CK_FLAGS, RemoteSession)>,
     pub(crate) applications: [Option<RemoteApplication>; MAX_HOSTS],
     pub(crate) login: Option<Login>,
@@ -185,7 +184,7 @@ impl Slot {
             check_allocation: self.check_allocation,
             hosts: self.hosts.for_child(),
             state: Mutex::new(state),
-            recovery: Mutex::default(),
+            recovery: RecoveryLocks::default(),
             login_change: Mutex::default(),
             idempotency_keys: self.idempotency_keys.for_child(),
         }
@@ -199,7 +198,7 @@ impl Slot {
 
     /// Returns whether the token is present. The token stays present while its service restarts.
     pub fn is_present(&self) -> bool {
-        let is_present = self.hosts.is_token_present();
+        let is_present = self.hosts.is_token_present(|host| self.connect_ahead(host));
         locked(&self.state).was_initially_present.get_or_insert(is_present);
         is_present
     }
@@ -249,6 +248,10 @@ impl Slot {
             // Check locally: the service may not know about the client's sessions yet.
             Function::C_InitToken if self.session_counts().0 > 0 => {
                 Err(call.argument_error.unwrap_or(Error::SessionExists))
+            }
+            Function::C_InitToken => {
+                self.close_sessions_opened_ahead();
+                self.call(call, deliver)
             }
             _ if self.try_defer_call(call)? => Ok(CKR_OK),
             _ => self.call(call, deliver),

@@ -188,11 +188,10 @@ impl Dialer {
         loop {
             let tls = self.create_tls_client()?;
             let timeout = timeouts.connect.min(deadline.saturating_duration_since(Instant::now()));
-            let (socket, peer) = match polling::connect(addresses, timeout) {
-                Ok(connected) => connected,
+            let (peer, mut stream) = match polling::connect(addresses, timeout) {
+                Ok(connected) => (connected.address, Stream::from_attempt(connected)),
                 Err(error) => return Err(failure.unwrap_or(error)),
             };
-            let mut stream = Stream::plain(socket);
             stream.monitor(HealthMonitor::for_host(host, peer, timeouts.health_check))?;
             stream.set_deadline(Some(deadline))?;
             let Err(error) = stream.connect_tls(tls) else {

@@ -9,6 +9,8 @@ use socket2::{Domain, Socket, Type};
 use std::io::{Error, ErrorKind, Result};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
+#[cfg(unix)]
+use strongroom_base::descriptors::DescriptorRegistration;
 
 /// The delay between starting connection attempts to successive IP addresses: the "Connection Attempt Delay" of RFC
 /// 8305 §5.
@@ -38,6 +40,9 @@ pub(crate) fn wait_until_ready(
 
 /// A TCP connection attempt in progress: a non-blocking socket, the poll events that it waits for, and its deadline.
 pub(crate) struct ConnectAttempt {
+    /// Makes a child close the socket if another thread forks while this one is connecting.
+    #[cfg(unix)]
+    pub registration: DescriptorRegistration,
     pub socket: Socket,
     pub address: SocketAddr,
     pub events: PollFlags,
@@ -48,14 +53,22 @@ impl ConnectAttempt {
     /// Starts a non-blocking TCP connection to `address`.
     pub(crate) fn start(address: SocketAddr, timeout: Duration) -> Result<ConnectAttempt> {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-        socket.set_nonblocking(true)?;
-        if let Err(error) = socket.connect(&address.into())
+        let attempt = ConnectAttempt {
+            #[cfg(unix)]
+            registration: DescriptorRegistration::register(&socket)?,
+            socket,
+            address,
+            events: PollFlags::OUT,
+            deadline: Instant::now() + timeout,
+        };
+        attempt.socket.set_nonblocking(true)?;
+        if let Err(error) = attempt.socket.connect(&address.into())
             && error.kind() != ErrorKind::WouldBlock
             && Errno::from_io_error(&error) != Some(Errno::INPROGRESS)
         {
             return Err(error);
         }
-        Ok(ConnectAttempt { socket, address, events: PollFlags::OUT, deadline: Instant::now() + timeout })
+        Ok(attempt)
     }
 }
 
@@ -82,7 +95,7 @@ pub(crate) fn wait_for_next_attempt(
 
 /// Connects to the first of these addresses that accepts, with staggered attempts ("Happy Eyeballs", RFC 8305). Each attempt has
 /// the whole timeout. The error is that of the last attempt to fail.
-pub(crate) fn connect(addresses: &[SocketAddr], timeout: Duration) -> Result<(Socket, SocketAddr)> {
+pub(crate) fn connect(addresses: &[SocketAddr], timeout: Duration) -> Result<ConnectAttempt> {
     let (mut waiting, mut attempts) = (addresses.iter(), Vec::new());
     let mut failure = Error::from(ErrorKind::NotFound);
     while waiting.len() > 0 || !attempts.is_empty() {
@@ -98,9 +111,9 @@ pub(crate) fn connect(addresses: &[SocketAddr], timeout: Duration) -> Result<(So
             &mut attempts,
             (waiting.len() > 0).then(|| Instant::now() + CONNECTION_ATTEMPT_DELAY),
         ) {
-            Some(Ok(ConnectAttempt { socket, address, .. })) => {
-                socket.set_nonblocking(false)?;
-                return Ok((socket, address));
+            Some(Ok(attempt)) => {
+                attempt.socket.set_nonblocking(false)?;
+                return Ok(attempt);
             }
             Some(Err(error)) => failure = error,
             None => {}

@@ -1,7 +1,7 @@
 //! A connection between a client and a service, at either end: a Unix socket, or TLS over TCP.
 
 use crate::transport::health::HealthMonitor;
-use crate::transport::polling::wait_until_ready;
+use crate::transport::polling::{ConnectAttempt, wait_until_ready};
 use crate::transport::tls::to_io_error;
 use crate::transport::waiting::SpinReader;
 use rustix::event::PollFlags;
@@ -12,6 +12,8 @@ use socket2::TcpKeepalive;
 use std::io::{Error, ErrorKind, Read, Result, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+#[cfg(unix)]
+use strongroom_base::descriptors::DescriptorRegistration;
 
 /// The idle time before TCP keepalives, which keep firewalls from dropping the connection.
 const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(15);
@@ -22,6 +24,9 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) const NO_SIGPIPE: SendFlags = cfg_select! { unix => SendFlags::NOSIGNAL, _ => SendFlags::empty() };
 
 pub struct Stream {
+    /// Set for a client's TCP connection, so that forked children close it.
+    #[cfg(unix)]
+    registration: Option<DescriptorRegistration>,
     wire: TimedSocket,
     tls: Option<Box<Connection>>,
 }
@@ -119,9 +124,26 @@ impl Stream {
     pub fn plain(socket: impl Into<Socket>) -> Stream {
         let (socket, spin_reader) = (Arc::new(socket.into()), SpinReader::default());
         Stream {
+            #[cfg(unix)]
+            registration: None,
             wire: TimedSocket { socket, spin_reader, monitor: None, deadline: None, silent_since: None },
             tls: None,
         }
+    }
+
+    /// A stream without TLS, for a client's TCP connection that has just been established.
+    pub(crate) fn from_attempt(connected: ConnectAttempt) -> Stream {
+        Stream {
+            #[cfg(unix)]
+            registration: Some(connected.registration),
+            ..Stream::plain(connected.socket)
+        }
+    }
+
+    /// Returns the registration that makes forked children close this stream's socket.
+    #[cfg(unix)]
+    pub(crate) fn take_registration(&mut self) -> Result<DescriptorRegistration> {
+        self.registration.take().map_or_else(|| DescriptorRegistration::register(self.socket()), Ok)
     }
 
     /// The underlying socket. It is shared so that other code can shut it down, or check whether it is open.

@@ -25,8 +25,8 @@ pub(crate) struct PooledConnection {
     /// Set if this connection is held open so that the server keeps a login resumable. The value is
     /// `PoolState::login_generation` at the time of that login.
     pub(crate) login_generation: Option<u64>,
-    /// Whether a query timed out on this connection. Its late response must be read and discarded
-    /// before the next response.
+    /// Whether a query timed out on this connection, or a request was sent without waiting. Its response must be read
+    /// and discarded before the next response.
     pub(crate) has_abandoned_response: bool,
 }
 
@@ -70,20 +70,15 @@ impl PooledConnection {
         count: usize,
         mut on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> io::Result<Vec<u8>> {
-        if std::mem::take(&mut self.has_abandoned_response) {
-            self.incoming
-                .read_message(&mut self.stream, MAX_RESPONSE_LENGTH)?
-                .ok_or(io::ErrorKind::UnexpectedEof)
-                .map(drop)?;
-        }
         let (mut write_token, mut left) = (Vec::new(), count);
-        while left > 0 {
+        while left > 0 || self.has_abandoned_response {
             let response = self
                 .incoming
                 .read_message(&mut self.stream, MAX_RESPONSE_LENGTH)?
                 .ok_or(io::ErrorKind::UnexpectedEof)?;
             match response.ok().and_then(|response| response.strip_prefix(&CHANGE_NOTICE)) {
                 Some(token) if token.len() <= MAX_WRITE_TOKEN_LENGTH => write_token = token.to_vec(),
+                _ if self.has_abandoned_response => self.has_abandoned_response = false,
                 _ => {
                     on_response(response).map_err(|error| io::Error::other(error.name()))?;
                     left -= 1;
