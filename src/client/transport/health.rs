@@ -5,10 +5,10 @@
 //! no data has arrived for a while, the client probes the service over a separate connection.
 
 use crate::transport::dns_cache;
-use crate::transport::polling::{ConnectAttempt, wait_for_next_attempt};
+use crate::transport::polling::{ConnectAttempt, poll_until, wait_for_next_attempt};
 use crate::transport::socket::open;
 use crate::transport::stream::{NO_SIGPIPE, Stream};
-use rustix::event::PollFlags;
+use rustix::event::{PollFd, PollFlags};
 use rustix::net::send;
 use std::io::{Error, ErrorKind, Read, Result, Write};
 use std::net::SocketAddr;
@@ -52,6 +52,27 @@ pub(crate) fn probe(addresses: &[SocketAddr], timeout: Duration) -> Vec<SocketAd
         }
     }
     responsive
+}
+
+/// Like [`probe`] for one address, but also succeeds as soon as `connection` is ready. A call whose response is merely
+/// late thus does not wait for the two round trips of the probe.
+fn probe_until_ready(address: SocketAddr, timeout: Duration, connection: &PollFd<'_>) -> bool {
+    let Ok(attempt) = ConnectAttempt::start(address, timeout) else { return false };
+    for events in [PollFlags::OUT, PollFlags::IN] {
+        let mut sockets = [connection.clone(), PollFd::new(&attempt.socket, events)];
+        if !poll_until(&mut sockets, Some(Instant::now() + timeout)).unwrap_or(false) {
+            return false;
+        }
+        if !sockets[0].revents().is_empty() {
+            return true;
+        }
+        let has_failed = !matches!(attempt.socket.take_error(), Ok(None))
+            || events == PollFlags::OUT && send(&attempt.socket, &[STATUS_REQUEST_BYTE], NO_SIGPIPE).is_err();
+        if has_failed {
+            return false;
+        }
+    }
+    true
 }
 
 /// Sends a health check to the service at a Unix socket, and returns whether it timed out. Other errors count as false,
@@ -111,12 +132,13 @@ impl HealthMonitor {
     }
 
     /// Runs a health check. Returns `TimedOut` if the service does not respond within the timeout, or by the deadline.
-    pub(crate) fn check(&self, deadline: Option<Instant>) -> Result<()> {
+    /// `connection` is the socket that the caller is waiting for.
+    pub(crate) fn check(&self, deadline: Option<Instant>, connection: &PollFd<'_>) -> Result<()> {
         let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         let timeout = left.map_or(self.probe_timeout, |left| left.min(self.probe_timeout));
         let is_alive = match &self.endpoint {
             Endpoint::Socket(path) => !is_socket_unresponsive(path, timeout),
-            Endpoint::Host(host, address) => is_address_responsive(host, *address, timeout),
+            Endpoint::Host(host, address) => is_address_responsive(host, *address, timeout, connection),
         };
         let hangs =
             "the service is hung: no response arrived, and it failed a health check on a separate connection";
@@ -129,9 +151,14 @@ impl HealthMonitor {
 /// If the name has other addresses, they are probed after [`FAILOVER_HEALTH_CHECK_TIMEOUT`]. If one of them responds,
 /// this returns false early so that the caller can fail over. If none does, all may belong to the same stalled machine,
 /// so this waits for the full timeout.
-fn is_address_responsive(host: &str, address: SocketAddr, mut timeout: Duration) -> bool {
+fn is_address_responsive(
+    host: &str,
+    address: SocketAddr,
+    mut timeout: Duration,
+    connection: &PollFd<'_>,
+) -> bool {
     // Probe twice, because a packet may be lost.
-    let responds = |timeout: Duration| (0..2).any(|_| !probe(&[address], timeout / 2).is_empty());
+    let responds = |timeout: Duration| (0..2).any(|_| probe_until_ready(address, timeout / 2, connection));
     let mut others = dns_cache::cached_addresses(host);
     others.retain(|other| *other != address);
     if !others.is_empty() && timeout > FAILOVER_HEALTH_CHECK_TIMEOUT {

@@ -17,7 +17,7 @@ use strongroom_base::descriptors::DescriptorRegistration;
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(200);
 
 /// Waits until one of the sockets is ready, and returns whether one is. Polls at least once, even after the deadline.
-fn poll_until(sockets: &mut [PollFd<'_>], deadline: Option<Instant>) -> Result<bool> {
+pub(crate) fn poll_until(sockets: &mut [PollFd<'_>], deadline: Option<Instant>) -> Result<bool> {
     loop {
         let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
         match poll(sockets, left.and_then(|left| Timespec::try_from(left).ok()).as_ref()) {

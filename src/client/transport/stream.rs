@@ -4,7 +4,7 @@ use crate::transport::health::HealthMonitor;
 use crate::transport::polling::{ConnectAttempt, wait_until_ready};
 use crate::transport::tls::to_io_error;
 use crate::transport::waiting::SpinReader;
-use rustix::event::PollFlags;
+use rustix::event::{PollFd, PollFlags};
 use rustix::net::{SendFlags, send};
 use rustls::{ClientConnection, Connection, ServerConnection};
 pub use socket2::Socket;
@@ -75,7 +75,7 @@ impl TimedSocket {
                 (Err(error), Some(monitor)) if is_timeout(&error) => {
                     // The health check opens a new connection, which can fail while this connection still works. So
                     // give up only if this socket is not ready either.
-                    if let Err(error) = monitor.check(self.deadline)
+                    if let Err(error) = monitor.check(self.deadline, &PollFd::new(&self.socket, events))
                         && !wait_until_ready(&self.socket, events, Some(Instant::now()))?
                     {
                         self.silent_since = since;
