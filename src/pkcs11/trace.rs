@@ -107,6 +107,17 @@ pub(crate) fn annotate_output<T>(pointer: *const T, text: impl FnOnce() -> Strin
     }
 }
 
+/// Runs `f`, which reads arguments a second time, without adding them to the trace again.
+pub(crate) fn without_annotations<T>(f: impl FnOnce() -> T) -> T {
+    if !on() {
+        return f();
+    }
+    let annotations = TRACE_ANNOTATIONS.with_borrow_mut(|notes| notes.take());
+    let result = f();
+    TRACE_ANNOTATIONS.with_borrow_mut(|notes| **notes = annotations);
+    result
+}
+
 #[cold]
 fn add_annotation(address: usize, result: bool, text: String) {
     TRACE_ANNOTATIONS.with(|notes| {

@@ -1,10 +1,13 @@
 //! Sends a call to one host in a single round trip, without retrying, and updates the client's state from the
 //! responses.
 //!
-//! The round trip contains these requests, in order: cancellations of stale operations, the replay of the call's
-//! operation, the call itself, and its follow-up request.
+//! The round trip contains these requests, in order: deferred destructions, cancellations of stale operations, the
+//! replay of the call's operation, the call itself, and its follow-up request.
 
+use crate::pkcs11::accepted_calls::Epoch;
 use crate::pkcs11::connection::{CallError, CallOptions};
+use crate::pkcs11::deferral::Observation;
+use crate::pkcs11::destruction::check_destruction;
 use crate::pkcs11::function::{Class, Function, Retry};
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::objects::ReportedObject;
@@ -13,7 +16,7 @@ use crate::pkcs11::recovery::AttemptResult;
 use crate::pkcs11::replay::{OperationReplay, build_cancel_requests};
 use crate::pkcs11::response::{OperationStatus, Response};
 use crate::pkcs11::routing::Route;
-use crate::pkcs11::slot::{Call, OutputCallback, Slot};
+use crate::pkcs11::slot::{Call, ClientSlotState, OutputCallback, Slot};
 use crate::protocol::Writer;
 use cryptoki_sys::*;
 use std::cmp::Ordering;
@@ -24,11 +27,16 @@ use strongroom_base::lock::locked;
 /// The state of one round trip: the requests that precede the call, and the responses received so far.
 struct RoundTrip {
     check_allocation: AllocationCheck,
+    /// The handles of the keys whose deferred destruction this round trip carries.
+    destructions: Vec<u64>,
+    confirmed_destructions: usize,
     cancellations: usize,
     replay: OperationReplay,
     /// The value of the slot's `generation` counter before anything was sent. The counter changes when keys may have
     /// become unusable, for example at a logout.
     generation: u64,
+    /// The epoch of the record of accepted calls before anything was sent.
+    epoch: Epoch,
     received: usize,
     code: CK_RV,
     has_trailer: bool,
@@ -43,9 +51,12 @@ impl RoundTrip {
     fn new(check_allocation: AllocationCheck) -> RoundTrip {
         RoundTrip {
             check_allocation,
+            destructions: Vec::new(),
+            confirmed_destructions: 0,
             cancellations: 0,
             replay: OperationReplay::default(),
             generation: 0,
+            epoch: Epoch::default(),
             received: 0,
             code: CKR_OK,
             has_trailer: false,
@@ -53,6 +64,11 @@ impl RoundTrip {
             body: Vec::new(),
             objects: Vec::new(),
         }
+    }
+
+    /// Returns the number of requests that precede the replay.
+    fn cleanup_count(&self) -> usize {
+        self.destructions.len() + self.cancellations
     }
 
     /// Processes the next response. `message` is an error if there was no memory to receive it.
@@ -63,7 +79,10 @@ impl RoundTrip {
         deliver: OutputCallback<'_>,
     ) -> Result<()> {
         self.received += 1;
-        let Some(index) = self.received.checked_sub(self.cancellations + 1) else { return Ok(()) };
+        if self.received <= self.destructions.len() {
+            self.confirmed_destructions += usize::from(check_destruction(&Response::parse(message?)?)?);
+        }
+        let Some(index) = self.received.checked_sub(self.cleanup_count() + 1) else { return Ok(()) };
         match (index.cmp(&self.replay.expected.len()), message) {
             (Ordering::Less, Ok(message)) => self.replay.check_response(index, &Response::parse(message)?)?,
             (Ordering::Less, Err(error)) => {
@@ -128,7 +147,8 @@ impl Slot {
         let own = start..messages.written().len();
         call.follow_up.iter().for_each(|request| request.write(&mut messages));
         messages.set_first_argument(first_argument);
-        let count = exchange.cancellations + exchange.replay.expected.len() + 1 + call.follow_up.iter().len();
+        let count =
+            exchange.cleanup_count() + exchange.replay.expected.len() + 1 + call.follow_up.iter().len();
         let options = CallOptions {
             // For a call that must not run twice, check that the connection is still open before sending. If it is
             // closed, the request was never sent, and is safe to retry.
@@ -144,6 +164,10 @@ impl Slot {
         let result = self.hosts.call(to, options, (messages.written(), count), |message| {
             exchange.receive_response(message, (call, own), deliver)
         });
+        if !exchange.destructions.is_empty() {
+            let are_confirmed = exchange.confirmed_destructions == exchange.destructions.len();
+            locked(&self.state).destructions.finish(&exchange.destructions, are_confirmed);
+        }
         if let Err(CallError::OutcomeUnknown(_)) = result {
             call.interrupted.push(machine);
         }
@@ -181,10 +205,10 @@ impl Slot {
                 CallError::OutcomeUnknown(error) => CallError::Unreachable(error),
                 missed => missed,
             })?;
-        let mut state = locked(&self.state);
-        exchange.generation = state.generation;
+        let state = &mut *locked(&self.state);
+        (exchange.generation, exchange.epoch) = (state.generation, state.accepted_calls().epoch());
         let has_lost_login = state.has_lost_login;
-        let session = state.session(number)?;
+        let session = state.sessions.get_mut(&number).ok_or(Error::SessionHandleInvalid)?;
         let is_private = |kinds| kinds & session.operations.private() != 0;
         if has_lost_login
             && (call.function.needs_login()
@@ -197,15 +221,16 @@ impl Slot {
         if call.affects_operations && call.function != Function::C_SetOperationState {
             session.move_to_host(route.host);
         }
+        let mut stale = 0;
         if call.needs_session_lock() {
             let present =
                 session.remote(route.host).filter(|present| present.application == remote.application);
-            for request in
-                build_cancel_requests(std::mem::take(&mut present.ok_or(CallError::ApplicationEnded)?.stale))
-            {
-                request.write(messages);
-                exchange.cancellations += 1;
-            }
+            stale = std::mem::take(&mut present.ok_or(CallError::ApplicationEnded)?.stale);
+        }
+        exchange.destructions = state.destructions.write_requests(call, remote.application, messages);
+        for request in build_cancel_requests(stale) {
+            request.write(messages);
+            exchange.cancellations += 1;
         }
         if call.affects_operations {
             exchange.replay = session.operations.write_replay(call, messages);
@@ -222,16 +247,42 @@ impl Slot {
         (exchange, message): (RoundTrip, &[u8]),
         write_token: Vec<u8>,
     ) {
-        let RoundTrip { replay, generation, code, has_trailer, status, body, objects, .. } = exchange;
+        let RoundTrip { replay, generation, epoch, code, has_trailer, status, body, objects, .. } = exchange;
         let mut state = locked(&self.state);
         state.postpone_login_check();
         if !write_token.is_empty() {
             state.changes.add(call.application, write_token);
         }
+        let created =
+            objects.first().map(|object| object.handle).filter(|_| call.function.class() == Class::Create);
+        call.has_created_session_object = created.is_some();
         if code == CKR_OK && matches!(call.function.class(), Class::Create | Class::Change) {
             state.store_objects(call, objects, has_trailer);
         }
-        let Some(session) = call.session.and_then(|number| state.sessions.get_mut(&number)) else { return };
+        state.update_session(
+            call,
+            host,
+            &replay,
+            &CallResponse { code, message, body: &body, status, generation },
+        );
+        let has_replay_failed = replay.failed != 0;
+        let seen =
+            Observation { epoch, generation, code, has_replay_failed, has_trailer, body: &body, created };
+        state.learn_from_response(call, &seen);
+    }
+}
+
+impl ClientSlotState {
+    /// Updates the call's session and its operations from the response of a host.
+    fn update_session(
+        &mut self,
+        call: &Call<'_>,
+        host: usize,
+        replay: &OperationReplay,
+        response: &CallResponse<'_>,
+    ) {
+        let code = response.code;
+        let Some(session) = call.session.and_then(|number| self.sessions.get_mut(&number)) else { return };
         session.last_host = host;
         if !call.affects_operations || call.function == Function::C_SetOperationState && code != CKR_OK {
             return;
@@ -243,11 +294,7 @@ impl Slot {
             session.search_results = None;
         }
         session.move_to_host(host);
-        let stale = session.operations.update(
-            call,
-            &replay,
-            &CallResponse { code, message, body: &body, status, generation },
-        );
+        let stale = session.operations.update(call, replay, response);
         session.schedule_cancellation_on_host(stale);
         // Another thread may have found in the meantime that the host has lost this session. In that case, mark the
         // session's operations to be rebuilt by replaying their requests.

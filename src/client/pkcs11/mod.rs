@@ -12,10 +12,14 @@
 //! | `routing`, `read_your_writes` | which host gets a call, and which writes it must have seen first |
 //! | `sessions`, `login`, `objects`, `operations`, `operation_journal`, `operation_state`, `search` | the state that the client owns |
 //! | `recovery`, `remote_sessions`, `replay` | rebuild that state at a host |
+//! | `deferral`, `destruction`, `accepted_calls` | calls that are answered without a round trip, and the record that makes this safe |
 //! | `fork` | the process-wide locks that a fork holds |
 
+mod accepted_calls;
 mod attempt;
 mod connection;
+mod deferral;
+mod destruction;
 pub mod fork;
 pub mod function;
 mod hosts;
@@ -37,6 +41,6 @@ mod search;
 mod sessions;
 pub mod slot;
 
+pub use accepted_calls::{InitArguments, UnwrapArguments};
 pub use login::IDLE_LOGIN_CHECK_INTERVAL;
 pub use objects::is_session_object;
-pub use operations::InitArguments;

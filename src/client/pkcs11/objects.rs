@@ -63,7 +63,7 @@ struct SessionObject {
 
 /// An object that a call created or changed.
 pub(crate) struct ReportedObject {
-    handle: u64,
+    pub handle: u64,
     is_private: bool,
     restore: Option<Arc<[u8]>>,
 }
@@ -163,6 +163,16 @@ impl SessionObjects {
         let object = self.all.remove(&handle)?;
         self.by_session.remove(&(object.session, handle));
         Some(object)
+    }
+
+    pub(crate) fn contains(&self, handle: u64) -> bool {
+        self.all.contains_key(&handle)
+    }
+
+    /// Forgets an object if exactly one host has it, and returns this client's application at that host.
+    pub(crate) fn remove_if_on_one_host(&mut self, handle: u64) -> Option<u64> {
+        let [(application, _)] = self.all.get(&handle)?.replicas[..] else { return None };
+        self.remove(handle).map(|_| application)
     }
 
     pub(crate) fn has_objects_of_session(&self, session: u64) -> bool {

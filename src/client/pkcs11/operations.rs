@@ -5,15 +5,9 @@
 //! exists on the session's host, or is pending replay. In the second case, its recorded requests are resent together
 //! with its next call.
 //!
-//! Two kinds of call are deferred, which means that they return CKR_OK without a round trip:
-//!
-//! * a `C_*Init` call that repeats the last one that the service accepted;
-//! * a call that adds input to a digest, signature or verification.
-//!
-//! This is safe because only another process could make them fail. Calls are deferred only while the slot's
-//! `generation` counter shows that no key has changed. Deferred calls are sent before the program itself changes or
-//! destroys a key.
+//! The requests that `deferral` has answered in advance wait in the journal too.
 
+use crate::pkcs11::accepted_calls::InitArguments;
 use crate::pkcs11::function::{
     Class, Function, MESSAGE_BASED_OPERATION_FLAGS, OperationSet, OperationStep, VERIFY_SIGNATURE,
 };
@@ -27,15 +21,13 @@ use cryptoki_sys::*;
 
 const CIPHER_OPERATIONS: OperationSet = CKF_ENCRYPT | CKF_DECRYPT;
 
-/// The arguments of a `C_*Init` call, copied by value. The client compares them with the next such call to detect a
-/// repeat.
-#[derive(Clone, PartialEq, Eq)]
-pub struct InitArguments {
-    pub function: Function,
-    pub mechanism: CK_MECHANISM_TYPE,
-    pub parameter: Vec<u8>,
-    /// The key's handle, or 0 for a digest.
-    pub key: CK_OBJECT_HANDLE,
+/// The operation that the session's latest Init call started.
+#[derive(Clone)]
+pub(crate) struct StartedOperation {
+    kind: OperationSet,
+    pub arguments: InitArguments,
+    /// Whether the program has made an update call, which rules out a single-part call.
+    pub(crate) is_multi_part: bool,
 }
 
 #[derive(Clone, Default)]
@@ -47,14 +39,13 @@ pub(crate) struct ClientSessionOperations {
     journal: OperationJournal,
     /// Whether a request of an active operation refers to a session object.
     pub(crate) uses_session_objects: bool,
-    /// The value of the slot's key-change counter (`generation`) when `confirmed` and `accepted` were recorded. Those
-    /// two fields are valid only while the counter is unchanged.
+    /// The value of the slot's key-change counter (`generation`) when `confirmed` was recorded. That field is valid only
+    /// while the counter is unchanged.
     generation: u64,
     /// The operations whose keys the service has confirmed to be usable.
     confirmed: OperationSet,
-    /// The arguments of the last `C_*Init` call that the service accepted, and the status of the operation that it
-    /// started.
-    accepted: Option<(InitArguments, OperationStatus)>,
+    /// `None` if that operation has ended, or if its arguments cannot be compared.
+    started: Option<StartedOperation>,
 }
 
 /// The service's response to a call, with the request that caused it.
@@ -72,7 +63,7 @@ pub(crate) struct CallResponse<'a> {
 impl Call<'_> {
     /// Returns the operations that this call belongs to, and the step that it performs on them. Returns `(0, None)` if
     /// the call is not part of a cryptographic operation.
-    fn operation_step(&self) -> (OperationSet, Option<OperationStep>) {
+    pub(crate) fn operation_step(&self) -> (OperationSet, Option<OperationStep>) {
         match self.function.class() {
             Class::Operation(kinds, operation_step) => (kinds, Some(operation_step)),
             _ => (0, None),
@@ -80,7 +71,7 @@ impl Call<'_> {
     }
 
     /// Whether this is a length query: the output buffer, which is the second-to-last argument, is NULL.
-    fn is_length_query(&self) -> bool {
+    pub(crate) fn is_length_query(&self) -> bool {
         matches!(self.request.words[..], [.., 0, _])
     }
 
@@ -102,6 +93,23 @@ impl ClientSessionOperations {
     /// Returns the operations that exist on the session's host.
     pub(crate) fn active_on_host(&self) -> OperationSet {
         self.at_host
+    }
+
+    pub(crate) fn status(&self) -> OperationStatus {
+        self.status
+    }
+
+    /// Returns the operation of this kind, if the latest Init call started it and it waits for nothing but input.
+    pub(crate) fn started(&self, kind: OperationSet) -> Option<&StartedOperation> {
+        let unsettled = self.status.awaiting_pin | self.status.replaceable;
+        self.started.as_ref().filter(|started| started.kind == kind && kind & unsettled == 0)
+    }
+
+    /// Returns false only if it is certain that no active operation uses this session object.
+    pub(crate) fn may_use_session_key(&self, handle: u64) -> bool {
+        // C_DigestKey can add further keys to a digest.
+        let sole = self.started(self.status.active).filter(|started| started.kind != CKF_DIGEST);
+        self.uses_session_objects && sole.is_none_or(|started| started.arguments.key == handle)
     }
 
     pub(crate) fn private(&self) -> OperationSet {
@@ -129,6 +137,7 @@ impl ClientSessionOperations {
             self.status = self.status.restricted_to(!operations);
             self.at_host &= !operations;
             self.confirmed &= !operations;
+            self.started.take_if(|started| started.kind & operations != 0);
             self.journal.remove(operations);
             self.uses_session_objects &= self.status.active != 0;
         }
@@ -137,7 +146,7 @@ impl ClientSessionOperations {
 
     /// Returns a copy of the session's operations, with all of them marked as not yet existing on any host.
     pub(crate) fn snapshot(&self) -> ClientSessionOperations {
-        let mut copy = ClientSessionOperations { accepted: None, confirmed: 0, ..self.clone() };
+        let mut copy = ClientSessionOperations { started: None, confirmed: 0, ..self.clone() };
         copy.mark_pending_replay(!0);
         copy
     }
@@ -151,35 +160,45 @@ impl ClientSessionOperations {
         self.end(!snapshot.status.active);
     }
 
-    /// Checks whether the client may return CKR_OK now and send this call later. If so, returns the operations that the
-    /// call belongs to. Returns `None` if the call must be sent immediately.
-    pub(crate) fn deferrable_operations(&self, call: &Call<'_>, generation: u64) -> Option<OperationSet> {
-        /// An upper bound on the size in bytes of a deferred request, excluding its data.
-        const REQUEST_OVERHEAD: usize = 256;
-        let Class::Operation(operations, step) = call.function.class() else { return None };
-        let is_certain = match step {
-            OperationStep::Init => {
-                let accepted = self.accepted.as_ref().map(|(arguments, _)| arguments);
-                self.status.active == 0 && accepted.is_some() && accepted == call.init.as_ref()
-            }
-            OperationStep::Absorb => {
-                let unsettled = self.status.awaiting_pin | self.status.replaceable;
-                self.confirmed & operations & !unsettled != 0
-            }
-            _ => false,
-        };
-        let is_valid = is_certain && self.generation == generation && call.argument_error.is_none();
-        (is_valid && self.journal.has_capacity(operations, call.request.input_length() + REQUEST_OVERHEAD))
-            .then_some(operations)
+    /// Returns whether a call adds input to an operation whose key is known to be usable. That is so if the service
+    /// accepts the operation's Init call (`is_key_accepted`), or has accepted one of its calls in this `generation`.
+    pub(crate) fn accepts_input(&self, call: &Call<'_>, is_key_accepted: bool, generation: u64) -> bool {
+        let (kind, step) = call.operation_step();
+        let unsettled = self.status.awaiting_pin | self.status.replaceable;
+        let is_confirmed = self.generation == generation && self.confirmed & kind & !unsettled != 0;
+        step == Some(OperationStep::Absorb) && (is_key_accepted || is_confirmed)
     }
 
-    /// Records a request that will be sent with its operation's next call. The caller must have checked
-    /// [`ClientSessionOperations::deferrable_operations`].
-    pub(crate) fn defer(&mut self, operations: OperationSet, message: &[u8]) {
-        if let Some((_, status)) = self.accepted.as_ref().filter(|_| self.status.active == 0) {
-            (self.status, self.confirmed) = (*status, status.active);
+    /// Returns whether a call has valid arguments, and fits into the journal.
+    pub(crate) fn can_defer(&self, call: &Call<'_>) -> bool {
+        /// An upper bound on the size in bytes of a deferred request, excluding its data.
+        const REQUEST_OVERHEAD: usize = 256;
+        let length = call.request.input_length() + REQUEST_OVERHEAD;
+        call.argument_error.is_none() && self.journal.has_capacity(call.operation_step().0, length)
+    }
+
+    /// Records a request that will be sent with its operation's next call. For an Init call, `status` is that of the
+    /// new operation, which must be the only one. The caller must have checked [`ClientSessionOperations::can_defer`].
+    pub(crate) fn defer(&mut self, call: &Call<'_>, status: Option<OperationStatus>, message: &[u8]) {
+        self.status = status.unwrap_or(self.status);
+        self.uses_session_objects |= call.uses_session_object;
+        self.track_started_operation(call);
+        self.journal.defer(call.operation_step().0, message);
+    }
+
+    /// Updates `started` after an Init call that succeeded, or after any other call of an operation.
+    fn track_started_operation(&mut self, call: &Call<'_>) {
+        match (call.operation_step(), &mut self.started) {
+            ((kind, Some(OperationStep::Init)), started) => {
+                let arguments = call.init.clone();
+                *started =
+                    arguments.map(|arguments| StartedOperation { kind, arguments, is_multi_part: false });
+            }
+            ((kinds, Some(OperationStep::Absorb | OperationStep::Update)), Some(started)) => {
+                started.is_multi_part |= started.kind & kinds != 0;
+            }
+            _ => {}
         }
-        self.journal.defer(operations, message);
     }
 
     /// Writes the operations' earlier requests that the host has not executed yet, and that must precede this call.
@@ -210,7 +229,7 @@ impl ClientSessionOperations {
     /// operations that must be cancelled on the host.
     pub(crate) fn update(
         &mut self,
-        call: &mut Call<'_>,
+        call: &Call<'_>,
         replay: &OperationReplay,
         outcome: &CallResponse<'_>,
     ) -> OperationSet {
@@ -219,11 +238,13 @@ impl ClientSessionOperations {
         self.at_host |= replayed;
         let (kinds, step) = call.operation_step();
         let is_step = step.is_some_and(|step| step != OperationStep::Init);
+        if is_step {
+            self.track_started_operation(call);
+        }
         // A new `C_*Init` call may overwrite an operation that is marked `replaceable`. The replayed copy on the host
         // lacks that mark, so discard the copy unless this call continues the operation.
         let replaceable = replayed & self.status.replaceable & !self.status.awaiting_pin;
         if replay.error.is_some() {
-            self.accepted = None;
             let stale = self.mark_pending_replay(replay.failed | replaceable | kinds) | kinds;
             if is_step {
                 // In a dual-function call such as C_SignEncryptUpdate, a failure of the cipher ends only the cipher
@@ -240,9 +261,6 @@ impl ClientSessionOperations {
             replay.failed | replaceable & reported.active & !affected_operations(call, outcome.code);
         let mut stale = self.mark_pending_replay(rejected);
         self.apply_reported_status(call, reported.restricted_to(!rejected), outcome);
-        if !matches!(outcome.code, CKR_OK | CKR_BUFFER_TOO_SMALL) {
-            self.accepted = None;
-        }
         if is_step && outcome.status.is_none() && outcome.code == CKR_HOST_MEMORY {
             // The service discarded the request as too long, so the operation is still active there. PKCS#11 says that
             // an error ends an operation, so end it in the client and cancel it on the host.
@@ -255,7 +273,7 @@ impl ClientSessionOperations {
     /// on it.
     fn apply_reported_status(
         &mut self,
-        call: &mut Call<'_>,
+        call: &Call<'_>,
         reported: OperationStatus,
         outcome: &CallResponse<'_>,
     ) {
@@ -297,8 +315,11 @@ impl ClientSessionOperations {
             }
             None => {}
         }
+        if started != 0 {
+            self.track_started_operation(call);
+        }
         if advances {
-            self.confirm_keys(call, continuing, outcome);
+            self.confirm_keys(continuing, outcome);
         }
     }
 
@@ -340,18 +361,14 @@ impl ClientSessionOperations {
 
     /// Records that the service has accepted the keys of these operations. The client may then return CKR_OK for later
     /// calls on them without waiting for the service.
-    fn confirm_keys(&mut self, call: &mut Call<'_>, kinds: OperationSet, outcome: &CallResponse<'_>) {
+    fn confirm_keys(&mut self, kinds: OperationSet, outcome: &CallResponse<'_>) {
         if self.generation != outcome.generation {
-            (self.generation, self.confirmed, self.accepted) = (outcome.generation, 0, None);
+            (self.generation, self.confirmed) = (outcome.generation, 0);
         }
-        let status = self.status.restricted_to(kinds);
         // Later calls may skip the round trip only if the service reported the operation's status. An older service
         // reports none, so the operation could be waiting for a PIN.
         if outcome.status.is_some() {
             self.confirmed |= kinds;
-        }
-        if let Some(arguments) = call.init.take() {
-            self.accepted = (status.awaiting_pin == 0).then_some((arguments, status));
         }
     }
 }

@@ -3,14 +3,15 @@
 //! Programs do not recover from the loss of a server, so the client hides it from them. The client owns their sessions,
 //! login, session objects and operations. A host has only state that the client can rebuild (see `recovery`).
 
+use crate::pkcs11::accepted_calls::{AcceptedCalls, InitArguments, UnwrapArguments};
 use crate::pkcs11::connection::CallError;
+use crate::pkcs11::destruction::PendingDestructions;
 use crate::pkcs11::function::{Class, Function, OperationStep, Retry};
 use crate::pkcs11::hosts::{LoadBalancer, MachineId};
 use crate::pkcs11::idempotency::IdempotencyKeyGenerator;
 use crate::pkcs11::login::Login;
 use crate::pkcs11::objects::SessionObjects;
 use crate::pkcs11::operation_state::SavedOperationState;
-use crate::pkcs11::operations::InitArguments;
 use crate::pkcs11::read_your_writes::WriteTracker;
 use crate::pkcs11::recovery::{RecoveryLocks, RemoteApplication, build_request};
 use crate::pkcs11::response::Response;
@@ -62,6 +63,9 @@ pub struct ClientSlotState {
     /// The key-change counter. It is incremented after each call that may have changed a key or its permissions, which
     /// invalidates what the client has cached about keys.
     pub(crate) generation: u64,
+    /// Read it through [`ClientSlotState::accepted_calls`], which notices a change of the login.
+    pub(crate) accepted: AcceptedCalls,
+    pub(crate) destructions: PendingDestructions,
     pub(crate) changes: WriteTracker,
     /// The latest results of C_GetOperationState, the newest last.
     pub(crate) saved: VecDeque<Arc<SavedOperationState>>,
@@ -81,9 +85,11 @@ pub struct Call<'a> {
     /// The program's handle of the session, if the call is for one.
     pub(crate) session: Option<u64>,
     pub(crate) affects_operations: bool,
-    /// For a `C_*Init` call, a copy of its arguments, used to detect a repeat of the previous one. `None` for other
-    /// calls, or if the arguments cannot be compared.
+    /// For a `C_*Init` call, its arguments, if they can be compared with those of other calls.
     pub init: Option<InitArguments>,
+    /// For C_UnwrapKey, its arguments, if they determine what the new key may do.
+    pub unwrap: Option<UnwrapArguments>,
+    pub(crate) has_created_session_object: bool,
     /// Whether one of the call's arguments is a session object.
     pub uses_session_object: bool,
     /// An error in the call's arguments, which applies regardless of the session's state.
@@ -107,6 +113,8 @@ impl<'a> Call<'a> {
             request: Request { wants_trailer: true, ..request },
             session,
             init: None,
+            unwrap: None,
+            has_created_session_object: false,
             uses_session_object: false,
             argument_error: None,
             host: None,
@@ -231,6 +239,9 @@ impl Slot {
             Some(number) => Some(Arc::clone(&locked(&self.state).session(number)?.calls)),
             None => None,
         };
+        if self.try_defer_destruction(call) {
+            return Ok(CKR_OK);
+        }
         if matches!(
             call.function,
             Function::C_DestroyObject | Function::C_SetAttributeValue | Function::C_GetSessionValidationFlags
@@ -253,50 +264,8 @@ impl Slot {
                 self.close_sessions_opened_ahead();
                 self.call(call, deliver)
             }
-            _ if self.try_defer_call(call)? => Ok(CKR_OK),
+            _ if self.try_answer_locally(call, deliver)? => Ok(CKR_OK),
             _ => self.call(call, deliver),
-        }
-    }
-
-    /// Buffers a call instead of sending it, if the service is certain to accept it. The call is then sent with its
-    /// operation's next request. Returns whether the call was buffered.
-    fn try_defer_call(&self, call: &Call<'_>) -> Result<bool> {
-        let (Some(number), Class::Operation(_, OperationStep::Init | OperationStep::Absorb)) =
-            (call.session, call.function.class())
-        else {
-            return Ok(false);
-        };
-        let mut state = locked(&self.state);
-        let generation = state.generation;
-        let operations = &mut state.session(number)?.operations;
-        let Some(kind) = operations.deferrable_operations(call, generation) else { return Ok(false) };
-        let mut message = Writer::default();
-        message.reserve(call.request.input_length(), self.check_allocation)?;
-        call.request.write(&mut message);
-        operations.defer(kind, message.written());
-        operations.uses_session_objects |= call.uses_session_object;
-        Ok(true)
-    }
-
-    /// Sends the calls that all sessions have buffered but not yet sent. This must happen before the keys that those
-    /// calls use are changed or destroyed.
-    pub(crate) fn send_deferred_calls(&self) {
-        let waiting: Vec<_> = {
-            let state = locked(&self.state);
-            let waiting = state.sessions.iter().filter(|(_, session)| session.operations.has_deferred());
-            waiting.map(|(number, session)| (*number, Arc::clone(&session.calls))).collect()
-        };
-        for (number, calls) in waiting {
-            // Skip a session that has a call in progress, because that call sends the session's buffered requests
-            // itself.
-            let Ok(_exclusive) = calls.try_lock() else { continue };
-            let cancel_nothing = build_request(Function::C_SessionCancel, vec![0, 0], 0);
-            // Send a no-op request, which carries the buffered calls with it. Ignore errors, because the calls then
-            // stay buffered.
-            let _ = self
-                .call(&mut Call::new(Function::C_SessionCancel, cancel_nothing, Some(number)), &mut |_| {
-                    Ok(())
-                });
         }
     }
 
@@ -304,7 +273,7 @@ impl Slot {
     pub(crate) fn call(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let returned = self.call_with_retries(call, deliver);
         if call.function.may_invalidate_keys() && !call.affects_operations {
-            locked(&self.state).generation += 1;
+            locked(&self.state).record_possible_key_change(call, returned);
         }
         // A client-side error ends the operation like any other error, so that the program can start a new one.
         if let (Err(_), Some(number), Class::Operation(kinds, step)) =

@@ -10,6 +10,15 @@ use strongroom_crypto::{Direction, Hash, Secret};
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
 
+/// Returns the length of the output for a whole message of `input` bytes. `tag_length` is in bytes too.
+#[inline(always)]
+pub fn gcm_output_length(direction: Direction, tag_length: usize, input: usize) -> usize {
+    match direction {
+        Direction::Encrypt => input + tag_length,
+        Direction::Decrypt => input.saturating_sub(tag_length),
+    }
+}
+
 /// A running AES-GCM encryption. A first, single-part message is encrypted directly with the key's cached cipher
 /// context. Multi-part messages, and all messages after a restart, use the streaming context in the field `stream`.
 struct GcmEncryption {
@@ -55,7 +64,7 @@ impl Transform for GcmEncryption {
         Ok(self.tag_length)
     }
     fn one_shot_length(&self, input: usize) -> usize {
-        input + self.tag_length
+        gcm_output_length(Direction::Encrypt, self.tag_length, input)
     }
     fn one_shot(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
         let length = input.len() + self.tag_length;
@@ -182,7 +191,7 @@ impl Transform for GcmDecryption {
         }
     }
     fn one_shot_length(&self, input: usize) -> usize {
-        input.saturating_sub(self.tag_length)
+        gcm_output_length(Direction::Decrypt, self.tag_length, input)
     }
     fn one_shot(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
         let length = input.len().checked_sub(self.tag_length).ok_or(Error::EncryptedDataLenRange)?;

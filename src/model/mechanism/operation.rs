@@ -25,7 +25,8 @@ pub trait Transform: Send {
     fn finish_length(&self) -> usize;
     /// Ends the operation; `out` has at least `finish_length` bytes.
     fn finish(&mut self, out: &mut [u8]) -> Result<usize>;
-    /// The maximum output of `one_shot` for `input` bytes.
+    /// The maximum output of `one_shot` for `input` bytes. For a signature or digest it must not depend on the input,
+    /// because remote clients reuse it.
     fn one_shot_length(&self, _input: usize) -> usize {
         self.finish_length()
     }

@@ -2,7 +2,7 @@
 //! service.
 
 use super::memory_recording::{self, RecordedRegion};
-use super::{Argument, client_memory, response_validation};
+use super::{Argument, call_arguments, client_memory, response_validation};
 use crate::{catch_to_rv, intercept_calls};
 use cryptoki_sys::*;
 use std::cell::RefCell;
@@ -12,8 +12,8 @@ use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_client::pkcs11::function::Function;
+use strongroom_client::pkcs11::is_session_object;
 use strongroom_client::pkcs11::slot::{Call, ClientSlotState, Slot};
-use strongroom_client::pkcs11::{InitArguments, is_session_object};
 use strongroom_client::protocol::Request;
 use strongroom_crypto::guarded::heap;
 use strongroom_model::config::RemoteSlot;
@@ -203,7 +203,6 @@ fn call(
         .map(RecordedRegion::as_wire_region)
         .collect();
     let mut call = Call::new(function, Request::new(function.name(), words, memory), session);
-    call.init = extract_init_arguments(function, arguments, &regions);
     // In PKCS#11, the names of handle arguments start with `h`.
     call.uses_session_object = arguments[1..]
         .iter()
@@ -212,6 +211,7 @@ fn call(
     // that an argument is invalid.
     call.argument_error = (!matches!(dry_run, CKR_OK | CKR_SESSION_HANDLE_INVALID | CKR_SLOT_ID_INVALID))
         .then(|| Error::of(dry_run));
+    call_arguments::describe_call(&mut call, function, arguments);
     let code = slot.execute(&mut call, &mut |response| {
         response_validation::copy_response_to_caller(function, response, &regions)
     })?;
@@ -288,32 +288,4 @@ unsafe fn write_output<T>(address: u64, value: T) {
     let address: *mut T = with_exposed_provenance_mut(address as usize);
     // SAFETY: the caller guarantees that the address is valid for a `T`.
     unsafe { address.write_unaligned(value) }
-}
-
-/// Extracts the function, mechanism and key of an Init call such as C_SignInit. The client remembers them, so that it
-/// can send an identical later Init call together with the following call. Returns `None` for other functions, and if
-/// the mechanism parameter contains pointers (to an IV, for example).
-fn extract_init_arguments(
-    function: Function,
-    arguments: &[Argument],
-    regions: &[RecordedRegion],
-) -> Option<InitArguments> {
-    use Function::*;
-    if !matches!(function, C_EncryptInit | C_DecryptInit | C_SignInit | C_VerifyInit | C_DigestInit) {
-        return None;
-    }
-    let address = arguments[1].word;
-    let mut read = regions.iter().filter(|region| region.is_read());
-    let (mechanism, parameter, None) = (read.next()?, read.next(), read.next()) else { return None };
-    if mechanism.address != address || regions.iter().any(RecordedRegion::is_output) {
-        return None;
-    }
-    // If the parameter directly follows the CK_MECHANISM in memory, both were recorded as one region, so split that
-    // region.
-    let (structure, adjacent) =
-        mechanism.as_wire_region().content?.split_at_checked(size_of::<CK_MECHANISM>())?;
-    let parameter = parameter.and_then(|region| region.as_wire_region().content).unwrap_or_default();
-    let mechanism = CK_MECHANISM_TYPE::from_ne_bytes(*structure.first_chunk()?);
-    let key = arguments.get(2).map_or(CK_INVALID_HANDLE, |key| key.word);
-    Some(InitArguments { function, mechanism, parameter: [adjacent, parameter].concat(), key })
 }

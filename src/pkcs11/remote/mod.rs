@@ -15,6 +15,7 @@
 //! function declares where it reports an output's length, so that a response cannot claim more than it contains.
 
 mod by_name;
+mod call_arguments;
 mod client;
 mod client_memory;
 mod memory_recording;

@@ -5,15 +5,16 @@ use super::model::{Model, Operation};
 use super::step::{Outcome, Step};
 
 /// The identifier of each row in the manual's table, and how the test handles that difference.
-pub const DOCUMENTED_DIFFERENCES: [(&str, &str); 12] = [
+pub const DOCUMENTED_DIFFERENCES: [(&str, &str); 13] = [
     ("handles", "sessions and objects are compared by their names"),
     ("late-error", "not produced: no other process changes a key"),
+    ("late-destruction", "not produced: it shows only in the memory of the host"),
     ("lost-login", "not produced: no other process ends a login"),
     (LONG_OPERATION_DIFFERENCE, "tolerated by `tolerance`; the token never chooses an IV here"),
     (REAUTHENTICATION_DIFFERENCE, "tolerated by `tolerance`"),
     (LOST_KEY_DIFFERENCE, "tolerated by `tolerance`, and for `orphaned_copy`"),
     ("cluster-order", "not produced: both hosts serve one token file"),
-    ("nonce-limits", "not produced: no IV is zero, and no limit is reached"),
+    ("nonce-limits", "not produced: no IV is zero around a disruption, and no limit is reached"),
     ("interrupted-call", "not produced: no such call runs during a restart"),
     ("init-token", "not produced: C_InitToken is not called"),
     ("request-size", "not produced: no request comes near the limit"),
