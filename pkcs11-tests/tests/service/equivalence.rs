@@ -18,6 +18,7 @@
 
 mod allowed;
 mod comparison;
+mod envelopes;
 mod generator;
 mod model;
 mod objects;
@@ -60,7 +61,7 @@ const REQUIRED_SITUATIONS: &str = "CKR_ARGUMENTS_BAD, CKR_BUFFER_TOO_SMALL, CKR_
     CKR_SESSION_HANDLE_INVALID, CKR_USER_NOT_LOGGED_IN, C_SignUpdate CKR_USER_NOT_LOGGED_IN, repeated Init, \
     several operations, operation after a disruption, session key after a disruption, context login, officer login, \
     verified ECDSA signature, part over 64 KiB, call in a child, C_Initialize in a child, call on another thread, \
-    signed requests";
+    signed requests, GCM with a new IV, repeated length query, repeated envelope";
 
 #[test]
 fn random_calls_have_the_same_outcomes_through_a_service() {

@@ -148,7 +148,18 @@ impl<'a> Comparison<'a> {
             let mut earlier = self.history.iter().rev().skip(1).map(|(earlier, _)| earlier);
             earlier.find(|it| it.begins_operation() && it.get("session") == step.get("session")) == Some(step)
         };
+        let successes = || self.history.iter().rev().skip(1).filter(|(_, outcome)| outcome.is_ok());
+        let followed = |is_similar: &dyn Fn(&Step) -> bool| {
+            successes().any(|(earlier, _)| earlier.function() == step.function() && is_similar(earlier))
+        };
+        let has_other_iv = |it: &Step| it.get("key") == step.get("key") && it.get("iv") != step.get("iv");
+        let is_query = |it: &Step| it.get("buffer") == "query" && !it.purposes().is_empty();
+        let destroys_data_key =
+            |it: &Step| it.function() == "C_DestroyObject" && it.get("key").starts_with('d');
         let situations = [
+            ("GCM with a new IV", step.get("mechanism") == "gcm" && followed(&has_other_iv)),
+            ("repeated length query", is_query(step) && followed(&is_query)),
+            ("repeated envelope", destroys_data_key(step) && followed(&destroys_data_key)),
             ("repeated Init", step.begins_operation() && is_repeated()),
             ("several operations", operation.is_some() && session.is_some_and(|it| it.operations.len() > 1)),
             ("operation after a disruption", operation.is_some_and(|it| it.is_disrupted)),

@@ -12,7 +12,7 @@ type Action = fn(&mut Generator, &Model, &str) -> Vec<Step>;
 
 /// The generator's actions. Each row has the name by which `EQUIVALENCE_WITHOUT` disables the action, its weight in the
 /// random choice, and the function that plans its steps.
-const ACTIONS: [(&str, usize, Action); 19] = [
+const ACTIONS: [(&str, usize, Action); 20] = [
     ("open", 6, |generator, _, _| vec![generator.build_open_session_step()]),
     ("close", 6, Generator::plan_close_session),
     ("login", 5, Generator::plan_login_or_logout),
@@ -23,6 +23,7 @@ const ACTIONS: [(&str, usize, Action); 19] = [
     ("read", 6, Generator::plan_attribute_read),
     ("search", 8, Generator::plan_search),
     ("operation", 30, Generator::plan_operation),
+    ("envelope", 4, Generator::plan_envelopes),
     ("interference", 8, Generator::plan_key_invalidation),
     ("dual", 3, Generator::plan_dual_operation),
     ("messages", 4, Generator::plan_message_operation),

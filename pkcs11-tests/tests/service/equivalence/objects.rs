@@ -13,7 +13,7 @@ use std::ptr::null_mut;
 
 /// The attributes that steps can set, read and search by. In a step, `label` and `id` are written as text, and the
 /// boolean attributes as 0 or 1.
-const ATTRIBUTES: [(&str, CK_ATTRIBUTE_TYPE); 9] = [
+const ATTRIBUTES: [(&str, CK_ATTRIBUTE_TYPE); 10] = [
     ("label", CKA_LABEL),
     ("id", CKA_ID),
     ("token", CKA_TOKEN),
@@ -22,6 +22,7 @@ const ATTRIBUTES: [(&str, CK_ATTRIBUTE_TYPE); 9] = [
     ("encrypt", CKA_ENCRYPT),
     ("sensitive", CKA_SENSITIVE),
     ("extractable", CKA_EXTRACTABLE),
+    ("destroyable", CKA_DESTROYABLE),
     ("always-authenticate", CKA_ALWAYS_AUTHENTICATE),
 ];
 

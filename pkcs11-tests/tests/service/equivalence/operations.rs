@@ -114,6 +114,22 @@ impl Program {
         let (session, key) = (self.handle(step, "session"), self.handle(step, "key"));
         let mut chosen =
             step.has_argument("mechanism").then(|| parse_mechanism_name(step.get("mechanism"))).flatten();
+        let (mut gcm_iv, mut aad) =
+            (vec![step.numeric_argument("iv") as u8; 12], self.resolve_input_bytes(step, "aad"));
+        gcm_iv.resize(step.get("iv-length").parse().unwrap_or(12), 1);
+        let mut gcm_parameter = CK_GCM_PARAMS {
+            pIv: gcm_iv.as_mut_ptr(),
+            ulIvLen: gcm_iv.len() as CK_ULONG,
+            ulIvBits: 8 * gcm_iv.len() as CK_ULONG,
+            pAAD: aad.as_mut_ptr(),
+            ulAADLen: aad.len() as CK_ULONG,
+            ulTagBits: step.get("tag-bits").parse().unwrap_or(128),
+        };
+        if let Some(chosen) =
+            chosen.as_mut().filter(|_| step.get("mechanism") == "gcm" && step.has_argument("iv"))
+        {
+            chosen.pParameter = from_mut(&mut gcm_parameter).cast();
+        }
         let chosen = chosen.as_mut().map_or(null_mut(), from_mut);
         let data = if step.get("data") == "null" { null_mut() } else { buffers.data.as_mut_ptr() };
         let output = if step.get("buffer") == "query" { null_mut() } else { buffers.output.as_mut_ptr() };

@@ -10,6 +10,8 @@ use super::step::{Purpose, Step, step};
 pub struct Workload {
     purpose: Purpose,
     mechanism: &'static str,
+    /// The step arguments for the parameter of AES-GCM. Other mechanisms ignore them.
+    parameter: String,
     key: String,
     /// The value of the step argument `data` for each part of the input: a length, or `@name` for an earlier output.
     parts: Vec<String>,
@@ -20,7 +22,7 @@ pub struct Workload {
 impl Workload {
     fn init(&self, session: &str) -> Step {
         let Workload { purpose, mechanism, key, .. } = self;
-        let init = step!("C_{purpose:?}Init session={session} mechanism={mechanism}");
+        let init = step!("C_{purpose:?}Init session={session} mechanism={mechanism}{}", self.parameter);
         if key.is_empty() { init } else { init.with("key", key) }
     }
 
@@ -72,6 +74,9 @@ impl Generator {
         for _ in 0..self.rng.choose(&[1, 1, 2]) {
             if workload.purpose != Purpose::Verify {
                 workload.output = self.allocate_name('v');
+            }
+            if (workload.purpose, workload.mechanism) == (Purpose::Encrypt, "gcm") {
+                workload.parameter = self.choose_gcm_parameter();
             }
             plan.extend(self.plan_workload_steps(&workload, model, session));
         }
@@ -129,8 +134,21 @@ impl Generator {
             steps = workload.build_multipart_steps(session);
             steps.insert(1, step!("C_DigestKey session={session} key={key}"));
         }
+        if workload.purpose != Purpose::Verify && self.with_probability(35) {
+            // The query of a single-part call is sometimes made after an update call, where it is an error.
+            let single_part = workload.build_final_step(session, "").with("data", self.choose_part_length());
+            let call = if self.with_probability(15) { &single_part } else { &steps[steps.len() - 1] };
+            steps.insert(steps.len() - 1, call.with("buffer", "query"));
+        }
         self.add_context_login(&mut steps, model, session);
         steps
+    }
+
+    /// Returns the step arguments for a new IV and additional data. A few have an unusual or invalid length.
+    pub fn choose_gcm_parameter(&mut self) -> String {
+        let unusual = [" tag-bits=96", " tag-bits=8", " iv-length=16", " iv-length=0"];
+        let unusual = if self.with_probability(15) { self.rng.choose(&unusual) } else { "" };
+        format!(" iv={} aad={}{unusual}", 1 + self.rng.next_below(255), self.rng.choose(&[0, 7, 20]))
     }
 
     /// For a key with `CKA_ALWAYS_AUTHENTICATE`, usually inserts a context-specific login into `steps`, either right
@@ -145,7 +163,7 @@ impl Generator {
         }
     }
 
-    fn choose_part_length(&mut self) -> String {
+    pub fn choose_part_length(&mut self) -> String {
         if self.with_probability(4) { 70_000 } else { self.rng.choose(&[0, 5, 16, 16, 33, 100, 1000]) }
             .to_string()
     }
@@ -155,7 +173,7 @@ impl Generator {
         let (key, mechanism) = match purpose {
             Purpose::Digest => (String::new(), "sha256"),
             Purpose::Encrypt => {
-                let mechanism = self.rng.choose(&["cbc", "cbc", "cbc-other-iv", "ctr", "gcm"]);
+                let mechanism = self.rng.choose(&["cbc", "cbc", "cbc-other-iv", "ctr", "gcm", "gcm", "gcm"]);
                 (self.object(model, &["aes"])?.0.clone(), mechanism)
             }
             _ => match self.pick_signing_key(model)? {
@@ -165,7 +183,14 @@ impl Generator {
             },
         };
         let parts = (0..self.rng.choose(&[1, 1, 2, 3])).map(|_| self.choose_part_length()).collect();
-        Some(Workload { purpose, mechanism, key, parts, output: self.allocate_name('v') })
+        Some(Workload {
+            purpose,
+            mechanism,
+            parameter: String::new(),
+            key,
+            parts,
+            output: self.allocate_name('v'),
+        })
     }
 
     /// Picks a signing key. Keys with `CKA_ALWAYS_AUTHENTICATE` are preferred, because their operations have the most
