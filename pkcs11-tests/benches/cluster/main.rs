@@ -9,9 +9,10 @@ mod hosts;
 mod work;
 
 use hosts::Hosts;
-use pkcs11_tests::targets::{PerformanceTargets, load_average};
+use pkcs11_tests::targets::PerformanceTargets;
+use std::process::ExitCode;
 
-fn main() {
+fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1).filter(|argument| !argument.starts_with("--"));
     let module = arguments.next().expect("usage: cluster MODULE.so [RECORDS]");
     let records: usize = arguments.next().map_or(100_000, |number| number.parse().expect("a number"));
@@ -19,7 +20,7 @@ fn main() {
     let only = std::env::var("ONLY").unwrap_or_default();
     let is_selected = |name: &str| only.is_empty() || only.split(',').any(|one| one == name);
     let mut targets = PerformanceTargets::default();
-    println!("Three hosts, three members of etcd, one machine; load before: {}", load_average());
+    println!("Three hosts and three etcd members run on this machine.");
     let mut hosts = Hosts::new(module.as_ref());
     if is_selected("latency") {
         work::measure_latency(&mut hosts, &mut targets);
@@ -36,7 +37,5 @@ fn main() {
     if is_selected("signing") {
         work::measure_signing_under_replication(&mut hosts, records.min(10_000), &mut targets);
     }
-    println!("\nload after: {}; {} promises broken", load_average(), targets.missed);
-    drop(hosts);
-    std::process::exit(i32::from(targets.missed > 0));
+    targets.finish()
 }

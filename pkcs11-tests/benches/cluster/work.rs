@@ -6,7 +6,11 @@ use cryptoki_sys::*;
 use pkcs11_tests::call;
 use pkcs11_tests::keys::{P256, bytes, number, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::targets::{PerformanceTargets, ResourceUsage, percentile_ms};
+use pkcs11_tests::statistics::{MIN_ROUNDS, Samples};
+use pkcs11_tests::targets::Target::{AtLeast, AtMost};
+use pkcs11_tests::targets::{
+    PerformanceTargets, ResourceUsage, milliseconds, percentile_ms, thread_cpu_time,
+};
 use std::time::{Duration, Instant};
 
 /// The number of keys created one at a time for the latency measurement.
@@ -14,7 +18,7 @@ const LATENCY_SAMPLE_COUNT: usize = 200;
 /// The number of records in one replication transaction.
 const BATCH_SIZE: usize = 64;
 /// How long Strongroom runs before the etcd baseline takes its turn, and vice versa.
-const TIME_SLICE: Duration = Duration::from_millis(700);
+const TIME_SLICE: Duration = Duration::from_millis(300);
 
 /// The target for a host that catches up, in records per second of wall-clock time.
 const CATCH_UP_TARGET_RATE: f64 = 10_000.0;
@@ -22,7 +26,7 @@ const CATCH_UP_TARGET_RATE: f64 = 10_000.0;
 /// Measures how long host A takes to create a key with durability `quorum`, and how long the key takes to appear on
 /// host B. The measurements alternate with plain etcd puts of the same size.
 pub fn measure_latency(hosts: &mut Hosts, targets: &mut PerformanceTargets) {
-    println!("\nOne key at a time, with durability quorum ({LATENCY_SAMPLE_COUNT} times):");
+    println!("\nCreating {LATENCY_SAMPLE_COUNT} keys one at a time, with durability quorum:");
     let (here, there) = (hosts.open_user_session(A), hosts.open_user_session(B));
     let records = hosts.records_prefix();
     let make = |hosts: &Hosts, label: &str| {
@@ -45,16 +49,15 @@ pub fn measure_latency(hosts: &mut Hosts, targets: &mut PerformanceTargets) {
         });
         seen.push(begun.elapsed());
     }
-    let (put, create) = (percentile_ms(&mut puts, 50), percentile_ms(&mut made, 50));
-    println!("  a put of {} bytes: {put:.2} ms; a key: {create:.2} ms (median)", size.1);
-    println!("  99 of 100: {:.2} ms; {:.2} ms", percentile_ms(&mut puts, 99), percentile_ms(&mut made, 99));
-    targets.check_at_most("a key in puts", create / put, 3.0);
-    targets.check_at_most("found on the other host after ms (median)", percentile_ms(&mut seen, 50), 50.0);
-    targets.check_at_most(
-        "found on the other host after ms (99 of 100)",
-        percentile_ms(&mut seen, 99),
-        250.0,
-    );
+    let [put_ms, create_ms, seen_ms] =
+        [&puts, &made, &seen].map(|times| times.iter().copied().map(milliseconds).collect::<Samples>());
+    for (name, times) in [("a plain put of the same size", &mut puts), ("creating a key", &mut made)] {
+        let [median, p99] = [50, 99].map(|percentile| percentile_ms(times, percentile));
+        println!("  {name}: median {median:.2} ms, 99th percentile {p99:.2} ms");
+    }
+    targets.check("Time to create a key, relative to a plain put", create_ms.ratio_to(&put_ms), AtMost(3.0));
+    targets.check("Replication latency, median, ms", seen_ms.estimate(), AtMost(50.0));
+    targets.check("Replication latency, 99th percentile, ms", percentile_ms(&mut seen, 99), AtMost(250.0));
     assert_eq!(call!(hosts.module, C_Logout, here), CKR_OK);
     assert_eq!(call!(hosts.module, C_Logout, there), CKR_OK);
 }
@@ -62,12 +65,12 @@ pub fn measure_latency(hosts: &mut Hosts, targets: &mut PerformanceTargets) {
 /// Measures how fast host A's replication agent sends a backlog of records to etcd, compared with plain etcd
 /// transactions. Host B's agent is stopped during the measurement.
 pub fn measure_send_throughput(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTargets) {
-    println!("\nA stream of {count} records from A:");
+    println!("\nHost A sends {count} records:");
     hosts.stop_agent(B);
     hosts.stop_agent(A);
     let begun = Instant::now();
     hosts.create_records(count, "stream");
-    println!("  made in {:.1} s", begun.elapsed().as_secs_f64());
+    println!("  created in {:.1} s", begun.elapsed().as_secs_f64());
     let records = hosts.records_prefix();
     let there = hosts.baseline.count(&records);
     let (mut ours, mut bare, mut processor) = (Vec::new(), Vec::new(), Duration::ZERO);
@@ -95,58 +98,68 @@ pub fn measure_send_throughput(hosts: &mut Hosts, count: usize, targets: &mut Pe
         hosts.resume_agent(A);
     }
     hosts.resume_agent(A);
-    let mean = |rates: &[f64]| rates.iter().sum::<f64>() / rates.len() as f64;
-    let sent = mean(&ours) * TIME_SLICE.as_secs_f64() * ours.len() as f64;
+    assert!(!ours.is_empty(), "{count} records are too few to measure the rate of sending");
+    let sent = ours.iter().sum::<f64>() * TIME_SLICE.as_secs_f64();
+    let (ours, bare) = (Samples(ours), Samples(bare));
     println!(
-        "  {:.0} records a second, {:.0} in bare transactions of {BATCH_SIZE} of the same size ({} bytes)",
-        mean(&ours),
-        mean(&bare),
+        "  {:.0} records per second; a plain client sends {:.0} of the same size ({} bytes), {BATCH_SIZE} at a time",
+        ours.median(),
+        bare.median(),
         size.unwrap_or_default().1,
     );
-    println!("  {:.0} records for a second of the agent's processor time", sent / processor.as_secs_f64());
-    println!("  the agent's memory: {:.0} MiB at most", hosts.agent_resource_usage(A).memory);
-    targets.check_at_least("of the bare rate", mean(&ours) / mean(&bare), 0.5);
-    targets.check_at_most("MiB of the sending agent", hosts.agent_resource_usage(A).memory, 150.0);
+    println!("  {:.0} records per second of the agent's CPU time", sent / processor.as_secs_f64());
+    targets.check("Rate of sending, relative to a plain etcd client", ours.ratio_to(&bare), AtLeast(0.5));
+    targets.check(
+        "Peak memory of the sending agent, MiB",
+        hosts.agent_resource_usage(A).memory,
+        AtMost(150.0),
+    );
 }
 
 /// Restarts host B's replication agent, and measures how fast it fetches the records that were written while it was
 /// stopped.
 pub fn measure_catch_up(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTargets) {
-    println!("\nB was away, and catches up {count} records:");
+    println!("\nHost B was offline, and catches up on {count} records:");
     let begun = Instant::now();
     hosts.start_agent(B);
     let (time, costs) = (begun.elapsed(), hosts.agent_resource_usage(B));
     print_throughput(count, time, &costs);
     hosts.wait_until_in_sync(B);
-    targets.check_at_least("records a second", count as f64 / time.as_secs_f64(), CATCH_UP_TARGET_RATE);
-    targets.check_at_most("MiB of the agent", costs.memory, 150.0);
+    targets.check(
+        "Catching up, records per second",
+        count as f64 / time.as_secs_f64(),
+        AtLeast(CATCH_UP_TARGET_RATE),
+    );
+    targets.check("Peak memory while catching up, MiB", costs.memory, AtMost(150.0));
 }
 
 /// Measures how fast the new host C fetches all records when it joins the cluster.
 pub fn measure_join(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTargets) {
-    println!("\nC joins, and reads {count} records from nothing:");
+    println!("\nHost C joins, and fetches {count} records:");
     let (time, costs) = hosts.join(C);
     print_throughput(count, time, &costs);
     hosts.start_agent(C);
     hosts.wait_until_in_sync(C);
-    targets.check_at_least("records a second", count as f64 / time.as_secs_f64(), CATCH_UP_TARGET_RATE);
-    targets.check_at_most("MiB of the command that joins", costs.memory, 150.0);
+    targets.check(
+        "Joining, records per second",
+        count as f64 / time.as_secs_f64(),
+        AtLeast(CATCH_UP_TARGET_RATE),
+    );
+    targets.check("Peak memory while joining, MiB", costs.memory, AtMost(150.0));
     hosts.stop_agent(C);
 }
 
 fn print_throughput(count: usize, time: Duration, costs: &ResourceUsage) {
     let (wall, processor) = (time.as_secs_f64(), costs.cpu_time.as_secs_f64());
     println!(
-        "  in {wall:.1} s and {processor:.1} s of its processor time: {:.0} and {:.0} a second; {:.0} MiB at most",
-        count as f64 / wall,
-        count as f64 / processor,
-        costs.memory
+        "  {wall:.1} s, with {processor:.1} s of CPU time: {:.0} records per CPU second",
+        count as f64 / processor
     );
 }
 
 /// Compares host B's signing rate in two states: idle, and while it applies records replicated from host A.
 pub fn measure_signing_under_replication(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTargets) {
-    println!("\nP-256 signatures on B, at rest and while {count} records come in:");
+    println!("\nP-256 signatures per second on host B, idle and while it receives {count} records:");
     let here = hosts.open_user_session(A);
     let pair = [yes(CKA_TOKEN), bytes(CKA_LABEL, b"signer")];
     let public = [&pair[..], &[bytes(CKA_EC_PARAMS, P256)]].concat();
@@ -160,7 +173,7 @@ pub fn measure_signing_under_replication(hosts: &mut Hosts, count: usize, target
         hosts.module.find(there, &wanted).expect("find").first().copied()
     });
     let (mut rest, mut busy) = (Vec::new(), Vec::new());
-    for round in 0..4 {
+    for round in 0..MIN_ROUNDS {
         hosts.stop_agent(B);
         let records = hosts.records_prefix();
         let before = hosts.baseline.count(&records);
@@ -174,27 +187,18 @@ pub fn measure_signing_under_replication(hosts: &mut Hosts, count: usize, target
         rest.push(measure_signing_rates(hosts, there, key, &mut || since.elapsed() < Duration::from_secs(1)));
         hosts.spawn_agent(B);
         let hosts = &*hosts;
-        let begun = Instant::now();
         busy.push(measure_signing_rates(hosts, there, key, &mut || !hosts.is_connected(B)));
-        let ((clock, own), (clock_at_rest, own_at_rest)) = (busy[round], rest[round]);
-        println!(
-            "  taken in {:.2} s: {clock:.0} a second, {own:.0} of processor time; at rest {clock_at_rest:.0} and {own_at_rest:.0}",
-            begun.elapsed().as_secs_f64()
-        );
+        println!("  {:.0} while idle, and {:.0} while receiving", rest[round].0, busy[round].0);
     }
     let ratio = |of: fn(&(f64, f64)) -> f64| {
-        let mut ratios: Vec<f64> = busy.iter().zip(&rest).map(|(busy, rest)| of(busy) / of(rest)).collect();
-        ratios.sort_by(f64::total_cmp);
-        ratios[ratios.len() / 2]
+        busy.iter().zip(&rest).map(|(busy, rest)| of(busy) / of(rest)).collect::<Samples>().estimate()
     };
-    println!("  of the rate at rest, by processor time: {:.2} (median)", ratio(|rates| rates.1));
-    targets.check_at_least("of the rate at rest, by the clock (median)", ratio(|rates| rates.0), 0.9);
-}
-
-/// Returns this thread's CPU time.
-fn thread_cpu_time() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+    println!("  ratio per second of the signing thread's CPU time: {}", ratio(|rates| rates.1));
+    targets.check(
+        "Signing rate while receiving, relative to an idle host",
+        ratio(|rates| rates.0),
+        AtLeast(0.9),
+    );
 }
 
 /// Signs while `more` returns true. Returns signatures per second of wall-clock time, and of the thread's CPU time.

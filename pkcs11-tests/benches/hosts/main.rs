@@ -2,8 +2,7 @@
 //! and how a host copes with a burst of new clients. Exits with 1 if a performance target is missed.
 //!
 //! Usage: `hosts [--quick]`. `STRONGROOM_MODULE` names the module; the `strongroom` command must be in the same
-//! directory. The two sides of a ratio alternate, and the median of these rounds is reported, because the machine's
-//! background load varies.
+//! directory. The two sides of a ratio are interleaved, as [`pkcs11_tests::statistics`] describes.
 
 mod crowd;
 mod site;
@@ -11,8 +10,11 @@ mod site;
 use crowd::WorkerGroup;
 use pkcs11_tests::Module;
 use pkcs11_tests::network::{Host, load_client_module};
-use pkcs11_tests::targets::{PerformanceTargets, milliseconds, percentile_ms, resource_usage_of};
+use pkcs11_tests::statistics::{MIN_ROUNDS, interleave};
+use pkcs11_tests::targets::Target::{AtLeast, AtMost};
+use pkcs11_tests::targets::{PerformanceTargets, percentile_ms, process_cpu_time};
 use site::{Deployment, EC, RSA, Signer};
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 const SIGNING_THREAD_COUNT: usize = 16;
@@ -30,21 +32,10 @@ struct RunSettings {
     failures: usize,
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
-}
-
-/// Runs rounds of two alternating measurements. Returns the median of each, and the median ratio of the second to the
-/// first.
-fn compare_medians(rounds: usize, mut round: impl FnMut() -> [f64; 2]) -> [f64; 3] {
-    let all: Vec<[f64; 3]> = (0..rounds).map(|_| round()).map(|[one, two]| [one, two, two / one]).collect();
-    [0, 1, 2].map(|column| median(all.iter().map(|row| row[column]).collect()))
-}
-
 fn measure_second_host(site: &Deployment, settings: RunSettings, targets: &mut PerformanceTargets) {
-    println!("\nRSA-4096 signatures of {SIGNING_THREAD_COUNT} threads.");
-    println!("Two services on one token's file stand for two hosts, each held to one processor by taskset.");
+    println!(
+        "\nRSA-4096 signatures by {SIGNING_THREAD_COUNT} threads. Each host is limited to one processor:"
+    );
     let processors = site::allowed_cpus();
     assert!(processors.len() > 1, "two hosts need two processors");
     let hosts = [0, 1].map(|index| site.start_pinned_host(processors[index]));
@@ -53,43 +44,42 @@ fn measure_second_host(site: &Deployment, settings: RunSettings, targets: &mut P
     let rate = |signer: &Signer| signer.measure_signing_rate(SIGNING_THREAD_COUNT, settings.time);
     // Warm-up, so that connection setup is not measured.
     for signer in &signers {
-        signer.count(SIGNING_THREAD_COUNT, settings.time / 2);
+        signer.count(SIGNING_THREAD_COUNT, settings.time);
     }
-    let [one, two, ratio] = compare_medians(settings.rounds, || signers.each_ref().map(rate));
-    println!("  a second: {one:.0} at one host, {two:.0} at two");
-    println!("  calls that they answered in all: {} and {}", hosts[0].calls(), hosts[1].calls());
-    targets.check_at_least("two hosts, times one", ratio, 1.8);
+    let [one, two] = interleave(settings.rounds, |index| rate(&signers[index]));
+    println!("  {:.0} per second with one host, and {:.0} with two", one.median(), two.median());
+    println!("  the hosts served {} and {} calls", hosts[0].calls(), hosts[1].calls());
+    targets.check("Signing rate of two hosts, relative to one", two.ratio_to(&one), AtLeast(1.8));
 }
 
-fn tls(site: &Deployment, settings: RunSettings, targets: &mut PerformanceTargets) {
-    println!(
-        "\nP-256 signatures of one thread at one service, over its Unix socket and over TLS on loopback:"
-    );
+fn measure_tls_overhead(site: &Deployment, settings: RunSettings, targets: &mut PerformanceTargets) {
+    println!("\nP-256 signatures by one thread, over the Unix socket and over TLS on loopback:");
     let host = Host::start(&site.config);
     let signers = [host.service().client.clone(), site.enroll_client(&[&host])]
         .map(|config| Signer::new(load_client_module(&config), EC));
-    let [socket, tls, ratio] = compare_medians(settings.rounds, || {
-        signers.each_ref().map(|one| one.measure_signing_rate(1, settings.time))
-    });
-    println!("  a second: {socket:.0} over the socket, {tls:.0} over TLS");
-    targets.check_at_least("TLS, of the socket's rate", ratio, 0.7);
+    let [socket, tls] =
+        interleave(settings.rounds, |index| signers[index].measure_signing_rate(1, settings.time));
+    println!("  {:.0} per second over the socket, and {:.0} over TLS", socket.median(), tls.median());
+    targets.check("Signing rate over TLS, relative to the socket", tls.ratio_to(&socket), AtLeast(0.7));
 
     let both = [std::process::id(), host.service().pid()];
-    let used = || {
-        both.map(|process| resource_usage_of(process).expect("resource usage of the process").cpu_time)
-            .iter()
-            .sum::<Duration>()
-    };
+    let used = || both.into_iter().map(|pid| process_cpu_time(pid).expect("a process")).sum::<Duration>();
     let cost = |signer: &Signer| {
         let before = used();
         let count = signer.count(1, settings.time);
         (used() - before).as_secs_f64() * 1e6 / count as f64
     };
-    let [socket, tls, ratio] = compare_medians(settings.rounds, || signers.each_ref().map(cost));
+    let [socket, tls] = interleave(settings.rounds, |index| cost(&signers[index]));
     println!(
-        "  processor time of program and service for each: {socket:.0} µs over the socket, {tls:.0} µs over TLS"
+        "  CPU time of the program and the service: {:.0} µs and {:.0} µs",
+        socket.median(),
+        tls.median()
     );
-    targets.check_at_most("TLS, times the socket's processor time", ratio, 1.3);
+    targets.check(
+        "CPU time of a signature over TLS, relative to the socket",
+        tls.ratio_to(&socket),
+        AtMost(1.3),
+    );
 }
 
 /// Kills a host, or pauses it with SIGSTOP if `is_silent`. Returns the latency of the next signature for each client
@@ -124,22 +114,20 @@ fn failover_latencies(site: &Deployment, is_silent: bool) -> Vec<Duration> {
 }
 
 fn measure_failover(site: &Deployment, settings: RunSettings, targets: &mut PerformanceTargets) {
-    println!(
-        "\nA program's first signature after its host died, in {} deaths of each kind:",
-        settings.failures
-    );
-    for (death, is_silent) in [("kill -9", false), ("SIGSTOP", true)] {
+    println!("\nThe first signature after a host fails (failures of each kind: {}):", settings.failures);
+    for (signal, is_silent) in [("SIGKILL", false), ("SIGSTOP", true)] {
         let mut times: Vec<_> =
             (0..settings.failures).flat_map(|_| failover_latencies(site, is_silent)).collect();
-        let [half, most, all] = [50, 99, 100].map(|of_hundred| percentile_ms(&mut times, of_hundred));
-        println!("  {death}, {} programs: half after {half:.0} ms, all after {all:.0} ms", times.len());
-        targets.check_at_most(&format!("{death}: 99 of 100 after seconds"), most / 1e3, 2.0);
+        let [median, p99, max] = [50, 99, 100].map(|percentile| percentile_ms(&mut times, percentile));
+        println!("  {signal}, {} programs: median {median:.0} ms, maximum {max:.0} ms", times.len());
+        targets.check(&format!("Failover after {signal}, 99th percentile, s"), p99 / 1e3, AtMost(2.0));
     }
 }
 
 fn measure_connection_burst(site: &Deployment, targets: &mut PerformanceTargets) {
-    println!("\n{BURST_CLIENT_COUNT} processes with one client's certificate come to one host at once.");
-    println!("Each makes a TLS connection, logs in with a password that costs little to check, and signs:");
+    println!(
+        "\n{BURST_CLIENT_COUNT} processes connect at once, log in with a low-cost password hash, and sign:"
+    );
     let host = Host::start(&site.config);
     let client = site.enroll_client(&[&host]);
     // The library is loaded before forking, so that the processes share its pages. `C_Initialize` is not called yet.
@@ -155,33 +143,28 @@ fn measure_connection_burst(site: &Deployment, targets: &mut PerformanceTargets)
     let begun = Instant::now();
     crowd.release();
     let served = crowd.wait_for_durations().len();
-    let took = milliseconds(begun.elapsed()) / 1e3;
+    let took = begun.elapsed().as_secs_f64();
     let logins = host.connections().iter().filter(|row| row["users"] != "").count();
-    println!("  the host has {logins} programs that are logged in");
-    targets.check_at_least("served", served.min(logins) as f64, BURST_CLIENT_COUNT as f64);
-    targets.check_at_most("all after seconds", took, 10.0);
+    println!("  {served} signed, and the host reports {logins} logins");
+    let all = AtLeast(BURST_CLIENT_COUNT as f64);
+    targets.check("Processes that were served in the burst", served.min(logins) as f64, all);
+    targets.check("Duration of the burst, s", took, AtMost(10.0));
 }
 
-fn main() {
+fn main() -> ExitCode {
     assert!(
         std::env::var_os("STRONGROOM_MODULE").is_some(),
         "do not benchmark the debug build: use ci/bench hosts"
     );
     let settings = match std::env::args().any(|argument| argument == "--quick") {
-        true => RunSettings { rounds: 1, time: Duration::from_secs(1), failures: 1 },
-        false => RunSettings { rounds: 5, time: Duration::from_secs(2), failures: 15 },
+        true => RunSettings { rounds: MIN_ROUNDS, time: Duration::from_millis(200), failures: 1 },
+        false => RunSettings { rounds: 21, time: Duration::from_millis(600), failures: 15 },
     };
     let mut targets = PerformanceTargets::default();
-    println!(
-        "Hosts and their clients on one machine; load before: {}",
-        pkcs11_tests::targets::load_average()
-    );
     let site = Deployment::new();
     measure_second_host(&site, settings, &mut targets);
-    tls(&site, settings, &mut targets);
+    measure_tls_overhead(&site, settings, &mut targets);
     measure_failover(&site, settings, &mut targets);
     measure_connection_burst(&site, &mut targets);
-    println!("\nload after: {}; {} promises broken", pkcs11_tests::targets::load_average(), targets.missed);
-    drop(site);
-    std::process::exit(i32::from(targets.missed > 0));
+    targets.finish()
 }

@@ -2,8 +2,7 @@
 //! Exits with 1 if a performance target is missed.
 //!
 //! Usage: `kms [--quick]`. `STRONGROOM_MODULE` names the module; the `strongroom` command must be in the same
-//! directory. Background load on the machine can only add latency, so the 99th percentile is taken from the best
-//! ten-second window.
+//! directory. Each measurement is repeated, and judged as [`pkcs11_tests::statistics`] describes.
 
 mod load;
 mod neighbours;
@@ -12,7 +11,10 @@ use load::Load;
 use neighbours::BackgroundLoad;
 use pkcs11_tests::kms::key_store::KeyStore;
 use pkcs11_tests::kms::{Proxy, Request};
-use pkcs11_tests::targets::{PerformanceTargets, percentile_ms, resource_usage_of};
+use pkcs11_tests::statistics::{MIN_ROUNDS, Samples};
+use pkcs11_tests::targets::Target::AtMost;
+use pkcs11_tests::targets::{PerformanceTargets, percentile_ms, process_cpu_time};
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 /// The maximum requests per second that KMS sends to a key store, unless AWS raises the quota.
@@ -21,7 +23,7 @@ const MAX_REQUESTS_PER_SECOND: u32 = 1800;
 const KMS_TIMEOUT_MS: f64 = 250.0;
 
 fn cpu_time(proxy: &Proxy) -> Duration {
-    resource_usage_of(proxy.pid()).expect("the service runs").cpu_time
+    process_cpu_time(proxy.pid()).expect("the service runs")
 }
 
 /// Measures the service's CPU time per request, in microseconds.
@@ -39,15 +41,14 @@ fn cpu_micros_per_request(proxy: &Proxy, request: &Request, times: u32) -> f64 {
     (cpu_time(proxy) - before).as_secs_f64() * 1e6 / f64::from(times)
 }
 
-fn main() {
+fn main() -> ExitCode {
     assert!(
         std::env::var_os("STRONGROOM_MODULE").is_some(),
         "do not benchmark the debug build: use ci/bench kms"
     );
     let quick = std::env::args().any(|argument| argument == "--quick");
-    let (times, rounds, keys) = if quick { (4_000, 1, 500) } else { (40_000, 6, 10_000) };
+    let (requests, seconds, keys) = if quick { (400, 1, 500) } else { (4_000, 6, 10_000) };
     let mut targets = PerformanceTargets::default();
-    println!("KMS and its key store on one machine; load before: {}", pkcs11_tests::targets::load_average());
     let key_store = KeyStore::new();
     let neighbours = BackgroundLoad::new(&key_store.vault, keys);
     let proxy = key_store.serve();
@@ -55,37 +56,34 @@ fn main() {
     let encrypted = proxy.connect().request(&encryption).expect_ok();
     let decryption = key_store.pay.decrypt("orders", &encrypted, Some(b"project=nile"));
 
-    println!("\nProcessor time, with {keys} keys on the token, TLS and two connections that stay:");
-    targets.check_at_most(
-        "an encryption of 32 bytes, µs",
-        cpu_micros_per_request(&proxy, &encryption, times),
-        100.0,
-    );
-    targets.check_at_most("its decryption, µs", cpu_micros_per_request(&proxy, &decryption, times), 100.0);
+    for (name, request) in [("encrypt", &encryption), ("decrypt", &decryption)] {
+        let times: Samples =
+            (0..MIN_ROUNDS).map(|_| cpu_micros_per_request(&proxy, request, requests)).collect();
+        targets.check(&format!("CPU time to {name} 32 bytes, µs"), times.estimate(), AtMost(100.0));
+    }
 
     println!(
-        "\n{MAX_REQUESTS_PER_SECOND} requests a second for {rounds} × 10 s, while keys are made and a backup runs:"
+        "{MAX_REQUESTS_PER_SECOND} requests per second with {keys} keys, during key generation and backups:"
     );
-    let (before, begun) = (cpu_time(&proxy), Instant::now());
     let load = Load { proxy: &proxy, requests: &[encryption, decryption], rate: MAX_REQUESTS_PER_SECOND };
-    let (mut quietest, mut longest) = (f64::INFINITY, 0.0_f64);
+    let (mut cpu_shares, mut p99s, mut longest) = (Samples::default(), Samples::default(), 0.0_f64);
     neighbours.run_during(|| {
-        for _ in 0..rounds {
-            let mut latencies = load.run(Duration::from_secs(10));
-            let [half, most, all] =
-                [50, 99, 100].map(|of_hundred| percentile_ms(&mut latencies.service, of_hundred));
+        for _ in 0..MIN_ROUNDS {
+            let (before, start) = (cpu_time(&proxy), Instant::now());
+            let mut latencies = load.run(Duration::from_secs(seconds));
+            cpu_shares.0.push((cpu_time(&proxy) - before).as_secs_f64() / start.elapsed().as_secs_f64());
+            let [median, p99, max] =
+                [50, 99, 100].map(|percentile| percentile_ms(&mut latencies.service, percentile));
             let echo = percentile_ms(&mut latencies.echo, 99);
-            println!("  half after {half:.2} ms, 99 of 100 after {most:.2} ms (a bare echo: {echo:.2} ms)");
-            quietest = quietest.min(most);
-            longest = longest.max(all);
+            println!(
+                "  median {median:.2} ms, 99th percentile {p99:.2} ms (of a plain TCP echo: {echo:.2} ms)"
+            );
+            p99s.0.push(p99);
+            longest = longest.max(max);
         }
     });
-    let used = (cpu_time(&proxy) - before).as_secs_f64() / begun.elapsed().as_secs_f64();
-    targets.check_at_most("share of a core", used, 0.5);
-    targets.check_at_most("99 of 100 after ms, the best time", quietest, 5.0);
-    targets.check_at_most("all after ms", longest, KMS_TIMEOUT_MS);
-
-    println!("\nload after: {}; {} promises broken", pkcs11_tests::targets::load_average(), targets.missed);
-    drop(proxy);
-    std::process::exit(i32::from(targets.missed > 0));
+    targets.check("CPU use, in cores", cpu_shares.estimate(), AtMost(0.5));
+    targets.check("Latency, 99th percentile, ms", p99s.estimate(), AtMost(5.0));
+    targets.check("Latency, maximum, ms", longest, AtMost(KMS_TIMEOUT_MS));
+    targets.finish()
 }

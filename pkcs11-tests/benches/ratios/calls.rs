@@ -1,23 +1,30 @@
 //! Measures how much time a PKCS#11 call adds to the underlying crypto library call, for 64 bytes of data. Covers the
-//! symmetric ciphers, MACs and digests. Only Strongroom is measured, in a separate process whose token allows triple
+//! symmetric ciphers, MACs and digests. Only Strongroom is measured, on a separate token that allows triple
 //! DES.
 
 use crate::raw::{
     self, build_aead_operation, build_cipher_operation, build_hmac_operation, digest, select_aead,
 };
-use crate::{MAX_OVERHEAD_MICROS, Operation, median_rates, rustcrypto};
+use crate::subject::{BenchmarkedModule, CHEAP_PASSWORDS};
+use crate::timing::Settings;
+use crate::{Operation, rustcrypto};
 use aws_lc_sys as aws;
 use cryptoki_sys::*;
 use pkcs11_tests::cloudhsm::{
     CLOUDHSM_AES_GCM, CLOUDHSM_WRAP_NO_PAD, CLOUDHSM_WRAP_PKCS5_PAD, CLOUDHSM_WRAP_ZERO_PAD,
 };
 use pkcs11_tests::keys::{number, yes};
+use pkcs11_tests::markdown_table::MarkdownTable;
 use pkcs11_tests::params::{ccm, mechanism};
-use pkcs11_tests::{Fixture, call, relaxed_fixture};
-use std::process::Command;
+use pkcs11_tests::statistics::format_number;
+use pkcs11_tests::targets::{PerformanceTargets, Target};
+use pkcs11_tests::{ALLOW_SWITCHES, call};
+use std::path::Path;
 use std::ptr::null_mut;
 
 const DATA_LENGTH: usize = 64;
+/// The target for a call's overhead over the raw primitive.
+const MAX_OVERHEAD_MICROS: Target = Target::AtMost(1.0);
 
 type Hash = unsafe extern "C" fn() -> *const aws::EVP_MD;
 
@@ -99,7 +106,7 @@ fn build_raw_operation(kind: CK_MECHANISM_TYPE) -> Option<Operation<'static>> {
 }
 
 /// Generates a key that suits the mechanism.
-fn key(fixture: &Fixture, kind: CK_MECHANISM_TYPE) -> CK_OBJECT_HANDLE {
+fn key(subject: &BenchmarkedModule, kind: CK_MECHANISM_TYPE) -> CK_OBJECT_HANDLE {
     let (maker, length) = match kind {
         CKM_CHACHA20 | CKM_CHACHA20_POLY1305 => (CKM_CHACHA20_KEY_GEN, None),
         CKM_AES_XTS => (CKM_AES_XTS_KEY_GEN, Some(64)),
@@ -112,19 +119,19 @@ fn key(fixture: &Fixture, kind: CK_MECHANISM_TYPE) -> CK_OBJECT_HANDLE {
     };
     let length = length.map(|length| number(CKA_VALUE_LEN, length));
     let attributes: Vec<_> = length.into_iter().chain([yes(CKA_ENCRYPT), yes(CKA_SIGN)]).collect();
-    fixture.module.generate(fixture.session, maker, &attributes).expect("a key")
+    subject.module.generate(subject.session, maker, &attributes).expect("a key")
 }
 
 /// Returns a closure that runs the mechanism through Strongroom: the Init call, then the single-part call.
 fn build_module_operation(
-    fixture: &'static Fixture,
+    subject: &BenchmarkedModule,
     kind: CK_MECHANISM_TYPE,
     flags: CK_FLAGS,
-) -> Operation<'static> {
-    let (module, session) = (&fixture.module, fixture.session);
+) -> Operation<'_> {
+    let (module, session) = (&subject.module, subject.session);
     let mut with = if kind == CKM_AES_CCM { ccm(DATA_LENGTH) } else { mechanism(kind) };
     let (mut data, mut out, size) = ([5u8; DATA_LENGTH], [0u8; 2 * DATA_LENGTH], DATA_LENGTH as CK_ULONG);
-    let key = if flags & CKF_DIGEST == 0 { key(fixture, kind) } else { 0 };
+    let key = if flags & CKF_DIGEST == 0 { key(subject, kind) } else { 0 };
     Box::new(move || {
         let (data, mut capacity, out) = (data.as_mut_ptr(), out.len() as CK_ULONG, out.as_mut_ptr());
         let (begun, done) = if flags & CKF_DIGEST != 0 {
@@ -151,46 +158,30 @@ fn lookup_mechanism_name(kind: CK_MECHANISM_TYPE) -> String {
     names.find(|mechanism_name| mechanism_name.starts_with("CKM_")).unwrap_or_else(|| format!("{kind:#x}"))
 }
 
-/// Returns the microseconds per operation as `[raw primitive, Strongroom]`, or `None` if the mechanism has no raw
-/// baseline.
-fn micros_per_call(fixture: &'static Fixture, kind: CK_MECHANISM_TYPE, quick: bool) -> Option<[f64; 2]> {
-    let mut info = CK_MECHANISM_INFO::default();
-    assert_eq!(call!(fixture.module, C_GetMechanismInfo, 0, kind, &mut info), CKR_OK);
-    let rates = median_rates(
-        &mut [Some(build_raw_operation(kind)?), Some(build_module_operation(fixture, kind, info.flags))],
-        quick,
-    );
-    Some([rates[0], rates[1]].map(|rate| 1e6 / rate.expect("a rate")))
-}
-
-/// Prints each mechanism's call overhead; runs in a child process. Returns false if any mechanism exceeds the overhead
-/// target.
-pub fn print_call_overheads() -> bool {
-    let (fixture, mut count, mut kept) = (relaxed_fixture(), 0, true);
-    assert_eq!(call!(fixture.module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
+/// Compares each mechanism that has a raw baseline with that baseline.
+pub fn measure_call_overhead(path: &Path, settings: &Settings, targets: &mut PerformanceTargets) {
+    let relaxed_rules = ALLOW_SWITCHES.map(|switch| format!("{switch} = true\n")).concat();
+    let subject =
+        BenchmarkedModule::load_strongroom(path, &format!("{CHEAP_PASSWORDS}[slot.allow]\n{relaxed_rules}"));
+    let mut count = 0;
+    assert_eq!(call!(subject.module, C_GetMechanismList, 0, null_mut(), &mut count), CKR_OK);
     let mut kinds = vec![0; count as usize];
-    assert_eq!(call!(fixture.module, C_GetMechanismList, 0, kinds.as_mut_ptr(), &mut count), CKR_OK);
-    println!("\nMicroseconds for 64 bytes:             raw    ours    more");
-    for kind in kinds {
-        let Some(mut found) = micros_per_call(fixture, kind, true) else { continue };
-        // A mechanism that looks slow in the quick measurement is measured again at full length.
-        if found[1] - found[0] > MAX_OVERHEAD_MICROS {
-            found = micros_per_call(fixture, kind, false).expect("repeat the measurement");
-        }
-        let [raw, ours] = found;
-        let broken = if ours - raw > MAX_OVERHEAD_MICROS { "  BROKEN PROMISE" } else { "" };
-        println!("  {:<34}{raw:>6.2}{ours:>8.2}{:>8.2}{broken}", lookup_mechanism_name(kind), ours - raw);
-        kept &= broken.is_empty();
+    assert_eq!(call!(subject.module, C_GetMechanismList, 0, kinds.as_mut_ptr(), &mut count), CKR_OK);
+    let build_pair = |kind| {
+        let mut info = CK_MECHANISM_INFO::default();
+        assert_eq!(call!(subject.module, C_GetMechanismInfo, 0, kind, &mut info), CKR_OK);
+        let pair = [build_raw_operation(kind)?, build_module_operation(&subject, kind, info.flags)];
+        Some((lookup_mechanism_name(kind), pair))
+    };
+    let (names, pairs): (Vec<_>, Vec<_>) = kinds.into_iter().filter_map(build_pair).unzip();
+    let mut table = MarkdownTable::new(["Mechanism", "Raw", "Strongroom", "Overhead", "Verdict"]);
+    for (name, [raw, ours]) in names.iter().zip(settings.with_short_passes().measure_pairs(pairs)) {
+        let overhead = ours.combine(&raw, |ours, raw| 1e6 / ours - 1e6 / raw).estimate();
+        let verdict = targets.check_unlisted(&format!("{name}: overhead, µs"), overhead, MAX_OVERHEAD_MICROS);
+        let times = [raw, ours].map(|rates| format_number(1e6 / rates.median()));
+        table.add_row(name, times.into_iter().chain([overhead.to_string(), verdict.to_string()]));
     }
-    kept
-}
-
-/// Runs the overhead measurement in a child process, for the module at `path`.
-pub fn measure_call_overhead(path: &str, missed_targets: &mut Vec<String>) {
-    let this = std::env::current_exe().expect("path of the current executable");
-    let kept = Command::new(this).arg("--calls").env("STRONGROOM_MODULE", path).status().expect("a process");
-    if !kept.success() {
-        missed_targets
-            .push(format!("calls: more than {MAX_OVERHEAD_MICROS:.2} µs over the raw primitive (above)"));
-    }
+    table.print(&format!(
+        "CPU time for {DATA_LENGTH} bytes, in µs. The overhead must be {MAX_OVERHEAD_MICROS}:"
+    ));
 }

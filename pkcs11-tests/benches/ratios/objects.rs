@@ -1,62 +1,62 @@
-//! Measures how lookups and start-up scale with the number of objects (they must stay nearly constant), and the cost of
+//! Measures how searches and start-up scale with the number of objects (they must stay nearly constant), and the cost of
 //! creating a token key.
 
-use crate::subject::{BenchmarkedModule, PIN};
+use crate::subject::{BenchmarkedModule, CHEAP_PASSWORDS, PIN};
 use crate::task::Task;
+use crate::timing::Settings;
 use cryptoki_sys::*;
 use pkcs11_tests::call;
-use pkcs11_tests::keys::KeyPairHandles as Keys;
-use std::fs::File;
+use pkcs11_tests::keys::{KeyPairHandles as Keys, bytes, number, yes};
+use pkcs11_tests::markdown_table::MarkdownTable;
+use pkcs11_tests::statistics::{MIN_ROUNDS, Samples, format_number, interleave, turn_order};
+use pkcs11_tests::targets::Target::{AtLeast, AtMost};
+use pkcs11_tests::targets::{PerformanceTargets, thread_cpu_time};
 use std::io::Write;
+use std::ops::Range;
+use std::path::Path;
 use std::ptr::null_mut;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 const SMALL_KEY_COUNT: usize = 100;
-/// The number of keys in the many-objects measurement for other vendors' modules. For Strongroom, `--objects` sets the
-/// number.
+/// The number of keys on a peer's token. For Strongroom, `--objects` sets the number.
 const PEER_KEY_COUNT: usize = 10_000;
+/// The number of keys that share [`GROUP_ID`]. They are a search result of moderate size in a large token.
+const GROUP_SIZE: usize = 40;
+const GROUP_ID: &[u8] = b"group";
+/// The number of keys that each round looks up and uses.
+const KEYS_PER_ROUND: usize = 11;
 const WRITER_THREADS: usize = 8;
 
+/// The names of the times that [`measure_round`] returns, and whether each must be independent of the number of keys.
+pub const MEASUREMENTS: [(&str, bool); 8] = [
+    ("Find by label, first time", false),
+    ("Find by label, repeated", true),
+    ("Find 40 keys by CKA_ID, first time", false),
+    ("Find 40 keys by CKA_ID, repeated", true),
+    ("Read four attributes", true),
+    ("First use of a key", true),
+    ("C_Initialize and the first session", true),
+    ("List all handles", false),
+];
+const REPEATED_FIND: usize = 1;
+const LIST_ALL: usize = 7;
+/// How much slower the operations that are independent of the number of keys may be on a large token.
+const MAX_SLOWDOWN: f64 = 1.5;
+
 /// Runs `f`, and returns its duration in microseconds.
-fn measure_micros(f: impl FnOnce()) -> f64 {
+pub fn measure_micros(f: impl FnOnce()) -> f64 {
     let start = Instant::now();
     f();
     start.elapsed().as_secs_f64() * 1e6
 }
 
-fn median(mut times: Vec<f64>) -> f64 {
-    times.sort_by(f64::total_cmp);
-    times[times.len() / 2]
-}
-
-/// The median durations of object operations, in microseconds.
-struct ObjectTimings {
-    /// A search by label for an object that this process has not accessed yet.
-    first_find: f64,
-    /// A repeated search by label.
-    repeated_find: f64,
-    attributes: f64,
-    /// The first encryption with a key after C_Initialize.
-    first_use: f64,
-    /// C_Initialize and C_OpenSession.
-    start: f64,
-    /// The time to list the handles of all objects.
-    list: f64,
-}
-
-impl ObjectTimings {
-    /// Returns a row for each measurement: its name, its time, and the maximum allowed slowdown on a token with many
-    /// objects.
-    fn rows(&self) -> [(&'static str, f64, f64); 5] {
-        [
-            ("find", self.repeated_find, 1.5),
-            ("first find", self.first_find, f64::INFINITY),
-            ("4 attributes", self.attributes, 1.5),
-            ("first use", self.first_use, 1.5),
-            ("start", self.start, 1.5),
-        ]
-    }
+/// Like [`measure_micros`], in CPU time. This is for long searches, which other processes would interrupt; reading this
+/// clock takes too long for short ones.
+fn measure_cpu_micros(f: impl FnOnce()) -> f64 {
+    let start = thread_cpu_time();
+    f();
+    (thread_cpu_time() - start).as_secs_f64() * 1e6
 }
 
 fn label(number: usize) -> String {
@@ -80,151 +80,159 @@ fn read_four_attributes(subject: &BenchmarkedModule, key: CK_OBJECT_HANDLE) {
     assert!(matches!(code, CKR_OK | CKR_ATTRIBUTE_TYPE_INVALID), "{}: {code:#x}", subject.name);
 }
 
-/// Reinitialises the module and flushes pending writes to disk. Otherwise the writes of up to a million new keys would
-/// disturb the next measurement.
-fn restart_and_sync_disk(subject: &mut BenchmarkedModule) {
-    subject.restart(true);
-    // SAFETY: `sync` has no preconditions.
-    unsafe { libc::sync() };
+fn list_all_handles(subject: &BenchmarkedModule, key_count: usize) {
+    assert_eq!(call!(subject.module, C_FindObjectsInit, subject.session, null_mut(), 0), CKR_OK);
+    let (mut handles, mut count, mut total) = (vec![0; 10_000], 1, 0);
+    while count > 0 {
+        let (start, capacity) = (handles.as_mut_ptr(), handles.len() as CK_ULONG);
+        assert_eq!(
+            call!(subject.module, C_FindObjects, subject.session, start, capacity, &mut count),
+            CKR_OK
+        );
+        total += count as usize;
+    }
+    assert_eq!(call!(subject.module, C_FindObjectsFinal, subject.session), CKR_OK);
+    assert!(total >= key_count, "{}: {total} of {key_count} handles", subject.name);
 }
 
-/// Measures all times on a token that holds `objects` keys.
-fn measure_timings(subject: &mut BenchmarkedModule, objects: usize) -> ObjectTimings {
-    let rounds = if objects > SMALL_KEY_COUNT && subject.name != "strongroom" { 15 } else { 101 };
-    let numbers: Vec<usize> = (0..rounds).map(|round| (round * 7919 + 13) % objects).collect();
-    let found = |subject: &BenchmarkedModule, number: usize| {
+/// Reinitialises the module, as in a new process, and returns the times of [`MEASUREMENTS`] in microseconds.
+fn measure_round(
+    subject: &mut BenchmarkedModule,
+    key_count: usize,
+    round: usize,
+) -> [f64; MEASUREMENTS.len()] {
+    subject.finalize();
+    let start = measure_micros(|| subject.initialize_and_open());
+    subject.log_in(PIN);
+    let find = |number: usize| {
         let found = subject.find_by_label(&label(number), CKO_SECRET_KEY);
         assert_eq!(found.len(), 1, "{}: {}", subject.name, label(number));
         found[0]
     };
-    let gcm = Task::Encrypt(64);
-    let mut times = [const { Vec::new() }; 5];
-    for number in &numbers {
+    let mut times = [const { Vec::new() }; 4];
+    for number in (0..KEYS_PER_ROUND).map(|turn| ((round * KEYS_PER_ROUND + turn) * 7919 + 13) % key_count) {
         let mut key = 0;
-        times[0].push(measure_micros(|| key = found(subject, *number)));
-        let keys = Keys { public: key, private: key };
-        times[3].push(measure_micros(|| drop(subject.operation(subject.session, gcm, keys).expect("a use"))));
-        times[1].push(measure_micros(|| assert_eq!(found(subject, *number), key)));
-        times[2].push(measure_micros(|| read_four_attributes(subject, key)));
+        times[0].push(measure_micros(|| key = find(number)));
+        let encrypt =
+            || subject.operation(subject.session, Task::Encrypt(64), Keys { public: key, private: key });
+        times[1].push(measure_micros(|| drop(encrypt().expect("an encryption"))));
+        times[2].push(measure_micros(|| assert_eq!(find(number), key)));
+        times[3].push(measure_micros(|| read_four_attributes(subject, key)));
     }
-    let list = measure_micros(|| {
-        assert_eq!(call!(subject.module, C_FindObjectsInit, subject.session, null_mut(), 0), CKR_OK);
-        let (mut some, mut count, mut all) = (vec![0; 10_000], 1, 0);
-        while count > 0 {
-            let (capacity, most) = (some.as_mut_ptr(), some.len() as CK_ULONG);
-            assert_eq!(
-                call!(subject.module, C_FindObjects, subject.session, capacity, most, &mut count),
-                CKR_OK
-            );
-            all += count as usize;
-        }
-        assert_eq!(call!(subject.module, C_FindObjectsFinal, subject.session), CKR_OK);
-        assert!(all >= objects, "{}: {all} of {objects} handles", subject.name);
-    });
-    for _ in 0..rounds.min(31) {
-        subject.finalize();
-        times[4].push(measure_micros(|| subject.initialize_and_open()));
-    }
-    subject.log_in(PIN);
-    let [first_find, repeated_find, attributes, first_use, start] = times.map(median);
-    ObjectTimings { first_find, repeated_find, attributes, first_use, start, list }
+    let [first_find, first_use, repeated_find, attributes] = times.map(|times| Samples(times).median());
+    let find_group = || {
+        let found = subject.module.find(subject.session, &[bytes(CKA_ID, GROUP_ID)]);
+        assert_eq!(found.expect("a search").len(), GROUP_SIZE, "{}", subject.name);
+    };
+    let first_group = measure_cpu_micros(find_group);
+    let repeated_group = (0..3).map(|_| measure_micros(find_group)).collect::<Samples>().median();
+    let list = measure_cpu_micros(|| list_all_handles(subject, key_count));
+    [first_find, repeated_find, first_group, repeated_group, attributes, first_use, start, list]
 }
 
-/// Generates the keys numbered from `have` to `wanted`, with several threads for our module.
-fn generate_keys(subject: &BenchmarkedModule, have: usize, wanted: usize) {
-    let next = AtomicUsize::new(have);
+/// Generates the keys with these numbers, with several threads for our module.
+fn generate_keys(subject: &BenchmarkedModule, numbers: Range<usize>) {
+    let next = AtomicUsize::new(numbers.start);
     std::thread::scope(|scope| {
         for _ in 0..if subject.name == "strongroom" { WRITER_THREADS } else { 1 } {
             scope.spawn(|| {
                 let session = subject.new_session();
-                loop {
-                    let number = next.fetch_add(1, Ordering::Relaxed);
-                    if number >= wanted {
-                        break;
-                    }
-                    subject.generate_token_key(session, &label(number));
-                }
-                assert_eq!(call!(subject.module, C_CloseSession, session), CKR_OK);
+                std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed))
+                    .take_while(|number| *number < numbers.end)
+                    .for_each(|number| subject.generate_token_key(session, &label(number)));
+                subject.close_session(session);
             });
         }
     });
 }
 
-/// Compares operation times on a token with few keys and on one with many. "Many" is `max_objects` for Strongroom, and
-/// `PEER_KEY_COUNT` for other modules.
-pub fn measure_object_scaling(
-    subjects: &mut [BenchmarkedModule],
-    max_objects: usize,
-    missed_targets: &mut Vec<String>,
-) {
-    println!("\nAES keys on the token, median microseconds:");
-    for (number, subject) in subjects.iter_mut().enumerate() {
-        let many = if number == 0 { max_objects } else { PEER_KEY_COUNT };
-        let mut have = 0;
-        let both = [SMALL_KEY_COUNT, many].map(|wanted| {
-            let filled = measure_micros(|| generate_keys(subject, have, wanted)) / 1e6;
-            have = wanted;
-            restart_and_sync_disk(subject);
-            let times = measure_timings(subject, wanted);
-            print!("  {:<14}{wanted:>8} keys", subject.name);
-            times.rows().iter().for_each(|(what, time, _)| print!("  {what} {time:.1}"));
-            println!("  all handles {:.1} ms  (filled in {filled:.1} s)", times.list / 1e3);
-            times
-        });
-        print!("  {:<14}{:>8}     ", "", "ratio");
-        for ((what, few, promise), (_, many, _)) in both[0].rows().into_iter().zip(both[1].rows()) {
-            print!("  {what} x{:.2}", many / few);
-            if number == 0 && many / few > promise {
-                missed_targets
-                    .push(format!("{what} among many keys: x{:.2}, promised x{promise}", many / few));
+/// Generates `key_count` labelled keys and the group. Waits for the disk, whose writes would disturb the measurements.
+fn fill_token(subject: &BenchmarkedModule, key_count: usize) {
+    generate_keys(subject, 0..key_count);
+    let template = [number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT), yes(CKA_TOKEN), bytes(CKA_ID, GROUP_ID)];
+    for _ in 0..GROUP_SIZE {
+        subject.module.generate(subject.session, CKM_AES_KEY_GEN, &template).expect("a key");
+    }
+    // SAFETY: `sync` has no preconditions.
+    unsafe { libc::sync() };
+}
+
+/// Compares two Strongroom tokens, each given by its library and its number of keys. Returns the two tokens' times for
+/// each of the [`MEASUREMENTS`].
+pub fn compare_tokens(tokens: [(&Path, usize); 2], rounds: usize) -> [[Samples; 2]; MEASUREMENTS.len()] {
+    let mut subjects = tokens.map(|(path, key_count)| {
+        let subject = BenchmarkedModule::load_strongroom(path, CHEAP_PASSWORDS);
+        fill_token(&subject, key_count);
+        (subject, key_count)
+    });
+    let mut times: [[Samples; 2]; MEASUREMENTS.len()] = Default::default();
+    for round in 0..rounds {
+        for index in turn_order(round, subjects.len()) {
+            let (subject, key_count) = &mut subjects[index];
+            for (times, time) in times.iter_mut().zip(measure_round(subject, *key_count, round)) {
+                times[index].0.push(time);
             }
         }
-        println!();
-        if number == 0 && both[1].repeated_find > 60.0 {
-            missed_targets.push(format!(
-                "find among many keys: {:.0} microseconds, promised 60",
-                both[1].repeated_find
-            ));
-        }
-        if number == 0 && both[1].list / many as f64 > 1.0 {
-            missed_targets.push(format!("all handles: {:.0} ms, promised 1 for 1,000", both[1].list / 1e3));
+    }
+    times
+}
+
+/// Compares a token with few keys and one with many.
+pub fn measure_object_scaling(path: &Path, settings: &Settings, targets: &mut PerformanceTargets) {
+    let many = settings.objects;
+    let times = compare_tokens([(path, SMALL_KEY_COUNT), (path, many)], settings.rounds);
+    let sizes = [SMALL_KEY_COUNT, many].map(|count| format!("{count} keys"));
+    let mut table = MarkdownTable::new(["Operation", &sizes[0], &sizes[1], "Ratio"]);
+    for ((name, is_constant), [small, large]) in MEASUREMENTS.into_iter().zip(&times) {
+        let ratio = large.ratio_to(small);
+        table
+            .add_row(name, [format_number(small.median()), format_number(large.median()), ratio.to_string()]);
+        if is_constant {
+            targets.check(&format!("{name}: slowdown with {many} keys"), ratio, AtMost(MAX_SLOWDOWN));
         }
     }
+    table.print("Times on a token with AES keys, in µs:");
+    targets.check(
+        &format!("Find by label among {many} keys, µs"),
+        times[REPEATED_FIND][1].estimate(),
+        AtMost(60.0),
+    );
+    let per_handle: Samples = times[LIST_ALL][1].0.iter().map(|time| time / many as f64).collect();
+    targets.check("List all handles, µs for each", per_handle.estimate(), AtMost(1.0));
+}
+
+/// Prints the peers' times on a large token. They are so slow there that one round must do.
+pub fn measure_peers(peers: &mut [BenchmarkedModule]) {
+    let mut table = MarkdownTable::new(["Module"].into_iter().chain(MEASUREMENTS.map(|(name, _)| name)));
+    for peer in peers {
+        fill_token(peer, PEER_KEY_COUNT);
+        let times = measure_round(peer, PEER_KEY_COUNT, 0);
+        table.add_row(&peer.name, times.map(format_number));
+    }
+    table.print(&format!("Times of other tokens with {PEER_KEY_COUNT} AES keys, in µs:"));
 }
 
 /// Compares the time to create a token key with the time of one fsync on the same disk. Also compares the key creation
 /// rate of several threads with that of one thread.
-pub fn measure_durable_writes(subject: &BenchmarkedModule, missed_targets: &mut Vec<String>) {
-    let mut file =
-        File::create(std::env::temp_dir().join(format!("strongroom-bench-{}", std::process::id())))
-            .expect("a file");
-    let (mut waits, mut keys) = (Vec::new(), Vec::new());
-    for number in 0..101 {
-        waits.push(measure_micros(|| {
-            file.write_all(&[7; 4096]).expect("written");
-            file.sync_data().expect("on disk");
-        }));
-        keys.push(measure_micros(|| {
-            subject.generate_token_key(subject.session, &format!("durable {number}"))
-        }));
-    }
-    let (wait, key) = (median(waits), median(keys));
-    let begun = Instant::now();
-    let many = 2_000;
-    generate_keys(subject, 1 << 30, (1 << 30) + many);
-    let rate = many as f64 / begun.elapsed().as_secs_f64();
-    let over = rate * key / 1e6;
-    println!(
-        "\nA new AES key on the token: {key:.0} microseconds, one wait for the disk {wait:.0}; by {WRITER_THREADS} threads x{over:.2}"
-    );
-    if key > wait + 300.0 {
-        missed_targets
-            .push(format!("a new key: {:.0} microseconds more than the disk, promised 300", key - wait));
-    }
+pub fn measure_durable_writes(subject: &BenchmarkedModule, targets: &mut PerformanceTargets) {
+    const CONCURRENT_KEYS: usize = 200;
+    let mut file = std::fs::File::create(subject.config().with_file_name("baseline")).expect("a file");
+    let median_micros =
+        |work: &mut dyn FnMut()| (0..11).map(|_| measure_micros(&mut *work)).collect::<Samples>().median();
+    let times = interleave(MIN_ROUNDS, |index| match index {
+        0 => {
+            median_micros(&mut || file.write_all(&[7; 4096]).and_then(|()| file.sync_data()).expect("fsync"))
+        }
+        1 => median_micros(&mut || subject.generate_token_key(subject.session, "durable")),
+        _ => measure_micros(|| generate_keys(subject, 0..CONCURRENT_KEYS)) / CONCURRENT_KEYS as f64,
+    });
+    let [fsync, alone, concurrent] = &times;
+    let [fsync_micros, key_micros] = [fsync, alone].map(Samples::median);
+    println!("\nCreating a token key takes {key_micros:.0} µs, and one fsync takes {fsync_micros:.0} µs.");
+    let overhead = alone.combine(fsync, |key, fsync| key - fsync).estimate();
+    targets.check("Creating a token key, µs more than an fsync", overhead, AtMost(300.0));
     // Concurrent threads share only the fsync, so the possible speed-up depends on its duration.
-    let promised = if wait < 1000.0 { 1.8 } else { 3.0 };
-    if over < promised {
-        missed_targets
-            .push(format!("new keys by {WRITER_THREADS} threads: x{over:.2}, promised x{promised:.2}"));
-    }
+    let speed_up = AtLeast(if fsync_micros < 1000.0 { 1.8 } else { 3.0 });
+    let what = format!("Key creation rate of {WRITER_THREADS} threads, relative to 1");
+    targets.check(&what, alone.ratio_to(concurrent), speed_up);
 }

@@ -86,6 +86,11 @@ impl BenchmarkedModule {
         }
     }
 
+    /// Generates a key for the task, and returns the task as an operation on the module's own session.
+    pub fn operation_with_new_key(&self, task: Task, token: bool) -> Option<Operation<'_>> {
+        self.operation(self.session, task, self.key(task, token)?)
+    }
+
     /// Returns the task as an operation on the caller's session, or `None` if the module does not support it.
     pub fn operation(&self, session: CK_SESSION_HANDLE, task: Task, key: Keys) -> Option<Operation<'_>> {
         let mut operation = match task {

@@ -1,89 +1,139 @@
-//! The benchmark's results: a table printed while it runs, then JSON and an SVG chart.
+//! Compares single operations across libraries and modules, and reports them as tables, JSON and an SVG chart.
 
+use crate::subject::BenchmarkedModule;
+use crate::task::Task;
+use crate::timing::Settings;
+use crate::{BENCHMARKS, openssl, raw, rustcrypto};
+use pkcs11_tests::markdown_table::MarkdownTable;
+use pkcs11_tests::statistics::{Estimate, Samples, format_number};
+use pkcs11_tests::targets::{PerformanceTargets, Target};
 use serde_json::{Map, Value, json};
 use std::fmt::Write;
 
-/// One benchmark's operations per second for each compared implementation; `None` if an implementation does not support
-/// the operation.
-pub struct ResultRow {
-    pub name: &'static str,
+/// The columns of a row are the crypto libraries, Strongroom, its peers, and Strongroom again with a token key. The
+/// other modules' columns are measured with session keys.
+const LIBRARIES: [&str; 3] = ["aws-lc", "openssl", "rustcrypto"];
+const LIBRARY_COUNT: usize = LIBRARIES.len();
+const RAW: usize = 0;
+const OURS: usize = LIBRARY_COUNT;
+
+struct ResultRow {
+    name: &'static str,
     /// Strongroom's target rate, as a fraction of the rate of direct AWS-LC calls; 0 for no target.
-    pub target_ratio: f64,
-    /// Strongroom's rate with a token key. The values in `rates` are measured with session keys.
-    pub token_key_rate: Option<f64>,
-    pub rates: Vec<Option<f64>>,
-}
-
-/// The number of result columns that belong to crypto libraries. They precede the columns of the PKCS#11 modules.
-pub const LIBRARY_COUNT: usize = 3;
-
-/// All results of one run.
-pub struct Report {
-    pub subjects: Vec<String>,
-    pub lines: Vec<ResultRow>,
-}
-
-fn format_rate(rate: Option<f64>) -> String {
-    match rate {
-        None => "-".into(),
-        Some(r) if r >= 1e6 => format!("{:.2}M", r / 1e6),
-        Some(r) if r >= 1e4 => format!("{:.1}k", r / 1e3),
-        Some(r) => format!("{r:.0}"),
-    }
+    target_ratio: f64,
+    /// The operations per second of each column; `None` if it does not support the operation.
+    rates: Vec<Option<Samples>>,
 }
 
 impl ResultRow {
-    pub fn our_rate(&self) -> Option<f64> {
-        self.rates[LIBRARY_COUNT]
+    fn rate(&self, column: usize) -> Option<f64> {
+        self.rates[column].as_ref().map(Samples::median)
     }
 
-    /// Returns Strongroom's rate divided by the rate in result column `other`.
-    pub fn ratio_to(&self, other: usize) -> Option<f64> {
-        Some(self.our_rate()? / self.rates[other]?)
-    }
-
-    /// Returns our overhead per operation over the raw primitive, in microseconds.
-    pub fn overhead_micros(&self) -> Option<f64> {
-        Some(1e6 / self.our_rate()? - 1e6 / self.rates[0]?)
-    }
-
-    /// Returns the rate of the fastest PKCS#11 module other than Strongroom.
-    pub fn best_peer_rate(&self) -> Option<f64> {
-        self.rates[LIBRARY_COUNT + 1..].iter().flatten().copied().reduce(f64::max)
+    fn ratio(&self, column: usize, baseline: usize) -> Option<Estimate> {
+        Some(self.rates[column].as_ref()?.ratio_to(self.rates[baseline].as_ref()?))
     }
 }
 
+/// All results of one run.
+pub struct Report {
+    subjects: Vec<String>,
+    rows: Vec<ResultRow>,
+}
+
+fn cell(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
+}
+
 impl Report {
-    pub fn print_header(&self) {
-        println!("Operations per second, then ours divided by each, and what ours costs more than raw.\n");
-        print!("{:<24}", "");
-        self.subjects.iter().for_each(|name| print!("{name:>11}"));
-        print!("  |{:>6}", "/raw");
-        self.subjects[LIBRARY_COUNT + 1..].iter().for_each(|name| print!("{:>11}", format!("/{name}")));
-        println!("{:>10}{:>11}", "µs more", "token key");
+    /// Measures the selected rows of `BENCHMARKS`. The first module is ours.
+    pub fn measure(modules: &[BenchmarkedModule], settings: &Settings) -> Report {
+        let openssl = openssl::Openssl::load();
+        let selected: Vec<_> = BENCHMARKS.iter().filter(|(name, ..)| settings.includes(name)).collect();
+        let build_row = |&&(name, task, _): &&(&str, Task, f64)| {
+            let mut row = vec![raw::operation(task), openssl.operation(task), rustcrypto::operation(task)];
+            row.extend(modules.iter().map(|module| module.operation_with_new_key(task, false)));
+            let needs_key =
+                !matches!(task, Task::Digest(..) | Task::Random(_) | Task::Session | Task::SessionInfo);
+            row.push(needs_key.then(|| modules[0].operation_with_new_key(task, true).expect(name)));
+            assert!(row[OURS].is_some(), "{name} failed");
+            row
+        };
+        let rates = settings.measure_rates(&mut selected.iter().map(build_row).collect::<Vec<_>>());
+        let rows = selected.into_iter().zip(rates);
+        let names =
+            LIBRARIES.into_iter().chain(modules.iter().map(|module| &*module.name)).chain(["token key"]);
+        Report {
+            subjects: names.map(str::to_owned).collect(),
+            rows: rows
+                .map(|(&(name, _, target_ratio), rates)| ResultRow { name, target_ratio, rates })
+                .collect(),
+        }
     }
 
-    pub fn add(&mut self, line: ResultRow) {
-        let ratio = |ratio: Option<f64>| ratio.map_or("-".into(), |ratio| format!("{ratio:.2}"));
-        print!("{:<24}", line.name);
-        line.rates.iter().for_each(|rate| print!("{:>11}", format_rate(*rate)));
-        print!("  |{:>6}", ratio(line.ratio_to(0)));
-        (LIBRARY_COUNT + 1..line.rates.len()).for_each(|other| print!("{:>11}", ratio(line.ratio_to(other))));
-        println!("{:>10}{:>11}", ratio(line.overhead_micros()), format_rate(line.token_key_rate));
-        self.lines.push(line);
+    pub fn is_complete(&self) -> bool {
+        self.rows.len() == BENCHMARKS.len()
+    }
+
+    fn token_key_column(&self) -> usize {
+        self.subjects.len() - 1
+    }
+
+    /// Prints the rates and the ratios. Strongroom must reach each row's target with both kinds of key, and must be as
+    /// fast as the fastest peer.
+    pub fn print_and_check(&self, targets: &mut PerformanceTargets) {
+        let mut rates =
+            MarkdownTable::new(["Operation"].into_iter().chain(self.subjects.iter().map(|name| &**name)));
+        let mut ratios = MarkdownTable::new([
+            "Operation",
+            "Ratio to AWS-LC",
+            "With a token key",
+            "Target",
+            "Ratio to the fastest peer",
+            "Verdict",
+        ]);
+        for row in &self.rows {
+            rates.add_row(
+                row.name,
+                (0..row.rates.len()).map(|column| cell(row.rate(column).map(format_number))),
+            );
+            let peers = (OURS + 1..self.token_key_column()).filter_map(|peer| row.ratio(OURS, peer));
+            let to_peer = peers.min_by(|one, other| one.median.total_cmp(&other.median));
+            let [session_key, token_key] =
+                [OURS, self.token_key_column()].map(|column| row.ratio(column, RAW));
+            let target = Some(row.target_ratio).filter(|ratio| *ratio > 0.0);
+            let checks = [
+                ("ratio to AWS-LC", session_key, target),
+                ("ratio to AWS-LC with a token key", token_key, target),
+                ("ratio to the fastest peer", to_peer, Some(1.0)),
+            ];
+            let verdicts = checks.into_iter().filter_map(|(what, ratio, target)| {
+                Some(targets.check_unlisted(
+                    &format!("{}: {what}", row.name),
+                    ratio?,
+                    Target::AtLeast(target?),
+                ))
+            });
+            let verdict = verdicts.max();
+            ratios.add_row(
+                row.name,
+                [cell(session_key), cell(token_key), cell(target), cell(to_peer), cell(verdict)],
+            );
+        }
+        rates.print("Operations per second of CPU time:");
+        ratios.print("Strongroom's rate relative to the others, with confidence intervals in parentheses:");
     }
 
     pub fn json(&self) -> String {
-        let rates = |line: &ResultRow| -> Map<String, Value> {
-            let known = self.subjects.iter().zip(&line.rates);
-            let rates = known.filter_map(|(name, rate)| Some((name.clone(), json!(rate.as_ref()?.round()))));
-            rates
-                .chain(line.token_key_rate.map(|rate| ("token key".to_owned(), json!(rate.round()))))
+        let rates = |row: &ResultRow| -> Map<String, Value> {
+            let columns = self.subjects.iter().enumerate();
+            columns
+                .filter_map(|(column, name)| Some((name.clone(), json!(row.rate(column)?.round()))))
                 .collect()
         };
-        let lines: Map<String, Value> =
-            self.lines.iter().map(|line| (line.name.to_owned(), rates(line).into())).collect();
-        let report = json!({ "operations per second": lines });
+        let rows: Map<String, Value> =
+            self.rows.iter().map(|row| (row.name.to_owned(), rates(row).into())).collect();
+        let report = json!({ "operations per second": rows });
         serde_json::to_string_pretty(&report).expect("JSON") + "\n"
     }
 
@@ -95,8 +145,8 @@ impl Report {
         const BAR: usize = 7;
         const GAP: usize = 10;
         const COLOURS: [&str; 5] = ["#0b6e4f", "#d1495b", "#edae49", "#5b7fa6", "#8d6a9f"];
-        let modules = &self.subjects[LIBRARY_COUNT..];
-        let lines: Vec<_> = self.lines.iter().filter(|line| line.target_ratio > 0.0).collect();
+        let modules = &self.subjects[LIBRARY_COUNT..self.token_key_column()];
+        let lines: Vec<_> = self.rows.iter().filter(|line| line.target_ratio > 0.0).collect();
         let step = modules.len() * BAR + GAP;
         let height = 40 + lines.len() * step;
         let mut out = format!(
@@ -113,9 +163,7 @@ impl Report {
             let top = 34 + row * step;
             put(format!("<text x=\"8\" y=\"{}\">{}</text>", top + modules.len() * BAR / 2 + 4, line.name));
             for number in 0..modules.len() {
-                let share = line.rates[LIBRARY_COUNT + number]
-                    .zip(line.rates[0])
-                    .map_or(0.0, |(rate, raw)| rate / raw);
+                let share = line.ratio(LIBRARY_COUNT + number, RAW).map_or(0.0, |ratio| ratio.median);
                 let (y, width) = (top + number * BAR, WIDTH * share.min(1.08));
                 let colour = COLOURS[number % COLOURS.len()];
                 put(format!(

@@ -2,98 +2,90 @@
 
 use crate::subject::BenchmarkedModule;
 use crate::task::{KeyPairType, Task};
-use cryptoki_sys::CKO_PRIVATE_KEY;
+use crate::timing::Settings;
+use crate::worker::{self, Worker};
 use pkcs11_tests::keys::KeyPairHandles as Keys;
-use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use pkcs11_tests::markdown_table::MarkdownTable;
+use pkcs11_tests::statistics::{format_number, interleave};
+use pkcs11_tests::targets::PerformanceTargets;
+use pkcs11_tests::targets::Target::AtLeast;
+use std::sync::{Barrier, OnceLock};
 use std::time::{Duration, Instant};
 
 const SIGN_TASK: Task = Task::Sign(KeyPairType::P256);
-const MEASURE_DURATION: Duration = Duration::from_millis(700);
-const ROUNDS: usize = 5;
-/// Label of the key that all processes use.
-pub const SHARED_KEY_LABEL: &str = "for all processes";
 
-/// Measures P-256 signatures per second on `threads` threads, which share one key and have a session each.
-fn signing_rate(subject: &BenchmarkedModule, key: Keys, threads: usize) -> f64 {
-    let (stop, total) = (AtomicBool::new(false), AtomicU64::new(0));
-    let start = Instant::now();
-    std::thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                let mut sign = subject.operation(subject.new_session(), SIGN_TASK, key).expect("signing");
-                let mut count = 0;
-                while !stop.load(Ordering::Relaxed) {
-                    assert!(sign());
-                    count += 1;
-                }
-                total.fetch_add(count, Ordering::Relaxed);
-            });
+/// Measures P-256 signatures per second on `threads` threads, which share one key and have a session each. The clock
+/// starts when all of them are ready.
+pub fn signing_rate(module: &BenchmarkedModule, key: Keys, threads: usize, time: Duration) -> f64 {
+    let (ready, start) = (Barrier::new(threads), OnceLock::new());
+    let work = || {
+        let session = module.new_session();
+        let mut sign = module.operation(session, SIGN_TASK, key).expect("signing");
+        ready.wait();
+        let (start, mut count) = (*start.get_or_init(Instant::now), 0u32);
+        while start.elapsed() < time {
+            assert!(sign());
+            count += 1;
         }
-        std::thread::sleep(MEASURE_DURATION);
-        stop.store(true, Ordering::Relaxed);
+        let elapsed = start.elapsed();
+        module.close_session(session);
+        (count, elapsed)
+    };
+    let (counts, times): (Vec<u32>, Vec<Duration>) = std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
+        threads.into_iter().map(|thread| thread.join().expect("join the signing thread")).unzip()
     });
-    total.load(Ordering::Relaxed) as f64 / start.elapsed().as_secs_f64()
+    f64::from(counts.iter().sum::<u32>()) / times.iter().max().expect("a thread").as_secs_f64()
 }
 
-pub fn threads(subjects: &[BenchmarkedModule], missed_targets: &mut Vec<String>) {
-    let processors = std::thread::available_parallelism().map_or(0, |n| n.get());
-    println!("\nP-256 sign a second by 1, 2 and 8 threads on {processors} processors:");
-    for (number, subject) in subjects.iter().enumerate() {
-        let Some(key) = subject.key(SIGN_TASK, false) else { continue };
-        let mut best = [0f64; 3];
-        for _ in 0..ROUNDS {
-            for (best, threads) in best.iter_mut().zip([1, 2, 8]) {
-                *best = best.max(signing_rate(subject, key, threads));
-            }
-        }
-        let [one, two, eight] = best;
-        println!(
-            "  {:<14}{one:>9.0}{two:>9.0}{eight:>9.0}   x{:.2}  x{:.2}",
-            subject.name,
-            two / one,
-            eight / one
-        );
-        if number == 0 && two / one < 1.9 {
-            missed_targets.push(format!("2 threads: x{:.2}, promised x1.90", two / one));
-        }
-        if number == 0 && eight / two < 0.97 {
-            missed_targets.push(format!("8 threads: {:.2} of 2, promised not below", eight / two));
+pub fn measure_thread_scaling(
+    modules: &[BenchmarkedModule],
+    settings: &Settings,
+    targets: &mut PerformanceTargets,
+) {
+    let mut table = MarkdownTable::new(["Module", "1 thread", "2 threads", "8 threads", "Ratio of 2 to 1"]);
+    for (index, module) in modules.iter().enumerate() {
+        let Some(key) = module.key(SIGN_TASK, false) else { continue };
+        let [one, two, eight] = interleave(settings.rounds, |turn| {
+            signing_rate(module, key, [1, 2, 8][turn], settings.wall_clock_pass)
+        });
+        let rates = [&one, &two, &eight].map(|rates| format_number(rates.median()));
+        table.add_row(&module.name, rates.into_iter().chain([two.ratio_to(&one).to_string()]));
+        if index == 0 {
+            targets.check("Signing rate of 2 threads, relative to 1", two.ratio_to(&one), AtLeast(1.9));
+            targets.check("Signing rate of 8 threads, relative to 2", eight.ratio_to(&two), AtLeast(0.97));
         }
     }
-}
-
-/// The main function of a benchmark worker process. It signs with a key on the shared token, and prints its signatures
-/// per second. The environment variable `THREADS` sets the number of threads.
-pub fn run_signing_worker(path: &str) {
-    let threads = std::env::var("THREADS").map_or(1, |threads| threads.parse().expect("a number"));
-    let subject = BenchmarkedModule::load_with_existing_token("strongroom", path);
-    let private = subject.find_by_label(SHARED_KEY_LABEL, CKO_PRIVATE_KEY)[0];
-    println!("{:.0}", signing_rate(&subject, Keys { public: 0, private }, threads));
+    let processors = std::thread::available_parallelism().map_or(0, |count| count.get());
+    table.print(&format!("P-256 signatures per second, on {processors} processors:"));
 }
 
 /// Measures our module in 1, 2 and 4 processes on one token.
-pub fn measure_process_scaling(ours: &BenchmarkedModule, path: &str, missed_targets: &mut Vec<String>) {
-    let key = ours.generate_signing_key(None, SHARED_KEY_LABEL);
-    let rate = |count: usize| -> f64 {
-        let start = |_| {
-            let this = std::env::current_exe().expect("path of the current executable");
-            Command::new(this).args(["--worker", path]).stdout(Stdio::piped()).spawn().expect("a process")
-        };
-        let workers: Vec<_> = (0..count).map(start).collect();
-        let rates = workers.into_iter().map(|child| {
-            let output = child.wait_with_output().expect("wait for the worker");
-            String::from_utf8_lossy(&output.stdout).trim().parse::<f64>().expect("a rate")
-        });
-        rates.sum()
-    };
-    let best = |count| (0..ROUNDS).map(|_| rate(count)).fold(0.0, f64::max);
-    let threads = (0..ROUNDS).map(|_| signing_rate(ours, key, 2)).fold(0.0, f64::max);
-    let [one, two, four] = [1, 2, 4].map(best);
-    println!(
-        "\nP-256 sign a second by 1, 2 and 4 processes on one store: {one:.0} {two:.0} {four:.0}; 2 threads {threads:.0}"
-    );
-    if two / threads < 0.95 {
-        missed_targets.push(format!("2 processes: {:.2} of 2 threads", two / threads));
+pub fn measure_process_scaling(
+    ours: &BenchmarkedModule,
+    settings: &Settings,
+    targets: &mut PerformanceTargets,
+) {
+    const SETUPS: [(&str, usize, usize); 4] = [
+        ("1 process", 1, 1),
+        ("2 processes", 2, 1),
+        ("4 processes", 4, 1),
+        ("1 process with 2 threads", 1, 2),
+    ];
+    worker::create_signing_key(ours);
+    let mut workers = [(); 4].map(|()| Worker::start(&ours.path, &ours.config()));
+    let rates: [_; 4] = interleave(settings.rounds, |setup| {
+        let (_, processes, threads) = SETUPS[setup];
+        Worker::signing_rate(&mut workers[..processes], threads, settings.wall_clock_pass)
+    });
+    let mut table = MarkdownTable::new(["Signers", "Signatures per second", "Ratio to 1 process"]);
+    for ((name, ..), rate) in SETUPS.iter().zip(&rates) {
+        table.add_row(name, [format_number(rate.median()), rate.ratio_to(&rates[0]).to_string()]);
     }
+    table.print("P-256 signatures by several processes on one token:");
+    targets.check(
+        "Signing rate of 2 processes, relative to 2 threads",
+        rates[1].ratio_to(&rates[3]),
+        AtLeast(0.95),
+    );
 }

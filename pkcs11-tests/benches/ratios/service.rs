@@ -1,62 +1,20 @@
 //! Measures signing through a service: `strongroom serve` with our own client library and with p11-kit's, compared with
 //! p11-kit's server.
 
-use crate::scale::SHARED_KEY_LABEL;
 use crate::subject::BenchmarkedModule;
+use crate::timing::Settings;
+use crate::worker::{self, Worker};
+use pkcs11_tests::markdown_table::MarkdownTable;
+use pkcs11_tests::statistics::{format_number, interleave};
+use pkcs11_tests::targets::PerformanceTargets;
+use pkcs11_tests::targets::Target::{AtLeast, AtMost};
+use pkcs11_tests::{p11_kit, service};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::path::Path;
 
-const ROUNDS: usize = 5;
 /// The number of idle connections for the memory measurement.
 const IDLE_CONNECTIONS: usize = 1000;
-
-/// A server process, which is killed on drop.
-pub struct Server(Child);
-
-impl Server {
-    fn start(command: &mut Command, socket: &Path) -> Server {
-        let server = Server(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("a server"));
-        while UnixStream::connect(socket).is_err() {
-            std::thread::sleep(Duration::from_millis(10));
-        }
-        server
-    }
-
-    pub fn id(&self) -> u32 {
-        self.0.id()
-    }
-}
-
-/// Starts `strongroom serve` with its socket in `directory`. Returns the process, and the path of a client
-/// configuration that connects to it.
-pub fn start_service(module: &Path, directory: &Path) -> (Server, PathBuf) {
-    let (socket, config) = (directory.join("ours"), directory.join("client.toml"));
-    std::fs::write(&config, format!("[[slot]]\nservice = \"unix:{}\"\n", socket.display()))
-        .expect("configuration");
-    let mut command = Command::new(module.with_file_name("strongroom"));
-    (Server::start(command.arg("serve").arg("--socket").arg(&socket), &socket), config)
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        self.0.kill().expect("kill");
-        self.0.wait().expect("wait for the server");
-    }
-}
-
-/// Measures the signatures per second of a process that loads this module, with this environment variable set.
-fn measure_signing_rate(module: &Path, variable: Option<(&str, String)>, threads: usize) -> f64 {
-    let one = || {
-        let mut worker = Command::new(std::env::current_exe().expect("path of the current executable"));
-        worker.arg("--worker").arg(module).env("THREADS", threads.to_string()).envs(variable.clone());
-        let output = worker.output().expect("a worker");
-        String::from_utf8_lossy(&output.stdout).trim().parse().expect("a rate")
-    };
-    (0..ROUNDS).map(|_| one()).fold(0.0, f64::max)
-}
 
 /// Returns a process's anonymous resident memory, in KiB.
 fn anonymous_rss_kib(process: u32) -> u64 {
@@ -82,67 +40,49 @@ fn idle_connections_memory_kib(socket: &Path, process: u32) -> u64 {
     more
 }
 
-/// Measures round trips per second for a 256-byte echo between two threads over a Unix socket. No call to the service
-/// can be faster.
-fn measure_echo_rate() -> f64 {
-    let (mut client, mut peer) = UnixStream::pair().expect("a pair");
-    std::thread::spawn(move || {
-        let mut bytes = [0; 256];
-        while peer.read_exact(&mut bytes).is_ok() && peer.write_all(&bytes).is_ok() {}
-    });
-    let (start, mut trips, mut bytes) = (Instant::now(), 0, [0; 256]);
-    while start.elapsed() < Duration::from_secs(1) {
-        client.write_all(&bytes).expect("there");
-        client.read_exact(&mut bytes).expect("back");
-        trips += 1;
-    }
-    f64::from(trips) / start.elapsed().as_secs_f64()
-}
-
-pub fn measure_service(ours: &BenchmarkedModule, path: &str, missed_targets: &mut Vec<String>) {
-    ours.generate_signing_key(None, SHARED_KEY_LABEL);
-    let module = Path::new(path);
-    let directory = tempfile::tempdir().expect("temporary directory");
-    let (server, config) = start_service(module, directory.path());
-    let (socket, other) = (directory.path().join("ours"), directory.path().join("theirs"));
-    let mut command = Command::new("p11-kit");
-    let command = command.args(["server", "--foreground", "--name"]).arg(&other);
-    let _theirs = Server::start(command.arg("--provider").arg(module).arg("pkcs11:"), &other);
-    let found =
-        Command::new("sh").args(["-c", "dpkg -L p11-kit-modules | grep /p11-kit-client.so$"]).output();
-    let client = PathBuf::from(String::from_utf8_lossy(&found.expect("dpkg").stdout).trim());
-    let kit = |socket: &Path| Some(("P11_KIT_SERVER_ADDRESS", format!("unix:path={}", socket.display())));
-    let setups = [
-        ("in the program", module, None),
-        ("at the service", module, Some(("STRONGROOM_CONFIG", config.display().to_string()))),
-        ("there, by p11-kit", &client, kit(&socket)),
-        ("p11-kit server", &client, kit(&other)),
+pub fn measure_service(ours: &BenchmarkedModule, settings: &Settings, targets: &mut PerformanceTargets) {
+    const SETUPS: [&str; 4] = [
+        "In the program",
+        "In `strongroom serve`, called through `libstrongroom.so`",
+        "In `strongroom serve`, called through p11-kit's client",
+        "In `p11-kit server`",
     ];
-    println!("\nP-256 sign a second by 1 and 8 threads of a process, with the key:");
-    let rates = setups.map(|(name, module, variable)| {
-        let rates = [1, 8].map(|threads| measure_signing_rate(module, variable.clone(), threads));
-        println!("  {name:<18}{:>9.0}{:>9.0}", rates[0], rates[1]);
+    worker::create_signing_key(ours);
+    let (config, service) = (ours.config(), ours.start_service());
+    let (socket, p11_kit_socket) = (service::socket(&config), config.with_file_name("p11-kit"));
+    let _p11_kit = p11_kit::Server::start(&ours.path, &config, &p11_kit_socket);
+    let p11_kit_client = |socket: &Path| {
+        Worker::start_with_variable(
+            &p11_kit::client_module(),
+            p11_kit::ADDRESS_VARIABLE,
+            p11_kit::address(socket),
+        )
+    };
+    let mut workers = [
+        Worker::start(&ours.path, &config),
+        Worker::start(&ours.path, &service.client),
+        p11_kit_client(&socket),
+        p11_kit_client(&p11_kit_socket),
+    ];
+    let rates = [("1 thread", 1, 2.5), ("8 threads", 8, 4.0)].map(|(name, threads, over_p11_kit)| {
+        let rates = interleave(settings.rounds, |setup| {
+            Worker::signing_rate(&mut workers[setup..=setup], threads, settings.wall_clock_pass)
+        });
+        let [local, served, _, p11_kit] = &rates;
+        let what = |baseline| format!("Signing rate at the service with {name}, relative to {baseline}");
+        targets.check(&what("a key in the program"), served.ratio_to(local), AtLeast(0.35));
+        targets.check(&what("p11-kit's server"), served.ratio_to(p11_kit), AtLeast(over_p11_kit));
         rates
     });
-    let idle = idle_connections_memory_kib(&socket, server.id()) / 1024;
-    println!("  {IDLE_CONNECTIONS} connections without a call take {idle} MiB");
-    let [here, there, _, kit] = rates;
-    let echo = (0..ROUNDS).map(|_| measure_echo_rate()).fold(0.0, f64::max);
-    let most = 1.0 / (1.0 / here[0] + 1.0 / echo);
-    println!("  {:.2} of what a bare echo ({echo:.0} a second) and the signature leave", there[0] / most);
-    let promises = [
-        ("of the rate in the program", there[0] / here[0], 0.35),
-        ("times p11-kit server, 1 thread", there[0] / kit[0], 2.5),
-        ("times p11-kit server, 8 threads", there[1] / kit[1], 4.0),
-        ("of the rate in the program, 8 threads", there[1] / here[1], 0.35),
-    ];
-    for (what, ratio, promised) in promises {
-        println!("  {ratio:.2} {what}");
-        if ratio < promised {
-            missed_targets.push(format!("service: {ratio:.2} {what}, promised {promised:.2}"));
-        }
+    let mut table = MarkdownTable::new(["Where the key is", "1 thread", "8 threads"]);
+    for (setup, name) in SETUPS.into_iter().enumerate() {
+        table.add_row(name, rates.iter().map(|rates| format_number(rates[setup].median())));
     }
-    if idle > 50 {
-        missed_targets.push(format!("service: {idle} MiB for {IDLE_CONNECTIONS} connections, promised 50"));
-    }
+    table.print("P-256 signatures per second:");
+
+    // A new service has no memory left over from other clients.
+    drop((workers, service));
+    let service = ours.start_service();
+    let idle_mib = idle_connections_memory_kib(&socket, service.pid()) as f64 / 1024.0;
+    targets.check(&format!("Memory for {IDLE_CONNECTIONS} idle connections, MiB"), idle_mib, AtMost(50.0));
 }

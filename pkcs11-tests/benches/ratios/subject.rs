@@ -2,20 +2,29 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, KeyPairHandles as Keys, SHARED_WITH, bytes, number, yes};
+use pkcs11_tests::service::{self, Service};
 use pkcs11_tests::{Module, RW, call};
-use std::path::Path;
+use std::ffi::CString;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::ptr::{addr_of_mut, null_mut};
+use tempfile::TempDir;
 
 pub const SO_PIN: &[u8] = b"12345678";
 pub const PIN: &[u8] = b"87654321";
 /// The name of a second user.
 pub const OTHER_USER: &str = "other";
+/// Options for a token on which the cost of a login does not matter.
+pub const CHEAP_PASSWORDS: &str = "[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
 
 pub struct BenchmarkedModule {
     pub name: String,
     pub module: Module,
     pub slot: CK_SLOT_ID,
     pub session: CK_SESSION_HANDLE,
+    pub path: PathBuf,
+    /// Holds the configuration and the token of a Strongroom module that does not take them from the environment.
+    directory: Option<TempDir>,
 }
 
 /// `CK_C_INITIALIZE_ARGS` as NSS defines it. NSS expects its configuration string in the standard's `pReserved`, and
@@ -27,34 +36,65 @@ struct NssInitializeArgs {
 }
 
 impl BenchmarkedModule {
-    /// Loads and initialises a module, creates a token in its first slot, opens a session and logs in. The module's
-    /// configuration comes from the environment that `ci/bench` prepared. If the variable `BENCH_PIN` is set, other
-    /// vendors' modules log in to their existing token with that PIN instead.
-    pub fn load(name: &str, path: &str) -> BenchmarkedModule {
-        let own = std::env::var("BENCH_PIN").ok().filter(|_| name != "strongroom");
-        let mut subject = Self::load_and_initialize(name, path);
-        match &own {
-            Some(_) => subject.open_session(),
-            None => subject.create_token(),
-        }
-        subject.log_in(own.as_ref().map_or(PIN, |pin| pin.as_bytes()));
+    /// Loads a private copy of a Strongroom library, creates a temporary token for it, and logs in. `options` are
+    /// appended to the slot's configuration. Any number of copies can be loaded side by side.
+    pub fn load_strongroom(path: &Path, options: &str) -> BenchmarkedModule {
+        let directory = tempfile::tempdir().expect("temporary directory");
+        let text = format!("[[slot]]\nid = 0\npath = \"token.db\"\n{options}");
+        std::fs::write(directory.path().join("config.toml"), text).expect("configuration");
+        let copy = directory.path().join("library.so");
+        std::fs::copy(path, &copy).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+        let mut subject = Self::start("strongroom", Module::load_from(&copy), path, Some(directory));
+        subject.create_token();
+        subject.log_in(PIN);
         subject
     }
 
-    /// Loads and initialises the module, and logs in to a token that another process made.
-    pub fn load_with_existing_token(name: &str, path: &str) -> BenchmarkedModule {
-        let mut subject = Self::load_and_initialize(name, path);
+    /// Loads another vendor's module, creates a token in its first slot, and logs in. The module's configuration comes
+    /// from the environment that `ci/bench` prepared. If the variable `BENCH_PIN` is set, it logs in to the existing
+    /// token with that PIN instead.
+    pub fn load_peer(name: &str, path: &Path) -> BenchmarkedModule {
+        let existing_pin = std::env::var("BENCH_PIN").ok();
+        let mut subject = Self::start(name, Module::load_from(path), path, None);
+        match &existing_pin {
+            Some(_) => subject.open_session(),
+            None => subject.create_token(),
+        }
+        subject.log_in(existing_pin.as_ref().map_or(PIN, |pin| pin.as_bytes()));
+        subject
+    }
+
+    /// Loads a module that the environment configures, and logs in to a token that another process made.
+    pub fn load_with_existing_token(path: &Path) -> BenchmarkedModule {
+        let mut subject = Self::start("strongroom", Module::load_from(path), path, None);
         subject.open_session();
         subject.log_in(PIN);
         subject
     }
 
-    fn load_and_initialize(name: &str, path: &str) -> BenchmarkedModule {
-        let module = Module::load_from(Path::new(path));
-        let mut subject = BenchmarkedModule { name: name.into(), module, slot: 0, session: 0 };
+    fn start(name: &str, module: Module, path: &Path, directory: Option<TempDir>) -> BenchmarkedModule {
+        let mut subject = BenchmarkedModule {
+            name: name.into(),
+            module,
+            slot: 0,
+            session: 0,
+            path: path.into(),
+            directory,
+        };
         subject.initialize();
         subject.slot = subject.first_slot();
         subject
+    }
+
+    /// Returns the configuration file of a module from `load_strongroom`.
+    pub fn config(&self) -> PathBuf {
+        self.directory.as_ref().expect("a Strongroom module").path().join("config.toml")
+    }
+
+    /// Starts the `strongroom serve` of this module's build, for its token.
+    pub fn start_service(&self) -> Service {
+        let (command, config) = (Command::new(self.path.with_file_name("strongroom")), self.config());
+        Service::start_with_command(command, &config, &service::socket(&config), &[])
     }
 
     fn create_token(&mut self) {
@@ -101,12 +141,15 @@ impl BenchmarkedModule {
     fn initialize(&self) {
         let standard = CK_C_INITIALIZE_ARGS { flags: CKF_OS_LOCKING_OK, ..Default::default() };
         let mut arguments = NssInitializeArgs { standard, more: null_mut() };
-        let directory = std::env::var("BENCH_NSS").unwrap_or_default();
-        let text =
-            format!("configdir='sql:{directory}' certPrefix='' keyPrefix='' secmod='secmod.db' flags=\0");
-        if self.name == "nss" {
-            arguments.standard.pReserved = text.as_ptr().cast_mut().cast();
-        }
+        let text = match &self.directory {
+            Some(_) => Some(self.config().display().to_string()),
+            None => std::env::var("BENCH_NSS").ok().filter(|_| self.name == "nss").map(|directory| {
+                format!("configdir='sql:{directory}' certPrefix='' keyPrefix='' secmod='secmod.db' flags=")
+            }),
+        };
+        let text = text.map(|text| CString::new(text).expect("a path"));
+        arguments.standard.pReserved =
+            text.as_ref().map_or(null_mut(), |text| text.as_ptr().cast_mut().cast());
         let code = call!(self.module, C_Initialize, addr_of_mut!(arguments).cast());
         assert_eq!(code, CKR_OK, "{}: C_Initialize", self.name);
     }
@@ -121,6 +164,10 @@ impl BenchmarkedModule {
         let code = call!(self.module, C_OpenSession, self.slot, RW, null_mut(), None, &mut session);
         assert_eq!(code, CKR_OK, "{}: C_OpenSession", self.name);
         session
+    }
+
+    pub fn close_session(&self, session: CK_SESSION_HANDLE) {
+        assert_eq!(call!(self.module, C_CloseSession, session), CKR_OK, "{}: C_CloseSession", self.name);
     }
 
     fn login(&self, user: CK_USER_TYPE, pin: &[u8]) {
@@ -177,5 +224,12 @@ impl BenchmarkedModule {
     pub fn find_by_label(&self, label: &str, class: CK_OBJECT_CLASS) -> Vec<CK_OBJECT_HANDLE> {
         let template = [bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, class)];
         self.module.find(self.session, &template).expect("a search")
+    }
+}
+
+impl Drop for BenchmarkedModule {
+    fn drop(&mut self) {
+        // The library is about to be unloaded. The call fails if it is finalised already.
+        let _ = call!(self.module, C_Finalize, null_mut());
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of resource usage: instruction counts, memory, scalability and leaks.
 
+mod benchmark_verdicts;
 mod endurance;
 mod instructions;
 mod memory_limits;
