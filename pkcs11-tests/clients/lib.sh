@@ -13,7 +13,7 @@
 #
 # Beside it, for those that need them: mishaps.sh (what goes wrong for every client), engine.sh (keys by OpenSSL's
 # engine for servers), openssl.sh, openssl-tls.sh, openssl-mistakes.sh (openssl by engine and provider), web.sh (web
-# servers under load), dnssec.sh (zones), tls-hosts.sh (two hosts on loopback);
+# servers under load), dnssec.sh (zones), go.sh (builds of Go programs), tls-hosts.sh (two hosts on loopback);
 # the programs at-prompt, handshakes.py, newer-debian say themselves what they do.
 set -euo pipefail
 name=$(basename "$(cd "$(dirname "$0")" && pwd)")
@@ -31,6 +31,8 @@ export STRONGROOM=$module
 export HOME=$work/home XDG_DATA_HOME=$work/data XDG_CONFIG_HOME=$work/config LC_ALL=C.UTF-8
 mkdir -p "$HOME" "$XDG_DATA_HOME" "$XDG_CONFIG_HOME"
 so_pin=87654321 pin=12345678
+# Without these options, a short run of Java spends half its time on optimising.
+quick_java=(-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-UsePerfData)
 steps=0
 children=()
 
@@ -152,7 +154,7 @@ logged() { # logged TEXT PATTERN LOG: what matches comes up in $work/LOG
 }
 
 free_port() { # free_port [STREAM|DGRAM]: nobody has it on loopback
-    python3 -c 'import socket, sys
+    /usr/bin/python3 -I -S -c 'import socket, sys
 s = socket.socket(type=getattr(socket, "SOCK_" + sys.argv[1])); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])' "${1:-STREAM}"
 }
 
@@ -170,7 +172,7 @@ wait_for() { # wait_for COMMAND…: tries ten times a second, for half a minute
 }
 
 wait_for_port() { # wait_for_port PORT: somebody listens on loopback
-    wait_for python3 -c 'import socket, sys; socket.create_connection(("127.0.0.1", int(sys.argv[1])), 1)' "$1"
+    wait_for bash -c ': <>"/dev/tcp/127.0.0.1/$0"' "$1"
 }
 
 # With passwords that cost little to check, as in the black-box tests: a client's test logs in hundreds of times, and
@@ -183,6 +185,11 @@ token() { # token LABEL [RUNNER…]: a token with the officer `so` ($so_pin) and
     "${tool[@]}" --init-token --label "$1" --so-pin "$so_pin" >"$work/output" 2>&1 &&
         "${tool[@]}" --init-pin --login --login-type so --so-pin "$so_pin" --pin "$pin" >>"$work/output" 2>&1 ||
         failed "make a token"
+}
+
+cheap_private_ca() { # cheap_private_ca FOLDER: copies examples/private-ca there, configured for cheap passwords
+    cp -r "$root/examples/private-ca" "$root/examples/openssl" "$1"
+    sed -i '/^\[\[slot]]/a kdf = { memory_kib = 8192, passes = 1 }' "$1/private-ca/config.toml"
 }
 
 allow() { # allow SWITCH…: a configuration that loosens these rules against attacks; before the token is made

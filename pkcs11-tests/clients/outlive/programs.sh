@@ -3,7 +3,7 @@
 as=
 [ "$(id -u)" != 0 ] || as="user www-data;"
 java_home=$(dirname "$(dirname "$(dpkg -L openjdk-17-jdk-headless | grep '/bin/javac$')")")
-java=(env -u JAVA_TOOL_OPTIONS -u JDK_JAVA_OPTIONS "$java_home/bin/java" -cp "$work/classes" Signing "$work/java.cfg" "$pin")
+java=(env -u JAVA_TOOL_OPTIONS -u JDK_JAVA_OPTIONS "$java_home/bin/java" "${quick_java[@]}" -cp "$work/classes" Signing "$work/java.cfg" "$pin")
 
 counting() { # counting NAME COMMAND…: it ends when $work/enough is there, and prints how much it did
     background "$1" "${@:2}"
@@ -64,7 +64,7 @@ begin_provider() {
 
 ready_java() {
     sed "s#^library = .*#library = $module#" "$root/examples/java/strongroom.cfg" >"$work/java.cfg"
-    "$java_home/bin/javac" -Xlint:all -Werror -d "$work/classes" "$clients/java/Check.java" "$clients/outlive/Signing.java"
+    "$java_home/bin/javac" "${quick_java[@]/#/-J}" -Xlint:all -Werror -d "$work/classes" "$clients/java/Check.java" "$clients/outlive/Signing.java"
 }
 begin_java() {
     counting java "${java[@]}" "$work/enough" rsa-site ec-site
@@ -72,7 +72,8 @@ begin_java() {
 }
 
 ready_go() {
-    GOCACHE=$artefacts-cache GO111MODULE=off GOPATH=/usr/share/gocode go build -o "$work/signing" "$clients/outlive/signing.go"
+    . "$clients/go.sh"
+    go_build -o "$work/signing" "$clients/outlive/signing.go"
 }
 begin_go() { counting go env TOKEN_PIN="$pin" "$work/signing" "$module" "$token_name" "$work/enough" rsa-site ec-site; }
 
