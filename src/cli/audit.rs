@@ -5,6 +5,7 @@ use crate::Run;
 use crate::context::{self, Context, build_unusable_token_error};
 use crate::output::{CommandResult, Failure, Output, check_written, print, print_stderr, queue_notice};
 use crate::output_file::{FileSensitivity, create_new};
+use crate::wording::format_count;
 use clap::builder::PossibleValue;
 use serde::Serialize;
 use serde_json::json;
@@ -368,13 +369,13 @@ fn verify_token_audit_log(token: &Token, against: Option<&Path>) -> Result<Verif
 
 fn report_verification(verified: VerifyReport) -> CommandResult {
     let sentence = format!(
-        "{} entries, {} to {}; {} checkpoints, signed up to {}; {} faults",
-        verified.entries,
+        "{}, {} to {}; {}, signed up to {}; {}",
+        format_count(verified.entries, "entry"),
         verified.first,
         verified.last,
-        verified.checkpoints,
+        format_count(verified.checkpoints, "checkpoint"),
         verified.signed,
-        verified.faults.len()
+        format_count(verified.faults.len(), "fault")
     );
     if verified.faults.is_empty() {
         return Ok(Output::message(sentence, verified));

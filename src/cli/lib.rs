@@ -78,7 +78,6 @@ mod token;
 mod user;
 #[cfg(windows)]
 mod windows;
-#[cfg(unix)]
 mod wording;
 
 use clap::{CommandFactory, FromArgMatches, Parser};

@@ -7,6 +7,7 @@ use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output, quoted};
 use crate::progress::Progress;
+use crate::wording::format_count;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
@@ -147,12 +148,6 @@ fn build_unusable_token_error(path: &Path) -> Failure {
          no login is needed then. `strongroom doctor` may suggest an alternative.",
         path.display()
     ))
-}
-
-/// Formats a count with its noun, such as "1 user" or "2 users".
-fn format_count(count: impl std::fmt::Display, noun: &str) -> String {
-    let count = count.to_string();
-    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
 }
 
 fn build_full_restore_output(restored: RestoreOutcome, path: impl std::fmt::Display) -> Output {

@@ -5,6 +5,7 @@ use super::file;
 use super::names::format_rfc4514;
 use super::validity::{EXPIRED, EXPIRES_SOON, EXPIRY_WARNING_SECONDS};
 use crate::output::{Failure, format_timestamp};
+use crate::wording::format_count;
 use cryptoki_sys::*;
 use serde::Serialize;
 use std::collections::HashMap;
@@ -88,7 +89,7 @@ impl Lifetime {
         let (unit, name) =
             units.into_iter().find(|(unit, _)| distance >= *unit).unwrap_or((SECONDS_PER_MINUTE, "minute"));
         let count = ((distance + unit / 2) / unit).max(1);
-        let span = format!("{count} {name}{}", if count == 1 { "" } else { "s" });
+        let span = format_count(count, name);
         if self.has_expired(now) { format!("{span} ago") } else { format!("in {span}") }
     }
 }
