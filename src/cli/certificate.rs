@@ -33,7 +33,7 @@ use strongroom_keyfile::certificate::Certificate;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::read::{self, KeyFileContent};
 use strongroom_model::object::Value;
-use strongroom_model::token::Handle;
+use strongroom_model::token::{AttributeResults, Handle};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
@@ -118,29 +118,26 @@ pub(crate) fn expiry_date(certificate: &Certificate) -> String {
     validity::format_time(certificate.not_after).chars().take(10).collect()
 }
 
+/// The attributes from which [`build_certificate_rows`] builds its rows.
+const ROW_ATTRIBUTES: [u64; 4] = [CKA_LABEL, CKA_VALUE, CKA_ID, CKA_UNIQUE_ID];
+
 /// Returns two rows for a certificate: one for JSON output and one for the table. In the table row, the state also
 /// shows the time until expiry.
-fn build_certificate_rows(
-    session: &Session,
-    certificate: Handle,
-) -> Result<(CertificateRow, CertificateRow), Failure> {
-    let text = |attribute| {
-        bytes(session, certificate, attribute).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
-    };
-    let value = bytes(session, certificate, CKA_VALUE)?;
-    let parsed = Certificate::parse_prefix(&value);
-    let key_id = bytes(session, certificate, CKA_ID)?;
+fn build_certificate_rows(values: &AttributeResults) -> (CertificateRow, CertificateRow) {
+    let [label, value, key_id, id] = std::array::from_fn(|at| expiry::attribute_bytes_at(values, at));
+    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    let parsed = Certificate::parse_prefix(value);
     let now = SystemTime::now();
     let row = CertificateRow {
-        label: text(CKA_LABEL)?,
+        label: text(label),
         subject: parsed.as_ref().map(|parsed| names::format_rfc4514(&parsed.subject)).unwrap_or_default(),
         issuer: parsed.as_ref().map(|parsed| names::format_rfc4514(&parsed.issuer)).unwrap_or_default(),
         not_after: parsed.as_ref().map(expiry_date).unwrap_or_default(),
         state: parsed.as_ref().map(|parsed| validity::validity_state(parsed, now)).unwrap_or_default().into(),
-        key_id: hex(&key_id),
-        id: text(CKA_UNIQUE_ID)?,
+        key_id: hex(key_id),
+        id: text(id),
     };
-    let state = match expiry::Lifetime::from_certificate(&value).filter(|lifetime| lifetime.expires_soon(now))
+    let state = match expiry::Lifetime::from_certificate(value).filter(|lifetime| lifetime.expires_soon(now))
     {
         Some(lifetime) if row.state == validity::EXPIRES_SOON => {
             format!("{}, {}", row.state, lifetime.format_relative_expiry(now))
@@ -148,7 +145,7 @@ fn build_certificate_rows(
         Some(lifetime) => format!("{}, expires {}", row.state, lifetime.format_relative_expiry(now)),
         None => row.state.clone(),
     };
-    Ok((row.clone(), CertificateRow { state, ..row }))
+    (row.clone(), CertificateRow { state, ..row })
 }
 
 impl Run for Command {
@@ -181,9 +178,9 @@ impl Run for Command {
             | Command::Show { .. } => Err(Error::GeneralError.into()),
             Command::List => {
                 let all = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
-                let (session, found) = context.find(|session| Ok(session.find(all.clone())?))?;
-                let row_pairs = found.into_iter().map(|found| build_certificate_rows(&session, found));
-                let mut row_pairs = row_pairs.collect::<Result<Vec<_>, _>>()?;
+                let (_, (found, _)) =
+                    context.find(|session| Ok(session.list(all.clone(), ROW_ATTRIBUTES, usize::MAX)?))?;
+                let mut row_pairs: Vec<_> = found.iter().map(build_certificate_rows).collect();
                 row_pairs
                     .sort_by(|(one, _), (other, _)| (&one.label, &one.id).cmp(&(&other.label, &other.id)));
                 let (json_rows, table_rows): (Vec<_>, Vec<_>) = row_pairs.into_iter().unzip();

@@ -150,8 +150,8 @@ impl Context {
         // still usable. The call does not open a PKCS#11 session.
         let local_session = remote.is_none().then(|| self.open_local_session()).transpose()?;
         self.sessions.retain(|(_, session)| !session.is_closed());
-        if let Some((_, session)) = self.sessions.iter().find(|(slot, _)| *slot == id) {
-            return Ok(Rc::clone(session));
+        if let Some(session) = self.open_session() {
+            return Ok(session);
         }
         let session = match remote {
             Some(_) if self.options.durability.is_some() => {
@@ -168,14 +168,17 @@ impl Context {
         Ok(session)
     }
 
+    /// Returns the slot's session if it is open already.
+    pub(crate) fn open_session(&self) -> Option<Rc<Session>> {
+        let open =
+            self.sessions.iter().find(|(slot, session)| *slot == self.slot_id() && !session.is_closed());
+        open.map(|(_, session)| Rc::clone(session))
+    }
+
     /// Returns the user who is already logged in, from an earlier command in interactive mode.
     #[cfg(unix)]
     pub(crate) fn logged_in_user(&mut self) -> Result<Option<User>, Failure> {
-        let id = self.slot_id();
-        match self.sessions.iter().find(|(slot, session)| *slot == id && !session.is_closed()) {
-            Some((_, session)) => Ok(session.logged_in()?),
-            None => Ok(None),
-        }
+        Ok(self.open_session().map(|session| session.current_user()).transpose()?.flatten())
     }
 
     /// Logs in the user named by the command-line options. If `needed` is set, the user must have that role.
@@ -228,7 +231,7 @@ impl Context {
         find: impl Fn(&Session) -> Result<T, Failure>,
     ) -> Result<(Rc<Session>, T), Failure> {
         let session = self.session()?;
-        if session.logged_in()?.is_none()
+        if session.current_user()?.is_none()
             && !self.options.identity.has_credentials()
             && self.terminal().is_none()
             && let Ok(found) = find(&session)

@@ -181,7 +181,7 @@ fn collect_slot_items(
     let session = if may_log_in { context.find(|_| Ok(()))?.0 } else { context.session()? };
     let retired_keys = collect_expiring_keys(&session, items)?;
     items.extend(expiry::list_certificates(&session, &retired_keys, now)?);
-    Ok(session.logged_in()?.is_some())
+    Ok(session.current_user()?.is_some())
 }
 
 /// Adds the keys that have a `CKA_END_DATE` to `items`, with one item per key pair. Returns the SubjectPublicKeyInfo of

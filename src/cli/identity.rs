@@ -13,6 +13,8 @@
 //!
 //! Otherwise the password comes from `strongroom login` or a prompt. The user's name determines the role.
 
+mod user_lookup;
+
 #[cfg(unix)]
 use crate::context::LocalLogin;
 use crate::context::{Context, LoggedIn};
@@ -34,6 +36,7 @@ use strongroom_model::config::SlotConfig;
 use strongroom_model::token::{APPLIANCE_NAME, Role, User};
 #[cfg(unix)]
 use strongroom_token::MAX_PIN_LENGTH;
+use user_lookup::UserLookup;
 
 #[derive(clap::Args, Clone, Default)]
 #[command(next_help_heading = "Who acts")]
@@ -410,14 +413,6 @@ struct Actor {
     password: Option<Secret>,
 }
 
-/// Returns the default user for a role.
-fn default_user(session: &Session, role: Role) -> Result<String, Failure> {
-    session.default_user(role)?.ok_or_else(|| {
-        Failure::new(format!("The service does not let this account log in as {}.", role_description(role)))
-            .next("the service's [[service.client]] entry lists the allowed users; specify one with --user NAME.")
-    })
-}
-
 /// Determines which user runs the command, from the options, the environment or the login stored by `strongroom login`.
 /// `needed` is the role that the command requires, if any.
 fn resolve_actor(
@@ -430,7 +425,7 @@ fn resolve_actor(
         Some(role) => Some(Role::from(role)),
         None => role_of_environment()?,
     };
-    let default = |role| default_user(session, role);
+    let mut users = UserLookup::new(session);
     // Ignore `STRONGROOM_PIN` if its user has the wrong role for this command, because the variable may have been set
     // for other commands.
     let fits = |role: Role| needed.is_none_or(|needed| needed == role);
@@ -442,9 +437,9 @@ fn resolve_actor(
     if let Some((pin_name, pin_password)) = read_default_pin_variable().or_else(of_terminal) {
         let pin_name = match pin_name {
             Some(name) => name,
-            None => default(requested_role.or(needed).unwrap_or(Role::User))?,
+            None => users.default_name(requested_role.or(needed).unwrap_or(Role::User))?,
         };
-        let role = session.user(&*pin_name)?.map(|user| user.role);
+        let role = users.find(&pin_name)?.map(|user| user.role);
         if name.as_ref().is_none_or(|name| *name == pin_name) && role.is_none_or(fits) {
             (name, password) = (Some(pin_name), Some(pin_password));
         } else {
@@ -453,7 +448,7 @@ fn resolve_actor(
     }
     let name = match name {
         Some(name) => name,
-        None => default(needed.or(requested_role).unwrap_or(Role::User))?,
+        None => users.default_name(needed.or(requested_role).unwrap_or(Role::User))?,
     };
     if name == APPLIANCE_NAME {
         return Err(Failure::new("appliance is this host's own account (AU): nobody can log in as it.")
@@ -467,7 +462,7 @@ fn resolve_actor(
         ))
         .next("specify the user with --user NAME.")
     };
-    let user = session.user(&*name)?.ok_or_else(|| match (wrong_role_user, needed) {
+    let user = users.find(&name)?.ok_or_else(|| match (wrong_role_user, needed) {
         (Some((pin_name, role)), Some(needed)) if role != needed => wrong_role(&pin_name, role, needed),
         _ => Failure::new(format!("There is no user {name}."))
             .next("run `strongroom user list` to see the users, and specify one with --user NAME."),
@@ -485,7 +480,7 @@ pub(crate) fn log_in(
     new_password: bool,
 ) -> Result<LoggedIn, Failure> {
     let session = context.session()?;
-    if let Some(user) = session.logged_in()? {
+    if let Some(user) = session.current_user()? {
         let named = &context.options.identity.user;
         let fits = needed.is_none_or(|needed| needed == user.role)
             && named.as_ref().is_none_or(|name| *name == user.name);

@@ -29,6 +29,9 @@ const MAX_REQUEST_ITEMS: usize = 100_000;
 /// objects need only a quarter of this.
 const RESPONSE_BYTES_PER_OBJECT: usize = 1024;
 
+/// The responses to pipelined requests are collected, and sent when they reach this length.
+const MAX_COLLECTED_RESPONSE_BYTES: usize = 16 << 10;
+
 /// Serves one connection, whose first byte has already been read, until the client disconnects. `max_length` limits a
 /// request, in bytes.
 pub(crate) fn serve(
@@ -44,12 +47,26 @@ pub(crate) fn serve(
     application.run(|| {
         let library = Library::current().map_err(to_io_error)?;
         let (mut session, mut incoming) = (None, ReceiveBuffer::new(heap::check_allocation));
+        let mut responses = Vec::new();
         while let Some(message) = incoming.read_message(&mut *stream, max_length)? {
             let permit = quota.acquire_call_permit();
-            let response = build_response(message, library, &mut session, (max_length, counts))?;
+            let response = build_response(message, library, &mut session, (max_length, counts));
             drop(permit);
             incoming.wipe_consumed();
-            stream.write_all(&frame::end(response).ok_or(ErrorKind::OutOfMemory)?)?;
+            let response =
+                match response.and_then(|response| Ok(frame::end(response).ok_or(ErrorKind::OutOfMemory)?)) {
+                    Ok(response) => response,
+                    // The earlier requests were executed, so answer them before the connection closes.
+                    Err(error) => return stream.write_all(&responses).and(Err(error)),
+                };
+            if responses.is_empty() {
+                responses = response;
+            } else {
+                responses.extend_from_slice(&response);
+            }
+            if responses.len() >= MAX_COLLECTED_RESPONSE_BYTES || !frame::is_complete(incoming.buffered()) {
+                stream.write_all(&std::mem::take(&mut responses))?;
+            }
         }
         Ok(())
     })

@@ -97,11 +97,15 @@ impl StoredCertificate {
 
 /// Finds the certificate with this label or ID. Fails unless exactly one matches.
 fn find_certificate_by_name(session: &Session, name: &str) -> Result<Handle, Failure> {
-    match find_by_name(session, name, &[CKO_CERTIFICATE])?[..] {
+    select_only_certificate(name, &find_by_name(session, name, &[CKO_CERTIFICATE])?)
+}
+
+fn select_only_certificate(name: &str, found: &[Handle]) -> Result<Handle, Failure> {
+    match *found {
         [one] => Ok(one),
         [] => Err(Failure::new(format!("There is no certificate {name}."))
             .next("run `strongroom certificate list` to see the available certificates.")),
-        ref found => Err(Failure::new(format!("{} certificates are named {name}.", found.len()))
+        _ => Err(Failure::new(format!("{} certificates are named {name}.", found.len()))
             .next("select one certificate by its ID: `strongroom certificate list`.")),
     }
 }
@@ -118,8 +122,9 @@ pub(crate) fn find_by_name_or_unambiguous_key(session: &Session, name: &str) -> 
 }
 
 fn find_certificate(session: &Session, name: &str, must_be_only: bool) -> Result<Handle, Failure> {
-    if !find_by_name(session, name, &[CKO_CERTIFICATE])?.is_empty() {
-        return find_certificate_by_name(session, name);
+    let named = find_by_name(session, name, &[CKO_CERTIFICATE])?;
+    if !named.is_empty() {
+        return select_only_certificate(name, &named);
     }
     let mut keys = Vec::new();
     for key in find_by_name(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
@@ -127,7 +132,7 @@ fn find_certificate(session: &Session, name: &str, must_be_only: bool) -> Result
     }
     let all = StoredCertificate::load_all(session)?;
     match &keys[..] {
-        [] => find_certificate_by_name(session, name),
+        [] => select_only_certificate(name, &named),
         [key] if must_be_only && all.iter().filter(|one| one.is_for_key(key)).count() > 1 => {
             Err(Failure::new(format!("The key {name} has several certificates."))
                 .next("select one certificate by its label or ID: `strongroom certificate list`."))

@@ -62,7 +62,7 @@ pub(crate) struct KeyDetails {
 }
 
 /// Builds a `pkcs11:` URI that identifies a key by token, label, id and class.
-fn build_pkcs11_uri(reader: &AttributeReader<'_>) -> Result<String, Failure> {
+fn build_pkcs11_uri(reader: &KeyAttributes<'_>) -> Result<String, Failure> {
     let escaped = |bytes: &[u8]| {
         bytes.iter().fold(String::new(), |text, byte| match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
@@ -79,7 +79,7 @@ fn build_pkcs11_uri(reader: &AttributeReader<'_>) -> Result<String, Failure> {
         _ => "secret-key",
     };
     let parts = [
-        ("token", escaped(reader.session.info()?.label.as_bytes())),
+        ("token", escaped(reader.reader.session.info()?.label.as_bytes())),
         ("id", id),
         ("object", escaped(&reader.bytes(CKA_LABEL))),
         ("type", kind.to_owned()),
@@ -102,6 +102,57 @@ impl AttributeReader<'_> {
         self.session.attributes(self.key, [kind]).ok()?.into_iter().next()?.ok()
     }
 
+    pub(crate) fn bytes(&self, kind: AttributeType) -> Vec<u8> {
+        self.value(kind).and_then(|value| Some(value.bytes()?.to_vec())).unwrap_or_default()
+    }
+}
+
+/// The attributes that `key info` reads in one call, besides the [`KEY_USAGES`].
+const INFO_ATTRIBUTES: [AttributeType; 21] = [
+    CKA_ALLOWED_MECHANISMS,
+    CKA_ALWAYS_SENSITIVE,
+    CKA_CHECK_VALUE,
+    CKA_CLASS,
+    CKA_DESTROYABLE,
+    CKA_EC_PARAMS,
+    CKA_END_DATE,
+    CKA_EXTRACTABLE,
+    CKA_ID,
+    CKA_KEY_TYPE,
+    CKA_LABEL,
+    CKA_LOCAL,
+    CKA_MODIFIABLE,
+    CKA_MODULUS,
+    CKA_NEVER_EXTRACTABLE,
+    CKA_PRIVATE,
+    CKA_SENSITIVE,
+    CKA_START_DATE,
+    CKA_TRUSTED,
+    CKA_VALUE_LEN,
+    CKA_WRAP_WITH_TRUSTED,
+];
+
+/// The attributes of one key for `key info`. Any that was not prefetched is read on demand.
+struct KeyAttributes<'a> {
+    reader: AttributeReader<'a>,
+    prefetched: Vec<(AttributeType, Option<Value>)>,
+}
+
+impl KeyAttributes<'_> {
+    fn read(session: &Session, key: Handle) -> Result<KeyAttributes<'_>, Failure> {
+        let kinds: Vec<_> = INFO_ATTRIBUTES.into_iter().chain(KEY_USAGES.map(|(_, kind)| kind)).collect();
+        let values = session.attributes(key, &*kinds)?.into_iter().map(Result::ok);
+        Ok(KeyAttributes {
+            reader: AttributeReader { session, key },
+            prefetched: kinds.into_iter().zip(values).collect(),
+        })
+    }
+
+    fn value(&self, kind: AttributeType) -> Option<Value> {
+        let prefetched = self.prefetched.iter().find(|(known, _)| *known == kind);
+        prefetched.map_or_else(|| self.reader.value(kind), |(_, value)| value.clone())
+    }
+
     fn flag(&self, kind: AttributeType) -> Option<bool> {
         match self.value(kind) {
             Some(Value::Bool(flag)) => Some(flag),
@@ -116,7 +167,7 @@ impl AttributeReader<'_> {
         }
     }
 
-    pub(crate) fn bytes(&self, kind: AttributeType) -> Vec<u8> {
+    fn bytes(&self, kind: AttributeType) -> Vec<u8> {
         self.value(kind).and_then(|value| Some(value.bytes()?.to_vec())).unwrap_or_default()
     }
 
@@ -151,7 +202,7 @@ impl AttributeReader<'_> {
 }
 
 pub(crate) fn show_key_info(session: &Session, key: Handle) -> CommandResult {
-    let reader = AttributeReader { session, key };
+    let reader = KeyAttributes::read(session, key)?;
     Ok(Output::record(KeyDetails {
         row: KeyRow { kind: "", key_id: None, ..describe_key(session, key)? },
         key_type: reader.key_type(),

@@ -6,8 +6,7 @@ use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
 use strongroom_base::format;
 use strongroom_client::admin::Session;
-use strongroom_model::object::Value;
-use strongroom_model::object::text;
+use strongroom_model::object::{AttributeType, Template, Value, text};
 use strongroom_model::token::Handle;
 
 pub(crate) const KEY_CLASSES: [(&str, u64); 3] =
@@ -38,16 +37,16 @@ pub(crate) fn find_private_or_secret(session: &Session, key: &str) -> Result<Han
     find_unique_key(session, key, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])
 }
 
+/// Returns one search template for each class, with these further terms.
+pub(crate) fn for_each_class(terms: &[(AttributeType, Value)], classes: &[u64]) -> Vec<Template> {
+    classes.iter().map(|class| [terms, &[(CKA_CLASS, Value::Ulong(*class))]].concat()).collect()
+}
+
 /// Finds the keys of these classes whose label or unique ID is `name`. If there are none, tries the names that `key
 /// list` shows for unlabelled or unprintable keys, and finally `CKA_ID` in hex.
 pub(crate) fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
-    let mut found = Vec::new();
-    for kind in [CKA_UNIQUE_ID, CKA_LABEL] {
-        for class in classes {
-            let terms = vec![text(kind, name), (CKA_CLASS, Value::Ulong(*class))];
-            found.extend(session.find(terms)?);
-        }
-    }
+    let templates = [CKA_UNIQUE_ID, CKA_LABEL].map(|kind| for_each_class(&[text(kind, name)], classes));
+    let mut found = session.find_each(templates.concat())?.concat();
     if found.is_empty() {
         found = names::find_unlabelled(session, name, classes)?;
     }
@@ -55,11 +54,7 @@ pub(crate) fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Re
         found = names::find_by_printed_label(session, name, classes)?;
     }
     if let Some(id) = parse_name_as_id(name).filter(|_| found.is_empty()) {
-        for class in classes {
-            found.extend(
-                session.find(vec![(CKA_ID, Value::Bytes(id.clone())), (CKA_CLASS, Value::Ulong(*class))])?,
-            );
-        }
+        found = session.find_each(for_each_class(&[(CKA_ID, Value::Bytes(id))], classes))?.concat();
     }
     Ok(found)
 }
@@ -123,12 +118,9 @@ pub(crate) fn find_unique_key(session: &Session, key: &str, classes: &[u64]) -> 
 /// Warns if several keys have this label. PKCS#11 allows duplicates, so this is not an error, but a program that
 /// searches by label may get any of them.
 pub(crate) fn warn_duplicate_label(session: &Session, label: &str) -> Result<(), Failure> {
-    for (classes, word) in [(&[CKO_PRIVATE_KEY, CKO_SECRET_KEY][..], ""), (&[CKO_PUBLIC_KEY], "public ")] {
-        let mut count = 0;
-        for class in classes {
-            let terms = vec![text(CKA_LABEL, label), (CKA_CLASS, Value::Ulong(*class))];
-            count += session.find(terms)?.len();
-        }
+    let classes = [CKO_PUBLIC_KEY, CKO_PRIVATE_KEY, CKO_SECRET_KEY];
+    let found = session.find_each(for_each_class(&[text(CKA_LABEL, label)], &classes))?;
+    for (count, word) in [(found[1].len() + found[2].len(), ""), (found[0].len(), "public ")] {
         if count > 1 {
             // Mention Java only for private and secret keys, because Java does not list public keys.
             let java = if word.is_empty() { ", and Java loses the alias" } else { "" };

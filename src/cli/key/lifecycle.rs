@@ -6,7 +6,8 @@ use super::names::argument;
 use super::refusal::explain_key_change_error;
 use super::rotate::Rotate;
 use super::state::{
-    STATE_IN_USE, STATE_PENDING, format_date, read_attribute, read_key_state, read_text_attribute,
+    STATE_ATTRIBUTES, STATE_IN_USE, STATE_PENDING, compute_key_state, date_days_from_now, format_date,
+    read_attribute,
 };
 use super::versions::{SelectedVersions, VersionScope};
 use crate::output::{CommandResult, Failure, Output};
@@ -157,22 +158,36 @@ fn list_versions(session: &Session, key: &str) -> CommandResult {
 fn build_version_rows(session: &Session, key: Handle) -> Result<Vec<VersionRow>, Failure> {
     let (mut rows, mut has_active) = (Vec::new(), false);
     for version in session.versions(key)? {
-        let number = read_attribute(session, version, CKA_STRONGROOM_VERSION)?;
+        let kinds = [
+            CKA_STRONGROOM_VERSION,
+            CKA_STRONGROOM_RETIRED,
+            CKA_LABEL,
+            CKA_STRONGROOM_MADE_AT,
+            CKA_UNIQUE_ID,
+        ];
+        let values = session.attributes(version, [&kinds[..], &STATE_ATTRIBUTES].concat())?;
+        let value = |at: usize| values.get(at).cloned().unwrap_or(Err(Error::GeneralError));
+        let text = |at| {
+            value(at).map(|value| String::from_utf8_lossy(value.bytes().unwrap_or_default()).into_owned())
+        };
         // Versions are listed oldest first. This version is pending (not yet in use) if an older one is still active.
         let is_pending = has_active;
-        let is_retired = read_attribute(session, version, CKA_STRONGROOM_RETIRED)? == Value::Bool(true);
+        let is_retired = value(1)? == Value::Bool(true);
         has_active |= !is_retired;
         rows.push(VersionRow {
             handle: version,
             is_retired,
-            version: if let Value::Ulong(number) = number { number } else { 0 },
-            label: read_text_attribute(session, version, CKA_LABEL)?,
-            state: match read_key_state(session, version)? {
+            version: if let Value::Ulong(number) = value(0)? { number } else { 0 },
+            label: text(2)?,
+            state: match compute_key_state(
+                values.get(kinds.len()..).unwrap_or_default(),
+                date_days_from_now(0),
+            ) {
                 STATE_IN_USE if is_pending => STATE_PENDING,
                 other => other,
             },
-            made_at: read_text_attribute(session, version, CKA_STRONGROOM_MADE_AT)?,
-            id: read_text_attribute(session, version, CKA_UNIQUE_ID)?,
+            made_at: text(3)?,
+            id: text(4)?,
         });
     }
     Ok(rows)

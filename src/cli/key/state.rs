@@ -35,10 +35,6 @@ pub(crate) fn format_suspension_advice(key: &str) -> String {
     )
 }
 
-pub(crate) fn read_key_state(session: &Session, key: Handle) -> Result<&'static str, Failure> {
-    Ok(compute_key_state(&session.attributes(key, STATE_ATTRIBUTES)?, date_days_from_now(0)))
-}
-
 pub(crate) fn read_bytes_attribute(
     session: &Session,
     key: Handle,

@@ -5,8 +5,8 @@
 //! because older clients do not send it. A row may end with `else FUNCTION`: the client then calls that function if the service
 //! is too old to know the call.
 
-use super::{Connection, Session, decide_and_rotate};
-use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields};
+use super::{Connection, Session, decide_and_rotate, frame};
+use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Writer};
 use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 use strongroom_model::mechanism::{Mechanism, Params};
@@ -16,6 +16,24 @@ use strongroom_model::token::{
     AttributeResults, Handle, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User,
 };
 use strongroom_model::{Id, Purpose};
+
+/// An encoded call.
+#[derive(Clone)]
+pub(super) struct Request {
+    /// The call's wire name.
+    pub(super) name: &'static str,
+    /// The message with its length prefix. It is empty if the message is too long for a frame.
+    pub(super) frame: Vec<u8>,
+}
+
+impl Request {
+    pub(super) fn new(name: &'static str, arguments: &[(&str, &dyn Field)]) -> Request {
+        let call: (&str, &dyn Field) = ("call", &name.to_owned());
+        let mut message = Writer::with_prefix(frame::begin());
+        message.fields(&[&[call], arguments].concat());
+        Request { name, frame: frame::end(message.finish()).unwrap_or_default() }
+    }
+}
 
 /// Sends one call over a connection, with or without a fallback for older services.
 macro_rules! send {
@@ -47,6 +65,13 @@ macro_rules! calls {
             })*
         }
 
+        #[allow(dead_code, reason = "only some calls are pipelined")]
+        impl Request {
+            $(pub(super) fn $name($($argument: $kind),*) -> Request {
+                Request::new($wire, &[$(($field, &$argument as &dyn Field)),*])
+            })*
+        }
+
         impl Session {
             $($(#[$meta])*
             pub fn $name(&self, $($argument: impl Into<$kind>),*) -> Result<$result> {
@@ -69,6 +94,11 @@ macro_rules! calls {
     };
 }
 
+/// Implements [`Calls::default_user_record`] with the other calls of `token`.
+pub fn read_default_user_record(token: &dyn Calls, role: Role) -> Result<Option<User>> {
+    token.default_user(role)?.map_or(Ok(None), |name| token.user(name))
+}
+
 calls! {
     /// The token information that C_GetTokenInfo reports. Also works on an uninitialised token.
     fn info as "info"() -> TokenDetails;
@@ -85,6 +115,9 @@ calls! {
     /// Returns the user to log in as when the command names none. That is the slot's configured default for `role`, or
     /// else the only user with that role. Returns `None` if this client may not log in as any user with that role.
     fn default_user as "usual_user"(role as "role": Role) -> Option<String>;
+
+    /// Combines `default_user` and `user`, which saves a round trip before most logins.
+    fn default_user_record as "default_user_record"(role as "role": Role) -> Option<User>, else read_default_user_record;
 
     /// Whether this client may log in as a user with this role other than `name`.
     fn has_other_users as "has_others"(name as "name": String, role as "role": Role) -> bool;

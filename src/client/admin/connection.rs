@@ -1,5 +1,6 @@
-//! The client's connection for the administration protocol. It carries one session, and sends one request at a time.
+//! The client's connection for the administration protocol. It carries one session.
 
+use super::calls::Request;
 use super::{ADMIN_PROTOCOL_BYTE, frame};
 use crate::transport::dial::{self, AddressChoice, ConnectionTimeouts, Dialer};
 use crate::transport::dns_cache::LookupUrgency;
@@ -9,9 +10,7 @@ use crate::transport::stream::Stream;
 use std::cell::{Cell, RefCell};
 use std::io::{self, ErrorKind, Read, Write};
 use strongroom_base::AllocationCheck;
-use strongroom_base::codec::{
-    DecodeError, DecodeLimits, DecodeResult as Outcome, Field, Fields, Reader, Writer,
-};
+use strongroom_base::codec::{DecodeError, DecodeLimits, DecodeResult as Outcome, Field, Fields, Reader};
 use strongroom_base::error::{Error, Reasons, Result};
 use strongroom_model::config::{Address, RemoteSlot};
 
@@ -48,6 +47,7 @@ pub struct Connection {
     /// The maximum request length, in bytes.
     max_request_length: usize,
     is_closed: Cell<bool>,
+    has_sent_login: Cell<bool>,
 }
 
 impl Connection {
@@ -58,13 +58,13 @@ impl Connection {
         check_allocation: AllocationCheck,
     ) -> std::result::Result<Connection, ConnectError> {
         let (dialer, mut failure) = (Dialer::new(slot.clone()), None);
+        let open = Request::new("open", &[("slot", &slot.service_slot)]);
         for address in &slot.service {
-            let opened = Connection::handshake(&dialer, address, check_allocation).and_then(|connection| {
-                let max_request_length = connection
-                    .request("open", &[("slot", &slot.service_slot)])
-                    .map_err(ConnectError::Refused)?;
-                Ok(Connection { max_request_length, ..connection })
-            });
+            let opened = Connection::handshake_and_send(&dialer, address, check_allocation, &open.frame)
+                .and_then(|connection| {
+                    let max_request_length = connection.receive(&open).map_err(ConnectError::Refused)?;
+                    Ok(Connection { max_request_length, ..connection })
+                });
             match opened {
                 Ok(connection) => return Ok(connection),
                 Err(reason) => drop(failure.get_or_insert(reason)),
@@ -78,6 +78,16 @@ impl Connection {
         address: &Address,
         check_allocation: AllocationCheck,
     ) -> std::result::Result<Connection, ConnectError> {
+        Connection::handshake_and_send(dialer, address, check_allocation, &[])
+    }
+
+    /// Connects, and sends `first_request` together with the protocol byte, which saves a round trip.
+    fn handshake_and_send(
+        dialer: &Dialer,
+        address: &Address,
+        check_allocation: AllocationCheck,
+        first_request: &[u8],
+    ) -> std::result::Result<Connection, ConnectError> {
         let timeouts = match address {
             Address::Unix(_) => ConnectionTimeouts::for_socket(health::SERVICE_START_TIMEOUT),
             Address::Tls(_) => ConnectionTimeouts::WITH_FAILOVER,
@@ -89,7 +99,7 @@ impl Connection {
             |dialed| {
                 let (mut stream, mut first) =
                     (dialed.map_err(ConnectError::NoService)?, [ADMIN_PROTOCOL_BYTE]);
-                stream.write_all(&first)?;
+                stream.write_all(&[&first, first_request].concat())?;
                 stream.read_exact(&mut first)?;
                 if first == [ADMIN_PROTOCOL_BYTE] {
                     Ok(stream)
@@ -109,6 +119,7 @@ impl Connection {
             check_allocation,
             max_request_length: frame::MAX_MESSAGE_LENGTH,
             is_closed: Cell::new(false),
+            has_sent_login: Cell::new(false),
         })
     }
 
@@ -127,56 +138,83 @@ impl Connection {
         self.is_closed.get()
     }
 
+    pub(super) fn address(&self) -> &Address {
+        &self.address
+    }
+
+    /// Whether a login was attempted. Each connection has its own login state, so until then nobody is logged in.
+    pub(super) fn has_sent_login(&self) -> bool {
+        self.has_sent_login.get()
+    }
+
     /// Sends a request and reads its response.
-    pub fn request<T: Field>(&self, name: &str, arguments: &[(&str, &dyn Field)]) -> Result<T> {
-        let response = self.request_if_supported(name, arguments)?;
-        response.ok_or_else(|| self.build_protocol_error(&DecodeError::Unknown(name.to_owned())))
+    pub fn request<T: Field>(&self, name: &'static str, arguments: &[(&str, &dyn Field)]) -> Result<T> {
+        self.request_if_supported(name, arguments)?.ok_or_else(|| self.build_unknown_call_error(name))
     }
 
     /// Like [`Connection::request`], but returns `None`, and logs nothing, if the service does not know the call.
     pub(super) fn request_if_supported<T: Field>(
         &self,
-        name: &str,
+        name: &'static str,
         arguments: &[(&str, &dyn Field)],
     ) -> Result<Option<T>> {
-        let name = name.to_owned();
-        let call: (&str, &dyn Field) = ("call", &name);
-        let mut request = Writer::with_prefix(frame::begin());
-        request.fields(&[&[call], arguments].concat());
-        let request = frame::end(request.finish()).filter(|request| request.len() <= self.max_request_length);
-        let Some(request) = request else {
-            let max_request_length = self.max_request_length >> 20;
-            let reason = format!(
-                "the service at {} accepts at most {max_request_length} MiB per request (request_mib)",
-                self.address
-            );
-            return Err(Error::DataLenRange.because(reason));
-        };
+        let request = Request::new(name, arguments);
+        self.check_length(&request)?;
+        self.has_sent_login.set(self.has_sent_login() || name == "login");
+        self.send(&request.frame)?;
+        self.receive_if_supported(&request)
+    }
+
+    /// Fails if the service would not accept a request of this length.
+    pub(super) fn check_length(&self, request: &Request) -> Result<()> {
+        if (1..=self.max_request_length).contains(&request.frame.len()) {
+            return Ok(());
+        }
+        let (address, mib) = (&self.address, self.max_request_length >> 20);
+        Err(Error::DataLenRange.because(format_args!(
+            "the service at {address} accepts at most {mib} MiB per request (request_mib)"
+        )))
+    }
+
+    pub(super) fn send(&self, frames: &[u8]) -> Result<()> {
+        self.use_stream(|stream| stream.write_all(frames))
+    }
+
+    /// Reads the next response, which must be the one to `request`.
+    pub(super) fn receive<T: Field>(&self, request: &Request) -> Result<T> {
+        self.receive_if_supported(request)?.ok_or_else(|| self.build_unknown_call_error(request.name))
+    }
+
+    fn receive_if_supported<T: Field>(&self, request: &Request) -> Result<Option<T>> {
         let mut incoming = self.incoming.borrow_mut();
-        let response = self.send_and_receive(&mut incoming, &request).map_err(|error| {
-            self.is_closed.set(true);
-            Error::DeviceRemoved
-                .because(format_args!("the connection to the service at {} was lost: {error}", self.address))
+        let response = self.use_stream(|stream| {
+            let response =
+                incoming.read_message(stream, frame::MAX_MESSAGE_LENGTH)?.ok_or(ErrorKind::UnexpectedEof)?;
+            Ok(response.map(|response| decode_response(response, self.check_allocation)))
         })?;
-        let response = response.map(|response| decode_response(response, self.check_allocation));
         incoming.wipe_consumed();
         match response? {
             Ok(result) => result.map(Some),
-            Err(DecodeError::Unknown(unknown)) if unknown == name => Ok(None),
+            Err(DecodeError::Unknown(unknown)) if unknown == request.name => Ok(None),
             Err(error) => Err(self.build_protocol_error(&error)),
         }
     }
 
-    fn send_and_receive<'a>(
-        &self,
-        incoming: &'a mut ReceiveBuffer,
-        request: &[u8],
-    ) -> io::Result<Result<&'a [u8]>> {
-        let mut stream = self.stream.borrow_mut();
-        stream.write_all(request)?;
-        incoming
-            .read_message(&mut *stream, frame::MAX_MESSAGE_LENGTH)?
-            .ok_or_else(|| ErrorKind::UnexpectedEof.into())
+    /// Reads or writes. After an error the stream is not used again, because a late response would be mistaken for the
+    /// response to a later request.
+    fn use_stream<T>(&self, io: impl FnOnce(&mut Stream) -> io::Result<T>) -> Result<T> {
+        if self.is_closed() {
+            return Err(Error::DeviceRemoved);
+        }
+        io(&mut self.stream.borrow_mut()).map_err(|error| {
+            self.is_closed.set(true);
+            Error::DeviceRemoved
+                .because(format_args!("the connection to the service at {} was lost: {error}", self.address))
+        })
+    }
+
+    fn build_unknown_call_error(&self, name: &str) -> Error {
+        self.build_protocol_error(&DecodeError::Unknown(name.to_owned()))
     }
 
     fn build_protocol_error(&self, fault: &DecodeError) -> Error {

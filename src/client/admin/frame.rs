@@ -18,3 +18,9 @@ pub fn end(mut message: Vec<u8>) -> Option<Vec<u8>> {
     message[..PREFIX_LENGTH].copy_from_slice(&length.to_le_bytes());
     Some(message)
 }
+
+/// Returns whether `bytes` begin with a whole frame.
+pub fn is_complete(bytes: &[u8]) -> bool {
+    let frame = bytes.split_first_chunk::<PREFIX_LENGTH>();
+    frame.is_some_and(|(prefix, message)| message.len() >= u32::from_le_bytes(*prefix) as usize)
+}

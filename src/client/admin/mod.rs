@@ -5,19 +5,21 @@
 //!
 //! A connection begins with the byte [`ADMIN_PROTOCOL_BYTE`] from each side. Requests and responses follow, each
 //! prefixed by its length. They are CBOR (RFC 8949) with named fields, so client and server may have different
-//! versions: an unknown name is reported as an error.
+//! versions: an unknown name is reported as an error. A client may pipeline requests, and the service responds in order.
 
 mod attributes;
 mod calls;
 mod connection;
 pub mod frame;
 mod key_stores;
+mod pipeline;
 mod rotation;
 mod session;
 
 pub use attributes::key_id_as_text;
-pub use calls::{Calls, dispatch};
+pub use calls::{Calls, dispatch, read_default_user_record};
 pub use connection::{ConnectError, Connection};
+pub use pipeline::{Operation, OperationInput};
 pub use rotation::decide_and_rotate;
 pub use session::{Backend, Session};
 

@@ -1,13 +1,13 @@
 //! A session for administration calls, on either a local or a remote token.
 
 use super::attributes::read_display_name;
-use super::{Calls, ConnectError, Connection};
+use super::{Calls, ConnectError, Connection, Operation, OperationInput};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::guarded::heap;
 use strongroom_model::Id;
-use strongroom_model::config::RemoteSlot;
+use strongroom_model::config::{Address, RemoteSlot};
 use strongroom_model::object::{AttributeType, Template};
-use strongroom_model::token::{AttributeResults, Handle};
+use strongroom_model::token::{AttributeResults, Handle, User};
 
 /// Executes the calls of a [`Session`]: an in-process token, or a connection to a service.
 pub trait Backend: Calls + Send {
@@ -21,9 +21,9 @@ pub trait Backend: Calls + Send {
         usize::MAX
     }
 
-    /// Whether the connection was lost, and the session with it.
-    fn is_closed(&self) -> bool {
-        false
+    /// The connection, if the token is at a service.
+    fn connection(&self) -> Option<&Connection> {
+        None
     }
 }
 
@@ -34,8 +34,8 @@ impl Backend for Connection {
         self.max_request_length() / 2
     }
 
-    fn is_closed(&self) -> bool {
-        Connection::is_closed(self)
+    fn connection(&self) -> Option<&Connection> {
+        Some(self)
     }
 }
 
@@ -68,7 +68,42 @@ impl Session {
 
     /// Whether the connection was lost, and the session with it.
     pub fn is_closed(&self) -> bool {
-        self.backend.is_closed()
+        self.backend.connection().is_some_and(Connection::is_closed)
+    }
+
+    /// The address of the service, unless the token is in this process.
+    pub fn address(&self) -> Option<&Address> {
+        self.backend.connection().map(Connection::address)
+    }
+
+    /// Shortens the response timeout, for callers that can fail over to another host.
+    pub fn use_failover_timeout(&self) {
+        self.backend.connection().into_iter().for_each(Connection::use_failover_timeout);
+    }
+
+    /// Like [`Session::logged_in`], but needs no round trip before the first login.
+    pub fn current_user(&self) -> Result<Option<User>> {
+        match self.backend.connection() {
+            Some(connection) if !connection.has_sent_login() => Ok(None),
+            _ => self.logged_in(),
+        }
+    }
+
+    /// Runs several searches in one round trip, and returns the handles that each of them found.
+    pub fn find_each(&self, templates: impl IntoIterator<Item = Template>) -> Result<Vec<Vec<Handle>>> {
+        match self.backend.connection() {
+            Some(connection) => connection.pipeline_searches(templates.into_iter().collect()),
+            None => templates.into_iter().map(|template| self.find(template)).collect(),
+        }
+    }
+
+    /// Signs or verifies each input, without a round trip for each, and returns one result per input. The output of a
+    /// verification is empty. The operation is started for each input, so the token checks the key every time.
+    pub fn run_each(&self, operation: &Operation, inputs: &[OperationInput<'_>]) -> Vec<Result<Vec<u8>>> {
+        match self.backend.connection() {
+            Some(connection) => connection.pipeline_operations(operation, inputs),
+            None => inputs.iter().map(|input| operation.run(&*self.backend, *input)).collect(),
+        }
     }
 
     /// Returns a key's name for display, which is normally its label. Keys created by Java have no label. For those,

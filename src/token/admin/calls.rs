@@ -5,7 +5,7 @@ use super::{LocalSession, describe_hosts};
 use crate::session::{KeyToWrap, NewKeyRequest};
 use cryptoki_sys::{CKU_SO, CKU_USER};
 use strongroom_base::error::Result;
-use strongroom_client::admin::{Backend, Calls, decide_and_rotate};
+use strongroom_client::admin::{Backend, Calls, decide_and_rotate, read_default_user_record};
 use strongroom_crypto::Secret;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::{AttributeType, Template};
@@ -40,6 +40,10 @@ impl Calls for LocalSession {
 
     fn default_user(&self, role: Role) -> Result<Option<String>> {
         LocalSession::default_user(self, role)
+    }
+
+    fn default_user_record(&self, role: Role) -> Result<Option<User>> {
+        read_default_user_record(self, role)
     }
 
     fn has_other_users(&self, name: String, role: Role) -> Result<bool> {

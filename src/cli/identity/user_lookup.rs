@@ -1,0 +1,36 @@
+//! Looks up users before a login, without asking a remote token twice about the same user.
+
+use super::role_description;
+use crate::output::Failure;
+use strongroom_client::admin::Session;
+use strongroom_model::token::{Role, User};
+
+pub(super) struct UserLookup<'a> {
+    session: &'a Session,
+    last_found: Option<User>,
+}
+
+impl UserLookup<'_> {
+    pub(super) fn new(session: &Session) -> UserLookup<'_> {
+        UserLookup { session, last_found: None }
+    }
+
+    /// Returns the name of the default user for a role. The slot may name a user who does not exist.
+    pub(super) fn default_name(&mut self, role: Role) -> Result<String, Failure> {
+        self.last_found = self.session.default_user_record(role)?;
+        if let Some(user) = &self.last_found {
+            return Ok(user.name.clone());
+        }
+        self.session.default_user(role)?.ok_or_else(|| {
+            Failure::new(format!("The service does not let this account log in as {}.", role_description(role)))
+                .next("the service's [[service.client]] entry lists the allowed users; specify one with --user NAME.")
+        })
+    }
+
+    pub(super) fn find(&mut self, name: &str) -> Result<Option<User>, Failure> {
+        if self.last_found.as_ref().is_none_or(|user| user.name != name) {
+            self.last_found = self.session.user(name)?;
+        }
+        Ok(self.last_found.clone())
+    }
+}

@@ -1,0 +1,110 @@
+//! Calls that share a round trip. A connection sends their requests without waiting for the responses, which services of
+//! all releases answer in order. An in-process token runs the same calls one by one.
+
+use super::calls::Request;
+use super::{Calls, Connection};
+use std::collections::VecDeque;
+use strongroom_base::error::Result;
+use strongroom_model::Purpose;
+use strongroom_model::mechanism::{Mechanism, Params};
+use strongroom_model::object::Template;
+use strongroom_model::token::Handle;
+
+/// The maximum total length of the requests that await a response. They must fit into the sockets' buffers: the client
+/// does not read while it writes, and a service that cannot write its responses stops reading.
+const WINDOW_BYTES: usize = 64 << 10;
+
+/// What an operation is started with.
+#[derive(Clone)]
+pub struct Operation {
+    pub purpose: Purpose,
+    pub mechanism: &'static Mechanism,
+    pub params: Params,
+    pub key: Handle,
+}
+
+/// The input of a single-part operation.
+#[derive(Clone, Copy)]
+pub struct OperationInput<'a> {
+    pub data: &'a [u8],
+    /// The signature to verify. Other operations ignore it.
+    pub signature: &'a [u8],
+}
+
+impl Operation {
+    /// Starts the operation and runs it on one input. The output of a verification is empty.
+    pub(super) fn run(&self, token: &(impl Calls + ?Sized), input: OperationInput<'_>) -> Result<Vec<u8>> {
+        token.start(self.purpose, self.mechanism, self.params.clone(), Some(self.key))?;
+        match self.purpose {
+            Purpose::Verify => {
+                token.verify_whole(input.data.into(), input.signature.into()).map(|()| Vec::new())
+            }
+            purpose => token.one_shot(purpose, input.data.into()),
+        }
+    }
+}
+
+impl Connection {
+    /// Like [`Operation::run`] for each input, but pipelined.
+    pub(super) fn pipeline_operations(
+        &self,
+        operation: &Operation,
+        inputs: &[OperationInput<'_>],
+    ) -> Vec<Result<Vec<u8>>> {
+        let Operation { purpose, mechanism, ref params, key } = *operation;
+        let start = Request::start(purpose, mechanism, params.clone(), Some(key));
+        let groups = inputs.iter().map(|input| match purpose {
+            Purpose::Verify => {
+                [start.clone(), Request::verify_whole(input.data.into(), input.signature.into())]
+            }
+            _ => [start.clone(), Request::one_shot(purpose, input.data.into())],
+        });
+        self.pipeline(groups, |[start, finish]| {
+            let started = self.receive::<Option<Vec<u8>>>(start);
+            let output = match purpose {
+                Purpose::Verify => self.receive(finish).map(|()| Vec::new()),
+                _ => self.receive(finish),
+            };
+            started.and(output)
+        })
+    }
+
+    pub(super) fn pipeline_searches(&self, templates: Vec<Template>) -> Result<Vec<Vec<Handle>>> {
+        let groups = templates.into_iter().map(|template| [Request::find(template)]);
+        self.pipeline(groups, |[find]| self.receive(find)).into_iter().collect()
+    }
+
+    /// Sends groups of requests, and returns one result for each group. `receive` must read all responses of a group.
+    ///
+    /// A group that exceeds [`WINDOW_BYTES`] is sent alone, so only its last response may be long.
+    fn pipeline<const N: usize, T>(
+        &self,
+        groups: impl Iterator<Item = [Request; N]>,
+        receive: impl Fn(&[Request; N]) -> Result<T>,
+    ) -> Vec<Result<T>> {
+        let length = |group: &[Request; N]| group.iter().map(|request| request.frame.len()).sum::<usize>();
+        let (mut groups, mut results) = (groups.peekable(), Vec::new());
+        let (mut in_flight, mut in_flight_bytes) = (VecDeque::new(), 0);
+        loop {
+            // Refill the window before it is empty, so that the service has work while the new requests travel.
+            if in_flight_bytes <= WINDOW_BYTES / 4 {
+                let mut frames = Vec::new();
+                while let Some(group) = groups
+                    .next_if(|group| in_flight_bytes == 0 || in_flight_bytes + length(group) <= WINDOW_BYTES)
+                {
+                    let checked = group.iter().try_for_each(|request| self.check_length(request));
+                    if checked.is_ok() {
+                        group.iter().for_each(|request| frames.extend_from_slice(&request.frame));
+                        in_flight_bytes += length(&group);
+                    }
+                    in_flight.push_back(checked.map(|()| group));
+                }
+                // If this fails, the connection is closed, and `receive` reports that for each group.
+                let _ = self.send(&frames);
+            }
+            let Some(group) = in_flight.pop_front() else { return results };
+            in_flight_bytes -= group.as_ref().map_or(0, length);
+            results.push(group.and_then(|group| receive(&group)));
+        }
+    }
+}
