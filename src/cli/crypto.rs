@@ -1,6 +1,7 @@
 //! `strongroom crypto`: signs, verifies, encrypts, decrypts and hashes text or files. It uses PKCS#11 sessions, as an
 //! application would.
 
+mod batch;
 mod choice;
 mod data;
 pub(crate) mod default_mechanism;
@@ -16,11 +17,11 @@ use crate::mechanism::find_mechanism;
 use crate::output::{CommandResult, Failure, Output, reasons};
 use crate::output_file::FileSensitivity;
 use crate::parameters::Parameters;
+use batch::ListOptions;
 use choice::KeyChoice;
-use cryptoki_sys::*;
 pub(crate) use data::InputSource;
 use data::{InputOptions, decode_base64_argument, read_input_file};
-use default_mechanism::MechanismChoice;
+use default_mechanism::{InputKind, KeyProfile, MechanismChoice};
 use result::OutputSink;
 use serde_json::{Value as Json, json};
 use signature::Format;
@@ -29,26 +30,36 @@ use std::rc::Rc;
 use strongroom_base::error::Error;
 use strongroom_base::format;
 use strongroom_client::admin::Session;
-use strongroom_crypto::Curve;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
-use strongroom_model::object::Value;
 use task::CryptoTask;
+
+/// The arguments of `crypto verify` that give a single signature.
+const SIGNATURE_ARGUMENTS: [&str; 3] = ["signature", "signature_file", "signature_path"];
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
-    /// Sign a file, or make a MAC of it.
+    /// Sign a file, or make a MAC of it. Several files, or a list of files or digests, are signed as a batch.
     Sign {
         #[command(flatten)]
         work: OperationOptions,
+        /// More files. A batch prints one line for each input: the signature in base64, and the input's name.
+        #[arg(value_name = "FILE", conflicts_with = "iv")]
+        more_files: Vec<PathBuf>,
+        #[command(flatten)]
+        lists: ListOptions,
         /// How an ECDSA signature is written.
         #[arg(long, value_enum, default_value = "raw")]
         signature_format: Format,
     },
-    /// Verify a signature or a MAC.
+    /// Verify a signature or a MAC, or the list that a batch of `crypto sign` printed.
+    #[command(mut_arg("digests", |digests| digests.help(batch::VERIFY_DIGESTS_HELP).conflicts_with_all(SIGNATURE_ARGUMENTS)))]
+    #[command(mut_arg("files_from", |files| files.help(batch::VERIFY_FILES_HELP).conflicts_with_all(SIGNATURE_ARGUMENTS)))]
     Verify {
         #[command(flatten)]
         work: OperationOptions,
+        #[command(flatten)]
+        lists: ListOptions,
         /// Accept an ECDSA signature only in this format [default: either].
         #[arg(long, value_enum)]
         signature_format: Option<Format>,
@@ -56,7 +67,7 @@ pub(crate) enum Command {
         #[arg(value_name = "SIGNATURE", conflicts_with_all = ["signature", "signature_path"])]
         signature_file: Option<PathBuf>,
         /// The signature in base64.
-        #[arg(long, value_name = "BASE64", required_unless_present_any = ["signature_path", "signature_file"])]
+        #[arg(long, value_name = "BASE64", required_unless_present_any = ["signature_path", "signature_file", "digests", "files_from"])]
         signature: Option<String>,
         /// A file with the signature, as an option instead of SIGNATURE.
         #[arg(long, value_name = "FILE", conflicts_with = "signature")]
@@ -117,8 +128,22 @@ fn append_to_buffer(all: &mut Vec<u8>) -> impl FnMut(&[u8]) -> Result<(), Failur
     }
 }
 
-/// A key handle and the session in which it was found.
-type FoundKey = (Rc<Session>, u64);
+/// A key, and the session in which it was found.
+struct FoundKey {
+    session: Rc<Session>,
+    key: u64,
+    profile: KeyProfile,
+}
+
+impl FoundKey {
+    fn new(session: Rc<Session>, key: u64) -> Result<FoundKey, Failure> {
+        Ok(FoundKey { profile: default_mechanism::read_key_profile(&session, key)?, session, key })
+    }
+
+    fn default_mechanism(&self, purpose: Purpose, input: InputKind) -> Result<MechanismChoice, Failure> {
+        default_mechanism::choose_for_profile(&self.session, self.key, self.profile.clone(), purpose, input)
+    }
+}
 
 impl OperationOptions {
     /// Returns the mechanism named by `--mechanism`, or else the key's default mechanism. The second tuple field is the
@@ -131,8 +156,8 @@ impl OperationOptions {
         if let Some(name) = &self.mechanism {
             return Ok((MechanismChoice::without_prehash(find_mechanism(name)?), None));
         }
-        let (session, key) = self.key(context, purpose)?;
-        Ok((default_mechanism::choose_for_key(&session, key, purpose)?, Some((session, key))))
+        let found = self.key(context, purpose)?;
+        Ok((found.default_mechanism(purpose, InputKind::Message)?, Some(found)))
     }
 
     /// Finds the key that the command-line options select. Logs in first, except for verification, which can use a
@@ -140,11 +165,12 @@ impl OperationOptions {
     fn key(&self, context: &mut Context, purpose: Purpose) -> Result<FoundKey, Failure> {
         let find = |session: &Session| self.key.find(session, purpose);
         if purpose == Purpose::Verify {
-            return context.find(find);
+            let (session, key) = context.find(find)?;
+            return FoundKey::new(session, key);
         }
         let session = context.user_session()?;
         let key = find(&session)?;
-        Ok((session, key))
+        FoundKey::new(session, key)
     }
 
     /// Prepares a cryptographic operation: opens the input and builds the mechanism parameters. If `found` is `None`,
@@ -157,10 +183,11 @@ impl OperationOptions {
     ) -> Result<CryptoTask, Failure> {
         let (mechanism, mut source) = (usage.mechanism, usage.prehash_input(self.data.open()?)?);
         signature::check_digest_length(mechanism, source.length())?;
-        let token_ivs = context.session()?.rules()?.token_ivs;
+        let session = context.session()?;
+        let token_ivs = purpose == Purpose::Encrypt && session.rules()?.token_ivs;
         let started = self.parameters.prepare_for_mechanism(mechanism, purpose, &mut source, token_ivs)?;
-        let (session, key) = found.map_or_else(|| self.key(context, purpose), Ok)?;
-        Ok(CryptoTask { purpose, mechanism, session, key, source, started })
+        let FoundKey { session, key, profile } = found.map_or_else(|| self.key(context, purpose), Ok)?;
+        Ok(CryptoTask { purpose, mechanism, session, key, profile, source, started })
     }
 
     fn encrypt(&self, context: &mut Context) -> CommandResult {
@@ -210,15 +237,6 @@ impl OperationOptions {
     }
 }
 
-/// Returns the key's curve, or the largest, P-521, if it is unknown.
-fn curve(session: &Session, key: u64) -> Curve {
-    let curve = match session.attributes(key, [CKA_EC_PARAMS]).as_deref() {
-        Ok([Ok(Value::Bytes(params))]) => Curve::from_params(params),
-        _ => None,
-    };
-    curve.unwrap_or(Curve::P521)
-}
-
 fn verify(
     context: &mut Context,
     work: &OperationOptions,
@@ -230,23 +248,10 @@ fn verify(
     format.map(|format| format.check_applies_to(mechanism)).transpose()?;
     let mut task = work.prepare_task(context, Purpose::Verify, usage)?;
     let (session, is_pipe) = (Rc::clone(&task.session), task.source.length().is_none());
-    let as_der = match signature::is_ecdsa(mechanism) {
-        true => signature::from_der(supplied, curve(&session, task.key)),
-        false => None,
-    };
-    // Detect the signature format. A raw signature may happen to be valid DER, so a signature with the exact length of
-    // a raw signature is treated as raw.
-    let is_der = as_der.as_ref().is_some_and(|raw| raw.len() != supplied.len());
-    let format = format.unwrap_or(if is_der { Format::Der } else { Format::Raw });
-    let signature = match format {
-        Format::Raw => supplied,
-        Format::Der => as_der.as_deref().ok_or_else(|| {
-            Failure::new("This is not a DER-encoded ECDSA signature for the key's curve.")
-                .next("omit --signature-format if the signature is in the raw PKCS#11 format.")
-        })?,
-    };
+    let decoded = signature::decode(supplied, format, mechanism, task.profile.curve)?;
+    let signature = &decoded.raw;
     match task.verify(context, task.key, signature)? {
-        Err(Error::SignatureLenRange) if format == Format::Raw && as_der.is_some() => {
+        Err(Error::SignatureLenRange) if decoded.may_be_der => {
             Err(Failure::new("This signature is in DER, not in the raw PKCS#11 format.")
                 .next("use --signature-format der, or leave the option out."))
         }
@@ -254,7 +259,7 @@ fn verify(
             "The signature is valid.",
             json!({ "key": work.key.to_json(), "mechanism": mechanism.name, "valid": true }),
         )),
-        Err(error @ Error::SignatureInvalid) if session.logged_in()?.is_none() => {
+        Err(error @ Error::SignatureInvalid) if session.current_user()?.is_none() => {
             let next =
                 "if the key has earlier versions, or uses a non-default mechanism, log in with --user NAME.";
             Err(Failure::from(error).next(next))
@@ -294,11 +299,19 @@ fn hash_input(context: &mut Context, mechanism: &str, data: &InputOptions) -> Co
 impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Sign { work, signature_format } => work.sign(context, *signature_format),
+            Command::Sign { work, more_files, lists, signature_format } => {
+                match lists.select(work, more_files) {
+                    Some(inputs) => batch::run(context, work, Purpose::Sign, inputs, Some(*signature_format)),
+                    None => work.sign(context, *signature_format),
+                }
+            }
             Command::Encrypt(work) => work.encrypt(context),
             Command::Decrypt(work) => work.decrypt(context),
             Command::Hash { mechanism, data } => hash_input(context, mechanism, data),
-            Command::Verify { work, signature_file, signature, signature_path, signature_format } => {
+            Command::Verify { work, signature_file, signature, signature_path, signature_format, lists } => {
+                if let Some(inputs) = lists.select(work, &[]) {
+                    return batch::run(context, work, Purpose::Verify, inputs, *signature_format);
+                }
                 let signature = match (signature, signature_file.as_ref().or(signature_path.as_ref())) {
                     (Some(text), _) => decode_base64_argument(text)?,
                     (None, Some(path)) => read_input_file(path)?,

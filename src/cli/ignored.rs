@@ -180,8 +180,8 @@ const IGNORED_OPTION_RULES: &[IgnoredOptionRule] = &[
     IgnoredOptionRule {
         commands: &["crypto sign", "crypto verify", "crypto encrypt", "crypto decrypt", "crypto hash"],
         options: &["--base64"],
-        applies: |line| !line.has_argument("--data"),
-        reason: "it applies only to --data; a file is read as it is",
+        applies: |line| !line.has_argument("--data") && !line.has_argument("--digests"),
+        reason: "it applies only to --data and --digests; a file is read as it is",
     },
     IgnoredOptionRule {
         commands: &["crypto verify"],

@@ -42,7 +42,6 @@ enum Layout {
     Text(String),
     Bytes(Vec<u8>),
     /// Prints nothing, even with --json.
-    #[cfg_attr(windows, expect(dead_code))]
     Silent,
 }
 
@@ -113,7 +112,6 @@ impl Output {
     }
 
     /// Creates an empty output, for a command that has already printed everything itself.
-    #[cfg(unix)]
     pub(crate) fn silent() -> Output {
         Output { data: Value::Null, layout: Layout::Silent }
     }
@@ -247,7 +245,6 @@ impl Failure {
     }
 
     /// Creates a failure with an exit code but no message, for a command that has already printed its errors.
-    #[cfg(unix)]
     pub(crate) fn reported() -> Failure {
         Failure::new("")
     }
@@ -310,7 +307,7 @@ impl Failure {
         text.lines().map(|line| printable(line) + "\n").collect()
     }
 
-    fn render_json(&self, reasons: &[String]) -> Value {
+    pub(crate) fn render_json(&self, reasons: &[String]) -> Value {
         let mut object = json!({ "error_code": 1, "data": self.problem.to_line(reasons) });
         if let Some(shown) = &self.shown {
             object["shown"] = shown.data.clone();

@@ -18,7 +18,7 @@ pub(crate) struct Parameters {
     /// AES-GCM, AES-CCM, ChaCha20-Poly1305: additional data that is authenticated, as text.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     aad: String,
-    /// RSA-PSS and OAEP: the hash function, unless the mechanism's name specifies one.
+    /// RSA-PSS, OAEP and --digests: the hash function, unless the mechanism's name specifies one.
     #[arg(long, value_name = "NAME", default_value = "sha256", value_parser = hash)]
     hash: Hash,
     /// RSA-PSS: the salt length in bytes [default: the length of the hash].
@@ -98,7 +98,7 @@ impl Parameters {
         data: &mut InputSource,
         token_ivs: bool,
     ) -> Result<PreparedParams, Failure> {
-        self.warn_about_ignored_options(mechanism);
+        self.warn_about_ignored_options(mechanism, false);
         let required_iv_length = prepended_iv_length(mechanism.params);
         let mut fresh_iv = Vec::new();
         let iv = match (&self.iv, purpose) {
@@ -131,8 +131,27 @@ impl Parameters {
         Ok(PreparedParams { params: self.build_params(mechanism, iv, length)?, fresh_iv })
     }
 
+    /// Builds the parameters that all signatures of a batch share. `has_digests` says whether the inputs are digests.
+    pub(crate) fn prepare_for_batch(
+        &self,
+        mechanism: &Mechanism,
+        has_digests: bool,
+    ) -> Result<Params, Failure> {
+        if prepended_iv_length(mechanism.params) > 0 {
+            return Err(Failure::usage(format!("{} needs a different IV for each message.", mechanism.name))
+                .next("run the command for each input separately, with --iv."));
+        }
+        self.warn_about_ignored_options(mechanism, has_digests);
+        self.build_params(mechanism, Vec::new(), 0)
+    }
+
+    /// Returns the value of `--hash`.
+    pub(crate) fn hash(&self) -> Hash {
+        self.hash
+    }
+
     /// Warns about each option that was given but does not apply to the mechanism.
-    fn warn_about_ignored_options(&self, mechanism: &Mechanism) {
+    fn warn_about_ignored_options(&self, mechanism: &Mechanism, has_digests: bool) {
         let (name, shape) = (mechanism.name, mechanism.params);
         let has_context = matches!(shape, ParamShape::SignContext | ParamShape::HashSignContext);
         let takes_hash = matches!(shape, ParamShape::Pss | ParamShape::Oaep | ParamShape::HashSignContext);
@@ -149,7 +168,8 @@ impl Parameters {
             ),
             (
                 "--hash",
-                hash_in_mechanism_name(mechanism).map_or(takes_hash, |named| named == self.hash),
+                has_digests
+                    || hash_in_mechanism_name(mechanism).map_or(takes_hash, |named| named == self.hash),
                 "has no choice of hash; --mechanism selects another algorithm",
             ),
             ("--salt-length", shape == ParamShape::Pss, "has no salt"),

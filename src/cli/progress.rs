@@ -28,6 +28,23 @@ impl Progress {
         Progress { bar }
     }
 
+    /// Creates a counter, for items whose total is not known.
+    pub(crate) fn without_total(what: impl Into<Cow<'static, str>>) -> Progress {
+        let style = ProgressStyle::with_template("{spinner} {pos} {msg} in {elapsed}");
+        let style = style.unwrap_or_else(|_| ProgressStyle::default_spinner());
+        Progress { bar: ProgressBar::no_length().with_message(what).with_style(style) }
+    }
+
+    /// Sets the number of items that are done.
+    pub(crate) fn set_done(&mut self, done: u64) {
+        self.bar.set_position(done);
+    }
+
+    /// Hides the bar while `print` writes to the same terminal.
+    pub(crate) fn suspend<T>(&self, print: impl FnOnce() -> T) -> T {
+        self.bar.suspend(print)
+    }
+
     /// Sets the progress to `done` out of `total`.
     pub(crate) fn update(&mut self, done: u64, total: u64) {
         self.bar.set_length(total);

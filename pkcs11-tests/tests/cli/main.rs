@@ -1,5 +1,6 @@
 //! Tests of the `strongroom` command.
 
+mod batches;
 mod byok;
 mod certificate_renewal;
 mod certificates;

@@ -1,6 +1,7 @@
 //! Tests of `strongroom serve` and its local and remote clients.
 
 mod account_check;
+mod batches;
 mod compromised_service;
 mod denial_reasons;
 mod equivalence;

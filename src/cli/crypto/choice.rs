@@ -8,7 +8,7 @@ use serde_json::{Value as Json, json};
 use strongroom_base::format;
 use strongroom_client::admin::Session;
 use strongroom_model::Purpose;
-use strongroom_model::object::{Template, Value};
+use strongroom_model::object::{Template, Value, text};
 
 #[derive(clap::Args)]
 #[group(required = true, multiple = true)]
@@ -59,31 +59,35 @@ impl KeyChoice {
     /// Finds the one key that matches the command-line options and whose class suits the operation. If a public-key
     /// operation matches only a private key, returns the corresponding public key.
     pub(crate) fn find(&self, session: &Session, purpose: Purpose) -> Result<u64, Failure> {
+        let classes = key_classes(purpose);
+        let search = |terms: &Template| find::for_each_class(terms, &classes);
         let Some(name) = &self.name else {
-            let text = |text: &String| Value::Bytes(text.clone().into_bytes());
             let id = self.key_id.clone().map(|Bytes(id)| (CKA_ID, Value::Bytes(id)));
-            let label = self.key_label.as_ref().map(|label| (CKA_LABEL, text(label)));
-            return self.find_unique(session, purpose, id.into_iter().chain(label).collect());
+            let label = self.key_label.as_ref().map(|label| text(CKA_LABEL, label));
+            let terms = id.into_iter().chain(label).collect();
+            return self.select_unique(session, purpose, &terms, session.find_each(search(&terms))?.concat());
         };
-        let called = |kind| vec![(kind, Value::Bytes(name.clone().into_bytes()))];
-        match self.find_unique(session, purpose, called(CKA_UNIQUE_ID)) {
-            Ok(key) => Ok(key),
-            Err(_) => self.find_unique(session, purpose, called(CKA_LABEL)).or_else(|failure| {
-                let named = find::find_by_name(session, name, &key_classes(purpose))?;
+        let [by_id, by_label] = [CKA_UNIQUE_ID, CKA_LABEL].map(|kind| vec![text(kind, name)]);
+        let found = session.find_each([search(&by_id), search(&by_label)].concat())?;
+        let (with_id, with_label) = found.split_at(classes.len());
+        self.select_unique(session, purpose, &by_id, with_id.concat())
+            .or_else(|_| self.select_unique(session, purpose, &by_label, with_label.concat()))
+            .or_else(|failure| {
+                let named = find::find_by_name(session, name, &classes)?;
                 if let [key] = named[..] { Ok(key) } else { Err(failure) }
-            }),
-        }
+            })
     }
 
-    fn find_unique(&self, session: &Session, purpose: Purpose, template: Template) -> Result<u64, Failure> {
-        let of_class =
-            |class: &u64| session.find([&template[..], &[(CKA_CLASS, Value::Ulong(*class))]].concat());
-        let (key_classes, mut matching) = (key_classes(purpose), Vec::new());
-        for class in &key_classes {
-            matching.extend(of_class(class)?);
-        }
-        if matching.is_empty() && key_classes.contains(&CKO_PUBLIC_KEY) {
-            for private in of_class(&CKO_PRIVATE_KEY)? {
+    /// Returns the only key in `matching`, which are the keys of suitable classes that match `terms`.
+    fn select_unique(
+        &self,
+        session: &Session,
+        purpose: Purpose,
+        terms: &Template,
+        mut matching: Vec<u64>,
+    ) -> Result<u64, Failure> {
+        if matching.is_empty() && key_classes(purpose).contains(&CKO_PUBLIC_KEY) {
+            for private in session.find_each(find::for_each_class(terms, &[CKO_PRIVATE_KEY]))?.concat() {
                 matching.extend(find_paired_key(session, private, CKO_PUBLIC_KEY)?);
             }
         }

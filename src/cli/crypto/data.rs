@@ -13,16 +13,16 @@ use std::path::{Path, PathBuf};
 pub(crate) struct InputOptions {
     /// The input file [default: standard input].
     #[arg(value_name = "FILE", conflicts_with_all = ["data", "data_path"])]
-    file: Option<PathBuf>,
+    pub(super) file: Option<PathBuf>,
     /// The data as text.
     #[arg(long, value_name = "TEXT")]
     data: Option<String>,
     /// A file with the data, as an option instead of FILE.
     #[arg(long, value_name = "FILE", conflicts_with = "data")]
     data_path: Option<PathBuf>,
-    /// Decode the value of --data from base64.
+    /// Decode the value of --data, or each digest of --digests, from base64.
     #[arg(long, requires = "data")]
-    base64: bool,
+    pub(super) base64: bool,
 }
 
 /// The maximum number of bytes of a pipe that are buffered in memory. Longer input can be read only once.
@@ -51,7 +51,7 @@ pub(crate) fn read_input_file(path: &Path) -> Result<Vec<u8>, Failure> {
     std::fs::read(path).map_err(|error| build_input_read_error(&path.display().to_string(), &error))
 }
 
-fn build_input_read_error(name: &str, error: &io::Error) -> Failure {
+pub(super) fn build_input_read_error(name: &str, error: &io::Error) -> Failure {
     Failure::new(format!("{name}: {error}.")).next("specify a readable file.")
 }
 
@@ -60,14 +60,14 @@ impl InputOptions {
         let (name, file) = match (&self.data, self.file.as_ref().or(self.data_path.as_ref())) {
             (Some(text), _) if self.base64 => return decode_base64_argument(text).map(InputSource::from),
             (Some(text), _) => return Ok(InputSource::from(text.clone().into_bytes())),
-            (None, Some(path)) => (path.display().to_string(), File::open(path)),
+            (None, Some(path)) => return InputSource::open_file(path),
             (None, None) => {
                 if io::stdin().is_terminal() {
                     print_stderr(format!(
                         "Type the data, and end it with {END_OF_INPUT} on a line of its own.\n"
                     ));
                 }
-                ("Standard input".into(), system::standard_input())
+                ("Standard input".to_owned(), system::standard_input())
             }
         };
         let from = file.and_then(open).map_err(|error| build_input_read_error(&name, &error))?;
@@ -100,6 +100,12 @@ impl std::convert::From<Vec<u8>> for InputSource {
 }
 
 impl InputSource {
+    pub(super) fn open_file(path: &Path) -> Result<InputSource, Failure> {
+        let name = path.display().to_string();
+        let from = File::open(path).and_then(open).map_err(|error| build_input_read_error(&name, &error))?;
+        Ok(InputSource { from, name })
+    }
+
     /// Returns the length in bytes, or `None` for a pipe that has not been read to its end.
     pub(crate) fn length(&self) -> Option<u64> {
         match &self.from {
@@ -129,11 +135,9 @@ impl InputSource {
 
     /// Returns the entire input, or `None` if it is longer than `limit` bytes or its length is unknown.
     pub(crate) fn read_all(&mut self, limit: usize) -> Result<Option<Vec<u8>>, Failure> {
-        if self.length().is_none_or(|length| length > limit as u64) {
-            return Ok(None);
-        }
+        let Some(length) = self.length().filter(|length| *length <= limit as u64) else { return Ok(None) };
         let mut data = Vec::new();
-        self.for_each_chunk(limit, u64::MAX, |part| {
+        self.for_each_chunk(length as usize, u64::MAX, |part| {
             data.extend_from_slice(part);
             Ok::<_, Failure>(())
         })?;

@@ -37,9 +37,14 @@ impl MechanismChoice {
         })?;
         let mut digest = vec![0; hash.length()];
         context.finish(&mut digest);
-        // PKCS#1 v1.5 signs a DigestInfo, which identifies the hash (RFC 8017 §9.2).
+        Ok(InputSource::from(self.encode_digest(hash, &digest)))
+    }
+
+    /// Returns the mechanism's input for a digest. PKCS#1 v1.5 signs a DigestInfo, which identifies the hash (RFC 8017
+    /// §9.2).
+    pub(super) fn encode_digest(&self, hash: Hash, digest: &[u8]) -> Vec<u8> {
         let name = if self.mechanism.id == CKM_RSA_PKCS { hash.digest_info_prefix() } else { &[] };
-        Ok(InputSource::from([name, &digest].concat()))
+        [name, digest].concat()
     }
 
     /// Returns the hash algorithm of the signature, whether the mechanism or the CLI computes the hash.
@@ -107,16 +112,20 @@ fn prehash_candidates(key_type: u64, curve: Option<Curve>) -> &'static [(&'stati
     }
 }
 
-/// The key attributes that determine the default mechanism.
-struct KeyProfile {
-    key_type: u64,
-    curve: Option<Curve>,
+/// The key attributes that determine the default mechanism, and how an operation is run.
+#[derive(Clone)]
+pub(super) struct KeyProfile {
+    pub(super) key_type: u64,
+    pub(super) curve: Option<Curve>,
     /// The key's `CKA_ALLOWED_MECHANISMS`. An empty list allows all mechanisms.
     allowed: Vec<u64>,
+    /// The key's `CKA_ALWAYS_AUTHENTICATE`.
+    pub(super) always_authenticate: bool,
+    pub(super) unique_id: Vec<u8>,
 }
 
-fn read_key_profile(session: &Session, key: u64) -> Result<KeyProfile, Failure> {
-    let kinds = [CKA_KEY_TYPE, CKA_EC_PARAMS, CKA_ALLOWED_MECHANISMS];
+pub(super) fn read_key_profile(session: &Session, key: u64) -> Result<KeyProfile, Failure> {
+    let kinds = [CKA_KEY_TYPE, CKA_EC_PARAMS, CKA_ALLOWED_MECHANISMS, CKA_ALWAYS_AUTHENTICATE, CKA_UNIQUE_ID];
     let mut values = session.attributes(key, kinds)?.into_iter().map(Result::ok);
     let mut next = || values.next().flatten();
     Ok(KeyProfile {
@@ -129,6 +138,8 @@ fn read_key_profile(session: &Session, key: u64) -> Result<KeyProfile, Failure> 
             Some(Value::Mechanisms(list)) => list,
             _ => Vec::new(),
         },
+        always_authenticate: next() == Some(Value::Bool(true)),
+        unique_id: next().and_then(|id| id.bytes().map(<[u8]>::to_vec)).unwrap_or_default(),
     })
 }
 
@@ -138,7 +149,24 @@ pub(crate) fn choose_for_key(
     key: u64,
     purpose: Purpose,
 ) -> Result<MechanismChoice, Failure> {
-    let KeyProfile { key_type, curve, mut allowed } = read_key_profile(session, key)?;
+    choose_for_profile(session, key, read_key_profile(session, key)?, purpose, InputKind::Message)
+}
+
+/// What the input of a signature is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum InputKind {
+    Message,
+    Digest,
+}
+
+/// Like [`choose_for_key`], for a key whose profile was read already.
+pub(super) fn choose_for_profile(
+    session: &Session,
+    key: u64,
+    KeyProfile { key_type, curve, mut allowed, .. }: KeyProfile,
+    purpose: Purpose,
+    input: InputKind,
+) -> Result<MechanismChoice, Failure> {
     if allowed.is_empty() && matches!(purpose, Purpose::Verify | Purpose::Encrypt) {
         // If a public key has no list of allowed mechanisms, use the list of its private key.
         let private = super::choice::find_paired_key(session, key, CKO_PRIVATE_KEY)?;
@@ -147,7 +175,11 @@ pub(crate) fn choose_for_key(
             .transpose()?
             .map_or(allowed, |of| of.allowed);
     }
-    let without_prehash = candidate_mechanisms(key_type, curve, purpose).iter().map(|name| (*name, None));
+    let without_prehash = match input {
+        InputKind::Message => candidate_mechanisms(key_type, curve, purpose),
+        InputKind::Digest => &[],
+    };
+    let without_prehash = without_prehash.iter().map(|name| (*name, None));
     let with_prehash = match purpose {
         Purpose::Sign | Purpose::Verify => prehash_candidates(key_type, curve),
         _ => &[],
@@ -155,9 +187,12 @@ pub(crate) fn choose_for_key(
     let with_prehash = with_prehash.iter().map(|(name, hash)| (*name, Some(*hash)));
     let usage = |(name, hash)| Some(MechanismChoice { mechanism: find_mechanism(name).ok()?, hash });
     let fits = |usage: &MechanismChoice| allowed.is_empty() || allowed.contains(&usage.mechanism.id);
-    without_prehash.chain(with_prehash).filter_map(usage).find(fits).ok_or_else(|| {
-        Failure::usage("This key has no default mechanism for this operation.")
-            .next("specify a mechanism with --mechanism; `strongroom mechanism list` shows all mechanisms.")
+    without_prehash.chain(with_prehash).filter_map(usage).find(fits).ok_or_else(|| match input {
+        InputKind::Message => Failure::usage("This key has no default mechanism for this operation.")
+            .next("specify a mechanism with --mechanism; `strongroom mechanism list` shows all mechanisms."),
+        InputKind::Digest => Failure::usage("This key has no default mechanism for digests.").next(
+            "pass the files instead. To treat each digest as the message, specify a mechanism with --mechanism.",
+        ),
     })
 }
 

@@ -46,6 +46,33 @@ impl Format {
     }
 }
 
+/// A signature to verify, in the raw format that the token takes.
+pub(super) struct DecodedSignature {
+    pub(super) raw: Vec<u8>,
+    /// Whether the signature is valid DER, but was taken as raw.
+    pub(super) may_be_der: bool,
+}
+
+/// Decodes a signature that is in `format`, or else detects its format. An unknown curve counts as the largest, P-521.
+pub(super) fn decode(
+    supplied: &[u8],
+    format: Option<Format>,
+    mechanism: &Mechanism,
+    curve: Option<Curve>,
+) -> Result<DecodedSignature, Failure> {
+    let as_der = is_ecdsa(mechanism).then(|| from_der(supplied, curve.unwrap_or(Curve::P521))).flatten();
+    match (format, as_der) {
+        (Some(Format::Der), Some(raw)) => Ok(DecodedSignature { raw, may_be_der: false }),
+        (Some(Format::Der), None) => {
+            Err(Failure::new("This is not a DER-encoded ECDSA signature for the key's curve.")
+                .next("omit --signature-format if the signature is in the raw PKCS#11 format."))
+        }
+        // A raw signature may happen to be valid DER, so a signature with the exact length of a raw one counts as raw.
+        (None, Some(raw)) if raw.len() != supplied.len() => Ok(DecodedSignature { raw, may_be_der: false }),
+        (_, as_der) => Ok(DecodedSignature { raw: supplied.to_vec(), may_be_der: as_der.is_some() }),
+    }
+}
+
 /// Converts a raw `r || s` signature to DER (RFC 3279 §2.2.3).
 pub(crate) fn to_der(raw: &[u8]) -> Vec<u8> {
     let (r, s) = raw.split_at(raw.len() / 2);

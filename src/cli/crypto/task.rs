@@ -1,6 +1,7 @@
 //! Runs a cryptographic operation over input of any length, falling back to other versions of the key where needed.
 
 use super::data::InputSource;
+use super::default_mechanism::KeyProfile;
 use super::versions;
 use crate::context::{Context, LoggedIn};
 use crate::key::names::argument;
@@ -10,7 +11,7 @@ use crate::parameters::PreparedParams;
 use cryptoki_sys::*;
 use std::rc::Rc;
 use strongroom_base::error::Error;
-use strongroom_client::admin::Session;
+use strongroom_client::admin::{Operation, OperationInput, Session};
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, ParamShape};
 use strongroom_model::object::Value;
@@ -51,18 +52,19 @@ pub(crate) type OutputCallback<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Fail
 
 /// Builds the failure for an operation that could not start, with advice if the key's state is the cause.
 pub(crate) fn build_start_error(session: &Session, key: u64, error: Error) -> Failure {
+    if error != Error::KeyFunctionNotPermitted {
+        return error.into();
+    }
     let values = session.attributes(key, state::STATE_ATTRIBUTES).unwrap_or_default();
-    let next = match (error, state::compute_key_state(&values, state::date_days_from_now(0))) {
-        (Error::KeyFunctionNotPermitted, "suspended") => {
+    let next = match state::compute_key_state(&values, state::date_days_from_now(0)) {
+        "suspended" => {
             return Failure::from(error).next(state::format_suspension_advice("KEY"));
         }
-        (Error::KeyFunctionNotPermitted, "not yet valid" | "expired") => {
+        "not yet valid" | "expired" => {
             "the key's owner can change its validity period: `strongroom key set-validity KEY --from DATE --until \
              DATE`."
         }
-        (Error::KeyFunctionNotPermitted, "replaced") => {
-            "use the newer version: `strongroom key versions KEY`."
-        }
+        "replaced" => "use the newer version: `strongroom key versions KEY`.",
         _ => return error.into(),
     };
     Failure::from(error).next(next)
@@ -110,6 +112,21 @@ pub(crate) fn run(
     Ok(emit(&session.end(purpose)?)?)
 }
 
+/// Feeds the input to a verification that has been started, and finishes it.
+pub(super) fn run_verification(
+    session: &Session,
+    source: &mut InputSource,
+    signature: &[u8],
+) -> Result<(), OperationError> {
+    let chunk_size = session.max_part_length();
+    if let Some(data) = source.read_all(chunk_size)? {
+        return Ok(session.verify_whole(data, signature)?);
+    }
+    source
+        .for_each_chunk(chunk_size, u64::MAX, |part| Ok::<_, OperationError>(session.verify_update(part)?))?;
+    Ok(session.verify_end(signature)?)
+}
+
 /// Decrypts a long AES-GCM ciphertext in two passes: the first verifies the tag, and the second produces the plaintext.
 /// No unauthenticated plaintext is released, and the data does not have to fit in memory.
 fn decrypt_in_two_passes(
@@ -135,6 +152,7 @@ pub(crate) struct CryptoTask {
     pub(crate) mechanism: &'static Mechanism,
     pub(crate) session: Rc<Session>,
     pub(crate) key: u64,
+    pub(super) profile: KeyProfile,
     pub(crate) source: InputSource,
     pub(crate) started: PreparedParams,
 }
@@ -146,12 +164,25 @@ impl CryptoTask {
         let iv = session
             .start(self.purpose, self.mechanism, started.params.clone(), Some(key))
             .map_err(|error| build_start_error(session, key, error))?;
-        reauthenticate(context, session, key, self.purpose)?;
+        if key != self.key || self.profile.always_authenticate {
+            reauthenticate(context, session, key, self.purpose)?;
+        }
         Ok(iv.unwrap_or_else(|| started.fresh_iv.clone()))
     }
 
     /// Runs the signing or encryption operation, and passes its output to `emit`.
     pub(crate) fn run(mut self, context: &mut Context, emit: OutputCallback<'_>) -> Result<(), Failure> {
+        if self.purpose == Purpose::Sign
+            && !self.profile.always_authenticate
+            && let Some(data) = self.source.read_all(self.session.max_part_length())?
+        {
+            let Self { purpose, mechanism, key, .. } = self;
+            let operation = Operation { purpose, mechanism, params: self.started.params, key };
+            let signed =
+                self.session.run_each(&operation, &[OperationInput { data: &data, signature: &[] }]).pop();
+            let signed = signed.unwrap_or(Err(Error::GeneralError));
+            return emit(&signed.map_err(|error| build_start_error(&self.session, key, error))?);
+        }
         emit(&self.start(context, self.key)?)?;
         Ok(run(&self.session, self.purpose, &mut self.source, emit)?)
     }
@@ -240,14 +271,8 @@ impl CryptoTask {
         signature: &[u8],
     ) -> Result<Result<(), Error>, Failure> {
         self.start(context, key)?;
-        let (session, source, chunk_size) = (&self.session, &mut self.source, self.session.max_part_length());
-        if let Some(data) = source.read_all(chunk_size)? {
-            return Ok(session.verify_whole(data, signature));
-        }
-        match source.for_each_chunk(chunk_size, u64::MAX, |part| {
-            Ok::<_, OperationError>(session.verify_update(part)?)
-        }) {
-            Ok(()) => Ok(session.verify_end(signature)),
+        match run_verification(&self.session, &mut self.source, signature) {
+            Ok(()) => Ok(Ok(())),
             Err(OperationError::Refused(error)) => Ok(Err(error)),
             Err(OperationError::Failed(failure)) => Err(failure),
         }

@@ -1,0 +1,145 @@
+//! Signs or verifies many inputs in one command, on a local token or on all hosts of a remote slot.
+//!
+//! ```text
+//! reader ──► queue ──► one worker for each host ──► queue ──► report
+//! ```
+//!
+//! The reader parses the inputs (`input`). Workers take chunks of them (`worker`), and return what a failed host did not
+//! finish (`hosts`). The queue restores the order and bounds the memory. A local token is a single worker.
+
+mod hosts;
+mod input;
+mod lines;
+mod queue;
+mod report;
+mod worker;
+
+use super::default_mechanism::{InputKind, KeyProfile, MechanismChoice};
+use super::signature::Format;
+use super::{FoundKey, OperationOptions};
+use crate::context::Context;
+use crate::mechanism::find_mechanism;
+use crate::output::{CommandResult, Failure};
+use crate::parameters::hash_in_mechanism_name;
+use cryptoki_sys::{CKK_EC, CKK_RSA};
+use hosts::Hosts;
+use input::{DigestFormat, Inputs};
+use queue::Queue;
+use report::Report;
+use std::path::PathBuf;
+use std::sync::Arc;
+use strongroom_crypto::Secret;
+use strongroom_model::Purpose;
+use strongroom_model::mechanism::Params;
+use strongroom_model::token::Role;
+use worker::Worker;
+
+pub(super) const VERIFY_DIGESTS_HELP: &str =
+    "Verify the output of `crypto sign --digests` in this file; - is standard input. No signed file is read";
+pub(super) const VERIFY_FILES_HELP: &str =
+    "Verify the files in this list, which `crypto sign` printed for a batch of files; - is standard input";
+
+/// The arguments that give a single input, or that must differ for each input.
+const SINGLE_INPUT_ARGUMENTS: [&str; 4] = ["file", "data", "data_path", "iv"];
+
+#[derive(clap::Args)]
+pub(crate) struct ListOptions {
+    /// Sign the digests in this file, one per line, as sha256sum prints them; - is standard input.
+    #[arg(long, value_name = "LIST", conflicts_with_all = SINGLE_INPUT_ARGUMENTS)]
+    digests: Option<PathBuf>,
+    /// Sign the files that this file names, one per line; - is standard input.
+    #[arg(long, value_name = "LIST", conflicts_with = "digests", conflicts_with_all = SINGLE_INPUT_ARGUMENTS)]
+    files_from: Option<PathBuf>,
+}
+
+impl ListOptions {
+    /// Returns the inputs of the batch, or `None` if the command line has a single input.
+    pub(super) fn select(&self, work: &OperationOptions, more_files: &[PathBuf]) -> Option<Inputs> {
+        match (&self.digests, &self.files_from) {
+            (Some(list), _) => {
+                let format = DigestFormat { hash: work.parameters.hash(), is_base64: work.data.base64 };
+                Some(Inputs::Digests(list.clone(), format))
+            }
+            (None, Some(list)) => Some(Inputs::FileList(list.clone())),
+            (None, None) if more_files.is_empty() => None,
+            (None, None) => Some(Inputs::Files(work.data.file.iter().chain(more_files).cloned().collect())),
+        }
+    }
+}
+
+/// What the threads of a batch share.
+struct Batch {
+    purpose: Purpose,
+    usage: MechanismChoice,
+    params: Params,
+    format: Option<Format>,
+    profile: KeyProfile,
+    /// The password for each signature, if the key has `CKA_ALWAYS_AUTHENTICATE`.
+    confirmation: Option<Secret>,
+    hosts: Hosts,
+    queue: Queue,
+}
+
+/// Runs a batch. `purpose` is `Sign` or `Verify`.
+pub(super) fn run(
+    context: &mut Context,
+    work: &OperationOptions,
+    purpose: Purpose,
+    inputs: Inputs,
+    format: Option<Format>,
+) -> CommandResult {
+    let reader = inputs.open()?;
+    let found = work.key(context, purpose);
+    let hosts = Hosts::of(context)?;
+    let found = found.or_else(|failure| hosts.find_key_elsewhere(&work.key, purpose).ok_or(failure))?;
+    let has_digests = matches!(inputs, Inputs::Digests(..));
+    let usage = choose_mechanism(work, &found, purpose, has_digests)?;
+    format.map(|format| format.check_applies_to(usage.mechanism)).transpose()?;
+    let params = work.parameters.prepare_for_batch(usage.mechanism, has_digests)?;
+    let FoundKey { session, key, profile } = found;
+    let confirmation = match purpose == Purpose::Sign && profile.always_authenticate {
+        true => {
+            let login = context.log_in(Some(Role::User))?;
+            Some(context.options.identity.reuse_or_read_password(
+                &login.password,
+                Role::User,
+                &login.user.name,
+            )?)
+        }
+        false => None,
+    };
+    let report = Report::new(context, work.out.as_deref().filter(|_| purpose == Purpose::Sign), &inputs)?;
+    let batch =
+        Arc::new(Batch { purpose, usage, params, format, profile, confirmation, hosts, queue: Queue::new() });
+
+    // The reader is never joined: if the batch stops early, it may still be waiting for a line.
+    let for_reader = Arc::clone(&batch);
+    std::thread::spawn(move || reader.feed(&for_reader));
+    std::thread::scope(|scope| {
+        let reporting = scope.spawn(|| report.write_all(&batch));
+        hosts::work_and_add_other_hosts(&batch, Worker::new(&batch, &session, key));
+        reporting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+fn choose_mechanism(
+    work: &OperationOptions,
+    found: &FoundKey,
+    purpose: Purpose,
+    has_digests: bool,
+) -> Result<MechanismChoice, Failure> {
+    let Some(name) = &work.mechanism else {
+        return found
+            .default_mechanism(purpose, if has_digests { InputKind::Digest } else { InputKind::Message });
+    };
+    let mechanism = find_mechanism(name)?;
+    if has_digests
+        && matches!(mechanism.keys, [CKK_EC | CKK_RSA])
+        && hash_in_mechanism_name(mechanism).is_some()
+    {
+        return Err(Failure::usage(format!("{} would hash each digest again.", mechanism.name)).next(
+            "use --mechanism ecdsa, rsa-pkcs or rsa-pkcs-pss, and name the digests' algorithm with --hash.",
+        ));
+    }
+    Ok(MechanismChoice::without_prehash(mechanism))
+}

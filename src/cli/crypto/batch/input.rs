@@ -1,0 +1,281 @@
+//! The inputs of a batch, and the syntax of its lists. A list to verify is what `report` wrote: each line is a signature,
+//! followed by the line that was signed.
+
+use super::Batch;
+use super::lines::{Line, Lines, MAX_LINE_LENGTH};
+use crate::crypto::data::{InputSource, build_input_read_error};
+use crate::crypto::signature;
+use crate::output::{Failure, print_stderr};
+use crate::system::{self, END_OF_INPUT};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{self, BufReader, IsTerminal};
+use std::path::{Path, PathBuf};
+use strongroom_base::format::{hex, parse_hex};
+use strongroom_base::text::{escape_json, needs_escape};
+use strongroom_crypto::Hash;
+use strongroom_model::Purpose;
+
+/// Files up to this length are read ahead and pipelined. It is less than the smallest request limit of a service.
+pub(super) const MAX_PIPELINED_LENGTH: usize = 256 << 10;
+
+/// The first word of the line that reports a failed input.
+pub(super) const FAILED: &str = "FAILED";
+
+#[derive(Clone)]
+pub(in crate::crypto) enum Inputs {
+    Files(Vec<PathBuf>),
+    FileList(PathBuf),
+    Digests(PathBuf, DigestFormat),
+}
+
+#[derive(Clone, Copy)]
+pub(in crate::crypto) struct DigestFormat {
+    pub(super) hash: Hash,
+    pub(super) is_base64: bool,
+}
+
+/// Identifies an input in the results.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Subject {
+    /// The number of its line in the list.
+    #[serde(skip_serializing_if = "Option::is_none", skip_deserializing)]
+    pub(super) line: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    digest: Option<String>,
+    /// The file's name. After a digest, it is only a comment.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
+}
+
+/// What the token gets for one input.
+pub(super) struct Job {
+    pub(super) data: JobData,
+    /// The raw signature to verify. It is empty when signing.
+    pub(super) signature: Vec<u8>,
+}
+
+pub(super) enum JobData {
+    Bytes(Vec<u8>),
+    /// A long file, which is sent in parts.
+    Stream(InputSource),
+}
+
+impl Subject {
+    /// Formats the subject as it follows a signature. A name that a line cannot hold unchanged becomes a JSON string.
+    pub(super) fn to_text(&self) -> String {
+        let name = self.name.as_deref().map(|name| {
+            match name.contains(needs_escape) || name.starts_with('"') || name.trim() != name {
+                true => escape_json(&serde_json::Value::from(name).to_string()).into_owned(),
+                false => name.to_owned(),
+            }
+        });
+        [self.digest.as_deref(), name.as_deref()].into_iter().flatten().collect::<Vec<_>>().join("  ")
+    }
+
+    fn of_file(name: impl Into<String>) -> Subject {
+        Subject { name: Some(name.into()), ..Subject::default() }
+    }
+
+    /// Parses `DIGEST`, `DIGEST NAME` and `DIGEST *NAME`, or `ALGORITHM (NAME) = DIGEST` as BSD and OpenSSL print it.
+    fn of_digest_line(line: &str) -> Subject {
+        // sha256sum begins a line with a backslash if it has escaped the name.
+        let line = line.trim().trim_start_matches('\\');
+        let tagged = line.split_once('(').and_then(|(algorithm, rest)| {
+            let (name, digest) = rest.rsplit_once(')')?;
+            let is_algorithm = ["SHA", "MD5", "RIPEMD"].iter().any(|prefix| algorithm.starts_with(prefix));
+            Some((digest.trim_start().strip_prefix('=')?.trim_start(), name)).filter(|_| is_algorithm)
+        });
+        let (digest, name) = tagged.unwrap_or_else(|| split_first_word(line));
+        let name = name.strip_prefix('*').unwrap_or(name);
+        Subject {
+            line: None,
+            digest: Some(digest.to_owned()),
+            name: (!name.is_empty()).then(|| unquote(name)),
+        }
+    }
+}
+
+fn split_first_word(text: &str) -> (&str, &str) {
+    text.split_once(char::is_whitespace).map_or((text, ""), |(first, rest)| (first, rest.trim_start()))
+}
+
+/// Reverses the quoting of [`Subject::to_text`].
+fn unquote(name: &str) -> String {
+    name.starts_with('"')
+        .then(|| serde_json::from_str(name).ok())
+        .flatten()
+        .unwrap_or_else(|| name.to_owned())
+}
+
+impl DigestFormat {
+    /// Decodes a digest, and normalises its text. Only the length of `--hash` is accepted, so that a truncated line is
+    /// not taken for a shorter digest.
+    fn decode(self, text: &mut String) -> Result<Vec<u8>, Failure> {
+        let digest = match self.is_base64 {
+            true => STANDARD.decode(&*text).map_err(|_| Failure::new("The digest is not valid base64.")),
+            false => parse_hex(text).ok_or_else(|| {
+                Failure::new("The digest is not valid hex.").next("for digests in base64, use --base64.")
+            }),
+        }?;
+        let (length, expected) = (digest.len(), self.hash.length());
+        if length != expected {
+            let hash = format!("{:?}", self.hash).to_lowercase();
+            return Err(Failure::new(format!("The digest has {length} bytes, but {hash} has {expected}."))
+                .next("name the digests' algorithm with --hash."));
+        }
+        if !self.is_base64 {
+            *text = hex(&digest);
+        }
+        Ok(digest)
+    }
+}
+
+/// A line that `crypto sign --json` printed for a signed input.
+#[derive(Deserialize)]
+struct JsonLine {
+    data: JsonSignature,
+}
+
+#[derive(Deserialize)]
+struct JsonSignature {
+    signature: String,
+    #[serde(flatten)]
+    subject: Subject,
+}
+
+pub(super) struct Reader {
+    inputs: Inputs,
+    /// The open list and its name, unless the files are arguments.
+    list: Option<(File, String)>,
+}
+
+impl Inputs {
+    pub(super) fn open(&self) -> Result<Reader, Failure> {
+        let (name, file) = match self {
+            Inputs::Files(_) => return Ok(Reader { inputs: self.clone(), list: None }),
+            Inputs::FileList(path) | Inputs::Digests(path, _) if path == Path::new("-") => {
+                if io::stdin().is_terminal() {
+                    print_stderr(format!(
+                        "Type the list, and end it with {END_OF_INPUT} on a line of its own.\n"
+                    ));
+                }
+                ("Standard input".to_owned(), system::standard_input())
+            }
+            Inputs::FileList(path) | Inputs::Digests(path, _) => {
+                (path.display().to_string(), File::open(path))
+            }
+        };
+        let file = file.map_err(|error| build_input_read_error(&name, &error))?;
+        Ok(Reader { inputs: self.clone(), list: Some((file, name)) })
+    }
+}
+
+impl Reader {
+    /// Adds all inputs to the queue, until they end or the batch stops.
+    pub(super) fn feed(self, batch: &Batch) {
+        let mut failure = None;
+        if let Some((file, name)) = &self.list {
+            failure = self.feed_list(batch, file).err().map(|error| build_input_read_error(name, &error));
+        } else if let Inputs::Files(paths) = &self.inputs {
+            for path in paths {
+                let mut subject = Subject::of_file(path.to_string_lossy());
+                let job = match path.to_str() {
+                    Some(_) => self.prepare_job(batch, &mut subject, None),
+                    None => Err(Failure::new("The file's name is not UTF-8.")
+                        .next("rename it, or sign it by itself.")),
+                };
+                if !batch.queue.push(subject, job, batch.profile.key_type) {
+                    break;
+                }
+            }
+        }
+        batch.queue.end_input(failure);
+    }
+
+    fn feed_list(&self, batch: &Batch, file: &File) -> io::Result<()> {
+        let mut lines = Lines::new(BufReader::new(file))?;
+        // In a list of file names, `#` may begin a name.
+        let has_comments = batch.purpose == Purpose::Verify || matches!(self.inputs, Inputs::Digests(..));
+        for number in 1.. {
+            let parsed = match lines.read_line()? {
+                None => break,
+                Some(Line::TooLong) => {
+                    Err(Failure::new(format!("The line is longer than {MAX_LINE_LENGTH} characters.")))
+                }
+                Some(Line::Text(line)) if line.trim().is_empty() => continue,
+                Some(Line::Text(line)) if has_comments && line.trim_start().starts_with('#') => continue,
+                Some(Line::Text(line)) => self.parse_line(batch.purpose, &line),
+            };
+            let (subject, job) = match parsed {
+                Ok((mut subject, signature)) => {
+                    let job = self.prepare_job(batch, &mut subject, signature.as_deref());
+                    (subject, job)
+                }
+                Err(failure) => (Subject::default(), Err(failure)),
+            };
+            if !batch.queue.push(Subject { line: Some(number), ..subject }, job, batch.profile.key_type) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the subject of a line, and its signature in base64 if the line is to be verified.
+    fn parse_line(&self, purpose: Purpose, line: &str) -> Result<(Subject, Option<String>), Failure> {
+        let has_digests = matches!(self.inputs, Inputs::Digests(..));
+        if purpose == Purpose::Sign {
+            return Ok((
+                if has_digests { Subject::of_digest_line(line) } else { Subject::of_file(line) },
+                None,
+            ));
+        }
+        let (line, no_signature) =
+            (line.trim(), || Failure::new("This line is not a signature followed by its input."));
+        if line.starts_with('{') {
+            let JsonLine { data } = serde_json::from_str(line).map_err(|_| no_signature())?;
+            // Drop the digest if the file is verified, so that the result does not vouch for it.
+            let subject = Subject { digest: data.subject.digest.filter(|_| has_digests), ..data.subject };
+            return Ok((subject, Some(data.signature)));
+        }
+        match split_first_word(line) {
+            (FAILED, _) => Err(Failure::new("This input was not signed.")),
+            (_, "") => Err(no_signature()),
+            (signature, rest) if has_digests => Ok((Subject::of_digest_line(rest), Some(signature.into()))),
+            (signature, name) => Ok((Subject::of_file(unquote(name)), Some(signature.into()))),
+        }
+    }
+
+    fn prepare_job(
+        &self,
+        batch: &Batch,
+        subject: &mut Subject,
+        signature: Option<&str>,
+    ) -> Result<Job, Failure> {
+        let mechanism = batch.usage.mechanism;
+        let signature = match signature.map(|text| STANDARD.decode(text)) {
+            Some(Ok(supplied)) => {
+                signature::decode(&supplied, batch.format, mechanism, batch.profile.curve)?.raw
+            }
+            Some(Err(_)) => return Err(Failure::new("The signature is not valid base64.")),
+            None => Vec::new(),
+        };
+        if let Inputs::Digests(_, format) = self.inputs {
+            let text = subject.digest.as_mut().ok_or_else(|| {
+                Failure::new("This line has no digest.")
+                    .next("verify the signatures of files with --files-from.")
+            })?;
+            let data = batch.usage.encode_digest(format.hash, &format.decode(text)?);
+            return Ok(Job { data: JobData::Bytes(data), signature });
+        }
+        let name = subject.name.as_ref().ok_or_else(|| Failure::new("This line names no file."))?;
+        let mut source = batch.usage.prehash_input(InputSource::open_file(Path::new(name))?)?;
+        signature::check_digest_length(mechanism, source.length())?;
+        // Another host may have to read the input again.
+        source.spool_to_temporary_file()?;
+        let data = source.read_all(MAX_PIPELINED_LENGTH)?.map_or(JobData::Stream(source), JobData::Bytes);
+        Ok(Job { data, signature })
+    }
+}
