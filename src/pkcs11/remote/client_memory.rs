@@ -38,7 +38,7 @@ impl CopiedRegion {
     /// Returns the offset of the copy of a client's address range, if this region contains it.
     fn offset_of(&self, address: u64, length: usize) -> Option<usize> {
         let offset = usize::try_from(address.checked_sub(self.address)?).ok()?;
-        (offset.checked_add(length)? <= self.length).then_some(self.start + offset)
+        (offset.checked_add(length)? <= self.length).then(|| self.start + offset)
     }
 }
 
@@ -121,4 +121,19 @@ pub fn reply(function: Function, request: &Request<'_>, reply: &mut Writer) -> R
         reply.bytes(&space.bytes[*start..start + length]);
     }
     Ok(code)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn region_near_the_end_of_the_address_space_does_not_overflow() {
+        let regions = [(0x1000, 16), (0, 1), (u64::MAX - 1, 0)].map(|(address, length)| MemoryRegion {
+            address,
+            length,
+            content: None,
+        });
+        assert_eq!(ClientMemory::new(&regions).expect("the copies").regions.len(), 3);
+    }
 }
