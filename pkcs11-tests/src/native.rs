@@ -74,7 +74,7 @@ impl Call {
         });
         // Skips the entries with reserved addresses at the top of the address space. They carry protocol metadata, such
         // as the idempotency key, and are not the caller's buffers.
-        let memory = memory.filter(|(address, ..)| *address < u64::MAX - 47).collect();
+        let memory = memory.filter(|(address, ..)| *address < u64::MAX - 63).collect();
         Call { name, words, memory }
     }
 }

@@ -58,6 +58,9 @@ const RESENT_IDEMPOTENCY_KEY_ADDRESS: u64 = u64::MAX - 31;
 /// The reserved buffer address with which a request asks for a trailer (extra metadata) in the response. The client
 /// lists an empty buffer at this address, just before the idempotency key. Older services ignore it.
 const TRAILER_REQUEST_ADDRESS: u64 = u64::MAX - 47;
+/// The reserved buffer address with which a request asks for a prefetch. The buffer holds object handles, and comes
+/// just before the one that asks for a trailer. Older services ignore it.
+const PREFETCH_REQUEST_ADDRESS: u64 = u64::MAX - 63;
 
 /// The credential with which a new connection joins a client's existing sessions and login at a service. It consists of
 /// a number that identifies that server-side state, and a secret.
@@ -83,6 +86,9 @@ pub struct Request<'a> {
     /// this host must not create token objects with the same idempotency key.
     pub was_sent_elsewhere: bool,
     pub wants_trailer: bool,
+    /// Asks the service to add prefetched data to the trailer. For C_GetAttributeValue, it lists the objects to
+    /// prefetch. For other functions, it is empty.
+    pub prefetch: Option<Vec<u64>>,
 }
 
 /// A buffer of consecutive outgoing messages. Strongroom's global allocator zeroizes the buffer when it is freed.
@@ -212,6 +218,10 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 
+    pub fn byte(&mut self) -> Result<u8> {
+        Ok(self.take(1)?[0])
+    }
+
     pub fn word(&mut self) -> Result<u64> {
         let bytes = self.take(8)?;
         bytes.try_into().map(u64::from_le_bytes).map_err(|_| Error::DataInvalid)
@@ -246,7 +256,7 @@ impl<'a> Reader<'a> {
 
     fn memory_region(&mut self) -> Result<MemoryRegion<'a>> {
         let address = self.word()?;
-        if self.take(1)? == [0] {
+        if self.byte()? == 0 {
             return Ok(MemoryRegion { address, length: self.count()?, content: None });
         }
         let content = self.bytes()?;
@@ -264,6 +274,7 @@ impl<'a> Request<'a> {
             idempotency_key: None,
             was_sent_elsewhere: false,
             wants_trailer: false,
+            prefetch: None,
         }
     }
 
@@ -296,8 +307,24 @@ impl<'a> Request<'a> {
             length: 0,
             content: None,
         });
-        to.count(self.memory.len() + trailer.iter().len() + idempotency_key.iter().len());
-        self.memory.iter().chain(&trailer).chain(&idempotency_key).for_each(|one| to.memory(*one));
+        let handles: Option<Vec<u8>> = self
+            .prefetch
+            .as_ref()
+            .map(|handles| handles.iter().flat_map(|handle| handle.to_le_bytes()).collect());
+        let prefetch = handles.as_deref().map(|handles| MemoryRegion {
+            address: PREFETCH_REQUEST_ADDRESS,
+            length: handles.len(),
+            content: Some(handles),
+        });
+        to.count(
+            self.memory.len() + prefetch.iter().len() + trailer.iter().len() + idempotency_key.iter().len(),
+        );
+        self.memory
+            .iter()
+            .chain(&prefetch)
+            .chain(&trailer)
+            .chain(&idempotency_key)
+            .for_each(|one| to.memory(*one));
         to.end();
     }
 
@@ -313,8 +340,12 @@ impl<'a> Request<'a> {
         let was_sent_elsewhere = last.is_some_and(|last| last.address == RESENT_IDEMPOTENCY_KEY_ADDRESS);
         let idempotency_key = last.and_then(|last| last.content?.try_into().ok());
         let wants_trailer = memory.pop_if(|last| last.address == TRAILER_REQUEST_ADDRESS).is_some();
+        let prefetch = memory.pop_if(|last| last.address == PREFETCH_REQUEST_ADDRESS).map(|last| {
+            let handles = last.content.unwrap_or_default().as_chunks().0.iter();
+            handles.take(MAX_LIST_ITEMS).map(|handle| u64::from_le_bytes(*handle)).collect()
+        });
         if reader.0.is_empty() {
-            Ok(Request { name, words, memory, idempotency_key, was_sent_elsewhere, wants_trailer })
+            Ok(Request { name, words, memory, idempotency_key, was_sent_elsewhere, wants_trailer, prefetch })
         } else {
             Err(Error::DataInvalid)
         }

@@ -133,6 +133,18 @@ pub(crate) unsafe fn read_requested_types(list: *const CK_ATTRIBUTE, count: CK_U
     (0..count as usize).map(read_type).collect()
 }
 
+/// Like [`read_requested_types`], but leaves no entry in the call trace. Returns `None` if the arguments are invalid.
+///
+/// # Safety
+/// `list` is NULL or points to `count` attributes.
+pub(crate) unsafe fn peek_requested_types(list: *const CK_ATTRIBUTE, count: CK_ULONG) -> Option<Vec<u64>> {
+    if list.is_null() || count > MAX_ATTRIBUTES {
+        return None;
+    }
+    // SAFETY: the caller guarantees that `list` has `count` attributes.
+    (0..count as usize).map(|index| Some(unsafe { read(list.wrapping_add(index)) }.ok()?.type_)).collect()
+}
+
 /// Marks an attribute's length and value buffer as outputs of a call that is forwarded to a remote service. For a
 /// nested template, also marks the type, length and buffer of each inner attribute.
 unsafe fn declare_value_outputs(

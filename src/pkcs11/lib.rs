@@ -37,6 +37,7 @@ use strongroom_token::session::{Library, tracer};
 
 pub use general::{C_Finalize, C_Initialize, MANUFACTURER};
 pub use tables::{C_GetFunctionList, C_GetInterface, C_GetInterfaceList, LIST_3_2};
+pub use tokens::enabled_mechanisms;
 
 /// Runs the body of a C function. Catches panics, which must not unwind into C, and converts errors to CK_RV.
 fn catch_to_rv(name: &str, f: impl FnOnce() -> Result<()>) -> CK_RV {

@@ -4,10 +4,11 @@ use super::general::{HARDWARE_VERSION, MANUFACTURER};
 use super::memory::{declare_list_output, pad_with_spaces, read_pin, read_text_field, write, write_list};
 use super::{c_functions, remote, require_non_null, trace};
 use cryptoki_sys::*;
-use strongroom_base::error::Error;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::config::AllowedSwitches;
 use strongroom_model::mechanism;
 use strongroom_model::token::TokenDetails;
-use strongroom_token::session::SessionCounts;
+use strongroom_token::session::{Library, SessionCounts};
 
 const LABEL_LENGTH: usize = 32;
 
@@ -32,6 +33,25 @@ fn build_token_info(info: &TokenDetails, counts: SessionCounts) -> CK_TOKEN_INFO
         firmwareVersion: HARDWARE_VERSION,
         utcTime: [b' '; 16],
     }
+}
+
+/// Returns the result of C_GetMechanismInfo on a slot that relaxes the rules in `allowed`.
+fn mechanism_info(kind: CK_MECHANISM_TYPE, allowed: AllowedSwitches) -> Result<CK_MECHANISM_INFO> {
+    let row = mechanism::find(kind)?;
+    let ((min_size, max_size), flags) = (row.reported_key_sizes(), row.enabled_flags(allowed));
+    if flags == 0 {
+        return Err(Error::MechanismInvalid);
+    }
+    Ok(CK_MECHANISM_INFO { ulMinKeySize: min_size, ulMaxKeySize: max_size, flags })
+}
+
+/// Returns the mechanisms of a local slot with their information, in the order of C_GetMechanismList.
+pub fn enabled_mechanisms(
+    library: &Library,
+    slot: CK_SLOT_ID,
+) -> Result<impl Iterator<Item = (CK_MECHANISM_TYPE, CK_MECHANISM_INFO)> + use<>> {
+    let allowed = library.relaxed_rules(slot)?;
+    Ok(mechanism::all().filter_map(move |row| Some((row.id, mechanism_info(row.id, allowed).ok()?))))
 }
 
 c_functions! {
@@ -65,20 +85,12 @@ c_functions! {
 
     fn C_GetMechanismList(slotID: CK_SLOT_ID, pMechanismList: *mut CK_MECHANISM_TYPE, pulCount: *mut CK_ULONG) |library| {
         declare_list_output(pMechanismList, pulCount)?;
-        let allowed = library.relaxed_rules(slotID)?;
-        let available = mechanism::all().filter(|row| row.enabled_flags(allowed) != 0);
-        let ids: Vec<CK_MECHANISM_TYPE> = available.map(|row| row.id).collect();
+        let ids: Vec<CK_MECHANISM_TYPE> = enabled_mechanisms(library, slotID)?.map(|(id, _)| id).collect();
         write_list(pMechanismList, require_non_null(pulCount)?, &ids)
     }
 
     fn C_GetMechanismInfo(slotID: CK_SLOT_ID, kind: CK_MECHANISM_TYPE, pInfo: *mut CK_MECHANISM_INFO) |library| {
-        let allowed = library.relaxed_rules(slotID)?;
-        let (row, (min_size, max_size)) = mechanism::find(kind).map(|row| (row, row.reported_key_sizes()))?;
-        let flags = row.enabled_flags(allowed);
-        if flags == 0 {
-            return Err(Error::MechanismInvalid);
-        }
-        write(pInfo, CK_MECHANISM_INFO { ulMinKeySize: min_size, ulMaxKeySize: max_size, flags })
+        write(pInfo, mechanism_info(kind, library.relaxed_rules(slotID)?)?)
     }
 
     fn C_InitToken(slotID: CK_SLOT_ID, pPin: *mut CK_UTF8CHAR, ulPinLen: CK_ULONG, pLabel: *mut CK_UTF8CHAR) |library| {

@@ -18,6 +18,7 @@ pub mod network;
 pub mod p11_kit;
 mod peer;
 pub mod pending_connections;
+mod prefetch;
 mod quota;
 mod reasons;
 mod requests;

@@ -3,6 +3,7 @@
 
 use super::callers::Caller;
 use super::clients::AdmittedClient;
+use super::prefetch::Prefetch;
 use super::reasons;
 use cryptoki_sys::{CK_RV, CKR_OK};
 use std::path::PathBuf;
@@ -96,7 +97,10 @@ impl<'a> RequestExecutor<'a> {
             } else {
                 reasons::filter_reasons_for_caller(self.client.caller(), &reasons)
             };
-            Trailer { status, objects: objects.collect(), reasons }.write(response);
+            let prefetch = Prefetch::gather(library, function, request);
+            let (prefetched_objects, mechanisms) = (prefetch.objects(), prefetch.mechanisms());
+            Trailer { status, objects: objects.collect(), reasons, prefetched_objects, mechanisms }
+                .write(response);
         }
         Ok(code)
     }

@@ -46,7 +46,7 @@ pub fn play(script: Script, client: impl FnOnce(&RemoteSlot)) -> Script {
     let script = Arc::new(Mutex::new(script));
     *SCRIPT.lock().unwrap() = Arc::clone(&script);
     let service = vec![Address::Unix(SOCKET.clone())];
-    client(&RemoteSlot { id: 0, service, account: None, identity: None, service_slot: 0 });
+    client(&RemoteSlot { id: 0, service, account: None, identity: None, service_slot: 0, prefetch: None });
     std::mem::take(&mut script.lock().unwrap())
 }
 
@@ -115,6 +115,7 @@ fn success(request: &Request<'_>) -> Vec<u8> {
             .then_some((Error::PinIncorrect, "a reason"))
             .into_iter()
             .collect(),
+        ..Trailer::default()
     }
     .write(&mut response);
     response.written().to_vec()

@@ -7,6 +7,7 @@ mod denial_reasons;
 mod equivalence;
 mod isolation;
 mod metrics;
+mod prefetch;
 mod protocol_versions;
 mod quotas;
 mod remote_clients;

@@ -185,6 +185,7 @@ fn plan_new_slot(
         account: None,
         identity,
         service_slot: invitation.slot,
+        prefetch: None,
     };
     let before = match OpenOptions::new().append(true).open(file).and_then(|_| read_small(file)) {
         // The configuration file does not exist yet, so check that it can be created. If its path is a dangling

@@ -373,7 +373,7 @@ mod tests {
     fn create_three_host_balancer() -> LoadBalancer {
         let service = vec![Address::Unix("nowhere".into()); 3];
         LoadBalancer::new(
-            RemoteSlot { id: 0, service, account: None, identity: None, service_slot: 0 },
+            RemoteSlot { id: 0, service, account: None, identity: None, service_slot: 0, prefetch: None },
             |_| Ok(()),
         )
     }

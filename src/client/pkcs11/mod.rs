@@ -13,6 +13,7 @@
 //! | `sessions`, `login`, `objects`, `operations`, `operation_journal`, `operation_state`, `search` | the state that the client owns |
 //! | `recovery`, `remote_sessions`, `replay` | rebuild that state at a host |
 //! | `deferral`, `destruction`, `accepted_calls` | calls that are answered without a round trip, and the record that makes this safe |
+//! | `prefetch` | read-ahead, and a short-lived cache of attributes and mechanisms |
 //! | `fork` | the process-wide locks that a fork holds |
 
 mod accepted_calls;
@@ -30,6 +31,7 @@ mod operation_journal;
 mod operation_state;
 mod operations;
 pub(crate) mod outage;
+pub mod prefetch;
 mod read_your_writes;
 mod recovery;
 mod remote_sessions;

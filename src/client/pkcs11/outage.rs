@@ -265,6 +265,7 @@ mod tests {
             account: None,
             identity: None,
             service_slot: 0,
+            prefetch: None,
         });
         breaker.record_success();
         breaker

@@ -4,6 +4,7 @@
 //! if the request asks for it, and older services never do.
 
 use crate::pkcs11::function::OperationSet;
+use crate::pkcs11::prefetch;
 use crate::protocol::{Reader, Writer};
 use cryptoki_sys::CK_RV;
 use strongroom_base::error::{Error, Result};
@@ -11,6 +12,8 @@ use strongroom_base::error::{Error, Result};
 const TRAILER_TAG_STATUS: usize = 1;
 const TRAILER_TAG_OBJECT: usize = 2;
 const TRAILER_TAG_REASON: usize = 3;
+const TRAILER_TAG_PREFETCHED_OBJECT: usize = 4;
+const TRAILER_TAG_MECHANISMS: usize = 5;
 
 /// A response that was checked to be well-formed.
 pub struct Response<'a> {
@@ -28,6 +31,10 @@ pub struct Trailer<'a> {
     pub objects: Vec<SealedObject<'a>>,
     /// Why the call was refused.
     pub reasons: Vec<(Error, &'a str)>,
+    /// The handles and encoded attributes of prefetched objects. [`prefetch`] validates them.
+    pub prefetched_objects: Vec<(u64, &'a [u8])>,
+    /// The slot's encoded mechanisms, if they were prefetched.
+    pub mechanisms: Option<&'a [u8]>,
 }
 
 /// The state of a session's operations. Every other field is a subset of `active`.
@@ -138,6 +145,13 @@ impl<'a> Trailer<'a> {
                     let error = Error::of(field.word()? as CK_RV);
                     trailer.reasons.push((error, str::from_utf8(field.0).map_err(|_| Error::DataInvalid)?));
                 }
+                TRAILER_TAG_PREFETCHED_OBJECT
+                    if trailer.prefetched_objects.len() == prefetch::format::MAX_OBJECTS =>
+                {
+                    return Err(Error::DataInvalid);
+                }
+                TRAILER_TAG_PREFETCHED_OBJECT => trailer.prefetched_objects.push((field.word()?, field.0)),
+                TRAILER_TAG_MECHANISMS => trailer.mechanisms = Some(field.0),
                 // Ignore fields from newer services.
                 _ => {}
             }
@@ -152,7 +166,8 @@ impl<'a> Trailer<'a> {
             to.count(tag);
             to.count(length);
         };
-        to.count(self.status.iter().len() + self.objects.len() + self.reasons.len());
+        let prefetched = self.prefetched_objects.len() + self.mechanisms.iter().len();
+        to.count(self.status.iter().len() + self.objects.len() + self.reasons.len() + prefetched);
         if let Some(status) = self.status {
             header(to, TRAILER_TAG_STATUS, 5 * 4);
             status.to_sets().into_iter().for_each(|set| to.count(set as usize));
@@ -167,6 +182,15 @@ impl<'a> Trailer<'a> {
             header(to, TRAILER_TAG_REASON, 8 + reason.len());
             to.word(error.code());
             to.raw(reason.as_bytes());
+        }
+        for (handle, attributes) in &self.prefetched_objects {
+            header(to, TRAILER_TAG_PREFETCHED_OBJECT, 8 + attributes.len());
+            to.word(*handle);
+            to.raw(attributes);
+        }
+        if let Some(mechanisms) = self.mechanisms {
+            header(to, TRAILER_TAG_MECHANISMS, mechanisms.len());
+            to.raw(mechanisms);
         }
     }
 }
@@ -197,6 +221,8 @@ mod tests {
             }),
             objects: vec![SealedObject { handle: 7, is_private: true, sealed: b"sealed" }],
             reasons: vec![(Error::KeyFunctionNotPermitted, "CKA_SIGN is false")],
+            prefetched_objects: vec![(8, b"attributes")],
+            mechanisms: Some(b"mechanisms"),
         };
         let (mut message, body_length) = (body(1), body(1).written().len());
         trailer.write(&mut message);

@@ -53,8 +53,12 @@ impl Slot {
                 Err(_) => return Err(Error::DeviceRemoved),
             }
         };
+        let mut state = locked(&self.state);
+        if self.config.uses_prefetch() {
+            state.prefetched.record_search(&found);
+        }
         found.reverse();
-        locked(&self.state).session(number)?.search_results = Some(found);
+        state.session(number)?.search_results = Some(found);
         Ok(CKR_OK)
     }
 

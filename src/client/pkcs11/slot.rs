@@ -12,6 +12,7 @@ use crate::pkcs11::idempotency::IdempotencyKeyGenerator;
 use crate::pkcs11::login::Login;
 use crate::pkcs11::objects::SessionObjects;
 use crate::pkcs11::operation_state::SavedOperationState;
+use crate::pkcs11::prefetch::PrefetchCache;
 use crate::pkcs11::read_your_writes::WriteTracker;
 use crate::pkcs11::recovery::{RecoveryLocks, RemoteApplication, build_request};
 use crate::pkcs11::response::Response;
@@ -67,6 +68,7 @@ pub struct ClientSlotState {
     pub(crate) accepted: AcceptedCalls,
     pub(crate) destructions: PendingDestructions,
     pub(crate) changes: WriteTracker,
+    pub(crate) prefetched: PrefetchCache,
     /// The latest results of C_GetOperationState, the newest last.
     pub(crate) saved: VecDeque<Arc<SavedOperationState>>,
     /// Whether a service was reachable when the program first checked for the token.

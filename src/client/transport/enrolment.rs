@@ -101,7 +101,14 @@ impl Invitation {
     fn dialer(&self) -> Dialer {
         let service = self.hosts.clone();
         Dialer::for_enrolment(
-            RemoteSlot { id: 0, service, account: None, identity: None, service_slot: self.slot },
+            RemoteSlot {
+                id: 0,
+                service,
+                account: None,
+                identity: None,
+                service_slot: self.slot,
+                prefetch: None,
+            },
             self.host,
         )
     }

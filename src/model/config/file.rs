@@ -91,6 +91,7 @@ struct RawSlotConfig {
     path: Option<PathBuf>,
     service: Option<RawServiceAddresses>,
     service_slot: Option<u64>,
+    service_prefetch: Option<bool>,
     service_account: Option<String>,
     service_identity: Option<PathBuf>,
     #[serde(default)]
@@ -262,7 +263,8 @@ impl RawSlotConfig {
     fn to_remote_slot(&self, position: usize, directory: &Path) -> ConfigResult<Option<RemoteSlot>> {
         let Some(service) = &self.service else {
             return match (self.service_slot, &self.service_account, &self.service_identity) {
-                (None, None, None) => Ok(None),
+                (None, None, None) if self.service_prefetch.is_none() => Ok(None),
+                (None, None, None) => Err("service_prefetch requires the `service` option".into()),
                 _ => {
                     Err("service_slot, service_account and service_identity require the `service` option"
                         .into())
@@ -273,6 +275,7 @@ impl RawSlotConfig {
             id: self.id,
             service: self.service.clone(),
             service_slot: self.service_slot,
+            service_prefetch: self.service_prefetch,
             service_account: self.service_account.clone(),
             service_identity: self.service_identity.clone(),
             ..RawSlotConfig::default()
@@ -296,6 +299,7 @@ impl RawSlotConfig {
             service,
             identity: self.service_identity.as_ref().map(|file| resolve_path(directory, file)),
             account: self.service_account.clone(),
+            prefetch: self.service_prefetch,
             service_slot: validate_range_or_default(
                 "service_slot",
                 self.service_slot,

@@ -66,11 +66,19 @@ pub struct RemoteSlot {
     pub identity: Option<PathBuf>,
     /// `service_slot`: the slot's ID on the server. Default 0.
     pub service_slot: u64,
+    /// `service_prefetch`: whether to prefetch attributes and mechanisms. See [`RemoteSlot::uses_prefetch`].
+    pub prefetch: Option<bool>,
 }
 
 impl RemoteSlot {
     pub fn uses_tls(&self) -> bool {
         self.identity.is_some()
+    }
+
+    /// Returns whether the client prefetches. By default it does so only over TLS: a round trip through a Unix socket
+    /// is too cheap to justify a cache.
+    pub fn uses_prefetch(&self) -> bool {
+        self.prefetch.unwrap_or(self.uses_tls())
     }
 
     /// Returns the addresses as a comma-separated list, for messages.

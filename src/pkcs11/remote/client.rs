@@ -2,7 +2,7 @@
 //! service.
 
 use super::memory_recording::{self, RecordedRegion};
-use super::{Argument, call_arguments, client_memory, response_validation};
+use super::{Argument, call_arguments, client_memory, prefetched, response_validation};
 use crate::{catch_to_rv, intercept_calls};
 use cryptoki_sys::*;
 use std::cell::RefCell;
@@ -183,10 +183,34 @@ fn call(
     arguments: &[Argument],
     run_locally: &dyn Fn() -> CK_RV,
 ) -> Result<CK_RV> {
-    let session = (arguments[0].name == "hSession").then_some(arguments[0].word);
     if let Some(result) = handle_from_client_state((slot_index, slot), function, arguments) {
         return result.map(|()| CKR_OK);
     }
+    // SAFETY: these are the caller's unchanged arguments.
+    let code = match unsafe { prefetched::answer_from_cache(slot, function, arguments) } {
+        Some(result) => result.map(|()| CKR_OK)?,
+        None => forward_to_service(slot, function, arguments, run_locally)?,
+    };
+    if function == Function::C_GetTokenInfo && code == CKR_OK {
+        let (all, can_write) = slot.session_counts();
+        let info: *mut CK_TOKEN_INFO = with_exposed_provenance_mut(arguments[1].word as usize);
+        // SAFETY: `info` points to the caller's CK_TOKEN_INFO, into which the response was just copied.
+        unsafe {
+            (&raw mut (*info).ulSessionCount).write_unaligned(all as CK_ULONG);
+            (&raw mut (*info).ulRwSessionCount).write_unaligned(can_write as CK_ULONG);
+        }
+    }
+    Ok(code)
+}
+
+/// Sends a call to the slot's service, and copies the response into the caller's memory.
+fn forward_to_service(
+    slot: &Slot,
+    function: Function,
+    arguments: &[Argument],
+    run_locally: &dyn Fn() -> CK_RV,
+) -> Result<CK_RV> {
+    let session = (arguments[0].name == "hSession").then_some(arguments[0].word);
     // Run the function locally as a dry run, to record which memory it accesses. Logging is off, because the service
     // reports the same errors with their reasons.
     let (dry_run, mut regions) = memory_recording::record_dry_run(|| without_error_logging(run_locally));
@@ -212,19 +236,9 @@ fn call(
     call.argument_error = (!matches!(dry_run, CKR_OK | CKR_SESSION_HANDLE_INVALID | CKR_SLOT_ID_INVALID))
         .then(|| Error::of(dry_run));
     call_arguments::describe_call(&mut call, function, arguments);
-    let code = slot.execute(&mut call, &mut |response| {
+    slot.execute_with_prefetch(&mut call, &mut |response| {
         response_validation::copy_response_to_caller(function, response, &regions)
-    })?;
-    if function == Function::C_GetTokenInfo && code == CKR_OK {
-        let (all, can_write) = slot.session_counts();
-        let info: *mut CK_TOKEN_INFO = with_exposed_provenance_mut(arguments[1].word as usize);
-        // SAFETY: `info` points to the caller's CK_TOKEN_INFO, into which the response was just copied.
-        unsafe {
-            (&raw mut (*info).ulSessionCount).write_unaligned(all as CK_ULONG);
-            (&raw mut (*info).ulRwSessionCount).write_unaligned(can_write as CK_ULONG);
-        }
-    }
-    Ok(code)
+    })
 }
 
 /// Handles the session and search calls that the client can answer from its own state, without contacting the service.

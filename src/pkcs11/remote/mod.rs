@@ -19,6 +19,7 @@ mod call_arguments;
 mod client;
 mod client_memory;
 mod memory_recording;
+mod prefetched;
 mod response_validation;
 
 pub(crate) use client::{after_fork, before_fork, forward_if_remote, record_fork, slot_presence_flags};

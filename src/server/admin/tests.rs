@@ -152,6 +152,7 @@ fn with_service_session(users: &[&str], f: impl FnOnce(&Session, &Path)) {
             account: None,
             identity: None,
             service_slot: 0,
+            prefetch: None,
         };
         let session = Session::connect(&slot).unwrap();
         f(&session, directory.path());

@@ -6,6 +6,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::token::SealedObject;
 use crate::token::policy::{self, attacks};
 use strongroom_base::error::{Error, Result};
+use strongroom_client::protocol::Writer;
 use strongroom_model::mechanism::import;
 use strongroom_model::object::template::{ObjectBuilder, Origin};
 use strongroom_model::object::{AttributeType, Template, Value};
@@ -70,6 +71,21 @@ impl Library {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         session.slot.token.attributes(session.access(&login), object, kinds)
+    }
+
+    /// Returns the encoded attributes that a remote client may prefetch, for as many of these objects as one prefetch
+    /// holds.
+    pub fn prefetch(&self, session: u64, objects: &[Handle]) -> Result<Vec<(Handle, Writer)>> {
+        let session = self.session(session)?;
+        let login = session.slot.login.read().clone();
+        Ok(session.slot.token.prefetch(session.access(&login), objects))
+    }
+
+    /// Like [`Library::prefetch`], for the next result of the session's search.
+    pub fn prefetch_next_result(&self, session: u64) -> Result<Vec<(Handle, Writer)>> {
+        let next =
+            self.lock_session_state(session)?.search.as_ref().and_then(|search| search.last().copied());
+        self.prefetch(session, next.as_slice())
     }
 
     pub fn set_attributes(&self, session: u64, object: Handle, template: Template) -> Result<()> {

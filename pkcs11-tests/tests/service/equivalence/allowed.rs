@@ -5,10 +5,11 @@ use super::model::{Model, Operation};
 use super::step::{Outcome, Step};
 
 /// The identifier of each row in the manual's table, and how the test handles that difference.
-pub const DOCUMENTED_DIFFERENCES: [(&str, &str); 13] = [
+pub const DOCUMENTED_DIFFERENCES: [(&str, &str); 14] = [
     ("handles", "sessions and objects are compared by their names"),
     ("late-error", "not produced: no other process changes a key"),
     ("late-destruction", "not produced: it shows only in the memory of the host"),
+    ("prefetch", "not produced: no other process changes an object"),
     ("lost-login", "not produced: no other process ends a login"),
     (LONG_OPERATION_DIFFERENCE, "tolerated by `tolerance`; the token never chooses an IV here"),
     (REAUTHENTICATION_DIFFERENCE, "tolerated by `tolerance`"),

@@ -167,6 +167,16 @@ impl AttributeRules {
         self.0.evaluated_rows.iter()
     }
 
+    /// Returns an attribute's rule, or the error of [`read`].
+    #[inline]
+    fn find_readable(&self, object: &Object, kind: AttributeType) -> Result<&'static AttributeRule> {
+        let rule = self.find(kind).ok_or(Error::AttributeTypeInvalid)?;
+        if rule.has(SECRET_MATERIAL) && object.is_sensitive_or_unextractable() {
+            return Err(Error::AttributeSensitive);
+        }
+        Ok(rule)
+    }
+
     /// Reads an attribute like [`read`], but borrows the value where possible. `self` must be the rules for the
     /// object's class and key type.
     pub(crate) fn read_borrowed<'a>(
@@ -174,10 +184,7 @@ impl AttributeRules {
         object: &'a Object,
         kind: AttributeType,
     ) -> Result<Cow<'a, Value>> {
-        let rule = self.find(kind).ok_or(Error::AttributeTypeInvalid)?;
-        if rule.has(SECRET_MATERIAL) && object.is_sensitive_or_unextractable() {
-            return Err(Error::AttributeSensitive);
-        }
+        let rule = self.find_readable(object, kind)?;
         let default_value = || match kind {
             CKA_CHECK_VALUE => check_value::default_check_value(object),
             CKA_UNIQUE_ID => Value::Bytes(object.unique_id().into_owned()),
@@ -199,6 +206,11 @@ pub(crate) fn valid_attributes(class: u64, key_type: Option<u64>) -> impl Iterat
 /// object's class has no such attribute.
 pub fn read(object: &Object, kind: AttributeType) -> Result<Value> {
     AttributeRules::of(object)?.read_borrowed(object, kind).map(Cow::into_owned)
+}
+
+/// Fails like [`read`], without copying or computing the value.
+pub fn check_readable(object: &Object, kind: AttributeType) -> Result<()> {
+    AttributeRules::of(object)?.find_readable(object, kind).map(drop)
 }
 
 /// Returns whether an attribute of this object is secret key material, whether or not the key is currently sensitive or

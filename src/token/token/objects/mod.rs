@@ -9,6 +9,7 @@ pub(crate) mod handles;
 pub mod idempotency;
 pub(crate) mod key_use;
 pub(crate) mod listing;
+mod prefetch;
 pub(crate) mod profile;
 pub(crate) mod restrictions;
 pub(crate) mod rotation;
