@@ -10,7 +10,7 @@ use crate::pkcs11::response::OperationStatus;
 use crate::pkcs11::slot::ClientSlotState;
 use cryptoki_sys::*;
 use std::collections::{BTreeMap, VecDeque};
-use strongroom_model::mechanism::Params;
+use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::Template;
 
 /// The maximum number of keys with accepted Init calls, and of unwrapped keys whose template is remembered.
@@ -31,7 +31,7 @@ pub struct InitArguments {
 }
 
 /// The arguments of a C_UnwrapKey call that decide what the new AES key may do. Keys that were unwrapped with equal
-/// arguments differ only in value, size, label and ID, and no Init call depends on those.
+/// arguments differ only in value, size, label and ID. Of those, an Init call can depend only on the size.
 #[derive(Clone, PartialEq, Eq)]
 pub struct UnwrapArguments {
     pub unwrapping_key: CK_OBJECT_HANDLE,
@@ -102,6 +102,11 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, limit: usize, item: T) {
         queue.pop_front();
     }
     queue.push_back(item);
+}
+
+/// Returns whether a mechanism accepts AES keys of every size. The client does not know the size of an unwrapped key.
+fn accepts_every_aes_size(mechanism: CK_MECHANISM_TYPE) -> bool {
+    mechanism::find(mechanism).is_ok_and(|row| row.sizes.0 <= 16 && row.sizes.1 >= 32)
 }
 
 impl AcceptedInit {
@@ -177,17 +182,19 @@ impl ClientSlotState {
         &mut self.accepted
     }
 
-    fn key_group(&mut self, handle: u64, generation: u64) -> KeyGroup {
+    fn key_group(&mut self, arguments: &InitArguments, generation: u64) -> KeyGroup {
+        let handle = arguments.key;
         if is_session_object(handle) && !self.objects.contains(handle) {
             return KeyGroup::Untracked { generation, handle };
         }
         let template = self.accepted_calls().unwrapped.get(&handle);
+        let template = template.filter(|_| accepts_every_aes_size(arguments.mechanism));
         template.map_or(KeyGroup::Handle(handle), |number| KeyGroup::Unwrapped(*number))
     }
 
     /// Returns the earlier Init call that shows that the service accepts these arguments, if there is one.
     pub(crate) fn accepted_init(&mut self, arguments: &InitArguments) -> Option<&mut AcceptedInit> {
-        let group = self.key_group(arguments.key, self.generation);
+        let group = self.key_group(arguments, self.generation);
         self.accepted_calls().inits.get_mut(&group)?.iter_mut().find(|init| init.matches(arguments))
     }
 
@@ -201,7 +208,7 @@ impl ClientSlotState {
         if status.awaiting_pin != 0 || self.accepted_init(&arguments).is_some() {
             return;
         }
-        let group = self.key_group(arguments.key, generation);
+        let group = self.key_group(&arguments, generation);
         let inits = &mut self.accepted_calls().inits;
         if inits.len() >= MAX_KEYS && !inits.contains_key(&group) {
             inits.pop_first();
@@ -211,16 +218,18 @@ impl ClientSlotState {
     }
 
     /// Forgets the accepted Init calls of one key.
-    pub(crate) fn forget_accepted_inits(&mut self, key: u64) {
-        let group = self.key_group(key, self.generation);
-        self.accepted_calls().inits.remove(&group);
+    pub(crate) fn forget_accepted_inits(&mut self, handle: u64) {
+        let untracked = KeyGroup::Untracked { generation: self.generation, handle };
+        let unwrapped = self.accepted.unwrapped.get(&handle).map(|number| KeyGroup::Unwrapped(*number));
+        for group in [untracked, KeyGroup::Handle(handle)].into_iter().chain(unwrapped) {
+            self.accepted.inits.remove(&group);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use strongroom_model::mechanism;
 
     #[test]
     fn record_is_bounded_and_keeps_the_latest_calls() {
@@ -243,15 +252,5 @@ mod tests {
         assert_eq!((templates.len(), unwrapped.len()), (MAX_UNWRAP_TEMPLATES, MAX_KEYS));
         assert!(state.accepted_init(&init(2 * MAX_KEYS - 1, MAX_INITS_PER_KEY)).is_some());
         assert!(state.accepted_init(&init(2 * MAX_KEYS - 1, 0)).is_none());
-    }
-
-    /// The client does not know the size of an unwrapped key.
-    #[test]
-    fn operations_accept_aes_keys_of_every_size() {
-        for row in mechanism::all().filter(|row| row.keys.contains(&CKK_AES)) {
-            let (min, max) = row.sizes;
-            let has_init = row.cipher.is_some() || row.sign.is_some();
-            assert!(!has_init || (min, max) == (0, 0) || min <= 16 && max >= 32, "{}", row.name);
-        }
     }
 }

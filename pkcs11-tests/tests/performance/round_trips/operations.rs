@@ -204,6 +204,24 @@ fn key_stays_destroyed_if_the_service_refuses_a_deferred_destruction() {
 }
 
 #[test]
+fn init_call_notices_the_size_of_an_unwrapped_key() {
+    let token = RemoteToken::with_one_key_pair();
+    let module = token.load_module();
+    let session = module.user();
+    let (wrapping, key_wrap) = (module.aes_wrapping_key(session), mechanism(CKM_AES_KEY_WRAP));
+    let template = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES), yes(CKA_SIGN)];
+    let codes = [16, 32].map(|size| {
+        let attributes = [number(CKA_VALUE_LEN, size), yes(CKA_EXTRACTABLE)];
+        let key = module.generate(session, CKM_AES_KEY_GEN, &attributes).expect("a key");
+        let wrapped = module.wrap(session, key_wrap, wrapping, key).expect("C_WrapKey");
+        let key = module.unwrap(session, key_wrap, wrapping, &wrapped, &template).expect("C_UnwrapKey");
+        let signing = module.session(RW).expect("C_OpenSession");
+        call!(module, C_SignInit, signing, &mut mechanism(CKM_AES_XCBC_MAC), key)
+    });
+    assert_eq!(codes, [CKR_OK, CKR_KEY_SIZE_RANGE]);
+}
+
+#[test]
 fn suspension_reaches_a_new_session_and_ends_the_deferral() {
     let token = RemoteToken::with_one_key_pair();
     let module = token.load_module();
