@@ -20,7 +20,7 @@ pub fn measure(token: &RemoteToken, rounds: usize, targets: &mut PerformanceTarg
     let rate = |client| {
         let start = Instant::now();
         let output =
-            strongroom(client, &["crypto", "sign", "key-0", "--digests"]).arg(&digests).expect_success();
+            strongroom(client, &["crypto", "sign", "key-0"]).arg("--digests").arg(&digests).expect_success();
         let time = start.elapsed();
         assert_eq!(output.lines().count(), DIGEST_COUNT);
         DIGEST_COUNT as f64 / time.as_secs_f64()
