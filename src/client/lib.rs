@@ -4,10 +4,12 @@
 //!
 //! * [`transport`]: connections over Unix sockets and mutual TLS, name resolution, health checks and enrolment.
 //! * `pkcs11`, [`protocol`]: remote PKCS#11 sessions, with retries, failover and session recovery.
+//! * [`cluster`]: member lists, and the choice among a slot's hosts.
 //! * [`admin`]: the typed calls of the `strongroom` command and the Windows provider.
 #![forbid(unsafe_code)]
 
 pub mod admin;
+pub mod cluster;
 // Unix only, because the requests carry PKCS#11 structures in their Linux C layout.
 #[cfg(unix)]
 pub mod pkcs11;

@@ -1,0 +1,54 @@
+//! What a host tells a client about its own state. A notice travels with responses, so a running program learns of a
+//! change with its next call.
+
+/// Whether a host should get calls. The order is the client's preference, the best first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Availability {
+    /// The host is in sync with its cluster, or belongs to none.
+    Fresh = 1,
+    /// The host is in sync, but its operator has asked clients to leave.
+    Draining = 2,
+    /// The host may have missed changes, such as a suspension.
+    Stale = 3,
+    /// The host has been stale for longer than `max_staleness`, and refuses calls.
+    Refusing = 4,
+}
+
+impl Availability {
+    /// Decodes the wire value. A state that a later release added counts as `Stale`.
+    pub fn from_byte(byte: u8) -> Availability {
+        match byte {
+            1 => Availability::Fresh,
+            2 => Availability::Draining,
+            4 => Availability::Refusing,
+            _ => Availability::Stale,
+        }
+    }
+}
+
+/// A host's state at the time of one response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HostNotice {
+    pub availability: Availability,
+    /// The [digest](super::directory::Directory::digest) of the host's whole directory. When it changes, the client
+    /// requests the directory again.
+    pub directory_digest: u64,
+}
+
+impl HostNotice {
+    /// Encodes the availability as one byte, and then the digest as a little-endian word.
+    pub fn encode(&self) -> [u8; 9] {
+        let mut bytes = [self.availability as u8; 9];
+        bytes[1..].copy_from_slice(&self.directory_digest.to_le_bytes());
+        bytes
+    }
+
+    /// Decodes a notice, and ignores any bytes that a later release has appended.
+    pub fn decode(bytes: &[u8]) -> Option<HostNotice> {
+        let (availability, digest) = bytes.split_first()?;
+        Some(HostNotice {
+            availability: Availability::from_byte(*availability),
+            directory_digest: u64::from_le_bytes(*digest.first_chunk()?),
+        })
+    }
+}
