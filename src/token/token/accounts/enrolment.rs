@@ -3,7 +3,7 @@
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{RecordKind, Store, WriteTransaction};
 use crate::token::policy::{Operation, may_manage};
-use crate::token::records::client::Client;
+use crate::token::records::client::{Client, is_marked_as_revoked, mark_as_revoked};
 use crate::token::records::host;
 use crate::token::records::login::check_login_valid;
 use crate::token::records::user::ReadUsers;
@@ -142,6 +142,9 @@ impl Token {
             check_login_valid(change, officer)?;
             let clients = find_clients_by_name(change, name)?;
             for client in &clients {
+                if client.invited_until.is_none() {
+                    mark_as_revoked(change, &client.credential_digest)?;
+                }
                 change.remove(RecordKind::Object, client.id)?;
                 change.audit(access.login, client.build_audit_entry(Event::ClientRevoked))?;
             }
@@ -163,6 +166,12 @@ impl Token {
     pub fn client_by_certificate(&self, certificate: &[u8]) -> Result<Option<Client>> {
         let client = Client::find_by_credential(&*self.store()?, &Hash::Sha256.digest(certificate))?;
         Ok(client.filter(|client| client.invited_until.is_none()))
+    }
+
+    /// Returns whether an officer revoked the client with this certificate. A revocation by an older build leaves no
+    /// mark, so that certificate is merely unknown.
+    pub fn is_certificate_revoked(&self, certificate: &[u8]) -> Result<bool> {
+        is_marked_as_revoked(&*self.store()?, &Hash::Sha256.digest(certificate))
     }
 
     /// Returns the names of the users that a client may log in as. A deleted user is listed as `deleted:<id>`, which

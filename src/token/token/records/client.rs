@@ -1,8 +1,8 @@
-//! Records of enrolled clients (machines that reach the token over the network, each with its own certificate), and the
-//! users' logout counters.
+//! Records of enrolled clients (machines that reach the token over the network, each with its own certificate), the
+//! users' logout counters, and the marks of revoked certificates.
 //!
-//! A client trusts only the token's current hosts, so these records are tied to those hosts: a restore neither adds nor
-//! removes any, and a file whose host gets a new identity has none.
+//! A client trusts only the token's current hosts, so client records are tied to those hosts: by default a restore adds
+//! none, and a file whose host gets a new identity has none.
 //!
 //! They are stored as objects of reserved owner ids, so no object search finds them. Older builds preserve them
 //! unchanged.
@@ -166,6 +166,28 @@ pub(crate) fn parse_logout_counter(header: &RecordHeader) -> Option<(Id, u64)> {
 /// counter before that change.
 pub(in crate::token) fn increment_logout_counter(change: &mut WriteTransaction<'_>, user: Id) -> Result<()> {
     write_next_version(change, (LOGOUT_COUNTER_OWNER, flip_user_and_counter_id(user)), &[], &[])
+}
+
+/// Returns the id whose logout counter marks a certificate as revoked: the first half of the certificate's digest.
+///
+/// The mark has the form of a logout counter because older builds, too, replicate these counters, do not count them as
+/// objects, and never lower one in a restore.
+fn revocation_mark_id(certificate_digest: &[u8]) -> Id {
+    certificate_digest.first_chunk().copied().map_or(Id::NONE, Id)
+}
+
+pub(in crate::token) fn mark_as_revoked(
+    change: &mut WriteTransaction<'_>,
+    certificate_digest: &[u8],
+) -> Result<()> {
+    increment_logout_counter(change, revocation_mark_id(certificate_digest))
+}
+
+pub(in crate::token) fn is_marked_as_revoked(
+    records: &impl ReadRecords,
+    certificate_digest: &[u8],
+) -> Result<bool> {
+    Ok(logout_count(records, revocation_mark_id(certificate_digest))? > 0)
 }
 
 /// Returns all client records and logout counters.
