@@ -23,6 +23,7 @@ mod clone;
 mod cluster;
 #[cfg(unix)]
 mod completion;
+mod confirmation;
 mod context;
 mod crypto;
 mod doctor;

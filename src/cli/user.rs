@@ -3,6 +3,7 @@
 mod configured;
 mod logged_out;
 
+use crate::confirmation::Confirmation;
 use crate::context::{Context, LocalLogin};
 use crate::identity::{RoleName, password_from_file, prompt_password, role_description};
 use crate::login::terminal;
@@ -224,7 +225,8 @@ fn delete_user(context: &mut Context, name: &str, destroy: bool) -> CommandResul
     let token = context.require_ready_token()?;
     let user = token.user(name)?;
     let owns = user.as_ref().is_some_and(|user| user.role == Role::User);
-    let destroyed = token.delete_user(officer.access(), name, destroy).map_err(|error| {
+    let deleted = token.delete_user(officer.access(), name, destroy);
+    let confirmation = Confirmation::wait(&deleted, || token.unconfirmed_members()).map_err(|error| {
         let failure = map_user_change_error(context, error, &format!("{name} was not deleted"));
         match error {
             Error::ActionProhibited if owns => failure.next(
@@ -235,9 +237,10 @@ fn delete_user(context: &mut Context, name: &str, destroy: bool) -> CommandResul
         }
     })?;
     let (references, remark) = configured::find_stale_references(context, user)?;
-    let data = json!({ "username": name, "destroyed_objects": destroyed, "configuration": references });
-    let sentence = format!("{name} is deleted, along with {destroyed} private objects.{remark}");
-    Ok(Output::message(sentence, data))
+    let data = json!({ "username": name, "destroyed_objects": deleted.ok(), "configuration": references });
+    let objects = deleted.map(|count| format!(", along with {count} private objects")).unwrap_or_default();
+    let output = confirmation.message(format!("{name} is deleted{objects}.{remark}"), data);
+    confirmation.finish(output)
 }
 
 fn rename_user(context: &mut Context, user: &str, name: &str) -> CommandResult {
@@ -257,17 +260,19 @@ fn rename_user(context: &mut Context, user: &str, name: &str) -> CommandResult {
 fn lock_user(context: &mut Context, name: &str) -> CommandResult {
     let officer = context.log_in_officer(false)?;
     let token = context.require_ready_token()?;
-    token
-        .lock_user(officer.access(), name)
-        .map_err(|error| map_user_change_error(context, error, &format!("{name} was not locked")))?;
-    Ok(Output::message(
+    let confirmation =
+        Confirmation::wait(&token.lock_user(officer.access(), name), || token.unconfirmed_members())
+            .map_err(|error| map_user_change_error(context, error, &format!("{name} was not locked")))?;
+    let scope = if confirmation.is_complete() { "everywhere" } else { "on this host" };
+    let output = confirmation.message(
         format!(
-            "{name} is locked, and logged out everywhere.\nAfter `strongroom user unlock {name}` the same \
+            "{name} is locked, and logged out {scope}.\nAfter `strongroom user unlock {name}` the same \
              password works again; `strongroom user set-password {name}` sets a new one. Either way, programs \
              must log in again."
         ),
         json!({ "username": name }),
-    ))
+    );
+    confirmation.finish(output)
 }
 
 fn unlock_user(context: &mut Context, name: &str) -> CommandResult {

@@ -1,14 +1,14 @@
 //! Replication inside a program that opens the token file directly, for hosts on which no replication daemon
 //! (`strongroom agent`) runs. Implements the traits through which the token crate calls this crate.
 
-use super::{background, direct_write};
+use super::{background, confirmation, direct_write};
 use std::any::Any;
 use std::time::Instant;
 use strongroom_base::error::Result;
 use strongroom_model::config::{ClusterConfig, SlotConfig};
-use strongroom_token::Token;
 use strongroom_token::cluster::majority::{MajorityWriter, PendingWrite};
 use strongroom_token::cluster::sync::ClusterSync;
+use strongroom_token::{Member, Token};
 
 pub(crate) struct InProcessReplication;
 
@@ -20,6 +20,16 @@ impl MajorityWriter for InProcessReplication {
         until: Instant,
     ) -> Result<Box<dyn PendingWrite + 'a>> {
         direct_write::prepare_majority_write(token, cluster, until)
+    }
+
+    fn await_confirmations(
+        &self,
+        token: &Token,
+        cluster: &ClusterConfig,
+        unconfirmed: &mut Vec<Member>,
+        until: Instant,
+    ) -> Result<()> {
+        confirmation::await_confirmations(token, cluster, unconfirmed, until)
     }
 }
 

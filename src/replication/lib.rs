@@ -21,6 +21,7 @@
 //! | `join`, `epochs` | admit new hosts; rotate the cluster's keys, which locks out a removed host |
 //! | `compaction`, `quota_monitor` | discard old values from etcd; warn before etcd is full |
 //! | `status`, `host_status`, `peer_monitor` | publish, read and evaluate each member's status |
+//! | `confirmation` | finds the members that have not applied a revocation yet |
 //! | `versions` | finds members that are too old to enforce restrictions |
 //! | `recognition` | checks that the other members accept this host |
 //! | `report` | log messages and metrics |
@@ -35,6 +36,7 @@ mod catch_up;
 mod commit_watch;
 mod compaction;
 pub mod compare;
+mod confirmation;
 mod connection;
 #[cfg(test)]
 mod convergence_tests;

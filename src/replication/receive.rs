@@ -8,6 +8,7 @@
 //! * It is skipped if it may become valid later. That covers an unknown signer, an unknown cluster key, and a newer
 //!   format. A later full resync reads it again.
 
+use super::confirmation::may_revoke_access;
 use super::etcd_client::KeyChange;
 use super::etcd_messages::KeyValue;
 use super::replica::Replica;
@@ -110,6 +111,9 @@ impl Replica<'_> {
             Ok((discarded, taken))
         })?;
         self.report.metrics.received += taken;
+        self.report.owes_confirmation |= incoming
+            .iter()
+            .any(|one| one.record.as_ref().is_ok_and(|row| may_revoke_access(&row.record.header)));
         self.report.metrics.lost_conflicts += discarded.len() as u64;
         for id in discarded {
             log::warn!("cluster: a local change to {id} lost a conflict with another member's change");

@@ -52,6 +52,8 @@ pub(crate) struct ReplicationReport {
     pub condition: ReplicationStatus,
     pub metrics: ReplicationMetrics,
     pub(crate) peers: PeerMonitor,
+    /// Whether a revocation has arrived, which this host should confirm without delay.
+    pub(crate) owes_confirmation: bool,
     /// Whether etcd is connected, and since when.
     since: Option<(bool, Instant)>,
     /// The reason for the next full resync, if known.
@@ -66,6 +68,7 @@ impl Default for ReplicationReport {
             condition: ReplicationStatus { pid: std::process::id(), ..ReplicationStatus::default() },
             metrics: ReplicationMetrics::default(),
             peers: PeerMonitor::default(),
+            owes_confirmation: false,
             since: None,
             resync_reason: None,
             refused: None,

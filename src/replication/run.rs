@@ -2,6 +2,7 @@
 //! When the connection fails, it reconnects with backoff.
 
 use super::commit_watch::CommitWatch;
+use super::confirmation::MIN_CONFIRMATION_INTERVAL;
 use super::epochs::EpochTransition;
 use super::error::ReplicationError;
 use super::etcd_client::{EtcdClient, EtcdError};
@@ -278,6 +279,12 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
                 self.sync_lock.publish_status(&host.report.condition)?;
                 self.agent.on_state_change(true, &host.report.condition.last_error);
                 reported = Some(host.report.condition.clone());
+            }
+            if std::mem::take(&mut host.report.owes_confirmation)
+                && let Some((at, _)) = &published
+            {
+                // The next heartbeat publishes the status for which the author of a revocation is waiting.
+                heartbeat.reset_at((*at + MIN_CONFIRMATION_INTERVAL).into());
             }
             tokio::select! {
                 // `biased` polls the heartbeat first, so that heavy traffic cannot starve it.

@@ -10,6 +10,7 @@ use super::state::{
     read_attribute,
 };
 use super::versions::{SelectedVersions, VersionScope};
+use crate::confirmation::Confirmation;
 use crate::output::{CommandResult, Failure, Output};
 use crate::prompt;
 use cryptoki_sys::*;
@@ -197,18 +198,22 @@ fn set_suspended(session: &Session, key: &str, suspended: bool, only: VersionSco
     let found = find_private_or_secret(session, key)?;
     let selected = only.select(session, found)?;
     let change = vec![(CKA_STRONGROOM_SUSPENDED, Value::Bool(suspended))];
-    session.modify(found, change).map_err(|error| explain_key_change_error(session, found, error, key))?;
-    let sentence = match suspended {
-        true => {
-            format!(
-                "{key} is suspended: it cannot be used until you run `strongroom key resume {}`.",
-                argument(key)
-            )
-        }
-        false => format!("{key} can be used again."),
-    };
-    Ok(selected
-        .add_versions_to_output(Output::message(sentence, json!({ "key": key, "suspended": suspended }))))
+    let changed = session.modify(found, change);
+    let explain = |error| explain_key_change_error(session, found, error, key);
+    let data = json!({ "key": key, "suspended": suspended });
+    if !suspended {
+        changed.map_err(explain)?;
+        return Ok(
+            selected.add_versions_to_output(Output::message(format!("{key} can be used again."), data))
+        );
+    }
+    let confirmation = Confirmation::wait(&changed, || session.unconfirmed_members()).map_err(explain)?;
+    let sentence = format!(
+        "{key} is suspended: it cannot be used until you run `strongroom key resume {}`.",
+        argument(key)
+    );
+    let output = selected.add_versions_to_output(confirmation.message(sentence, data));
+    confirmation.finish(output)
 }
 
 /// Returns the user's public keys that belong to these keys.
@@ -294,8 +299,7 @@ fn delete_key(
         .partition(|row| selected.keys.contains(&row.handle));
     let is_public = read_attribute(session, selected.keys[0], CKA_CLASS)? == Value::Ulong(CKO_PUBLIC_KEY);
     let keys = [&selected.keys[..], &public_keys].concat();
-    session
-        .destroy(&*keys)
+    let confirmation = Confirmation::wait(&session.destroy(&*keys), || session.unconfirmed_members())
         .map_err(|error| explain_key_change_error(session, selected.keys[0], error, key))?;
     let public = match public_keys.len() {
         0 => String::new(),
@@ -304,7 +308,7 @@ fn delete_key(
     };
     let data = json!({ "key": key, "objects": keys.len(), "destroyed": destroyed });
     let mut output =
-        selected.add_labels_to_output(Output::message(format!("{key} is deleted{public}."), data));
+        selected.add_labels_to_output(confirmation.message(format!("{key} is deleted{public}."), data));
     if !remaining.is_empty() || destroyed.iter().any(|row| row.version > 1 || row.is_retired) {
         for VersionRow { version, label, id, .. } in &destroyed {
             output = output.append_line(format!("Destroyed version {version}: {} ({id}).", printable(label)));
@@ -315,10 +319,8 @@ fn delete_key(
         output = output
             .append_line(format!("These other versions are unchanged: {}.", printable(&names.join(", "))));
     }
-    Ok(describe_after_active_deletion(&destroyed, &remaining)
-        .filter(|_| !is_public)
-        .into_iter()
-        .fold(output, Output::append_line))
+    let note = describe_after_active_deletion(&destroyed, &remaining).filter(|_| !is_public);
+    confirmation.finish(note.into_iter().fold(output, Output::append_line))
 }
 
 /// Returns a note on which version is active after the key's active version was deleted on its own. Returns `None` if

@@ -1,5 +1,6 @@
 //! `strongroom serve enroll`, `clients` and `revoke`: the machines that may use the token over the network.
 
+use crate::confirmation::Confirmation;
 use crate::context::Context;
 use crate::enroll::{check_host_list, parse_host_address};
 use crate::members::name_or_hostname;
@@ -142,13 +143,21 @@ pub(crate) fn list_clients(context: &mut Context) -> CommandResult {
 pub(crate) fn revoke_client(context: &mut Context, name: &str) -> CommandResult {
     let token = context.require_ready_token()?;
     let officer = context.log_in_officer(false)?;
-    token.revoke_client(officer.access(), name).map_err(|error| match error {
-        Error::ArgumentsBad => Failure::new(format!("There is no client {name}."))
-            .next("run `strongroom serve clients` to list the clients."),
-        other => other.into(),
-    })?;
-    let sentence = format!(
-        "Revoked client {name}. Each host closes its connections as soon as the revocation reaches it."
-    );
-    Ok(Output::message(sentence, json!({ "client": name })))
+    let revoked = token.revoke_client(officer.access(), name);
+    let confirmation =
+        Confirmation::wait(&revoked, || token.unconfirmed_members()).map_err(|error| match error {
+            Error::ArgumentsBad => build_no_such_client_error(name),
+            other => other.into(),
+        })?;
+    let remark = match confirmation.is_standalone() {
+        true => " Each host closes its connections as soon as the revocation reaches it.",
+        false => "",
+    };
+    let output = confirmation.message(format!("Revoked client {name}.{remark}"), json!({ "client": name }));
+    confirmation.finish(output)
+}
+
+fn build_no_such_client_error(name: &str) -> Failure {
+    Failure::new(format!("There is no client {name}."))
+        .next("run `strongroom serve clients` to list the clients.")
 }

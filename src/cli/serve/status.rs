@@ -1,6 +1,7 @@
 //! `strongroom serve status` and `serve logout`: list the programs connected to the service, and log a user out of all
 //! those programs.
 
+use crate::confirmation::Confirmation;
 use crate::context::Context;
 use crate::hosts;
 use crate::output::{CommandResult, Failure, Output};
@@ -10,6 +11,7 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::path::{Path, PathBuf};
+use strongroom_base::error::Error;
 use strongroom_client::protocol::LOGOUT_REQUEST_BYTE;
 use strongroom_client::transport::health::{self, STATUS_REQUEST_BYTE};
 use strongroom_client::transport::stream::Stream;
@@ -61,17 +63,40 @@ impl Logout {
         // reports the logout once this command has ended.
         std::thread::sleep(strongroom_client::pkcs11::IDLE_LOGIN_CHECK_INTERVAL);
         let name = &self.name;
+        let confirmation = Confirmation::wait(&Ok(()), || find_unconfirmed_members(context, name))?;
         let next = "Restart or reload programs that do not log in again automatically, such as web servers.";
         let sentence = match count {
             0 if is_unknown_user(context, name) => {
                 format!("There is no user {name}, so nobody was logged out.")
             }
+            0 if !confirmation.is_complete() => {
+                format!(
+                    "{name} is logged out on this host. No program was connected to this service as {name}."
+                )
+            }
             0 => format!("{name} is logged out of all programs. None of them was connected to this service."),
             1 => format!("The login of {name} ended in 1 program.\n{next}"),
             _ => format!("The logins of {name} ended in {count} programs.\n{next}"),
         };
-        Ok(Output::message(sentence, json!({ "username": name, "logins": count })))
+        Ok(confirmation.message(sentence, json!({ "username": name, "logins": count })))
     }
+}
+
+/// Returns the members that have not confirmed a logout, for all tokens of the configuration that are in a cluster and
+/// have this user. Returns `None` if there is no such token.
+fn find_unconfirmed_members(context: &mut Context, name: &str) -> Result<Option<Vec<String>>, Error> {
+    let slots = context.config().map(|config| config.slots.clone()).unwrap_or_default();
+    let mut all: Option<Vec<String>> = None;
+    for slot in slots.iter().filter(|slot| slot.cluster.is_some()) {
+        let Ok(library) = context.library() else { break };
+        let token = library.token(slot.id)?;
+        if token.user(name).is_ok_and(|user| user.is_some())
+            && let Some(names) = token.unconfirmed_members()?
+        {
+            all.get_or_insert_default().extend(names);
+        }
+    }
+    Ok(all)
 }
 
 /// Returns true if all configured tokens are readable locally and none of them has this user.

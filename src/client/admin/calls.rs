@@ -99,6 +99,11 @@ pub fn read_default_user_record(token: &dyn Calls, role: Role) -> Result<Option<
     token.default_user(role)?.map_or(Ok(None), |name| token.user(name))
 }
 
+/// An older service cannot tell which members have confirmed a change.
+fn no_confirmations(_: &dyn Calls) -> Result<Option<Vec<String>>> {
+    Ok(None)
+}
+
 calls! {
     /// The token information that C_GetTokenInfo reports. Also works on an uninitialised token.
     fn info as "info"() -> TokenDetails;
@@ -108,6 +113,10 @@ calls! {
 
     /// Describes the host that serves this session, and the other hosts of the token's cluster.
     fn hosts as "hosts"() -> HostsInfo;
+
+    /// Waits briefly until the other cluster members have applied the host's changes so far, and returns the names of
+    /// those that have not confirmed them. Returns `None` for a standalone token. Requires a login.
+    fn unconfirmed_members as "unconfirmed_members"() -> Option<Vec<String>>, else no_confirmations;
 
     /// Looks up a user by name. Also returns `None` if this client is not allowed to log in as that user.
     fn user as "user"(name as "name": String) -> Option<User>;

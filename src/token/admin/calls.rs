@@ -4,7 +4,7 @@
 use super::{LocalSession, describe_hosts};
 use crate::session::{KeyToWrap, NewKeyRequest};
 use cryptoki_sys::{CKU_SO, CKU_USER};
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_client::admin::{Backend, Calls, decide_and_rotate, read_default_user_record};
 use strongroom_crypto::Secret;
 use strongroom_model::mechanism::{Mechanism, Params};
@@ -32,6 +32,11 @@ impl Calls for LocalSession {
 
     fn hosts(&self) -> Result<HostsInfo> {
         describe_hosts(self.token()?)
+    }
+
+    fn unconfirmed_members(&self) -> Result<Option<Vec<String>>> {
+        self.current_login()?.ok_or(Error::UserNotLoggedIn)?;
+        self.token()?.unconfirmed_members()
     }
 
     fn user(&self, name: String) -> Result<Option<User>> {

@@ -26,6 +26,7 @@ pub use cluster::members::{ApprovedJoin, JoinApproval, JoinRequest, Member, Pend
 pub use objects::idempotency;
 pub(crate) use objects::key_use::{KeyUse, UsableKey};
 pub(crate) use objects::profile;
+pub use objects::restrictions::is_restrictions_record;
 pub use objects::sealed::SealedObject;
 pub use record_import::ImportOutcome;
 pub use records::client::Client;

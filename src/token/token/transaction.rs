@@ -2,10 +2,14 @@
 
 use crate::audit::syslog;
 use crate::store::{CommitMode, RecordHeader, ReplicationOutcome, Store, WriteTransaction, sync_lock};
+use crate::token::cluster::majority::{PendingWrite, QuorumReachability, quorum_reachability};
 use crate::token::{Token, write_tokens};
 use std::time::{Duration, Instant};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_model::config::{ClusterConfig, Durability};
+
+/// How long a revocation waits for this host to catch up with the cluster, before it is committed regardless.
+const REVOCATION_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How durable a change must be before the call returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,6 +19,9 @@ pub(in crate::token) enum WriteDurability {
     /// Use the configured durability, unless the given session opted for local durability
     /// ([`Token::use_local_durability`]).
     ForSession(u64),
+    /// Like `ForSession`, for a change that only takes a right away. It is committed on this host even if the majority
+    /// is unreachable, and then fails with `Pending`.
+    Revocation(u64),
     /// Synced to this host's disk.
     OnDisk,
     /// Written to the file, but not necessarily synced. A power failure may undo the change, together with all later
@@ -39,6 +46,9 @@ impl Token {
         let commit =
             if durable == WriteDurability::InOrder { CommitMode::Ordered } else { CommitMode::Durable };
         match self.cluster_requiring_quorum(store, durable) {
+            Some(cluster) if matches!(durable, WriteDurability::Revocation(_)) => {
+                self.write_revocation(store, cluster, f)
+            }
             Some(cluster) => self.write_to_majority(store, cluster, f),
             None => self.commit(store, commit, f).map(|(result, _)| result),
         }
@@ -49,7 +59,9 @@ impl Token {
         let cluster = self.config.cluster.as_ref()?;
         let needs_quorum = match durable {
             WriteDurability::AsConfigured => true,
-            WriteDurability::ForSession(session) => !self.index.read().is_local_commit(session),
+            WriteDurability::ForSession(session) | WriteDurability::Revocation(session) => {
+                !self.index.read().is_local_commit(session)
+            }
             WriteDurability::OnDisk | WriteDurability::InOrder => false,
         };
         let is_member = || store.member_id().is_ok_and(|member| member.is_some());
@@ -73,19 +85,44 @@ impl Token {
             Ok(result)
         })?;
         if let (Ok(pending_write), false) = (&mut pending_write, pending.is_empty()) {
-            match pending_write.await_outcome(store, &pending, until)? {
-                ReplicationOutcome::Replicated => {}
-                ReplicationOutcome::Overruled => {
-                    return Err(Error::FunctionFailed.because("another host made a conflicting change first"));
-                }
-                ReplicationOutcome::Pending => {
-                    let reason =
-                        "the change is stored on this host, but the cluster's majority has not confirmed it";
-                    return Err(Error::Pending.because(reason));
-                }
-            }
+            await_majority(pending_write.as_mut(), store, &pending, until)?;
         }
         Ok(result)
+    }
+
+    fn write_revocation<T>(
+        &self,
+        store: &Store,
+        cluster: &ClusterConfig,
+        f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let started = Instant::now();
+        let until = started + Duration::from_millis(cluster.quorum_timeout_ms);
+        // The errors of `prepare_write` say that nothing was changed, so they are not logged.
+        let prepare =
+            |until| without_error_logging(|| self.majority_writer.prepare_write(self, cluster, until));
+        // A host without an agent catches up here, so that it revokes the current version of a record.
+        let prepared = prepare(until.min(started + REVOCATION_CATCH_UP_TIMEOUT));
+        let (result, pending) = self.commit(store, CommitMode::Durable, f)?;
+        // Apply the change to this process before waiting. If that fails, the next poll of the token file does it.
+        let _ = self.refresh_cache(store);
+        if !pending.is_empty() {
+            let mut pending_write =
+                prepared.or_else(|_| prepare(until)).map_err(|_| self.build_unsent_error())?;
+            await_majority(pending_write.as_mut(), store, &pending, until)?;
+        }
+        Ok(result)
+    }
+
+    fn build_unsent_error(&self) -> Error {
+        let reason = match quorum_reachability(self.path()) {
+            _ if self.was_removed_from_cluster().unwrap_or(false) => {
+                "is never replicated, because this host was removed from its cluster".to_owned()
+            }
+            QuorumReachability::Unreachable(reason) => format!("will be replicated later: {reason}"),
+            _ => "will be replicated when this host reaches etcd".to_owned(),
+        };
+        Error::Pending.because(format_args!("the change is in effect on this host, and {reason}"))
     }
 
     /// Makes this session's later changes complete once this host has stored them, regardless of the configured
@@ -123,6 +160,23 @@ impl Token {
             _ => {}
         }
         result.map(|(result, done)| (result, done.pending))
+    }
+}
+
+/// Waits until the majority has stored the `pending` records. Fails as [`Token::write`] describes.
+fn await_majority(
+    write: &mut (dyn PendingWrite + '_),
+    store: &Store,
+    pending: &[RecordHeader],
+    until: Instant,
+) -> Result<()> {
+    match write.await_outcome(store, pending, until)? {
+        ReplicationOutcome::Replicated => Ok(()),
+        ReplicationOutcome::Overruled => {
+            Err(Error::FunctionFailed.because("another host made a conflicting change first"))
+        }
+        ReplicationOutcome::Pending => Err(Error::Pending
+            .because("the change is stored on this host, but the cluster's majority has not confirmed it")),
     }
 }
 

@@ -138,7 +138,7 @@ impl Token {
     pub fn revoke_client(&self, access: Access<'_>, name: &str) -> Result<()> {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
-        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+        self.write(&*self.store()?, WriteDurability::Revocation(access.session), |change| {
             check_login_valid(change, officer)?;
             let clients = find_clients_by_name(change, name)?;
             for client in &clients {

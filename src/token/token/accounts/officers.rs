@@ -391,7 +391,8 @@ impl Token {
     pub fn lock_user(&self, access: Access<'_>, name: &str) -> Result<()> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         let store = self.store()?;
-        let id = self.write(&store, WriteDurability::AsConfigured, |change| {
+        let mut id = None;
+        let locked = self.write(&store, WriteDurability::Revocation(access.session), |change| {
             check_login_valid(change, officer)?;
             let mut user = change.user_named(name)?.ok_or_else(|| build_no_such_user_error(name))?;
             if user.header.id == officer.user {
@@ -402,13 +403,15 @@ impl Token {
             client::increment_logout_counter(change, user.header.id)?;
             user.lock_by_officer();
             user.save(change)?;
-            change.audit(Some(officer), PendingAuditEntry::of(Event::Locked).user(user.audit_principal()))?;
-            Ok(user.header.id)
-        })?;
-        self.prune_resumable_logins(Some(id));
-        // The user is locked even if this cache refresh fails; the next poll of the token file refreshes the cache.
-        let _ = self.refresh_cache(&store);
-        Ok(())
+            id = Some(user.header.id);
+            change.audit(Some(officer), PendingAuditEntry::of(Event::Locked).user(user.audit_principal()))
+        });
+        if matches!(locked, Ok(()) | Err(Error::Pending)) {
+            self.prune_resumable_logins(id);
+            // The user is locked even if this cache refresh fails; the next poll of the token file refreshes the cache.
+            let _ = self.refresh_cache(&store);
+        }
+        locked
     }
 
     /// Unlocks a user without changing the password. Unlike a password reset, this never loses keys under any reset

@@ -6,7 +6,7 @@
 //! change on the caller's thread.
 
 use crate::store::{RecordHeader, ReplicationOutcome, Store, sync_lock};
-use crate::token::Token;
+use crate::token::{Member, Token};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::ClusterConfig;
@@ -21,6 +21,18 @@ pub trait MajorityWriter: Send + Sync {
         cluster: &'a ClusterConfig,
         until: Instant,
     ) -> Result<Box<dyn PendingWrite + 'a>>;
+
+    /// Removes from `unconfirmed` each member that confirms this host's changes so far. Returns as soon as no further
+    /// member can be expected to, and at the deadline `until` at the latest.
+    fn await_confirmations(
+        &self,
+        _token: &Token,
+        _cluster: &ClusterConfig,
+        _unconfirmed: &mut Vec<Member>,
+        _until: Instant,
+    ) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// A change that is being replicated to a majority.

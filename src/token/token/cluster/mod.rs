@@ -1,6 +1,7 @@
 //! Clustering of a token across hosts: membership, key epochs, quorum writes, conflict repair and cloning.
 
 pub(in crate::token) mod clone;
+mod confirmation;
 pub mod epochs;
 pub(in crate::token) mod history;
 pub mod majority;

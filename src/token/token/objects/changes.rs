@@ -83,6 +83,15 @@ impl ChangeRequest<'_> {
         !self.sharing_changes.is_empty() || !self.restrictions().is_empty()
     }
 
+    /// Returns the durability of the change. A suspension must not wait for etcd, unless it comes with other changes.
+    fn durability(&self, session: u64) -> WriteDurability {
+        let has_other_changes = !(self.sharing_changes.is_empty() && self.changes.is_empty());
+        match self.suspended {
+            Some(Value::Bool(true)) if !has_other_changes => WriteDurability::Revocation(session),
+            _ => WriteDurability::ForSession(session),
+        }
+    }
+
     fn authorize_sharing_changes(
         &self,
         access: Access<'_>,
@@ -299,7 +308,7 @@ impl Token {
             }
             _ => {}
         }
-        self.write(&*self.store()?, WriteDurability::ForSession(access.session), |change| {
+        let written = self.write(&*self.store()?, request.durability(access.session), |change| {
             check_login_valid(change, login)?;
             let access_changes = compute_access_changes(change, id, request.sharing_changes)?;
             if !(restriction_changes.is_empty() && access_changes.is_empty()) {
@@ -332,12 +341,16 @@ impl Token {
                 write_next_revision(change, login, (&found, object), request.sharing_changes)?;
             }
             others.iter().try_for_each(|other| write_related_object(change, login, other, request))
-        })?;
+        });
+        // A pending change is in effect on this host, so the cached keys are outdated then too.
+        if !matches!(written, Ok(()) | Err(Error::Pending)) {
+            return written;
+        }
         let mut index = self.lock_handles_for_change();
         if !restriction_changes.is_empty() || !request.sharing_changes.is_empty() {
             index.invalidate_restrictions();
         }
         others.iter().chain([&found]).for_each(|one| index.evict(one.header.id));
-        Ok(())
+        written
     }
 }

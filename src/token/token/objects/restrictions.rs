@@ -91,7 +91,7 @@ pub(crate) fn should_mark_key_as_reconciled(
 
 /// Returns whether `id` identifies a restrictions record, which stores the limits that an owner placed on all versions
 /// of a key.
-pub(crate) fn is_restrictions_record(id: Id) -> bool {
+pub fn is_restrictions_record(id: Id) -> bool {
     id.0.first_chunk().is_some_and(|start| id.0[SHARED_ID_PREFIX_LENGTH..] == compute_id_suffix(*start))
 }
 

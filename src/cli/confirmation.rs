@@ -1,0 +1,67 @@
+//! Reports how far a command that revokes access has got in a cluster: whether it has reached the configured
+//! durability, and which members have not confirmed it.
+
+use crate::output::{CommandResult, Failure, Output};
+use serde_json::{Value, json};
+use strongroom_base::error::{Error, printable};
+
+/// The state of a change that is in effect on the host that made it.
+pub(crate) struct Confirmation {
+    /// Whether the configured durability has not been reached.
+    is_pending: bool,
+    /// The members that have not confirmed. `None` for a standalone token, and if the host could not be asked.
+    unconfirmed: Option<Vec<String>>,
+}
+
+impl Confirmation {
+    /// Takes the result of a change. If it took effect, calls `unconfirmed_members`, which waits briefly for the other
+    /// members. Otherwise returns the change's error.
+    pub(crate) fn wait<T>(
+        changed: &Result<T, Error>,
+        unconfirmed_members: impl FnOnce() -> Result<Option<Vec<String>>, Error>,
+    ) -> Result<Confirmation, Error> {
+        let is_pending = match changed {
+            Ok(_) => false,
+            Err(Error::Pending) => true,
+            Err(error) => return Err(*error),
+        };
+        Ok(Confirmation { is_pending, unconfirmed: unconfirmed_members().ok().flatten() })
+    }
+
+    /// Returns whether the change is in effect on every host.
+    #[cfg(unix)]
+    pub(crate) fn is_complete(&self) -> bool {
+        !self.is_pending && self.unconfirmed.as_ref().is_none_or(Vec::is_empty)
+    }
+
+    #[cfg(unix)]
+    pub(crate) fn is_standalone(&self) -> bool {
+        !self.is_pending && self.unconfirmed.is_none()
+    }
+
+    /// Like [`Output::message`], but names the unconfirmed members at the end of the first line, and in the JSON field
+    /// `unconfirmed_members`.
+    pub(crate) fn message(&self, mut text: String, data: Value) -> Output {
+        let Some(names) = &self.unconfirmed else { return Output::message(text, data) };
+        if !names.is_empty() {
+            let remark = format!(" Not yet confirmed by: {}.", printable(&names.join(", ")));
+            text.insert_str(text.find('\n').unwrap_or(text.len()), &remark);
+        }
+        Output::message(text, data).with("unconfirmed_members", json!(names))
+    }
+
+    /// Returns the command's result. While the change is pending, that is an error which shows `output` too.
+    pub(crate) fn finish(self, output: Output) -> CommandResult {
+        if !self.is_pending {
+            return Ok(output);
+        }
+        Err(Failure::new(
+            "The change is in effect on one host, but the cluster's majority has not stored it.",
+        )
+        .next(
+            "that host replicates the change when it reaches etcd again. Until then, run this command on the \
+                 other hosts too.",
+        )
+        .with_output(output))
+    }
+}
