@@ -34,11 +34,19 @@ const SCAN_STAGGER_DELAY: Duration = Duration::from_secs(2);
 /// starts one at the same time.
 const MAX_ROTATE_ATTEMPTS: usize = 16;
 
+/// How long the replication loop leaves the new epoch to a running `cluster remove`, before it starts the epoch itself.
+const UNFINISHED_REMOVAL_DELAY: Duration = Duration::from_secs(3);
+/// How often the replication loop checks for removals that another process has made on this host.
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(900);
+
 /// This host's progress in re-encrypting records for the current epoch (cluster key generation).
 #[derive(Default)]
 pub(crate) struct EpochTransition {
     epoch: u32,
     phase: TransitionPhase,
+    last_removal_check: Option<Instant>,
+    /// When the loop first found a removal whose new epoch has not begun.
+    unfinished_since: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -78,6 +86,7 @@ impl EpochTransition {
         host: &mut Replica<'_>,
         client: &mut EtcdClient,
     ) -> std::result::Result<bool, ReplicationError> {
+        self.finish_removal(host, client).await?;
         let store = &host.member.store;
         if store.ring().epochs.len() < 2 {
             return Ok(false);
@@ -99,6 +108,42 @@ impl EpochTransition {
             TransitionPhase::Done => TransitionPhase::start_file_scan(),
         };
         Ok(!matches!(self.phase, TransitionPhase::Done))
+    }
+
+    /// Starts the new epoch for a `cluster remove` that was interrupted, or could not reach etcd.
+    async fn finish_removal(
+        &mut self,
+        host: &mut Replica<'_>,
+        client: &mut EtcdClient,
+    ) -> std::result::Result<(), ReplicationError> {
+        if self.last_removal_check.is_some_and(|at| at.elapsed() < REMOVAL_CHECK_INTERVAL) {
+            return Ok(());
+        }
+        self.last_removal_check = Some(Instant::now());
+        let token = host.member.token;
+        host.revoke_removed_members()?;
+        if !token.has_unfinished_removal()? {
+            self.unfinished_since = None;
+        } else if self.unfinished_since.get_or_insert_with(Instant::now).elapsed() >= UNFINISHED_REMOVAL_DELAY
+        {
+            recognition::refresh_members_and_check_recognised(host, client).await?;
+            let anonymous = Access { login: None, write: true, session: 0 };
+            let epoch = begin_epoch(host, client, anonymous, || Ok(!token.has_unfinished_removal()?)).await?;
+            log::info!("cluster: epoch {epoch} completes the removal of a member");
+        }
+        Ok(())
+    }
+}
+
+impl Replica<'_> {
+    /// Stops accepting the signatures of members that another process on this host has removed.
+    pub(crate) fn revoke_removed_members(&mut self) -> Result<()> {
+        for member in self.member.signers.keys().copied().collect::<Vec<_>>() {
+            if self.member.store.has_tombstone(member)? {
+                self.revoke_member(member)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -205,33 +250,43 @@ pub fn rotate_epoch(
             token.remove_member(access, member)?;
             host.revoke_member(member)?;
         }
-        // Hosts that see the new cluster key must already know the current members. So write the membership changes to
-        // etcd first, even if the token is configured to replicate asynchronously.
-        host.send_membership_changes(&mut client).await?;
-        for _ in 0..MAX_ROTATE_ATTEMPTS {
-            host.read_members(&mut client).await?;
-            host.check_still_member_with_current_key()?;
-            if let Some(member) = remove
-                && token.is_excluded_from_epoch(member)?
-            {
-                return Ok(host.member.store.ring().current_epoch());
-            }
-            let new = token.propose_epoch(access)?;
-            let put = host.encode_put(&new.row)?;
-            let key = put.key.clone();
-            match client.compare_and_swap(vec![put]).await? {
-                Ok(_) => {
-                    token.store_epoch(access, &host.member.store, &new)?;
-                    return Ok(new.number);
-                }
-                // etcd already has a value for this epoch number. If another officer rotated the cluster key first, the
-                // next iteration reads that epoch. If the value is not from a member, the next iteration overwrites it.
-                Err(existing) => host.handle_epoch_write_conflict(&key, new.row.record.header.id, existing),
-            }
-        }
-        Err(ReplicationError::Local(
-            Error::FunctionFailed
-                .because("cannot rotate the epoch key: other members keep starting new epochs"),
-        ))
+        let is_done = || remove.map_or(Ok(false), |member| token.is_excluded_from_epoch(member));
+        begin_epoch(&mut host, &mut client, access, is_done).await
     })?
+}
+
+/// Starts a new epoch, unless `is_done` finds that another host or process has started a suitable one. Returns the
+/// number of the current epoch.
+async fn begin_epoch(
+    host: &mut Replica<'_>,
+    client: &mut EtcdClient,
+    access: Access<'_>,
+    is_done: impl Fn() -> Result<bool>,
+) -> std::result::Result<u32, ReplicationError> {
+    let token = host.member.token;
+    // Hosts that see the new cluster key must already know the current members. So write the membership changes to
+    // etcd first, even if the token is configured to replicate asynchronously.
+    host.send_membership_changes(client).await?;
+    for _ in 0..MAX_ROTATE_ATTEMPTS {
+        host.read_members(client).await?;
+        host.check_still_member_with_current_key()?;
+        if is_done()? {
+            return Ok(host.member.store.ring().current_epoch());
+        }
+        let new = token.propose_epoch(access)?;
+        let put = host.encode_put(&new.row)?;
+        let key = put.key.clone();
+        match client.compare_and_swap(vec![put]).await? {
+            Ok(_) => {
+                token.store_epoch(access, &host.member.store, &new)?;
+                return Ok(new.number);
+            }
+            // etcd already has a value for this epoch number. If another officer rotated the cluster key first, the
+            // next iteration reads that epoch. If the value is not from a member, the next iteration overwrites it.
+            Err(existing) => host.handle_epoch_write_conflict(&key, new.row.record.header.id, existing),
+        }
+    }
+    Err(ReplicationError::Local(
+        Error::FunctionFailed.because("cannot rotate the epoch key: other members keep starting new epochs"),
+    ))
 }

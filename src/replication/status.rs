@@ -134,11 +134,23 @@ pub struct ClusterObserver<'a> {
     config: &'a ClusterConfig,
     runtime: tokio::runtime::Runtime,
     client: Option<EtcdClient>,
+    time_limit: Duration,
 }
 
 impl<'a> ClusterObserver<'a> {
     pub fn new(token: &'a Token, config: &'a ClusterConfig) -> Result<ClusterObserver<'a>> {
-        Ok(ClusterObserver { token, config, runtime: super::build_runtime()?, client: None })
+        Ok(ClusterObserver {
+            token,
+            config,
+            runtime: super::build_runtime()?,
+            client: None,
+            time_limit: Duration::MAX,
+        })
+    }
+
+    /// Reports etcd as unreachable if it has not responded within this time.
+    pub fn with_time_limit(self, time_limit: Duration) -> ClusterObserver<'a> {
+        ClusterObserver { time_limit, ..self }
     }
 
     /// Returns the current overview, or `ActionProhibited` if the token is not a member of a cluster.
@@ -189,14 +201,16 @@ impl<'a> ClusterObserver<'a> {
         prefix: &[u8],
     ) -> std::result::Result<(etcd_messages::RangeResponse, String), EtcdError> {
         let (engine, config) = (&mut self.client, self.config);
-        let result = self.runtime.block_on(async {
+        let fetch = async {
             let connected = match engine.take() {
                 Some(connected) => connected,
                 None => EtcdClient::connect(config).await?,
             };
             let connected = engine.insert(connected);
             Ok((connected.get_prefix(prefix).await?, connected.endpoint.clone()))
-        });
+        };
+        let result = self.runtime.block_on(async { tokio::time::timeout(self.time_limit, fetch).await });
+        let result = result.unwrap_or_else(|_| Err(EtcdError::Unavailable("no response in time".into())));
         if result.is_err() {
             self.client = None;
         }

@@ -78,6 +78,7 @@ impl Token {
             users: users.iter().map(id_of).collect::<Result<_>>()?,
             invited_until: Some(unix_time() + INVITATION_LIFETIME.as_secs()),
             valid_until: valid.map(|valid| unix_time().saturating_add(valid.as_secs())),
+            invited_by: host::load_host_identity(&store)?.map(|host| host.id),
             credential_digest: hash_invitation_code(&store, code)?,
             ticket_secret: Secret::random(32)?.to_vec(),
         };

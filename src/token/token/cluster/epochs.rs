@@ -131,6 +131,12 @@ pub fn current_epoch_author(store: &Store) -> Result<Option<Id>> {
     Ok(store.load(RecordKind::Epoch, id)?.map(|record| record.header.author))
 }
 
+fn load_current_epoch_record(store: &Store) -> Result<Option<EpochRecord>> {
+    let id = epoch_record_id(store.token_id(), store.ring().current_epoch());
+    let Some(record) = store.load(RecordKind::Epoch, id)? else { return Ok(None) };
+    Ok(EpochRecord::decode(&store.decrypt_body(&record, BodyKey::Seal)?))
+}
+
 impl Token {
     /// Removes a member from the cluster, so that its messages are rejected. The secrets that the member already has
     /// remain in use until the cluster key is rotated (a new epoch starts). Removing a member twice succeeds.
@@ -193,21 +199,36 @@ impl Token {
         if !self.load_last_member_removal()?.is_some_and(|(epoch, id, _)| id == member && epoch < present) {
             return Ok(false);
         }
-        let Some(record) = store.load(RecordKind::Epoch, epoch_record_id(store.token_id(), present))? else {
-            return Ok(false);
-        };
-        let epoch_record = EpochRecord::decode(&store.decrypt_body(&record, BodyKey::Seal)?);
-        Ok(epoch_record.is_some_and(|epoch_record| !epoch_record.secrets.contains_key(&member)))
+        Ok(load_current_epoch_record(&store)?.is_some_and(|record| !record.secrets.contains_key(&member)))
+    }
+
+    /// Returns whether this host has removed a member, and a removed member still has the current cluster key.
+    pub fn has_unfinished_removal(&self) -> Result<bool> {
+        let store = self.store()?;
+        let Some((epoch, member, _)) = self.load_last_member_removal()? else { return Ok(false) };
+        if epoch >= store.ring().current_epoch() {
+            return store.has_tombstone(member);
+        }
+        // A host that did not know of the removal may have started the current epoch.
+        for recipient in load_current_epoch_record(&store)?.iter().flat_map(|record| record.secrets.keys()) {
+            if store.has_tombstone(*recipient)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Generates the secret for the next epoch (cluster key generation) and encrypts it for each member. Fails with
     /// `ActionProhibited` if this host is not a member.
+    ///
+    /// Requires an officer. Only an unfinished removal, which an officer has already ordered, needs no login.
     pub fn propose_epoch(&self, access: Access<'_>) -> Result<ProposedEpoch> {
-        may_manage(access, Operation::ManageMembers)?;
-        let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
         let store = self.store()?;
+        if access.login.is_some() || !self.has_unfinished_removal()? {
+            let officer = Self::require_officer(access, Operation::ManageMembers)?;
+            store.write(|change| check_login_valid(change, officer))?;
+        }
         let author = store.member_id()?.ok_or(Error::ActionProhibited)?;
-        store.write(|change| check_login_valid(change, officer))?;
         let (token, number) = (store.token_id(), store.ring().current_epoch() + 1);
         let secret = Secret::random(32)?;
         let mut secrets = BTreeMap::new();

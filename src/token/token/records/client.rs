@@ -28,6 +28,7 @@ const CREDENTIAL_DIGEST_FIELD: u64 = 41;
 const INVITED_UNTIL_FIELD: u64 = 42;
 const VALID_UNTIL_FIELD: u64 = 43;
 const TICKET_SECRET_FIELD: u64 = 44;
+const INVITED_BY_FIELD: u64 = 45;
 
 /// An enrolled or invited client machine. Times are Unix seconds.
 #[derive(Clone)]
@@ -40,6 +41,8 @@ pub struct Client {
     pub invited_until: Option<u64>,
     /// When the client's certificate expires, or `None` if it never does.
     pub valid_until: Option<u64>,
+    /// The host that invited the client, and the only one that can enrol it. `None` if that is unknown.
+    pub invited_by: Option<Id>,
     /// The SHA-256 digest of the client's credential. Before enrolment the credential is the invitation code and host
     /// key; afterwards it is the certificate.
     pub(in crate::token) credential_digest: Vec<u8>,
@@ -72,12 +75,16 @@ impl Client {
         let (users, []) = fields.bytes(USERS_FIELD).as_chunks() else {
             return Err(Error::DeviceError.because("a client's record cannot be decoded"));
         };
+        // Older builds store no such field. In a cluster they never rewrite the record after the enrolment, so its author
+        // is that host. Outside a cluster, the author is the token.
+        let invited_by = fields.bytes(INVITED_BY_FIELD).try_into().map_or(record.header.author, Id);
         Ok(Some(Client {
             id,
             name: String::from_utf8_lossy(fields.bytes(NAME_FIELD)).into_owned(),
             users: users.iter().copied().map(Id).collect(),
             invited_until: fields.number(INVITED_UNTIL_FIELD),
             valid_until: fields.number(VALID_UNTIL_FIELD),
+            invited_by: Some(invited_by).filter(|host| ![Id::NONE, records.token_id()].contains(host)),
             credential_digest: fields.bytes(CREDENTIAL_DIGEST_FIELD).to_vec(),
             ticket_secret: fields.bytes(TICKET_SECRET_FIELD).to_vec(),
         }))
@@ -111,6 +118,7 @@ impl Client {
             (USERS_FIELD, Value::Bytes(self.users.iter().flat_map(|user| user.0).collect())),
             (CREDENTIAL_DIGEST_FIELD, Value::Bytes(self.credential_digest.clone())),
             (TICKET_SECRET_FIELD, Value::Bytes(self.ticket_secret.clone())),
+            (INVITED_BY_FIELD, Value::Bytes(self.invited_by.unwrap_or(Id::NONE).0.to_vec())),
         ]);
         for (field, time) in
             [(INVITED_UNTIL_FIELD, self.invited_until), (VALID_UNTIL_FIELD, self.valid_until)]
