@@ -93,7 +93,7 @@ impl Run for Expiring {
         Err(Failure::new(format!("{count} within {within}."))
             .next(
                 "renew a certificate with `strongroom certificate request KEY`, extend a key with `strongroom key \
-                 set-validity`, and invite a client again with `serve enroll` on a host.",
+                 set-validity`, and extend a client with `serve renew` on a host.",
             )
             .code(EXIT_EXPIRING)
             .with_output(output))
@@ -172,9 +172,13 @@ fn collect_slot_items(
     items: &mut Vec<ExpiringItem>,
 ) -> Result<bool, Failure> {
     match context.remote_slot()? {
-        Some(slot) => items.extend(expiry::read_enrolment_expiry(&slot)?),
+        Some(slot) => items.extend(expiry::read_enrolment_expiry(&slot, now)?),
         #[cfg(unix)]
-        None => items.extend(expiry::list_expiring_clients(context.require_ready_token()?)?),
+        None => {
+            let token = context.require_ready_token()?;
+            items.extend(expiry::list_expiring_clients(token, now)?);
+            items.extend(expiry::list_etcd_certificates(token.config()));
+        }
         #[cfg(windows)]
         None => {}
     }

@@ -64,6 +64,8 @@ enum Subcommand {
     Clients,
     /// Print the command that makes clients trust this host's key. With --renew, generate a new key first.
     HostKey(host_key::HostKey),
+    /// Extend a client's access. Its certificate and its programs' logins stay valid.
+    Renew(clients::Renew),
     /// Revoke a client on all hosts. Its connections are closed.
     Revoke {
         /// The client's name.
@@ -78,6 +80,7 @@ impl Run for Serve {
             Some(Subcommand::Logout(logout)) => return logout.run(context),
             Some(Subcommand::Enroll(enroll)) => return enroll.run(context),
             Some(Subcommand::Clients) => return clients::list_clients(context),
+            Some(Subcommand::Renew(renew)) => return renew.run(context),
             Some(Subcommand::Revoke { name }) => return clients::revoke_client(context, name),
             Some(Subcommand::HostKey(key)) => return key.run(context),
             None => {}

@@ -87,6 +87,15 @@ pub struct SlotSettings {
     pub token_ivs: bool,
 }
 
+/// The dates of an enrolled client. Times are Unix seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Enrolment {
+    /// When the client's access ends, or `None` if it never does.
+    pub valid_until: Option<u64>,
+    /// How many seconds of access each automatic renewal grants. `None` if the client does not renew itself.
+    pub renewal_period: Option<u64>,
+}
+
 /// What one server host reports about itself and about the other hosts that serve the same token.
 pub struct HostsInfo {
     /// This host's name in its cluster. Empty if it is not in a cluster.

@@ -4,7 +4,7 @@ use crate::mechanism::params::Iv;
 use crate::mechanism::{Mechanism, Params, all};
 use crate::object::Value;
 use crate::rotation::{KeyVersionNames, NewVersionState, RotationMode, RotationOutcome, RotationReport};
-use crate::token::{HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User};
+use crate::token::{Enrolment, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User};
 use crate::{Id, Purpose};
 use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Reader, Writer};
 
@@ -26,6 +26,7 @@ macro_rules! records {
 records! {
     User { name as "name", role as "role" }
     HostsInfo { name as "name", is_partitioned as "is_cut_off", keys as "keys" }
+    Enrolment { valid_until as "valid_until", renewal_period as "renewal_period" }
     SlotSettings { max_failures as "max_failures", token_ivs as "token_ivs" }
     TokenDetails { label as "label", serial as "serial", flags as "flags", min_pin_length as "min_pin_length", max_pin_length as "max_pin_length" }
     RotatedKey { key as "key", public as "public", version as "version" }

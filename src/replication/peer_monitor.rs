@@ -1,17 +1,21 @@
 //! Monitors the other members: when each last published a new status, and whether it has all records.
 //!
 //! Whether a member is silent is decided by this host's clock and by the etcd revision of the member's status. The
-//! timestamp in that status is ignored, because the member's clock may be wrong.
+//! timestamp in that status only tells what the member's clock shows, which may be wrong.
 
 use super::host_status::HostStatus;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use strongroom_model::Id;
+use strongroom_token::cluster::clock::boot_time_by_clock;
 use strongroom_token::store::sync_lock::{MemberSyncState, MemberSyncStatus};
 
 /// A member counts as unresponsive if it publishes no status for this long. It normally publishes at least every
 /// `STATUS_INTERVAL` (`run.rs`).
 pub(crate) const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// A new status tells the time only if this host had looked at most this long before. Otherwise it may be old.
+const MAX_OBSERVATION_GAP: Duration = Duration::from_secs(10);
 
 /// Another member, with its last published status, if any, and the etcd revision of that status.
 pub(crate) struct PeerStatus<'a> {
@@ -42,6 +46,8 @@ pub(crate) fn classify_member(
 struct PeerState {
     revision: i64,
     last_update: Instant,
+    /// When this host last looked at the member's status.
+    last_observed: Option<Instant>,
     since: Instant,
     checkpoint: LagCheckpoint,
     /// The state that was last logged.
@@ -120,6 +126,7 @@ impl PeerMonitor {
         let state = self.0.entry(peer.id).or_insert_with(|| PeerState {
             revision: 0,
             last_update: now,
+            last_observed: None,
             since: now,
             checkpoint: LagCheckpoint::default(),
             logged: MemberSyncState::Unheard,
@@ -130,12 +137,22 @@ impl PeerMonitor {
                 in_step: 0,
                 standing: MemberSyncState::Unheard,
                 since: time,
+                boot_time: None,
             },
         });
         let status = peer.status.as_ref();
-        if let Some((revision, _)) = status
+        let previous = state.last_observed.replace(now);
+        if let Some((revision, published)) = status
             && *revision != state.revision
         {
+            // The first status that this host can read may be old too.
+            if state.revision != 0
+                && previous.is_some_and(|at| now.duration_since(at) <= MAX_OBSERVATION_GAP)
+                && let Ok(clock) = humantime::parse_rfc3339(&published.time)
+            {
+                let clock = clock.duration_since(UNIX_EPOCH).unwrap_or_default();
+                state.public.boot_time = Some(boot_time_by_clock(clock.as_secs()));
+            }
             state.revision = *revision;
             state.last_update = now;
             state.public.heard = time;

@@ -67,7 +67,8 @@ impl HostKey {
 }
 
 pub(crate) fn issue_client_certificate(token: &Token, client: &Client, key: &PublicKey) -> Result<Vec<u8>> {
-    HostKey::load(token)?.issue_certificate(&client.name, key, client.valid_until)
+    // The certificate is never replaced, so it has no end date if the date in the record keeps moving.
+    HostKey::load(token)?.issue_certificate(&client.name, key, client.valid_until.filter(|_| !client.renews))
 }
 
 impl std::fmt::Debug for HostKey {

@@ -21,6 +21,7 @@ pub mod pending_connections;
 mod prefetch;
 mod quota;
 mod reasons;
+mod renewal;
 mod requests;
 mod server;
 pub mod socket;

@@ -12,6 +12,9 @@ use std::sync::atomic::AtomicU64;
 /// The label value for accounts and programs that are aggregated rather than counted individually.
 const AGGREGATED_LABEL_VALUE: &str = "other";
 
+/// The maximum number of clients of one token whose expiry is exported. Those that expire first are chosen.
+const MAX_EXPIRY_SERIES: usize = 100;
+
 type Labels = [(&'static str, String); 2];
 
 pub struct ServiceMetrics {
@@ -36,6 +39,25 @@ impl ServiceMetrics {
             ("account", account),
             ("program", group.program.clone().unwrap_or_else(|| AGGREGATED_LABEL_VALUE.into())),
         ]
+    }
+
+    fn register_client_expiry(&self, service: &mut Registry) {
+        let family = Family::<Labels, Gauge>::default();
+        for token in self.server.tokens().iter().filter(|token| token.file_exists()) {
+            let enrolled = token.clients().unwrap_or_default().into_iter();
+            let enrolled = enrolled.filter(|client| client.invited_until.is_none());
+            let mut dates: Vec<_> =
+                enrolled.filter_map(|client| Some((client.valid_until?, client.name))).collect();
+            dates.sort();
+            // Go backwards, so that the earlier date counts if two clients have the same name.
+            for (until, name) in dates.into_iter().take(MAX_EXPIRY_SERIES).rev() {
+                family
+                    .get_or_create(&[("slot", token.config().id.to_string()), ("client", name)])
+                    .set(until as i64);
+            }
+        }
+        let help = "Time at which an enrolled client's access ends";
+        service.register_with_unit("client_expiry_timestamp", help, Unit::Seconds, family);
     }
 }
 
@@ -71,6 +93,7 @@ impl metrics::MetricsSource for ServiceMetrics {
             busy.get_or_create(labels).inc_by(counters.cpu_time.as_secs_f64());
         }
         service.register_with_unit("processor", "CPU time spent on calls", Unit::Seconds, busy);
+        self.register_client_expiry(service);
         Ok(())
     }
 }

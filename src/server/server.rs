@@ -6,11 +6,12 @@ use super::clients::{AdmittedClient, ClientRegistry};
 use super::counters::{UsageGroup, UsageTotals};
 use super::native::Applications;
 use super::quota::{self, CallPermit};
+use super::renewal::{self, CurrentClients};
 use super::{admin, p11_kit, peer};
 use cryptoki_sys::{CK_RV, CKR_OK};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, recv};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown};
 use std::os::unix::net::UnixStream;
@@ -135,9 +136,12 @@ impl Server {
         from: IpAddr,
     ) -> io::Result<()> {
         let token = self.tokens().iter().find(|token| token.config().id == enrolled.slot);
-        let users = token.ok_or(io::ErrorKind::NotFound)?.allowed_user_names(&enrolled.client);
+        let (token, client) = (token.ok_or(io::ErrorKind::NotFound)?, enrolled.client.clone());
+        let users = token.allowed_user_names(&client);
         let users = users.map_err(|error| io::Error::other(error.name()))?;
         let caller = Caller::remote(enrolled, users, from);
+        // A short connection may end before `watch_revocations` sees it.
+        renewal::renew_if_due(token, &client, &caller.process);
         let Some(admitted) = self.clients.admit(caller, stream.socket()) else { return Ok(()) };
         let mut first = [0];
         stream.read_exact(&mut first)?;
@@ -199,7 +203,7 @@ impl Server {
     }
 
     /// Polls the tokens forever for changes made on any host. Disconnects clients that were revoked, and ends the
-    /// logins of users who were locked or logged out.
+    /// logins of users who were locked or logged out. Also renews connected clients.
     fn watch_revocations(&self) -> ! {
         loop {
             // Ignore errors: a token that cannot be read now is checked again at the next poll.
@@ -216,8 +220,7 @@ impl Server {
             return Ok(());
         }
         // A host removed from its cluster no longer receives revocations, so it must drop all clients.
-        let known = if token.was_removed_from_cluster()? { Vec::new() } else { token.client_ids()? };
-        let known: BTreeSet<_> = known.into_iter().collect();
+        let (is_removed, mut current) = (token.was_removed_from_cluster()?, CurrentClients::new(token));
         let mut names = BTreeMap::new();
         for (caller, socket) in connected {
             let Some(EnrolledClient { client, .. }) = &caller.enrolled else { continue };
@@ -226,7 +229,7 @@ impl Server {
                 // runs.
                 names.insert(client.users.clone(), token.allowed_user_names(client).ok());
             }
-            let reason = if !known.contains(&client.id) || client.has_expired() {
+            let reason = if is_removed || !current.is_enrolled(&caller, client) {
                 "the client is no longer enrolled with this host"
             } else if names[&client.users].as_ref().is_some_and(|now| *now != caller.users) {
                 // This connection checks logins against the old user names, which a different user could now take.
@@ -240,7 +243,9 @@ impl Server {
             }
         }
         // Ends the logins of users who were locked or logged out, also in programs that are idle.
-        token.check_ready()
+        token.check_ready()?;
+        current.renew();
+        Ok(())
     }
 
     /// Runs forever, ending logins that exceed the configured maximum age.

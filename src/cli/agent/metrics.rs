@@ -1,5 +1,6 @@
 //! Prometheus metrics of `strongroom agent`, the daemon that replicates the token through etcd.
 
+use crate::certificate::expiry;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
@@ -39,6 +40,7 @@ impl metrics::MetricsSource for AgentMetricsSource {
         let cluster = registry.sub_registry_with_prefix("cluster");
         self.register_gauges(cluster, &replication, &local);
         register_counters(cluster, &replication);
+        self.register_certificate_expiry(cluster);
         self.register_peers(cluster).map_err(|error| error.cause().to_owned())
     }
 }
@@ -82,6 +84,15 @@ impl AgentMetricsSource {
             let help = "Time of the last response from etcd";
             cluster.register_with_unit("last_contact_timestamp", help, Unit::Seconds, contact);
         }
+    }
+
+    fn register_certificate_expiry(&self, cluster: &mut Registry) {
+        let family = Family::<[(&'static str, &'static str); 1], Gauge>::default();
+        for (option, _, lifetime) in expiry::read_etcd_certificates(self.token.config()) {
+            family.get_or_create(&[("file", option)]).set(lifetime.end as i64);
+        }
+        let help = "Time at which the first certificate in this file for etcd expires";
+        cluster.register_with_unit("certificate_expiry_timestamp", help, Unit::Seconds, family);
     }
 
     /// Registers gauges for each of the other cluster members, using the status that the replication loop last

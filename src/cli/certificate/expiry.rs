@@ -11,14 +11,18 @@ use serde::Serialize;
 use std::collections::HashMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_base::error::Error;
-use strongroom_client::admin::Session;
+use strongroom_client::admin::{ConnectError, Session};
+use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_keyfile::certificate::Certificate;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::x509::can_replace_certificate;
 use strongroom_model::config::RemoteSlot;
+#[cfg(unix)]
+use strongroom_model::config::SlotConfig;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
 use strongroom_model::object::certificate::parse_validity_period;
+use strongroom_model::token::Enrolment;
 
 const SECONDS_PER_MINUTE: u64 = 60;
 const SECONDS_PER_HOUR: u64 = 60 * SECONDS_PER_MINUTE;
@@ -33,8 +37,8 @@ const MAX_NAMES_IN_WARNING: usize = 10;
 pub(crate) const RENEW_CERTIFICATE_ADVICE: &str = "Renew the certificates that are in use (`strongroom certificate request KEY`), and delete expired ones \
  (`strongroom certificate delete`), because programs may select an expired certificate instead of its \
  replacement.";
-pub(crate) const RENEW_CLIENT_ADVICE: &str = "On a host, invite the client again under a new name (`strongroom serve enroll`), and run the printed command on \
- the client. Then revoke the old name (`strongroom serve revoke`).";
+pub(crate) const RENEW_CLIENT_ADVICE: &str = "On a host, extend the client's access with `serve renew NAME --for TIME`. With --renew, it then renews itself \
+ while it is in use.";
 
 /// A validity period in Unix seconds. `start` is 0 if it is unknown.
 #[derive(Clone, Copy)]
@@ -106,6 +110,9 @@ pub(crate) enum ExpiringKind {
     Invitation,
     /// This machine's own client certificate, which it uses to connect to a remote token.
     Enrolment,
+    /// A file with this host's certificate for etcd, or with etcd's CA.
+    #[cfg_attr(windows, expect(dead_code))]
+    Etcd,
 }
 
 /// A certificate, key, client enrolment or client invitation that has an expiry date.
@@ -177,34 +184,81 @@ pub(crate) fn list_certificates(
     ))
 }
 
-/// Returns an expiry item for each pending client invitation, and for each remote client whose enrolment has an end
-/// date.
+/// Returns when a client's access ends. Returns `None` if it never does, or if the client is renewing itself: in use, it
+/// always has more than a third of its period left.
+fn find_end_of_access(enrolment: Enrolment, now: SystemTime) -> Option<u64> {
+    let left = enrolment.valid_until?.saturating_sub(unix_seconds(now));
+    enrolment.valid_until.filter(|_| enrolment.renewal_period.is_none_or(|period| left <= period / 3))
+}
+
+fn build_item(kind: ExpiringKind, name: String, lifetime: Lifetime) -> ExpiringItem {
+    ExpiringItem { kind, name, id: String::new(), lifetime, is_replaced: false }
+}
+
+/// Returns an expiry item for each pending client invitation, and for each remote client whose access is going to end.
 #[cfg(unix)]
-pub(crate) fn list_expiring_clients(token: &strongroom_token::Token) -> Result<Vec<ExpiringItem>, Error> {
+pub(crate) fn list_expiring_clients(
+    token: &strongroom_token::Token,
+    now: SystemTime,
+) -> Result<Vec<ExpiringItem>, Error> {
     let items = token.clients()?.into_iter().filter_map(|client| {
-        let kind =
-            if client.invited_until.is_some() { ExpiringKind::Invitation } else { ExpiringKind::Client };
-        let lifetime = Lifetime { start: 0, end: client.invited_until.or(client.valid_until)? };
-        Some(ExpiringItem { kind, name: client.name, id: String::new(), lifetime, is_replaced: false })
+        let (kind, end) = match client.invited_until {
+            Some(end) => (ExpiringKind::Invitation, end),
+            None => (ExpiringKind::Client, find_end_of_access(client.enrolment(), now)?),
+        };
+        Some(build_item(kind, client.name, Lifetime { start: 0, end }))
     });
     Ok(items.collect())
 }
 
-/// Returns the expiry of this machine's TLS client certificate for a remote slot. Returns `None` if the slot has no
-/// identity file, or if the certificate in that file never expires.
-pub(crate) fn read_enrolment_expiry(slot: &RemoteSlot) -> Result<Option<ExpiringItem>, Failure> {
+/// Reads the certificate files with which a slot connects to etcd. Returns each file's option name, its path, and the
+/// lifetime of the certificate in it that expires first. Unreadable files are left out.
+#[cfg(unix)]
+pub(crate) fn read_etcd_certificates(slot: &SlotConfig) -> Vec<(&'static str, &std::path::Path, Lifetime)> {
+    let files = slot.cluster.iter().flat_map(|etcd| [("certificate", &etcd.certificate), ("ca", &etcd.ca)]);
+    let dated = files.filter_map(|(option, path)| {
+        let blocks = pem::blocks(&std::fs::read(path).ok()?)?;
+        let lifetimes = blocks.iter().filter_map(|block| Lifetime::from_certificate(block.contents()));
+        Some((option, path.as_path(), lifetimes.min_by_key(|lifetime| lifetime.end)?))
+    });
+    dated.collect()
+}
+
+#[cfg(unix)]
+pub(crate) fn list_etcd_certificates(slot: &SlotConfig) -> Vec<ExpiringItem> {
+    let files = read_etcd_certificates(slot).into_iter();
+    files
+        .map(|(_, path, lifetime)| build_item(ExpiringKind::Etcd, path.display().to_string(), lifetime))
+        .collect()
+}
+
+/// Returns when this machine's access to a remote slot ends. Returns `None` if the slot has no identity file, or if no
+/// end is known.
+///
+/// A renewal changes only the hosts' record, so a host is asked. The date in the file counts only if none can tell.
+pub(crate) fn read_enrolment_expiry(
+    slot: &RemoteSlot,
+    now: SystemTime,
+) -> Result<Option<ExpiringItem>, Failure> {
     let Some(path) = &slot.identity else { return Ok(None) };
     let der = pem::read_der(path, "CERTIFICATE")?;
     let certificate = Certificate::parse(&der)
         .ok_or_else(|| file::build_malformed_error(path, file::DocumentKind::Certificate))?;
-    let end = certificate.not_after.try_into().unwrap_or_default();
-    Ok((end != x509_cert::time::Time::INFINITY.to_unix_duration().as_secs()).then(|| ExpiringItem {
-        kind: ExpiringKind::Enrolment,
-        name: certificate.common_names().next().flatten().unwrap_or_default().to_owned(),
-        id: String::new(),
-        lifetime: Lifetime { start: 0, end },
-        is_replaced: false,
-    }))
+    let in_file: u64 = certificate.not_after.try_into().unwrap_or_default();
+    let in_file =
+        (in_file != x509_cert::time::Time::INFINITY.to_unix_duration().as_secs()).then_some(in_file);
+    let end = match Session::connect(slot).map(|session| session.enrolment(der.clone())) {
+        Ok(Ok(Some(enrolment))) => find_end_of_access(enrolment, now),
+        Err(ConnectError::NoService(error))
+            if TlsAuthError::from_io_error(&error) == Some(TlsAuthError::Expired) =>
+        {
+            in_file
+        }
+        // Nothing confirms a date that has passed: the client may have been renewed.
+        _ => in_file.filter(|end| *end > unix_seconds(now)),
+    };
+    let name = certificate.common_names().next().flatten().unwrap_or_default().to_owned();
+    Ok(end.map(|end| build_item(ExpiringKind::Enrolment, name, Lifetime { start: 0, end })))
 }
 
 /// Formats the warning of `strongroom doctor` that lists expired and soon-to-expire items. Returns `None` if there are

@@ -43,10 +43,10 @@ fn check_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding
     Some(Finding::warning(check, found, expiry::RENEW_CERTIFICATE_ADVICE))
 }
 
-/// Warns about enrolled clients whose TLS certificates have expired or will expire soon. Pending invitations to enrol
+/// Warns about enrolled clients whose access has ended or will end soon. Pending invitations to enrol
 /// are skipped, because they are valid for only an hour.
 pub(crate) fn check_client_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
-    let mut clients = expiry::list_expiring_clients(token).ok()?;
+    let mut clients = expiry::list_expiring_clients(token, now).ok()?;
     clients.retain(|client| client.kind == expiry::ExpiringKind::Client);
     Some(Finding::warning(check, expiry::format_expiry_warning(&clients, now)?, expiry::RENEW_CLIENT_ADVICE))
 }

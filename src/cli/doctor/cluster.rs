@@ -2,15 +2,35 @@
 //! opens no connection itself; `strongroom cluster status` does.
 
 use super::Finding;
+use crate::certificate::expiry;
 use crate::members::versions::OUTDATED_MEMBER_ADVICE;
+use std::time::SystemTime;
 use strongroom_replication::versions;
 use strongroom_token::Token;
 use strongroom_token::store::sync_lock;
 
-/// Checks this host's connection to its cluster, and reports members that run outdated versions.
+/// Checks this host's connection to its cluster, its certificates for etcd and its clock, and reports members that run
+/// outdated versions.
 pub(crate) fn check_replication(check: String, token: &Token) -> Vec<Finding> {
     let outdated = check_outdated_members(format!("{check} versions"), token);
-    check_cluster_connection(check, token).into_iter().chain(outdated).collect()
+    let certificates = check_etcd_certificates(format!("{check} certificates"), token);
+    let clock = check_clock(format!("{check} clock"), token);
+    [check_cluster_connection(check, token), outdated, certificates, clock].into_iter().flatten().collect()
+}
+
+fn check_etcd_certificates(check: String, token: &Token) -> Option<Finding> {
+    let found =
+        expiry::format_expiry_warning(&expiry::list_etcd_certificates(token.config()), SystemTime::now())?;
+    let next = "Replace these files with renewed certificates for etcd. The agent needs no restart.";
+    Some(Finding::warning(check, found, next))
+}
+
+fn check_clock(check: String, token: &Token) -> Option<Finding> {
+    let time = token.cluster_time();
+    let difference = time.own.abs_diff(time.earliest).max(time.own.abs_diff(time.latest));
+    let found = format!("this host's clock differs from those of other members by {difference} s");
+    (difference > 0)
+        .then(|| Finding::warning(check, found, "Synchronise the clocks of all hosts, for example by NTP."))
 }
 
 fn check_outdated_members(check: String, token: &Token) -> Option<Finding> {

@@ -14,11 +14,10 @@ pub(crate) fn check_service(slot: &RemoteSlot) -> Vec<Finding> {
     if slot.uses_tls() { check_hosts(slot) } else { check_socket(slot) }
 }
 
-/// Warns if this client's TLS certificate is about to expire. An expired certificate is reported as an error by the
-/// connection check instead.
+/// Warns if this client's access is about to end. Once it has, the connection check reports an error too.
 fn check_enrolment_expiry(slot: &RemoteSlot) -> Option<Finding> {
-    let found =
-        expiry::format_expiry_warning(&[expiry::read_enrolment_expiry(slot).ok()??], SystemTime::now())?;
+    let now = SystemTime::now();
+    let found = expiry::format_expiry_warning(&[expiry::read_enrolment_expiry(slot, now).ok()??], now)?;
     Some(Finding::warning(format!("slot {}: enrolment", slot.id), found, expiry::RENEW_CLIENT_ADVICE))
 }
 

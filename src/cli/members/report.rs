@@ -442,7 +442,8 @@ mod tests {
     #[test]
     fn state_change_resets_duration() {
         let (id, standing) = (String::new(), MemberSyncState::InStep);
-        let seen = MemberSyncStatus { id, heard: 1_000, in_step: 1_000, standing, since: 10 };
+        let seen =
+            MemberSyncStatus { id, heard: 1_000, in_step: 1_000, standing, since: 10, boot_time: None };
         let row = |standing| MemberOverview {
             member: Member { id: Id::NONE, name: "b".into(), signing_key: [0; 32], encryption_key: [0; 32] },
             this_host: false,

@@ -1,4 +1,4 @@
-//! `strongroom serve enroll`, `clients` and `revoke`: the machines that may use the token over the network.
+//! `strongroom serve enroll`, `clients`, `renew` and `revoke`: the machines that may use the token over the network.
 
 use crate::confirmation::Confirmation;
 use crate::context::Context;
@@ -14,7 +14,7 @@ use strongroom_client::transport::enrolment::Invitation;
 use strongroom_client::transport::enrolment::checksum;
 use strongroom_crypto::random;
 use strongroom_model::config::Address;
-use strongroom_token::{Client, Token};
+use strongroom_token::{Client, ClientLifetime, Token};
 
 #[derive(clap::Args)]
 pub(crate) struct Enroll {
@@ -27,9 +27,27 @@ pub(crate) struct Enroll {
     /// cluster's members, with the port of `listen`].
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse_host_address)]
     hosts: Vec<Address>,
-    /// How long its certificate is valid, such as 90d [default: until it is revoked].
+    /// How long the client has access, such as 90d [default: until it is revoked].
     #[arg(long = "for", value_name = "TIME", value_parser = parse_validity_period)]
     valid: Option<Duration>,
+    /// Let the client renew itself while it is in use, so that it expires only if it stays away.
+    #[arg(long, requires = "valid")]
+    renew: bool,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct Renew {
+    /// The client's name.
+    name: String,
+    /// How long the client has access from now on, such as 90d [default: the same period as before].
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_validity_period)]
+    valid: Option<Duration>,
+    /// From now on, let the client renew itself while it is in use.
+    #[arg(long)]
+    renew: bool,
+    /// Stop the client from renewing itself.
+    #[arg(long, conflicts_with = "renew")]
+    no_renew: bool,
 }
 
 fn parse_validity_period(text: &str) -> Result<Duration, String> {
@@ -51,10 +69,12 @@ impl Enroll {
         let mut invitation = Invitation { hosts, slot: token.config().id, code: Default::default(), host };
         random::fill(&mut invitation.code)?;
         checksum::embed_checksums(&mut invitation);
-        token.invite_client(officer.access(), name, &self.users, self.valid, &invitation.code).map_err(
+        let lifetime = self.valid.map(|period| ClientLifetime { period, renews: self.renew });
+        token.invite_client(officer.access(), name, &self.users, lifetime, &invitation.code).map_err(
             |error| match error {
                 Error::ActionProhibited => Failure::new(format!("A client named {name} already exists."))
-                    .next(format!("choose another name, or `strongroom serve revoke {name}` first.")),
+                    .next(format!("to extend its access, run `strongroom serve renew {name} --for TIME`; with --renew, it then renews \
+                         itself. For another machine, choose another name, or run `strongroom serve revoke {name}` first.")),
                 Error::ArgumentsBad => {
                     Failure::usage(format!("The invitation for {name} could not be created."))
                         .next("correct the name or --users.")
@@ -70,11 +90,56 @@ impl Enroll {
         }
         let line = invitation.to_string();
         let quoted = if line.contains('[') { format!("'{line}'") } else { line.clone() };
+        let end =
+            self.valid.map_or_else(String::new, |period| describe_lifetime(name, period, self.renew) + "\n");
         let sentence = format!(
-            "Run this on {name} within an hour, while this host's service is running. It works once, for anyone \
+            "{end}Run this on {name} within an hour, while this host's service is running. It works once, for anyone \
              who has it:\nstrongroom enroll {quoted}"
         );
         Ok(Output::message(sentence, json!({ "client": name, "line": line })))
+    }
+}
+
+impl Renew {
+    pub(crate) fn run(&self, context: &mut Context) -> CommandResult {
+        let (token, name) = (context.require_ready_token()?, &self.name);
+        let officer = context.log_in_officer(false)?;
+        let renews = (self.renew || self.no_renew).then_some(self.renew);
+        let client =
+            token.renew_client(officer.access(), name, self.valid, renews).map_err(|error| match error {
+                Error::ArgumentsBad => Failure::new(format!("There is no enrolled client {name}."))
+                    .next("run `strongroom serve clients` to list the clients."),
+                Error::ActionProhibited => {
+                    Failure::new(format!("Several clients are called {name}.")).next(format!(
+                        "run `strongroom serve revoke {name}`, and enrol each of them under its own name."
+                    ))
+                }
+                Error::TemplateIncomplete => Failure::usage(format!("No period is stored for {name}."))
+                    .next("specify how long it has access with --for."),
+                other => other.into(),
+            })?;
+        let until = format_timestamp(client.valid_until.unwrap_or_default());
+        let lifetime =
+            describe_lifetime(name, Duration::from_secs(client.period.unwrap_or_default()), client.renews);
+        let data = json!({ "client": name, "until": until, "renews": client.renews });
+        Ok(Output::message(format!("Renewed client {name} until {until}.\n{lifetime}"), data))
+    }
+}
+
+/// Says when the access of a client that has just been invited or renewed ends, and how to extend it.
+fn describe_lifetime(name: &str, period: Duration, renews: bool) -> String {
+    const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
+    // `humantime` would write 90 days as months, days and hours.
+    let period = match (period.as_secs() / SECONDS_PER_DAY, period.as_secs() % SECONDS_PER_DAY) {
+        (days @ 1.., 0) => format!("{days}d"),
+        _ => humantime::format_duration(period).to_string(),
+    };
+    match renews {
+        true => format!("{name} renews itself while it is in use, each time for {period}."),
+        false => format!(
+            "The access of {name} ends in {period}. `strongroom serve renew {name}` extends it; with --renew, the \
+             client renews itself while it is in use."
+        ),
     }
 }
 
@@ -109,12 +174,17 @@ struct ClientRow {
     state: &'static str,
     /// The users that the client may log in as. Empty means any user.
     users: String,
-    /// When the client's invitation or TLS certificate expires. Empty if it never does.
+    /// When the client's invitation or access ends. Empty if it never does.
     until: String,
+    /// Whether the client renews itself. `None` if no client does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    renews: Option<bool>,
 }
 
 pub(crate) fn list_clients(context: &mut Context) -> CommandResult {
     let token = context.require_ready_token()?;
+    let clients = token.clients()?;
+    let any_renews = clients.iter().any(|client| client.renews);
     let row = |client: Client| {
         let state = match (client.invited_until, client.has_expired()) {
             (_, true) => "expired",
@@ -128,9 +198,10 @@ pub(crate) fn list_clients(context: &mut Context) -> CommandResult {
             state,
             users,
             until: until.map(format_timestamp).unwrap_or_default(),
+            renews: any_renews.then_some(client.renews),
         })
     };
-    let mut rows = token.clients()?.into_iter().map(row).collect::<Result<Vec<_>, Error>>()?;
+    let mut rows = clients.into_iter().map(row).collect::<Result<Vec<_>, Error>>()?;
     rows.sort_by(|one, other| one.name.cmp(&other.name));
     let for_people = |row: &ClientRow| match row.users.is_empty() {
         true => ClientRow { users: "anybody".into(), ..row.clone() },
@@ -146,7 +217,8 @@ pub(crate) fn revoke_client(context: &mut Context, name: &str) -> CommandResult 
     let revoked = token.revoke_client(officer.access(), name);
     let confirmation =
         Confirmation::wait(&revoked, || token.unconfirmed_members()).map_err(|error| match error {
-            Error::ArgumentsBad => build_no_such_client_error(name),
+            Error::ArgumentsBad => Failure::new(format!("There is no client {name}."))
+                .next("run `strongroom serve clients` to list the clients."),
             other => other.into(),
         })?;
     let remark = match confirmation.is_standalone() {
@@ -155,9 +227,4 @@ pub(crate) fn revoke_client(context: &mut Context, name: &str) -> CommandResult 
     };
     let output = confirmation.message(format!("Revoked client {name}.{remark}"), json!({ "client": name }));
     confirmation.finish(output)
-}
-
-fn build_no_such_client_error(name: &str) -> Failure {
-    Failure::new(format!("There is no client {name}."))
-        .next("run `strongroom serve clients` to list the clients.")
 }

@@ -13,7 +13,8 @@ use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::{AttributeType, Template};
 use strongroom_model::rotation::{RotationMode, RotationOutcome};
 use strongroom_model::token::{
-    AttributeResults, Handle, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User,
+    AttributeResults, Enrolment, Handle, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails,
+    User,
 };
 use strongroom_model::{Id, Purpose};
 
@@ -104,6 +105,10 @@ fn no_confirmations(_: &dyn Calls) -> Result<Option<Vec<String>>> {
     Ok(None)
 }
 
+fn unknown_enrolment(_: &dyn Calls, _certificate: Vec<u8>) -> Result<Option<Enrolment>> {
+    Ok(None)
+}
+
 calls! {
     /// The token information that C_GetTokenInfo reports. Also works on an uninitialised token.
     fn info as "info"() -> TokenDetails;
@@ -117,6 +122,9 @@ calls! {
     /// Waits briefly until the other cluster members have applied the host's changes so far, and returns the names of
     /// those that have not confirmed them. Returns `None` for a standalone token. Requires a login.
     fn unconfirmed_members as "unconfirmed_members"() -> Option<Vec<String>>, else no_confirmations;
+
+    /// Returns the dates of the calling client, which has this certificate. `None` if the service is too old to tell.
+    fn enrolment as "enrolment"(certificate as "certificate": Vec<u8>) -> Option<Enrolment>, else unknown_enrolment;
 
     /// Looks up a user by name. Also returns `None` if this client is not allowed to log in as that user.
     fn user as "user"(name as "name": String) -> Option<User>;

@@ -11,7 +11,8 @@ use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::{AttributeType, Template};
 use strongroom_model::rotation::{RotationMode, RotationOutcome};
 use strongroom_model::token::{
-    AttributeResults, Handle, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User,
+    AttributeResults, Enrolment, Handle, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails,
+    User,
 };
 use strongroom_model::{Id, Purpose};
 
@@ -37,6 +38,10 @@ impl Calls for LocalSession {
     fn unconfirmed_members(&self) -> Result<Option<Vec<String>>> {
         self.current_login()?.ok_or(Error::UserNotLoggedIn)?;
         self.token()?.unconfirmed_members()
+    }
+
+    fn enrolment(&self, certificate: Vec<u8>) -> Result<Option<Enrolment>> {
+        self.token()?.enrolment_of_caller(&certificate).map(Some)
     }
 
     fn user(&self, name: String) -> Result<Option<User>> {

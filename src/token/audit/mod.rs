@@ -168,6 +168,8 @@ events! {
     ClientInvited = "client-invited",
     /// An invited machine enrolled as a client. The entry has the SHA-256 of its certificate.
     ClientEnrolled = "client-enrolled",
+    /// A client's access was extended to `until`: by an officer, or automatically while the client was connected.
+    ClientRenewed = "client-renewed",
     /// An officer revoked a client or its invitation.
     ClientRevoked = "client-revoked",
     /// A local change lost a conflict with another member's concurrent change, and was discarded.

@@ -57,6 +57,9 @@ pub struct MemberSyncStatus {
     pub standing: MemberSyncState,
     /// When the cluster member entered its current replication state, in Unix seconds.
     pub since: u64,
+    /// When this host booted, by the member's clock. Adding this host's uptime gives the member's current time.
+    #[serde(default)]
+    pub boot_time: Option<u64>,
 }
 
 /// The replication state of another member, as seen from this host.

@@ -27,13 +27,21 @@ pub(crate) fn unix_time() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
+/// How long a client has access.
+#[derive(Clone, Copy, Debug)]
+pub struct ClientLifetime {
+    pub period: Duration,
+    /// Whether hosts renew the client while it is connected.
+    pub renews: bool,
+}
+
 impl Client {
-    /// Returns whether the client's invitation or certificate has expired.
+    /// Returns whether the client's invitation or access has expired.
     pub fn has_expired(&self) -> bool {
         [self.invited_until, self.valid_until].into_iter().flatten().any(|until| until <= unix_time())
     }
 
-    fn build_audit_entry(&self, event: Event) -> PendingAuditEntry {
+    pub(super) fn build_audit_entry(&self, event: Event) -> PendingAuditEntry {
         PendingAuditEntry::of(event).object(self.id).detail("client", &self.name)
     }
 }
@@ -45,8 +53,8 @@ fn hash_invitation_code(store: &Store, code: &EnrolmentCode) -> Result<Vec<u8>> 
 }
 
 impl Token {
-    /// Invites a client, which may then log in as `users`, or as any user if the list is empty. Its certificate expires
-    /// after `valid`. Replaces an earlier invitation for the same name. `code` must be fresh and unguessable.
+    /// Invites a client, which may then log in as `users`, or as any user if the list is empty. Its access ends
+    /// after `lifetime`. Replaces an earlier invitation for the same name. `code` must be fresh and unguessable.
     ///
     /// Requires an officer. Fails with `ArgumentsBad` for an invalid name or an unknown user, and with
     /// `ActionProhibited` if a client with this name is enrolled.
@@ -55,7 +63,7 @@ impl Token {
         access: Access<'_>,
         name: &str,
         users: &[String],
-        valid: Option<Duration>,
+        lifetime: Option<ClientLifetime>,
         code: &EnrolmentCode,
     ) -> Result<()> {
         may_manage(access, Operation::ManageMembers)?;
@@ -72,12 +80,16 @@ impl Token {
             Some(user) => Ok(user.header.id),
             None => Err(Error::ArgumentsBad.because(format_args!("there is no user {name}"))),
         };
+        let (time, period) = (self.cluster_time(), lifetime.map(|lifetime| lifetime.period.as_secs()));
         let client = Client {
             id: Id::random()?,
             name: name.to_owned(),
             users: users.iter().map(id_of).collect::<Result<_>>()?,
             invited_until: Some(unix_time() + INVITATION_LIFETIME.as_secs()),
-            valid_until: valid.map(|valid| unix_time().saturating_add(valid.as_secs())),
+            valid_until: period.map(|period| time.agreed().saturating_add(period)),
+            period,
+            renews: lifetime.is_some_and(|lifetime| lifetime.renews),
+            officer_changes: 0,
             invited_by: host::load_host_identity(&store)?.map(|host| host.id),
             credential_digest: hash_invitation_code(&store, code)?,
             ticket_secret: Secret::random(32)?.to_vec(),
@@ -85,7 +97,10 @@ impl Token {
         self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             for earlier in find_clients_by_name(change, name)? {
-                if earlier.invited_until.is_none() && !earlier.has_expired() {
+                // One clock that is ahead must not delete a client that the other hosts still serve.
+                let has_expired =
+                    earlier.valid_until.is_some_and(|until| until <= time.own.min(time.earliest));
+                if earlier.invited_until.is_none() && !has_expired {
                     return Err(Error::ActionProhibited);
                 }
                 change.remove(RecordKind::Object, earlier.id)?;
@@ -158,6 +173,11 @@ impl Token {
         Client::all(&*self.store()?)
     }
 
+    /// The client with this id, unless it was revoked.
+    pub fn client(&self, id: Id) -> Result<Option<Client>> {
+        Client::load(&*self.store()?, id)
+    }
+
     /// The ids of all clients.
     pub fn client_ids(&self) -> Result<Vec<Id>> {
         Client::ids(&*self.store()?)
@@ -185,6 +205,6 @@ impl Token {
 }
 
 /// Returns all clients with this name. There can be several if partitioned hosts each invited one.
-fn find_clients_by_name(change: &WriteTransaction<'_>, name: &str) -> Result<Vec<Client>> {
+pub(super) fn find_clients_by_name(change: &WriteTransaction<'_>, name: &str) -> Result<Vec<Client>> {
     Ok(Client::all(change)?.into_iter().filter(|client| client.name == name).collect())
 }

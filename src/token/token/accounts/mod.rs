@@ -12,6 +12,7 @@ mod logouts;
 mod officers;
 mod password_cache;
 mod passwords;
+mod renewal;
 pub(crate) mod resumable_logins;
 mod tickets;
 mod unknown_users;

@@ -4,7 +4,6 @@
 //! of them can decrypt the ticket, even after they all restarted and without etcd. A ticket is valid only for that
 //! client, and only until the client is revoked. Hosts do not store tickets.
 
-use super::enrolment::unix_time;
 use super::login_audit::AuthenticationMethod;
 use crate::store::{ReadRecords, Store};
 use crate::token::records::client::{self, Client};
@@ -36,7 +35,7 @@ impl Token {
     pub fn issue_ticket(&self, login: &Login, client: &Client) -> Result<Secret> {
         let store = self.store()?;
         let user = store.user(login.user)?.filter(|_| !login.has_ended()).ok_or(Error::UserNotLoggedIn)?;
-        let since = unix_time().saturating_sub(login.age().as_secs());
+        let since = self.cluster_time().agreed().saturating_sub(login.age().as_secs());
         let header =
             [&encode_write_token(&user.header)[..], &since.to_le_bytes(), &login.logouts.to_le_bytes()]
                 .concat();
@@ -46,7 +45,8 @@ impl Token {
 
     /// Restores a login from a ticket. Fails with `UserNotLoggedIn` if the login is no longer valid, was ended, or is
     /// older than `max_age`. Fails with `Pending` if this host has not yet replicated the version of the user record
-    /// that the issuing host had.
+    /// that the issuing host had. Fails with `FunctionFailed`, so that the client keeps its login and tries another
+    /// host, if the login is too old by this host's clock but not by those of most members.
     pub fn log_in_by_ticket(
         &self,
         ticket: &[u8],
@@ -64,10 +64,18 @@ impl Token {
         else {
             return Err(Error::UserNotLoggedIn);
         };
-        let age = Duration::from_secs(unix_time().saturating_sub(u64::from_le_bytes(*since)));
+        let time = self.cluster_time();
+        let age_at = |now: u64| Duration::from_secs(now.saturating_sub(u64::from_le_bytes(*since)));
+        let is_too_old = |age| max_age.is_some_and(|max_age| age >= max_age);
+        let age = age_at(time.own.max(time.earliest));
         let logouts = u64::from_le_bytes(*logouts);
-        if max_age.is_some_and(|max_age| age >= max_age) || logouts < client::logout_count(&*store, user)? {
+        let has_expired = !time.is_provisional && is_too_old(age_at(time.earliest));
+        if has_expired || logouts < client::logout_count(&*store, user)? {
             return Err(Error::UserNotLoggedIn);
+        }
+        if is_too_old(age) {
+            return Err(Error::FunctionFailed
+                .because("a login is older than login_hours by this host's clock, which the other members do not confirm"));
         }
         let restore = || {
             self.restore_login(

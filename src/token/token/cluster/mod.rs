@@ -1,5 +1,6 @@
 //! Clustering of a token across hosts: membership, key epochs, quorum writes, conflict repair and cloning.
 
+pub mod clock;
 pub(in crate::token) mod clone;
 mod confirmation;
 pub mod epochs;

@@ -29,6 +29,8 @@ const INVITED_UNTIL_FIELD: u64 = 42;
 const VALID_UNTIL_FIELD: u64 = 43;
 const TICKET_SECRET_FIELD: u64 = 44;
 const INVITED_BY_FIELD: u64 = 45;
+const PERIOD_FIELD: u64 = 46;
+const RENEWS_FIELD: u64 = 47;
 
 /// An enrolled or invited client machine. Times are Unix seconds.
 #[derive(Clone)]
@@ -39,8 +41,15 @@ pub struct Client {
     pub users: Vec<Id>,
     /// When the client's invitation expires, or `None` once the client is enrolled.
     pub invited_until: Option<u64>,
-    /// When the client's certificate expires, or `None` if it never does.
+    /// When the client's access ends, or `None` if it never does. After a renewal, the certificate has another date.
     pub valid_until: Option<u64>,
+    /// How many seconds of access a renewal grants. `None` if access never ends, or an older build invited the client.
+    pub period: Option<u64>,
+    /// Whether hosts renew the client while it is connected.
+    pub renews: bool,
+    /// How often an officer has changed the dates. It is the record's strictness, so that such a change wins a conflict
+    /// with automatic renewals.
+    pub(in crate::token) officer_changes: u32,
     /// The host that invited the client, and the only one that can enrol it. `None` if that is unknown.
     pub invited_by: Option<Id>,
     /// The SHA-256 digest of the client's credential. Before enrolment the credential is the invitation code and host
@@ -66,7 +75,7 @@ impl Client {
         &self.ticket_secret
     }
 
-    fn load(records: &impl ReadRecords, id: Id) -> Result<Option<Client>> {
+    pub(in crate::token) fn load(records: &impl ReadRecords, id: Id) -> Result<Option<Client>> {
         let Some(record) = records.load(RecordKind::Object, id)? else { return Ok(None) };
         let fields = Object::decode(
             &records
@@ -84,6 +93,9 @@ impl Client {
             users: users.iter().copied().map(Id).collect(),
             invited_until: fields.number(INVITED_UNTIL_FIELD),
             valid_until: fields.number(VALID_UNTIL_FIELD),
+            period: fields.number(PERIOD_FIELD),
+            renews: fields.number(RENEWS_FIELD).is_some(),
+            officer_changes: record.header.strictness(),
             invited_by: Some(invited_by).filter(|host| ![Id::NONE, records.token_id()].contains(host)),
             credential_digest: fields.bytes(CREDENTIAL_DIGEST_FIELD).to_vec(),
             ticket_secret: fields.bytes(TICKET_SECRET_FIELD).to_vec(),
@@ -120,14 +132,18 @@ impl Client {
             (TICKET_SECRET_FIELD, Value::Bytes(self.ticket_secret.clone())),
             (INVITED_BY_FIELD, Value::Bytes(self.invited_by.unwrap_or(Id::NONE).0.to_vec())),
         ]);
-        for (field, time) in
-            [(INVITED_UNTIL_FIELD, self.invited_until), (VALID_UNTIL_FIELD, self.valid_until)]
-        {
-            time.into_iter().for_each(|time| fields.set(field, Value::Ulong(time)));
+        for (field, number) in [
+            (INVITED_UNTIL_FIELD, self.invited_until),
+            (VALID_UNTIL_FIELD, self.valid_until),
+            (PERIOD_FIELD, self.period),
+            (RENEWS_FIELD, self.renews.then_some(1)),
+        ] {
+            number.into_iter().for_each(|number| fields.set(field, Value::Ulong(number)));
         }
         write_next_version(
             change,
             (CLIENT_OWNER, self.id),
+            self.officer_changes,
             &fields.encode(),
             &[credential_index_term(&self.credential_digest)],
         )
@@ -138,6 +154,7 @@ impl Client {
 fn write_next_version(
     change: &mut WriteTransaction<'_>,
     (owner, id): (Id, Id),
+    strictness: u32,
     body: &[u8],
     terms: &[IndexTerm],
 ) -> Result<()> {
@@ -146,7 +163,9 @@ fn write_next_version(
         change.token_id(),
         change.derived_secret(RECORD_KEY_DERIVATION_LABEL),
     );
-    let header = RecordHeader { kind: RecordKind::Object, id, version, epoch: 1, author, owner, flags: 0 };
+    let mut header =
+        RecordHeader { kind: RecordKind::Object, id, version, epoch: 1, author, owner, flags: 0 };
+    header.set_strictness(strictness);
     change.put(header, BodyKey::Data(&key), body, terms)
 }
 
@@ -173,7 +192,7 @@ pub(crate) fn parse_logout_counter(header: &RecordHeader) -> Option<(Id, u64)> {
 /// Ends all current logins of a user. Call this before changing the user's record, so that other hosts receive the new
 /// counter before that change.
 pub(in crate::token) fn increment_logout_counter(change: &mut WriteTransaction<'_>, user: Id) -> Result<()> {
-    write_next_version(change, (LOGOUT_COUNTER_OWNER, flip_user_and_counter_id(user)), &[], &[])
+    write_next_version(change, (LOGOUT_COUNTER_OWNER, flip_user_and_counter_id(user)), 0, &[], &[])
 }
 
 /// Returns the id whose logout counter marks a certificate as revoked: the first half of the certificate's digest.
