@@ -3,6 +3,7 @@
 //! An officer must log in to create, schedule or prune backups, and to restore over an existing token. If there is no
 //! token yet, the backup's passphrase or recovery key is enough to restore.
 
+mod clients;
 mod notices;
 mod restore;
 mod schedule;

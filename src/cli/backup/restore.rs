@@ -1,8 +1,8 @@
 //! `strongroom backup restore`: restores a whole token, one user or one key, or merges a backup into a cluster.
 
-use super::notices;
 use super::secrets::BackupSecretOptions;
 use super::{ANONYMOUS_ACCESS, build_unusable_backup_error, resolve_backup_path};
+use super::{clients, notices};
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output, quoted};
@@ -43,6 +43,10 @@ pub(crate) struct Restore {
     /// Restore as a standalone token. `cluster init` can then start a new cluster from it, with another etcd or prefix.
     #[arg(long)]
     new_cluster: bool,
+    /// With --new-cluster, after all hosts were lost: keep the backup's enrolled clients, and print the line that makes
+    /// them trust this host.
+    #[arg(long, requires = "new_cluster", conflicts_with_all = ["merge", "only_user", "only_key", "only_version"])]
+    with_clients: bool,
     /// With --merge: also restore records that no member of this cluster wrote. They may have been destroyed before the
     /// cluster was formed.
     #[arg(long, requires = "merge", conflicts_with_all = ["only_user", "only_key", "only_version"])]
@@ -84,8 +88,13 @@ impl Run for Restore {
             (_, true) => ClusterRestoreMode::New,
             _ => ClusterRestoreMode::Unspecified,
         };
-        let options =
-            RestoreOptions { force: self.force, audit_key, cluster, include_unknown: self.with_unknown };
+        let options = RestoreOptions {
+            force: self.force,
+            audit_key,
+            cluster,
+            include_unknown: self.with_unknown,
+            with_clients: self.with_clients,
+        };
         let header = BackupFile::open(file).map_err(failed)?.header;
         // Reject a backup of a different token before prompting for a password. Otherwise the user would probably enter
         // that other token's officer password, which counts as a failed login on this token.
@@ -114,6 +123,11 @@ impl Run for Restore {
         Ok(match (named, self.merge) {
             (true, _) => returned(&restored, scope, &made, token.path()),
             (false, true) => merged(restored),
+            (false, false) if self.with_clients => clients::add_restored_clients(
+                build_full_restore_output(restored, token.path().display()),
+                token,
+                &made,
+            )?,
             (false, false) => build_full_restore_output(restored, token.path().display()),
         })
     }

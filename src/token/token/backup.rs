@@ -12,6 +12,7 @@
 //!   happened since the backup, and `notices` reports the result.
 
 mod active_versions;
+mod clients;
 mod compare;
 mod contents;
 mod create;

@@ -1,6 +1,7 @@
 //! Partial restores: one user into the current token, or all or part of a backup onto a host that has no token.
 
 use super::active_versions::{ActiveVersions, RotationLog};
+use super::clients::{keep_clients, read_clients_to_keep};
 use super::contents::{self, BackupContents};
 use super::recipients::BackupSecret;
 use super::restore::{
@@ -176,7 +177,7 @@ impl Token {
         &self,
         (path, secrets): (&Path, &BackupSecret),
         scope: RestoreScope<'_>,
-        RestoreOptions { audit_key, cluster, .. }: RestoreOptions,
+        RestoreOptions { audit_key, cluster, with_clients, .. }: RestoreOptions,
         name: Option<&str>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<RestoreOutcome> {
@@ -222,6 +223,7 @@ impl Token {
         };
         let mut restored = RestoreOutcome::default();
         let audit_entry = build_restore_audit_entry(scope_name, path, &contents.header, false);
+        let audit_entry = if with_clients { audit_entry.detail("clients", "kept") } else { audit_entry };
         let store = Store::restore(&self.config, &contents.identity, |change| {
             restored = match &part {
                 None => restore_all_records(change, (path, secrets), &contents, true, progress)?,
@@ -233,7 +235,9 @@ impl Token {
                 }
             };
             change.append_audit_entry(audit_entry)?;
+            let clients = read_clients_to_keep(change, with_clients)?;
             clone::leave_cluster(change)?;
+            keep_clients(change, clients)?;
             raise_logout_counters(change, &contents.logout_counters)?;
             // In a newly created token, no key's active version can change. The rotation state is read only to report
             // keys that have no active version.

@@ -5,6 +5,7 @@
 //! previously rolled back to an older file copy or an older backup.
 
 use super::active_versions::{ActiveVersions, RotationLog};
+use super::clients::{find_revoked_without_mark, keep_clients, read_clients_to_keep, remove_revoked_clients};
 use super::compare::LogComparator;
 use super::contents::{self, BackupContents};
 use super::details::RestoreDetails;
@@ -67,6 +68,8 @@ pub struct RestoreOptions {
     /// Whether a merge into a cluster also restores records that no member of the cluster wrote. Such records may have
     /// been destroyed before the cluster was founded.
     pub include_unknown: bool,
+    /// Whether to keep the backup's enrolled clients. Only for a whole backup, with [`ClusterRestoreMode::New`].
+    pub with_clients: bool,
 }
 
 /// The result of a restore.
@@ -137,7 +140,11 @@ impl Token {
         options: RestoreOptions,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<RestoreOutcome> {
-        let RestoreOptions { force, audit_key, cluster, include_unknown: unknown } = options;
+        let RestoreOptions { force, audit_key, cluster, include_unknown: unknown, with_clients } = options;
+        if with_clients && !(cluster == ClusterRestoreMode::New && matches!(scope, RestoreScope::Whole)) {
+            return Err(Error::ArgumentsBad
+                .because("clients are restored only with a whole backup, for a new cluster"));
+        }
         let from = (path, secrets);
         if !self.file_exists() {
             return self.restore_to_new_token(from, scope, options, None, progress);
@@ -192,7 +199,7 @@ impl Token {
         &self,
         access: Access<'_>,
         (path, secrets): (&Path, &BackupSecret),
-        RestoreOptions { force, cluster, .. }: RestoreOptions,
+        RestoreOptions { force, cluster, with_clients, .. }: RestoreOptions,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Option<RestoreOutcome>> {
         let officer = Self::require_officer(access, Operation::Backup)?;
@@ -217,7 +224,10 @@ impl Token {
         let with_log = comparison.should_use_backup_log();
         let audit_entry = build_restore_audit_entry("whole", path, &contents.header, forced)
             .with_actor(Some(officer.audit_principal()));
+        let audit_entry = if with_clients { audit_entry.detail("clients", "kept") } else { audit_entry };
         let locked_since = UsersLockedSinceBackup::read(&store, contents.header.sequence)?;
+        let revoked =
+            with_clients.then(|| find_revoked_without_mark(&store)).transpose()?.unwrap_or_default();
         let restored = self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             let member = change.member_id().is_some();
@@ -238,8 +248,12 @@ impl Token {
             let mut restored = restore_all_records(change, (path, secrets), &contents, with_log, progress)?;
             restored.notices.untrusted = distrusted.apply(change)?;
             locked_since.apply(change, |_| true)?;
+            let mut clients = read_clients_to_keep(change, with_clients)?;
+            clients.retain(|client| !revoked.contains(&client.id));
             before.reapply(change, cluster, &mut restored)?;
             raise_logout_counters(change, &contents.logout_counters)?;
+            keep_clients(change, clients)?;
+            remove_revoked_clients(change)?;
             change.append_audit_entry(audit_entry)?;
             Ok(Some(restored))
         })?;
