@@ -10,6 +10,7 @@ mod in_process_replication;
 mod interrupted_commands;
 mod remote_clients;
 mod replication;
+mod revocation;
 mod soak;
 mod support;
 mod xks;

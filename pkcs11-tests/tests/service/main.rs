@@ -2,6 +2,7 @@
 
 mod account_check;
 mod batches;
+mod client_lifetime;
 mod compromised_service;
 mod denial_reasons;
 mod equivalence;

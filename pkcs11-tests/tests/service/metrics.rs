@@ -24,7 +24,7 @@ fn send_http_request(address: &str, request: &str) -> (String, String) {
 }
 
 /// Fetches the service's metrics, and returns a map from each metric's name and labels to its value.
-fn scrape_metrics(address: &str) -> BTreeMap<String, f64> {
+pub fn scrape_metrics(address: &str) -> BTreeMap<String, f64> {
     let (head, text) = send_http_request(address, "GET /metrics");
     assert!(head.starts_with("HTTP/1.1 200") && head.contains("application/openmetrics-text"), "{head}");
     assert!(text.ends_with("# EOF\n"), "{text}");

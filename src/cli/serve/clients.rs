@@ -90,10 +90,9 @@ impl Enroll {
         }
         let line = invitation.to_string();
         let quoted = if line.contains('[') { format!("'{line}'") } else { line.clone() };
-        let end =
-            self.valid.map_or_else(String::new, |period| describe_lifetime(name, period, self.renew) + "\n");
+        self.valid.into_iter().for_each(|period| queue_notice(describe_lifetime(name, period, self.renew)));
         let sentence = format!(
-            "{end}Run this on {name} within an hour, while this host's service is running. It works once, for anyone \
+            "Run this on {name} within an hour, while this host's service is running. It works once, for anyone \
              who has it:\nstrongroom enroll {quoted}"
         );
         Ok(Output::message(sentence, json!({ "client": name, "line": line })))

@@ -108,6 +108,11 @@ fn expiring_enrolment_is_listed_on_host_and_client() {
     assert_eq!(run_expiring_command(&vault, &format!("{both} --slot 5")), expected_rows(3, &enrolments[..1]));
     drop(service);
     assert_eq!(run_expiring_command(&vault, &both), expected_rows(1, &enrolments));
+    // The client may have been renewed, so only a host can tell that the date in its file still counts.
+    assert_eq!(run_expiring_command(&vault, &format!("shifted +3d {both}")), expected_rows(1, &[]));
+    let later = pkcs11_tests::clock::shifted_clock_env("+3d");
+    let _service =
+        Service::start_listening(&vault.path("strongroom.toml"), (&vault.path("socket"), &address), &later);
     let expired = ["enrolment second expired", "enrolment short expired"];
     assert_eq!(run_expiring_command(&vault, &format!("shifted +3d {both}")), expected_rows(3, &expired));
 }

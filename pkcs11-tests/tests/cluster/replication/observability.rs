@@ -172,6 +172,11 @@ fn agent_reports_its_state_in_logs_and_metrics() {
         (number("connected"), number("outbox_records"), number("disconnections_total")),
         (1.0, 0.0, 0.0)
     );
+    for file in ["certificate", "ca"] {
+        let left = number(&format!("certificate_expiry_timestamp_seconds {file}"))
+            - number("last_contact_timestamp_seconds");
+        assert_eq!((left / 86_400.0).round(), 2.0, "{file}");
+    }
     assert!(number("sent_records_total") >= 2.0 && number("etcd_revision") >= number("applied_revision"));
     let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("a clock");
     assert!((clock.as_secs_f64() - number("last_contact_timestamp_seconds")).abs() < 30.0);

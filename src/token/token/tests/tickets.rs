@@ -54,7 +54,11 @@ fn ticket_is_valid_only_for_its_client_until_logout() {
     assert!(is_ticket_rejected(&token, &next, &web1), "a lock ends it for good");
 
     let next = token.issue_ticket(&login(&token, Role::User, "user"), &web1).unwrap();
+    assert_eq!(token.is_certificate_revoked(b"web1"), Ok(false));
     token.revoke_client(read_write_access(&officer), "web1").unwrap();
+    let revoked =
+        [&b"web1"[..], b"web2", b"unknown"].map(|certificate| token.is_certificate_revoked(certificate));
+    assert_eq!(revoked, [Ok(true), Ok(false), Ok(false)]);
     assert!(token.client_by_certificate(b"web1").unwrap().is_none());
     assert!(
         is_ticket_rejected(&token, &next, &enroll_client(&token, "web1")),
