@@ -1,89 +1,24 @@
 //! Tests of remote clients that use the hosts of a cluster, where each host has its own token file and may lag behind
 //! the others.
 
-use crate::support::{A, B, C, TestCluster};
+use crate::support::served::{ServedCluster, find_private_keys, generate_key_pair};
+use crate::support::{A, B, C};
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{RunCommand, run_expecting_failure, run_for_json, strongroom};
-use pkcs11_tests::keys::{P256, bytes, number, sign, yes};
-use pkcs11_tests::network::{Host, RecordingProxy, enroll, load_client_module};
+use pkcs11_tests::keys::sign;
+use pkcs11_tests::network::{RecordingProxy, load_client_module};
 use pkcs11_tests::wait::poll_until_some;
-use pkcs11_tests::{Module, PIN, RW, Result};
-use std::path::{Path, PathBuf};
+use pkcs11_tests::{PIN, RW};
+use std::path::Path;
 use std::time::Duration;
-
-struct Cluster {
-    services: Vec<Host>,
-    hosts: TestCluster,
-}
-
-impl Cluster {
-    /// Creates a cluster of A and B, both with durability `quorum`.
-    fn with_two_hosts() -> Cluster {
-        let mut cluster = Cluster { services: Vec::new(), hosts: TestCluster::with_first_host(&[]) };
-        cluster.start_service(A);
-        cluster.add_host(B, "b");
-        cluster
-    }
-
-    fn start_service(&mut self, host: usize) {
-        self.services.push(Host::start(&self.hosts.single_host_config(host, "background = false")));
-    }
-
-    fn add_host(&mut self, host: usize, name: &str) {
-        self.hosts.join(host, name);
-        self.hosts.start_agent(host);
-        self.start_service(host);
-    }
-
-    /// Enrols a remote client, and waits until all hosts list it. Returns the path of the client's configuration.
-    fn enroll(&self, name: &str) -> PathBuf {
-        let client = enroll(&self.services.iter().collect::<Vec<_>>(), name, &[]);
-        let lists = |host: &Host| run_for_json(&host.config, &["serve", "clients"]);
-        poll_until_some("all know it", || {
-            self.services.iter().all(|host| lists(host) == lists(&self.services[A])).then_some(())
-        });
-        client
-    }
-
-    /// Loads the module as a remote client, and logs in. Returns the module, the session, and the index of the host
-    /// that the client chose.
-    fn connect_client(&self, client: &Path) -> (Module, CK_SESSION_HANDLE, usize) {
-        let logins = |host: &Host| host.connections().iter().filter(|row| row["users"] != "").count();
-        let before: Vec<usize> = self.services.iter().map(logins).collect();
-        let module = load_client_module(client);
-        let session = module.user();
-        let host = self.services.iter().zip(before).position(|(host, before)| logins(host) > before);
-        (module, session, host.expect("the client's preferred host"))
-    }
-
-    /// Returns the number of private keys with this label in a host's token file.
-    fn count_private_keys(&self, host: usize, label: &str) -> usize {
-        let listed = run_for_json(&self.services[host].config, &["key", "list"]);
-        let is_it =
-            |key: &&serde_json::Value| key["label"] == label && key["class"].to_string().contains("private");
-        listed["keys"].as_array().expect("keys").iter().filter(is_it).count()
-    }
-}
 
 fn read_config(config: &Path) -> String {
     std::fs::read_to_string(config).expect("a configuration")
 }
 
-fn generate_key_pair(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> Result<CK_OBJECT_HANDLE> {
-    let own = [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())];
-    let public = [&own[..], &[bytes(CKA_EC_PARAMS, P256)]].concat();
-    Ok(module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &own)?.private)
-}
-
-fn find_private_keys(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> Vec<CK_OBJECT_HANDLE> {
-    module
-        .find(session, &[bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, CKO_PRIVATE_KEY)])
-        .expect("a search")
-}
-
 #[test]
 fn client_reads_its_own_writes_on_every_host() {
-    let mut cluster = Cluster::with_two_hosts();
+    let mut cluster = ServedCluster::new(2, "");
     let (module, session, preferred) = cluster.connect_client(&cluster.enroll("web1"));
     // Delay replication to the other host.
     cluster.hosts.proxies[1 - preferred].add_latency(Duration::from_millis(100));
@@ -120,7 +55,7 @@ fn client_reads_its_own_writes_on_every_host() {
 
 #[test]
 fn lost_response_does_not_duplicate_key() {
-    let mut cluster = Cluster::with_two_hosts();
+    let mut cluster = ServedCluster::new(2, "");
     let client = cluster.enroll("web1");
     let (taps, direct) =
         ([A, B].map(|host| RecordingProxy::in_front_of(&cluster.services[host])), read_config(&client));
@@ -165,7 +100,7 @@ fn lost_response_does_not_duplicate_key() {
 
 #[test]
 fn client_avoids_partitioned_host_and_reads_work_without_etcd() {
-    let mut cluster = Cluster::with_two_hosts();
+    let mut cluster = ServedCluster::new(2, "");
     let client = cluster.enroll("web1");
     let (module, session, preferred) = cluster.connect_client(&client);
     cluster.hosts.partition(preferred);
@@ -198,7 +133,7 @@ fn client_avoids_partitioned_host_and_reads_work_without_etcd() {
 /// Threat model, "Remote clients": a removed host with its keys
 #[test]
 fn membership_changes_and_client_revocations_propagate() {
-    let mut cluster = Cluster::with_two_hosts();
+    let mut cluster = ServedCluster::new(2, "");
     let client = cluster.enroll("web1");
     cluster.add_host(C, "c");
     let text = read_config(&client);

@@ -3,6 +3,7 @@
 
 mod client;
 mod contents;
+pub mod served;
 pub mod shared;
 
 pub use client::Pkcs11Client;
