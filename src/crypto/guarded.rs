@@ -9,6 +9,7 @@
 //! an array.
 #![allow(unsafe_code)]
 
+pub(crate) mod argon2_memory;
 pub mod heap;
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};

@@ -2,6 +2,7 @@
 
 mod benchmark_verdicts;
 mod endurance;
+mod huge_pages;
 mod instructions;
 mod memory_limits;
 mod round_trips;

@@ -33,7 +33,7 @@ use strongroom_base::error::{Error, Result};
 #[global_allocator]
 static HEAP: Heap = Heap;
 
-const PAGE_SIZE: usize = 4096;
+pub(super) const PAGE_SIZE: usize = 4096;
 const ARENA_COUNT: usize = 16;
 const SEGMENT_SIZE: usize = 1 << 20;
 /// Larger blocks get a separate mapping. A segment can hold a block of this size at any alignment up to it.
