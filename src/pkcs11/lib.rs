@@ -162,7 +162,7 @@ macro_rules! c_function {
             $first;
             if $crate::calls_are_intercepted() {
                 // SAFETY: these are the caller's unchanged arguments.
-                let again = || unsafe { $name($($argument),*) };
+                let again = move || unsafe { $name($($argument),*) };
                 if $crate::trace::on() {
                     let arguments = [$($crate::trace::Traced::traced($argument, stringify!($argument))),*];
                     if let Some(code) = $crate::trace::traced(stringify!($name), &arguments, &again) {

@@ -13,7 +13,7 @@
 use super::remote::{
     MemoryAccess, declare_output, declare_output_count, is_recording, is_serving_client, translate_address,
 };
-use super::{require_non_null, trace};
+use super::{calls_are_intercepted, require_non_null, trace};
 use cryptoki_sys::CK_ULONG;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
@@ -29,6 +29,7 @@ fn length(length: CK_ULONG) -> Result<usize> {
 ///
 /// # Safety
 /// `pointer` is NULL or points to a `T`.
+#[inline(always)]
 pub(crate) unsafe fn read<T: Copy>(pointer: *const T) -> Result<T> {
     if pointer.is_null() {
         return Err(Error::ArgumentsBad);
@@ -87,6 +88,7 @@ pub(crate) unsafe fn write<T>(pointer: *mut T, value: T) -> Result<()> {
 ///
 /// # Safety
 /// `pointer` is NULL or points to `count` bytes that do not change during the call.
+#[inline(always)]
 pub(crate) unsafe fn bytes<'a>(pointer: *const u8, count: CK_ULONG) -> Result<&'a [u8]> {
     let count = length(count)?;
     if count == 0 {
@@ -143,7 +145,40 @@ pub(crate) unsafe fn read_user_name(pointer: *const u8, count: CK_ULONG) -> Resu
 ///
 /// # Safety
 /// `input` and `buffer` are NULL or valid for their lengths.
+#[inline(always)]
 pub(crate) unsafe fn with_output(
+    (input, input_length): (*const u8, CK_ULONG),
+    buffer: *mut u8,
+    buffer_length: *mut CK_ULONG,
+    f: impl FnOnce(&[u8], &mut OperationOutput<'_>) -> Result<()>,
+) -> Result<()> {
+    // SAFETY: the caller guarantees that the pointers are valid. The slices are made only from pointers that are not
+    // NULL, with lengths of at most `isize::MAX`, and only if they do not overlap.
+    unsafe {
+        // The usual call has separate buffers in this process, and needs neither translation nor tracing.
+        if !(calls_are_intercepted() || input.is_null() || buffer.is_null() || buffer_length.is_null()) {
+            let (count, capacity) = (input_length as usize, buffer_length.read_unaligned() as usize);
+            let distance = buffer.addr().wrapping_sub(input.addr());
+            if count | capacity <= isize::MAX as usize
+                && distance >= count
+                && distance.wrapping_neg() >= capacity
+            {
+                let slice = std::slice::from_raw_parts_mut(buffer, capacity);
+                let mut output = OperationOutput { buffer: Some(slice), length: 0 };
+                let result = f(std::slice::from_raw_parts(input, count), &mut output);
+                if matches!(result, Ok(()) | Err(Error::BufferTooSmall)) {
+                    buffer_length.write_unaligned(output.length as CK_ULONG);
+                }
+                return result;
+            }
+        }
+        with_any_output((input, input_length), buffer, buffer_length, f)
+    }
+}
+
+/// Implements [`with_output`] for all combinations of arguments.
+#[inline(never)]
+unsafe fn with_any_output(
     (input, input_length): (*const u8, CK_ULONG),
     buffer: *mut u8,
     buffer_length: *mut CK_ULONG,

@@ -1,9 +1,9 @@
 //! The functions that encrypt, decrypt, digest, sign and verify, including those with recovery and the dual-function
 //! ones (PKCS#11 3.2 §5.8 to §5.17). They are thin wrappers: `session` implements the life cycle of all operations.
 
-use super::c_functions;
-use super::memory::{bytes, with_output};
-use super::params::{declare_iv_output, read_mechanism_into, write_iv};
+use super::memory::{bytes, read, with_output};
+use super::params::{borrow_gcm_params, declare_iv_output, read_mechanism_into, write_iv};
+use super::{c_functions, calls_are_intercepted};
 use cryptoki_sys::*;
 use std::ptr::null;
 use strongroom_base::error::{Error, Result};
@@ -12,6 +12,7 @@ use strongroom_model::mechanism::Params;
 use strongroom_token::session::{Library, OperationOutput};
 
 /// Implements the `C_…Init` functions. A NULL mechanism cancels the active operation (since PKCS#11 3.0).
+#[inline(never)]
 pub(super) unsafe fn start(
     library: &Library,
     session: CK_SESSION_HANDLE,
@@ -48,6 +49,7 @@ fn absorb(library: &Library, session: CK_SESSION_HANDLE, purpose: Purpose, part:
 ///
 /// PKCS#11 requires every error except CKR_BUFFER_TOO_SMALL to terminate an operation. The session layer does so for
 /// other errors, but a call with an invalid pointer never reaches it.
+#[inline(always)]
 fn run_operation_step(
     library: &Library,
     session: CK_SESSION_HANDLE,
@@ -89,7 +91,7 @@ macro_rules! transforms {
                 pulResultLen: *mut CK_ULONG,
             ) |library| {
                 run_operation_step(library, hSession, &[Purpose::$purpose], || {
-                    with_output((pData, ulDataLen), pResult, pulResultLen, |data, output| {
+                    with_output((pData, ulDataLen), pResult, pulResultLen, #[inline(always)] move |data, output| {
                         library.$call(hSession, Purpose::$purpose, data, output)
                     })
                 })
@@ -124,8 +126,21 @@ macro_rules! finals {
     };
 }
 
+c_functions! {
+    fn C_EncryptInit(hSession: CK_SESSION_HANDLE, pMechanism: *mut CK_MECHANISM, hKey: CK_OBJECT_HANDLE) |library| {
+        if !calls_are_intercepted()
+            && let Ok(CK_MECHANISM { mechanism: CKM_AES_GCM, pParameter, ulParameterLen }) = read(pMechanism)
+            && library.restart_gcm_encryption(hSession, hKey, #[inline(always)] move || {
+                borrow_gcm_params(pParameter.cast(), ulParameterLen)
+            })
+        {
+            return Ok(());
+        }
+        start(library, hSession, Purpose::Encrypt, pMechanism, Some(hKey))
+    }
+}
+
 inits! {
-    Encrypt C_EncryptInit;
     Decrypt C_DecryptInit;
     Sign C_SignInit;
     SignRecover C_SignRecoverInit;

@@ -22,7 +22,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_crypto::derive::AgreementKdf;
 use strongroom_model::mechanism::params::{BytesOrKey, Iv, Prf};
-use strongroom_model::mechanism::{self, Mechanism, ParamShape, Params};
+use strongroom_model::mechanism::{self, GcmParams, Mechanism, ParamShape, Params};
 
 /// CK_GCM_PARAMS without the field ulIvBits, an older layout that some clients still use.
 #[repr(C)]
@@ -214,6 +214,7 @@ pub(crate) unsafe fn read_mechanism_into(
 }
 
 /// Reads a parameter structure. Returns `MechanismParamInvalid` unless `length` is exactly the structure's size.
+#[inline(always)]
 unsafe fn read_struct<T: Copy>(pointer: *const u8, length: CK_ULONG) -> Result<T> {
     if pointer.is_null() || length != size_of::<T>() as CK_ULONG {
         return Err(Error::MechanismParamInvalid);
@@ -224,12 +225,19 @@ unsafe fn read_struct<T: Copy>(pointer: *const u8, length: CK_ULONG) -> Result<T
 
 /// Copies the bytes that a field of a parameter points to.
 unsafe fn copy_bytes(pointer: *const u8, length: CK_ULONG) -> Result<Vec<u8>> {
+    // SAFETY: the caller guarantees that `pointer` is NULL or valid for `length` bytes.
+    Ok(unsafe { borrow_bytes(pointer, length)? }.to_vec())
+}
+
+/// Borrows the bytes that a field of a parameter points to.
+#[inline(always)]
+unsafe fn borrow_bytes<'a>(pointer: *const u8, length: CK_ULONG) -> Result<&'a [u8]> {
     const MAX_FIELD_LENGTH: CK_ULONG = 16 << 20;
     if length > MAX_FIELD_LENGTH {
         return Err(Error::MechanismParamInvalid);
     }
     // SAFETY: the caller guarantees that `pointer` is NULL or valid for `length` bytes.
-    unsafe { bytes(pointer, length) }.map(<[u8]>::to_vec).map_err(|_| Error::MechanismParamInvalid)
+    unsafe { bytes(pointer, length) }.map_err(|_| Error::MechanismParamInvalid)
 }
 
 fn to_usize_within_param_limit(number: CK_ULONG) -> Result<usize> {
@@ -495,6 +503,21 @@ pub(crate) unsafe fn write_iv(input: *const CK_MECHANISM, generated: &[u8]) -> R
 }
 
 unsafe fn read_gcm_params_into(out: &mut Params, pointer: *const u8, length: CK_ULONG) -> Result<()> {
+    // SAFETY: the caller guarantees that the parameter is valid.
+    let params = unsafe { borrow_gcm_params(pointer, length)? };
+    *out = Params::Gcm { iv: Iv::default(), aad: params.aad.to_vec(), tag_bits: params.tag_bits };
+    if let Params::Gcm { iv, .. } = out {
+        iv.set(params.iv);
+    }
+    Ok(())
+}
+
+/// Borrows a CK_GCM_PARAMS of either layout.
+///
+/// # Safety
+/// `pointer` is NULL or valid for `length` bytes, and so are the pointers in it. The result must not outlive the call.
+#[inline(always)]
+pub(crate) unsafe fn borrow_gcm_params<'a>(pointer: *const u8, length: CK_ULONG) -> Result<GcmParams<'a>> {
     // SAFETY: the caller guarantees that the parameter is valid; its length identifies the layout.
     unsafe {
         let (iv, iv_length, aad, aad_length, tag_bits) =
@@ -506,12 +529,10 @@ unsafe fn read_gcm_params_into(out: &mut Params, pointer: *const u8, length: CK_
                 (input.pIv, input.ulIvLen, input.pAAD, input.ulAADLen, input.ulTagBits)
             };
         to_usize_within_param_limit(iv_length)?;
-        let input = bytes(iv, iv_length).map_err(|_| Error::MechanismParamInvalid)?;
-        let (aad, tag_bits) = (copy_bytes(aad, aad_length)?, to_usize_within_param_limit(tag_bits)?);
-        *out = Params::Gcm { iv: Iv::default(), aad, tag_bits };
-        if let Params::Gcm { iv, .. } = out {
-            iv.set(input);
-        }
-        Ok(())
+        Ok(GcmParams {
+            iv: borrow_bytes(iv, iv_length)?,
+            aad: borrow_bytes(aad, aad_length)?,
+            tag_bits: to_usize_within_param_limit(tag_bits)?,
+        })
     }
 }

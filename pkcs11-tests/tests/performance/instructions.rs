@@ -12,6 +12,7 @@ use std::process::Command;
 
 const ROUNDS: u64 = 200;
 const MAX_RETRIES: usize = 2;
+const REPEATED_GCM: &str = "encrypt_repeatedly";
 
 /// The maximum instruction count per call in the debug build, set 2% above the last measurement.
 ///
@@ -21,9 +22,9 @@ const MAX_RETRIES: usize = 2;
 /// If you make a call cheaper, lower its limit. If you raise one, say why in the commit.
 const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
     ("C_SignInit", 32_100),
-    ("C_Sign", 205_087),
+    ("C_Sign", 204_000),
     ("C_EncryptInit", 25_400),
-    ("C_Encrypt", 6_308),
+    ("C_Encrypt", 5_100),
     ("C_FindObjectsInit", 225_000),
     ("C_FindObjects", 11_887),
     ("C_OpenSession", 20_900),
@@ -40,13 +41,15 @@ const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
     ("C_Login", 560_000),
     // This measures the generation of a token key, not a session key.
     ("C_GenerateKey", 1_200_000),
+    // C_EncryptInit and C_Encrypt together, when a session uses one key for AES-GCM again and again.
+    (REPEATED_GCM, 10_000),
 ];
 
 /// The workload that callgrind measures, run as a child process:
 ///
 /// * P-256 signing, AES-GCM of 64 bytes, a search by label, and opening and closing sessions;
 /// * creating, unwrapping, deriving (HKDF), encapsulating and destroying session keys;
-/// * repeated logins, and token key generation.
+/// * repeated logins, token key generation, and repeated AES-GCM with one key.
 #[test]
 #[ignore = "the role that is counted"]
 fn work() {
@@ -98,6 +101,23 @@ fn work() {
     while_counting(&mut || {
         module.generate(session, CKM_AES_KEY_GEN, &stored).expect("a token key");
     });
+    let (aes, mut gcm) = (module.generate_aes_key(session), mechanism(CKM_AES_GCM));
+    let mut encrypt = || {
+        assert_eq!(call!(module, C_EncryptInit, session, &mut gcm, aes), CKR_OK);
+        assert_eq!(
+            call!(module, C_Encrypt, session, plain.as_mut_ptr(), 64, sealed.as_mut_ptr(), &mut 80),
+            CKR_OK
+        );
+    };
+    (0..2).for_each(|_| encrypt());
+    encrypt_repeatedly(&mut encrypt);
+}
+
+/// Callgrind starts a new file before this function, so that its calls are counted separately.
+#[inline(never)]
+#[unsafe(no_mangle)]
+fn encrypt_repeatedly(round: &mut dyn FnMut()) {
+    while_counting(round);
 }
 
 /// Callgrind counts only what runs inside this function. Setup, such as the first login, would outweigh everything
@@ -131,10 +151,24 @@ fn measure_instruction_counts() -> Vec<u64> {
     let role = pkcs11_tests::role::arguments("work");
     let role = role.each_ref().map(String::as_str);
     let counts = "--toggle-collect=while_counting";
-    run("valgrind", &[&["--tool=callgrind", counts, &to, this.to_str().expect("path")][..], &role].concat());
-    let list =
-        run("callgrind_annotate", &["--inclusive=yes", "--threshold=100", out.to_str().expect("path")]);
-    INSTRUCTION_CEILINGS.iter().map(|(name, _)| instructions_per_call(&list, name)).collect()
+    let split = format!("--dump-before={REPEATED_GCM}");
+    run(
+        "valgrind",
+        &[&["--tool=callgrind", counts, &split, &to, this.to_str().expect("path")][..], &role].concat(),
+    );
+    let [mixed, repeated] = [out.with_extension("1"), out].map(|out| {
+        run(
+            "callgrind_annotate",
+            &["--inclusive=yes", "--threshold=100", "--auto=no", out.to_str().expect("path")],
+        )
+    });
+    let count = |name: &str| match name {
+        REPEATED_GCM => {
+            ["C_EncryptInit", "C_Encrypt"].map(|name| instructions_per_call(&repeated, name)).iter().sum()
+        }
+        _ => instructions_per_call(&mixed, name),
+    };
+    INSTRUCTION_CEILINGS.iter().map(|(name, _)| count(name)).collect()
 }
 
 #[test]

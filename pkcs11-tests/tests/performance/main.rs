@@ -2,6 +2,7 @@
 
 mod benchmark_verdicts;
 mod endurance;
+mod gcm_fast_path;
 mod huge_pages;
 mod instructions;
 mod memory_limits;

@@ -38,6 +38,9 @@ unsafe impl Send for AeadContext {}
 // SAFETY: encryption and decryption only read the EVP_AEAD_CTX, so threads can share it.
 unsafe impl Sync for AeadContext {}
 
+/// The most bytes that are passed to AWS-LC at once, whose lengths are C ints.
+const MAX_CHUNK: usize = 1 << 30;
+
 /// Selects one of `choices` by the key's length (16, 24 or 32 bytes), or returns `KeySizeRange`.
 fn select_by_key_length<T>(key: &[u8], choices: [T; 3]) -> Result<T> {
     let [short, middle, long] = choices;
@@ -56,21 +59,28 @@ impl CipherContext {
     }
 
     /// Processes `input` into `out` of the same length, in chunks that fit a C int.
+    #[inline(always)]
     fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
         if input.len() != out.len() {
             return Err(Error::GeneralError);
         }
-        const MAX_CHUNK: usize = 1 << 30;
-        for (input, out) in input.chunks(MAX_CHUNK).zip(out.chunks_mut(MAX_CHUNK)) {
-            let mut written = 0;
-            // SAFETY: unpadded modes write exactly as many bytes as they read.
-            let code = unsafe {
-                let (data, length) = (input.as_ptr(), input.len() as i32);
-                aws::EVP_CipherUpdate(self.get(), out.as_mut_ptr(), &mut written, data, length)
-            };
-            check(code, Error::FunctionFailed)?;
+        if !(1..=MAX_CHUNK).contains(&input.len()) {
+            return self.update_in_chunks(input, out);
         }
-        Ok(())
+        let mut written = 0;
+        // SAFETY: unpadded modes write exactly as many bytes as they read.
+        let code = unsafe {
+            let (data, length) = (input.as_ptr(), input.len() as i32);
+            aws::EVP_CipherUpdate(self.get(), out.as_mut_ptr(), &mut written, data, length)
+        };
+        check(code, Error::FunctionFailed)
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn update_in_chunks(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
+        let mut chunks = input.chunks(MAX_CHUNK).zip(out.chunks_mut(MAX_CHUNK));
+        chunks.try_for_each(|(input, out)| self.update(input, out))
     }
 }
 
@@ -235,6 +245,7 @@ impl GcmKey {
 
     /// Starts a new encryption on an existing `stream`, which must come from this key's [`GcmKey::start_seal`]. For
     /// short messages, this call followed by [`GcmStream::seal`] is faster than `GcmKey::seal`.
+    #[inline(always)]
     pub fn restart_seal(&self, stream: &mut GcmStream, iv: &[u8], aad: &[u8]) -> Result<()> {
         let (raw, failed) = (stream.context.get(), Error::MechanismParamInvalid);
         // SAFETY: each pointer is passed with the length of its slice. A NULL output marks the input as additional
@@ -247,7 +258,7 @@ impl GcmKey {
                 stream.iv_length = iv.len();
             }
             check(aws::EVP_EncryptInit_ex(raw, null(), null_mut(), null(), iv.as_ptr()), failed)?;
-            for piece in aad.chunks(1 << 30) {
+            for piece in aad.chunks(MAX_CHUNK) {
                 let mut written = 0;
                 let (data, length) = (piece.as_ptr(), piece.len() as i32);
                 check(aws::EVP_EncryptUpdate(raw, null_mut(), &mut written, data, length), failed)?;
@@ -266,9 +277,10 @@ pub struct GcmStream {
 
 impl GcmStream {
     /// Encrypts a whole message. `out` receives the ciphertext, then as much of the tag as fits.
+    #[inline(always)]
     pub fn seal(&mut self, plain: &[u8], out: &mut [u8]) -> Result<()> {
         let (body, tag) = out.split_at_mut_checked(plain.len()).ok_or(Error::GeneralError)?;
-        self.update(plain, body)?;
+        self.context.update(plain, body)?;
         self.write_tag(tag)
     }
 
@@ -284,6 +296,7 @@ impl GcmStream {
     }
 
     /// Writes the leading 1 to 16 bytes of the tag.
+    #[inline(always)]
     fn write_tag(&mut self, tag: &mut [u8]) -> Result<()> {
         let (mut nothing, mut written) = ([0u8; 16], 0);
         // SAFETY: GCM outputs no final bytes; the tag write is at most `tag.len()` bytes.

@@ -21,29 +21,54 @@ pub fn gcm_output_length(direction: Direction, tag_length: usize, input: usize) 
 
 /// A running AES-GCM encryption. A first, single-part message is encrypted directly with the key's cached cipher
 /// context. Multi-part messages, and all messages after a restart, use the streaming context in the field `stream`.
-struct GcmEncryption {
+pub struct GcmEncryption {
     key: Arc<Key>,
-    iv: Iv,
-    aad: Vec<u8>,
+    /// The IV and additional data of the first message. Those of later messages go directly into `stream`.
+    first_message: Option<(Iv, Vec<u8>)>,
     tag_length: usize,
     /// The streaming cipher context, which is reused across messages.
     stream: Option<GcmStream>,
     /// Whether the stream has been initialised for the current message.
     is_started: bool,
-    /// Whether the operation has been restarted for a second or later message.
-    is_restarted: bool,
+}
+
+/// The parameters of an AES-GCM message, borrowed from the caller.
+#[derive(Clone, Copy)]
+pub struct GcmParams<'a> {
+    pub iv: &'a [u8],
+    pub aad: &'a [u8],
+    pub tag_bits: usize,
 }
 
 impl GcmEncryption {
-    fn stream(&mut self) -> Result<&mut GcmStream> {
-        let key = self.key.gcm()?;
-        match &mut self.stream {
-            Some(_) if self.is_started => {}
-            Some(stream) => key.restart_seal(stream, &self.iv, &self.aad)?,
-            none => *none = Some(key.start_seal(&self.iv, &self.aad)?),
+    /// Begins the next message after [`Transform::clear`]. Returns false if the parameters are invalid, or if the IV is
+    /// all zeros: such an IV has rules of its own, which only a new operation applies.
+    #[inline(always)]
+    pub fn begin_message(&mut self, GcmParams { iv, aad, tag_bits }: GcmParams<'_>) -> bool {
+        if check_gcm_params(iv, tag_bits).is_err() || *iv == [0; 12] {
+            return false;
         }
-        self.is_started = true;
-        self.stream.as_mut().ok_or(Error::GeneralError)
+        self.tag_length = tag_bits / 8;
+        let Ok(key) = self.key.gcm() else { return false };
+        self.is_started = match &mut self.stream {
+            Some(stream) => key.restart_seal(stream, iv, aad).is_ok(),
+            none => key.start_seal(iv, aad).map(|stream| *none = Some(stream)).is_ok(),
+        };
+        self.is_started
+    }
+
+    fn stream(&mut self) -> Result<&mut GcmStream> {
+        if let Some((iv, aad)) = self.first_message.take() {
+            self.stream = Some(self.key.gcm()?.start_seal(&iv, &aad)?);
+            self.is_started = true;
+        }
+        self.stream.as_mut().filter(|_| self.is_started).ok_or(Error::GeneralError)
+    }
+
+    #[inline(never)]
+    fn seal_first_message(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
+        let (iv, aad) = self.first_message.take().ok_or(Error::GeneralError)?;
+        self.key.gcm()?.seal(&iv, &aad, self.tag_length, input, out)
     }
 }
 
@@ -63,37 +88,36 @@ impl Transform for GcmEncryption {
         out[..self.tag_length].copy_from_slice(&tag[..self.tag_length]);
         Ok(self.tag_length)
     }
+    #[inline(always)]
     fn one_shot_length(&self, input: usize) -> usize {
         gcm_output_length(Direction::Encrypt, self.tag_length, input)
     }
+    #[inline(always)]
     fn one_shot(&mut self, input: &[u8], out: &mut [u8]) -> Result<usize> {
         let length = input.len() + self.tag_length;
         let out = &mut out[..length];
-        if self.is_restarted {
-            self.stream()?.seal(input, out)?;
-        } else {
-            self.key.gcm()?.seal(&self.iv, &self.aad, self.tag_length, input, out)?;
+        match &mut self.stream {
+            Some(stream) if self.is_started => stream.seal(input, out)?,
+            _ => self.seal_first_message(input, out)?,
         }
         Ok(length)
     }
+    #[inline(always)]
     fn clear(&mut self) -> bool {
-        (self.is_started, self.aad) = (false, Vec::new());
-        true
+        self.is_started = false;
+        self.first_message.is_none()
     }
     fn restart(&mut self, params: &mut Params) -> bool {
         let Params::Gcm { iv, aad, tag_bits } = params else { return false };
-        if check_gcm_params(iv, *tag_bits).is_err() || iv.is_zero() {
-            return false;
-        }
-        self.iv.set(iv);
-        self.aad = std::mem::take(aad);
-        self.tag_length = *tag_bits / 8;
-        self.is_restarted = true;
-        true
+        self.begin_message(GcmParams { iv, aad, tag_bits: *tag_bits })
+    }
+    fn as_gcm_encryption(&mut self) -> Option<&mut GcmEncryption> {
+        Some(self)
     }
 }
 
-pub(super) fn check_gcm_params(iv: &Iv, tag_bits: usize) -> Result<()> {
+#[inline(always)]
+pub(super) fn check_gcm_params(iv: &[u8], tag_bits: usize) -> Result<()> {
     if iv.is_empty() || !matches!(tag_bits, 32 | 64 | 96 | 104 | 112 | 120 | 128) {
         return Err(Error::MechanismParamInvalid);
     }
@@ -228,12 +252,10 @@ pub(super) fn gcm(key: Arc<Key>, params: Params, direction: Direction) -> Result
     Ok(match direction {
         Direction::Encrypt => Box::new(GcmEncryption {
             key,
-            iv,
-            aad,
+            first_message: Some((iv, aad)),
             tag_length,
             stream: None,
             is_started: false,
-            is_restarted: false,
         }),
         Direction::Decrypt => {
             Box::new(GcmDecryption { key, iv, aad, tag_length, parts: Zeroizing::default(), two_pass: None })

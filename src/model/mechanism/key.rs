@@ -332,6 +332,7 @@ impl Key {
     }
 
     /// Returns the AES-GCM key schedule, which is computed on first use and cached.
+    #[inline(always)]
     pub fn gcm(&self) -> Result<&aes::GcmKey> {
         self.gcm.get_or_try_init(|| aes::GcmKey::new(self.value()))
     }

@@ -53,7 +53,7 @@ pub mod tls12;
 mod triple_des;
 mod xcbc;
 
-pub use gcm::gcm_output_length;
+pub use gcm::{GcmEncryption, GcmParams, gcm_output_length};
 pub use key::Key;
 pub use message::{MessageParams, MessageParamsType};
 pub use operation::{Transform, Verifier};

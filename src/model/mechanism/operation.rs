@@ -4,7 +4,7 @@
 //! never changes a running operation. All mechanisms accept multi-part input; those that need it in one piece buffer
 //! it.
 
-use super::Params;
+use super::{GcmEncryption, Params};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_crypto::hash::{Context, Hash};
@@ -62,6 +62,10 @@ pub trait Transform: Send {
     /// parameters unchanged, if the operation cannot be reused with them.
     fn restart(&mut self, _params: &mut Params) -> bool {
         false
+    }
+    /// Returns the operation as an AES-GCM encryption, if it is one, for the session's fast path.
+    fn as_gcm_encryption(&mut self) -> Option<&mut GcmEncryption> {
+        None
     }
     /// Returns the operation's intermediate state, or `None` if C_GetOperationState cannot save it.
     fn resumable(&mut self) -> Option<&mut dyn Resumable> {

@@ -129,6 +129,7 @@ impl Library {
     /// Locks a session's state for the next step of an operation, and checks that the operation's key is still usable.
     /// If it is not, ends the operation and returns `KeyHandleInvalid` or `KeyFunctionNotPermitted`. Succeeds if no
     /// operation is active.
+    #[inline(always)]
     pub(super) fn lock_state_and_check_key(
         &self,
         session: u64,
@@ -146,6 +147,7 @@ impl Library {
     /// Checks that the operation's key is still usable. The session lock is released during the check, so a new guard
     /// is returned.
     #[cold]
+    #[inline(never)]
     fn revalidate_operation_key(
         mut state: MutexGuard<'_, SessionState>,
         purpose: Purpose,

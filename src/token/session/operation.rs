@@ -9,7 +9,7 @@ use super::library::Library;
 use super::parameter;
 use super::running::{
     KeyCacheLookup, KeyRevalidationMode, MessageOperation, NO_KEY_HANDLE, Operation, OperationContext,
-    OperationOrigin, OperationOutput, purpose_flag,
+    OperationOrigin, OperationOutput, SessionOperations, purpose_flag,
 };
 use crate::audit::PendingAuditEntry;
 use crate::token::Token;
@@ -22,7 +22,7 @@ use strongroom_client::pkcs11::function::VERIFY_SIGNATURE;
 use strongroom_client::pkcs11::response::OperationStatus;
 use strongroom_crypto::guarded::heap;
 use strongroom_crypto::{Direction, Secret, random};
-use strongroom_model::mechanism::{Key, Mechanism, Params, Transform};
+use strongroom_model::mechanism::{GcmParams, Key, Mechanism, Params, Transform};
 use strongroom_model::token::Handle;
 
 /// Creates the cryptographic state for one kind of operation (`purpose`), such as signing. Returns `MechanismInvalid`
@@ -139,6 +139,35 @@ fn finish_into_short_buffer(
     let Some(destination) = output.reserve(length)? else { return Ok(None) };
     destination.copy_from_slice(&result[..length]);
     Ok(Some(()))
+}
+
+/// Runs a transform on its whole input, and ends the operation.
+fn transform_single_part(
+    operations: &mut SessionOperations,
+    purpose: Purpose,
+    input: &[u8],
+    output: &mut OperationOutput<'_>,
+) -> Result<()> {
+    let outcome = operations.step(purpose, true, |operation| {
+        operation.check_single_part()?;
+        let one_result = operation.one_result;
+        let transform = operation.transform()?;
+        let max_length = transform.one_shot_length(input.len());
+        if output.is_shorter_than(max_length) {
+            let f = |transform: &mut dyn Transform, destination: &mut [u8]| {
+                transform.one_shot(input, destination)
+            };
+            let outcome = finish_into_short_buffer((transform, one_result), max_length, output, f);
+            if outcome == Err(Error::BufferTooSmall) {
+                transform.rewind()?;
+            }
+            return outcome;
+        }
+        let Some(destination) = output.reserve(max_length)? else { return Ok(None) };
+        output.length = transform.one_shot(input, destination)?;
+        Ok(Some(()))
+    });
+    outcome.map(drop)
 }
 
 /// Replaces an all-zero AES-GCM IV in `params` with a random IV and returns it, if the token is configured with
@@ -262,6 +291,22 @@ impl Library {
         state.operations.begin(operation)
     }
 
+    /// The fast path of C_EncryptInit with CKM_AES_GCM: restarts the session's previous encryption if it used the same
+    /// key. Returns false if it did not, in which case the caller must call [`Library::start`].
+    #[inline(always)]
+    pub fn restart_gcm_encryption<'a>(
+        &self,
+        session: u64,
+        key: Handle,
+        read_params: impl FnOnce() -> Result<GcmParams<'a>>,
+    ) -> bool {
+        let Ok(mut state) = self.lock_session_state(session) else { return false };
+        let state = &mut *state;
+        let Some(session) = &state.session else { return false };
+        !session.tracks_fips_approval()
+            && state.operations.restart_gcm_encryption(&session.slot.token, key, read_params)
+    }
+
     /// Ends the active operation, if any. This is what an init function does when called with a NULL mechanism.
     pub fn stop(&self, session: u64, purpose: Purpose) -> Result<()> {
         self.lock_session_state(session)?.operations.end(purpose);
@@ -302,6 +347,7 @@ impl Library {
 
     /// Implements the single-part functions C_Encrypt, C_Decrypt, C_Digest, C_Sign, C_SignRecover and C_VerifyRecover.
     /// `input` must not overlap the output buffer.
+    #[inline(always)]
     pub fn run_single_part(
         &self,
         session: u64,
@@ -309,26 +355,13 @@ impl Library {
         input: &[u8],
         output: &mut OperationOutput<'_>,
     ) -> Result<()> {
-        let outcome = self.run_operation_step(session, purpose, true, |operation| {
-            operation.check_single_part()?;
-            let one_result = operation.one_result;
-            let transform = operation.transform()?;
-            let max_length = transform.one_shot_length(input.len());
-            if output.is_shorter_than(max_length) {
-                let f = |transform: &mut dyn Transform, destination: &mut [u8]| {
-                    transform.one_shot(input, destination)
-                };
-                let outcome = finish_into_short_buffer((transform, one_result), max_length, output, f);
-                if outcome == Err(Error::BufferTooSmall) {
-                    transform.rewind()?;
-                }
-                return outcome;
-            }
-            let Some(destination) = output.reserve(max_length)? else { return Ok(None) };
-            output.length = transform.one_shot(input, destination)?;
-            Ok(Some(()))
-        });
-        outcome.map(drop)
+        let mut state = self.lock_state_and_check_key(session, purpose)?;
+        if matches!(purpose, Purpose::Encrypt)
+            && let Some(result) = state.operations.encrypt_with_gcm(input, output)
+        {
+            return result;
+        }
+        transform_single_part(&mut state.operations, purpose, input, output)
     }
 
     /// C_EncryptUpdate and the other update functions. C_DigestUpdate and C_SignUpdate produce no output.

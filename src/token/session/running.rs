@@ -3,6 +3,8 @@
 //! A length query or a too-small buffer leaves an operation unchanged. An operation that needs a context-specific login
 //! waits for it. Completion and every other error end it.
 
+mod gcm;
+
 use super::Purpose;
 use crate::token::Token;
 use cryptoki_sys::*;
@@ -271,6 +273,14 @@ struct CachedKey {
     key: Arc<Key>,
 }
 
+impl CachedKey {
+    /// Returns whether a finished operation that was started with `origin` may be kept for reuse with this key.
+    #[inline(always)]
+    fn allows_reuse_of(&self, origin: &OperationOrigin) -> bool {
+        (origin.key, origin.generation) == (self.handle, self.generation) && !self.key.always_authenticate()
+    }
+}
+
 #[derive(Default)]
 pub(super) struct SessionOperations {
     /// The session's operations, indexed by `Purpose` (encrypt, sign and so on). The vector stays empty until the first
@@ -340,6 +350,7 @@ impl SessionOperations {
     }
 
     /// Returns whether the next step can skip key revalidation. Called on every step, so it must be cheap.
+    #[inline(always)]
     pub(crate) fn can_skip_key_revalidation(&self, purpose: Purpose, token: &Token) -> bool {
         let Some(Some(operation)) = self.by_purpose.get(purpose as usize) else { return true };
         match operation.key_check {
@@ -376,7 +387,9 @@ impl SessionOperations {
             operation.awaits_login = self.login_wait_counter;
         }
         let entry = operation.origin.purpose as usize;
-        self.by_purpose.resize_with(PURPOSE_COUNT, || None);
+        if self.by_purpose.is_empty() {
+            self.by_purpose.resize_with(PURPOSE_COUNT, || None);
+        }
         self.by_purpose[entry] = Some(operation);
     }
 
@@ -400,10 +413,11 @@ impl SessionOperations {
     }
 
     pub(crate) fn end_operations_matching(&mut self, ends: impl Fn(&Operation) -> bool) {
-        self.by_purpose
-            .iter_mut()
-            .filter(|entry| entry.as_ref().is_some_and(&ends))
-            .for_each(|entry| *entry = None);
+        for entry in &mut self.by_purpose {
+            if matches!(entry, Some(operation) if ends(operation)) {
+                *entry = None;
+            }
+        }
     }
 
     /// Replaces all of the session's operations with those that C_SetOperationState restored.
@@ -556,10 +570,7 @@ impl SessionOperations {
             return false;
         };
         let origin = &operation.origin;
-        let uses_cached_key = self.cached_key.as_ref().is_some_and(|last| {
-            (origin.key, origin.generation) == (last.handle, last.generation)
-                && !last.key.always_authenticate()
-        });
+        let uses_cached_key = self.cached_key.as_ref().is_some_and(|last| last.allows_reuse_of(origin));
         let is_reusable =
             (origin.key == NO_KEY_HANDLE || uses_cached_key) && operation.context.keep_for_reuse();
         if is_reusable {

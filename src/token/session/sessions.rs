@@ -21,6 +21,7 @@ pub struct SessionInfo {
 
 impl Library {
     /// Locks a session's state. Blocks while another call is using the same session.
+    #[inline(always)]
     pub(super) fn lock_session_state(&self, handle: u64) -> Result<MutexGuard<'_, SessionState>> {
         self.sessions.lock(handle)
     }

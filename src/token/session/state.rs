@@ -137,6 +137,7 @@ impl Session {
 
     /// Returns whether this session's calls are checked for FIPS 140-3 approval. The check is skipped where its result
     /// is not needed, because it slows every operation.
+    #[inline(always)]
     pub(crate) fn tracks_fips_approval(&self) -> bool {
         strongroom_crypto::IS_FIPS_BUILD || self.slot.token.relaxed_rules().is_approved_only()
     }

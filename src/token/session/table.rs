@@ -89,6 +89,7 @@ impl<T: Default> SessionCell<T> {
     /// Locks this session's state; `forks` is the current fork count. A lock that another thread held during `fork()`
     /// is never released in the child. For an inherited session, this therefore returns `FunctionFailed` instead of
     /// blocking.
+    #[inline(always)]
     fn lock(&self, forks: u64) -> Result<MutexGuard<'_, T>> {
         if self.forks.load(Ordering::Relaxed) == forks {
             Ok(self.state.lock())
@@ -108,6 +109,7 @@ impl<T: Default> SessionTable<T> {
         }
     }
 
+    #[inline(always)]
     fn cell(&self, index: u64) -> Option<&SessionCell<T>> {
         if index < INITIAL_CELL_COUNT {
             return self.initial_cells.get()?.get(index as usize);
@@ -115,6 +117,7 @@ impl<T: Default> SessionTable<T> {
         self.rows.get()?.get((index / CELLS_PER_ROW) as usize)?.get()?.get((index % CELLS_PER_ROW) as usize)
     }
 
+    #[inline(always)]
     fn cell_for_handle(&self, handle: u64) -> Option<&SessionCell<T>> {
         self.cell((handle & ((1 << HANDLE_INDEX_BITS) - 1)).checked_sub(1)?)
     }
@@ -125,6 +128,7 @@ impl<T: Default> SessionTable<T> {
     }
 
     /// Locks a session's state, waiting for any other call on the same session.
+    #[inline(always)]
     pub(crate) fn lock(&self, handle: u64) -> Result<MutexGuard<'_, T>> {
         let cell = self.cell_for_handle(handle).ok_or(Error::SessionHandleInvalid)?;
         // Check the handle before locking. If another session now uses this table entry, this call must not block on
@@ -236,6 +240,7 @@ impl<T: Default> SessionTable<T> {
 
     /// Returns the number of forks that led to this process. Anything created at a lower count was inherited from a
     /// parent.
+    #[inline(always)]
     pub(crate) fn fork_count(&self) -> u64 {
         self.forks.load(Ordering::Relaxed)
     }
