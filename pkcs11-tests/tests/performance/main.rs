@@ -8,5 +8,6 @@ mod instructions;
 mod memory_limits;
 mod round_trips;
 mod scalability;
+mod shared_cache;
 
 pkcs11_tests::isolate_modules!();

@@ -44,7 +44,7 @@ const MAX_INSTRUCTIONS: [(&str, [u64; 2]); 4] = [
 ];
 
 /// Generates AES token keys in several threads, so that their disk waits overlap.
-fn generate_keys(module: &Module, numbers: std::ops::Range<usize>) {
+pub(crate) fn generate_keys(module: &Module, numbers: std::ops::Range<usize>) {
     let threads = 8;
     std::thread::scope(|scope| {
         for first in 0..threads {

@@ -436,6 +436,14 @@ unsafe impl GlobalAlloc for Heap {
     }
 }
 
+/// Returns the segments that hold no block to the system. On its own, dlmalloc looks for them only now and then.
+pub fn release_free_segments() {
+    for arena in &ALL_ARENAS {
+        // SAFETY: only memory that holds no block is released.
+        unsafe { arena.lock().trim(0) };
+    }
+}
+
 /// Holds the locks of all heap arenas during a fork, so that the child inherits a consistent heap.
 pub struct ForkGuard(#[expect(dead_code, reason = "held, not read")] [ArenaGuard; ARENA_COUNT]);
 

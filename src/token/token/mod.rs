@@ -44,6 +44,7 @@ use cluster::majority::{AgentOnlyWriter, MajorityWriter};
 use cryptoki_sys::*;
 use objects::handles::HandleTable;
 use records::host;
+use records::shared_cache::SharedCaches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -91,14 +92,17 @@ pub const MAX_PIN_LENGTH: usize = 255;
 /// The token in a slot, whether or not its file exists yet.
 ///
 /// The service has one `Token` value for each application (connected client program). All of them share the open file
-/// and the password cache ([`Token::for_new_application`]). Handles, session objects and decrypted keys are per
-/// application.
+/// and the password cache ([`Token::for_new_application`]). Those that are logged in as the same user also share
+/// decrypted token objects. Session objects are per application.
 pub struct Token {
     config: Arc<SlotConfig>,
     majority_writer: &'static dyn MajorityWriter,
     store: Arc<RwLock<Option<Arc<Store>>>>,
     verifiers: Arc<RwLock<PasswordCache>>,
     index: RwLock<HandleTable>,
+    shared_caches: Arc<SharedCaches>,
+    /// Whether this is one of a service's applications. Only they use `shared_caches`.
+    is_application: bool,
     /// This application's logins that have not been written to the audit log yet.
     pending_login_counts: RwLock<PendingLoginCounts>,
     /// The users that this application may log in as. Empty means any user.
@@ -162,6 +166,8 @@ impl Token {
             store: Arc::new(RwLock::new(Rank::Login, None)),
             verifiers: Arc::new(RwLock::new(Rank::Login, PasswordCache::default())),
             index: RwLock::new(Rank::TokenIndex, HandleTable::new()),
+            shared_caches: Arc::new(SharedCaches::new()),
+            is_application: false,
             pending_login_counts: RwLock::new(Rank::Login, PendingLoginCounts::default()),
             allowed_users: RwLock::new(Rank::Leaf, Vec::new()),
             unprivileged_client: AtomicBool::new(false),
@@ -172,8 +178,8 @@ impl Token {
         }
     }
 
-    /// Returns a view of the same token for another application in this process. Session objects, handles and decrypted
-    /// keys are not shared. Each sees the other's changes to the file as if they came from another process.
+    /// Returns a view of the same token for another application in this process. Session objects and logins
+    /// are not shared. Each sees the other's changes to the file as if they came from another process.
     ///
     /// A stored object has the same handle in all applications, even across restarts. Handles of in-memory objects
     /// start at a random value, so that a client that outlives a service restart does not find a different key under an
@@ -188,6 +194,8 @@ impl Token {
             store: Arc::clone(&self.store),
             verifiers: Arc::clone(&self.verifiers),
             index: RwLock::new(Rank::TokenIndex, index),
+            shared_caches: Arc::clone(&self.shared_caches),
+            is_application: true,
             pending_login_counts: RwLock::new(Rank::Login, PendingLoginCounts::default()),
             allowed_users: RwLock::new(Rank::Leaf, Vec::new()),
             unprivileged_client: AtomicBool::new(true),

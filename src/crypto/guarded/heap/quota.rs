@@ -67,6 +67,12 @@ fn is_within_quota(more: usize) -> bool {
     }
 }
 
+/// Returns whether at least half of the quota of the account that this thread works for is unused. Caches grow only
+/// then, so that they cannot exhaust it.
+pub fn is_half_unused() -> bool {
+    can_allocate(PER_OWNER_LIMIT.load(Relaxed).unsigned_abs() / 2)
+}
+
 /// Adds `bytes`, which may be negative, to the memory usage of all accounts together, without charging any one account.
 pub fn add_to_total(bytes: isize) {
     USED[0].fetch_add(bytes, Relaxed);

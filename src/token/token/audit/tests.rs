@@ -180,6 +180,7 @@ fn forked_child_does_not_log_parent_logout() {
         ended: Default::default(),
         end_reason_logged: Default::default(),
         validated_at: Default::default(),
+        shared_cache: strongroom_base::lock::Mutex::new(strongroom_base::lock::Rank::Leaf, None),
     };
     token.log_out(Some(Arc::new(parents)));
     token.close();

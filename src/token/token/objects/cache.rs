@@ -2,13 +2,15 @@
 //! key operations see them within [`MAX_CACHE_AGE_MS`].
 
 use crate::store::{BodyKey, ReadRecords, RecordKind, Store};
-use crate::token::objects::handles::{CachedRecord, HandleTarget};
+use crate::token::objects::handles::HandleTarget;
 use crate::token::objects::{restrictions, trusted};
 use crate::token::policy::{self, Operation};
 use crate::token::records::login::open_data_key;
 use crate::token::records::object::DecryptedObject;
+use crate::token::records::shared_cache::CachedRecord;
 use crate::token::records::{client, user_keys};
 use crate::token::{Access, Login, Token};
+use cryptoki_sys::CKO_SECRET_KEY;
 use rustix::time::{ClockId, clock_gettime};
 use std::ops::Deref;
 use std::sync::Arc;
@@ -30,9 +32,16 @@ const MAX_CACHE_AGE_AT_INIT_MS: u64 = MAX_CACHE_AGE_MS / 2;
 
 /// Reads the kernel's coarse monotonic clock. It is accurate to a few milliseconds, and costs a quarter as much as the
 /// precise clock.
+#[inline(always)]
 fn now_ms() -> u64 {
     let now = clock_gettime(ClockId::MonotonicCoarse);
     now.tv_sec as u64 * 1000 + now.tv_nsec as u64 / 1_000_000
+}
+
+/// Returns whether using a key may count towards its nonce limit. Each application has its own count, so that one cannot
+/// exhaust a key for the others.
+fn counts_nonces(key: &Key) -> bool {
+    key.class() == CKO_SECRET_KEY
 }
 
 impl DecryptedObject {
@@ -137,6 +146,36 @@ impl Token {
         {
             return Ok(Some(cached_record));
         }
+        let shared = self.view_shared_cache(store, login)?;
+        let hit = shared.as_ref().and_then(|shared| shared.get(id));
+        let cached = match hit.filter(|hit| hit.opened.is_visible_to(login)) {
+            Some(hit) => hit,
+            None => {
+                let Some(cached) = self.load_and_decrypt(store, login, id)? else { return Ok(None) };
+                let cached = CachedRecord { is_shared: shared.is_some(), ..cached };
+                shared.as_ref().inspect(|shared| shared.insert(&cached));
+                cached
+            }
+        };
+        let mut index = self.index.write();
+        // Do not cache the result if the file was refreshed or changed in the meantime: it may be stale.
+        if (index.version, self.key_cache_generation()) == before {
+            match &shared {
+                Some(shared) => {
+                    index.add_to_working_set(cached.clone(), &mut shared.cache.contents.write().handles)?
+                }
+                None => index.cache(id, cached.clone()),
+            }
+        }
+        Ok(Some(cached))
+    }
+
+    fn load_and_decrypt(
+        &self,
+        store: &Store,
+        login: Option<&Arc<Login>>,
+        id: Id,
+    ) -> Result<Option<CachedRecord>> {
         let grantee = login.map_or(Id::NONE, |login| login.user);
         let Some((record, row, wrapped)) = store.load_with_key(RecordKind::Object, id, grantee)? else {
             return Ok(None);
@@ -158,13 +197,7 @@ impl Token {
         let Some(object) = self.apply_restrictions(store, login, (&header, object))? else { return Ok(None) };
         let key = Arc::new(Key::new(object));
         let opened = DecryptedObject { header, grantee: if private { grantee } else { Id::NONE }, key };
-        let cached = CachedRecord { opened, row, has_own_data_key };
-        let mut index = self.index.write();
-        // Do not cache the result if the file was refreshed or changed in the meantime: it may be stale.
-        if (index.version, self.key_cache_generation()) == before {
-            index.cache(id, cached.clone());
-        }
-        Ok(Some(cached))
+        Ok(Some(CachedRecord { opened, row, has_own_data_key, is_shared: false }))
     }
 
     /// Returns the object's current state, including other processes' commits. Fails with `ObjectHandleInvalid` if it
@@ -174,20 +207,43 @@ impl Token {
         self.resolve_handle(access, handle).map(|(_, key)| key)
     }
 
-    /// Assigns handles to all visible records, in order to resolve a handle issued by another process: a previous
-    /// service instance, or the parent process.
-    fn discover_handles(&self, access: Access<'_>, handle: Handle) -> Result<()> {
+    /// Finds the record for a handle that is not in the handle table. It may have been issued by another host or a
+    /// previous service instance, or to the parent process. A handle does not reveal its id, so unless the user's
+    /// shared cache knows it, all visible records get their handles.
+    fn discover_handle(&self, access: Access<'_>, handle: Handle) -> Result<Option<Id>> {
         let store = self.refresh_and_get_store()?;
-        let user = access.login.map_or(Id::NONE, |login| login.user);
-        let version = {
-            let index = self.index.read();
-            if !index.may_be_undiscovered_record(handle, user) {
-                return Ok(());
+        let list_all = || self.find_candidate_ids(&store, access, &Template::new());
+        if !self.index.read().is_stable(handle) {
+            return Ok(None);
+        }
+        if let Some(shared) = self.view_shared_cache(&store, access.login)? {
+            let (id, complete_at) = {
+                let directory = &shared.cache.contents.read().handles;
+                (directory.id(handle), directory.complete_at)
+            };
+            if id.is_some() || complete_at == Some(shared.position) {
+                return Ok(id);
             }
-            index.version
+            let all = list_all()?;
+            let mut index = self.index.write();
+            let directory = &mut shared.cache.contents.write().handles;
+            all.into_iter().try_for_each(|id| index.get_or_share_handle(id, directory).map(drop))?;
+            directory.complete_at = Some(shared.position);
+            return Ok(directory.id(handle));
+        }
+        let user = access.login.map_or(Id::NONE, |login| login.user);
+        let (version, is_undiscovered) = {
+            let index = self.index.read();
+            (index.version, index.may_be_undiscovered_record(handle, user))
         };
-        let all = self.find_candidate_ids(&store, access, &Template::new())?;
-        self.index.write().assign_handles(all, version, user)
+        if is_undiscovered {
+            let all = list_all()?;
+            self.index.write().assign_handles(all, version, user)?;
+        }
+        match self.index.read().target(handle) {
+            Some(HandleTarget::Token { id, .. }) => Ok(Some(*id)),
+            _ => Ok(None),
+        }
     }
 
     /// Resolves a handle to its record and its object. The record is `None` for an in-memory object.
@@ -196,18 +252,17 @@ impl Token {
         access: Access<'_>,
         handle: Handle,
     ) -> Result<(Option<DecryptedObject>, Arc<Key>)> {
-        let mut has_discovered = false;
-        let id = loop {
-            match self.index.read().target(handle) {
-                None if has_discovered => return Err(Error::ObjectHandleInvalid),
-                None => has_discovered = true,
-                Some(HandleTarget::Session { key, .. }) => {
-                    let seen = policy::may_see(access.login, key.is_token(), key.is_private());
-                    return if seen { Ok((None, Arc::clone(key))) } else { Err(Error::ObjectHandleInvalid) };
-                }
-                Some(HandleTarget::Token { id, .. }) => break *id,
+        let known = match self.index.read().target(handle) {
+            Some(HandleTarget::Session { key, .. }) => {
+                let seen = policy::may_see(access.login, key.is_token(), key.is_private());
+                return if seen { Ok((None, Arc::clone(key))) } else { Err(Error::ObjectHandleInvalid) };
             }
-            self.discover_handles(access, handle)?;
+            Some(HandleTarget::Token { id, .. }) => Some(*id),
+            None => None,
+        };
+        let id = match known {
+            Some(id) => id,
+            None => self.discover_handle(access, handle)?.ok_or(Error::ObjectHandleInvalid)?,
         };
         let store = self.refresh_and_get_store()?;
         match self.open_record(&store, access.login, id)? {
@@ -239,22 +294,26 @@ impl Token {
     }
 
     /// Returns whether a key looked up at `generation` may be reused without refreshing the cache.
+    #[inline(always)]
     pub(crate) fn is_cached_key_valid(&self, key: &Key, generation: u64) -> bool {
         generation == self.key_cache_generation()
             && (!(key.is_token() || key.is_private()) || self.is_cache_fresh())
     }
 
     /// Returns the milliseconds since this process last checked the file for changes.
+    #[inline(always)]
     fn cache_age_ms(&self) -> u64 {
         now_ms().saturating_sub(self.last_poll_ms.load(Ordering::Relaxed))
     }
 
     /// Whether this process checked the file for changes recently enough to begin an operation.
+    #[inline(always)]
     pub(crate) fn is_cache_fresh(&self) -> bool {
         self.cache_age_ms() <= MAX_CACHE_AGE_AT_INIT_MS
     }
 
     /// Returns whether an active operation may keep using a private or token key that was looked up at `generation`.
+    #[inline(always)]
     pub(crate) fn can_continue_operation(&self, generation: u64) -> bool {
         generation == self.key_cache_generation() && self.cache_age_ms() <= MAX_CACHE_AGE_MS
     }
@@ -328,7 +387,9 @@ impl Token {
                 return check(key, None);
             }
             Some(HandleTarget::Token { open: Some(cached), .. })
-                if self.is_cache_fresh() && cached.opened.is_visible_to(access.login) =>
+                if self.is_cache_fresh()
+                    && cached.opened.is_visible_to(access.login)
+                    && !(cached.is_shared && counts_nonces(&cached.opened.key)) =>
             {
                 return check(&cached.opened.key, Some(&cached.opened));
             }
@@ -343,6 +404,10 @@ impl Token {
             }
             other => other,
         })?;
+        if self.is_application && found.is_some() && counts_nonces(&key) {
+            let own = self.index.write().unshare_key(handle, &key);
+            return check(&own, found.as_ref());
+        }
         check(&key, found.as_ref())
     }
 }

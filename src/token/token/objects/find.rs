@@ -16,10 +16,11 @@
 //! A search with an empty template decrypts no record, so it knows neither of these, nor who created a public object.
 
 use crate::store::{RecordKind, RowId, Store};
-use crate::token::objects::handles::{BUILT_IN_OBJECTS_SESSION, CachedRecord};
+use crate::token::objects::handles::BUILT_IN_OBJECTS_SESSION;
 use crate::token::objects::{profile, restrictions, sharing};
 use crate::token::policy::{self, Operation};
 use crate::token::records::object::DecryptedObject;
+use crate::token::records::shared_cache::CachedRecord;
 use crate::token::records::user_keys::SELF_WRAPPED_DATA_KEY_LENGTH;
 use crate::token::{Access, MAX_WRITE_ATTEMPTS, Token};
 use cryptoki_sys::*;
@@ -89,6 +90,7 @@ impl Token {
             false => sort_matches(self.find_records(access, &template, &sharing_attributes)?)?,
         };
         let (mut session_handles, mut built_in, mut conditional) = (Vec::new(), Vec::new(), None);
+        let shared = self.shared_cache(access.login);
         let mut index = self.index.write();
         for (session, handle, key) in index.session_objects() {
             let object = key.object();
@@ -109,9 +111,9 @@ impl Token {
         session_handles.sort_unstable();
         let mut handles = try_allocate_vec(found.ids.len() + session_handles.len() + built_in.len())?;
         let (own, others) = found.ids.split_at(found.own_count);
-        index.append_handles(own, &mut handles)?;
+        index.append_handles(own, shared.as_deref(), &mut handles)?;
         handles.append(&mut session_handles);
-        index.append_handles(others, &mut handles)?;
+        index.append_handles(others, shared.as_deref(), &mut handles)?;
         drop(index);
         if conditional.is_some() && !self.meets_public_certificates_profile()? {
             built_in.retain(|handle| Some(*handle) != conditional);

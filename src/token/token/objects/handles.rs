@@ -1,8 +1,8 @@
 //! The handle table: maps PKCS#11 object handles to records and session objects, and caches decrypted records.
 
-use crate::store::{ReadRecords, RowId, Store};
+use crate::store::{ReadRecords, Store};
 use crate::token::objects::profile;
-use crate::token::records::object::DecryptedObject;
+use crate::token::records::shared_cache::{CachedRecord, HandleDirectory, MAX_CACHED_RECORDS, SharedCache};
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
 use std::ops::RangeInclusive;
@@ -32,8 +32,9 @@ impl Hasher for HandleHasher {
     }
 }
 
-/// Maximum number of decrypted records in the cache, at about 2 KiB each. Other records are decrypted on each use.
-const MAX_CACHED_RECORDS: usize = 1 << 16;
+/// Maximum number of records that an application keeps at hand while it has a shared cache, at about 200 bytes each.
+/// Using any other record costs a check of the file's data version.
+const MAX_WORKING_SET: usize = 512;
 
 /// A hash map keyed by object handle.
 type HandleMap<T> = HashMap<u64, T, BuildHasherDefault<HandleHasher>>;
@@ -41,16 +42,6 @@ type HandlesById = HashMap<Id, Handle, BuildHasherDefault<HandleHasher>>;
 
 /// The pseudo session handle that owns the built-in objects of [`profile`]. No real session has this handle.
 pub(crate) const BUILT_IN_OBJECTS_SESSION: u64 = 0;
-
-/// A decrypted record, with what a search needs to order it without reading the file again.
-#[derive(Clone)]
-pub(crate) struct CachedRecord {
-    pub opened: DecryptedObject,
-    pub row: RowId,
-    /// Whether the object's data key was wrapped by the user who is reading it. If so, that user created the object,
-    /// and it cannot have been given to them by another user. False for a public object.
-    pub(crate) has_own_data_key: bool,
-}
 
 /// The object that a handle refers to.
 pub(crate) enum HandleTarget {
@@ -96,6 +87,8 @@ pub(crate) struct HandleTable {
     pub(crate) restriction_ids: Option<Arc<HashSet<Id>>>,
     /// The number of cached decrypted records.
     cached_count: usize,
+    /// The number of records that were taken from a shared cache since those were last evicted.
+    working_set_size: usize,
     /// The change log position up to which `entries` is current. `version` is the file's data version at that point.
     pub(crate) change_log_position: u64,
     pub version: Option<i64>,
@@ -119,6 +112,7 @@ impl HandleTable {
             single_version_sessions: BTreeSet::new(),
             restriction_ids: None,
             cached_count: 0,
+            working_set_size: 0,
             change_log_position: u64::MAX,
             version: None,
             file: None,
@@ -153,10 +147,14 @@ impl HandleTable {
         }
     }
 
+    /// Returns whether `handle` has the form of a handle that is derived from a record's id.
+    pub(crate) fn is_stable(&self, handle: Handle) -> bool {
+        matches!(self.scheme, HandleScheme::Stable(_)) && handle & STABLE_HANDLE_BIT != 0
+    }
+
     /// Returns whether `handle` could belong to a record that this process has not seen yet.
     pub(crate) fn may_be_undiscovered_record(&self, handle: Handle, user: Id) -> bool {
-        let is_stable = matches!(self.scheme, HandleScheme::Stable(_)) && handle & STABLE_HANDLE_BIT != 0;
-        is_stable
+        self.is_stable(handle)
             && (self.version.is_none()
                 || self.handles_assigned_for != self.version.map(|version| (version, user)))
     }
@@ -228,22 +226,53 @@ impl HandleTable {
         if let Some(handle) = self.by_id.get(&id) {
             return *handle;
         }
-        let stable = match &self.scheme {
-            HandleScheme::Stable(Some(key)) => {
-                let named = key.sha256(&[&id.0]).first_chunk().map_or(0, |first| u64::from_be_bytes(*first));
-                Some((named % STABLE_HANDLE_BIT) | STABLE_HANDLE_BIT)
-                    .filter(|handle| !self.entries.contains_key(handle))
-            }
-            _ => None,
-        };
+        self.assign_handle(id, self.derive_unused_handle(id))
+    }
+
+    fn assign_handle(&mut self, id: Id, stable: Option<Handle>) -> Handle {
         let handle = stable.unwrap_or_else(|| self.next_sequential_handle());
         self.by_id.insert(id, handle);
         self.entries.insert(handle, HandleTarget::Token { id, open: None });
         handle
     }
 
+    /// Returns a record's stable handle, unless handles are sequential or another object in this table has it.
+    fn derive_unused_handle(&self, id: Id) -> Option<Handle> {
+        let HandleScheme::Stable(Some(key)) = &self.scheme else { return None };
+        let named = key.sha256(&[&id.0]).first_chunk().map_or(0, |first| u64::from_be_bytes(*first));
+        Some((named % STABLE_HANDLE_BIT) | STABLE_HANDLE_BIT)
+            .filter(|handle| !self.entries.contains_key(handle))
+    }
+
+    /// Returns a record's handle, and lists it in the user's shared `directory` instead of this table.
+    pub(crate) fn get_or_share_handle(&mut self, id: Id, directory: &mut HandleDirectory) -> Result<Handle> {
+        let own = self.by_id.get(&id).copied();
+        if let Some(shared) = directory.handle(id) {
+            return Ok(own.unwrap_or(shared));
+        }
+        let stable =
+            own.or_else(|| self.derive_unused_handle(id)).filter(|handle| handle & STABLE_HANDLE_BIT != 0);
+        match stable {
+            Some(handle) if directory.insert(handle, id)? => Ok(handle),
+            // Two records have the same stable handle, or the token's secret is not loaded yet.
+            _ => Ok(own.unwrap_or_else(|| self.assign_handle(id, None))),
+        }
+    }
+
     /// Appends the handles of these records to `handles`, which has capacity for them.
-    pub(crate) fn append_handles(&mut self, records: &[Id], handles: &mut Vec<Handle>) -> Result<()> {
+    pub(crate) fn append_handles(
+        &mut self,
+        records: &[Id],
+        shared: Option<&SharedCache>,
+        handles: &mut Vec<Handle>,
+    ) -> Result<()> {
+        if let Some(shared) = shared {
+            let directory = &mut shared.contents.write().handles;
+            for id in records {
+                handles.push(self.get_or_share_handle(*id, directory)?);
+            }
+            return Ok(());
+        }
         let known = handles.len();
         handles.extend(records.iter().map_while(|id| self.by_id.get(id).copied()));
         let rest = &records[handles.len() - known..];
@@ -265,6 +294,49 @@ impl HandleTable {
         self.set_cached(handle, Some(opened));
     }
 
+    /// Keeps a record from the user's shared cache at hand. If too many are, forgets them first, with their handles:
+    /// the shared `directory` has those.
+    pub(crate) fn add_to_working_set(
+        &mut self,
+        record: CachedRecord,
+        directory: &mut HandleDirectory,
+    ) -> Result<()> {
+        if self.working_set_size >= MAX_WORKING_SET {
+            self.evict_working_set(directory);
+        }
+        let id = record.opened.header.id;
+        self.get_or_share_handle(id, directory)?;
+        self.cache(id, record);
+        self.working_set_size += 1;
+        Ok(())
+    }
+
+    fn evict_working_set(&mut self, directory: &HandleDirectory) {
+        self.evict_if(|cached| cached.is_shared);
+        self.entries.retain(|handle, target| match target {
+            HandleTarget::Token { id, open: None } if directory.id(*handle) == Some(*id) => {
+                self.by_id.remove(id);
+                false
+            }
+            _ => true,
+        });
+        (self.working_set_size, self.handles_assigned_for) = (0, None);
+    }
+
+    /// Returns a copy of a record's `key` that no other application has. If the record is cached, so is the copy.
+    pub(crate) fn unshare_key(&mut self, handle: Handle, key: &Arc<Key>) -> Arc<Key> {
+        let copy = || Arc::new(Key::new(key.object().clone()));
+        match self.entries.get_mut(&handle) {
+            Some(HandleTarget::Token { open: Some(cached), .. }) if Arc::ptr_eq(&cached.opened.key, key) => {
+                if std::mem::take(&mut cached.is_shared) {
+                    cached.opened.key = copy();
+                }
+                Arc::clone(&cached.opened.key)
+            }
+            _ => copy(),
+        }
+    }
+
     /// Caches a record that a search decrypted, unless the cache is full. Nothing is evicted, because a search larger
     /// than the cache would then evict every record before it could be reused.
     pub(crate) fn cache_if_not_full(&mut self, id: Id, opened: CachedRecord) {
@@ -282,10 +354,10 @@ impl HandleTable {
     }
 
     /// Evicts the cached records for which `should_evict` returns true.
-    fn evict_if(&mut self, mut should_evict: impl FnMut(&DecryptedObject) -> bool) {
+    fn evict_if(&mut self, mut should_evict: impl FnMut(&CachedRecord) -> bool) {
         for target in self.entries.values_mut() {
             if let HandleTarget::Token { open, .. } = target
-                && open.as_deref().is_some_and(|cached| should_evict(&cached.opened))
+                && open.as_deref().is_some_and(&mut should_evict)
             {
                 *open = None;
                 self.cached_count -= 1;
@@ -325,9 +397,10 @@ impl HandleTable {
     /// Records that an in-memory object is a copy of a token key, directly or through another copy.
     pub(crate) fn link_copy_to_original(&mut self, original: Handle, copy: Handle) {
         let original = self.original_of_copy(original).map_or(original, |(original, _)| original);
-        if let (Some(HandleTarget::Token { .. }), Some(HandleTarget::Session { key, .. })) =
-            (self.target(original), self.target(copy))
-        {
+        // A record with a stable handle may have left the working set since it was copied.
+        let is_record = original & STABLE_HANDLE_BIT != 0
+            || matches!(self.target(original), Some(HandleTarget::Token { .. }));
+        if let (true, Some(HandleTarget::Session { key, .. })) = (is_record, self.target(copy)) {
             let as_created = Arc::clone(key);
             self.copies.insert(copy, (original, as_created));
         }
@@ -422,7 +495,7 @@ impl HandleTable {
 
     /// Evicts all cached records, or only the private ones.
     pub(crate) fn evict_all(&mut self, private_only: bool) {
-        self.evict_if(|opened| !private_only || opened.grantee != Id::NONE);
+        self.evict_if(|cached| !private_only || cached.opened.grantee != Id::NONE);
     }
 
     /// Clears the cache of decrypted objects after a key's restrictions (such as a suspension) changed, because cached
@@ -450,7 +523,8 @@ impl HandleTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{RecordHeader, RecordKind};
+    use crate::store::{RecordHeader, RecordKind, RowId};
+    use crate::token::records::object::DecryptedObject;
 
     /// Scans all records three times, and returns the number of cache misses in the last scan.
     fn count_cache_misses(index: &mut HandleTable, records: u128) -> usize {
@@ -473,7 +547,12 @@ mod tests {
                     let opened = DecryptedObject { header, grantee: Id::NONE, key: Arc::clone(&key) };
                     index.cache_if_not_full(
                         id,
-                        CachedRecord { opened, row: RowId::default(), has_own_data_key: false },
+                        CachedRecord {
+                            opened,
+                            row: RowId::default(),
+                            has_own_data_key: false,
+                            is_shared: false,
+                        },
                     );
                 }
             }

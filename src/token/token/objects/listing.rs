@@ -2,11 +2,11 @@
 
 use crate::store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, skip_if_tampered};
 use crate::token::objects::find::matches_readable_attributes;
-use crate::token::objects::handles::CachedRecord;
 use crate::token::objects::sharing::{self, UserLookup};
 use crate::token::objects::trusted;
 use crate::token::records::login::open_data_key;
 use crate::token::records::object::DecryptedObject;
+use crate::token::records::shared_cache::{CachedRecord, MAX_CACHED_RECORDS};
 use crate::token::records::user_keys;
 use crate::token::{Access, Login, MAX_WRITE_ATTEMPTS, Token, policy};
 use cryptoki_sys::CKA_TRUSTED;
@@ -14,6 +14,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::locked;
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::{AttributeType, Object, Template, Value};
@@ -122,17 +123,32 @@ impl Token {
         on_record: &mut dyn FnMut(Id, Option<&CachedRecord>) -> Result<()>,
     ) -> Result<()> {
         let before = (self.index.read().version, self.key_cache_generation());
-        let mut uncached = Vec::new();
-        for id in ids {
-            // Release the lock before calling `on_record`, which may need it.
-            let cached_record = self.index.read().cached_record(id).cloned();
-            match cached_record.filter(|cached_record| cached_record.opened.is_visible_to(login)) {
-                Some(cached_record) => on_record(id, Some(&cached_record))?,
-                None => {
-                    uncached.try_reserve(1).map_err(|_| Error::HostMemory)?;
-                    uncached.push(id);
+        let shared = self.view_shared_cache(store, login)?;
+        let mut visit_cached = |ids: Vec<Id>| {
+            let mut uncached = Vec::new();
+            for id in ids {
+                // Release the lock before calling `on_record`, which may need it.
+                let cached_record = match &shared {
+                    Some(shared) => shared.get(id),
+                    None => self.index.read().cached_record(id).cloned(),
+                };
+                match cached_record.filter(|cached_record| cached_record.opened.is_visible_to(login)) {
+                    Some(cached_record) => on_record(id, Some(&cached_record))?,
+                    None => {
+                        uncached.try_reserve(1).map_err(|_| Error::HostMemory)?;
+                        uncached.push(id);
+                    }
                 }
             }
+            Ok::<_, Error>(uncached)
+        };
+        let mut uncached = visit_cached(ids)?;
+        // Another program of this user may be decrypting the same records. Wait for it, if they fit into the cache.
+        let is_worth_waiting = (MIN_RECORDS_FOR_BATCH_LOAD..=MAX_CACHED_RECORDS).contains(&uncached.len());
+        let bulk_load =
+            shared.as_ref().filter(|_| is_worth_waiting).map(|shared| locked(&shared.cache.bulk_load));
+        if bulk_load.is_some() {
+            uncached = visit_cached(uncached)?;
         }
         if uncached.len() < MIN_RECORDS_FOR_BATCH_LOAD {
             let open =
@@ -148,8 +164,12 @@ impl Token {
                 .keys
                 .iter()
                 .any(|(grantee, wrapped)| *grantee == opened.grantee && user_keys::is_self_wrapped(wrapped));
-            let cached = CachedRecord { opened, row, has_own_data_key };
+            let cached = CachedRecord { opened, row, has_own_data_key, is_shared: shared.is_some() };
             on_record(id, Some(&cached))?;
+            if let Some(shared) = &shared {
+                shared.insert_if_not_full(&cached);
+                return Ok(());
+            }
             let mut index = self.index.write();
             // As in `open_cached_record`, do not cache a result that may be stale.
             if (index.version, self.key_cache_generation()) == before {

@@ -2,6 +2,7 @@
 //! sharing and rotation.
 
 mod cache;
+mod cache_view;
 pub(crate) mod certified_rotation;
 mod changes;
 mod find;

@@ -3,6 +3,7 @@
 use crate::audit::AuditPrincipal;
 use crate::store::{ReadRecords, Store, WriteTransaction};
 use crate::token::records::earlier_keys::EarlierKeys;
+use crate::token::records::shared_cache::SharedCache;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
 use crate::token::records::{client, host};
@@ -46,6 +47,8 @@ pub struct Login {
     /// The value of [`WriteTransaction::account_generation`] when this login was last validated against the user
     /// record, or 0 if it never was.
     pub(in crate::token) validated_at: AtomicU64,
+    /// In a service, the decrypted objects that this login shares with the user's other logins.
+    pub(in crate::token) shared_cache: Mutex<Option<Arc<SharedCache>>>,
 }
 
 /// Returns the seconds since boot. This clock is unaffected by changes to the system time, and is the same for all
@@ -72,6 +75,7 @@ impl Login {
             ended: AtomicBool::new(false),
             end_reason_logged: AtomicBool::new(false),
             validated_at: AtomicU64::new(0),
+            shared_cache: Mutex::new(Rank::Leaf, None),
         }
     }
 
@@ -100,6 +104,7 @@ impl Login {
             ended: AtomicBool::new(false),
             end_reason_logged: AtomicBool::new(false),
             validated_at: AtomicU64::new(0),
+            shared_cache: Mutex::new(Rank::Leaf, None),
         }))
     }
 
@@ -113,7 +118,12 @@ impl Login {
     }
 
     pub fn end(&self) {
-        self.ended.store(true, Ordering::Release);
+        // Only the first call takes the lock, so a forked child never waits for a thread of its parent.
+        if !self.ended.swap(true, Ordering::AcqRel) {
+            let cache = self.shared_cache.lock().take();
+            // The last reference wipes the cache, which must happen outside the lock.
+            drop(cache);
+        }
     }
 
     /// Returns the error for using keys after the login has ended. The reason is logged only once, because a server may

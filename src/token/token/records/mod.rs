@@ -7,6 +7,7 @@ pub mod host;
 pub mod login;
 pub mod object;
 pub mod resets;
+pub(crate) mod shared_cache;
 pub mod token;
 pub mod user;
 pub(crate) mod user_keys;
