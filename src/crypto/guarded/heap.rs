@@ -23,7 +23,7 @@ mod tests;
 use dlmalloc::Dlmalloc;
 use quota::TAG_SIZE;
 use std::alloc::{GlobalAlloc, Layout, System};
-use std::ptr::null_mut;
+use std::ptr::{NonNull, null_mut};
 use std::sync::atomic::{AtomicPtr, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use strongroom_base::error::{Error, Result};
@@ -65,7 +65,7 @@ type ArenaGuard = MutexGuard<'static, Dlmalloc<Segments>>;
 
 impl Arena {
     const fn new(number: usize) -> Arena {
-        Arena(Mutex::new(Dlmalloc::new_with_allocator(Segments { number })))
+        Arena(Mutex::new(Dlmalloc::new_with_allocator(Segments { number, may_grow: true })))
     }
 
     fn lock(&'static self) -> ArenaGuard {
@@ -77,6 +77,8 @@ impl Arena {
 /// The source from which dlmalloc obtains 1 MiB segments for one arena.
 struct Segments {
     number: usize,
+    /// False while [`discard_free_pages`] collects the arena's free blocks.
+    may_grow: bool,
 }
 
 /// The header of a segment. It also keeps dlmalloc from merging adjacent segments.
@@ -92,7 +94,7 @@ unsafe impl dlmalloc::Allocator for Segments {
         const NONE: (*mut u8, usize, u32) = (null_mut(), 0, 0);
         const USABLE_SIZE: usize = SEGMENT_SIZE - size_of::<SegmentHeader>();
         let Ok(layout) = Layout::from_size_align(SEGMENT_SIZE, SEGMENT_SIZE) else { return NONE };
-        if size > USABLE_SIZE {
+        if size > USABLE_SIZE || !self.may_grow {
             return NONE;
         }
         let (mut start, mut mapped) = (map_aligned(SEGMENT_SIZE), true);
@@ -436,12 +438,43 @@ unsafe impl GlobalAlloc for Heap {
     }
 }
 
-/// Returns the segments that hold no block to the system. On its own, dlmalloc looks for them only now and then.
-pub fn release_free_segments() {
+/// Returns unused memory to the system, like `malloc_trim`. On its own, dlmalloc returns only segments that are
+/// completely free, and looks for them only now and then.
+pub fn release_free_memory() {
     for arena in &ALL_ARENAS {
+        let mut arena = arena.lock();
         // SAFETY: only memory that holds no block is released.
-        unsafe { arena.lock().trim(0) };
+        unsafe { arena.trim(0) };
+        discard_free_pages(&mut arena);
     }
+}
+
+/// Discards the pages within an arena's larger free blocks. dlmalloc cannot list those blocks, so they are allocated
+/// until none is left, and then freed again.
+fn discard_free_pages(arena: &mut Dlmalloc<Segments>) {
+    // SAFETY: `sysconf` has no preconditions.
+    let Ok(page_size @ 1..) = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }) else { return };
+    arena.allocator_mut().may_grow = false;
+    // The blocks form a list: each begins with the address of the previous one.
+    let mut last: *mut u8 = null_mut();
+    // SAFETY: each block is ours from `malloc` to `c_free`, and is aligned for a pointer. Only whole pages between that
+    // pointer and the block's end are discarded.
+    unsafe {
+        for size in [256 << 10, 64 << 10, 16 << 10] {
+            while let Some(block) = NonNull::new(arena.malloc(size, align_of::<*mut u8>())) {
+                let block = block.as_ptr();
+                block.cast::<*mut u8>().write(std::mem::replace(&mut last, block));
+                let start = (block.addr() + size_of::<*mut u8>()).next_multiple_of(page_size);
+                let length = (block.addr() + size).saturating_sub(start) / page_size * page_size;
+                libc::madvise(block.with_addr(start).cast(), length, libc::MADV_DONTNEED);
+            }
+        }
+        while !last.is_null() {
+            let previous = last.cast::<*mut u8>().read();
+            arena.c_free(std::mem::replace(&mut last, previous));
+        }
+    }
+    arena.allocator_mut().may_grow = true;
 }
 
 /// Holds the locks of all heap arenas during a fork, so that the child inherits a consistent heap.

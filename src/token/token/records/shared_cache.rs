@@ -17,8 +17,8 @@ use strongroom_model::token::Handle;
 /// Maximum number of decrypted records in a cache, at about 2 KiB each. Other records are decrypted on each use.
 pub(crate) const MAX_CACHED_RECORDS: usize = 1 << 16;
 
-/// The number of records that fill about one segment of the heap. Freeing fewer returns nothing to the system.
-const RECORDS_PER_HEAP_SEGMENT: usize = 512;
+/// The size of a cache, about 1 MiB, from which its memory is returned to the system when it is dropped.
+const MIN_RECORDS_TO_RELEASE: usize = 512;
 
 /// A decrypted record, with what a search needs to order it without reading the file again.
 #[derive(Clone)]
@@ -75,9 +75,9 @@ pub(crate) struct SharedCache {
 impl Drop for SharedCache {
     fn drop(&mut self) {
         let contents = std::mem::take(&mut *self.contents.write());
-        if contents.records.capacity() >= RECORDS_PER_HEAP_SEGMENT {
+        if contents.records.capacity() >= MIN_RECORDS_TO_RELEASE {
             drop(contents);
-            heap::release_free_segments();
+            heap::release_free_memory();
         }
     }
 }
