@@ -2,9 +2,12 @@
 
 mod benchmark_verdicts;
 mod endurance;
+mod gcm_fast_path;
+mod huge_pages;
 mod instructions;
 mod memory_limits;
 mod round_trips;
 mod scalability;
+mod shared_cache;
 
 pkcs11_tests::isolate_modules!();
