@@ -1,6 +1,8 @@
 //! The wire format between the PKCS#11 library and a service: framing and requests. See docs/protocol.md. Integers are
 //! little-endian, and C structures have the layout of 64-bit Linux.
 
+pub mod batch;
+
 use crate::transport::receive_buffer::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
 use cryptoki_sys::CK_RV;
 use std::io::{self, Read};

@@ -1,9 +1,13 @@
 //! The server side of Strongroom's native protocol (`remote` in the pkcs11 crate). It supports every PKCS#11 function
 //! and mechanism, and lets one client process share its sessions across several connections.
 
+mod batches;
+
 use super::callers::{Account, Caller};
 use super::clients::AdmittedClient;
+use super::gate::RequestGate;
 use super::requests::RequestExecutor;
+use batches::{Admission, Batches};
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, ErrorKind, Read, Write};
@@ -100,6 +104,7 @@ impl Applications {
         host: &'static ApplicationHost,
         stream: &mut Stream,
         client: &AdmittedClient<'_>,
+        gate: &RequestGate,
         max_length: usize,
     ) -> io::Result<()> {
         let mut name = [0; 24];
@@ -110,7 +115,7 @@ impl Applications {
         stream.write_all(&[&[VERSION][..], &shared.name].concat())?;
         client.set_library(shared.application.library());
         let mut executor = RequestExecutor::new(&shared.application, client);
-        let ended = handle_requests(stream, &mut executor, client, max_length);
+        let ended = handle_requests(stream, &mut executor, (client, gate), max_length);
         match shared.application.library().logged_in_users().is_empty() {
             // The service is shutting down. Keep the saved login files, so that the client and its forked children can
             // resume their logins after the restart.
@@ -126,32 +131,23 @@ impl Applications {
     }
 }
 
-/// Handles requests until the client disconnects.
+/// Handles requests until the client disconnects, or is sent away.
 fn handle_requests(
     stream: &mut Stream,
     executor: &mut RequestExecutor<'_>,
-    client: &AdmittedClient<'_>,
+    (client, gate): (&AdmittedClient<'_>, &RequestGate),
     max_length: usize,
 ) -> io::Result<()> {
     let (mut incoming, mut responses) = (ReceiveBuffer::new(heap::check_allocation), Writer::default());
+    let mut batches = Batches::new(gate);
     while let Some(message) = incoming.read_message(&mut *stream, max_length)? {
-        responses.begin();
-        let (result, changed) = write_tokens::collect_write_tokens(|| {
-            let request = message.and_then(Request::read)?;
-            let _turn = client.quota().acquire_call_permit();
-            Ok((request.name, executor.execute(&request, &mut responses)?))
-        });
-        let (name, code) = match result {
-            Ok(result) => result,
-            Err(Error::HostMemory) => ("", responses.write_error(Error::HostMemory)),
-            Err(_) => {
-                return Err(io::Error::new(ErrorKind::InvalidData, "the client sent a malformed request"));
+        if !message.is_ok_and(|message| batches.try_begin(message)) {
+            let request = message.and_then(Request::read);
+            match batches.admit(request.as_ref().ok(), &mut responses) {
+                Admission::Execute(_running) => respond(request, executor, client, &mut responses)?,
+                Admission::Skip => {}
+                Admission::Disconnect => return stream.write_all(responses.written()),
             }
-        };
-        client.counts().record_call(name, code);
-        responses.end();
-        if !changed.is_empty() && client.caller().enrolled.is_some() {
-            responses.insert_before_last(&[&CHANGE_NOTICE[..], &changed].concat());
         }
         incoming.wipe_consumed();
         // Batch the responses to pipelined requests, so that the client is woken only once.
@@ -159,6 +155,32 @@ fn handle_requests(
             stream.write_all(responses.written())?;
             responses.clear();
         }
+    }
+    Ok(())
+}
+
+/// Executes one request, and appends its response.
+fn respond(
+    request: Result<Request<'_>>,
+    executor: &mut RequestExecutor<'_>,
+    client: &AdmittedClient<'_>,
+    responses: &mut Writer,
+) -> io::Result<()> {
+    responses.begin();
+    let (result, changed) = write_tokens::collect_write_tokens(|| {
+        let request = request?;
+        let _turn = client.quota().acquire_call_permit();
+        Ok((request.name, executor.execute(&request, responses)?))
+    });
+    let (name, code) = match result {
+        Ok(result) => result,
+        Err(Error::HostMemory) => ("", responses.write_error(Error::HostMemory)),
+        Err(_) => return Err(io::Error::new(ErrorKind::InvalidData, "the client sent a malformed request")),
+    };
+    client.counts().record_call(name, code);
+    responses.end();
+    if !changed.is_empty() && client.caller().enrolled.is_some() {
+        responses.insert_before_last(&[&CHANGE_NOTICE[..], &changed].concat());
     }
     Ok(())
 }

@@ -46,7 +46,15 @@ pub fn play(script: Script, client: impl FnOnce(&RemoteSlot)) -> Script {
     let script = Arc::new(Mutex::new(script));
     *SCRIPT.lock().unwrap() = Arc::clone(&script);
     let service = vec![Address::Unix(SOCKET.clone())];
-    client(&RemoteSlot { id: 0, service, account: None, identity: None, service_slot: 0, prefetch: None });
+    client(&RemoteSlot {
+        id: 0,
+        service,
+        account: None,
+        identity: None,
+        service_slot: 0,
+        prefetch: None,
+        discovery: true,
+    });
     std::mem::take(&mut script.lock().unwrap())
 }
 

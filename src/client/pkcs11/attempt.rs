@@ -16,6 +16,7 @@ use crate::pkcs11::recovery::AttemptResult;
 use crate::pkcs11::replay::{OperationReplay, build_cancel_requests};
 use crate::pkcs11::response::{OperationStatus, Response};
 use crate::pkcs11::routing::Route;
+use crate::pkcs11::sessions::RemoteSession;
 use crate::pkcs11::slot::{Call, ClientSlotState, OutputCallback, Slot};
 use crate::protocol::Writer;
 use cryptoki_sys::*;
@@ -31,6 +32,8 @@ struct RoundTrip {
     destructions: Vec<u64>,
     confirmed_destructions: usize,
     cancellations: usize,
+    /// The server-side session, with the stale operations that those requests cancel.
+    cancelled: Option<RemoteSession>,
     replay: OperationReplay,
     /// The value of the slot's `generation` counter before anything was sent. The counter changes when keys may have
     /// become unusable, for example at a logout.
@@ -54,6 +57,7 @@ impl RoundTrip {
             destructions: Vec::new(),
             confirmed_destructions: 0,
             cancellations: 0,
+            cancelled: None,
             replay: OperationReplay::default(),
             generation: 0,
             epoch: Epoch::default(),
@@ -158,6 +162,7 @@ impl Slot {
                 Retry::UnlessGone | Retry::OnceElsewhere | Retry::Never => true,
             },
             keeps_login: call.follow_up.as_ref().is_some_and(|next| next.name == Function::KeepLogin.name()),
+            tolerance: route.tolerance,
             ..CallOptions::default()
         };
         let own = &messages.written()[own];
@@ -168,8 +173,13 @@ impl Slot {
             let are_confirmed = exchange.confirmed_destructions == exchange.destructions.len();
             locked(&self.state).destructions.finish(&exchange.destructions, are_confirmed);
         }
-        if let Err(CallError::OutcomeUnknown(_)) = result {
-            call.interrupted.push(machine);
+        match (&result, exchange.cancelled.zip(call.session)) {
+            (Err(CallError::OutcomeUnknown(_)), _) => call.interrupted.push(machine),
+            // The host has executed nothing, and may still have the session.
+            (Err(_), Some((cancelled, number))) => {
+                locked(&self.state).session(number)?.cancel_later(cancelled)
+            }
+            _ => {}
         }
         let result = result?;
         call.application = result.application;
@@ -198,13 +208,12 @@ impl Slot {
         exchange: &mut RoundTrip,
         messages: &mut Writer,
     ) -> AttemptResult<(Destination, u64)> {
-        let remote =
-            self.prepare_host(number, route.host, route.needs_objects).map_err(|missed| match missed {
-                // Only the requests that restore the session were interrupted. The program's call has not been sent, so
-                // it is safe to retry.
-                CallError::OutcomeUnknown(error) => CallError::Unreachable(error),
-                missed => missed,
-            })?;
+        let remote = self.prepare_host(number, route).map_err(|missed| match missed {
+            // Only the requests that restore the session were interrupted. The program's call has not been sent, so
+            // it is safe to retry.
+            CallError::OutcomeUnknown(error) => CallError::Unreachable(error),
+            missed => missed,
+        })?;
         let state = &mut *locked(&self.state);
         (exchange.generation, exchange.epoch) = (state.generation, state.accepted_calls().epoch());
         let has_lost_login = state.has_lost_login;
@@ -226,6 +235,7 @@ impl Slot {
             let present =
                 session.remote(route.host).filter(|present| present.application == remote.application);
             stale = std::mem::take(&mut present.ok_or(CallError::ApplicationEnded)?.stale);
+            exchange.cancelled = (stale != 0).then_some(RemoteSession { stale, ..remote });
         }
         exchange.destructions = state.destructions.write_requests(call, remote.application, messages);
         for request in build_cancel_requests(stale) {
@@ -250,7 +260,8 @@ impl Slot {
         let RoundTrip { replay, generation, epoch, code, has_trailer, status, body, objects, .. } = exchange;
         let mut state = locked(&self.state);
         state.postpone_login_check();
-        if !write_token.is_empty() {
+        // A pending change may never leave its host, so other hosts need not have it.
+        if !write_token.is_empty() && code != CKR_PENDING {
             state.changes.add(call.application, write_token);
         }
         let created =

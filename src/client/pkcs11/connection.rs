@@ -7,20 +7,23 @@ mod dialing;
 mod pooled;
 mod state;
 
+use crate::cluster::notice::Availability;
+use crate::cluster::{HostSelector, MAX_PLACES};
 use crate::pkcs11::outage::CircuitBreaker;
-use crate::transport::dial::{AddressChoice, ConnectionTimeouts, Dialer};
+use crate::transport::dial::{AddressChoice, ConnectionTimeouts};
 use crate::transport::dns_cache::{self, LookupUrgency};
 use dialing::AcquiredConnection;
+use pooled::{PooledConnection, Reply};
 use rustix::net::{SendFlags, send};
 use state::PoolState;
-use std::io::{self, Write};
+use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
-use strongroom_model::config::{Address, MAX_HOSTS};
+use strongroom_model::config::Address;
 
 /// The maximum length, in bytes, of the requests that are sent together with a greeting. A host reads at most 8 KiB
 /// before its TLS handshake is complete, and drains no more than that from a client that it rejects.
@@ -30,17 +33,17 @@ const MAX_EARLY_REQUESTS_LENGTH: usize = 4 << 10;
 const SHORT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the index of the host that holds `application` (this client's sessions and login on one server). The host
-/// index is the application number modulo `MAX_HOSTS`.
+/// index is the application number modulo `MAX_PLACES`.
 pub(crate) fn host_index_of_application(application: u64) -> usize {
-    application as usize % MAX_HOSTS
+    application as usize % MAX_PLACES
 }
 
 pub(crate) struct ConnectionPool {
-    dialer: Arc<Dialer>,
+    selector: Arc<HostSelector>,
     breaker: CircuitBreaker,
-    /// The index of this pool's host among the slot's hosts.
+    /// The host's index, which is its place in the selector. Another host may take over that place.
     host: usize,
-    address: Address,
+    is_socket: bool,
     check_allocation: AllocationCheck,
     state: Mutex<PoolState>,
     /// Signalled when a connection becomes free, a connection attempt finishes, or the service loses this client's
@@ -53,6 +56,8 @@ pub(crate) struct ConnectionPool {
 pub(crate) enum CallError {
     /// The service had already discarded the application (this client's sessions and login). The call was not executed.
     ApplicationEnded,
+    /// The host has this availability, and has executed none of the requests.
+    Declined(Availability),
     /// The service is unreachable. Nothing was sent.
     Unreachable(Error),
     /// The connection failed after the request was sent, so the service may have executed it.
@@ -65,6 +70,28 @@ impl From<Error> for CallError {
     fn from(error: Error) -> CallError {
         CallError::Refused(error)
     }
+}
+
+/// At which hosts requests may be executed while a better host exists.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Tolerance {
+    /// Only at a fresh host.
+    NewWork,
+    /// Also at a draining host. This is for the calls of a running operation, and for what they need.
+    #[default]
+    RunningWork,
+    /// Also at a stale host. This is for requests that release something there.
+    Any,
+}
+
+/// The requests of one round trip.
+#[derive(Clone, Copy)]
+pub(crate) struct Batch<'a> {
+    /// The encoded requests.
+    pub messages: &'a [u8],
+    pub count: usize,
+    /// The worst availability at which the host may execute them.
+    pub accepted: Availability,
 }
 
 /// Per-call options that affect the choice of a connection and its timeouts.
@@ -80,6 +107,7 @@ pub(crate) struct CallOptions {
     pub(crate) keeps_login: bool,
     /// Another host is available for failover.
     pub(crate) can_fail_over: bool,
+    pub(crate) tolerance: Tolerance,
 }
 
 /// The result of a successful round trip.
@@ -90,32 +118,31 @@ pub(crate) struct CallOutcome {
 }
 
 impl ConnectionPool {
-    /// Creates the connection pool for one of the slot's services. `host` is that service's index in the slot's
-    /// configuration.
+    /// Creates the connection pool for the host with this index.
     pub(crate) fn new(
-        dialer: &Arc<Dialer>,
+        selector: &Arc<HostSelector>,
         breaker: &CircuitBreaker,
         host: usize,
         check_allocation: AllocationCheck,
     ) -> ConnectionPool {
         ConnectionPool {
-            dialer: Arc::clone(dialer),
+            selector: Arc::clone(selector),
             breaker: breaker.clone(),
             host,
-            address: dialer.slot.service[host].clone(),
+            is_socket: !selector.slot().uses_tls(),
             check_allocation,
             state: Mutex::new(PoolState::new(host)),
             changed: Condvar::new(),
         }
     }
 
-    pub(crate) fn address(&self) -> &Address {
-        &self.address
+    pub(crate) fn address(&self) -> Address {
+        self.selector.address(self.host)
     }
 
     /// Whether the service is on this machine: its address is a Unix socket, or resolves only to loopback addresses.
     pub(crate) fn is_local(&self) -> bool {
-        self.address
+        self.address()
             .host()
             .is_none_or(|host| dns_cache::cached_addresses(host).iter().all(|one| one.ip().is_loopback()))
     }
@@ -123,7 +150,25 @@ impl ConnectionPool {
     /// Reports to the circuit breaker that the service is unresponsive. `since` is when the client began to wait for
     /// it.
     fn report_failure(&self, since: Instant) {
-        self.breaker.record_failure(self.host, since, self.is_local());
+        let candidates = self.selector.places() & !self.selector.failed_places();
+        self.breaker.record_failure((self.host, candidates), since, self.is_local());
+    }
+
+    /// Whether anything may be sent on a connection. Nothing may once its host has been removed from the cluster.
+    fn may_use(&self, connection: &PooledConnection) -> bool {
+        self.is_socket || self.selector.may_use(self.host, &connection.stream)
+    }
+
+    /// Returns false if the pool's idle connections may no longer be used.
+    pub(crate) fn is_trusted(&self) -> bool {
+        locked(&self.state).idle.first().is_none_or(|connection| self.may_use(connection))
+    }
+
+    /// Tells the selector that the host has responded on this connection, and what it has said about itself.
+    fn record_response(&self, connection: &PooledConnection) {
+        if !self.is_socket {
+            self.selector.record_response(self.host, &connection.stream, connection.notice);
+        }
     }
 
     /// Checks whether the service is reachable. If a TLS host has no connection yet, `connect` must make a call to it,
@@ -131,22 +176,21 @@ impl ConnectionPool {
     pub(crate) fn is_reachable(&self, options: CallOptions, connect: impl FnOnce() -> bool) -> bool {
         let (is_known, has_logged_failure) = {
             let mut state = locked(&self.state);
-            state.idle.retain(|connection| connection.is_open() && connection.is_peer_connected());
+            state.idle.retain(|connection| {
+                connection.is_open() && connection.is_peer_connected() && self.may_use(connection)
+            });
             (state.has_connection(), state.has_logged_failure)
         };
         if is_known {
             return true;
         }
-        if let Address::Tls(_) = self.address {
+        if !self.is_socket {
             // Only a full handshake shows whether the host accepts this client.
             return connect();
         }
-        let (address, start) = (&self.address, Instant::now());
-        let Err(error) = self.dialer.dial(
-            address,
-            AddressChoice::Any(LookupUrgency::Urgent),
-            self.timeouts(false, options),
-        ) else {
+        let (address, start, target) =
+            (self.address(), Instant::now(), AddressChoice::Any(LookupUrgency::Urgent));
+        let Err(error) = self.selector.connect(self.host, target, self.timeouts(false, options), Ok) else {
             self.breaker.record_accepted_connection();
             return true;
         };
@@ -175,7 +219,7 @@ impl ConnectionPool {
         state.application.map(|_| state.number)
     }
 
-    /// Sends `count` encoded requests, and passes each response to `on_response`. If a response does not fit into
+    /// Sends a batch of requests, and passes each response to `on_response`. If a response does not fit into
     /// memory, the callback receives `HostMemory` instead.
     ///
     /// `application` selects the server-side state (sessions and login) that the requests need. `None` accepts the
@@ -184,32 +228,32 @@ impl ConnectionPool {
         &self,
         application: Option<u64>,
         options: CallOptions,
-        (messages, count): (&[u8], usize),
+        batch: Batch<'_>,
         on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> std::result::Result<CallOutcome, CallError> {
-        let is_socket = matches!(self.address, Address::Unix(_));
+        let is_socket = self.is_socket;
         // If a new connection fails, its requests are sent again on another one. At a Unix socket, only the response to
         // the greeting shows that the peer is a Strongroom service, and waiting for it costs little.
         let is_repeatable = options.is_repeatable || application.is_none() && !options.at_most_once;
-        let may_send_early = is_repeatable && !is_socket && messages.len() <= MAX_EARLY_REQUESTS_LENGTH;
+        let may_send_early = is_repeatable && !is_socket && batch.messages.len() <= MAX_EARLY_REQUESTS_LENGTH;
         let AcquiredConnection { lease, mut connection, has_sent_requests } =
-            self.acquire(application, options, may_send_early.then_some(messages))?;
+            self.acquire(application, options, may_send_early.then_some(batch))?;
         let number = lease.number;
         if !is_socket {
             connection.stream.set_health_check_timeout(self.host_timeouts(options).health_check);
         }
-        if !has_sent_requests && connection.stream.write_all(messages).is_err() {
-            // The service closed the connection, or stopped reading, before it received the whole request.
+        if !has_sent_requests && (!self.may_use(&connection) || connection.send(&[], batch).is_err()) {
+            // The host was removed, or it closed the connection or stopped reading before it had the whole request.
             self.mark_application_lost(number);
             if let Some(since) = connection.stream.unresponsive_since() {
                 self.report_failure(since);
             }
             return Err(CallError::ApplicationEnded);
         }
-        let write_token = connection.read_responses(count, on_response).map_err(|error| {
+        let reply = connection.read_responses(batch, on_response).map_err(|error| {
             self.mark_application_lost(number);
             let lost = Error::DeviceRemoved
-                .because(format!("the connection to the service at {} was lost: {error}", self.address));
+                .because(format!("the connection to the service at {} was lost: {error}", self.address()));
             // The response was malformed. Do not retry, because the service would send the same response again.
             if error.kind() == io::ErrorKind::Other {
                 return CallError::Refused(lost);
@@ -218,17 +262,21 @@ impl ConnectionPool {
             CallError::OutcomeUnknown(lost)
         })?;
         self.breaker.record_success();
+        self.record_response(&connection);
         lease.release(connection, options.keeps_login && is_socket);
-        Ok(CallOutcome { application: number, write_token })
+        match reply {
+            Reply::Executed { write_token } => Ok(CallOutcome { application: number, write_token }),
+            Reply::Declined(availability) => Err(CallError::Declined(availability)),
+        }
     }
 
     /// Sends a read-only request on an idle connection, or does nothing if no connection is idle. `number` identifies
     /// the application (this client's sessions and login at the service). If no response arrives within `timeout`,
-    /// `on_response` is not called, and the sessions stay valid.
+    /// or the host declines, `on_response` is not called, and the sessions stay valid.
     pub(crate) fn send_query(
         &self,
         number: u64,
-        message: &[u8],
+        query: Batch<'_>,
         timeout: Duration,
         on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) {
@@ -240,10 +288,13 @@ impl ConnectionPool {
         let Some(mut connection) = state.take_idle(CallOptions::default(), reserved) else { return };
         let lease = self.create_lease(&mut state);
         drop(state);
-        match connection.send_query(message, timeout, on_response) {
-            Ok(()) => lease.release(connection, false),
-            Err(_) => self.mark_application_lost(number),
+        if !self.may_use(&connection) || connection.send_query(query, timeout, on_response).is_err() {
+            return self.mark_application_lost(number);
         }
+        if !connection.has_abandoned_response {
+            self.record_response(&connection);
+        }
+        lease.release(connection, false);
     }
 
     /// Sends a request to a TLS host without waiting for its response, and returns whether it did so. The host must
@@ -253,7 +304,7 @@ impl ConnectionPool {
         let mut state = locked(&self.state);
         let has_single_idle_connection = matches!(&state.idle[..], [only] if !only.has_abandoned_response)
             && state.in_use + state.connecting == 0;
-        if self.address.host().is_none() || !state.is_current(number) || !has_single_idle_connection {
+        if self.is_socket || !state.is_current(number) || !has_single_idle_connection {
             return false;
         }
         let Some(mut connection) = state.take_idle(CallOptions::default(), 0) else { return false };
@@ -261,9 +312,10 @@ impl ConnectionPool {
         state.has_unconfirmed_request = true;
         drop(state);
         connection.has_abandoned_response = true;
-        match connection.stream.write_all(message) {
-            Ok(()) => lease.release(connection, false),
-            Err(_) => self.mark_application_lost(number),
+        let batch = Batch { messages: message, count: 1, accepted: Availability::Stale };
+        match self.may_use(&connection) && connection.send(&[], batch).is_ok() {
+            true => lease.release(connection, false),
+            false => self.mark_application_lost(number),
         }
         true
     }
@@ -307,7 +359,7 @@ impl ConnectionPool {
         drop(state);
         last.login_generation = None;
         match self.connect(
-            (application, &[]),
+            (application, None),
             AddressChoice::Any(LookupUrgency::Urgent),
             ConnectionTimeouts::for_socket(SHORT_WAIT_TIMEOUT),
         ) {

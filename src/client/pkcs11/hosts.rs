@@ -1,53 +1,69 @@
-//! Load balancing and failover across the hosts of one slot. A Unix socket counts as a slot's only host.
+//! The connection pools of one slot, and the library's use of the [`HostSelector`], which knows the hosts and ranks
+//! them. A Unix socket counts as a slot's only host.
 //!
-//! There is no monitoring thread, because programs may forbid threads. A failed host is skipped for a backoff period.
-//! After that, the next call that would use it runs a health check first. During a long outage of all hosts, the
-//! circuit breaker in `outage` decides which call probes them.
+//! This module adds what only a long-running program needs: it balances concurrent calls, tells each host when to
+//! decline, and leaves the choice to the circuit breaker in `outage` during a long outage of all hosts.
 
+use crate::cluster::notice::Availability;
+use crate::cluster::{Affinity, HostSelector, HostSet, MAX_PLACES, Standing};
 use crate::pkcs11::connection::{
-    CallError, CallOptions, CallOutcome, ConnectionPool, host_index_of_application,
+    Batch, CallError, CallOptions, CallOutcome, ConnectionPool, Tolerance, host_index_of_application,
 };
-use crate::pkcs11::outage::{CircuitBreaker, CircuitBreakerDecision, HostSet};
-use crate::transport::dial::Dialer;
-use crate::transport::dns_cache::{self, LookupUrgency};
+use crate::pkcs11::outage::{CircuitBreaker, CircuitBreakerDecision};
+use crate::transport::dns_cache::LookupUrgency;
 use crate::transport::health::{self, PROBE_TIMEOUT};
-use std::hash::{BuildHasher, RandomState};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
-use strongroom_base::lock::locked;
 use strongroom_model::config::{Address, RemoteSlot};
 
-/// A failed host is skipped for a backoff period. The period is the time that a call wasted on the host times this
-/// factor, clamped between `MIN_BACKOFF` and `MAX_BACKOFF`.
-const BACKOFF_FACTOR: u32 = 60;
-const MIN_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// How long the program avoids a host that lacks its changes, or cannot restore its login.
+const AVOIDANCE_TIME: Duration = Duration::from_secs(30);
+/// How often the program looks for hosts that it no longer needs (see `departure`).
+const DEPARTURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct LoadBalancer {
-    dialer: Arc<Dialer>,
+    selector: Arc<HostSelector>,
     breaker: CircuitBreaker,
+    /// An entry for each index that the selector may use.
     hosts: Vec<Host>,
     check_allocation: AllocationCheck,
-    /// A random number that is added to the process ID to select the preferred host. Forked children inherit the
-    /// number, so a server's worker processes are spread round-robin over the hosts.
-    random_offset: usize,
-    preferred_index: usize,
+    uses_tls: bool,
+    /// Healthy hosts that cannot serve this program for now. The selector must not count them as failed, or the program
+    /// would fall back to a stale host.
+    avoided: AtomicU32,
+    avoidance_end: Deadline,
+    /// The hosts that have closed a connection, and have not been asked since.
+    disconnected: AtomicU32,
+    next_departure_check: Deadline,
 }
 
 struct Host {
     service: ConnectionPool,
     /// The number of this process's calls that are in flight at this host.
     in_flight: AtomicUsize,
-    backoff: Mutex<Option<HostBackoff>>,
 }
 
-#[derive(Clone, Copy)]
-struct HostBackoff {
-    since: Instant,
-    time: Duration,
+/// A point in time that threads share without a lock.
+struct Deadline {
+    origin: Instant,
+    millis: AtomicU64,
+}
+
+impl Deadline {
+    fn now() -> Deadline {
+        Deadline { origin: Instant::now(), millis: AtomicU64::new(0) }
+    }
+
+    fn set_in(&self, time: Duration) {
+        self.millis.store((self.origin.elapsed() + time).as_millis() as u64, Ordering::Relaxed);
+    }
+
+    fn has_passed(&self) -> bool {
+        self.origin.elapsed() >= Duration::from_millis(self.millis.load(Ordering::Relaxed))
+    }
 }
 
 pub(crate) type MachineId = (usize, Option<std::net::SocketAddr>);
@@ -70,66 +86,63 @@ impl Drop for InFlightGuard<'_> {
     }
 }
 
-fn generate_random_u64() -> u64 {
-    RandomState::new().hash_one(std::process::id())
-}
-
 impl LoadBalancer {
     pub(crate) fn new(slot: RemoteSlot, check_allocation: AllocationCheck) -> LoadBalancer {
-        dns_cache::prefetch(slot.service.iter().filter_map(Address::host));
         let breaker = CircuitBreaker::for_slot(&slot);
-        LoadBalancer::with_dialer(
-            Arc::new(Dialer::new(slot)),
-            breaker,
-            check_allocation,
-            generate_random_u64() as u16 as usize,
-        )
+        LoadBalancer::with_selector(HostSelector::new(slot, Affinity::Process), breaker, check_allocation)
     }
 
     /// Returns a load balancer for a forked child, with the same hosts but no connections.
     pub(crate) fn for_child(&self) -> LoadBalancer {
-        LoadBalancer::with_dialer(
-            Arc::clone(&self.dialer),
-            self.breaker.clone(),
-            self.check_allocation,
-            self.random_offset,
-        )
+        LoadBalancer::with_selector(self.selector.for_child(), self.breaker.clone(), self.check_allocation)
     }
 
-    fn with_dialer(
-        dialer: Arc<Dialer>,
+    fn with_selector(
+        selector: HostSelector,
         breaker: CircuitBreaker,
         check_allocation: AllocationCheck,
-        random_offset: usize,
     ) -> LoadBalancer {
-        let count = dialer.slot.service.len();
+        let (uses_tls, selector) = (selector.slot().uses_tls(), Arc::new(selector));
         let host = |index| Host {
-            service: ConnectionPool::new(&dialer, &breaker, index, check_allocation),
+            service: ConnectionPool::new(&selector, &breaker, index, check_allocation),
             in_flight: AtomicUsize::new(0),
-            backoff: Mutex::new(None),
         };
-        let (all, preferred_index) =
-            ((0..count).map(host).collect(), (random_offset + std::process::id() as usize) % count);
-        LoadBalancer { dialer, breaker, hosts: all, check_allocation, random_offset, preferred_index }
+        LoadBalancer {
+            hosts: (0..if uses_tls { MAX_PLACES } else { 1 }).map(host).collect(),
+            selector,
+            breaker,
+            check_allocation,
+            uses_tls,
+            avoided: AtomicU32::new(0),
+            avoidance_end: Deadline::now(),
+            disconnected: AtomicU32::new(0),
+            next_departure_check: Deadline::now(),
+        }
     }
 
+    /// The number of hosts. It changes with the cluster.
     pub(crate) fn count(&self) -> usize {
-        self.hosts.len()
+        if self.uses_tls { self.selector.count() } else { 1 }
     }
 
-    /// The indices of all hosts, in this process's order of preference.
-    pub(crate) fn in_preference_order(&self) -> impl Iterator<Item = usize> + use<> {
-        (self.preferred_index..self.count()).chain(0..self.preferred_index)
-    }
-
-    pub(crate) fn services(&self) -> impl Iterator<Item = &ConnectionPool> {
+    /// The connection pools, by host index. Those of vacant indices are empty.
+    pub(crate) fn services(&self) -> impl ExactSizeIterator<Item = &ConnectionPool> {
         self.hosts.iter().map(|host| &host.service)
+    }
+
+    pub(crate) fn service(&self, host: usize) -> &ConnectionPool {
+        &self.hosts[host].service
     }
 
     /// Returns whether a service of this slot has ever responded to this process or one of its ancestors. C_Finalize
     /// does not reset this.
     pub(crate) fn has_ever_responded(&self) -> bool {
         self.breaker.has_responded()
+    }
+
+    /// Returns why the client can use no host, if it has been revoked.
+    pub(crate) fn revocation(&self) -> Option<String> {
+        (self.uses_tls && self.selector.is_revoked()).then(|| self.selector.refusal()).flatten()
     }
 
     /// Returns whether C_GetSlotInfo and C_GetSlotList report the token as present. During an outage, the token counts
@@ -142,34 +155,37 @@ impl LoadBalancer {
     pub(crate) fn is_token_present(&self, connect: impl Fn(usize) -> bool) -> bool {
         // Avoid probing remote hosts if possible: programs check for the token often, and an unreachable host would
         // delay every check.
-        self.dialer.slot.uses_tls() && self.should_wait_for_service()
+        self.uses_tls && self.should_wait_for_service()
             || self.is_any_reachable(connect)
             || self.should_wait_for_service() && !self.breaker.has_exceeded_outage_wait()
     }
 
     /// Returns whether calls should wait for an unreachable service. They should if a service of this slot has
-    /// responded before, and the circuit breaker is closed.
+    /// responded before, the circuit breaker is closed, and the client is not revoked.
     pub(crate) fn should_wait_for_service(&self) -> bool {
-        self.has_ever_responded() && !self.breaker.is_open()
+        self.has_ever_responded() && !self.breaker.is_open() && self.revocation().is_none()
     }
 
     /// Checks whether any of the services is reachable.
     fn is_any_reachable(&self, connect: impl Fn(usize) -> bool) -> bool {
-        (0..self.count()).any(|_| {
+        let mut attempts = 0;
+        while attempts < self.count() {
             let host = self.preferred_host();
-            let is_reachable = self.circuit_breaker_allows_host(host)
-                && self.hosts[host]
-                    .service
-                    .is_reachable(self.options(host, CallOptions::default()), || connect(host));
-            self.record_health(host, is_reachable);
-            is_reachable
-        })
+            let options = CallOptions { can_fail_over: self.can_fail_over(host), ..CallOptions::default() };
+            if self.circuit_breaker_allows_host(host)
+                && self.service(host).is_reachable(options, || connect(host))
+            {
+                return true;
+            }
+            attempts += 1;
+        }
+        false
     }
 
     /// Whether the circuit breaker lets a call go to this host.
     fn circuit_breaker_allows_host(&self, host: usize) -> bool {
         !self.breaker.is_failing()
-            || self.hosts[host].service.current_application().is_some()
+            || self.service(host).current_application().is_some()
             || self.reachable().is_none_or(|hosts| hosts & 1 << host != 0)
     }
 
@@ -182,146 +198,164 @@ impl LoadBalancer {
             CircuitBreakerDecision::Probe(timeout) => timeout,
         };
         let start = Instant::now();
-        let reachable = match &self.dialer.slot.service[..] {
+        let reachable = match &self.selector.slot().service[..] {
             // The socket was missing earlier, so systemd may now start the service on demand. That takes longer than
             // the probe timeout, so skip the probe.
             [Address::Unix(path)] => HostSet::from(
                 self.breaker.is_refused_locally() || !health::is_socket_unresponsive(path, timeout),
             ),
-            _ => self.probe(HostSet::MAX, LookupUrgency::Urgent, timeout),
+            _ => self.selector.probe(self.selector.places(), LookupUrgency::Urgent, timeout),
         };
-        self.breaker.record_probe(reachable, start.elapsed(), self.services().all(ConnectionPool::is_local));
-        (0..self.count()).for_each(|host| self.record_health(host, reachable & 1 << host != 0));
+        let are_local = self.selector.ranking().into_iter().all(|host| self.service(host).is_local());
+        self.breaker.record_probe(reachable, start.elapsed(), are_local);
         Some(reachable)
     }
 
-    /// Probes the cached IP addresses of these hosts in parallel, and returns the hosts that respond. If no host
-    /// responds, refreshes any stale DNS entries and probes again.
-    fn probe(&self, hosts: HostSet, need: LookupUrgency, timeout: Duration) -> HostSet {
-        let names = || {
-            let chosen = self.services().enumerate().filter(|(host, _)| hosts & 1 << host != 0);
-            chosen.filter_map(|(host, service)| Some((host, service.address().host()?)))
-        };
-        let probe_cached = || {
-            let addresses: Vec<_> = names().flat_map(|(_, name)| dns_cache::cached_addresses(name)).collect();
-            let (responded, mut reachable) = (health::probe(&addresses, timeout), 0);
-            for (host, name) in names() {
-                if let Some(address) =
-                    dns_cache::cached_addresses(name).into_iter().find(|one| responded.contains(one))
-                {
-                    dns_cache::promote_address(name, address);
-                    reachable |= 1 << host;
-                }
-            }
-            reachable
-        };
-        match probe_cached() {
-            0 if names().any(|(_, name)| dns_cache::refresh(name, need)) => probe_cached(),
-            reachable => reachable,
-        }
+    fn best_of(&self, hosts: HostSet) -> Option<usize> {
+        self.selector.ranking().into_iter().find(|host| hosts & 1 << host != 0)
     }
 
     /// Returns the index of a host that passes a health check now. A failed check is not reported to the circuit
     /// breaker as a new outage.
     pub(crate) fn find_healthy_host(&self) -> Option<usize> {
-        let hosts = self.reachable().unwrap_or_else(|| match &self.dialer.slot.service[..] {
+        self.best_of(self.reachable().unwrap_or_else(|| match &self.selector.slot().service[..] {
             [Address::Unix(path)] => {
                 let accepts = crate::transport::socket::open(path, PROBE_TIMEOUT).is_ok();
                 HostSet::from(accepts && !health::is_socket_unresponsive(path, PROBE_TIMEOUT))
             }
-            _ => self.probe(HostSet::MAX, LookupUrgency::Optional, PROBE_TIMEOUT),
-        });
-        self.in_preference_order().find(|host| hosts & 1 << host != 0)
+            _ => self.selector.probe(self.selector.places(), LookupUrgency::Optional, PROBE_TIMEOUT),
+        }))
     }
 
     /// Returns whether the host still holds `application` (this client's sessions and login there), as far as the
     /// client knows.
     pub(crate) fn has_application(&self, application: u64) -> bool {
-        self.hosts[host_index_of_application(application)].service.current_application() == Some(application)
+        self.service(host_index_of_application(application)).current_application() == Some(application)
     }
 
-    /// Identifies the machine that currently holds this client's sessions for the configured host with index `host`.
-    /// The index alone is not enough, because a host name can resolve to several machines.
+    /// Identifies the machine that currently holds this client's sessions for the host with index `host`. The index
+    /// alone is not enough, because a host name can resolve to several machines.
     pub(crate) fn machine(&self, host: usize) -> MachineId {
-        (host, self.hosts[host].service.peer())
+        (host, self.service(host).peer())
     }
 
-    /// Whether a host has failed and has not responded since.
-    pub(crate) fn is_in_backoff(&self, host: usize) -> bool {
-        locked(&self.hosts[host].backoff).is_some()
+    /// Whether a host has failed recently, or is no longer a member.
+    pub(crate) fn has_failed(&self, host: usize) -> bool {
+        self.uses_tls && self.selector.standing(host) == Standing::Failed
+    }
+
+    /// Whether a host has been out of sync for longer than its `max_staleness`.
+    pub(crate) fn is_refusing(&self, host: usize) -> bool {
+        self.uses_tls && self.selector.standing(host) == Standing::Refusing
     }
 
     /// Whether another host is available for failover.
     pub(crate) fn can_fail_over(&self, host: usize) -> bool {
-        (0..self.count()).any(|other| other != host && !self.is_in_backoff(other))
+        self.uses_tls && self.selector.can_fail_over(host)
     }
 
-    /// Returns the usable host with the fewest in-flight calls from this process.
+    /// Whether new work may go to this host.
+    pub(crate) fn is_among_best(&self, host: usize) -> bool {
+        !self.uses_tls || self.selector.is_among_best(host) && !self.is_avoided(host)
+    }
+
+    /// Whether a host is out of sync while another is in a better state, so that even running work must leave it. This
+    /// may probe the other hosts.
+    pub(crate) fn must_leave(&self, host: usize) -> bool {
+        self.uses_tls
+            && matches!(self.selector.standing(host), Standing::Stale | Standing::Refusing)
+            && self.selector.has_better_host(host)
+    }
+
+    /// Whether work that has a reason to be at this host may go there. This may probe the other hosts.
+    pub(crate) fn is_usable(&self, host: usize) -> bool {
+        !self.uses_tls || self.selector.standing(host) < Standing::Refusing && !self.must_leave(host)
+    }
+
+    /// Follows changes of the cluster, for a call that does not choose a host.
+    pub(crate) fn refresh(&self) {
+        if self.uses_tls && !self.breaker.is_open() {
+            self.selector.refresh();
+        }
+    }
+
+    /// Of the best hosts, returns the one with the fewest in-flight calls from this process.
     pub(crate) fn least_busy_host(&self) -> usize {
-        let mut order: Vec<usize> = self.in_preference_order().collect();
-        order.sort_by_cached_key(|host| self.hosts[*host].in_flight.load(Ordering::Relaxed));
-        self.first_usable_host(order.into_iter())
+        self.choose(|host| self.hosts[host].in_flight.load(Ordering::Relaxed))
     }
 
-    /// The host that this process prefers.
+    /// Of the best hosts, returns the one that this process prefers.
     pub(crate) fn preferred_host(&self) -> usize {
-        self.first_usable_host(self.in_preference_order())
+        self.choose(|_| 0)
     }
 
-    /// Returns the first of these hosts that is not in backoff. If all are, returns the one that failed longest ago.
-    fn first_usable_host(&self, mut order: impl Iterator<Item = usize>) -> usize {
+    fn choose(&self, load: impl Fn(usize) -> usize) -> usize {
+        if !self.uses_tls {
+            return 0;
+        }
         if let Some(reachable) = self.reachable() {
-            return order.find(|host| reachable & 1 << host != 0).unwrap_or(self.preferred_index);
+            return self.best_of(reachable).unwrap_or_default();
         }
-        let failed = |host: &usize| locked(&self.hosts[*host].backoff).map(|backoff| backoff.since);
-        let usable = order.find(|host| self.count() == 1 || self.is_usable(*host));
-        usable.or_else(|| self.in_preference_order().min_by_key(failed)).unwrap_or_default()
+        let unless_avoided = match self.avoided() {
+            0 => None,
+            avoided => self.selector.choose(avoided, &load).filter(|host| self.is_usable(*host)),
+        };
+        unless_avoided.or_else(|| self.selector.choose(0, &load)).unwrap_or_default()
     }
 
-    fn is_usable(&self, host: usize) -> bool {
-        let start = Instant::now();
-        match &mut *locked(&self.hosts[host].backoff) {
-            None => return true,
-            Some(backoff) if start < backoff.since + backoff.time => return false,
-            // Extend the backoff, so that other threads do not probe at the same time.
-            Some(backoff) => *backoff = HostBackoff { since: start, time: MAX_BACKOFF },
-        }
-        let service = &self.hosts[host].service;
-        let responds = service.address().host().is_none()
-            || self.probe(1 << host, LookupUrgency::Optional, PROBE_TIMEOUT) != 0;
-        if responds {
-            self.record_health(host, true);
-        } else {
-            self.start_backoff(host, start.elapsed());
-            // Report the failed probe to the circuit breaker. The breaker opens only when every host has failed, and no
-            // call may ever reach this host to report it.
-            if self.breaker.is_failing() {
-                self.breaker.record_failure(host, start, service.is_local());
-            }
-        }
-        responds
+    /// Returns the best host that is neither in `excluded` nor has failed.
+    pub(crate) fn best_other_host(&self, excluded: HostSet) -> Option<usize> {
+        self.selector.choose(excluded, |_| 0).filter(|host| !self.has_failed(*host))
     }
 
-    fn record_health(&self, host: usize, has_responded: bool) {
-        match has_responded {
-            true => *locked(&self.hosts[host].backoff) = None,
-            false => self.start_backoff(host, Duration::ZERO),
+    /// Probes the failed hosts before their backoff has ended, because a call would otherwise be refused. Returns
+    /// whether any of them is back.
+    pub(crate) fn probe_failed_hosts(&self) -> bool {
+        self.probe(self.selector.failed_places())
+    }
+
+    fn probe(&self, hosts: HostSet) -> bool {
+        hosts != 0 && self.selector.probe(hosts, LookupUrgency::Optional, PROBE_TIMEOUT) != 0
+    }
+
+    fn avoided(&self) -> HostSet {
+        let avoided = self.avoided.load(Ordering::Relaxed);
+        if avoided != 0 && self.avoidance_end.has_passed() {
+            self.stop_avoiding();
+            return 0;
         }
+        avoided
     }
 
-    /// Puts a host into backoff. `wasted` is the time that a call lost on this host. Jitter keeps programs from all
-    /// retrying at once.
-    fn start_backoff(&self, host: usize, wasted: Duration) {
-        let time = (wasted * BACKOFF_FACTOR).clamp(MIN_BACKOFF, MAX_BACKOFF);
-        let time = time - time * u32::from(generate_random_u64() as u8) / 1024;
-        *locked(&self.hosts[host].backoff) = Some(HostBackoff { since: Instant::now(), time });
+    pub(crate) fn is_avoided(&self, host: usize) -> bool {
+        self.avoided() & 1 << host != 0
     }
 
-    /// Gives up the client's sessions and login on one host (identified by `application`), and puts that host into
-    /// backoff.
-    pub(crate) fn abandon_application(&self, application: u64, wasted: Duration) {
-        self.start_backoff(host_index_of_application(application), wasted);
-        self.hosts[host_index_of_application(application)].service.mark_application_lost(application);
+    pub(crate) fn stop_avoiding(&self) {
+        self.avoided.store(0, Ordering::Relaxed);
+    }
+
+    /// If another host is usable, gives up the client's sessions and login on one host (identified by `application`),
+    /// and avoids that host for a while. Returns whether it did.
+    pub(crate) fn try_avoid(&self, application: u64) -> bool {
+        let host = host_index_of_application(application);
+        let avoided = self.avoided() | 1 << host;
+        if !self.best_other_host(avoided).is_some_and(|other| self.is_usable(other)) {
+            return false;
+        }
+        self.avoidance_end.set_in(AVOIDANCE_TIME);
+        self.avoided.fetch_or(avoided, Ordering::Relaxed);
+        self.service(host).mark_application_lost(application);
+        true
+    }
+
+    /// Returns whether the caller should look for hosts to leave now.
+    pub(crate) fn take_departure_check(&self) -> bool {
+        let is_due = self.uses_tls && self.next_departure_check.has_passed();
+        if is_due {
+            self.next_departure_check.set_in(DEPARTURE_CHECK_INTERVAL);
+        }
+        is_due
     }
 
     pub(crate) fn track_call(&self, host: usize) -> InFlightGuard<'_> {
@@ -329,22 +363,54 @@ impl LoadBalancer {
         InFlightGuard(&self.hosts[host].in_flight)
     }
 
-    fn options(&self, host: usize, options: CallOptions) -> CallOptions {
-        CallOptions { can_fail_over: self.can_fail_over(host), ..options }
+    pub(crate) fn has_calls_in_flight(&self, host: usize) -> bool {
+        self.hosts[host].in_flight.load(Ordering::Relaxed) > 0
     }
 
-    /// Sends requests with [`ConnectionPool::call`], and records whether the host responded.
+    /// Returns the worst availability at which a host may execute requests. That is its known state only if no host is
+    /// better, so a host that has got worse since declines.
+    pub(crate) fn accepted_availability(&self, host: usize, tolerance: Tolerance) -> Availability {
+        let always = match tolerance {
+            _ if !self.uses_tls => return Availability::Stale,
+            Tolerance::Any => return Availability::Stale,
+            Tolerance::NewWork if self.avoided() == 0 => Availability::Fresh,
+            Tolerance::NewWork | Tolerance::RunningWork => Availability::Draining,
+        };
+        let known = match self.selector.standing(host) {
+            Standing::Draining => Availability::Draining,
+            Standing::Stale | Standing::Refusing => Availability::Stale,
+            Standing::Fresh | Standing::Legacy | Standing::Unknown | Standing::Failed => return always,
+        };
+        if known > always && !self.selector.has_better_host(host) { known } else { always }
+    }
+
+    /// A host closes the connections of a client that it revokes, which looks like a failure. So before a call falls
+    /// back to a host that may not know of the revocation, this probes the hosts that have closed a connection. Returns
+    /// whether one of them is up, in which case the next connection to it brings the truth.
+    fn recheck_disconnected_hosts(&self, fallback: usize) -> bool {
+        let disconnected = self.disconnected.load(Ordering::Relaxed) & !(1 << fallback);
+        if disconnected == 0
+            || !matches!(self.selector.standing(fallback), Standing::Legacy | Standing::Stale)
+        {
+            return false;
+        }
+        let is_any_up = self.probe(disconnected);
+        self.disconnected.fetch_and(!disconnected, Ordering::Relaxed);
+        is_any_up
+    }
+
+    /// Sends `count` requests with [`ConnectionPool::call`], and records a failure of the host.
     pub(crate) fn call(
         &self,
         to: Destination,
         options: CallOptions,
-        messages: (&[u8], usize),
+        (messages, count): (&[u8], usize),
         on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> std::result::Result<CallOutcome, CallError> {
         let (host, application) = match to {
             Destination::Host(host) if !self.circuit_breaker_allows_host(host) => {
-                let reason = self.dialer.client_key_error_message().unwrap_or_else(|| {
-                    format!("no service responds at {}", self.dialer.slot.display_addresses())
+                let reason = self.selector.refusal().unwrap_or_else(|| {
+                    format!("no service responds at {}", self.selector.slot().display_addresses())
                 });
                 return Err(CallError::Unreachable(Error::TokenNotPresent.because(reason)));
             }
@@ -353,48 +419,22 @@ impl LoadBalancer {
                 (host_index_of_application(application), Some(application))
             }
         };
-        let responded =
-            self.hosts[host].service.call(application, self.options(host, options), messages, on_response);
+        if options.tolerance != Tolerance::Any && self.recheck_disconnected_hosts(host) {
+            return Err(CallError::ApplicationEnded);
+        }
+        let batch = Batch { messages, count, accepted: self.accepted_availability(host, options.tolerance) };
+        let options = CallOptions { can_fail_over: self.can_fail_over(host), ..options };
+        let responded = self.service(host).call(application, options, batch, on_response);
         match responded {
-            _ if self.count() == 1 => {}
-            Ok(_) => self.record_health(host, true),
-            Err(CallError::Unreachable(_) | CallError::OutcomeUnknown(_)) => self.record_health(host, false),
-            Err(CallError::ApplicationEnded | CallError::Refused(_)) => {}
+            _ if !self.uses_tls => {}
+            Err(CallError::Unreachable(_)) => self.selector.record_failure(host, Duration::ZERO),
+            Err(CallError::OutcomeUnknown(_)) => {
+                self.disconnected.fetch_or(1 << host, Ordering::Relaxed);
+                self.selector.record_failure(host, Duration::ZERO);
+            }
+            Err(CallError::Declined(_)) => self.next_departure_check.set_in(Duration::ZERO),
+            Ok(_) | Err(CallError::ApplicationEnded | CallError::Refused(_)) => {}
         }
         responded
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Three hosts with unreachable addresses. The tests never connect to them.
-    fn create_three_host_balancer() -> LoadBalancer {
-        let service = vec![Address::Unix("nowhere".into()); 3];
-        LoadBalancer::new(
-            RemoteSlot { id: 0, service, account: None, identity: None, service_slot: 0, prefetch: None },
-            |_| Ok(()),
-        )
-    }
-
-    #[test]
-    fn concurrent_calls_are_balanced_and_serial_calls_stay_on_one_host() {
-        let hosts = create_three_host_balancer();
-        assert!((0..10).all(|_| hosts.least_busy_host() == hosts.preferred_host()));
-        let under_way: Vec<_> = (0..30).map(|_| hosts.track_call(hosts.least_busy_host())).collect();
-        assert!(hosts.hosts.iter().all(|host| host.in_flight.load(Ordering::Relaxed) == under_way.len() / 3));
-    }
-
-    #[test]
-    fn failed_host_is_skipped_while_others_are_available() {
-        let hosts = create_three_host_balancer();
-        let order: Vec<usize> = hosts.in_preference_order().collect();
-        for failed in &order {
-            assert_eq!(hosts.least_busy_host(), *failed);
-            hosts.start_backoff(*failed, MAX_BACKOFF);
-        }
-        assert!(!hosts.can_fail_over(order[0]));
-        assert_eq!(hosts.least_busy_host(), order[0], "it failed longest ago");
     }
 }

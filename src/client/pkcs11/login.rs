@@ -1,7 +1,7 @@
 //! Login state on the client. The client keeps a secret with which it can resume the login at any host, without the
 //! PIN.
 
-use crate::pkcs11::connection::{CallError, ConnectionPool, host_index_of_application};
+use crate::pkcs11::connection::{Batch, CallError, ConnectionPool, Tolerance, host_index_of_application};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::objects::ReportedObject;
@@ -11,7 +11,7 @@ use crate::pkcs11::recovery::{
 use crate::pkcs11::response::Response;
 use crate::pkcs11::routing::Route;
 use crate::pkcs11::slot::{Call, ClientSlotState, OutputCallback, Slot};
-use crate::protocol::{CATCH_UP_TIMEOUT, Request, Writer};
+use crate::protocol::{Request, Writer};
 use cryptoki_sys::*;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
@@ -30,6 +30,12 @@ pub(crate) struct Login {
     /// The sequence number of the original login, before any PIN change.
     first_number: u64,
     check: LoginCheckSchedule,
+}
+
+impl Login {
+    pub(crate) fn is_resumable(&self) -> bool {
+        self.secret.is_some()
+    }
 }
 
 /// C_GetSessionInfo asks the service whether the login is still valid if no host has responded for this long.
@@ -232,7 +238,11 @@ impl Slot {
             .login
             .is_some_and(|remote| login.as_ref().is_none_or(|login| remote < login.first_number))
         {
-            self.send_request(to, &build_request(Function::C_Logout, vec![application.anchor_session], 0))?;
+            self.send_cleanup(
+                id,
+                &[build_request(Function::C_Logout, vec![application.anchor_session], 0)],
+                |_| {},
+            )?;
             locked(&self.state).set_application_login(id, None);
         }
         let Some(login) = login else { return Ok(()) };
@@ -243,6 +253,10 @@ impl Slot {
             }
             None => CKR_USER_NOT_LOGGED_IN,
         };
+        // The user or their password has not been replicated to this host yet, or its clock is ahead of the others.
+        if matches!(code, CKR_PENDING | CKR_FUNCTION_FAILED) && self.hosts.try_avoid(id) {
+            return Err(CallError::ApplicationEnded);
+        }
         let mut state = locked(&self.state);
         match code {
             CKR_OK => state.set_application_login(id, Some(login.number)),
@@ -251,13 +265,9 @@ impl Slot {
             CKR_USER_ALREADY_LOGGED_IN => {
                 state.application(id).into_iter().for_each(|remote| remote.login = Some(login.number));
             }
-            // The user or their password has not been replicated to this host yet.
-            CKR_PENDING if self.hosts.can_fail_over(host_index_of_application(id)) => {
-                self.hosts.abandon_application(id, CATCH_UP_TIMEOUT);
-                return Err(CallError::ApplicationEnded);
-            }
             // A transient failure, such as a lack of resources. A retry may succeed.
             CKR_FUNCTION_FAILED | CKR_HOST_MEMORY | CKR_DEVICE_MEMORY | CKR_DEVICE_ERROR | CKR_PENDING => {
+                self.hosts.stop_avoiding();
                 return Err(CallError::Unreachable(Error::of(code)));
             }
             _ if state.login.as_ref().is_some_and(|now| now.number == login.number) => {
@@ -273,7 +283,7 @@ impl Slot {
     fn log_out_everywhere(&self, is_lost: bool) {
         locked(&self.state).end_login(is_lost);
         let _sessions = self.recovery.keep_sessions_open();
-        for host in 0..self.hosts.count() {
+        for host in 0..self.hosts.services().len() {
             // Take the lock first, because another thread may be restoring the login on this host.
             let _host = self.recovery.lock_host(host);
             let application = locked(&self.state).applications[host];
@@ -330,15 +340,17 @@ impl Slot {
             Ok(())
         };
         let is_usable = |application: &RemoteApplication| {
-            application.login == Some(number) && self.hosts.has_application(application.id)
+            application.login == Some(number)
+                && self.hosts.has_application(application.id)
+                && !self.hosts.must_leave(host_index_of_application(application.id))
         };
         let connected = applications.into_iter().flatten().find(is_usable);
-        if let Some(application) = connected
-            && let Some(service) = self.hosts.services().nth(host_index_of_application(application.id))
-        {
-            let mut message = Writer::default();
+        if let Some(application) = connected {
+            let (host, mut message) = (host_index_of_application(application.id), Writer::default());
             build_session_info_request(application.anchor_session).write(&mut message);
-            service.send_query(application.id, message.written(), LOGIN_CHECK_TIMEOUT, |answer| {
+            let accepted = self.hosts.accepted_availability(host, Tolerance::RunningWork);
+            let query = Batch { messages: message.written(), count: 1, accepted };
+            self.hosts.service(host).send_query(application.id, query, LOGIN_CHECK_TIMEOUT, |answer| {
                 read(&Response::parse(answer?)?)
             });
         }
@@ -349,7 +361,11 @@ impl Slot {
         {
             let mut call =
                 Call::new(Function::C_GetSessionInfo, build_session_info_request(0), Some(session));
-            let _ = self.attempt_call(&mut call, Route { host, needs_objects: false }, &mut read);
+            let _ = self.attempt_call(
+                &mut call,
+                Route { host, needs_objects: false, tolerance: Tolerance::RunningWork },
+                &mut read,
+            );
         }
         if is_public == Some(true) {
             self.mark_login_lost(number);

@@ -7,9 +7,9 @@
 //! | module | purpose |
 //! |---|---|
 //! | `response`, `function` | responses, and the table of each function's retry rule |
-//! | `connection`, `hosts`, `outage` | connection pool, load balancing, circuit breaker |
+//! | `connection`, `hosts`, `outage` | connection pools, load balancing on top of [`crate::cluster`], circuit breaker |
 //! | `slot`, `attempt`, `retry`, `idempotency` | the calls of one slot: retry loop, one round trip, backoff, idempotency keys |
-//! | `routing`, `read_your_writes` | which host gets a call, and which writes it must have seen first |
+//! | `routing`, `read_your_writes`, `departure` | which host gets a call, which writes it must have seen first, and when the program leaves it |
 //! | `sessions`, `login`, `objects`, `operations`, `operation_journal`, `operation_state`, `search` | the state that the client owns |
 //! | `recovery`, `remote_sessions`, `replay` | rebuild that state at a host |
 //! | `deferral`, `destruction`, `accepted_calls` | calls that are answered without a round trip, and the record that makes this safe |
@@ -20,6 +20,7 @@ mod accepted_calls;
 mod attempt;
 mod connection;
 mod deferral;
+mod departure;
 mod destruction;
 pub mod fork;
 pub mod function;

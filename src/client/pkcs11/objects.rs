@@ -3,6 +3,7 @@
 //! A service keeps session objects only in memory, so it gives the client a sealed (encrypted) copy of each. The client
 //! cannot read the copy. It sends it to whichever host needs the object after a restart, a failover or a fork.
 
+use crate::cluster::MAX_PLACES;
 use crate::pkcs11::connection::{CallError, CallOptions, host_index_of_application};
 use crate::pkcs11::function::{Class, Function};
 use crate::pkcs11::hosts::Destination;
@@ -16,7 +17,6 @@ use std::sync::Arc;
 use strongroom_base::AllocationCheck;
 use strongroom_base::error::Error;
 use strongroom_base::lock::locked;
-use strongroom_model::config::MAX_HOSTS;
 
 /// The number of session objects that are restored on a host in one round trip. All their responses must fit into the
 /// socket's buffer.
@@ -42,7 +42,7 @@ pub(crate) struct SessionObjects {
     by_session: BTreeSet<(u64, u64)>,
     /// For each host, the application (this client's state on that host) that is known to hold all the session objects.
     /// `None` if some objects may be missing there.
-    complete: [Option<u64>; MAX_HOSTS],
+    complete: [Option<u64>; MAX_PLACES],
     /// A change counter. It is incremented whenever a host may have stopped having all session objects, so that a
     /// concurrent restore can detect the change.
     version: u64,
@@ -165,6 +165,11 @@ impl SessionObjects {
         Some(object)
     }
 
+    /// Returns whether any host can restore all objects, as far as the client knows.
+    pub(crate) fn can_restore_all(&self) -> bool {
+        !self.has_refused && self.all.values().all(|object| object.restore.is_some())
+    }
+
     pub(crate) fn contains(&self, handle: u64) -> bool {
         self.all.contains_key(&handle)
     }
@@ -260,9 +265,10 @@ impl Slot {
             return;
         };
         // Ignore errors: a failure means that the host has already discarded this client's state, including the object.
-        let _ = self.send_request(
-            Destination::Application(id),
-            &build_request(Function::C_DestroyObject, vec![anchor, handle], 0),
+        let _ = self.send_cleanup(
+            id,
+            &[build_request(Function::C_DestroyObject, vec![anchor, handle], 0)],
+            |_| {},
         );
     }
 

@@ -29,6 +29,11 @@ pub(crate) struct SavedOperationState {
 }
 
 impl SavedOperationState {
+    /// Returns whether only this application can restore the state.
+    pub(crate) fn depends_on(&self, application: u64) -> bool {
+        self.application == Some(application) && self.operations.irreproducible() != 0
+    }
+
     pub(crate) fn for_child(&self) -> SavedOperationState {
         SavedOperationState {
             bytes: self.bytes.clone(),

@@ -30,6 +30,16 @@ pub(crate) struct StartedOperation {
     pub(crate) is_multi_part: bool,
 }
 
+/// How easily the operations that exist on a session's host can move to another.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mobility {
+    /// None is in progress: there are at most message-based operations between two messages.
+    Idle,
+    Replayable,
+    /// Moving would end one of them with an error.
+    Fixed,
+}
+
 #[derive(Clone, Default)]
 pub(crate) struct ClientSessionOperations {
     status: OperationStatus,
@@ -37,6 +47,8 @@ pub(crate) struct ClientSessionOperations {
     /// rebuilt there by replaying its requests.
     at_host: OperationSet,
     journal: OperationJournal,
+    /// The operations for which the token chose a value, such as an IV. A replay would choose another.
+    randomized: OperationSet,
     /// Whether a request of an active operation refers to a session object.
     pub(crate) uses_session_objects: bool,
     /// The value of the slot's key-change counter (`generation`) when `confirmed` was recorded. That field is valid only
@@ -95,6 +107,20 @@ impl ClientSessionOperations {
         self.at_host
     }
 
+    /// Returns the operations that a replay cannot rebuild.
+    pub(crate) fn irreproducible(&self) -> OperationSet {
+        self.journal.truncated() | self.randomized
+    }
+
+    pub(crate) fn mobility(&self) -> Mobility {
+        let between_messages = MESSAGE_BASED_OPERATION_FLAGS & !self.status.in_message;
+        match (self.at_host & self.irreproducible(), self.at_host & !between_messages) {
+            (0, 0) => Mobility::Idle,
+            (0, _) => Mobility::Replayable,
+            _ => Mobility::Fixed,
+        }
+    }
+
     pub(crate) fn status(&self) -> OperationStatus {
         self.status
     }
@@ -137,6 +163,7 @@ impl ClientSessionOperations {
             self.status = self.status.restricted_to(!operations);
             self.at_host &= !operations;
             self.confirmed &= !operations;
+            self.randomized &= !operations;
             self.started.take_if(|started| started.kind & operations != 0);
             self.journal.remove(operations);
             self.uses_session_objects &= self.status.active != 0;
@@ -306,6 +333,7 @@ impl ClientSessionOperations {
             & if advances { !0 } else { before.replaceable };
         if continuing & MESSAGE_BASED_OPERATION_FLAGS & !reported.in_message != 0 && started == 0 {
             self.journal.rewind(continuing);
+            self.randomized &= !continuing;
             recorded = 0;
         }
         match call.function.dual_function_parts() {
@@ -314,6 +342,11 @@ impl ClientSessionOperations {
                 self.journal.record(kinds, outcome.message, Some(outcome.body))
             }
             None => {}
+        }
+        if (started != 0 || call.function == Function::C_EncryptMessageBegin)
+            && Response::parse(outcome.body).is_ok_and(|response| response.output().next().is_some())
+        {
+            self.randomized |= continuing;
         }
         if started != 0 {
             self.track_started_operation(call);

@@ -6,6 +6,7 @@
 //! the network, except that one call occasionally probes the hosts. Calls may connect to a host that passes the probe.
 //! Only a successful handshake or call closes the breaker.
 
+use crate::cluster::HostSet;
 use crate::transport::health::PROBE_TIMEOUT;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -44,9 +45,6 @@ struct BreakerFlags {
     /// Whether `BreakerRecord::outage` is set.
     is_failing: AtomicBool,
 }
-
-/// A set of a slot's hosts: one bit for each index.
-pub(crate) type HostSet = u32;
 
 /// The state of an ongoing outage, which covers all failures since a service last responded.
 struct Outage {
@@ -185,9 +183,14 @@ impl CircuitBreaker {
         lock()[self.index].first_failure.is_some_and(|since| since.elapsed() >= MAX_OUTAGE_WAIT)
     }
 
-    /// Records that a host has failed. `since` is when the client began to wait for the host, and `is_local` says
-    /// whether the host is on this machine.
-    pub(crate) fn record_failure(&self, host: usize, since: Instant, is_local: bool) {
+    /// Records that a host has failed. `candidates` are the hosts that the selector has not found to have failed.
+    /// `since` is when the client began to wait for the host, and `is_local` says whether the host is on this machine.
+    pub(crate) fn record_failure(
+        &self,
+        (host, candidates): (usize, HostSet),
+        since: Instant,
+        is_local: bool,
+    ) {
         let (now, record) = (Instant::now(), &mut lock()[self.index]);
         record.first_failure.get_or_insert(since);
         record.outage.take_if(|outage| outage.is_stale(since));
@@ -197,7 +200,7 @@ impl CircuitBreaker {
         outage.failed |= 1 << host;
         outage.is_local_refusal = is_local && now - since < PROBE_TIMEOUT;
         if !outage.is_open {
-            let have_all_failed = outage.failed.count_ones() as usize == record.slot.service.len();
+            let have_all_failed = candidates & !outage.failed == 0;
             outage.is_open =
                 have_all_failed && (!self.has_responded() || now >= outage.since + MAX_OUTAGE_WAIT);
             (outage.next_probe, outage.next_long_probe) = (now, now + LONG_PROBE_INTERVAL);
@@ -266,6 +269,7 @@ mod tests {
             identity: None,
             service_slot: 0,
             prefetch: None,
+            discovery: true,
         });
         breaker.record_success();
         breaker
@@ -274,16 +278,16 @@ mod tests {
     #[test]
     fn breaker_opens_when_all_hosts_fail_and_admits_one_probe() {
         let breaker = breaker("opens");
-        breaker.record_failure(0, Instant::now() - MAX_OUTAGE_WAIT, false);
+        breaker.record_failure((0, 0b11), Instant::now() - MAX_OUTAGE_WAIT, false);
         assert!(matches!(breaker.admit(), CircuitBreakerDecision::All));
-        breaker.record_failure(1, Instant::now(), false);
+        breaker.record_failure((1, 0b11), Instant::now(), false);
         assert!(matches!(
             [breaker.admit(), breaker.admit()],
             [CircuitBreakerDecision::Probe(_), CircuitBreakerDecision::Only(0)]
         ));
         breaker.record_probe(0b10, PROBE_TIMEOUT, false);
         assert!(matches!(breaker.admit(), CircuitBreakerDecision::Only(0b10)));
-        breaker.record_failure(1, Instant::now() - MAX_OUTAGE_WAIT, false);
+        breaker.record_failure((1, 0b11), Instant::now() - MAX_OUTAGE_WAIT, false);
         assert!(matches!(breaker.admit(), CircuitBreakerDecision::Only(0)));
         breaker.record_success();
         assert!(matches!(breaker.admit(), CircuitBreakerDecision::All));
@@ -292,7 +296,7 @@ mod tests {
     #[test]
     fn concurrent_callers_all_probe_after_idle_period() {
         let breaker = breaker("idle");
-        (0..2).for_each(|host| breaker.record_failure(host, Instant::now() - MAX_OUTAGE_WAIT, false));
+        (0..2).for_each(|host| breaker.record_failure((host, 0b11), Instant::now() - MAX_OUTAGE_WAIT, false));
         breaker.with_outage(|outage| outage.next_probe -= MAX_OUTAGE_WAIT);
         assert!(matches!(
             [breaker.admit(), breaker.admit()],
@@ -305,10 +309,10 @@ mod tests {
     #[test]
     fn accepted_connection_ends_outage_only_after_refused_connections() {
         let breaker = breaker("accepts");
-        breaker.record_failure(0, Instant::now() - MAX_OUTAGE_WAIT, true);
+        breaker.record_failure((0, 0b11), Instant::now() - MAX_OUTAGE_WAIT, true);
         breaker.record_accepted_connection();
         assert!(breaker.has_exceeded_outage_wait());
-        breaker.record_failure(0, Instant::now(), true);
+        breaker.record_failure((0, 0b11), Instant::now(), true);
         breaker.record_accepted_connection();
         assert!(!breaker.has_exceeded_outage_wait() && !breaker.is_failing());
     }
@@ -316,11 +320,11 @@ mod tests {
     #[test]
     fn stale_failure_does_not_shorten_the_next_wait() {
         let breaker = breaker("stale");
-        breaker.record_failure(0, Instant::now(), false);
+        breaker.record_failure((0, 0b11), Instant::now(), false);
         let long_ago = Instant::now() - MAX_OUTAGE_WAIT - Duration::from_secs(1);
         breaker.with_outage(|outage| (outage.since, outage.last_failure) = (long_ago, long_ago));
         assert_eq!(breaker.remaining_outage_wait(), None);
-        (0..2).for_each(|host| breaker.record_failure(host, Instant::now(), false));
+        (0..2).for_each(|host| breaker.record_failure((host, 0b11), Instant::now(), false));
         assert!(breaker.remaining_outage_wait().is_some_and(|left| left > MAX_OUTAGE_WAIT / 2));
     }
 }

@@ -3,16 +3,18 @@
 //! A host returns a write token (an opaque marker) for each change that the program makes. Before the program's next
 //! call goes to another host, that host must have received the changes that these tokens identify. A host's changes
 //! replicate in order, so the client keeps only each host's latest token.
+//!
+//! The guarantee never keeps a program at a stale host. It does not cover a change that returned CKR_PENDING, and ends
+//! for changes that a host accepted but could not replicate before it became stale.
 
-use crate::pkcs11::connection::{CallError, host_index_of_application};
+use crate::cluster::MAX_PLACES;
+use crate::pkcs11::connection::{CallError, CallOptions, Tolerance, host_index_of_application};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::recovery::build_request_with_input;
 use crate::pkcs11::slot::Slot;
 use cryptoki_sys::CKR_PENDING;
-use std::time::Instant;
 use strongroom_base::lock::locked;
-use strongroom_model::config::MAX_HOSTS;
 
 #[derive(Clone, Default)]
 pub(crate) struct WriteTracker {
@@ -20,11 +22,11 @@ pub(crate) struct WriteTracker {
     count: u64,
     /// For each host: the sequence number of the program's last change there, and the read-your-writes token that
     /// identifies that change.
-    last: [(u64, Vec<u8>); MAX_HOSTS],
+    last: [(u64, Vec<u8>); MAX_PLACES],
     /// For each host: an application number (this client's state on that host), and how many of the program's changes
     /// the host is known to have. The count is valid only for that application, because a host name may resolve to a
     /// different machine after a reconnect.
-    replicated: [(u64, u64); MAX_HOSTS],
+    replicated: [(u64, u64); MAX_PLACES],
     /// The client has given up waiting for the program's changes up to this sequence number to replicate.
     abandoned: u64,
 }
@@ -59,18 +61,32 @@ impl WriteTracker {
         self.replicated_count(application) == self.count
     }
 
-    /// Returns the concatenated read-your-writes tokens of the program's changes that a host may not have received yet.
+    /// Returns the changes that a host may not have received yet: the host at which each was made, and its token.
+    fn missing(&self, application: u64) -> impl Iterator<Item = (usize, &[u8])> {
+        let replicated = self.replicated_count(application);
+        let later = self
+            .last
+            .iter()
+            .enumerate()
+            .filter(move |(_, (count, token))| *count > replicated && !token.is_empty());
+        later.map(|(host, (_, write_token))| (host, &write_token[..]))
+    }
+
     fn missing_write_tokens(&self, application: u64) -> Vec<u8> {
-        let later = self.last.iter().filter(|(count, _)| *count > self.replicated_count(application));
-        later.flat_map(|(_, write_token)| write_token.clone()).collect()
+        self.missing(application).flat_map(|(_, write_token)| write_token).copied().collect()
     }
 }
 
 impl Slot {
     /// Waits until a host has received the program's first `needed` changes. Returns `ApplicationEnded` if the host is
-    /// still behind, and the caller should fail over to another one.
-    pub(crate) fn wait_for_own_writes_on_host(&self, application: u64, needed: u64) -> Result<(), CallError> {
-        let (host, start) = (host_index_of_application(application), Instant::now());
+    /// still behind, and the caller should try again.
+    pub(crate) fn wait_for_own_writes_on_host(
+        &self,
+        application: u64,
+        needed: u64,
+        tolerance: Tolerance,
+    ) -> Result<(), CallError> {
+        let host = host_index_of_application(application);
         let (count, write_token) = {
             let state = locked(&self.state);
             if state.changes.replicated_count(application) >= needed {
@@ -78,27 +94,45 @@ impl Slot {
             }
             (state.changes.count, state.changes.missing_write_tokens(application))
         };
-        let request =
-            build_request_with_input(Function::CatchUp, vec![self.config.service_slot], &write_token);
-        let is_behind = !write_token.is_empty()
-            && self.send_request(Destination::Application(application), &request)? == CKR_PENDING;
-        if is_behind {
-            log::warn!(
-                "{} has not received the changes that this program made on other hosts",
-                self.config.service[host]
-            );
+        let mut is_behind = false;
+        if !write_token.is_empty() {
+            let request =
+                build_request_with_input(Function::CatchUp, vec![self.config.service_slot], &write_token);
+            let (to, options) =
+                (Destination::Application(application), CallOptions { tolerance, ..CallOptions::default() });
+            self.send_requests_with(to, options, &[request], |response| {
+                is_behind = response.code == CKR_PENDING
+            })?;
         }
-        if is_behind && self.hosts.can_fail_over(host) {
-            self.hosts.abandon_application(application, start.elapsed());
-            return Err(CallError::ApplicationEnded);
+        if is_behind {
+            let address = self.hosts.service(host).address();
+            log::warn!("{address} has not received the changes that this program made on other hosts");
+            if self.abandon_changes_at_stale_hosts(application) || self.hosts.try_avoid(application) {
+                return Err(CallError::ApplicationEnded);
+            }
+            // No usable host has these changes, so stop waiting for them.
+            self.hosts.stop_avoiding();
         }
         let changes = &mut locked(&self.state).changes;
-        // The host is behind and no other host is available, so stop waiting for these changes.
         if is_behind {
             changes.abandoned = count.max(changes.abandoned);
         }
         changes.replicated[host] = (application, count.max(changes.replicated_count(application)));
         Ok(())
+    }
+
+    /// Stops waiting for those of an application's missing changes that were made at a host that is now stale. Returns
+    /// whether there were any.
+    fn abandon_changes_at_stale_hosts(&self, application: u64) -> bool {
+        let mut origins: Vec<usize> =
+            locked(&self.state).changes.missing(application).map(|(host, _)| host).collect();
+        origins.retain(|host| self.hosts.must_leave(*host));
+        if !origins.is_empty() {
+            self.hosts.stop_avoiding();
+        }
+        let changes = &mut locked(&self.state).changes;
+        origins.iter().for_each(|host| changes.last[*host].1.clear());
+        !origins.is_empty()
     }
 }
 
@@ -108,7 +142,7 @@ mod tests {
 
     #[test]
     fn missing_write_tokens_include_latest_change_of_each_host() {
-        let [first, second, third, successor] = [0, 1, 2, MAX_HOSTS].map(|host| (MAX_HOSTS + host) as u64);
+        let [first, second, third, successor] = [0, 1, 2, MAX_PLACES].map(|host| (MAX_PLACES + host) as u64);
         let mut changes = WriteTracker::default();
         changes.add(first, vec![1]);
         changes.add(first, vec![2]);

@@ -3,10 +3,12 @@
 //!
 //! The same steps are used for the first call to a host, and after a restart, a failover or a fork.
 
-use crate::pkcs11::connection::{CallError, CallOptions, host_index_of_application};
+use crate::cluster::MAX_PLACES;
+use crate::pkcs11::connection::{CallError, CallOptions, Tolerance, host_index_of_application};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::response::Response;
+use crate::pkcs11::routing::Route;
 use crate::pkcs11::sessions::RemoteSession;
 use crate::pkcs11::slot::{ClientSlotState, Slot};
 use crate::protocol::{MemoryRegion, Request, Writer};
@@ -16,7 +18,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockW
 use std::time::Instant;
 use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
-use strongroom_model::config::MAX_HOSTS;
 
 /// A placeholder buffer address for requests that the client generates itself. The wire protocol identifies each buffer
 /// by its address in the caller's memory, and these requests have no real buffer.
@@ -45,10 +46,10 @@ pub(crate) struct RemoteApplication {
 #[derive(Default)]
 pub(crate) struct RecoveryLocks {
     sessions: RwLock<()>,
-    restore: [Mutex<()>; MAX_HOSTS],
-    anchor: [Mutex<()>; MAX_HOSTS],
+    restore: [Mutex<()>; MAX_PLACES],
+    anchor: [Mutex<()>; MAX_PLACES],
     /// For each host, whether a thread is opening spare sessions there.
-    pub(crate) is_opening_spares: [AtomicBool; MAX_HOSTS],
+    pub(crate) is_opening_spares: [AtomicBool; MAX_PLACES],
 }
 
 impl RecoveryLocks {
@@ -140,14 +141,26 @@ impl Slot {
         Ok(self.hosts.call(to, options, (messages.written(), requests.len()), read)?.application)
     }
 
+    /// Sends requests that release something in an application, also if its host is stale. If they are not executed,
+    /// the application ends, which releases everything in it.
+    pub(crate) fn send_cleanup(
+        &self,
+        application: u64,
+        requests: &[Request<'_>],
+        read: impl FnMut(&Response<'_>),
+    ) -> AttemptResult<()> {
+        let options = CallOptions { tolerance: Tolerance::Any, ..CallOptions::default() };
+        let sent = self.send_requests_with(Destination::Application(application), options, requests, read);
+        if let Err(CallError::Declined(_)) = sent {
+            self.hosts.service(host_index_of_application(application)).mark_application_lost(application);
+        }
+        sent.map(drop)
+    }
+
     /// Prepares a host for a call in session `number`: opens a server-side session, waits for replication, and restores
     /// the login and session objects as needed. Returns the server-side session.
-    pub(crate) fn prepare_host(
-        &self,
-        number: u64,
-        host: usize,
-        needs_objects: bool,
-    ) -> AttemptResult<RemoteSession> {
+    pub(crate) fn prepare_host(&self, number: u64, route: Route) -> AttemptResult<RemoteSession> {
+        let Route { host, needs_objects, .. } = route;
         {
             let mut state = locked(&self.state);
             if let Some(remote) = self.find_remote_session(&mut state, number, host)?
@@ -166,7 +179,7 @@ impl Slot {
             state.changes.count()
         };
         let _host = self.recovery.lock_host(host);
-        self.wait_for_own_writes_on_host(remote.application, own_writes)?;
+        self.wait_for_own_writes_on_host(remote.application, own_writes, route.tolerance)?;
         self.sync_login_to_host(remote.application)?;
         if needs_objects {
             self.restore_objects(remote.application)?;

@@ -127,7 +127,7 @@ impl Slot {
         };
         let _anchor_lock = anchor_lock.filter(|_| known.is_none());
         // Fail over if the host failed while this thread was waiting for a lock.
-        if self.hosts.is_in_backoff(host) && self.hosts.can_fail_over(host) {
+        if self.hosts.has_failed(host) && self.hosts.can_fail_over(host) {
             return Err(CallError::ApplicationEnded);
         }
         // Only one thread at a time opens spare sessions, so that a burst of threads does not open too many.
@@ -196,8 +196,9 @@ impl Slot {
         let requests = if is_first { self.build_open_requests(None, &SPARES) } else { Vec::new() };
         let mut handles = Vec::new();
         let read = |response: &Response<'_>| handles.push(opened_handle(response));
-        let Ok(application) = self.send_requests(Destination::Host(host), &requests, read) else {
-            return false;
+        let application = match self.send_requests(Destination::Host(host), &requests, read) {
+            Ok(application) => application,
+            Err(error) => return matches!(error, CallError::Declined(_)),
         };
         let (state, mut handles) = (&mut *locked(&self.state), handles.into_iter());
         if let Some(Ok(anchor)) = handles.next() {
@@ -209,7 +210,10 @@ impl Slot {
 
     /// Returns whether more spare sessions may be kept.
     pub(crate) fn has_room_for_spares(&self, state: &mut ClientSlotState) -> bool {
-        let limit = MAX_SPARE_SESSIONS * self.hosts.count();
+        if state.spare.len() < MAX_SPARE_SESSIONS {
+            return true;
+        }
+        let limit = MAX_SPARE_SESSIONS * state.applications.iter().flatten().count().max(1);
         if state.spare.len() >= limit {
             state.spare.retain(|(_, remote)| self.hosts.has_application(remote.application));
         }
@@ -221,10 +225,8 @@ impl Slot {
     pub(crate) fn replace_remote_session(&self, remote: RemoteSession, flags: CK_FLAGS) {
         let (requests, mut last) = ([build_close_request(remote), self.build_open_request(flags)], None);
         let read = |response: &Response<'_>| last = Some(opened_handle(response));
-        if let Ok(application) =
-            self.send_requests(Destination::Application(remote.application), &requests, read)
-        {
-            locked(&self.state).add_opened_spares(application, &[flags], last.into_iter());
+        if self.send_cleanup(remote.application, &requests, read).is_ok() {
+            locked(&self.state).add_opened_spares(remote.application, &[flags], last.into_iter());
         }
     }
 
@@ -234,7 +236,7 @@ impl Slot {
         remotes.sort_unstable_by_key(|remote| remote.application);
         for at_host in remotes.chunk_by(|one, other| one.application == other.application) {
             let requests: Vec<_> = at_host.iter().copied().map(build_close_request).collect();
-            let _ = self.send_requests(Destination::Application(at_host[0].application), &requests, |_| {});
+            let _ = self.send_cleanup(at_host[0].application, &requests, |_| {});
         }
     }
 
@@ -248,7 +250,7 @@ impl Slot {
             if let Some(application) = service.current_application()
                 && !service.send_without_waiting(application, message.written())
             {
-                let _ = self.send_request(Destination::Application(application), &close);
+                let _ = self.send_cleanup(application, std::slice::from_ref(&close), |_| {});
             }
             service.close_resumable_login_connections();
         }

@@ -15,7 +15,7 @@ const MAX_RETRY_TIME: Duration = MAX_OUTAGE_WAIT.saturating_add(Duration::from_s
 
 pub(crate) struct RetryBackoff<'a> {
     hosts: &'a LoadBalancer,
-    /// The remaining retries without a delay: initially one for each other host.
+    /// The number of retries without a delay so far. There is one for each other host.
     immediate_retries: usize,
     first_failure: Option<Instant>,
     delay: Duration,
@@ -23,20 +23,15 @@ pub(crate) struct RetryBackoff<'a> {
 
 impl RetryBackoff<'_> {
     pub(crate) fn new(hosts: &LoadBalancer) -> RetryBackoff<'_> {
-        RetryBackoff {
-            hosts,
-            immediate_retries: hosts.count() - 1,
-            first_failure: None,
-            delay: Duration::ZERO,
-        }
+        RetryBackoff { hosts, immediate_retries: 0, first_failure: None, delay: Duration::ZERO }
     }
 
     /// Waits before the next retry. Returns false if the caller should give up: the service has been down for too long,
-    /// or was never reachable.
+    /// or was never reachable, or the client is revoked.
     pub(crate) fn wait(&mut self) -> bool {
         let first_failure = *self.first_failure.get_or_insert_with(Instant::now);
-        if self.immediate_retries > 0 {
-            self.immediate_retries -= 1;
+        if self.immediate_retries + 1 < self.hosts.count() && self.hosts.revocation().is_none() {
+            self.immediate_retries += 1;
             return true;
         }
         if first_failure.elapsed() >= MAX_RETRY_TIME || !self.hosts.should_wait_for_service() {

@@ -1,13 +1,23 @@
 //! Chooses the host for a call.
 //!
-//! * A session's operations start at the host with the fewest in-flight calls, and stay there as long as it responds.
+//! * A session's operations start at the best host with the fewest in-flight calls. They stay there until they end,
+//!   unless that host fails, or is out of sync while another is not.
 //! * Calls that create objects, search, or use a session object all go to one host, the program's home host. Any host
 //!   can restore session objects, but that costs a round trip.
+//! * A change that one host could not complete goes to the others.
 
+use crate::cluster::HostSet;
+use crate::pkcs11::connection::Tolerance;
 use crate::pkcs11::function::{Class, Function};
+use crate::pkcs11::operations::Mobility;
 use crate::pkcs11::slot::{Call, Slot};
+use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
+
+/// How long an operation that no other host can continue stays at a stale host while a better one exists. When etcd
+/// fails or returns, hosts notice at slightly different times, and that must not end long operations.
+const STALE_OPERATION_GRACE: Duration = Duration::from_secs(10);
 
 /// The host that a call is sent to, and what that host needs first.
 #[derive(Clone, Copy)]
@@ -15,6 +25,17 @@ pub(crate) struct Route {
     pub host: usize,
     /// Whether the program's session objects must be restored on the host before the call.
     pub(crate) needs_objects: bool,
+    pub(crate) tolerance: Tolerance,
+}
+
+/// The search for a host that can complete a change.
+#[derive(Default)]
+pub(crate) struct ChangeAttempts {
+    /// The hosts that have rejected the change, or could not replicate it.
+    pub(crate) tried: HostSet,
+    /// Whether one of them has the change, and may still replicate it.
+    pub(crate) is_pending: bool,
+    has_probed: bool,
 }
 
 impl Slot {
@@ -25,57 +46,111 @@ impl Slot {
         let mut needs_objects = call.uses_session_object
             || call.function.class() == Class::Create
             || matches!(call.function, Function::C_FindObjectsInit | Function::C_SetPIN);
-        let mut bound = None;
+        let uses_tls = self.config.uses_tls();
+        let mut running = None;
         if let Some(number) = call.session.filter(|_| call.affects_operations) {
             let mut state = locked(&self.state);
             let objects_are_pinned = state.objects_are_pinned;
             let session = state.session(number)?;
-            if self.hosts.count() > 1 {
+            if uses_tls {
                 session.retain_live_remote_sessions(|application| self.hosts.has_application(application));
             }
             needs_objects |= session.operations.uses_session_objects;
             // If the session objects cannot be copied between hosts, an operation that uses them must move to the host
             // that has them.
-            let must_move = needs_objects && objects_are_pinned;
-            bound = (session.operations.active_on_host() != 0 && !must_move).then_some(session.host);
+            if session.operations.active_on_host() != 0 && !(needs_objects && objects_are_pinned) {
+                running = Some((number, session.host, session.operations.mobility()));
+            } else {
+                session.overstays_since = None;
+            }
         }
-        // C_GetSessionValidationFlags reports on the session's last call, so it must go to the host that executed that
-        // call.
-        if let (Function::C_GetSessionValidationFlags, Some(number)) = (call.function, call.session) {
-            let last = locked(&self.state).session(number)?.last_host;
-            bound = Some(last).filter(|host| !self.hosts.is_in_backoff(*host));
+        if !uses_tls {
+            return Ok(Route { host: 0, needs_objects, tolerance: Tolerance::Any });
         }
-        let host = match call.host.or(bound) {
-            Some(host) => host,
-            None if self.hosts.count() == 1 => 0,
-            None if needs_objects => self.home_host(),
-            None => self.hosts.least_busy_host(),
+        self.hosts.refresh();
+        let bound = match (call.host, running, call.session) {
+            (Some(host), ..) => Some((host, Tolerance::RunningWork)),
+            (_, Some((number, host, mobility)), _) => self.keep_operations_at(number, host, mobility)?,
+            // C_GetSessionValidationFlags reports on the session's last call, so it must go to the host that executed
+            // that call.
+            (.., Some(number)) if call.function == Function::C_GetSessionValidationFlags => {
+                let last = locked(&self.state).session(number)?.last_host;
+                self.hosts.is_usable(last).then_some((last, Tolerance::RunningWork))
+            }
+            _ => None,
         };
-        Ok(Route { host, needs_objects })
+        let (host, tolerance) = match bound {
+            Some(bound) => bound,
+            None if needs_objects => self.home_host(),
+            None => (self.hosts.least_busy_host(), Tolerance::NewWork),
+        };
+        Ok(Route { host, needs_objects, tolerance })
     }
 
-    /// Returns the index of the home host, which receives all calls that need session objects. If that host has failed,
-    /// selects a new home host, which stays in use even after the old one recovers.
-    fn home_host(&self) -> usize {
-        let before = locked(&self.state).home;
-        if let Some(home) = before.filter(|home| !self.hosts.is_in_backoff(*home)) {
-            return home;
+    /// Decides whether the operations of session `number` stay at the host that runs them.
+    fn keep_operations_at(
+        &self,
+        number: u64,
+        host: usize,
+        mobility: Mobility,
+    ) -> Result<Option<(usize, Tolerance)>> {
+        let tolerance = match mobility {
+            Mobility::Idle => self.hosts.is_among_best(host).then_some(Tolerance::NewWork),
+            Mobility::Replayable => (!self.hosts.must_leave(host)).then_some(Tolerance::RunningWork),
+            Mobility::Fixed => {
+                let must_leave = self.hosts.must_leave(host);
+                let may_overstay = must_leave && !self.hosts.is_refusing(host);
+                let mut state = locked(&self.state);
+                let since = &mut state.session(number)?.overstays_since;
+                *since = may_overstay.then(|| since.unwrap_or_else(Instant::now));
+                match since {
+                    Some(since) => (since.elapsed() < STALE_OPERATION_GRACE).then_some(Tolerance::Any),
+                    None => (!must_leave).then_some(Tolerance::RunningWork),
+                }
+            }
+        };
+        Ok(tolerance.map(|tolerance| (host, tolerance)))
+    }
+
+    /// Returns the home host, which receives all calls that need session objects. If it is no longer among the best
+    /// hosts, selects a new home host, which stays in use even after the old one recovers.
+    fn home_host(&self) -> (usize, Tolerance) {
+        let (before, objects_are_pinned) = {
+            let state = locked(&self.state);
+            (state.home, state.objects_are_pinned)
+        };
+        match before {
+            Some(home)
+                if objects_are_pinned && self.hosts.is_usable(home) && !self.hosts.is_avoided(home) =>
+            {
+                return (home, Tolerance::RunningWork);
+            }
+            Some(home) if self.hosts.is_among_best(home) && !self.hosts.has_failed(home) => {
+                return (home, Tolerance::NewWork);
+            }
+            _ => {}
         }
         let next = self.hosts.preferred_host();
         let mut state = locked(&self.state);
         // Another thread may already have chosen a new home host.
         let home = state.home.filter(|home| Some(*home) != before).unwrap_or(next);
         state.home = Some(home);
-        home
+        (home, Tolerance::NewWork)
     }
 
-    /// Returns another host on which to retry a write, or `None` if there is none. `refused` lists the hosts that have
-    /// rejected the write because they are partitioned from their cluster.
-    pub(crate) fn find_alternative_host(&self, call: &Call<'_>, refused: &[usize]) -> Option<usize> {
-        let is_pinned =
-            call.affects_operations || call.uses_session_object && locked(&self.state).objects_are_pinned;
-        self.hosts
-            .in_preference_order()
-            .find(|host| !is_pinned && !refused.contains(host) && !self.hosts.is_in_backoff(*host))
+    /// Returns another host for a change that is not complete yet, or `None` if there is none.
+    pub(crate) fn find_alternative_host(
+        &self,
+        call: &Call<'_>,
+        attempts: &mut ChangeAttempts,
+    ) -> Option<usize> {
+        if call.affects_operations || call.uses_session_object && locked(&self.state).objects_are_pinned {
+            return None;
+        }
+        self.hosts.best_other_host(attempts.tried).or_else(|| {
+            let is_any_back =
+                !std::mem::replace(&mut attempts.has_probed, true) && self.hosts.probe_failed_hosts();
+            is_any_back.then(|| self.hosts.best_other_host(attempts.tried)).flatten()
+        })
     }
 }

@@ -7,6 +7,7 @@ use crate::pkcs11::operations::ClientSessionOperations;
 use crate::pkcs11::slot::{ClientSlotState, Slot};
 use cryptoki_sys::*;
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 
@@ -27,6 +28,8 @@ pub(crate) struct Session {
     pub(crate) remotes: Vec<RemoteSession>,
     /// The index of the host on which this session's operations run.
     pub host: usize,
+    /// Since when the operations have stayed at a stale host although a better one exists (see `routing`).
+    pub(crate) overstays_since: Option<Instant>,
     /// The host that responded to the session's last call.
     pub(crate) last_host: usize,
     pub operations: ClientSessionOperations,
@@ -54,6 +57,7 @@ impl Session {
             flags,
             remotes: remote.into_iter().collect(),
             host,
+            overstays_since: None,
             last_host: host,
             operations: ClientSessionOperations::default(),
             search_results: None,
@@ -112,6 +116,12 @@ impl Session {
         }
     }
 
+    /// Schedules again the cancellations in `unsent.stale`, which did not reach their host.
+    pub(crate) fn cancel_later(&mut self, unsent: RemoteSession) {
+        let same = self.remotes.iter_mut().filter(|remote| remote.application == unsent.application);
+        same.for_each(|remote| remote.stale |= unsent.stale);
+    }
+
     /// Returns whether a new session may reuse this session's server-side sessions. The caller must also check that
     /// this session has no objects.
     fn is_reusable(&self) -> bool {
@@ -161,7 +171,9 @@ impl Slot {
                 Err(_) if self.hosts.has_ever_responded() => break None,
                 Err(_) if failures + 1 < self.hosts.count() => failures += 1,
                 Err(CallError::Unreachable(error) | CallError::OutcomeUnknown(error)) => return Err(error),
-                Err(CallError::ApplicationEnded) => return Err(Error::DeviceRemoved),
+                Err(CallError::ApplicationEnded | CallError::Declined(_)) => {
+                    return Err(Error::DeviceRemoved);
+                }
             }
         };
         let added = locked(&self.state).add_session(number, flags, remote);

@@ -3,6 +3,8 @@
 //! Programs do not recover from the loss of a server, so the client hides it from them. The client owns their sessions,
 //! login, session objects and operations. A host has only state that the client can rebuild (see `recovery`).
 
+use crate::cluster::MAX_PLACES;
+use crate::cluster::notice::Availability;
 use crate::pkcs11::accepted_calls::{AcceptedCalls, InitArguments, UnwrapArguments};
 use crate::pkcs11::connection::CallError;
 use crate::pkcs11::destruction::PendingDestructions;
@@ -17,6 +19,7 @@ use crate::pkcs11::read_your_writes::WriteTracker;
 use crate::pkcs11::recovery::{RecoveryLocks, RemoteApplication, build_request};
 use crate::pkcs11::response::Response;
 use crate::pkcs11::retry::RetryBackoff;
+use crate::pkcs11::routing::ChangeAttempts;
 use crate::pkcs11::sessions::{RemoteSession, Session};
 use crate::protocol::{Request, Writer};
 use cryptoki_sys::*;
@@ -25,7 +28,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
-use strongroom_model::config::{MAX_HOSTS, RemoteSlot};
+use strongroom_model::config::RemoteSlot;
 
 /// A slot whose token is accessed through a server.
 ///
@@ -47,7 +50,7 @@ pub struct ClientSlotState {
     pub(crate) sessions: HashMap<u64, Session>,
     /// Unused server-side sessions. The next session with the same flags takes one (see `remote_sessions`).
     pub(crate) spare: Vec<(CK_FLAGS, RemoteSession)>,
-    pub(crate) applications: [Option<RemoteApplication>; MAX_HOSTS],
+    pub(crate) applications: [Option<RemoteApplication>; MAX_PLACES],
     pub(crate) login: Option<Login>,
     /// The number of logins that the program has made so far.
     pub(crate) logins: u64,
@@ -131,6 +134,12 @@ impl<'a> Call<'a> {
     /// a time in a session.
     pub(crate) fn needs_session_lock(&self) -> bool {
         self.affects_operations || self.function == Function::C_FindObjectsInit
+    }
+
+    /// Returns whether a second host may make this change while it is pending at the first. A second creation would
+    /// conflict with the first, and could lose.
+    fn is_idempotent_change(&self) -> bool {
+        matches!(self.function, Function::C_SetAttributeValue | Function::C_DestroyObject)
     }
 
     pub(crate) fn retry(&self) -> Retry {
@@ -291,51 +300,92 @@ impl Slot {
         if call.function.class() == Class::Create {
             call.request.idempotency_key = self.idempotency_keys.next_key();
         }
-        // The hosts that have rejected the call as write-protected.
-        let mut read_only = Vec::new();
-        let mut backoff = RetryBackoff::new(&self.hosts);
+        let (mut change, mut backoff) = (ChangeAttempts::default(), RetryBackoff::new(&self.hosts));
         loop {
             let route = self.route(call)?;
             let attempted = self.attempt_call(call, route, deliver);
-            call.host = None;
+            let required_host = call.host.take();
+            change.is_pending |= matches!(attempted, Ok(CKR_PENDING)) && call.is_idempotent_change();
             let error = match attempted {
                 Ok(CKR_OBJECT_HANDLE_INVALID)
-                    if call.retry() == Retry::UnlessGone && !call.interrupted.is_empty() =>
+                    if call.retry() == Retry::UnlessGone
+                        && (change.is_pending || !call.interrupted.is_empty()) =>
                 {
                     return Ok(CKR_OK);
                 }
-                Ok(CKR_TOKEN_WRITE_PROTECTED) => {
-                    read_only.push(route.host);
-                    call.host = self.find_alternative_host(call, &read_only);
-                    if call.host.is_some() {
-                        continue;
-                    }
-                    return Ok(CKR_TOKEN_WRITE_PROTECTED);
+                Ok(CKR_OK) => {
+                    self.leave_unused_hosts(route.host);
+                    return Ok(CKR_OK);
                 }
-                Ok(code) => return Ok(code),
+                Ok(code) if code != CKR_TOKEN_WRITE_PROTECTED && !change.is_pending => return Ok(code),
+                Err(CallError::Declined(availability)) if required_host.is_none() || change.tried == 0 => {
+                    call.host = required_host.filter(|host| self.hosts.is_usable(*host));
+                    self.handle_decline(route.host, availability)?
+                }
+                // This host cannot complete the change.
+                Ok(_) | Err(CallError::Declined(_)) => {
+                    change.tried |= 1 << route.host;
+                    call.host = self.find_alternative_host(call, &mut change);
+                    match call.host {
+                        Some(_) => continue,
+                        None if change.is_pending => return Ok(CKR_PENDING),
+                        None => return Ok(CKR_TOKEN_WRITE_PROTECTED),
+                    }
+                }
                 Err(CallError::Refused(error)) => return Err(error),
                 Err(CallError::ApplicationEnded) => Error::DeviceRemoved,
                 Err(CallError::Unreachable(error)) => error,
-                Err(CallError::OutcomeUnknown(error)) => {
-                    let may_retry = match call.retry() {
-                        Retry::Never => false,
-                        Retry::OnceElsewhere => {
-                            call.interrupted.len() == 1 && self.hosts.can_fail_over(route.host)
-                        }
-                        Retry::Always | Retry::WithSameKey | Retry::UnlessGone => true,
-                    };
-                    if !may_retry {
-                        let name = call.function.name();
-                        return Err(Error::DeviceError.because(format_args!(
-                            "{name} got no response, so the service may or may not have executed it: {error}"
-                        )));
-                    }
-                    error
-                }
+                Err(CallError::OutcomeUnknown(error)) => self.check_may_resend(call, route.host, error)?,
             };
-            if !backoff.wait() {
-                return Err(if call.session.is_some() { Error::DeviceRemoved } else { error });
+            let may_retry = backoff.wait();
+            if change.is_pending {
+                // The host that has the pending change would report a repetition as complete.
+                call.host = self.find_alternative_host(call, &mut change).filter(|_| may_retry);
+                if call.host.is_none() {
+                    return Ok(CKR_PENDING);
+                }
+            } else if !may_retry {
+                return Err(self.give_up(if call.session.is_some() { Error::DeviceRemoved } else { error }));
             }
         }
+    }
+
+    /// Returns the error of a call that found no host. A revoked client also closes its remaining connections.
+    fn give_up(&self, error: Error) -> Error {
+        let Some(reason) = self.hosts.revocation() else { return error };
+        self.hosts.services().for_each(|service| service.end_application(&[]));
+        error.because(reason)
+    }
+
+    /// Handles a declined call. Returns the error to report if retries do not help, or fails if no host is left.
+    fn handle_decline(&self, host: usize, availability: Availability) -> Result<Error> {
+        locked(&self.state).forget_host_responses();
+        let has_other_host =
+            || self.hosts.must_leave(host) || self.hosts.probe_failed_hosts() && self.hosts.must_leave(host);
+        if availability == Availability::Refusing && !has_other_host() {
+            return Err(Error::DeviceError.because(format_args!(
+                "{} refuses calls, because it has been out of sync with its cluster for longer than its max_staleness, \
+                 and no other host is available",
+                self.hosts.service(host).address()
+            )));
+        }
+        Ok(Error::DeviceRemoved)
+    }
+
+    /// Handles the loss of a response. Returns the error to report if retries do not help, or fails if the call must
+    /// not be sent again.
+    fn check_may_resend(&self, call: &Call<'_>, host: usize, error: Error) -> Result<Error> {
+        let may_retry = match call.retry() {
+            Retry::Never => false,
+            Retry::OnceElsewhere => call.interrupted.len() == 1 && self.hosts.can_fail_over(host),
+            Retry::Always | Retry::WithSameKey | Retry::UnlessGone => true,
+        };
+        if may_retry {
+            return Ok(error);
+        }
+        Err(Error::DeviceError.because(format_args!(
+            "{} got no response, so the service may or may not have executed it: {error}",
+            call.function.name()
+        )))
     }
 }

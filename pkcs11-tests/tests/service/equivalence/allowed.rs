@@ -5,7 +5,7 @@ use super::model::{Model, Operation};
 use super::step::{Outcome, Step};
 
 /// The identifier of each row in the manual's table, and how the test handles that difference.
-pub const DOCUMENTED_DIFFERENCES: [(&str, &str); 14] = [
+pub const DOCUMENTED_DIFFERENCES: [(&str, &str); 15] = [
     ("handles", "sessions and objects are compared by their names"),
     ("late-error", "not produced: no other process changes a key"),
     ("late-destruction", "not produced: it shows only in the memory of the host"),
@@ -15,6 +15,7 @@ pub const DOCUMENTED_DIFFERENCES: [(&str, &str); 14] = [
     (REAUTHENTICATION_DIFFERENCE, "tolerated by `tolerance`"),
     (LOST_KEY_DIFFERENCE, "tolerated by `tolerance`, and for `orphaned_copy`"),
     ("cluster-order", "not produced: both hosts serve one token file"),
+    ("stale-host", "not produced: the hosts belong to no cluster"),
     ("nonce-limits", "not produced: no IV is zero around a disruption, and no limit is reached"),
     ("interrupted-call", "not produced: no such call runs during a restart"),
     ("init-token", "not produced: C_InitToken is not called"),

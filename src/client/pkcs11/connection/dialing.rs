@@ -5,7 +5,8 @@
 
 use super::pooled::PooledConnection;
 use super::state::{ConnectionLease, PoolState};
-use super::{CallError, CallOptions, ConnectionPool, SHORT_WAIT_TIMEOUT};
+use super::{Batch, CallError, CallOptions, ConnectionPool, SHORT_WAIT_TIMEOUT};
+use crate::cluster::MAX_PLACES;
 use crate::pkcs11::outage::MAX_OUTAGE_WAIT;
 use crate::protocol::{self, ApplicationCredential, VERSION};
 use crate::transport::dial::{self, AddressChoice, ConnectionTimeouts};
@@ -18,7 +19,6 @@ use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
 use strongroom_base::lock::locked;
-use strongroom_model::config::{Address, MAX_HOSTS};
 
 /// The maximum number of connections that a process opens to one TLS host at the same time. It is half of the host's
 /// listen backlog.
@@ -62,7 +62,7 @@ impl ConnectionPool {
         &self,
         wanted: Option<u64>,
         options: CallOptions,
-        early_requests: Option<&[u8]>,
+        early_requests: Option<Batch<'_>>,
     ) -> Result<AcquiredConnection<'_>, CallError> {
         let mut state = locked(&self.state);
         let (failures, mut reserved) = (state.failures, state.waiting);
@@ -81,7 +81,7 @@ impl ConnectionPool {
                 // It is unknown whether the service executed the request, so start a new application.
                 state.end();
             } else if state.connecting < self.max_parallel_connects(&state) {
-                match self.add_connection(state, options, early_requests.unwrap_or_default())? {
+                match self.add_connection(state, options, early_requests)? {
                     Some((lease, connection)) if wanted.is_none_or(|number| number == lease.number) => {
                         let has_sent_requests = early_requests.is_some();
                         return Ok(AcquiredConnection { lease, connection, has_sent_requests });
@@ -113,7 +113,7 @@ impl ConnectionPool {
             // After a failure and its pause, a single attempt finds out whether the service accepts connections again.
             Some(time) => usize::from(Instant::now() >= time),
             // At a Unix socket, calls are so short that a burst of connections would only use up the account's quota.
-            None if self.address.host().is_none() => 1,
+            None if self.is_socket => 1,
             None => MAX_PARALLEL_CONNECTS,
         }
     }
@@ -124,7 +124,7 @@ impl ConnectionPool {
         &self,
         mut state: MutexGuard<'_, PoolState>,
         options: CallOptions,
-        early_requests: &[u8],
+        early_requests: Option<Batch<'_>>,
     ) -> Result<Option<(ConnectionLease<'_>, PooledConnection)>, CallError> {
         let (known, number, peer) = (state.application, state.number, state.peer);
         let (is_additional, pause) = (state.has_connection(), state.no_growth_until);
@@ -153,7 +153,7 @@ impl ConnectionPool {
         if known != Some(application) {
             state.end();
             (state.application, state.peer) = (Some(application), connection.stream.peer());
-            state.number += MAX_HOSTS as u64;
+            state.number += MAX_PLACES as u64;
         } else if state.no_growth_until == pause {
             state.no_growth_until = None;
         }
@@ -166,7 +166,7 @@ impl ConnectionPool {
     /// Handles the failure of a connection attempt that began at `start`, when the application had this `number`.
     /// Returns an error if the pool has no other connection.
     fn record_connect_failure(&self, number: u64, start: Instant, error: io::Error) -> Result<(), CallError> {
-        let (address, error) = (&self.address, health::normalize_timeout_error(error));
+        let (address, error) = (self.address(), health::normalize_timeout_error(error));
         let (mut state, now) = (locked(&self.state), Instant::now());
         // Other connections are still open, so only stop the pool from growing. If the service has exited, those
         // connections will fail too.
@@ -187,10 +187,8 @@ impl ConnectionPool {
         state.failures += 1;
         drop(state);
         self.report_failure(start);
-        let reason = self
-            .dialer
-            .client_key_error_message()
-            .unwrap_or_else(|| format!("no service responds at {address}: {error}"));
+        let reason =
+            self.selector.refusal().unwrap_or_else(|| format!("no service responds at {address}: {error}"));
         Err(CallError::Unreachable(Error::TokenNotPresent.because(reason)))
     }
 
@@ -199,18 +197,19 @@ impl ConnectionPool {
     /// credential. The caller must read the responses to `early_requests`.
     pub(super) fn connect(
         &self,
-        (application, early_requests): (ApplicationCredential, &[u8]),
+        (application, early_requests): (ApplicationCredential, Option<Batch<'_>>),
         target: AddressChoice,
         timeouts: ConnectionTimeouts,
     ) -> io::Result<(ApplicationCredential, PooledConnection)> {
-        let greeting = [&[VERSION][..], &application, early_requests].concat();
-        self.dialer
-            .dial_and_handshake(&self.address, target, timeouts, |stream| self.handshake(&greeting, stream?))
+        let greeting = [&[VERSION][..], &application].concat();
+        self.selector
+            .connect(self.host, target, timeouts, |stream| self.handshake(&greeting, early_requests, stream))
     }
 
     fn handshake(
         &self,
         greeting: &[u8],
+        early_requests: Option<Batch<'_>>,
         mut stream: Stream,
     ) -> io::Result<(ApplicationCredential, PooledConnection)> {
         let mut connection = PooledConnection {
@@ -219,13 +218,17 @@ impl ConnectionPool {
             incoming: ReceiveBuffer::new(self.check_allocation),
             login_generation: None,
             has_abandoned_response: false,
+            notice: None,
         };
-        connection.stream.write_all(greeting)?;
+        match early_requests {
+            Some(batch) => connection.send(greeting, batch)?,
+            None => connection.stream.write_all(greeting)?,
+        }
         let (mut version, mut response) = ([0], [0; 24]);
         connection.stream.read_exact(&mut version)?;
         protocol::check_version(version[0]).map_err(io::Error::other)?;
         connection.stream.read_exact(&mut response)?;
-        dial::finish_handshake(&mut connection.stream, &self.address)?;
+        dial::finish_handshake(&mut connection.stream, &self.address())?;
         Ok((response, connection))
     }
 
@@ -233,7 +236,7 @@ impl ConnectionPool {
     pub(super) fn host_timeouts(&self, options: CallOptions) -> ConnectionTimeouts {
         match options.can_fail_over {
             true => ConnectionTimeouts::WITH_FAILOVER,
-            false if self.dialer.slot.service.len() > 1 => ConnectionTimeouts::LAST_HOST,
+            false if self.selector.count() > 1 => ConnectionTimeouts::LAST_HOST,
             false => ConnectionTimeouts::SINGLE_HOST,
         }
     }
@@ -241,12 +244,12 @@ impl ConnectionPool {
     /// Returns the timeouts for a new connection. During an outage, calls wait for the service only until a deadline,
     /// so the timeouts are capped at that deadline.
     pub(super) fn timeouts(&self, has_application: bool, options: CallOptions) -> ConnectionTimeouts {
-        let timeouts = match &self.address {
-            Address::Tls(_) if options.can_fail_over && !has_application => {
+        let timeouts = match self.is_socket {
+            false if options.can_fail_over && !has_application => {
                 ConnectionTimeouts { connect: INITIAL_CONNECT_TIMEOUT, ..ConnectionTimeouts::WITH_FAILOVER }
             }
-            Address::Tls(_) => self.host_timeouts(options),
-            Address::Unix(_) => ConnectionTimeouts::for_socket(if self.breaker.has_responded() {
+            false => self.host_timeouts(options),
+            true => ConnectionTimeouts::for_socket(if self.breaker.has_responded() {
                 MAX_OUTAGE_WAIT
             } else {
                 health::SERVICE_START_TIMEOUT
@@ -254,7 +257,7 @@ impl ConnectionPool {
         };
         // If the Unix socket refused connections earlier, systemd may now be starting the service on demand, so allow
         // the full startup timeout.
-        let may_be_starting = self.address.host().is_none() && self.breaker.is_refused_locally();
+        let may_be_starting = self.is_socket && self.breaker.is_refused_locally();
         match self.breaker.remaining_outage_wait() {
             Some(left) if self.breaker.has_responded() => timeouts.capped_at(left.max(SHORT_WAIT_TIMEOUT)),
             None if self.breaker.is_open() && !may_be_starting => {

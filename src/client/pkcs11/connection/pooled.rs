@@ -1,5 +1,8 @@
 //! One connection in the client's connection pool. It sends requests to a service, and reads the responses.
 
+use super::Batch;
+use crate::cluster::notice::{Availability, HostNotice};
+use crate::protocol::batch::{BatchHeader, HostMessage};
 use crate::protocol::{CHANGE_NOTICE, MAX_WRITE_TOKEN_LENGTH};
 use crate::transport::polling::wait_until_ready;
 use crate::transport::receive_buffer::ReceiveBuffer;
@@ -16,6 +19,9 @@ use strongroom_base::error::Result;
 /// The maximum response length, in bytes.
 const MAX_RESPONSE_LENGTH: usize = u32::MAX as usize;
 
+/// How many bytes of a batch are copied, so that they share a TLS record with its header.
+const MAX_COALESCED_LENGTH: usize = 8 << 10;
+
 /// A pooled connection. The calling program may close the connection's file descriptor, and may even reuse its number
 /// for another file. In that case we never touch the descriptor again.
 pub(crate) struct PooledConnection {
@@ -28,6 +34,17 @@ pub(crate) struct PooledConnection {
     /// Whether a query timed out on this connection, or a request was sent without waiting. Its response must be read
     /// and discarded before the next response.
     pub(crate) has_abandoned_response: bool,
+    /// The host's latest notice on this connection. It holds until the host sends another.
+    pub(crate) notice: Option<HostNotice>,
+}
+
+/// What a host did with a batch.
+pub(crate) enum Reply {
+    /// `write_token` is the read-your-writes token that the host sent with the responses, or empty if it sent none.
+    Executed {
+        write_token: Vec<u8>,
+    },
+    Declined(Availability),
 }
 
 impl PooledConnection {
@@ -42,10 +59,22 @@ impl PooledConnection {
         matches!(peeked, Ok((1.., _)) | Err(Errno::AGAIN | Errno::INTR))
     }
 
+    /// Sends `start` and then a batch, with its header if the host knows headers.
+    pub(crate) fn send(&mut self, start: &[u8], batch: Batch<'_>) -> io::Result<()> {
+        let Batch { messages, count, accepted } = batch;
+        let header = (count > 0 && self.stream.has_alpn()).then(|| BatchHeader { count, accepted }.encode());
+        if start.is_empty() && header.is_none() {
+            return self.stream.write_all(messages);
+        }
+        let (first, rest) = messages.split_at(messages.len().min(MAX_COALESCED_LENGTH));
+        self.stream.write_all(&[start, header.as_ref().map_or(&[], |header| &header[..]), first].concat())?;
+        self.stream.write_all(rest)
+    }
+
     /// Sends one request. Abandons the response if it does not begin to arrive within `timeout`.
     pub(crate) fn send_query(
         &mut self,
-        message: &[u8],
+        query: Batch<'_>,
         timeout: Duration,
         on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> io::Result<()> {
@@ -56,26 +85,45 @@ impl PooledConnection {
             if !arrives(self, Duration::ZERO)? {
                 return Ok(());
             }
-            self.read_responses(0, |_| Ok(()))?;
+            self.read_responses(Batch { count: 0, ..query }, |_| Ok(()))?;
         }
-        self.stream.write_all(message)?;
+        self.send(&[], query)?;
         self.has_abandoned_response = !arrives(self, timeout)?;
-        if self.has_abandoned_response { Ok(()) } else { self.read_responses(1, on_response).map(drop) }
+        if self.has_abandoned_response { Ok(()) } else { self.read_responses(query, on_response).map(drop) }
     }
 
-    /// Reads `count` responses and passes each to `on_response`. Returns the read-your-writes token that the host sent
-    /// with them, or an empty vector if it sent none.
+    /// Reads the responses to a batch, and passes each to `on_response`.
     pub(crate) fn read_responses(
         &mut self,
-        count: usize,
+        batch: Batch<'_>,
         mut on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
-    ) -> io::Result<Vec<u8>> {
-        let (mut write_token, mut left) = (Vec::new(), count);
+    ) -> io::Result<Reply> {
+        let (mut write_token, mut left, has_notices) = (Vec::new(), batch.count, self.stream.has_alpn());
         while left > 0 || self.has_abandoned_response {
             let response = self
                 .incoming
                 .read_message(&mut self.stream, MAX_RESPONSE_LENGTH)?
                 .ok_or(io::ErrorKind::UnexpectedEof)?;
+            if let Some(message) = response.ok().filter(|_| has_notices).and_then(HostMessage::decode) {
+                let availability = message.notice.availability;
+                self.notice = Some(message.notice);
+                match (message.declines, self.has_abandoned_response) {
+                    (false, _) => {}
+                    // The declined request may have been meant to close all sessions, so the application must end.
+                    (true, true) if availability == Availability::Refusing => {
+                        return Err(io::Error::new(
+                            io::ErrorKind::ConnectionAborted,
+                            "the host refuses calls",
+                        ));
+                    }
+                    (true, true) => self.has_abandoned_response = false,
+                    (true, false) if left == batch.count && availability > batch.accepted => {
+                        return Ok(Reply::Declined(availability));
+                    }
+                    (true, false) => return Err(io::Error::other("the host declined against the protocol")),
+                }
+                continue;
+            }
             match response.ok().and_then(|response| response.strip_prefix(&CHANGE_NOTICE)) {
                 Some(token) if token.len() <= MAX_WRITE_TOKEN_LENGTH => write_token = token.to_vec(),
                 _ if self.has_abandoned_response => self.has_abandoned_response = false,
@@ -86,7 +134,7 @@ impl PooledConnection {
             }
         }
         self.incoming.wipe_consumed();
-        Ok(write_token)
+        Ok(Reply::Executed { write_token })
     }
 }
 
