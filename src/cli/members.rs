@@ -1,7 +1,10 @@
 //! `strongroom cluster init|join|approve|list`: manages the hosts that replicate a token. The other commands are in
 //! `members/`: `remove` and `rotate` (`epochs`), `status` (with `report`), `verify` and `resync` (`records`).
 
+mod confirmation_code;
 mod epochs;
+mod member_list;
+mod namesakes;
 mod records;
 mod report;
 mod status;
@@ -9,18 +12,17 @@ pub(crate) mod versions;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, print_stderr};
+use crate::output::{CommandResult, Failure, Output, print_stderr, queue_notice};
 use crate::progress::Progress;
 use serde::Serialize;
 use serde_json::json;
-use std::io::{BufRead, Write};
 use std::time::Duration;
 use strongroom_base::error::Error;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
 use strongroom_replication::status::ClusterObserver;
 use strongroom_replication::{ReplicationError, join};
-use strongroom_token::{ApprovedJoin, JoinRequest, PendingJoin};
+use strongroom_token::{Access, ApprovedJoin, JoinRequest, Member, PendingJoin, Token};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
@@ -51,6 +53,9 @@ pub(crate) enum Command {
         /// this one.
         #[arg(long)]
         as_clone: bool,
+        /// First remove the member that has the same name, as `cluster remove` does: for a host that was rebuilt.
+        #[arg(long, conflicts_with = "as_clone")]
+        replace: bool,
     },
     /// Remove a host from the cluster. Needs an officer, on a member that stays.
     ///
@@ -82,8 +87,8 @@ impl Run for Command {
         match self {
             Command::Init { name } => init_cluster(context, name.clone()),
             Command::Join { name, wait } => join_cluster(context, name.clone(), *wait),
-            Command::Approve { fingerprint, as_clone } => {
-                approve_join_request(context, fingerprint, *as_clone)
+            Command::Approve { fingerprint, as_clone, replace } => {
+                approve_join_request(context, fingerprint, *as_clone, *replace)
             }
             Command::Remove { member } => epochs::remove_member(context, member),
             Command::Rotate => epochs::rotate_epoch(context),
@@ -206,9 +211,20 @@ fn join_cluster(context: &mut Context, name: Option<String>, wait: u64) -> Comma
         )
         .next("join again, and ask the officer to approve without --as-clone."));
     }
-    wait_until_admitted(&joined, &etcd_config, (joining.request.member.id, wait))?;
-    joined.create_token(&slot)?;
+    let admitted = wait_until_admitted(&joined, &etcd_config, (joining.request.member.id, wait));
+    admitted.and_then(|()| Ok(joined.create_token(&slot)?)).map_err(|failure| {
+        let (_, advice) = failure.message_and_advice();
+        failure.next(format!("{}{advice}", describe_cleanup(joining.request.member.id)))
+    })?;
     run_initial_sync(context, &etcd_config)
+}
+
+/// Returns the start of the advice for a host that was approved as a member, and then failed to join.
+fn describe_cleanup(host: Id) -> String {
+    format!(
+        "the approval has added this host as a member, so an officer must run \"strongroom cluster remove {host}\" on a \
+         member, or approve the next request with --replace. Then "
+    )
 }
 
 /// Returns whether an earlier `cluster join` created the token's file but was interrupted before it had downloaded all
@@ -282,32 +298,15 @@ pub(crate) fn await_approval<'a>(
         Failure::new("Nobody approved this host in time; nothing was created.")
             .next("try again, with a longer --wait; the fingerprint will be different.")
     })?;
-    let foreign = || {
+    let joined = joining.decrypt_approval(&sealed).map_err(|_| {
         Failure::new("The response is not from the expected cluster; nothing was created.").next(
             "find out who wrote to etcd: somebody tried to make this host join a token that they control.",
         )
-    };
-    let joined = joining.decrypt_approval(&sealed).map_err(|_| foreign())?;
-    if !hex_digits_match(&prompt_for_confirmation_code()?, &joined.confirmation_code()) {
-        return Err(foreign());
-    }
+    })?;
+    let cleanup =
+        if joined.is_member() { describe_cleanup(joining.request.member.id) } else { String::new() };
+    confirmation_code::check_code(&joined.confirmation_code(), &cleanup)?;
     Ok(joined)
-}
-
-/// Prompts for the confirmation code that `cluster approve` showed to the officer.
-fn prompt_for_confirmation_code() -> Result<String, Failure> {
-    print_stderr(format_args!("Approved. Enter the code that `cluster approve` showed: "));
-    let _ = std::io::stderr().flush();
-    let mut line = String::new();
-    let read = std::io::stdin().lock().read_line(&mut line);
-    let none = || {
-        Failure::new("No code was entered; nothing was created.")
-            .next("ask the officer for the confirmation code, and join again.")
-    };
-    match read {
-        Ok(length) if length > 0 => Ok(line),
-        _ => Err(none()),
-    }
 }
 
 fn hex_digits_match(actual: &str, wanted: &str) -> bool {
@@ -317,7 +316,34 @@ fn hex_digits_match(actual: &str, wanted: &str) -> bool {
     digits(actual) == digits(wanted)
 }
 
-fn approve_join_request(context: &mut Context, fingerprint: &str, as_clone: bool) -> CommandResult {
+/// Removes the members that have the name of a joining host.
+fn replace_namesakes(
+    token: &Token,
+    etcd: &ClusterConfig,
+    access: Access<'_>,
+    namesakes: &[&Member],
+) -> Result<(), Failure> {
+    let own = token.member_id()?;
+    if let Some(own) = namesakes.iter().find(|member| Some(member.id) == own) {
+        return Err(Failure::new(format!(
+            "This host is {}, and cannot replace itself; nothing was changed.",
+            own.name
+        ))
+        .next("approve the request on another member."));
+    }
+    for member in namesakes {
+        let removed = epochs::remove_member_as(token, etcd, access, &member.id.to_string())?;
+        queue_notice(String::from_utf8_lossy(&removed.render_text()).trim_end().to_owned());
+    }
+    Ok(())
+}
+
+fn approve_join_request(
+    context: &mut Context,
+    fingerprint: &str,
+    as_clone: bool,
+    replace: bool,
+) -> CommandResult {
     let etcd_config = etcd_config(context)?;
     let officer = context.log_in_officer(false)?;
     let failed = |stop| match stop {
@@ -355,14 +381,29 @@ fn approve_join_request(context: &mut Context, fingerprint: &str, as_clone: bool
              join requests.",
         ));
     }
+    let members = token.members()?;
+    let namesakes: Vec<_> =
+        namesakes::find_namesakes(&members, &request.member).filter(|_| !as_clone).collect();
+    if replace {
+        replace_namesakes(token, &etcd_config, officer.access(), &namesakes)?;
+    }
     let welcome = join::approve_join_request(token, &etcd_config, officer.access(), (&request, as_clone))
         .map_err(failed)?;
+    for Member { name, id, .. } in namesakes.iter().filter(|_| !replace) {
+        queue_notice(format!(
+            "Warning: another member is already called {name}. If the new host replaces it, run `strongroom cluster \
+             remove {id}`. Next time, --replace does both."
+        ));
+    }
+    let replaced: Vec<_> = namesakes.iter().filter(|_| replace).map(|member| member.id.to_string()).collect();
     let may = if as_clone { "make a clone" } else { "join" };
     let sentence = format!(
         "{} may {may}, and gets the seal key.\nEnter this code on the new host: {}",
         request.member.name, welcome.confirmation_code
     );
-    Ok(Output::message(sentence, json!({ "name": request.member.name, "code": welcome.confirmation_code })))
+    let data =
+        json!({ "name": request.member.name, "code": welcome.confirmation_code, "replaced": replaced });
+    Ok(Output::message(sentence, data))
 }
 
 #[derive(Serialize)]
@@ -376,7 +417,8 @@ struct MemberRow {
 
 fn list_members(context: &mut Context) -> CommandResult {
     let etcd_config = etcd_config(context)?;
-    let members = context.require_ready_token()?.members()?;
+    let token = context.require_ready_token()?;
+    let members = token.members()?;
     let known: Vec<_> = members.iter().map(|member| member.id).collect();
     let mut rows: Vec<MemberRow> = members
         .into_iter()
@@ -395,5 +437,6 @@ fn list_members(context: &mut Context) -> CommandResult {
         id: request.member.id.to_string(),
         name: request.member.name,
     }));
+    namesakes::describe_namesakes(token, &etcd_config).into_iter().for_each(queue_notice);
     Ok(Output::rows("members", rows))
 }

@@ -281,7 +281,7 @@ impl ReplicationThread {
             self.token.close();
             return Ok(IDLE_POLL_INTERVAL);
         }
-        if self.token.was_removed_from_cluster()? {
+        if self.token.was_removed_from_cluster()? && !self.token.is_leaving_cluster()? {
             return Ok(IDLE_POLL_INTERVAL);
         }
         let path = self.token.path();

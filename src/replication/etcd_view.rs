@@ -1,6 +1,7 @@
 //! This host's view of etcd: how far it has read, and what it has skipped.
 
 use super::compaction::CompactionSchedule;
+use super::directory::DirectoryProgress;
 use super::restore_detection::EtcdWitness;
 use super::wire::ValueRejection;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -37,6 +38,7 @@ pub(crate) struct EtcdView {
     /// Whether an officer on another member has removed this host from the cluster.
     pub removed: bool,
     pub(crate) compaction: CompactionSchedule,
+    pub(crate) directory: DirectoryProgress,
 }
 
 impl EtcdView {
@@ -54,6 +56,7 @@ impl EtcdView {
             missing_epoch: None,
             removed: false,
             compaction: CompactionSchedule::default(),
+            directory: DirectoryProgress::default(),
         })
     }
 

@@ -54,6 +54,7 @@ pub fn run(token: &Token, input: &[u8]) -> bool {
     let applied = replica.apply_changes(vec![KeyChange { key, value: Some(value), revision: 1 }]);
     // Only a validly signed value may cause an error, because cluster members are trusted to write well-formed records.
     assert!(is_valid || applied.is_ok(), "a rejected value stopped replication");
+    assert!(applied.is_err() || token.directory().is_ok(), "a value made the members unreadable");
     let is_changed = replica.member.store.digest_summary().unwrap() != digest;
     assert!(is_valid || !is_changed, "a rejected value changed the token");
     is_changed

@@ -10,6 +10,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `run` | the replication loop |
+//! | `sync_tracker` | finds the time as of which this host is in sync |
 //! | `in_process` | replication inside a program that uses tokens in-process, while no agent runs |
 //! | `background` | runs the replication loop in a thread of such a program |
 //! | `direct_write` | sends one change to etcd from the caller's thread, when no process replicates the token |
@@ -19,6 +20,7 @@
 //! | `catch_up`, `pages` | read the changes since this host was last connected, page by page |
 //! | `restore_detection` | detects that etcd was restored from an older snapshot |
 //! | `join`, `epochs` | admit new hosts; rotate the cluster's keys, which locks out a removed host |
+//! | `directory` | signs the member lists that remote clients follow; a removed host's last signature |
 //! | `compaction`, `quota_monitor` | discard old values from etcd; warn before etcd is full |
 //! | `status`, `host_status`, `peer_monitor` | publish, read and evaluate each member's status |
 //! | `confirmation` | finds the members that have not applied a revocation yet |
@@ -41,6 +43,7 @@ mod connection;
 #[cfg(test)]
 mod convergence_tests;
 mod direct_write;
+mod directory;
 pub mod epochs;
 mod error;
 pub mod etcd_client;
@@ -65,6 +68,7 @@ mod restore_detection;
 mod run;
 mod send;
 pub mod status;
+mod sync_tracker;
 #[cfg(test)]
 mod test_cluster;
 #[cfg(test)]

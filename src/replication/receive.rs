@@ -15,11 +15,10 @@ use super::replica::Replica;
 use super::wire::{self, ValueRejection};
 use strongroom_base::error::{Result, printable};
 use strongroom_model::Id;
-use strongroom_model::object::Object;
 use strongroom_token::audit::{Event, PendingAuditEntry};
 use strongroom_token::cluster::{epochs, members, reconciliation};
 use strongroom_token::store::merge::{MergeOutcome, resolve_conflict, resolve_conflict_with_unreplicated};
-use strongroom_token::store::{BodyKey, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
+use strongroom_token::store::{ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
 
 /// A value from etcd: the record in it, or the reason why it was rejected.
 struct IncomingRecord {
@@ -111,6 +110,9 @@ impl Replica<'_> {
             Ok((discarded, taken))
         })?;
         self.report.metrics.received += taken;
+        for row in incoming.iter().filter_map(|one| one.record.as_ref().ok()) {
+            self.etcd.directory.observe(&row.record.header);
+        }
         self.report.owes_confirmation |= incoming
             .iter()
             .any(|one| one.record.as_ref().is_ok_and(|row| may_revoke_access(&row.record.header)));
@@ -207,10 +209,8 @@ impl Replica<'_> {
         if !matches!(self.member.store.has_tombstone(member.record.header.id), Ok(false)) {
             return;
         }
-        let body = self.member.store.decrypt_body(&member.record, BodyKey::Seal);
-        let body = body.and_then(|body| Object::decode(&body));
-        let Some(signs) = body.ok().and_then(|fields| members::signing_key(&fields)) else { return };
-        if self.member.signers.insert(member.record.header.id, signs).is_none() {
+        let Some(member) = members::Member::from_record(&*self.member.store, &member.record) else { return };
+        if self.member.signers.insert(member.id, member.signing_key).is_none() {
             self.etcd.unsendable.clear();
             if std::mem::take(&mut self.etcd.saw_unknown_signer) {
                 self.request_full_resync(
@@ -229,7 +229,11 @@ fn changes_trust_or_epoch(header: &RecordHeader) -> bool {
 
 /// Queues this host's version of a record for sending again, if there is one.
 pub(crate) fn queue_record_for_resend(change: &mut WriteTransaction<'_>, id: Id) -> Result<()> {
-    if change.full_record(id)?.is_some() { change.add_to_outbox(id) } else { Ok(()) }
+    // An older build may have stored a malformed record. Two hosts would reject and resend it to each other forever.
+    match change.full_record(id)? {
+        Some(row) if members::is_replicable(change, &row.record) => change.add_to_outbox(id),
+        _ => Ok(()),
+    }
 }
 
 /// Merges one record into the token file. Returns whether the incoming version was stored.

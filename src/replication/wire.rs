@@ -20,6 +20,7 @@ use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey, Signed, verify_all};
 use strongroom_model::Id;
+use strongroom_token::cluster::members::is_replicable;
 use strongroom_token::store::{ReadRecords, RecordKind, RecordRow, Store};
 
 const ENCRYPTION_LABEL: &str = "strongroom cluster";
@@ -90,8 +91,8 @@ impl EtcdKeys {
         }
     }
 
-    /// Returns the etcd key prefix that hosts watch for changes. It covers all replicated records of this token.
-    pub(crate) fn watch_prefix(&self) -> Vec<u8> {
+    /// Returns the etcd key prefix that covers all replicated records of this token.
+    pub(crate) fn token_prefix(&self) -> Vec<u8> {
         format!("{}{}/", self.prefix, self.token).into_bytes()
     }
 
@@ -356,6 +357,9 @@ pub(crate) fn unpack_record_with_batch_result(
     }
     if (kind == RecordKind::Token) != (id == store.token_id()) {
         return Err(ValueRejection::Invalid("the record describes a different token"));
+    }
+    if !is_replicable(store, &whole.record) {
+        return Err(ValueRejection::Invalid("the record is malformed"));
     }
     Ok(whole)
 }

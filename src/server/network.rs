@@ -2,6 +2,7 @@
 //! clients.
 
 use crate::certificates::{self, HostKey};
+use crate::health_probe::answer_health_probe;
 use crate::listeners::{self, ConnectionAdmission, HANDSHAKE_TIMEOUT};
 use crate::pending_connections::{PendingConnection, ReadLimitedStream};
 use crate::supervision::classify_bind_failure;
@@ -14,7 +15,8 @@ use strongroom_base::codec::{DecodeLimits, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::problem::Problem;
 use strongroom_client::admin::{ADMIN_PROTOCOL_BYTE, frame};
-use strongroom_client::transport::enrolment::{ENROLL_REQUEST_NAME, EnrolmentCode};
+use strongroom_client::cluster::ALPN_PROTOCOL;
+use strongroom_client::transport::enrolment::{ENROLL_REQUEST_NAME, EnrolmentCode, IDENTIFY_REQUEST_NAME};
 use strongroom_client::transport::health::STATUS_REQUEST_BYTE;
 use strongroom_client::transport::stream::Stream;
 use strongroom_client::transport::tls::{self, PublicKey};
@@ -103,8 +105,8 @@ async fn close_gracefully(wire: &mut LimitedTcpStream) -> io::Result<()> {
 enum HandshakeOutcome<'a> {
     Client(EnrolledClient, Box<ServerConnection>),
     Enrolment(&'static Token, EnrolmentCode, PublicKey, Box<TlsStream<&'a mut LimitedTcpStream>>),
-    /// A health check, which needs no further response.
-    HealthCheck,
+    /// The connection needs no further response, as after a health check.
+    Finished,
 }
 
 /// Performs the TLS handshake, and returns the authenticated client with its TLS connection. Returns `None` if nothing
@@ -125,7 +127,7 @@ async fn identify_client(
             let sent = async { tls.write_all(&response).await.and(tls.flush().await) };
             pending.within(HANDSHAKE_TIMEOUT, sent).await.transpose().map(|_| None)
         }
-        Some(HandshakeOutcome::HealthCheck) | None => Ok(None),
+        Some(HandshakeOutcome::Finished) | None => Ok(None),
     }
 }
 
@@ -135,27 +137,50 @@ async fn handshake<'a>(
 ) -> io::Result<HandshakeOutcome<'a>> {
     let mut first = [0];
     if wire.stream.peek(&mut first).await? == 0 || first == [STATUS_REQUEST_BYTE] {
-        return wire.read(&mut first).await.map(|_| HandshakeOutcome::HealthCheck);
+        return answer_health_probe(server, &mut wire.stream).await.map(|()| HandshakeOutcome::Finished);
     }
     wire.stream.set_nodelay(true)?;
     let hello = LazyConfigAcceptor::new(Acceptor::default(), wire).await?;
     let slot = hello.client_hello().server_name().and_then(tls::slot_from_server_name);
     let token = server.tokens().iter().find(|token| slot.is_none_or(|slot| slot == token.config().id));
-    let verifier = Arc::new(HandshakeVerifier { token, client: OnceLock::new() });
-    let mut tls = hello.into_stream(Arc::new(Arc::clone(&verifier).config()?)).await?;
+    let has_alpn =
+        hello.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == ALPN_PROTOCOL));
+    let verifier = Arc::new(HandshakeVerifier { token, has_alpn, client: OnceLock::new() });
+    let mut tls = match hello.into_stream(Arc::new(Arc::clone(&verifier).config()?)).await {
+        // A client that surveys its hosts does not wait for the slowest ones.
+        Err(error) if has_alpn && is_disconnect(&error) => return Ok(HandshakeOutcome::Finished),
+        tls => tls?,
+    };
     let token = token.ok_or(ErrorKind::NotFound)?;
     if let Some(client) = verifier.client.get() {
         let enrolled = EnrolledClient { slot: token.config().id, client: client.clone() };
         return Ok(HandshakeOutcome::Client(enrolled, Box::new(tls.into_inner().1)));
     }
-    let (code, key) = read_enrolment_request(&mut tls).await?;
-    Ok(HandshakeOutcome::Enrolment(token, code, key, Box::new(tls)))
+    match read_anonymous_request(&mut tls).await? {
+        AnonymousRequest::Enrol(code, key) => {
+            Ok(HandshakeOutcome::Enrolment(token, code, key, Box::new(tls)))
+        }
+        AnonymousRequest::Identify => {
+            let mut response = Writer::with_prefix(frame::begin());
+            response.fields(&[("value", &token.id().map_err(|error| io::Error::other(error.name()))?)]);
+            tls.write_all(&frame::end(response.finish()).ok_or(ErrorKind::OutOfMemory)?).await?;
+            tls.flush().await.map(|()| HandshakeOutcome::Finished)
+        }
+    }
 }
 
-/// Reads an enrolment request, the only request that is allowed without a client certificate.
-async fn read_enrolment_request(
-    tls: &mut TlsStream<&mut LimitedTcpStream>,
-) -> io::Result<(EnrolmentCode, PublicKey)> {
+fn is_disconnect(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)
+}
+
+/// The requests that are allowed without a client certificate.
+enum AnonymousRequest {
+    Enrol(EnrolmentCode, PublicKey),
+    /// Asks for the token's id, which is not secret.
+    Identify,
+}
+
+async fn read_anonymous_request(tls: &mut TlsStream<&mut LimitedTcpStream>) -> io::Result<AnonymousRequest> {
     if tls.read_u8().await? != ADMIN_PROTOCOL_BYTE {
         return Err(io::Error::other("the client presented no certificate"));
     }
@@ -168,7 +193,7 @@ async fn read_enrolment_request(
         .filter(|length| *length <= MAX_ENROLMENT_REQUEST_LENGTH);
     let mut request = vec![0; length.ok_or_else(not_an_enrolment)?];
     tls.read_exact(&mut request).await?;
-    parse_enrolment_request(&request).ok_or_else(not_an_enrolment)
+    parse_anonymous_request(&request).ok_or_else(not_an_enrolment)
 }
 
 /// Enrols the client at address `from`, and returns the encoded response.
@@ -176,22 +201,39 @@ fn enroll(token: &Token, code: &EnrolmentCode, key: &PublicKey, from: IpAddr) ->
     let machine = AuditProcess { pid: 0, program: from.to_string(), account: None, client: None };
     let certify = |client: &Client| certificates::issue_client_certificate(token, client, key);
     let enrolled = AuditProcess::on_behalf_of(machine, || token.enroll_client(code, certify));
+    let enrolled = enrolled.and_then(|certificate| {
+        let (list, addresses) = (token.member_list()?, token.published_addresses()?);
+        let own = token.host_identity()?.map(|own| own.public);
+        let addresses: Vec<_> = addresses.into_iter().map(|address| address.signed).collect();
+        let mut keys = list.hosts;
+        keys.sort_by_key(|key| Some(*key) != own);
+        Ok(((certificate, keys), list.token, list.number, addresses))
+    });
     let mut response = Writer::with_prefix(frame::begin());
-    match enrolled
-        .and_then(|certificate| Ok((certificate, strongroom_token::admin::describe_hosts(token)?.keys)))
-    {
-        Ok(value) => response.fields(&[("value", &value)]),
+    match enrolled {
+        Ok((value, token, number, addresses)) => {
+            response.fields(&[
+                ("value", &value),
+                ("token", &token),
+                ("number", &number),
+                ("addresses", &addresses),
+            ]);
+        }
         Err(error) => response.fields(&[("error", &error)]),
     }
     Ok(frame::end(response.finish()).ok_or(ErrorKind::OutOfMemory)?)
 }
 
-/// Parses an enrolment request into its code and public key.
-fn parse_enrolment_request(request: &[u8]) -> Option<(EnrolmentCode, PublicKey)> {
+fn parse_anonymous_request(request: &[u8]) -> Option<AnonymousRequest> {
     let limits = DecodeLimits::new(MAX_ENROLMENT_REQUEST_LENGTH, |_| Ok(()));
     let mut fields = Fields::read(&mut Reader::new(request, &limits)).ok()?;
-    fields.take::<String>("call").ok().filter(|call| call == ENROLL_REQUEST_NAME)?;
-    Some((fields.take("code").ok()?, fields.take("key").ok()?))
+    match fields.take::<String>("call").ok()?.as_str() {
+        ENROLL_REQUEST_NAME => {
+            Some(AnonymousRequest::Enrol(fields.take("code").ok()?, fields.take("key").ok()?))
+        }
+        IDENTIFY_REQUEST_NAME => Some(AnonymousRequest::Identify),
+        _ => None,
+    }
 }
 
 /// Verifies the client certificate and supplies the host certificate for one TLS handshake. It queries the token each
@@ -199,6 +241,8 @@ fn parse_enrolment_request(request: &[u8]) -> Option<(EnrolmentCode, PublicKey)>
 struct HandshakeVerifier {
     /// The requested token, or `None` if the service has no such slot.
     token: Option<&'static Token>,
+    /// Whether the client has offered [`ALPN_PROTOCOL`].
+    has_alpn: bool,
     /// The client that the presented certificate belongs to. The peer has not proved that it holds the private key
     /// until the handshake completes.
     client: OnceLock<Client>,
@@ -214,10 +258,21 @@ impl HandshakeVerifier {
     fn config(self: Arc<HandshakeVerifier>) -> io::Result<ServerConfig> {
         let builder = ServerConfig::builder_with_provider(tls::provider());
         let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).map_err(io::Error::other)?;
+        let protocols = self.has_alpn.then(|| ALPN_PROTOCOL.to_vec()).into_iter().collect();
         let mut config = builder.with_client_cert_verifier(Arc::clone(&self) as _).with_cert_resolver(self);
+        config.alpn_protocols = protocols;
         // Disable session resumption, because a resumed handshake presents no client certificate.
         (config.session_storage, config.send_tls13_tickets) = (Arc::new(NoServerSessionStorage {}), 0);
         Ok(config)
+    }
+
+    /// Returns the error for a certificate of no enrolled client. Older clients do not know the alert for a revocation.
+    fn build_rejection(&self, certificate: &[u8]) -> CertificateError {
+        let is_revoked = |token: &Token| token.is_certificate_revoked(certificate).unwrap_or(false);
+        match self.has_alpn && self.token.is_some_and(is_revoked) {
+            true => CertificateError::Revoked,
+            false => CertificateError::UnknownIssuer,
+        }
     }
 
     /// Returns this host's TLS key and certificate. Fails if the host was removed from its cluster: such a host no
@@ -254,7 +309,7 @@ impl ClientCertVerifier for HandshakeVerifier {
     ) -> std::result::Result<ClientCertVerified, rustls::Error> {
         let client = self.token.map_or(Ok(None), |token| token.client_by_certificate(certificate));
         let client = client.map_err(|error| rustls::Error::General(error.name().into()))?;
-        let client = client.ok_or(CertificateError::UnknownIssuer)?;
+        let client = client.ok_or_else(|| self.build_rejection(certificate))?;
         if client.has_expired() {
             return Err(CertificateError::Expired.into());
         }

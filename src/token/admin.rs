@@ -164,23 +164,35 @@ impl LocalSession {
 pub fn describe_hosts(token: &Token) -> Result<HostsInfo> {
     let own = token.host_identity()?.ok_or(Error::TokenNotRecognized)?;
     let (this, others): (Vec<_>, _) = token.members()?.into_iter().partition(|member| member.id == own.id);
+    let stale_reason = match (token.freshness().stale_reason, quorum_reachability(token.path())) {
+        (Some(reason), _) => Some(reason.to_string()),
+        (None, QuorumReachability::Unreachable(reason)) => Some(reason),
+        (None, _) => None,
+    };
     Ok(HostsInfo {
         name: this.into_iter().map(|member| member.name).collect(),
-        is_partitioned: matches!(quorum_reachability(token.path()), QuorumReachability::Unreachable(_)),
+        is_partitioned: stale_reason.is_some(),
+        stale_reason,
         keys: [own.public].into_iter().chain(others.iter().map(|member| member.signing_key)).collect(),
     })
+}
+
+/// Opens the lock file with this extension next to the token file, and creates it if necessary.
+pub fn open_lock_file(token: &Token, extension: &str) -> std::io::Result<File> {
+    let path = token.path().with_extension(extension);
+    // Give the lock file the token file's permissions, because every user who may write the token may take the lock.
+    let mode = std::fs::metadata(token.path()).map_or(0o600, |file| file.mode() & 0o666);
+    // Ignore a failure to create the lock file: it usually exists already, and is opened below.
+    let _ = create_file(&path, mode, Some(token.path()));
+    OpenOptions::new().write(true).open(&path).or_else(|_| File::open(&path))
 }
 
 /// Locks the file that serialises key imports into this token. The lock is released when the returned file is dropped
 /// or the process exits.
 fn lock_imports(token: &Token) -> Result<File> {
-    let path = token.path().with_extension("import-lock");
-    // Give the lock file the token file's permissions, because every user who may write the token may import into it.
-    let mode = std::fs::metadata(token.path()).map_or(0o600, |file| file.mode() & 0o666);
-    // Ignore a failure to create the lock file: it usually exists already, and is opened below.
-    let _ = create_file(&path, mode, Some(token.path()));
-    let file = OpenOptions::new().write(true).open(&path);
-    file.or_else(|_| File::open(&path)).and_then(|file| file.lock().map(|()| file)).map_err(|error| {
+    const EXTENSION: &str = "import-lock";
+    open_lock_file(token, EXTENSION).and_then(|file| file.lock().map(|()| file)).map_err(|error| {
+        let path = token.path().with_extension(EXTENSION);
         let hint = "imports need a directory that this user can write to: give this user write access to the token's \
          directory";
         Error::TokenWriteProtected.because(format_args!("{}: {error}; {hint}", path.display()))

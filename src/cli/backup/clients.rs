@@ -1,10 +1,11 @@
 //! The part of the output of `backup restore --with-clients` that lists the clients, and says how to reconnect them.
 
 use crate::output::{CommandResult, Output, format_timestamp};
+use crate::serve::hosts::{build_trust_line, format_trust_command};
 use serde::Serialize;
 use serde_json::json;
 use strongroom_base::error::Error;
-use strongroom_client::transport::enrolment::checksum::format_trust_line;
+use strongroom_model::config::ServiceConfig;
 use strongroom_token::{Client, Token};
 
 #[derive(Serialize)]
@@ -40,22 +41,28 @@ impl RestoredClient {
 }
 
 /// Adds the restored token's clients to `output`. `made` is the time of the backup.
-pub(super) fn add_restored_clients(output: Output, token: &Token, made: &str) -> CommandResult {
+pub(super) fn add_restored_clients(
+    output: Output,
+    token: &Token,
+    service: &ServiceConfig,
+    made: &str,
+) -> CommandResult {
     let clients = token.clients()?.into_iter().map(|client| RestoredClient::new(token, client));
     let mut clients = clients.collect::<Result<Vec<_>, _>>()?;
     clients.sort_by(|one, other| one.name.cmp(&other.name));
-    let line = format_trust_line(&strongroom_token::admin::describe_hosts(token)?.keys);
+    let line = build_trust_line(token, service)?;
+    let command = format_trust_command(&line);
     let text = match clients.iter().map(RestoredClient::describe).collect::<Vec<_>>().join("\n") {
         none if none.is_empty() => "The backup has no enrolled clients.".to_owned(),
         list => format!(
             "These clients are enrolled, as of {made}:\n{list}\nIf one was revoked after that time, revoke it again \
              before you start the service: `strongroom serve revoke NAME`.\nThen run this line, which is not secret, \
-             on each client. Its programs must log in again.\nstrongroom enroll --trust {line}"
+             on each client. Its programs must log in again.\n{command}"
         ),
     };
     Ok(output
         .append_line(text)
         .with("clients", json!(clients))
         .with("as_on", json!(made))
-        .with("line", json!(line)))
+        .with("line", json!(line.to_string())))
 }

@@ -126,6 +126,7 @@ impl Run for Restore {
             (false, false) if self.with_clients => clients::add_restored_clients(
                 build_full_restore_output(restored, token.path().display()),
                 token,
+                &context.config()?.service,
                 &made,
             )?,
             (false, false) => build_full_restore_output(restored, token.path().display()),

@@ -97,18 +97,27 @@ fn format_list_line(heading: &str, names: &[impl std::borrow::Borrow<str>]) -> S
 pub(crate) fn remove_member(context: &mut Context, name: &str) -> CommandResult {
     let etcd = etcd_config(context)?;
     let officer = context.log_in_officer(false)?;
-    let token = context.require_ready_token()?;
+    remove_member_as(context.require_ready_token()?, &etcd, officer.access(), name)
+}
+
+/// Removes the member with this name or id, for an officer who is logged in.
+pub(super) fn remove_member_as(
+    token: &Token,
+    etcd: &ClusterConfig,
+    access: Access<'_>,
+    name: &str,
+) -> CommandResult {
     let own = token.member_id()?.ok_or_else(|| map_not_a_member_error(Error::ActionProhibited))?;
     let (member, name) = find_member(token, name)?;
     if member == own {
         return Err(Failure::new("A host cannot remove itself; nothing was changed.")
             .next("ask an officer to remove this host from another member."));
     }
-    let observer = ClusterObserver::new(token, &etcd);
+    let observer = ClusterObserver::new(token, etcd);
     let overview = observer.and_then(|observer| observer.with_time_limit(STATUS_TIMEOUT).overview()).ok();
     let is_etcd_away = overview.as_ref().is_some_and(|overview| overview.unreachable.is_some());
     let unreplicated_changes = overview.and_then(|overview| find_unreplicated_changes(overview, member));
-    let epoch = remove_and_rotate(token, &etcd, officer.access(), member, is_etcd_away)?;
+    let epoch = remove_and_rotate(token, etcd, access, member, is_etcd_away)?;
     let confirmation = Confirmation::wait(&Ok(()), || token.unconfirmed_members())?;
     let outcome = match &epoch {
         Ok(epoch) => format!(

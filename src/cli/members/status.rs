@@ -1,6 +1,8 @@
 //! `strongroom cluster status`: shows each member's replication state and lag, once or repeatedly. For monitoring, it
 //! prints one line and sets the exit code.
 
+use super::member_list::describe_member_list;
+use super::namesakes::describe_namesakes;
 use super::report::build_cluster_report;
 use super::{etcd_config, map_not_a_member_error};
 use crate::Run;
@@ -24,8 +26,8 @@ pub(crate) struct Status {
         value_parser = clap::value_parser!(u32).range(1..=86_400))]
     watch: Option<u32>,
     /// Print one line for monitoring, and exit with a Nagios code: 0 if all is well; 1 if a member is silent, or behind
-    /// for a minute; 2 if this host is partitioned, replication is not running, or digests differ; 3 if the state is
-    /// unknown.
+    /// for a minute, or this host is catching up; 2 if this host is partitioned or stale, replication is not running, or
+    /// digests differ; 3 if the state is unknown.
     #[arg(long, conflicts_with = "watch")]
     check: bool,
 }
@@ -38,15 +40,21 @@ impl Run for Status {
         let etcd = etcd_config(context)?;
         let token = context.require_ready_token()?;
         let mut observer = ClusterObserver::new(token, &etcd)?;
+        let service = context.config()?.service.clone();
+        let build_report = |overview: Result<ClusterOverview, Error>| {
+            let report = build_cluster_report(&overview.map_err(map_not_a_member_error)?);
+            // A damaged record must not hide the state of replication.
+            let member_list = describe_member_list(token, &service).unwrap_or_default();
+            Ok::<_, Failure>(report.with_section("member_list", member_list))
+        };
         let Some(seconds) = self.watch else {
-            return Ok(build_cluster_report(
-                &wait_for_settled_overview(&mut observer).map_err(map_not_a_member_error)?,
-            )
-            .into_output());
+            let report = build_report(wait_for_settled_overview(&mut observer))?;
+            describe_namesakes(token, &etcd).into_iter().for_each(output::queue_notice);
+            return Ok(report.into_output());
         };
         let (mut last, pause) = (Value::Null, Duration::from_secs(seconds.into()));
         loop {
-            let report = build_cluster_report(&observer.overview().map_err(map_not_a_member_error)?);
+            let report = build_report(observer.overview())?;
             let is_written = if context.options.json {
                 let now = report.json_without_volatile_fields();
                 std::mem::replace(&mut last, now) == last || output::print_json_line(&report.data)

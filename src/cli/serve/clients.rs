@@ -1,20 +1,19 @@
 //! `strongroom serve enroll`, `clients`, `renew` and `revoke`: the machines that may use the token over the network.
 
+use super::hosts::default_hosts;
 use crate::confirmation::Confirmation;
 use crate::context::Context;
 use crate::enroll::{check_host_list, parse_host_address};
-use crate::members::name_or_hostname;
 use crate::output::{CommandResult, Failure, Output, format_timestamp, queue_notice};
 use serde::Serialize;
 use serde_json::json;
-use std::net::SocketAddr;
 use std::time::Duration;
 use strongroom_base::error::Error;
 use strongroom_client::transport::enrolment::Invitation;
 use strongroom_client::transport::enrolment::checksum;
 use strongroom_crypto::random;
 use strongroom_model::config::Address;
-use strongroom_token::{Client, ClientLifetime, Token};
+use strongroom_token::{Client, ClientLifetime};
 
 #[derive(clap::Args)]
 pub(crate) struct Enroll {
@@ -24,7 +23,7 @@ pub(crate) struct Enroll {
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     users: Vec<String>,
     /// The addresses at which the client reaches the token's hosts, including this one [default: the names of the
-    /// cluster's members, with the port of `listen`].
+    /// cluster's members with the port of `listen`, or the addresses that they have published].
     #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse_host_address)]
     hosts: Vec<Address>,
     /// How long the client has access, such as 90d [default: until it is revoked].
@@ -60,7 +59,7 @@ impl Enroll {
     pub(crate) fn run(&self, context: &mut Context) -> CommandResult {
         let (token, name) = (context.require_ready_token()?, &self.name);
         let hosts = match &self.hosts[..] {
-            [] => default_hosts(token, context.config()?.service.listen)?,
+            [] => default_hosts(token, &context.config()?.service)?,
             explicit => explicit.to_vec(),
         };
         check_host_list(&hosts)?;
@@ -140,31 +139,6 @@ fn describe_lifetime(name: &str, period: Duration, renews: bool) -> String {
              client renews itself while it is in use."
         ),
     }
-}
-
-/// Returns the host addresses to put in an enrolment invitation if `--hosts` is omitted: this host first, then the
-/// other cluster members, sorted by name.
-fn default_hosts(token: &Token, listen: Option<SocketAddr>) -> Result<Vec<Address>, Failure> {
-    let listen = listen.ok_or_else(|| {
-        Failure::new("The service is not configured to listen for remote clients.").next(
-            "add listen = \"0.0.0.0:9466\" to [service] and restart the service, or specify the hosts with \
-             --hosts.",
-        )
-    })?;
-    let own = token.member_id()?;
-    let (this, mut others): (Vec<_>, Vec<_>) =
-        token.members()?.into_iter().partition(|member| Some(member.id) == own);
-    others.sort_by(|one, other| one.name.cmp(&other.name));
-    let with_port = |name: String| format!("{name}:{}", listen.port());
-    let this = match listen.ip().is_unspecified() {
-        true => with_port(name_or_hostname(this.into_iter().next().map(|member| member.name))),
-        false => listen.to_string(),
-    };
-    let all = [this].into_iter().chain(others.into_iter().map(|member| with_port(member.name)));
-    let unusable = |host: &str| {
-        Failure::new(format!("{host} is not a valid address.")).next("specify the hosts with --hosts.")
-    };
-    all.map(|host| Address::tls(&host).ok_or_else(|| unusable(&host))).collect()
 }
 
 #[derive(Clone, Serialize)]

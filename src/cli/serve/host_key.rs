@@ -1,10 +1,10 @@
 //! `strongroom serve host-key`: shows or renews this host's TLS key, which remote clients pin.
 
+use super::hosts::{build_trust_line, format_trust_command};
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
 use strongroom_base::error::Error;
-use strongroom_client::transport::enrolment::checksum::format_trust_line;
 
 #[derive(clap::Args)]
 pub(crate) struct HostKey {
@@ -31,7 +31,7 @@ impl HostKey {
             })?;
         }
         let fingerprint = token.host_identity()?.ok_or(Error::TokenNotRecognized)?.fingerprint();
-        let line = format_trust_line(&strongroom_token::admin::describe_hosts(token)?.keys);
+        let line = build_trust_line(token, &context.config()?.service)?;
         let mut clients: Vec<String> = token.clients()?.into_iter().map(|client| client.name).collect();
         clients.sort();
         let introduction = match self.renew {
@@ -47,8 +47,8 @@ impl HostKey {
             ),
         };
         Ok(Output::message(
-            format!("{introduction}\nstrongroom enroll --trust {line}"),
-            json!({ "fingerprint": fingerprint, "renewed": self.renew, "clients": clients, "line": line }),
+            format!("{introduction}\n{}", format_trust_command(&line)),
+            json!({ "fingerprint": fingerprint, "renewed": self.renew, "clients": clients, "line": line.to_string() }),
         ))
     }
 }

@@ -378,6 +378,11 @@ impl WriteTransaction<'_> {
         Ok(())
     }
 
+    /// Makes the commit purge the write-ahead log, which still holds a secret that this transaction has overwritten.
+    pub(crate) fn purge_overwritten_data(&mut self) {
+        self.removed = true;
+    }
+
     /// Stores an object's encryption key (data key), wrapped for the user `grantee`. If this replaces an existing
     /// wrapped key, the old one is securely erased.
     pub(crate) fn put_key(&mut self, object: Id, grantee: Id, wrapped: &[u8]) -> Result<()> {

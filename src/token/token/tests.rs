@@ -2,6 +2,7 @@
 //! processes.
 
 mod deletion;
+mod directory;
 mod end_logins;
 mod epochs;
 mod host;

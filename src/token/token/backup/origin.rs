@@ -57,6 +57,8 @@ impl<'a> BackupOriginClassifier<'a> {
         let is_member = store.member_id()?.is_some() && !token.was_removed_from_cluster()?;
         let members = if is_member { store.list(RecordKind::Member)? } else { Vec::new() };
         let ids = members.iter().map(|member| member.id).chain(own.map(|host| host.id));
+        // A removed host has a new identity, but its earlier backups are still its own.
+        let ids = ids.chain(store.member_id()?);
         let hosts = ids.map(|id: Id| id.to_string()).collect();
         Ok(BackupOriginClassifier { store, own, hosts, is_member, identity_start: OnceCell::new() })
     }

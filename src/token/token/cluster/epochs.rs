@@ -9,6 +9,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{
     BodyKey, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
 };
+use crate::token::cluster::directory::sign_after_removal;
 use crate::token::cluster::members::Member;
 use crate::token::policy::{Operation, may_manage};
 use crate::token::records::host;
@@ -165,6 +166,7 @@ impl Token {
                 return if gone { Ok(()) } else { Err(Error::ArgumentsBad) };
             }
             change.remove(RecordKind::Member, id)?;
+            sign_after_removal(change, id)?;
             change.set_local_value(LAST_REMOVED_MEMBER_ROW_NAME, &last_removal)?;
             change.audit(access.login, PendingAuditEntry::of(Event::MemberRemoved).object(id))
         });

@@ -7,15 +7,16 @@
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{
-    BodyKey, KeyRing, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
+    BodyKey, KeyRing, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
 };
 use crate::token::policy::{Operation, may_manage};
+use crate::token::records::directory;
 use crate::token::records::host::{self, HostIdentity};
 use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use std::collections::BTreeMap;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_base::format::hex;
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey};
 use strongroom_crypto::hash::Hmac;
@@ -66,23 +67,39 @@ impl Member {
         change.put(header, BodyKey::Seal, &fields.encode(), &[])
     }
 
-    fn decode(id: Id, body: &Secret) -> Result<Member> {
-        let fields = Object::decode(body)?;
-        let damaged = || Error::DeviceError.because("a cluster member's record cannot be decoded");
-        let signing_key = signing_key(&fields).ok_or_else(damaged)?;
-        let encryption_key = fields.bytes(ENCRYPTION_KEY_FIELD_TAG).try_into().map_err(|_| damaged())?;
-        Ok(Member {
-            id,
+    /// Decrypts a member record. Returns `None` if it is malformed, or its id does not belong to its key.
+    pub fn from_record(records: &impl ReadRecords, record: &Record) -> Option<Member> {
+        let fields =
+            without_error_logging(|| Object::decode(&records.decrypt_body(record, BodyKey::Seal)?)).ok()?;
+        let signing_key = fields.bytes(SIGNING_KEY_FIELD_TAG).try_into().ok()?;
+        let member = Member {
+            id: HostIdentity::from_public_key(signing_key).id,
             name: String::from_utf8_lossy(fields.bytes(MEMBER_NAME_FIELD_TAG)).into_owned(),
             signing_key,
-            encryption_key,
-        })
+            encryption_key: fields.bytes(ENCRYPTION_KEY_FIELD_TAG).try_into().ok()?,
+        };
+        (member.id == record.header.id).then_some(member)
     }
 }
 
-/// The public key that verifies a member's signatures, from the fields of its record.
-pub fn signing_key(fields: &Object) -> Option<[u8; 32]> {
-    fields.bytes(SIGNING_KEY_FIELD_TAG).try_into().ok()
+/// Loads the members. Skips a malformed record, which an older build may have accepted from another member.
+pub(super) fn load_members(records: &impl ReadRecords) -> Result<Vec<Member>> {
+    let mut members = Vec::new();
+    for header in records.list(RecordKind::Member)? {
+        let record = records.load(RecordKind::Member, header.id)?;
+        members.extend(record.and_then(|record| Member::from_record(records, &record)));
+    }
+    Ok(members)
+}
+
+/// Returns whether replication can read what it must of this record: a member's keys, and any body that is encrypted
+/// under the token's keys, which it re-encrypts for each epoch. Another record would stop replication for good.
+pub fn is_replicable(records: &impl ReadRecords, record: &Record) -> bool {
+    match record.header.kind {
+        RecordKind::Member => Member::from_record(records, record).is_some(),
+        RecordKind::Object if record.header.owner != Id::NONE => true,
+        _ => without_error_logging(|| records.decrypt_body(record, BodyKey::Seal)).is_ok(),
+    }
 }
 
 /// A new host's request to join a cluster. The matching private keys stay in that host's memory.
@@ -317,13 +334,7 @@ impl Token {
 
     /// Returns the members of the cluster, or an empty list if the token is not in a cluster.
     pub fn members(&self) -> Result<Vec<Member>> {
-        let store = self.store()?;
-        let mut members = Vec::new();
-        for header in store.list(RecordKind::Member)? {
-            let Some(record) = store.load(RecordKind::Member, header.id)? else { continue };
-            members.push(Member::decode(header.id, &store.decrypt_body(&record, BodyKey::Seal)?)?);
-        }
-        Ok(members)
+        load_members(&*self.store()?)
     }
 
     /// Returns the token id, which is the same on all members and clones.
@@ -355,13 +366,13 @@ impl Token {
     }
 }
 
-/// Removes the member records and the epoch (cluster key generation) records of a former cluster. The secrets of these
-/// epochs stay in the key ring.
+/// Removes the member records, the epoch (cluster key generation) records and the directory of a former cluster. The
+/// secrets of these epochs stay in the key ring.
 pub(in crate::token) fn remove_former_cluster_records(change: &mut WriteTransaction<'_>) -> Result<()> {
     for kind in [RecordKind::Member, RecordKind::Epoch] {
         change.list(kind)?.into_iter().try_for_each(|old| change.remove(kind, old.id))?;
     }
-    Ok(())
+    directory::list_headers(change)?.into_iter().try_for_each(|old| change.remove(old.kind, old.id))
 }
 
 pub(in crate::token) fn add_first_member(

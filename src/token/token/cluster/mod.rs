@@ -3,7 +3,9 @@
 pub mod clock;
 pub(in crate::token) mod clone;
 mod confirmation;
+pub mod directory;
 pub mod epochs;
+pub mod freshness;
 pub(in crate::token) mod history;
 pub mod majority;
 pub mod members;

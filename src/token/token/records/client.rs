@@ -8,6 +8,7 @@
 //! unchanged.
 
 use crate::store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
+use crate::token::records::directory::is_directory_record;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
@@ -16,10 +17,10 @@ use strongroom_model::object::{Object, Value};
 const CLIENT_OWNER: Id = Id([0xfe; 16]);
 /// The reserved owner id of logout counters: empty records, one per user whose logins were ever ended. The record id is
 /// the user id with all bits inverted, and the record version is the count.
-const LOGOUT_COUNTER_OWNER: Id = Id([0xfd; 16]);
+pub(super) const LOGOUT_COUNTER_OWNER: Id = Id([0xfd; 16]);
 
 /// The derivation label of the key that encrypts the records of enrolled clients and logout counters.
-const RECORD_KEY_DERIVATION_LABEL: &[u8] = b"clients";
+pub(super) const RECORD_KEY_DERIVATION_LABEL: &[u8] = b"clients";
 
 /// The field tag of the name in a client record.
 const NAME_FIELD: u64 = 1;
@@ -59,7 +60,7 @@ pub struct Client {
     pub(in crate::token) ticket_secret: Vec<u8>,
 }
 
-/// Returns whether a record is a client record or a logout counter.
+/// Returns whether a record is a client record, a logout counter or a directory record.
 pub fn is_client_record(header: &RecordHeader) -> bool {
     header.kind == RecordKind::Object && [CLIENT_OWNER, LOGOUT_COUNTER_OWNER].contains(&header.owner)
 }
@@ -185,8 +186,10 @@ pub(in crate::token) fn logout_count(records: &impl ReadRecords, user: Id) -> Re
 
 /// Returns the user id and the count if `header` belongs to a logout counter.
 pub(crate) fn parse_logout_counter(header: &RecordHeader) -> Option<(Id, u64)> {
-    (header.kind == RecordKind::Object && header.owner == LOGOUT_COUNTER_OWNER)
-        .then(|| (flip_user_and_counter_id(header.id), header.version))
+    (header.kind == RecordKind::Object
+        && header.owner == LOGOUT_COUNTER_OWNER
+        && !is_directory_record(header))
+    .then(|| (flip_user_and_counter_id(header.id), header.version))
 }
 
 /// Ends all current logins of a user. Call this before changing the user's record, so that other hosts receive the new

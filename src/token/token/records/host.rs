@@ -42,7 +42,7 @@ impl HostIdentity {
     }
 
     /// The identity with this public key.
-    pub(in crate::token) fn from_public_key(public: [u8; 32]) -> HostIdentity {
+    pub fn from_public_key(public: [u8; 32]) -> HostIdentity {
         let mut id = Id::NONE;
         id.0.copy_from_slice(&Hash::Sha256.digest(&public)[..16]);
         HostIdentity { id, public }
@@ -65,6 +65,9 @@ pub(in crate::token) fn store_identity(
     seed: &Secret,
 ) -> Result<HostIdentity> {
     let sealed = user_keys::wrap(&change.derived_secret(WRAPPING_KEY_LABEL), &change.token_id().0, seed)?;
+    if change.local_value(HOST_IDENTITY_ROW_NAME)?.is_some() {
+        change.purge_overwritten_data();
+    }
     change.set_local_value(HOST_IDENTITY_ROW_NAME, &sealed)?;
     HostIdentity::from_seed(seed)
 }
@@ -116,7 +119,12 @@ pub(crate) fn load_host_identity(store: &Store) -> Result<Option<HostIdentity>> 
 /// Returns the Ed25519 key that signs this host's messages to other hosts, or `None` if the token file has no host
 /// identity.
 pub fn signing_key(store: &Store) -> Result<Option<PrivateKey>> {
-    load_identity_seed(store)?.map(|seed| PrivateKey::new(&seed)).transpose()
+    load_signing_key(store)
+}
+
+/// Like [`signing_key`], also inside a transaction.
+pub(in crate::token) fn load_signing_key(records: &impl ReadRecords) -> Result<Option<PrivateKey>> {
+    load_identity_seed(records)?.map(|seed| PrivateKey::new(&seed)).transpose()
 }
 
 impl Token {

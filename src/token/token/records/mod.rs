@@ -2,6 +2,7 @@
 //! makes no access decisions.
 
 pub mod client;
+pub mod directory;
 pub(crate) mod earlier_keys;
 pub mod host;
 pub mod login;

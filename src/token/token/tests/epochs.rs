@@ -8,7 +8,7 @@ use crate::token::PendingJoin;
 use crate::token::cluster::epochs::{EpochImportResult, import_epoch_secrets};
 
 /// Joins a new host to the cluster, and copies all records to it.
-fn join_new_host(first: &Token, name: &str) -> (tempfile::TempDir, Token) {
+pub(super) fn join_new_host(first: &Token, name: &str) -> (tempfile::TempDir, Token) {
     let officer = first.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     let pending_join = PendingJoin::new(name).unwrap();
     let welcome = first.approve_join(read_write_access(&officer), &pending_join.request).unwrap();
@@ -34,7 +34,7 @@ fn write_as_cluster_member<T>(token: &Token, f: impl FnOnce(&mut WriteTransactio
     result
 }
 
-fn deliver_records(token: &Token, rows: &[RecordRow]) {
+pub(super) fn deliver_records(token: &Token, rows: &[RecordRow]) {
     write_as_cluster_member(token, |change| rows.iter().try_for_each(|row| change.apply_remote(row)));
 }
 

@@ -1,0 +1,122 @@
+//! Tests of the hosts' side of the directory: signed member lists, published addresses, and joining under a name that
+//! is in use.
+
+use crate::support::served::ServedCluster;
+use crate::support::{A, B, C, PendingJoin, TestCluster, approval_code};
+use pkcs11_tests::cli::run_for_json;
+use pkcs11_tests::network::Host;
+use pkcs11_tests::wait::{poll_until_some, wait_until};
+use serde_json::{Value, json};
+
+fn run(hosts: &TestCluster, host: usize, args: &[&str]) -> Value {
+    let output = hosts.strongroom(host, &[args, &["--json"]].concat(), "");
+    serde_json::from_str::<Value>(&output).expect("JSON")["data"].take()
+}
+
+/// Waits until the member list has this number and all members' signatures, and `is_expected` holds for it.
+fn wait_for_list(hosts: &TestCluster, number: u64, is_expected: impl Fn(&Value) -> bool) -> Value {
+    poll_until_some("the members have signed", || {
+        let list = run(hosts, A, &["cluster", "status"])["member_list"].take();
+        (list["number"] == number && list["not_signed_by"] == json!([]) && is_expected(&list)).then_some(list)
+    })
+}
+
+fn can_follow(list: &Value) -> bool {
+    list["clients_can_follow"] == true && list["line"].is_null()
+}
+
+fn trust_line(hosts: &TestCluster) -> String {
+    run(hosts, A, &["serve", "host-key"])["line"].as_str().expect("a line").to_owned()
+}
+
+#[test]
+fn hosts_publish_their_addresses_and_a_leaving_host_signs() {
+    let mut cluster = ServedCluster::new(2, "");
+    let addresses = format!("{},{}", cluster.services[A].address, cluster.services[B].address);
+    wait_for_list(&cluster.hosts, 2, can_follow);
+    wait_until("both addresses are published", || trust_line(&cluster.hosts).contains(&addresses));
+    // The members' names do not resolve, and their ports differ.
+    let invitation = run(&cluster.hosts, A, &["serve", "enroll", "web1"]);
+    assert!(invitation["line"].as_str().expect("a line").contains(&addresses), "{invitation}");
+
+    // A second service on B's token file takes over the address only when the first one has ended, also without etcd.
+    let config =
+        cluster.hosts.single_host_config(B, "background = false\n[service]\nadvertise = \"b.example:7\"");
+    let _second = Host::start(&config);
+    let line_at_b =
+        || run_for_json(&cluster.hosts.config, &["serve", "host-key", "--slot", "1"])["line"].to_string();
+    cluster.hosts.partition(B);
+    assert!(line_at_b().contains(&cluster.services[B].address));
+    cluster.services[B].kill();
+    wait_until("the second service publishes", || line_at_b().contains("b.example:7"));
+    cluster.hosts.heal(B);
+    wait_until("the address is replicated", || trust_line(&cluster.hosts).contains("b.example:7"));
+
+    // Clients that trust two hosts need the signatures of both.
+    let hosts = &mut cluster.hosts;
+    let key_of_b = |hosts: &TestCluster| run(hosts, B, &["serve", "host-key"])["fingerprint"].take();
+    let member_key = key_of_b(hosts);
+    hosts.strongroom(A, &["cluster", "remove", "b"], "");
+    hosts.wait_for_agent_failure(B);
+    wait_for_list(hosts, 3, can_follow);
+    assert_ne!(key_of_b(hosts), member_key);
+    assert!(!trust_line(hosts).contains("b.example"));
+
+    // The removed host can still hand over its data, and no directory record counts as an object.
+    let backup = hosts.directory().join("b.backup").to_str().expect("text").to_owned();
+    let passphrase = vec![("STRONGROOM_BACKUP_PASSPHRASE".to_owned(), "correct horse battery".to_owned())];
+    hosts.environments = [passphrase.clone(), passphrase, Vec::new()];
+    hosts.strongroom(B, &["backup", "create", "--out", &backup], "");
+    let merged = run(hosts, A, &["backup", "restore", &backup, "--merge"]);
+    assert_eq!(merged["objects"], 0, "{merged}");
+    wait_for_list(hosts, 3, can_follow);
+}
+
+#[test]
+fn failed_join_and_replacement_under_the_same_name() {
+    let mut hosts = TestCluster::with_first_host(&[]);
+    let ask_to_join = |hosts: &TestCluster, host| {
+        PendingJoin::new(hosts, hosts.command(host, &["cluster", "join", "--name", "b"]))
+    };
+    let members = |hosts: &TestCluster| run(hosts, A, &["cluster", "list"])["members"].take();
+    wait_for_list(&hosts, 1, can_follow);
+
+    // The third wrong code is the last one, and the error names the member that stays behind.
+    let failed = ask_to_join(&hosts, B);
+    let code = hosts.approve(&failed.fingerprint).expect("a code");
+    let (joined, output) = failed.enter_code(&format!("0\n1\n2\n{code}"));
+    let listed = members(&hosts);
+    let dead = listed.as_array().expect("rows").iter().find(|row| row["name"] == "b").expect("b");
+    let dead = dead["peer"].as_str().expect("an id");
+    assert!(!joined && output.contains(&format!("cluster remove {dead}")), "{output}");
+
+    // A name that is in use is accepted with a warning, and a typing error gets another try.
+    let second = ask_to_join(&hosts, B);
+    let approved = hosts.try_strongroom(A, &["cluster", "approve", &second.fingerprint, "--json"], "");
+    assert!(String::from_utf8_lossy(&approved.stderr).contains(&format!("cluster remove {dead}")));
+    let (joined, output) = second.enter_code(&format!("0\n{}", approval_code(&approved).expect("a code")));
+    assert!(joined, "{output}");
+    let listed = hosts.try_strongroom(A, &["cluster", "list"], "");
+    assert!(String::from_utf8_lossy(&listed.stderr).contains(&format!("b {dead} (never heard of)")));
+    let config = hosts.single_host_config(A, "[service]\nlisten = \"0.0.0.0:7\"");
+    let invitation = run_for_json(&config, &["serve", "enroll", "web1"]);
+    assert!(invitation["line"].as_str().expect("a line").contains("a:7,b:7/"), "{invitation}");
+
+    // Neither of the two has ever replicated, so clients were not led to a list that they could not leave.
+    let third = ask_to_join(&hosts, C);
+    let approved = run(&hosts, A, &["cluster", "approve", &third.fingerprint, "--replace"]);
+    assert_eq!(approved["replaced"].as_array().expect("ids").len(), 2);
+    let (joined, output) = third.enter_code(approved["code"].as_str().expect("a code"));
+    assert!(joined, "{output}");
+    hosts.start_agent(C);
+    assert_eq!(members(&hosts).as_array().expect("rows").len(), 2);
+    wait_for_list(&hosts, 6, can_follow);
+
+    // One dead host of two breaks the chain.
+    hosts.kill_agent(C);
+    hosts.strongroom(A, &["cluster", "remove", "b"], "");
+    let list = wait_for_list(&hosts, 7, |_| true);
+    assert_eq!((&list["broken_after"], &list["line"]), (&json!(6), &json!(trust_line(&hosts))));
+    let text = hosts.strongroom(A, &["cluster", "status"], "");
+    assert!(text.contains(&format!("\nstrongroom enroll --trust {}", trust_line(&hosts))), "{text}");
+}

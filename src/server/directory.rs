@@ -1,0 +1,179 @@
+//! The service's part in the cluster's directory: it publishes this host's address, caches the directory, and answers
+//! directory requests (docs/protocol.md).
+
+use crate::Server;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::fs::{File, TryLockError};
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_client::admin::frame;
+use strongroom_client::cluster::directory::{DIRECTORY_REQUEST_BYTE, Directory, DirectoryResponse};
+use strongroom_client::cluster::notice::HostNotice;
+use strongroom_client::transport::stream::Stream;
+use strongroom_model::Id;
+use strongroom_model::config::Address;
+use strongroom_token::Token;
+use strongroom_token::cluster::directory::DirectoryStamp;
+use strongroom_token::records::host::HostIdentity;
+
+/// How often the service checks its tokens for a changed directory.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the service leaves a token alone after it could not read or write it.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of directory requests after which the service closes a connection.
+const MAX_REQUESTS_PER_CONNECTION: usize = 64;
+/// How long a connection may stay idle after a directory request. A client keeps it for its first call.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The verified directory of each slot.
+#[derive(Default)]
+pub(crate) struct DirectoryCache(Mutex<BTreeMap<u64, Arc<CachedDirectory>>>);
+
+struct CachedDirectory {
+    stamp: DirectoryStamp,
+    directory: Directory,
+    digest: u64,
+}
+
+/// Returns the address that a member publishes without the option `advertise`: the one on which it listens, or its
+/// name if it listens on all interfaces. Returns `None` if that name is no valid host name.
+pub fn default_address(listen: SocketAddr, name: &str) -> Option<Address> {
+    match listen.ip().is_unspecified() {
+        true => Address::tls(&format!("{name}:{}", listen.port())),
+        false => Address::tls(&listen.to_string()),
+    }
+}
+
+/// Publishes this service's address for one token.
+///
+/// A member has one address. Of several services on one token file, the one that holds a lock file publishes its own,
+/// and another one takes over when it exits.
+struct AddressPublisher<'a> {
+    token: &'a Token,
+    listen: SocketAddr,
+    advertise: Option<&'a Address>,
+    lock_file: Option<File>,
+    /// The member for which this service has published its address, or has found that it has none.
+    published_for: Option<Id>,
+    /// Whether the directory has contained an address of this host since then.
+    was_listed: bool,
+}
+
+impl AddressPublisher<'_> {
+    /// Publishes the address once, and again only if the directory has lost it. So two services cannot overwrite each
+    /// other's address in a loop, even if the lock does not work.
+    fn publish_if_due(&mut self, directory: &Directory) -> Result<()> {
+        let Some(id) = self.token.member_id()? else { return Ok(()) };
+        let is_listed =
+            directory.addresses.iter().any(|address| HostIdentity::from_public_key(address.host).id == id);
+        let was_lost = std::mem::replace(&mut self.was_listed, is_listed) && !is_listed;
+        self.published_for = self.published_for.filter(|_| !was_lost);
+        if self.published_for == Some(id) || !self.try_lock() {
+            return Ok(());
+        }
+        // A removed host has no member record.
+        if let Some(own) = self.token.members()?.into_iter().find(|member| member.id == id) {
+            match self.advertise.cloned().or_else(|| default_address(self.listen, &own.name)) {
+                Some(address) => self.token.publish_address(&address, self.advertise.is_some())?,
+                None => log::warn!(
+                    "clients cannot discover this host, because {} is no valid host name: set `advertise` in [service]",
+                    own.name
+                ),
+            }
+        }
+        self.published_for = Some(id);
+        Ok(())
+    }
+
+    /// Returns false if another service holds the lock.
+    fn try_lock(&mut self) -> bool {
+        if self.lock_file.is_none() {
+            self.lock_file = strongroom_token::admin::open_lock_file(self.token, "address-lock").ok();
+        }
+        !self.lock_file.as_ref().is_some_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+    }
+}
+
+impl Server {
+    /// Returns a token's directory. It is verified again only if its records have changed.
+    fn current_directory(&self, token: &Token) -> Result<Arc<CachedDirectory>> {
+        let (slot, stamp) = (token.config().id, token.directory_stamp()?);
+        let mut cache = self.directories.0.lock();
+        if let Some(cached) = cache.get(&slot).filter(|cached| cached.stamp == stamp) {
+            return Ok(Arc::clone(cached));
+        }
+        let directory = token.directory()?;
+        let cached = Arc::new(CachedDirectory { stamp, digest: directory.digest(), directory });
+        self.host_state(slot).into_iter().for_each(|state| state.set_directory_digest(cached.digest));
+        cache.insert(slot, Arc::clone(&cached));
+        Ok(cached)
+    }
+
+    /// Runs forever: keeps the digests in the notices up to date, and publishes this service's address.
+    pub(crate) fn watch_directories(&self, listen: SocketAddr, advertise: Option<&Address>) -> ! {
+        let start = |token| {
+            let (lock_file, published_for, was_listed) = (None, None, false);
+            (
+                Instant::now(),
+                AddressPublisher { token, listen, advertise, lock_file, published_for, was_listed },
+            )
+        };
+        let mut all: Vec<_> = self.tokens().iter().map(start).collect();
+        loop {
+            for (due, publisher) in &mut all {
+                if *due > Instant::now() || !publisher.token.file_exists() {
+                    continue;
+                }
+                // Calls report an unusable token, so this loop need not repeat it.
+                let refreshed = without_error_logging(|| {
+                    let cached = self.current_directory(publisher.token)?;
+                    publisher.publish_if_due(&cached.directory)
+                });
+                if refreshed.is_err() {
+                    *due = Instant::now() + RETRY_INTERVAL;
+                }
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Answers the directory requests at the start of a remote client's connection. Returns the byte that selects the
+    /// protocol, or `None` if the client wanted nothing else.
+    pub(crate) fn answer_directory_requests(
+        &self,
+        token: &Token,
+        stream: &mut Stream,
+    ) -> io::Result<Option<u8>> {
+        let mut first = [0];
+        if !stream.has_alpn() {
+            return stream.read_exact(&mut first).map(|()| Some(first[0]));
+        }
+        for _ in 0..MAX_REQUESTS_PER_CONNECTION {
+            match stream.read_exact(&mut first) {
+                // A client that surveys its hosts keeps only one connection.
+                Err(error) if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::TimedOut) => break,
+                read => read?,
+            }
+            if first != [DIRECTORY_REQUEST_BYTE] {
+                return Ok(Some(first[0]));
+            }
+            let mut number = [0; 8];
+            stream.read_exact(&mut number)?;
+            let response = self.build_directory_response(token, u64::from_le_bytes(number));
+            stream.set_time_limit(Some(IDLE_TIMEOUT))?;
+            stream.write_all(&response.map_err(|error| io::Error::other(error.name()))?)?;
+        }
+        Ok(None)
+    }
+
+    fn build_directory_response(&self, token: &Token, number: u64) -> Result<Vec<u8>> {
+        let cached = self.current_directory(token)?;
+        let notice = HostNotice { directory_digest: cached.digest, ..self.notice(token.config().id) };
+        let response = DirectoryResponse { notice, directory: cached.directory.after(number) };
+        frame::end(response.encode(frame::begin())).ok_or(Error::HostMemory)
+    }
+}
