@@ -19,6 +19,9 @@ pub const MAX_MEMBERS: usize = 64;
 /// The maximum length of a directory response, in bytes.
 pub const MAX_DIRECTORY_LENGTH: usize = 4 << 20;
 
+/// The maximum length of `HOST:PORT`: a DNS name of 253 characters, a colon and five digits.
+const MAX_ADDRESS_LENGTH: usize = 259;
+
 /// An Ed25519 signature.
 pub type Signature = [u8; 64];
 
@@ -96,6 +99,9 @@ impl MemberAddress {
 
     /// Returns the address if it is valid, and its member has signed it.
     pub fn verified(&self) -> Option<Address> {
+        if self.address.len() > MAX_ADDRESS_LENGTH {
+            return None;
+        }
         let message = MemberAddress::signed_bytes(self.version, &self.address);
         Address::tls(&self.address).filter(|_| is_signed_by(&self.host, &message, &self.signature))
     }

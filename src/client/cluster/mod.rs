@@ -6,10 +6,26 @@
 //! | `directory` | the signed member lists and addresses that hosts publish |
 //! | `trust` | the hosts that a client trusts, and the rule by which it accepts a newer member list |
 //! | `notice` | what a host tells a client about its own state |
+//! | `host_state` | what a client knows about one host: its standing, its distance and its backoff |
+//! | `table` | a slot's hosts and their ranking, as a function of state and time, without I/O |
+//! | `survey` | directory requests to many hosts at once |
+//! | `selector` | [`HostSelector`], through which every client chooses a host and connects to it |
 
 pub mod directory;
+mod host_state;
 pub mod notice;
+mod selector;
+mod survey;
+mod table;
+#[cfg(test)]
+mod testing;
 pub mod trust;
+
+pub use host_state::Standing;
+pub use selector::{HostReport, HostSelector, SurveyReport};
+#[cfg(unix)]
+pub(crate) use selector::{RegistryGuard, lock};
+pub use table::{Affinity, HostSet, MAX_PLACES, Membership};
 
 /// The ALPN protocol name (RFC 7301) by which a client and a host agree to use the messages of this module. Older
 /// clients do not offer it, and older hosts do not select it.

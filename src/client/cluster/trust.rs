@@ -25,7 +25,10 @@ impl TrustedHosts {
     pub fn follow<'a>(&self, directories: impl IntoIterator<Item = &'a Directory>) -> TrustedHosts {
         let mut candidates = Candidates::new();
         for signed in directories.into_iter().flat_map(|directory| &directory.lists) {
-            candidates.entry(&signed.list).or_default().extend(&signed.signatures);
+            // Take one signature from each signer, so that repetitions cannot multiply the cost of verifying.
+            let by_signer: BTreeMap<_, _> =
+                signed.signatures.iter().map(|signed| (&signed.0, signed)).collect();
+            candidates.entry(&signed.list).or_default().extend(by_signer.into_values());
         }
         let candidates: Vec<_> = candidates.into_iter().collect();
         let by_number = || candidates.chunk_by(|(one, _), (next, _)| one.number == next.number);
@@ -52,42 +55,15 @@ impl TrustedHosts {
         let has_signed = |key: &&PublicKey| {
             signatures.iter().any(|(signer, signature)| signer == *key && list.is_signed_by(key, signature))
         };
-        list.number > self.number && 2 * self.keys.iter().filter(has_signed).count() > self.keys.len()
+        list.number > self.number && self.keys.iter().filter(has_signed).nth(self.keys.len() / 2).is_some()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::cluster::directory::{DirectoryResponse, SignedMemberList};
+    use crate::cluster::directory::DirectoryResponse;
     use crate::cluster::notice::{Availability, HostNotice};
-    use strongroom_crypto::ed25519::PrivateKey;
-    use strongroom_model::Id;
-
-    /// Each letter names a host.
-    fn private_key(host: u8) -> PrivateKey {
-        PrivateKey::new(&[host; 32]).unwrap()
-    }
-
-    fn trusted(number: u64, hosts: &str) -> TrustedHosts {
-        let mut keys: Vec<_> = hosts.bytes().map(|host| private_key(host).public()).collect();
-        keys.sort_unstable();
-        TrustedHosts { number, keys }
-    }
-
-    /// Builds a directory from the number, the hosts and the signers of each list.
-    fn directory(lists: &[(u64, &str, &str)]) -> Directory {
-        let signed = |&(number, hosts, signers): &(u64, &str, &str)| {
-            let list = MemberList { number, token: Id::NONE, hosts: trusted(number, hosts).keys };
-            let sign = |host| {
-                let mut signature = [0; 64];
-                private_key(host).sign(&list.signed_bytes(), &mut signature).unwrap();
-                (private_key(host).public(), signature)
-            };
-            SignedMemberList { signatures: signers.bytes().map(sign).collect(), list }
-        };
-        Directory { lists: lists.iter().map(signed).collect(), ..Directory::default() }
-    }
+    use crate::cluster::testing::{directory, trusted};
 
     const ALL_REPLACED: [(u64, &str, &str); 7] = [
         (3, "abc", "abc"),

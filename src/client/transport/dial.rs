@@ -4,11 +4,12 @@ use crate::transport::dns_cache::{self, LookupUrgency};
 use crate::transport::health::{self, HealthMonitor};
 use crate::transport::identity::ClientIdentity;
 use crate::transport::stream::Stream;
-use crate::transport::tls::{self, PublicKey};
+use crate::transport::tls::{self, AcceptedKeys, PublicKey};
 use crate::transport::{polling, socket};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_model::config::{Address, RemoteSlot};
 
@@ -69,41 +70,32 @@ pub(crate) enum AddressChoice {
     Pinned(SocketAddr),
 }
 
+/// What a client needs to open a connection. Except for enrolment, the host selector creates one for each connection.
 pub(crate) struct Dialer {
-    pub slot: RemoteSlot,
-    /// The pinned key of the only host that is trusted during enrolment.
-    enrolment_host_key: Option<PublicKey>,
+    slot: RemoteSlot,
+    /// The keys of the trusted hosts.
+    hosts: Vec<PublicKey>,
+    /// `None` for a Unix socket, and during enrolment.
+    identity: Option<Arc<ClientIdentity>>,
 }
 
 impl Dialer {
-    pub(crate) fn new(slot: RemoteSlot) -> Dialer {
-        let dialer = Dialer { slot, enrolment_host_key: None };
-        // Read and cache the client's key now, before the process may drop its privileges. Any error is reported when a
-        // connection is needed.
-        let _ = dialer.identity();
-        dialer
+    pub(crate) fn new(
+        slot: RemoteSlot,
+        hosts: Vec<PublicKey>,
+        identity: Option<Arc<ClientIdentity>>,
+    ) -> Dialer {
+        Dialer { slot, hosts, identity }
     }
 
     pub(crate) fn for_enrolment(slot: RemoteSlot, host: PublicKey) -> Dialer {
-        Dialer { slot, enrolment_host_key: Some(host) }
-    }
-
-    fn identity(&self) -> io::Result<ClientIdentity> {
-        ClientIdentity::read_or_cached(self.slot.identity.as_deref().ok_or(ErrorKind::InvalidInput)?)
-    }
-
-    /// Returns an error message if the program cannot read its client key, and so cannot reach any host. Returns `None`
-    /// if it can, or needs no key.
-    #[cfg(unix)]
-    pub(crate) fn client_key_error_message(&self) -> Option<String> {
-        let error = self.slot.identity.as_ref().and_then(|_| self.identity().err())?;
-        Some(format!("this program cannot read the client's key for slot {}: {error}", self.slot.id))
+        Dialer::new(slot, vec![host], None)
     }
 
     /// Opens a connection to a service. Reads and writes have a deadline until the caller completes the protocol
     /// handshake and calls [`finish_handshake`]. Fails with `ErrorKind::Other` if the process behind a Unix socket does
     /// not run as the configured OS account.
-    pub(crate) fn dial(
+    fn dial(
         &self,
         address: &Address,
         target: AddressChoice,
@@ -214,13 +206,8 @@ impl Dialer {
     }
 
     fn create_tls_client(&self) -> io::Result<rustls::ClientConnection> {
-        match self.enrolment_host_key {
-            Some(host) => tls::create_client_connection(&[host], None, self.slot.service_slot),
-            None => {
-                let identity = self.identity()?;
-                tls::create_client_connection(&identity.hosts, Some(&identity), self.slot.service_slot)
-            }
-        }
+        let hosts = AcceptedKeys::Pinned(self.hosts.clone());
+        tls::create_client_connection(hosts, self.identity.as_deref(), self.slot.service_slot)
     }
 
     fn connect_unix_socket(&self, path: &Path, timeouts: ConnectionTimeouts) -> io::Result<Stream> {

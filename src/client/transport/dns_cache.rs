@@ -11,8 +11,10 @@ use std::time::{Duration, Instant};
 use strongroom_base::lock::locked;
 
 /// A lookup that takes longer than this to fail suggests that DNS is down.
-#[cfg(unix)]
 const SLOW_LOOKUP_THRESHOLD: Duration = Duration::from_millis(500);
+
+/// The maximum number of cached names. Hosts publish their own names, so a hostile one could otherwise fill the memory.
+const MAX_CACHED_NAMES: usize = 1024;
 
 /// The process-wide DNS cache. The mutex is never held during a DNS lookup. `fork::guard` holds it during a fork.
 static DNS_CACHE: Mutex<Vec<DnsCacheEntry>> = Mutex::new(Vec::new());
@@ -34,7 +36,6 @@ pub(crate) enum LookupUrgency {
     /// The call cannot proceed without this DNS lookup, because no other host is available.
     Urgent,
     /// The call can fail over to another host instead of waiting for this DNS lookup.
-    #[cfg_attr(windows, allow(dead_code))]
     Optional,
 }
 
@@ -59,7 +60,6 @@ pub(crate) struct DnsCacheEntry {
     /// The error of the last lookup, if it failed.
     error: Option<String>,
     /// Whether [`prefetch`] has tried this name, or skipped it because DNS was down.
-    #[cfg(unix)]
     is_prefetched: bool,
 }
 
@@ -105,6 +105,8 @@ pub(crate) fn lock() -> MutexGuard<'static, Vec<DnsCacheEntry>> {
 fn with_cache_entry<T>(host: &str, f: impl FnOnce(&mut DnsCacheEntry) -> T) -> T {
     let mut cache = lock();
     let index = cache.iter().position(|name| name.host == host).unwrap_or_else(|| {
+        // Evict the newest name, because the configured ones come first.
+        cache.truncate(MAX_CACHED_NAMES - 1);
         let addresses = host.parse().into_iter().collect();
         cache.push(DnsCacheEntry { host: host.to_owned(), addresses, ..DnsCacheEntry::default() });
         cache.len() - 1
@@ -124,7 +126,6 @@ fn query_system_resolver(host: &str, is_short: bool) -> Result<Vec<SocketAddr>> 
 
 /// Resolves these host names into the DNS cache once per process, before the program can chroot. Skips the remaining
 /// names after a lookup fails slowly, which suggests that DNS is down.
-#[cfg(unix)]
 pub(crate) fn prefetch<'a>(hosts: impl Iterator<Item = &'a str>) {
     let mut is_dns_down = false;
     for host in hosts {
@@ -201,6 +202,13 @@ pub(crate) fn promote_address(host: &str, address: SocketAddr) {
 /// Moves an address that has failed to the end of the list.
 pub(crate) fn demote_address(host: &str, address: SocketAddr) {
     with_cache_entry(host, |name| name.addresses.sort_by_key(|other| *other == address));
+}
+
+/// Makes a name resolve to these addresses, as if it had just been looked up.
+#[cfg(test)]
+pub(crate) fn insert(host: &str, addresses: Vec<SocketAddr>) {
+    let last_lookup = Some((Instant::now(), Duration::from_secs(1)));
+    with_cache_entry(host, |name| (name.addresses, name.last_lookup) = (addresses, last_lookup));
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! A call may take minutes, for example to generate an 8192-bit RSA key, but it blocks only its own connection. So when
 //! no data has arrived for a while, the client probes the service over a separate connection.
 
+use crate::cluster::notice::Availability;
 use crate::transport::dns_cache;
 use crate::transport::polling::{ConnectAttempt, poll_until, wait_for_next_attempt};
 use crate::transport::socket::open;
@@ -18,6 +19,8 @@ use std::time::{Duration, Instant};
 /// The first byte that a client sends to request a health check, or the list of connected clients. It cannot be
 /// confused with the first byte from a p11-kit client, which is a small version number.
 pub const STATUS_REQUEST_BYTE: u8 = 0xff;
+/// A health probe over TCP. The second byte tells the host that the client reads the [`Availability`] in the response.
+pub const HEALTH_PROBE: [u8; 2] = [STATUS_REQUEST_BYTE, 0x02];
 
 /// How long a call on a Unix socket waits without receiving data before the client checks the service's health.
 const SOCKET_IDLE_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
@@ -34,16 +37,33 @@ pub(crate) const FAILOVER_HEALTH_CHECK_TIMEOUT: Duration = Duration::from_millis
 /// The timeout of a health probe that only checks whether a host or address is available again.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Probes all of these addresses in parallel, and returns those that respond, the fastest first. Each has `timeout` to
-/// connect, and the same again to respond. Closing the connection counts as a response.
-pub(crate) fn probe(addresses: &[SocketAddr], timeout: Duration) -> Vec<SocketAddr> {
-    let start = |address: &SocketAddr| ConnectAttempt::start(*address, timeout).ok();
-    let (mut attempts, mut responsive) = (addresses.iter().filter_map(start).collect(), Vec::new());
+/// The response to a health probe. It is not authenticated.
+pub(crate) struct ProbeResponse {
+    pub address: SocketAddr,
+    /// `None` if the host closed the connection without a byte, as older releases do.
+    pub availability: Option<Availability>,
+    pub round_trip_time: Duration,
+}
+
+/// Probes all of these addresses in parallel, and returns the responses, the fastest first. Each address has `timeout` to
+/// connect, and the same again to respond.
+pub(crate) fn probe(addresses: &[SocketAddr], timeout: Duration) -> Vec<ProbeResponse> {
+    let (started, start) =
+        (Instant::now(), |address: &SocketAddr| ConnectAttempt::start(*address, timeout).ok());
+    let (mut attempts, mut responses) = (addresses.iter().filter_map(start).collect(), Vec::new());
     while let Some(finished) = wait_for_next_attempt(&mut attempts, None) {
         let Ok(attempt) = finished else { continue };
         if attempt.events == PollFlags::IN {
-            responsive.push(attempt.address);
-        } else if send(&attempt.socket, &[STATUS_REQUEST_BYTE], NO_SIGPIPE).is_ok() {
+            let mut byte = [0];
+            let availability = match (&attempt.socket).read(&mut byte) {
+                Ok(1) => Some(Availability::from_byte(byte[0])),
+                Err(error) if !is_reset(&error) => continue,
+                _ => None,
+            };
+            // Connecting took one round trip, and the probe another.
+            let round_trip_time = started.elapsed() / 2;
+            responses.push(ProbeResponse { address: attempt.address, availability, round_trip_time });
+        } else if send(&attempt.socket, &HEALTH_PROBE, NO_SIGPIPE).is_ok() {
             attempts.push(ConnectAttempt {
                 events: PollFlags::IN,
                 deadline: Instant::now() + timeout,
@@ -51,7 +71,12 @@ pub(crate) fn probe(addresses: &[SocketAddr], timeout: Duration) -> Vec<SocketAd
             });
         }
     }
-    responsive
+    responses
+}
+
+/// Whether the peer has reset the connection. Linux reports a reset that follows the peer's FIN as a broken pipe.
+fn is_reset(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)
 }
 
 /// Like [`probe`] for one address, but also succeeds as soon as `connection` is ready. A call whose response is merely
@@ -66,8 +91,12 @@ fn probe_until_ready(address: SocketAddr, timeout: Duration, connection: &PollFd
         if !sockets[0].revents().is_empty() {
             return true;
         }
-        let has_failed = !matches!(attempt.socket.take_error(), Ok(None))
-            || events == PollFlags::OUT && send(&attempt.socket, &[STATUS_REQUEST_BYTE], NO_SIGPIPE).is_err();
+        let has_failed = match attempt.socket.take_error() {
+            Ok(None) => events == PollFlags::OUT && send(&attempt.socket, &HEALTH_PROBE, NO_SIGPIPE).is_err(),
+            // An older host closes the connection without reading the probe's second byte, which causes a reset.
+            Ok(Some(error)) => events == PollFlags::OUT || !is_reset(&error),
+            Err(_) => true,
+        };
         if has_failed {
             return false;
         }
@@ -167,12 +196,12 @@ fn is_address_responsive(
         }
         // Probe this address once more together with the others, in case the machine has just resumed.
         let responsive = probe(&[&others[..], &[address]].concat(), PROBE_TIMEOUT);
-        if responsive.contains(&address) {
+        if responsive.iter().any(|response| response.address == address) {
             return true;
         }
         if let Some(other) = responsive.first() {
             dns_cache::demote_address(host, address);
-            dns_cache::promote_address(host, *other);
+            dns_cache::promote_address(host, other.address);
             return false;
         }
         timeout = timeout.saturating_sub(FAILOVER_HEALTH_CHECK_TIMEOUT + PROBE_TIMEOUT);

@@ -14,7 +14,7 @@ use strongroom_base::descriptors::DescriptorRegistration;
 
 /// The delay between starting connection attempts to successive IP addresses: the "Connection Attempt Delay" of RFC
 /// 8305 §5.
-const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(200);
+pub(crate) const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(200);
 
 /// Waits until one of the sockets is ready, and returns whether one is. Polls at least once, even after the deadline.
 pub(crate) fn poll_until(sockets: &mut [PollFd<'_>], deadline: Option<Instant>) -> Result<bool> {
@@ -73,7 +73,8 @@ impl ConnectAttempt {
 }
 
 /// Waits for the next attempt that is ready, has failed or has timed out, and removes it from the list. Returns `None`
-/// if the list is empty, or if the time `until` is reached first.
+/// if the list is empty, or if the time `until` is reached first. If an attempt waits for data, the caller's read reports
+/// any error.
 pub(crate) fn wait_for_next_attempt(
     attempts: &mut Vec<ConnectAttempt>,
     until: Option<Instant>,
@@ -84,6 +85,9 @@ pub(crate) fn wait_for_next_attempt(
     let polled = poll_until(&mut sockets, Some(until.map_or(deadline, |until| until.min(deadline))));
     if let Some(ready) = sockets.iter().position(|socket| !socket.revents().is_empty()) {
         let attempt = attempts.remove(ready);
+        if attempt.events == PollFlags::IN {
+            return Some(Ok(attempt));
+        }
         return Some(attempt.socket.take_error().and_then(|error| error.map_or(Ok(attempt), Err)));
     }
     if polled.is_ok() && Instant::now() < deadline {

@@ -2,7 +2,7 @@
 
 use crate::transport::health::HealthMonitor;
 use crate::transport::polling::{ConnectAttempt, wait_until_ready};
-use crate::transport::tls::to_io_error;
+use crate::transport::tls::{self, PublicKey, handshake_to_io_error, to_io_error};
 use crate::transport::waiting::SpinReader;
 use rustix::event::{PollFd, PollFlags};
 use rustix::net::{SendFlags, send};
@@ -29,6 +29,10 @@ pub struct Stream {
     registration: Option<DescriptorRegistration>,
     wire: TimedSocket,
     tls: Option<Box<Connection>>,
+    /// The host's key, on a client's TLS connection.
+    host_key: Option<PublicKey>,
+    /// Which occupant of its place the host selector opened this connection for.
+    pub(crate) place_generation: u64,
 }
 
 /// The socket underneath TLS, with its timeouts.
@@ -128,6 +132,8 @@ impl Stream {
             registration: None,
             wire: TimedSocket { socket, spin_reader, monitor: None, deadline: None, silent_since: None },
             tls: None,
+            host_key: None,
+            place_generation: 0,
         }
     }
 
@@ -137,6 +143,33 @@ impl Stream {
             #[cfg(unix)]
             registration: Some(connected.registration),
             ..Stream::plain(connected.socket)
+        }
+    }
+
+    /// Wraps a client-side connection whose TLS handshake is complete, and switches the socket to blocking mode.
+    pub(crate) fn from_connected_tls(connected: ConnectAttempt, tls: ClientConnection) -> Result<Stream> {
+        let host_key = tls::peer_key(&tls);
+        let stream = Stream { host_key, tls: Some(Box::new(tls.into())), ..Stream::from_attempt(connected) };
+        stream.socket().set_nonblocking(false)?;
+        stream.set_tcp_options()?;
+        Ok(stream)
+    }
+
+    /// Whether both ends have agreed on [`ALPN_PROTOCOL`](crate::cluster::ALPN_PROTOCOL).
+    pub fn has_alpn(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls::has_alpn(tls))
+    }
+
+    /// The host's key, on a client's TLS connection.
+    pub(crate) fn host_key(&self) -> Option<&PublicKey> {
+        self.host_key.as_ref()
+    }
+
+    /// Whether the program has closed the socket's descriptor, whose number may now belong to another file.
+    pub(crate) fn has_lost_descriptor(&self) -> bool {
+        cfg_select! {
+            unix => self.registration.as_ref().is_some_and(|entry| !entry.is_same_file(self.socket())),
+            _ => false,
         }
     }
 
@@ -201,7 +234,7 @@ impl Stream {
     pub(crate) fn connect_tls(&mut self, tls: ClientConnection) -> Result<()> {
         self.tls_handshake(tls.into()).map_err(|error| {
             match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-                Some(of_tls) => to_io_error(of_tls),
+                Some(of_tls) => handshake_to_io_error(of_tls),
                 None => error,
             }
         })
@@ -230,6 +263,7 @@ impl Stream {
         while tls.is_handshaking() || tls.wants_write() {
             tls.complete_io(&mut self.wire)?;
         }
+        self.host_key = tls::peer_key(&tls);
         self.tls = Some(Box::new(tls));
         Ok(())
     }

@@ -4,6 +4,7 @@
 //! the public keys of the token's hosts, and the token has the certificate of each client. A CA's key would have to be
 //! on every host, and a removed host would keep it.
 
+use crate::cluster::ALPN_PROTOCOL;
 use crate::transport::identity::ClientIdentity;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring};
@@ -11,8 +12,8 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::SingleCertAndKey;
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, Error,
-    SignatureScheme,
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, CommonState, DigitallySignedStruct,
+    Error, SignatureScheme,
 };
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -58,17 +59,25 @@ pub fn verify_handshake_signature(
     rustls::crypto::verify_tls13_signature(message, certificate, signature, &algorithms)
 }
 
-/// Creates a TLS client connection that trusts only the server public keys in `hosts`. If `identity` (the client's key
-/// and certificate) is `None`, the connection can be used only for enrolment.
+/// The host keys that a handshake accepts.
+#[derive(Debug)]
+pub(crate) enum AcceptedKeys {
+    Pinned(Vec<PublicKey>),
+    /// The host only has to prove that it holds its key. The caller must send nothing but a directory request until it
+    /// has checked [`peer_key`].
+    Any,
+}
+
+/// Creates a TLS client connection. If `identity` (the client's key and certificate) is `None`, the connection can be
+/// used only for enrolment.
 pub(crate) fn create_client_connection(
-    hosts: &[PublicKey],
+    hosts: AcceptedKeys,
     identity: Option<&ClientIdentity>,
     slot: u64,
 ) -> io::Result<ClientConnection> {
     let builder = ClientConfig::builder_with_provider(provider());
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).map_err(io::Error::other)?;
-    let builder =
-        builder.dangerous().with_custom_certificate_verifier(Arc::new(PinnedKeyVerifier(hosts.to_vec())));
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(hosts));
     let mut config = match identity {
         Some(identity) => {
             builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity.certified_key()?)))
@@ -76,8 +85,23 @@ pub(crate) fn create_client_connection(
         None => builder.with_no_client_auth(),
     };
     config.resumption = rustls::client::Resumption::disabled();
+    config.alpn_protocols.extend(identity.map(|_| ALPN_PROTOCOL.to_vec()));
     let name = ServerName::try_from(server_name_for_slot(slot)).map_err(io::Error::other)?;
     ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)
+}
+
+fn key_of_certificate(certificate: &CertificateDer<'_>) -> Option<PublicKey> {
+    decode_spki(&ParsedCertificate::try_from(certificate).ok()?.subject_public_key_info())
+}
+
+/// The key that the peer has proved to hold. `None` until the handshake is complete.
+pub(crate) fn peer_key(tls: &CommonState) -> Option<PublicKey> {
+    key_of_certificate(tls.peer_certificates().filter(|_| !tls.is_handshaking())?.first()?)
+}
+
+/// Whether both ends have agreed on [`ALPN_PROTOCOL`].
+pub(crate) fn has_alpn(tls: &CommonState) -> bool {
+    tls.alpn_protocol() == Some(ALPN_PROTOCOL)
 }
 
 /// The reason why TLS authentication failed, at either end.
@@ -88,6 +112,8 @@ pub enum TlsAuthError {
     /// The token has no client with this certificate.
     UnknownClient,
     Expired,
+    /// An officer has revoked this client. Hosts of older releases report `UnknownClient` instead.
+    Revoked,
     /// The host has no token in this slot, or was removed from its cluster.
     NoToken,
 }
@@ -99,6 +125,12 @@ impl TlsAuthError {
     }
 }
 
+impl From<TlsAuthError> for io::Error {
+    fn from(error: TlsAuthError) -> io::Error {
+        io::Error::new(ErrorKind::PermissionDenied, error)
+    }
+}
+
 impl std::error::Error for TlsAuthError {}
 
 impl std::fmt::Display for TlsAuthError {
@@ -107,8 +139,20 @@ impl std::fmt::Display for TlsAuthError {
             TlsAuthError::UnknownHost => "the host is not one of the hosts that this client trusts",
             TlsAuthError::UnknownClient => "this client was revoked, or is enrolled with a different token",
             TlsAuthError::Expired => "this client's certificate has expired",
+            TlsAuthError::Revoked => "this client was revoked",
             TlsAuthError::NoToken => "the host has no token in this slot, or was removed from its cluster",
         })
+    }
+}
+
+/// Converts an error that occurred before the host was authenticated. Anybody may have sent an alert at that point, so
+/// it cannot report a revocation.
+pub(crate) fn handshake_to_io_error(error: &Error) -> io::Error {
+    match error {
+        Error::AlertReceived(AlertDescription::CertificateRevoked) => {
+            io::Error::new(ErrorKind::InvalidData, error.clone())
+        }
+        other => to_io_error(other),
     }
 }
 
@@ -118,18 +162,16 @@ pub(crate) fn to_io_error(error: &Error) -> io::Error {
         Error::InvalidCertificate(_) => TlsAuthError::UnknownHost,
         Error::AlertReceived(AlertDescription::UnknownCA) => TlsAuthError::UnknownClient,
         Error::AlertReceived(AlertDescription::CertificateExpired) => TlsAuthError::Expired,
+        Error::AlertReceived(AlertDescription::CertificateRevoked) => TlsAuthError::Revoked,
         Error::AlertReceived(AlertDescription::AccessDenied) => TlsAuthError::NoToken,
         other => return io::Error::new(ErrorKind::InvalidData, other.clone()),
     };
-    io::Error::new(ErrorKind::PermissionDenied, auth_error)
+    auth_error.into()
 }
 
-/// A TLS server certificate verifier that accepts any certificate whose public key is in this list. It ignores names
-/// and validity dates, because neither the configured host names nor the client's clock are reliable.
-#[derive(Debug)]
-struct PinnedKeyVerifier(Vec<PublicKey>);
-
-impl ServerCertVerifier for PinnedKeyVerifier {
+/// Only the certificate's key is checked. Names and validity dates are ignored, because neither the configured host names
+/// nor the client's clock are reliable.
+impl ServerCertVerifier for AcceptedKeys {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -138,8 +180,11 @@ impl ServerCertVerifier for PinnedKeyVerifier {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let key = decode_spki(&ParsedCertificate::try_from(certificate)?.subject_public_key_info());
-        match key.is_some_and(|key| self.0.contains(&key)) {
+        let is_accepted = |key| match self {
+            AcceptedKeys::Pinned(keys) => keys.contains(&key),
+            AcceptedKeys::Any => true,
+        };
+        match key_of_certificate(certificate).is_some_and(is_accepted) {
             true => Ok(ServerCertVerified::assertion()),
             false => Err(CertificateError::UnknownIssuer.into()),
         }

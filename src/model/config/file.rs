@@ -92,6 +92,7 @@ struct RawSlotConfig {
     service: Option<RawServiceAddresses>,
     service_slot: Option<u64>,
     service_prefetch: Option<bool>,
+    service_discovery: Option<bool>,
     service_account: Option<String>,
     service_identity: Option<PathBuf>,
     #[serde(default)]
@@ -263,6 +264,9 @@ impl RawSlotConfig {
     fn to_remote_slot(&self, position: usize, directory: &Path) -> ConfigResult<Option<RemoteSlot>> {
         let Some(service) = &self.service else {
             return match (self.service_slot, &self.service_account, &self.service_identity) {
+                (None, None, None) if self.service_discovery.is_some() => {
+                    Err("service_discovery requires the `service` option".into())
+                }
                 (None, None, None) if self.service_prefetch.is_none() => Ok(None),
                 (None, None, None) => Err("service_prefetch requires the `service` option".into()),
                 _ => {
@@ -276,6 +280,7 @@ impl RawSlotConfig {
             service: self.service.clone(),
             service_slot: self.service_slot,
             service_prefetch: self.service_prefetch,
+            service_discovery: self.service_discovery,
             service_account: self.service_account.clone(),
             service_identity: self.service_identity.clone(),
             ..RawSlotConfig::default()
@@ -285,6 +290,9 @@ impl RawSlotConfig {
         }
         let service = service.validate(directory)?;
         match (&service[..], &self.service_identity, &self.service_account) {
+            ([Address::Unix(_)], ..) if self.service_discovery.is_some() => {
+                return Err("service_discovery applies only to TLS hosts, not to a Unix socket".into());
+            }
             ([Address::Unix(_)], None, _) | ([Address::Tls(_), ..], Some(_), None) => {}
             ([Address::Unix(_)], ..) => {
                 return Err("service_identity applies only to TLS hosts, not to a Unix socket".into());
@@ -300,6 +308,7 @@ impl RawSlotConfig {
             identity: self.service_identity.as_ref().map(|file| resolve_path(directory, file)),
             account: self.service_account.clone(),
             prefetch: self.service_prefetch,
+            discovery: self.service_discovery.unwrap_or(true),
             service_slot: validate_range_or_default(
                 "service_slot",
                 self.service_slot,

@@ -68,6 +68,8 @@ pub struct RemoteSlot {
     pub service_slot: u64,
     /// `service_prefetch`: whether to prefetch attributes and mechanisms. See [`RemoteSlot::uses_prefetch`].
     pub prefetch: Option<bool>,
+    /// `service_discovery`: whether the client also uses the addresses that the cluster's members publish. Default true.
+    pub discovery: bool,
 }
 
 impl RemoteSlot {
@@ -86,9 +88,9 @@ impl RemoteSlot {
         self.service.iter().map(Address::to_string).collect::<Vec<_>>().join(", ")
     }
 
-    /// Returns a copy of this slot configuration with `address` as its only server address.
+    /// Returns a copy of this slot configuration with `address` as its only server address, and without discovery.
     pub fn with_single_address(&self, address: &Address) -> RemoteSlot {
-        RemoteSlot { service: vec![address.clone()], ..self.clone() }
+        RemoteSlot { service: vec![address.clone()], discovery: false, ..self.clone() }
     }
 }
 

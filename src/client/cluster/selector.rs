@@ -1,0 +1,298 @@
+//! The host selector: the one place that decides which hosts a slot has, which of them it trusts, and in which order it
+//! uses them. A Unix socket counts as a slot's only host.
+//!
+//! There is no monitoring thread, because programs may forbid threads. Surveys and probes run inside the calls that need
+//! their results. What a process has learned survives fork, C_Finalize and C_Initialize.
+
+mod connecting;
+mod probing;
+mod surveying;
+#[cfg(test)]
+mod tests;
+
+pub use surveying::{HostReport, SurveyReport};
+
+use super::host_state::{Standing, generate_random_u64};
+use super::notice::HostNotice;
+use super::table::{Affinity, HostSet, HostTable, Membership, places_in, set_of};
+use crate::transport::dns_cache;
+use crate::transport::identity::ClientIdentity;
+use crate::transport::stream::Stream;
+use connecting::SurveyResults;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+use strongroom_base::lock::locked;
+use strongroom_model::config::{Address, RemoteSlot};
+
+/// The host tables of all slots. No other lock is taken, and no I/O is done, while this one is held. `fork::guard` holds
+/// it during a fork.
+static REGISTRY: Mutex<Vec<RegistryEntry>> = Mutex::new(Vec::new());
+
+pub(crate) struct RegistryEntry {
+    /// The configuration without its slot ID. `None` if the table is not shared.
+    slot: Option<RemoteSlot>,
+    table: HostTable,
+}
+
+pub(crate) type RegistryGuard = MutexGuard<'static, Vec<RegistryEntry>>;
+
+pub(crate) fn lock() -> RegistryGuard {
+    locked(&REGISTRY)
+}
+
+/// Chooses among a slot's hosts, and connects to them. Hosts are named by the indices of their places: the configured
+/// addresses come first, and learned ones follow.
+///
+/// Selectors whose configurations differ only in the slot ID share what they learn. A forked child must use
+/// [`HostSelector::for_child`].
+pub struct HostSelector {
+    slot: RemoteSlot,
+    affinity: Affinity,
+    /// The index of the slot's table in the registry.
+    index: usize,
+    reads_identity_file: bool,
+    /// Held during a survey.
+    surveying: Mutex<()>,
+    survey_results: Mutex<SurveyResults>,
+}
+
+impl HostSelector {
+    /// Reads the client's key and resolves the hosts' names now, before the process may drop its privileges or chroot.
+    /// Errors are reported when a connection is needed.
+    pub fn new(slot: RemoteSlot, affinity: Affinity) -> HostSelector {
+        let index = register(&slot, Some(RemoteSlot { id: 0, ..slot.clone() }));
+        let selector = HostSelector::with_table(slot, affinity, index, true);
+        let _ = selector.identity();
+        selector.prepare()
+    }
+
+    /// Creates a selector for an identity that is not in a file. It shares nothing with other selectors.
+    pub fn with_identity(slot: RemoteSlot, identity: ClientIdentity) -> HostSelector {
+        let index = register(&slot, None);
+        let selector = HostSelector::with_table(slot, Affinity::ConfiguredOrder, index, false);
+        selector.update(|table, now| table.adopt(identity, now));
+        selector.prepare()
+    }
+
+    /// Returns a selector for a forked child, which prefers another host than its siblings.
+    pub fn for_child(&self) -> HostSelector {
+        let child =
+            HostSelector::with_table(self.slot.clone(), self.affinity, self.index, self.reads_identity_file);
+        child.update(|table, _| table.assign_to_process(std::process::id()));
+        child
+    }
+
+    fn with_table(
+        slot: RemoteSlot,
+        affinity: Affinity,
+        index: usize,
+        reads_identity_file: bool,
+    ) -> HostSelector {
+        let (surveying, survey_results) = (Mutex::default(), Mutex::default());
+        HostSelector { slot, affinity, index, reads_identity_file, surveying, survey_results }
+    }
+
+    fn prepare(self) -> HostSelector {
+        self.update(|table, _| table.assign_to_process(std::process::id()));
+        self.prefetch_names();
+        self
+    }
+
+    fn prefetch_names(&self) {
+        dns_cache::prefetch(self.names(HostSet::MAX).iter().map(|(_, name)| name.as_str()));
+    }
+
+    /// The `HOST:PORT` of each of these places.
+    fn names(&self, hosts: HostSet) -> Vec<(usize, String)> {
+        self.update(|table, _| {
+            let name = |place: usize| Some((place, table.places[place].address.host()?.to_owned()));
+            places_in(hosts & table.occupied).filter_map(name).collect()
+        })
+    }
+
+    /// Runs `f` on the slot's table, with the current time.
+    fn update<T>(&self, f: impl FnOnce(&mut HostTable, Instant) -> T) -> T {
+        let mut registry = lock();
+        f(&mut registry[self.index].table, Instant::now())
+    }
+
+    /// Whether the slot is a Unix socket. There is then nothing to choose, and calls take no lock and read no clock.
+    fn is_socket(&self) -> bool {
+        matches!(self.slot.service[..], [Address::Unix(_)])
+    }
+
+    /// Reads the identity file, and adopts it if it has changed.
+    fn identity(&self) -> io::Result<Arc<ClientIdentity>> {
+        let path = self.slot.identity.as_deref().filter(|_| self.reads_identity_file);
+        let file = path.map(ClientIdentity::read_or_cached).transpose()?;
+        self.update(|table, now| {
+            file.into_iter().for_each(|file| table.adopt(file, now));
+            table.identity.clone().ok_or_else(|| io::ErrorKind::InvalidInput.into())
+        })
+    }
+
+    pub fn slot(&self) -> &RemoteSlot {
+        &self.slot
+    }
+
+    /// The places that are in use now.
+    pub fn places(&self) -> HostSet {
+        if self.is_socket() { 1 } else { self.update(|table, _| table.occupied) }
+    }
+
+    pub fn count(&self) -> usize {
+        self.places().count_ones() as usize
+    }
+
+    /// The address of the place's current or last occupant. A place that was never used has the first address.
+    pub fn address(&self, place: usize) -> Address {
+        self.update(|table, _| table.places.get(place).unwrap_or(&table.places[0]).address.clone())
+    }
+
+    /// All places, the best first.
+    pub fn ranking(&self) -> Vec<usize> {
+        self.update(|table, now| table.ranking(self.affinity, now))
+    }
+
+    pub fn standing(&self, place: usize) -> Standing {
+        if self.is_socket() { Standing::Fresh } else { self.update(|table, now| table.standing(place, now)) }
+    }
+
+    /// The places whose standing is [`Standing::Failed`].
+    pub fn failed_places(&self) -> HostSet {
+        self.update(|table, now| {
+            set_of(places_in(table.occupied).filter(|place| table.standing(*place, now) == Standing::Failed))
+        })
+    }
+
+    /// Whether no other host has a better standing, or the same standing and a much shorter distance.
+    pub fn is_among_best(&self, place: usize) -> bool {
+        self.is_socket() || self.update(|table, now| table.best(HostSet::MAX, 0, now) & 1 << place != 0)
+    }
+
+    /// Whether another host may accept a call if this one fails.
+    pub fn can_fail_over(&self, place: usize) -> bool {
+        !self.is_socket()
+            && self.update(|table, now| {
+                places_in(table.occupied & !(1 << place))
+                    .any(|other| table.standing(other, now) < Standing::Refusing)
+            })
+    }
+
+    /// Whether a request may be sent on a connection that was opened for this place. It may not if the host was removed,
+    /// this client was revoked, the place has a new occupant, or its name also leads to a better host.
+    pub fn may_use(&self, place: usize, stream: &Stream) -> bool {
+        stream.host_key().zip(stream.peer()).is_none_or(|(key, peer)| {
+            lock()[self.index].table.may_use(place, stream.place_generation, key, peer)
+        })
+    }
+
+    /// Records that the host has responded. `notice` is the latest one on this connection.
+    pub fn record_response(&self, place: usize, stream: &Stream, notice: Option<HostNotice>) {
+        let Some((key, peer)) = stream.host_key().zip(stream.peer()) else { return };
+        self.update(|table, now| {
+            if table.may_use(place, stream.place_generation, key, peer)
+                && (notice.is_some() || !stream.has_alpn())
+            {
+                table.places[place].peer = Some(peer);
+                table.record_key(place, *key, now);
+                table.record_response(place, notice, now);
+            }
+        });
+    }
+
+    /// Puts a host into backoff. `wasted` is the time that a call lost on it.
+    pub fn record_failure(&self, place: usize, wasted: Duration) {
+        if !self.is_socket() {
+            self.update(|table, now| {
+                table.places.get_mut(place).map(|host| host.state.record_failure(wasted, now))
+            });
+        }
+    }
+
+    /// Whether a trusted host has reported that this client was revoked. That is final until the identity file changes.
+    pub fn is_revoked(&self) -> bool {
+        let is_revoked = || lock()[self.index].table.is_revoked;
+        if self.is_socket() || !is_revoked() {
+            return false;
+        }
+        let _ = self.identity();
+        is_revoked()
+    }
+
+    /// Returns the reason if this program cannot use any host, whatever the hosts' state.
+    pub fn refusal(&self) -> Option<String> {
+        let slot = self.slot.id;
+        match self.slot.uses_tls().then(|| self.identity())? {
+            Err(error) => Some(format!("this program cannot read the client's key for slot {slot}: {error}")),
+            Ok(_) => lock()[self.index].table.is_revoked.then(|| {
+                format!(
+                    "the client of slot {slot} was revoked: enrol this machine again with `strongroom enroll`"
+                )
+            }),
+        }
+    }
+
+    /// What the client knows about the cluster's members. `None` without an identity.
+    pub fn membership(&self) -> Option<Membership> {
+        self.update(|table, _| table.identity.is_some().then(|| table.membership()))
+    }
+
+    /// Returns the best host that is not `excluded`, after any survey or probe that is due. `load` decides among equally
+    /// good hosts, and must not take a lock. If all hosts have failed, returns the one that failed longest ago.
+    pub fn choose(&self, excluded: HostSet, load: impl Fn(usize) -> usize) -> Option<usize> {
+        if self.is_socket() {
+            return (excluded & 1 == 0).then_some(0);
+        }
+        self.refresh();
+        let mut probed: HostSet = 0;
+        loop {
+            let (chosen, candidate) = self.update(|table, now| {
+                let (chosen, candidate) = table.choose(!excluded, self.affinity, &load, now)?;
+                let candidate = candidate.filter(|place| probed & 1 << place == 0);
+                candidate.into_iter().for_each(|place| table.places[place].state.claim_probe(now));
+                Some((chosen, candidate))
+            })?;
+            let Some(candidate) = candidate else { return Some(chosen) };
+            self.probe_candidate(candidate);
+            probed |= 1 << candidate;
+        }
+    }
+
+    /// Runs any survey or sweep that is due. [`HostSelector::choose`] does this itself.
+    pub fn refresh(&self) {
+        if !self.is_socket() {
+            self.survey_if_due();
+            self.sweep_if_due(false);
+        }
+    }
+
+    /// Whether a call that this host has declined should go elsewhere. The other hosts are probed first, because without
+    /// etcd they all turn stale together, and the client should then keep its sessions here.
+    pub fn has_better_host(&self, place: usize) -> bool {
+        if self.is_socket() {
+            return false;
+        }
+        self.survey_if_due();
+        self.sweep_if_due(true);
+        let best = self.choose(0, |_| 0).unwrap_or(place);
+        self.update(|table, now| {
+            let is_superseded = table
+                .places
+                .get(place)
+                .is_some_and(|host| host.peer.is_some() && host.peer == host.superseded_peer);
+            is_superseded || table.standing(best, now) < table.standing(place, now)
+        })
+    }
+}
+
+/// Returns the index of the table with this key, and creates the table if there is none.
+fn register(slot: &RemoteSlot, key: Option<RemoteSlot>) -> usize {
+    let (random_offset, mut registry) = (generate_random_u64() >> 32, lock());
+    registry.iter().position(|entry| key.is_some() && entry.slot == key).unwrap_or_else(|| {
+        registry
+            .push(RegistryEntry { slot: key, table: HostTable::new(slot, random_offset, Instant::now()) });
+        registry.len() - 1
+    })
+}

@@ -1,0 +1,422 @@
+//! When the selector surveys its hosts, how long it waits for them, and what it takes from their answers.
+
+use super::HostSelector;
+use super::connecting::SurveyResults;
+use crate::cluster::directory::MAX_LISTS_PER_RESPONSE;
+use crate::cluster::host_state::{MIN_BACKOFF, Standing};
+use crate::cluster::survey::{Answer, Failure, Survey};
+use crate::cluster::table::{FirstSurvey, HostSet, HostTable, places_in, set_of};
+use crate::cluster::trust::TrustedHosts;
+use crate::transport::dial::ConnectionTimeouts;
+use crate::transport::dns_cache::{self, LookupUrgency};
+use crate::transport::health::HealthMonitor;
+use crate::transport::identity::ClientIdentity;
+use crate::transport::tls::{PublicKey, TlsAuthError};
+use std::io::{self, ErrorKind};
+use std::time::{Duration, Instant};
+use strongroom_base::lock::locked;
+use strongroom_model::config::Address;
+
+/// How long a survey waits for a majority of the hosts.
+const SURVEY_TIMEOUT: Duration = ConnectionTimeouts::WITH_FAILOVER.connect;
+/// How long a survey waits for a host that it must hear from. It allows for a slow link.
+const REQUIRED_HOST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Once a good host has answered: how long a survey waits for another to accept the TCP connection, and how long for the
+/// answer of one that the process would prefer.
+const GRACE_PERIOD: Duration = Duration::from_millis(300);
+/// How often a waiting survey checks these timeouts.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// The pause after a survey is its duration times this factor, within `SURVEY_PAUSE_RANGE`.
+const SURVEY_PAUSE_FACTOR: u32 = 10;
+const SURVEY_PAUSE_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(3));
+/// The maximum number of rounds of one survey. Each further round needs a member list that the client has accepted.
+const MAX_ROUNDS: usize = 8;
+
+/// The result of [`HostSelector::survey_all`].
+#[derive(Debug, Default)]
+pub struct SurveyReport {
+    /// One entry for each place, in the order of their indices.
+    pub hosts: Vec<HostReport>,
+    /// The highest number of any member list that a host sent, whether or not its signatures are valid.
+    pub highest_number: u64,
+}
+
+#[derive(Debug)]
+pub struct HostReport {
+    pub place: usize,
+    pub address: Address,
+    /// The key that the host has proved to hold, even if it is not trusted.
+    pub key: Option<PublicKey>,
+    pub outcome: io::Result<Standing>,
+    pub round_trip_time: Option<Duration>,
+}
+
+/// Why a survey runs, which decides whom it asks and waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// A connection follows. The survey waits for a majority, and for these places.
+    Connect { required: HostSet },
+    /// These places have announced a new directory.
+    ReadDirectories(HostSet),
+    /// The member list has not been confirmed for a while. The survey waits briefly for a majority.
+    Confirm,
+    /// The caller wants every host's answer.
+    Report,
+}
+
+impl HostSelector {
+    /// Asks every host, and waits for all of them.
+    pub fn survey_all(&self) -> SurveyReport {
+        let _surveying = locked(&self.surveying);
+        self.survey(Purpose::Report)
+    }
+
+    pub(super) fn survey_if_due(&self) {
+        let due = || {
+            self.update(|table, now| match table.due_directories(now) {
+                _ if table.first_survey == FirstSurvey::Due => Some(Purpose::Connect { required: 0 }),
+                _ if table.is_confirmation_due(now) => Some(Purpose::Confirm),
+                0 => None,
+                hosts => Some(Purpose::ReadDirectories(hosts)),
+            })
+        };
+        match due() {
+            None => {}
+            Some(Purpose::Connect { .. }) => self.run_first_survey(),
+            // Other threads continue with the hosts that they know.
+            Some(_) => {
+                if let Ok(_surveying) = self.surveying.try_lock()
+                    && let Some(purpose) = due()
+                {
+                    self.survey(purpose);
+                }
+            }
+        }
+    }
+
+    /// Runs the survey that precedes a process's first PIN, or waits for the thread that is running it.
+    pub(super) fn run_first_survey(&self) {
+        let is_due = || {
+            self.update(|table, now| {
+                if table.first_survey == FirstSurvey::Due && table.trusted.keys.len() == 1 {
+                    (table.first_survey, table.next_survey) = (FirstSurvey::Skipped, now + MIN_BACKOFF);
+                    table.restart_measurements(now);
+                }
+                table.first_survey == FirstSurvey::Due
+            })
+        };
+        if self.slot.uses_tls() && is_due() {
+            let _surveying = locked(&self.surveying);
+            if self.identity().is_ok() && is_due() {
+                self.survey(Purpose::Connect { required: 0 });
+            }
+        }
+    }
+
+    /// Looks for a member list with the key that a host has presented. Returns whether the host is worth another attempt.
+    pub(super) fn survey_for_unknown_key(&self, place: usize) -> bool {
+        let trusted = || self.update(|table, _| table.trusted.clone());
+        let (before, _surveying) = (trusted(), locked(&self.surveying));
+        if self.update(|table, now| table.first_survey != FirstSurvey::Done || now >= table.next_survey) {
+            self.survey(Purpose::Connect { required: 1 << place });
+        }
+        trusted() != before
+    }
+
+    fn survey(&self, purpose: Purpose) -> SurveyReport {
+        let start = Instant::now();
+        let report = match self.identity() {
+            Ok(identity) if !self.update(|table, _| table.is_revoked) => self.run_rounds(&identity, purpose),
+            _ => {
+                let error = || self.identity().err().unwrap_or_else(|| TlsAuthError::Revoked.into());
+                let report = |place| HostReport::failed(place, self.address(place), None, error());
+                SurveyReport { hosts: places_in(self.places()).map(report).collect(), highest_number: 0 }
+            }
+        };
+        self.update(|table, now| {
+            let pause = (now - start) * SURVEY_PAUSE_FACTOR;
+            table.next_survey = now + pause.clamp(SURVEY_PAUSE_RANGE.0, SURVEY_PAUSE_RANGE.1);
+            table.unread_directories = 0;
+            if !matches!(purpose, Purpose::ReadDirectories(_)) {
+                table.last_confirmation = now;
+            }
+            if table.identity.is_some()
+                && std::mem::replace(&mut table.first_survey, FirstSurvey::Done) == FirstSurvey::Due
+            {
+                table.restart_measurements(now);
+            }
+        });
+        report
+    }
+
+    /// Asks the hosts and follows their lists. Goes on while a host has more lists than fit into a response, or while
+    /// too few members of a new list have been asked.
+    fn run_rounds(&self, identity: &ClientIdentity, purpose: Purpose) -> SurveyReport {
+        let (mut survey, mut asked) = (self.begin_survey(identity), 0);
+        let (start, mut highest_number) = (Instant::now(), 0);
+        for round in 1..=MAX_ROUNDS {
+            let hosts = match purpose {
+                Purpose::ReadDirectories(hosts) => hosts,
+                Purpose::Confirm => self.update(|table, _| table.possible_members()),
+                _ => self.places(),
+            };
+            self.ask(&mut survey, hosts & !asked, purpose);
+            asked |= hosts;
+            self.wait(&mut survey, purpose);
+            let (has_new_list, is_truncated) = self.follow(&survey);
+            let lists = survey
+                .answers
+                .iter()
+                .flat_map(|answer| &answer.response)
+                .flat_map(|one| &one.directory.lists);
+            highest_number = lists.map(|signed| signed.list.number).fold(highest_number, u64::max);
+            let needs_more_hosts = self.update(|table, now| match purpose {
+                Purpose::Connect { .. } => {
+                    let lacks_hosts = !has_majority(table, &survey) || !has_good_host(table, &survey, now);
+                    lacks_hosts && (has_new_list && survey.pending() != 0 || table.occupied & !asked != 0)
+                }
+                Purpose::ReadDirectories(_) | Purpose::Confirm => false,
+                Purpose::Report => table.occupied & !asked != 0,
+            });
+            if has_new_list && is_truncated && round < MAX_ROUNDS {
+                (survey, asked) = (self.begin_survey(identity), 0);
+            } else if !needs_more_hosts {
+                break;
+            }
+        }
+        SurveyReport { hosts: self.conclude(survey, purpose, start.elapsed()), highest_number }
+    }
+
+    fn begin_survey<'a>(&self, identity: &'a ClientIdentity) -> Survey<'a> {
+        self.update(|table, _| {
+            // If there are more members than configured names, one name may lead to several.
+            let asks_every_address = table.trusted.keys.len() > self.slot.service.len();
+            Survey::new(identity, self.slot.service_slot, table.trusted.number, asks_every_address)
+        })
+    }
+
+    fn ask(&self, survey: &mut Survey<'_>, hosts: HostSet, purpose: Purpose) {
+        self.prefetch_names();
+        let mut names = self.names(hosts);
+        // The preferred host starts first, so that a slow client does not favour the same host in every process.
+        let ranking = self.ranking();
+        names.sort_by_key(|(place, _)| ranking.iter().position(|ranked| ranked == place));
+        for (place, name) in names {
+            // A name that has not resolved is left to the call that needs it, which may then wait for DNS.
+            let addresses = match purpose {
+                Purpose::Report => dns_cache::addresses(&name, LookupUrgency::Urgent),
+                _ => Ok(dns_cache::cached_addresses(&name)),
+            };
+            match addresses {
+                Ok(addresses) => survey.ask(place, addresses),
+                Err(error) => survey.failures.push(Failure { place, key: None, error }),
+            }
+        }
+    }
+
+    fn wait(&self, survey: &mut Survey<'_>, purpose: Purpose) {
+        let start = Instant::now();
+        while self.update(|table, now| {
+            record_answers(table, survey, now);
+            self.should_wait(table, survey, purpose, now - start, now)
+        }) {
+            survey.advance(Instant::now() + POLL_INTERVAL);
+        }
+    }
+
+    fn should_wait(
+        &self,
+        table: &HostTable,
+        survey: &Survey<'_>,
+        purpose: Purpose,
+        elapsed: Duration,
+        now: Instant,
+    ) -> bool {
+        let required = match purpose {
+            _ if survey.pending() == 0 => return false,
+            Purpose::Connect { required } => required,
+            Purpose::Confirm => {
+                let times = table.places.iter().filter_map(|place| place.state.round_trip_time());
+                let timeout = (GRACE_PERIOD + 3 * times.max().unwrap_or_default()).min(SURVEY_TIMEOUT);
+                return elapsed < timeout && !has_majority(table, survey);
+            }
+            Purpose::ReadDirectories(_) | Purpose::Report => return elapsed < SURVEY_TIMEOUT,
+        };
+        if survey.pending() & required != 0 {
+            return elapsed < REQUIRED_HOST_TIMEOUT;
+        }
+        let has_good_host = has_good_host(table, survey, now);
+        let pending = if has_good_host { survey.progressing(GRACE_PERIOD) } else { survey.pending() };
+        let has_not_failed = |place: &usize| table.places[*place].state.failed_at.is_none();
+        let awaited = set_of(places_in(pending & table.occupied).filter(has_not_failed));
+        if awaited == 0 || elapsed >= SURVEY_TIMEOUT {
+            return false;
+        }
+        let unanswered = awaited & !set_of(survey.answers.iter().map(|answer| answer.place));
+        let candidate = table.pick(table.best(HostSet::MAX, unanswered, now), self.affinity, |_| 0);
+        !has_good_host
+            || !has_majority(table, survey)
+            || elapsed < GRACE_PERIOD && candidate.is_some_and(|place| unanswered & 1 << place != 0)
+    }
+
+    /// Accepts the newest member list that the answers prove, and its members' addresses. Returns whether there was a new
+    /// list, and whether a host has more lists than it sent.
+    fn follow(&self, survey: &Survey<'_>) -> (bool, bool) {
+        let responses =
+            || survey.answers.iter().filter_map(|answer| Some((answer.key, answer.response.as_ref()?)));
+        let directories = || responses().map(|(_, response)| &response.directory);
+        let before = self.update(|table, _| table.trusted.clone());
+        let list = before.follow(directories());
+        let after = self.update(|table, now| {
+            // Another selector of this slot may have accepted a list in the meantime.
+            if table.trusted == before {
+                table.accept(list, directories().flat_map(|directory| &directory.addresses), now);
+                for (key, response) in responses() {
+                    if table.is_trusted(&key) && response.directory.lists.len() < MAX_LISTS_PER_RESPONSE {
+                        table.learn_token(response.directory.token);
+                        table.record_digest(response.notice.directory_digest);
+                    }
+                }
+            }
+            record_answers(table, survey, now);
+            table.trusted.clone()
+        });
+        if after.keys != before.keys {
+            let TrustedHosts { number, keys } = &after;
+            log::info!(
+                "slot {} now follows member list {number}, which has {} hosts",
+                self.slot.id,
+                keys.len()
+            );
+        }
+        (after != before, directories().any(|directory| directory.lists.len() == MAX_LISTS_PER_RESPONSE))
+    }
+
+    /// Records each host's result. If a connection follows, leaves the results for it instead of returning them.
+    fn conclude(&self, mut survey: Survey<'_>, purpose: Purpose, elapsed: Duration) -> Vec<HostReport> {
+        let (reports, kept) = self.update(|table, now| {
+            let is_revocation = |failure: &Failure| {
+                failure.key.is_some_and(|key| table.is_trusted(&key))
+                    && TlsAuthError::from_io_error(&failure.error) == Some(TlsAuthError::Revoked)
+            };
+            table.is_revoked |= survey.failures.iter().any(is_revocation);
+            for (place, key) in survey.pending_keys() {
+                if table.is_trusted(&key) && table.places[place].key.is_none() {
+                    table.record_key(place, key, now);
+                }
+            }
+            let timed_out = match purpose {
+                Purpose::Connect { .. } if elapsed < GRACE_PERIOD => 0,
+                // While there is no good host, a slow one gets its ordinary connection attempt.
+                Purpose::Connect { .. } if !has_good_host(table, &survey, now) => {
+                    survey.pending() & !survey.progressing(SURVEY_TIMEOUT - GRACE_PERIOD)
+                }
+                _ => survey.pending(),
+            };
+            let reports: Vec<_> = places_in(table.occupied)
+                .filter_map(|place| report(table, &mut survey, place, timed_out & 1 << place != 0))
+                .collect();
+            for HostReport { place, outcome, round_trip_time, .. } in &reports {
+                let state = &mut table.places[*place].state;
+                round_trip_time.iter().for_each(|time| state.record_round_trip_time(*time));
+                // A host that is in use may only have refused one more connection.
+                if outcome.is_err() && matches!(purpose, Purpose::Connect { .. } | Purpose::Report) {
+                    state.record_failure(Duration::ZERO, now);
+                }
+            }
+            let kept = match purpose {
+                Purpose::Connect { required: 0 } => {
+                    table.pick(table.best(HostSet::MAX, 0, now), self.affinity, |_| 0)
+                }
+                Purpose::Connect { required } => places_in(required).next(),
+                _ => None,
+            };
+            (reports, kept)
+        });
+        let mut results = SurveyResults::default();
+        for (place, name) in self.names(HostSet::MAX) {
+            let Some(index) = self.update(|table, _| best_answer(table, &survey, place)) else { continue };
+            let answer = survey.answers.swap_remove(index);
+            dns_cache::promote_address(&name, answer.address);
+            let monitor = HealthMonitor::for_host(&name, answer.address, SURVEY_TIMEOUT);
+            if kept == Some(place)
+                && let Ok(mut stream) = answer.into_stream()
+                && stream.monitor(monitor).is_ok()
+            {
+                results.connection = Some((place, stream));
+            }
+        }
+        if !matches!(purpose, Purpose::Connect { .. }) {
+            return reports;
+        }
+        let is_timeout =
+            |one: &&HostReport| one.outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut);
+        results.unreachable = set_of(reports.iter().filter(is_timeout).map(|one| one.place))
+            & !survey.progressing(GRACE_PERIOD);
+        results.ended = Some(Instant::now());
+        *locked(&self.survey_results) = results;
+        Vec::new()
+    }
+}
+
+impl HostReport {
+    fn failed(place: usize, address: Address, key: Option<PublicKey>, error: io::Error) -> HostReport {
+        HostReport { place, address, key, outcome: Err(error), round_trip_time: None }
+    }
+}
+
+/// The index of the best answer that a trusted host has given at this place.
+fn best_answer(table: &HostTable, survey: &Survey<'_>, place: usize) -> Option<usize> {
+    let is_candidate =
+        |(_, answer): &(usize, &Answer)| answer.place == place && table.is_trusted(&answer.key);
+    let answers = survey.answers.iter().enumerate().filter(is_candidate);
+    answers.min_by_key(|(_, answer)| answer.standing()).map(|(index, _)| index)
+}
+
+fn record_answers(table: &mut HostTable, survey: &Survey<'_>, now: Instant) {
+    for place in places_in(set_of(survey.answers.iter().map(|answer| answer.place))) {
+        if let Some(answer) = best_answer(table, survey, place).map(|index| &survey.answers[index]) {
+            table.record_key(place, answer.key, now);
+            table.places[place].state.record_response(answer.standing(), now);
+        }
+    }
+}
+
+/// Whether more than half of the trusted hosts have answered. One of them has then signed any newer list.
+fn has_majority(table: &HostTable, survey: &Survey<'_>) -> bool {
+    let has_answered = |key: &&PublicKey| survey.answers.iter().any(|answer| answer.key == **key);
+    2 * table.trusted.keys.iter().filter(has_answered).count() > table.trusted.keys.len()
+}
+
+/// Whether a trusted host has answered that is not known to be stale.
+fn has_good_host(table: &HostTable, survey: &Survey<'_>, now: Instant) -> bool {
+    let is_good = |answer: &Answer| table.standing(answer.place, now) <= Standing::Legacy;
+    survey.answers.iter().any(|answer| table.is_trusted(&answer.key) && is_good(answer))
+}
+
+/// Returns a place's result. `None` if it was not asked, or is still pending and has not `timed_out`.
+fn report(table: &HostTable, survey: &mut Survey<'_>, place: usize, timed_out: bool) -> Option<HostReport> {
+    let address = table.places[place].address.clone();
+    if let Some(answer) = best_answer(table, survey, place).map(|index| &survey.answers[index]) {
+        let (key, round_trip_time) = (Some(answer.key), Some(answer.round_trip_time));
+        return Some(HostReport { place, address, key, outcome: Ok(answer.standing()), round_trip_time });
+    }
+    if survey.pending() & 1 << place != 0 && !timed_out {
+        return None;
+    }
+    let untrusted = survey.answers.iter().find(|answer| answer.place == place).map(|answer| answer.key);
+    // A host's refusal says more than a failure to connect to another address of its name.
+    let failures = survey.failures.iter().enumerate().filter(|(_, failure)| failure.place == place);
+    let index = failures.min_by_key(|(_, failure)| TlsAuthError::from_io_error(&failure.error).is_none());
+    let (key, error) =
+        match (untrusted, index.map(|(index, _)| index).map(|index| survey.failures.swap_remove(index))) {
+            (Some(key), _) => (Some(key), TlsAuthError::UnknownHost.into()),
+            (_, Some(Failure { key: Some(key), .. })) if !table.is_trusted(&key) => {
+                (Some(key), TlsAuthError::UnknownHost.into())
+            }
+            (_, Some(Failure { key, error, .. })) => (key, error),
+            _ if timed_out => (None, io::Error::new(ErrorKind::TimedOut, "connection timed out")),
+            _ => return None,
+        };
+    Some(HostReport::failed(place, address, key, error))
+}

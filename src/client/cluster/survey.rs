@@ -1,0 +1,307 @@
+//! Asks many hosts for their directories at once, with non-blocking TCP and TLS and without a thread.
+//!
+//! The handshake accepts any key, so this module sends nothing but the directory request. The host selector decides
+//! which answers to believe, and which connection to keep.
+
+use super::directory::{DIRECTORY_REQUEST_BYTE, DirectoryResponse, MAX_DIRECTORY_LENGTH};
+use super::host_state::Standing;
+use super::table::{HostSet, MAX_PLACES, set_of};
+use crate::transport::identity::ClientIdentity;
+use crate::transport::polling::{CONNECTION_ATTEMPT_DELAY, ConnectAttempt, poll_until};
+use crate::transport::stream::{NO_SIGPIPE, Stream};
+use crate::transport::tls::{self, AcceptedKeys, PublicKey};
+use rustix::event::{PollFd, PollFlags};
+use rustix::net::send;
+use rustls::ClientConnection;
+use std::io::{self, ErrorKind, Read, Write};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+/// The maximum number of IP addresses that a survey tries, beyond the first of each place.
+const MAX_ADDITIONAL_ADDRESSES: usize = MAX_PLACES;
+/// The maximum number of bytes that a survey reads from one connection, including the overhead of TLS.
+const MAX_RECEIVED_BYTES: usize = MAX_DIRECTORY_LENGTH + (64 << 10);
+
+pub(super) struct Survey<'a> {
+    identity: &'a ClientIdentity,
+    service_slot: u64,
+    /// The number of the client's member list.
+    list_number: u64,
+    /// Whether the addresses of one name may be different members, so that each of them is asked.
+    asks_every_address: bool,
+    additional_addresses: usize,
+    queued: Vec<QueuedAddress>,
+    running: Vec<Exchange>,
+    pub(super) answers: Vec<Answer>,
+    pub(super) failures: Vec<Failure>,
+}
+
+struct QueuedAddress {
+    place: usize,
+    address: SocketAddr,
+    start: Instant,
+}
+
+/// A host that has completed the handshake, and has sent its directory unless it runs an older release.
+pub(super) struct Answer {
+    pub(super) place: usize,
+    pub(super) address: SocketAddr,
+    pub(super) key: PublicKey,
+    pub(super) response: Option<DirectoryResponse>,
+    pub(super) round_trip_time: Duration,
+    connection: (ConnectAttempt, ClientConnection),
+}
+
+pub(super) struct Failure {
+    pub(super) place: usize,
+    /// The host's key, if the failure came after the handshake.
+    pub(super) key: Option<PublicKey>,
+    pub(super) error: io::Error,
+}
+
+impl Answer {
+    pub(super) fn standing(&self) -> Standing {
+        self.response.as_ref().map(|response| response.notice.availability).into()
+    }
+
+    /// The connection, at the point where the host expects the first byte of a protocol.
+    pub(super) fn into_stream(self) -> io::Result<Stream> {
+        Stream::from_connected_tls(self.connection.0, self.connection.1)
+    }
+}
+
+impl<'a> Survey<'a> {
+    pub(super) fn new(
+        identity: &'a ClientIdentity,
+        service_slot: u64,
+        list_number: u64,
+        asks_every_address: bool,
+    ) -> Survey<'a> {
+        Survey {
+            identity,
+            service_slot,
+            list_number,
+            asks_every_address,
+            additional_addresses: 0,
+            queued: Vec::new(),
+            running: Vec::new(),
+            answers: Vec::new(),
+            failures: Vec::new(),
+        }
+    }
+
+    /// Adds a place. Its IP addresses are tried one after another, with a delay (RFC 8305), until one leads to a host
+    /// that is worth using.
+    pub(super) fn ask(&mut self, place: usize, mut addresses: Vec<SocketAddr>) {
+        addresses.truncate(1 + MAX_ADDITIONAL_ADDRESSES - self.additional_addresses);
+        self.additional_addresses += addresses.len().saturating_sub(1);
+        let delay = if self.asks_every_address { Duration::ZERO } else { CONNECTION_ATTEMPT_DELAY };
+        let now = Instant::now();
+        let queue = |(address, turn)| QueuedAddress { place, address, start: now + delay * turn };
+        self.queued.extend(addresses.into_iter().zip(0..).map(queue));
+    }
+
+    /// The places that may still answer.
+    pub(super) fn pending(&self) -> HostSet {
+        self.progressing(Duration::MAX)
+    }
+
+    /// The pending places, except those whose TCP connections have not been accepted within `connect_timeout`.
+    pub(super) fn progressing(&self, connect_timeout: Duration) -> HostSet {
+        let running =
+            self.running.iter().filter(|one| one.is_connected || one.since.elapsed() < connect_timeout);
+        set_of(running.map(|one| one.place).chain(self.queued.iter().map(|one| one.place)))
+    }
+
+    /// The pending places whose hosts have already proved their keys.
+    pub(super) fn pending_keys(&self) -> impl Iterator<Item = (usize, PublicKey)> {
+        self.running.iter().filter_map(|one| Some((one.place, one.key?)))
+    }
+
+    /// Waits until a socket is ready or `until` is reached, and advances all exchanges as far as they can go.
+    pub(super) fn advance(&mut self, until: Instant) {
+        let now = Instant::now();
+        for due in self.queued.extract_if(.., |one| one.start <= now).collect::<Vec<_>>() {
+            match Exchange::start(&due, self.identity, self.service_slot) {
+                Ok(exchange) => self.running.push(exchange),
+                Err(error) => self.fail(Failure { place: due.place, key: None, error }),
+            }
+        }
+        let until = self.queued.iter().map(|one| one.start).fold(until, Instant::min);
+        if self.running.is_empty() {
+            return;
+        }
+        let mut sockets: Vec<_> = self.running.iter().map(Exchange::poll_fd).collect();
+        // If polling fails, no socket is ready, and the caller's deadline ends the survey.
+        let _ = poll_until(&mut sockets, Some(until));
+        let ready: Vec<bool> = sockets.iter().map(|socket| !socket.revents().is_empty()).collect();
+        // One arrival time serves all, so that the work for one host does not make the next one seem farther away.
+        let (arrival, mut settled) = (Instant::now(), 0);
+        for (mut exchange, is_ready) in std::mem::take(&mut self.running).into_iter().zip(ready) {
+            let place = exchange.place;
+            match if is_ready { exchange.advance(self.list_number, arrival) } else { Ok(None) } {
+                Ok(None) => self.running.push(exchange),
+                Ok(Some((key, response))) => {
+                    let answer = exchange.into_answer(key, response);
+                    match answer.standing() {
+                        Standing::Fresh | Standing::Legacy if !self.asks_every_address => {
+                            settled |= 1 << place
+                        }
+                        _ => self.start_next_address(place),
+                    }
+                    self.answers.push(answer);
+                }
+                Err(error) => self.fail(Failure { place, key: exchange.key, error }),
+            }
+        }
+        let is_open = |place: usize| settled & (1 as HostSet) << place == 0;
+        self.running.retain(|one| is_open(one.place));
+        self.queued.retain(|one| is_open(one.place));
+    }
+
+    fn fail(&mut self, failure: Failure) {
+        self.start_next_address(failure.place);
+        self.failures.push(failure);
+    }
+
+    fn start_next_address(&mut self, place: usize) {
+        if let Some(next) = self.queued.iter_mut().find(|one| one.place == place) {
+            next.start = Instant::now();
+        }
+    }
+}
+
+/// The TCP connection, the TLS handshake and the directory request for one IP address.
+struct Exchange {
+    place: usize,
+    attempt: ConnectAttempt,
+    tls: ClientConnection,
+    is_connected: bool,
+    key: Option<PublicKey>,
+    /// When the current round trip began.
+    since: Instant,
+    /// The shortest round trip so far. That of TCP does not count, because a proxy completes it for a distant host.
+    round_trip_time: Duration,
+    received_bytes: usize,
+    response: Vec<u8>,
+}
+
+/// Writes to a non-blocking socket without SIGPIPE.
+struct Sender<'a>(&'a ConnectAttempt);
+
+impl Write for Sender<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        Ok(send(&self.0.socket, bytes, NO_SIGPIPE)?)
+    }
+
+    /// Sends all TLS records in one packet.
+    fn write_vectored(&mut self, records: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        self.write(&records.iter().map(|record| &**record).collect::<Vec<_>>().concat())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The host's key, and its directory unless it runs an older release.
+type Outcome = (PublicKey, Option<DirectoryResponse>);
+
+impl Exchange {
+    fn start(target: &QueuedAddress, identity: &ClientIdentity, service_slot: u64) -> io::Result<Exchange> {
+        Ok(Exchange {
+            place: target.place,
+            // The survey has its own deadlines, and ignores that of the attempt.
+            attempt: ConnectAttempt::start(target.address, Duration::ZERO)?,
+            tls: tls::create_client_connection(AcceptedKeys::Any, Some(identity), service_slot)?,
+            is_connected: false,
+            key: None,
+            since: Instant::now(),
+            round_trip_time: Duration::MAX,
+            received_bytes: 0,
+            response: Vec::new(),
+        })
+    }
+
+    fn poll_fd(&self) -> PollFd<'_> {
+        PollFd::new(&self.attempt.socket, if self.tls.wants_write() { PollFlags::OUT } else { PollFlags::IN })
+    }
+
+    /// Reads and writes what it can without blocking. The socket became ready at `arrival`.
+    fn advance(&mut self, list_number: u64, arrival: Instant) -> io::Result<Option<Outcome>> {
+        match self.step(list_number, arrival) {
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(None),
+            other => other,
+        }
+    }
+
+    fn step(&mut self, list_number: u64, arrival: Instant) -> io::Result<Option<Outcome>> {
+        if !self.is_connected {
+            self.attempt.socket.take_error()?.map_or(Ok(()), Err)?;
+            self.attempt.socket.set_tcp_nodelay(true)?;
+            (self.is_connected, self.since) = (true, Instant::now());
+        } else if !self.tls.wants_write() {
+            self.receive()?;
+        }
+        if self.key.is_none() && !self.tls.is_handshaking() {
+            self.key = Some(tls::peer_key(&self.tls).ok_or(ErrorKind::InvalidData)?);
+            self.end_round_trip(arrival);
+            if tls::has_alpn(&self.tls) {
+                self.tls
+                    .writer()
+                    .write_all(&[&[DIRECTORY_REQUEST_BYTE][..], &list_number.to_le_bytes()].concat())?;
+            }
+        }
+        while self.tls.wants_write() {
+            self.tls.write_tls(&mut Sender(&self.attempt))?;
+        }
+        let Some(key) = self.key else { return Ok(None) };
+        if !tls::has_alpn(&self.tls) {
+            return Ok(Some((key, None)));
+        }
+        let Some(response) = decode_frame(&self.response)? else { return Ok(None) };
+        self.end_round_trip(arrival);
+        Ok(Some((key, Some(response))))
+    }
+
+    /// Reads from the socket once, so that a host which never stops sending cannot hold up the others.
+    fn receive(&mut self) -> io::Result<()> {
+        let length = self.tls.read_tls(&mut &self.attempt.socket)?;
+        self.received_bytes += length;
+        if length == 0 {
+            return Err(io::Error::new(ErrorKind::UnexpectedEof, "the host closed the connection"));
+        }
+        if self.received_bytes > MAX_RECEIVED_BYTES {
+            return Err(invalid_directory());
+        }
+        let convert = if self.key.is_some() { tls::to_io_error } else { tls::handshake_to_io_error };
+        let state = self.tls.process_new_packets().map_err(|error| convert(&error))?;
+        let start = self.response.len();
+        self.response.resize(start + state.plaintext_bytes_to_read(), 0);
+        self.tls.reader().read_exact(&mut self.response[start..])
+    }
+
+    fn end_round_trip(&mut self, arrival: Instant) {
+        self.round_trip_time = self.round_trip_time.min(arrival.saturating_duration_since(self.since));
+        self.since = Instant::now();
+    }
+
+    fn into_answer(self, key: PublicKey, response: Option<DirectoryResponse>) -> Answer {
+        let Exchange { place, attempt, tls, round_trip_time, .. } = self;
+        Answer { place, address: attempt.address, key, response, round_trip_time, connection: (attempt, tls) }
+    }
+}
+
+fn invalid_directory() -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, "the host sent an invalid directory")
+}
+
+/// Decodes a length-prefixed response. Returns `None` while it is incomplete.
+fn decode_frame(received: &[u8]) -> io::Result<Option<DirectoryResponse>> {
+    let Some((prefix, response)) = received.split_first_chunk() else { return Ok(None) };
+    match u32::from_le_bytes(*prefix) as usize {
+        length if length > MAX_DIRECTORY_LENGTH || length < response.len() => Err(invalid_directory()),
+        length if length > response.len() => Ok(None),
+        _ => DirectoryResponse::decode(response).map(Some).map_err(|_| invalid_directory()),
+    }
+}

@@ -1,0 +1,258 @@
+//! Everything that a process knows about one slot's hosts. This module does no I/O and reads no clock.
+//!
+//! Each address occupies a *place*, whose index is stable, so that sessions and bit sets can name it. Configured
+//! addresses keep their places for good. A learned address gives up its place with its member, and the place that has
+//! been vacant longest is used next. Its generation then changes, which invalidates the connections of the last occupant.
+
+mod membership;
+mod ranking;
+#[cfg(test)]
+mod tests;
+
+pub use membership::Membership;
+pub use ranking::Affinity;
+
+use super::directory::MemberAddress;
+use super::host_state::{HostState, MIN_BACKOFF, Standing};
+use super::notice::HostNotice;
+use super::trust::TrustedHosts;
+use crate::transport::identity::ClientIdentity;
+use crate::transport::tls::PublicKey;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use strongroom_model::Id;
+use strongroom_model::config::{Address, RemoteSlot};
+
+/// The maximum number of addresses that a slot uses at one time, configured and learned.
+pub const MAX_PLACES: usize = HostSet::BITS as usize;
+
+/// A set of a slot's places: one bit for each index.
+pub type HostSet = u32;
+
+/// The number of directory digests that a client remembers. Hosts that lag behind each other have different ones.
+const MAX_KNOWN_DIGESTS: usize = 2 * MAX_PLACES;
+/// How long the member list counts as current after a survey of all hosts.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_secs(60);
+/// The longest interval between two measurements of the hosts' distances.
+const MAX_MEASUREMENT_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The indices in a set, in ascending order.
+pub(super) fn places_in(mut set: HostSet) -> impl Iterator<Item = usize> + Clone {
+    std::iter::from_fn(move || {
+        let place = (set != 0).then(|| set.trailing_zeros() as usize)?;
+        set &= set - 1;
+        Some(place)
+    })
+}
+
+pub(super) fn set_of(places: impl IntoIterator<Item = usize>) -> HostSet {
+    places.into_iter().fold(0, |set, place| set | 1 << place)
+}
+
+pub(super) struct Place {
+    pub(super) address: Address,
+    pub(super) generation: u64,
+    pub(super) state: HostState,
+    /// The key of the host that this address led to last, or that published it.
+    pub(super) key: Option<PublicKey>,
+    /// The IP address from which the last response came.
+    pub(super) peer: Option<SocketAddr>,
+    /// An IP address that should be left, because another address of the same name leads to a better host.
+    pub(super) superseded_peer: Option<SocketAddr>,
+    /// This process's order among equal places.
+    weight: u64,
+    vacant_since: Option<Instant>,
+}
+
+pub(super) struct HostTable {
+    pub(super) places: Vec<Place>,
+    /// The places that are not vacant.
+    pub(super) occupied: HostSet,
+    configured_count: usize,
+    uses_discovery: bool,
+    /// A random number that forked children inherit, and the process that the order of places was chosen for.
+    random_offset: u64,
+    process_id: u32,
+    preferred: usize,
+
+    /// The identity file, as it was last read.
+    pub(super) identity: Option<Arc<ClientIdentity>>,
+    pub(super) trusted: TrustedHosts,
+    token: Option<Id>,
+    /// The keys that the process trusted first. Any other member has joined since.
+    initial_keys: Vec<PublicKey>,
+    /// The keys that a member list has dropped. They are never trusted again.
+    dropped_keys: Vec<PublicKey>,
+    /// The verified addresses of trusted hosts.
+    member_addresses: Vec<MemberAddress>,
+    pub(super) is_revoked: bool,
+
+    pub(super) first_survey: FirstSurvey,
+    /// The earliest time of the next survey.
+    pub(super) next_survey: Instant,
+    /// When all hosts were last surveyed.
+    pub(super) last_confirmation: Instant,
+    known_digests: Vec<u64>,
+    /// The places that have announced a directory which the client has not read.
+    pub(super) unread_directories: HostSet,
+    /// When all hosts were last probed together, and how long after that their distances are measured again.
+    last_sweep: Option<Instant>,
+    next_measurement: Instant,
+    measurement_interval: Duration,
+}
+
+/// The progress of the survey that precedes a process's first PIN.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum FirstSurvey {
+    Due,
+    /// The client trusts a single host, so there is nobody else to ask.
+    Skipped,
+    Done,
+}
+
+impl HostTable {
+    pub(super) fn new(slot: &RemoteSlot, random_offset: u64, now: Instant) -> HostTable {
+        let mut table = HostTable {
+            places: Vec::new(),
+            occupied: 0,
+            configured_count: slot.service.len(),
+            uses_discovery: slot.discovery,
+            random_offset,
+            process_id: 0,
+            preferred: 0,
+            identity: None,
+            trusted: TrustedHosts { number: 0, keys: Vec::new() },
+            token: None,
+            initial_keys: Vec::new(),
+            dropped_keys: Vec::new(),
+            member_addresses: Vec::new(),
+            is_revoked: false,
+            first_survey: FirstSurvey::Due,
+            next_survey: now,
+            last_confirmation: now,
+            known_digests: Vec::new(),
+            unread_directories: 0,
+            last_sweep: None,
+            next_measurement: now + MIN_BACKOFF,
+            measurement_interval: MIN_BACKOFF,
+        };
+        for address in &slot.service {
+            table.occupy(address.clone(), None, HostState::configured(now));
+        }
+        table
+    }
+
+    /// Gives an address a place. Returns `None` if all are occupied.
+    fn occupy(&mut self, address: Address, key: Option<PublicKey>, state: HostState) -> Option<usize> {
+        let longest_vacant = places_in(!self.occupied)
+            .min_by_key(|index| self.places.get(*index).and_then(|place| place.vacant_since))?;
+        let place = Place {
+            generation: self.places.get(longest_vacant).map_or(0, |place| place.generation + 1),
+            weight: self.weight_of(&address),
+            address,
+            state,
+            key,
+            peer: None,
+            superseded_peer: None,
+            vacant_since: None,
+        };
+        match self.places.get_mut(longest_vacant) {
+            Some(vacant) => *vacant = place,
+            None => self.places.push(place),
+        }
+        self.occupied |= 1 << longest_vacant;
+        Some(longest_vacant)
+    }
+
+    pub(super) fn is_trusted(&self, key: &PublicKey) -> bool {
+        self.trusted.keys.contains(key)
+    }
+
+    /// Whether requests may be sent on a connection that was opened for this generation of the place.
+    pub(super) fn may_use(&self, place: usize, generation: u64, key: &PublicKey, peer: SocketAddr) -> bool {
+        let is_current =
+            |place: &Place| place.generation == generation && place.superseded_peer != Some(peer);
+        !self.is_revoked && self.is_trusted(key) && self.places.get(place).is_some_and(is_current)
+    }
+
+    /// Records a response on an authenticated connection. A host of an older release sends no notice.
+    pub(super) fn record_response(&mut self, place: usize, notice: Option<HostNotice>, now: Instant) {
+        self.places[place].state.record_response(notice.map(|notice| notice.availability).into(), now);
+        if notice.is_some_and(|notice| !self.is_known_digest(notice.directory_digest)) {
+            self.unread_directories |= 1 << place;
+        }
+    }
+
+    fn is_known_digest(&self, digest: u64) -> bool {
+        digest == 0 || self.known_digests.contains(&digest)
+    }
+
+    /// Records that the client has read the whole directory with this digest.
+    pub(super) fn record_digest(&mut self, digest: u64) {
+        if !self.is_known_digest(digest) {
+            self.known_digests.truncate(MAX_KNOWN_DIGESTS - 1);
+            self.known_digests.insert(0, digest);
+        }
+    }
+
+    /// The places whose directories the client should request now.
+    pub(super) fn due_directories(&self, now: Instant) -> HostSet {
+        // A short-lived program with a single host never pays for the request, unless that host sends it elsewhere.
+        let is_urgent = |place: usize| {
+            self.first_survey == FirstSurvey::Skipped && self.standing(place, now) != Standing::Fresh
+        };
+        let unread = places_in(self.unread_directories & self.occupied);
+        set_of(unread.filter(|place| now >= self.next_survey || is_urgent(*place)))
+    }
+
+    /// Whether it is time to ask a majority again. Otherwise a removed host could keep its clients for good, by claiming
+    /// that it is fresh and that its directory has not changed.
+    pub(super) fn is_confirmation_due(&self, now: Instant) -> bool {
+        self.trusted.keys.len() > 1 && now >= self.last_confirmation + CONFIRMATION_INTERVAL
+    }
+
+    /// The places that may lead to a member.
+    pub(super) fn possible_members(&self) -> HostSet {
+        set_of(places_in(self.occupied).filter(|place| !self.is_obsolete(*place)))
+    }
+
+    /// Measures the hosts' distances soon, and then at growing intervals.
+    pub(super) fn restart_measurements(&mut self, now: Instant) {
+        (self.next_measurement, self.measurement_interval) = (now + MIN_BACKOFF, MIN_BACKOFF);
+    }
+
+    /// Returns the places that a sweep (a brief probe of all hosts at once) should cover now, and its timeout. A sweep
+    /// looks for a fresh host each second while there is none, and now and then measures the distances.
+    pub(super) fn claim_sweep(&mut self, is_declined: bool, now: Instant) -> Option<(HostSet, Duration)> {
+        if self.last_sweep.is_some_and(|last| now < last + MIN_BACKOFF) {
+            return None;
+        }
+        let best = places_in(self.occupied).map(|place| self.standing(place, now)).min()?;
+        let needs_fresh_host =
+            is_declined || matches!(best, Standing::Draining | Standing::Stale | Standing::Refusing);
+        if !needs_fresh_host && (now < self.next_measurement || best > Standing::Legacy) {
+            return None;
+        }
+        let places = places_in(self.possible_members());
+        let times = places.clone().filter_map(|place| self.places[place].state.round_trip_time());
+        let (hosts, reach) = if needs_fresh_host {
+            (set_of(places), times.max())
+        } else {
+            self.measurement_interval = (self.measurement_interval * 4).min(MAX_MEASUREMENT_INTERVAL);
+            self.next_measurement = now + self.measurement_interval;
+            let alive = places.filter(|place| self.places[*place].state.failed_at.is_none());
+            if alive.clone().count() < 2 || alive.clone().all(|place| self.is_certainly_near(place)) {
+                return None;
+            }
+            (set_of(alive), times.min())
+        };
+        self.last_sweep = Some(now);
+        Some((hosts, 2 * ranking::near_limit(reach.unwrap_or_default())))
+    }
+
+    /// Starts the pause between two sweeps again, so that a slow one does not follow the other at once.
+    pub(super) fn end_sweep(&mut self, now: Instant) {
+        self.last_sweep = Some(now);
+    }
+}
