@@ -2,7 +2,7 @@
 """TLS connections, one request on each, counted; none may fail.
 
 Usage: handshakes.py PORT CA.pem [--version 1.2|1.3] [--count N | --until FILE] [--threads N] [--ciphers LIST]
-                     [--failures-allowed N]
+                     [--failures-allowed N] [--pause SECONDS]
 
 Every connection is new and resumes nothing, so that each one is a signature by the server's key. It ends
 after N connections, or when FILE appears. It prints `handshakes N, failed M`, each kind of failure once, and
@@ -17,6 +17,7 @@ import socket
 import ssl
 import sys
 import threading
+import time
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
 VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
@@ -64,6 +65,7 @@ class Load:
                     self.good += 1
                 if folder := os.environ.get("SIGNS_OF_LIFE"):
                     pathlib.Path(folder, f"handshakes-{os.getpid()}").write_bytes(b"")
+            time.sleep(self.arguments.pause)
 
 
 def main():
@@ -76,6 +78,7 @@ def main():
     parser.add_argument("--threads", type=int, default=4)
     parser.add_argument("--ciphers")
     parser.add_argument("--failures-allowed", type=int, default=0)
+    parser.add_argument("--pause", type=float, default=0)
     load = Load(parser.parse_args())
     threads = [threading.Thread(target=load.run) for _ in range(load.arguments.threads)]
     for thread in threads:

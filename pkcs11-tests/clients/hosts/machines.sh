@@ -58,7 +58,7 @@ own_password() {
 }
 # The page's sample has other names for files, and other times.
 as_in_sample() { # as_in_sample FILE
-    local alike='s|/[^ ]*/strongroom/|/|g; s/[0-9.]*$//; s/  */ /g'
+    local alike='s|/[^ ]*/strongroom/|/|g; s/ [0-9]*\.[0-9]* / /; s/  */ /g'
     diff <(awk '/^```/ { code = $0 == "```console"; next } code && !/^#/' "$root/examples/hosts/README.md" | sed "$alike") \
         <(sed "$alike" "$1")
 }

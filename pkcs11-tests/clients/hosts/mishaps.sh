@@ -26,10 +26,11 @@ endured() { # endured SECONDS: the programs go on, and the mishap lasts so long 
 }
 
 calls_at() { on "$1" serve status --json | jq '[.data.clients[].calls] | add // 0'; }
-choose_host() { # $host: the one that answers the most calls now
-    local n calls most=0 before=("" "$(calls_at 1)" "$(calls_at 2)" "$(calls_at 3)")
+choose_host() { # choose_host N…: $host is the one that answers the most calls now
+    local n calls most=0 before=()
+    for n; do before[n]=$(calls_at $n); done
     sleep 0.2
-    for n in 1 2 3; do
+    for n; do
         calls=$(($(calls_at $n) - before[n]))
         ((calls <= most)) || host=$n most=$calls
     done
@@ -37,7 +38,7 @@ choose_host() { # $host: the one that answers the most calls now
 }
 under() { # under SECONDS BEGIN END: a mishap of the busiest host, which these commands begin and end
     local host code=0
-    choose_host || return
+    choose_host 1 2 3 || return
     "$2" "$host" && endured "$1" || code=1
     "$3" "$host" && all_well && return $code
 }

@@ -15,11 +15,13 @@ import java.util.concurrent.atomic.LongAdder;
 /**
  * Signs with keys of the token, two threads for each, until a file appears: Signing CONFIG PIN FILE ALIAS… A token that
  * is not there yet is waited for. Prints `signatures N, failed M` and each kind of failure; any failure is an exit code.
+ * PAUSE_MS in the environment is the time that each thread waits after a signature.
  */
 public final class Signing {
     private static final LongAdder signatures = new LongAdder();
     private static final Map<String, LongAdder> failures = new ConcurrentSkipListMap<>();
     private static final String signsOfLife = System.getenv("SIGNS_OF_LIFE");
+    private static final long pauseMillis = Long.parseLong(System.getenv().getOrDefault("PAUSE_MS", "0"));
     private static Provider provider;
 
     public static void main(String[] arguments) throws Exception {
@@ -77,6 +79,9 @@ public final class Signing {
                     signatures.increment();
                     if (signsOfLife != null) {
                         Files.write(Path.of(signsOfLife, "java-" + alias + "-" + Thread.currentThread().getName()), new byte[0]);
+                    }
+                    if (pauseMillis > 0) {
+                        Thread.sleep(pauseMillis);
                     }
                 }
             } catch (Exception | AssertionError failure) {
