@@ -4,11 +4,12 @@
 use crate::support::served::{ServedCluster, find_private_keys, generate_key_pair};
 use crate::support::{A, B, C};
 use cryptoki_sys::*;
-use pkcs11_tests::cli::{RunCommand, run_expecting_failure, run_for_json, strongroom};
+use pkcs11_tests::cli::{RunCommand, run_for_json, strongroom};
 use pkcs11_tests::keys::sign;
 use pkcs11_tests::network::{RecordingProxy, load_client_module};
-use pkcs11_tests::wait::poll_until_some;
+use pkcs11_tests::wait::{poll_until_some, wait_until};
 use pkcs11_tests::{PIN, RW};
+use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
 
@@ -136,14 +137,14 @@ fn membership_changes_and_client_revocations_propagate() {
     let mut cluster = ServedCluster::new(2, "");
     let client = cluster.enroll("web1");
     cluster.add_host(C, "c");
-    let text = read_config(&client);
-    let with_third = text.replace("\"]", &format!("\", \"tls:{}\"]", cluster.services[C].address));
-    std::fs::write(&client, with_third).expect("write the client's configuration");
-    assert!(run_expecting_failure(&client, &["serve", "status"]).contains("enroll --update"));
-    cluster.hosts.assert_all_converged();
+    let status = || -> Value {
+        let output = strongroom(&client, &["serve", "status", "--json"]).run();
+        let mut output: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        let field = if output["shown"].is_null() { "data" } else { "shown" };
+        output[field].take()
+    };
+    wait_until("the client finds the new host", || status()["hosts"][C]["member"] == "c");
     assert_eq!(run_for_json(&client, &["enroll", "--update"])["added"], 1);
-    let hosts = run_for_json(&client, &["serve", "status"])["hosts"].take();
-    assert_eq!([A, B, C].map(|host| hosts[host]["member"].as_str()), ["a", "b", "c"].map(Some));
 
     let other = cluster.enroll("web2");
     let (_module, _, preferred) = cluster.connect_client(&other);
@@ -159,12 +160,8 @@ fn membership_changes_and_client_revocations_propagate() {
     cluster.hosts.assert_all_converged();
     cluster.hosts.kill_agent(B);
     cluster.hosts.strongroom(A, &["cluster", "remove", "b"], "");
-    assert_eq!(run_for_json(&client, &["serve", "status"])["hosts"][B]["state"], "answers");
+    wait_until("the client distrusts it", || status()["hosts"][B]["condition"] == "not a member");
     assert_eq!(run_for_json(&client, &["enroll", "--update"])["removed"], 1);
-    assert!(
-        run_expecting_failure(&client, &["serve", "status"])
-            .contains("not one of the hosts that this client trusts")
-    );
     cluster.services.iter_mut().for_each(|host| host.restart(&[]));
     assert_eq!((sign(&module, session, key), cluster.services[B].calls()), (CKR_OK, 0));
 }

@@ -2,6 +2,8 @@
 //! etcd members are partitioned, slowed, frozen and killed at random. `ci/soak` runs it for minutes. `SOAK_SECONDS`
 //! sets the duration, and `SOAK_SEED` the random seed.
 
+mod remote_clients;
+
 use crate::support::{A, B, C, Pkcs11Client, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::fault_proxy::Direction;

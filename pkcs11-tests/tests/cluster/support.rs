@@ -171,10 +171,14 @@ impl TestCluster {
     }
 
     pub fn join(&mut self, host: usize, name: &str) {
+        self.join_approved_on(A, host, name);
+    }
+
+    pub fn join_approved_on(&mut self, approver: usize, host: usize, name: &str) {
         let pending_join = PendingJoin::new(self, self.command(host, &["cluster", "join", "--name", name]));
         let request = self.etcd.get(&format!("strongroom/join/{}", pending_join.fingerprint));
         self.requests.push((pending_join.fingerprint.clone(), request));
-        let code = poll_until_some("it is approved", || self.approve(&pending_join.fingerprint));
+        let code = poll_until_some("it is approved", || self.approve_on(approver, &pending_join.fingerprint));
         let (joined, output) = pending_join.enter_code(&code);
         assert!(joined, "{output}");
     }
@@ -182,7 +186,11 @@ impl TestCluster {
     /// Approves a join request as an officer on host A. Returns the code that the joining host must enter, or `None` if
     /// the command failed.
     pub fn approve(&self, fingerprint: &str) -> Option<String> {
-        approval_code(&self.try_strongroom(A, &["cluster", "approve", fingerprint, "--json"], ""))
+        self.approve_on(A, fingerprint)
+    }
+
+    fn approve_on(&self, approver: usize, fingerprint: &str) -> Option<String> {
+        approval_code(&self.try_strongroom(approver, &["cluster", "approve", fingerprint, "--json"], ""))
     }
 
     pub fn start_agent(&mut self, host: usize) {

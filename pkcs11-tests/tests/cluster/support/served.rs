@@ -39,6 +39,18 @@ impl ServedCluster {
         self.start_service(host);
     }
 
+    /// Replaces a removed host by a new machine, which has another key and another address.
+    pub fn rebuild_host(&mut self, host: usize, name: &str) {
+        self.services[host].kill();
+        self.hosts.kill_agent(host);
+        self.hosts.proxies[host].heal();
+        let file = self.hosts.file(host);
+        std::fs::remove_dir_all(file.parent().expect("the host's directory")).expect("remove the token");
+        self.hosts.join_approved_on((host + 1) % self.services.len(), host, name);
+        self.hosts.start_agent(host);
+        self.services[host] = Host::start(&self.services[host].config);
+    }
+
     /// Enrols a remote client with the addresses of all services, and waits until all hosts list it. Returns the path
     /// of the client's configuration.
     pub fn enroll(&self, name: &str) -> PathBuf {
