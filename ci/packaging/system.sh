@@ -43,7 +43,7 @@ report_removal() {
     echo "strongroom: tokens are kept, in /var/lib/strongroom and in each user's ~/.local/share/strongroom"
 }
 
-services="strongroom-agent.service strongroom-backup.timer strongroom-serve.socket strongroom-serve.service"
+services="strongroom-agent.service strongroom-backup.timer strongroom-enroll-update.timer strongroom-serve.socket strongroom-serve.service"
 # Debian's wrapper respects an administrator's policy-rc.d.
 service_manager=$(command -v deb-systemd-invoke || echo systemctl)
 has_systemd() { [ -d /run/systemd/system ]; }

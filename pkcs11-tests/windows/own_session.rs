@@ -16,7 +16,15 @@ fn main() {
     const ROUNDS: u32 = 2000;
     let args: Vec<String> = std::env::args().collect();
     let (service, identity) = (Vec::from_iter(Address::tls(&args[1])), Some(args[2].clone().into()));
-    let slot = RemoteSlot { id: 0, service, account: None, identity, service_slot: 0, prefetch: None };
+    let slot = RemoteSlot {
+        id: 0,
+        service,
+        account: None,
+        identity,
+        service_slot: 0,
+        prefetch: None,
+        discovery: true,
+    };
     let session = Connection::open(&slot, |_| Ok(())).expect("a session");
     session.login(Role::User, "user".into(), args[3].as_bytes().into()).expect("a login");
     let template =

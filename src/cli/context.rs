@@ -1,6 +1,8 @@
 //! The state shared by commands: global options, configuration, the library, sessions and the logged-in user.
 
 #[cfg(unix)]
+mod between_commands;
+#[cfg(unix)]
 mod local;
 #[cfg(windows)]
 mod windows;
@@ -56,6 +58,9 @@ pub(crate) struct Context {
     local_state: local::LocalState,
     /// The open sessions by slot ID. Each has a separate login.
     sessions: Vec<(u64, Rc<Session>)>,
+    /// The user who is logged in on each remote slot between the commands of interactive mode.
+    #[cfg(unix)]
+    remote_logins: std::collections::BTreeMap<u64, String>,
     /// The login password supplied for the current command. Always `None` in interactive mode, which does not retain
     /// passwords.
     pub(crate) password: Option<Secret>,
@@ -79,6 +84,8 @@ impl Context {
             config: None,
             local_state: local::LocalState::default(),
             sessions: Vec::new(),
+            #[cfg(unix)]
+            remote_logins: Default::default(),
             password: None,
         }
     }
@@ -253,16 +260,26 @@ impl Context {
 pub(crate) fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
     let (id, address) = (slot.id, slot.display_addresses());
     match cause {
+        _ if cause.tls_auth_error() == Some(TlsAuthError::Revoked) => {
+            Failure::new(format!("This client was revoked, and may no longer use the token of slot {id}."))
+                .next("enrol this client again: run `serve enroll` on one of the hosts.")
+        }
+        ConnectError::TooStale => Failure::new(format!(
+            "The token of slot {id} cannot be used at {address}: a host refuses calls once it has been out of sync with \
+             its cluster for longer than its max_staleness."
+        ))
+        .next("run `cluster status` on the hosts to see the cause."),
         ConnectError::NoService(error) if slot.uses_tls() => {
             // In the advice below, commands to run on the server omit the word `strongroom`. The error printer adds
             // this client's `--config` and `--slot` to every command that starts with that word.
             let next = match (TlsAuthError::from_io_error(error), error.kind()) {
                 (Some(TlsAuthError::UnknownHost), _) => {
-                    "if the host is new in the cluster, run `strongroom enroll --update`; if its key was renewed, \
-                     run the command that `serve host-key` prints on that host; otherwise check which machine has \
-                     this address."
+                    "if the token was restored, or its hosts or their keys were replaced, run the command that `serve \
+                     host-key` prints on that host; if the host is new in a cluster of an older release, run \
+                     `strongroom enroll --update`; otherwise check which machine has this address."
                 }
                 (Some(TlsAuthError::NoToken), _) => "correct `service` and `service_slot` in the configuration.",
+                (Some(TlsAuthError::Expired), _) => "run `serve renew NAME --for TIME` on one of the hosts.",
                 (Some(_), _) => "enrol this client again: run `serve enroll` on one of the hosts.",
                 (None, ErrorKind::InvalidInput) => "give this account read access to the client identity file, or enrol this machine again.",
                 (None, _) => "check the network connection, and that the host runs `serve` with `listen` in [service].",

@@ -1,29 +1,36 @@
 //! `strongroom enroll`: makes this machine a client of a token on other hosts.
 
 mod files;
+mod recognition;
+mod service_list;
+mod trust;
+mod update;
 
+use crate::Run;
 use crate::context::{Context, Options, build_connection_error};
 use crate::output::{CommandResult, Failure, Output, print_stderr, queue_notice, quoted};
 use crate::system::{END_OF_INPUT, default_config_path};
-use crate::{Run, hosts};
-use files::{EnrolmentPlan, map_write_error, write_identity_file};
+use files::EnrolmentPlan;
+use serde::Serialize;
 use serde_json::json;
-use std::io::{IsTerminal, Read, Write};
+use std::fmt;
+use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
-use strongroom_base::path::parent_directory;
 use strongroom_client::admin::ConnectError;
+use strongroom_client::cluster::Membership;
 use strongroom_client::transport::enrolment::checksum::ChecksumVerdict;
 use strongroom_client::transport::enrolment::line_parser::{self, EnrolmentLine};
 use strongroom_client::transport::identity::ClientIdentity;
-use strongroom_client::transport::tls::{PublicKey, TlsAuthError};
+use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_model::config::{Address, Config, MAX_HOSTS, RemoteSlot};
 
 /// Make this machine a client of a token on other hosts.
 ///
 /// Generates a client key, obtains a certificate for it, and adds the slot to the configuration file. That file is the
 /// one named by --config or found by the library. If there is none, it is /etc/strongroom/config.toml for root and
-/// ~/.config/strongroom/config.toml for other users.
+/// ~/.config/strongroom/config.toml for other users. If a slot is already a client of this token, it gets the new key and
+/// the line's hosts. For a second identity, name another --slot or --config.
 #[derive(clap::Args)]
 #[group(skip)]
 #[command(group = clap::ArgGroup::new("what").required(true).args(["line", "update", "trust"]))]
@@ -32,16 +39,20 @@ pub(crate) struct Enroll {
     /// wrapped, quoted, or surrounded by other text.
     line: Vec<String>,
     /// Reach the hosts at these addresses instead of those in the line, such as behind NAT.
-    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse_host_address, conflicts_with_all = ["update", "trust"])]
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse_host_address, conflicts_with = "update")]
     hosts: Vec<Address>,
-    /// Instead of enrolling, refresh the pinned host keys from the cluster, after a host was added or removed.
+    /// Instead of enrolling, save the cluster's current members and their addresses in the identity file.
     #[arg(long)]
     update: bool,
-    /// Instead of enrolling, replace the pinned host keys with those in this line, which `strongroom serve host-key`
-    /// prints. Use it after a host's key was renewed. Pass - to read the line from standard input.
+    /// With --update, for a timer: update every enrolled slot, accept only signed member lists, and print only changes.
+    #[arg(long, conflicts_with_all = ["line", "trust"])]
+    all: bool,
+    /// Instead of enrolling, replace the trusted hosts and their addresses with those in this line, which `strongroom serve
+    /// host-key` prints. Use it after a restore, or after a host's key was renewed. Pass - to read the line from standard
+    /// input.
     #[arg(long, value_name = "LINE", num_args = 1..)]
     trust: Vec<String>,
-    /// With --trust: pin the keys even if no host currently responds with one of them.
+    /// With --trust: accept the line even if none of its hosts currently responds.
     #[arg(long, conflicts_with_all = ["line", "update"])]
     force: bool,
     /// Use the machine's configuration, which services read, even if this account has its own: /etc/strongroom/config.toml, or
@@ -96,14 +107,21 @@ const HOST_LIST_ADVICE: &str = "copy the whole enrolment line again, or specify 
 impl Enroll {
     fn run_in_context(&self, context: &mut Context) -> CommandResult {
         if !self.trust.is_empty() {
-            return pin_host_keys(
-                context,
-                line_parser::parse_host_keys(&read_pasted_text(&self.trust)?)?,
-                self.force,
+            check_host_list(&self.hosts)?;
+            let line = line_parser::parse_trust_line(&read_pasted_text(&self.trust)?)?;
+            return trust::trust(context, line, &self.hosts, self.force);
+        }
+        if self.all && context.options.slot.is_some() {
+            return Err(
+                Failure::usage("--all and --slot cannot be combined.").next("omit one of the two options.")
             );
         }
         if self.update {
-            return update_pinned_hosts(context);
+            return if self.all {
+                update::update_all_slots(context)
+            } else {
+                update::update_selected_slot(context)
+            };
         }
         let mut line = line_parser::parse_enrolment_line(&read_pasted_text(&self.line)?)?;
         let unconfirmed = match self.hosts.is_empty() {
@@ -114,7 +132,7 @@ impl Enroll {
             }
         };
         check_host_list(&line.invitation.hosts)?;
-        let file = context.options.config.clone().unwrap_or_else(default_config_path);
+        let file = config_path(context);
         let plan = EnrolmentPlan::prepare(&file, context.options.slot, &line.invitation)?;
         for host in &line.invitation.hosts[..unconfirmed] {
             line.invitation.probe(host).map_err(|error| {
@@ -124,25 +142,13 @@ impl Enroll {
                 .next(HOST_LIST_ADVICE)
             })?;
         }
-        let (slot, identity) = (plan.slot.clone(), redeem_invitation(&line, &plan.slot)?);
+        let identity = redeem_invitation(&line, &plan.slot)?;
         let written = plan.write(&identity)?;
-        for host in line.invitation.hosts.iter().filter(|host| !slot.service.contains(host)) {
-            queue_notice(format!(
-                "Warning: slot {} does not use {host}. Add it to `service` in {}.",
-                slot.id,
-                file.display()
-            ));
-        }
-        Ok(self.build_success_output(context, &file, &slot, &written))
+        Ok(self.build_success_output(context, &file, &written))
     }
 
-    fn build_success_output(
-        &self,
-        context: &Context,
-        file: &Path,
-        slot: &RemoteSlot,
-        written: &files::WrittenFiles,
-    ) -> Output {
+    fn build_success_output(&self, context: &Context, file: &Path, written: &files::WrittenFiles) -> Output {
+        let slot = &written.slot;
         let (id, config, key) = (slot.id, file.display().to_string(), written.key.display().to_string());
         // Build the `--config` and `--slot` options for the suggested `strongroom serve status` command. Omit options
         // that the user typed, because the output code adds those to suggested commands automatically.
@@ -216,9 +222,7 @@ fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientId
         ConnectError::Refused(Error::PinExpired) => {
             Failure::new("This enrolment line has expired.").next(another)
         }
-        ConnectError::NoService(ref error)
-            if matches!(TlsAuthError::from_io_error(error), Some(TlsAuthError::UnknownHost)) =>
-        {
+        _ if cause.tls_auth_error() == Some(TlsAuthError::UnknownHost) => {
             build_connection_error(&slot, &cause).next(format!(
                 "include the address of the host that printed the enrolment line. If its key was renewed, \
              {another}{or_typo}"
@@ -228,75 +232,58 @@ fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientId
     })
 }
 
-/// Replaces the client's pinned TLS host keys with the current cluster members' keys. A key is kept only if every
-/// responding host lists it, so a removed host cannot keep itself trusted while another host responds.
-fn update_pinned_hosts(context: &mut Context) -> CommandResult {
-    let (slot, path) = &enrolled_slot(context)?;
-    let (mut lists, mut failure, mut is_current) = (Vec::new(), None, false);
-    for (_, answer) in hosts::probe_all_hosts(slot) {
-        let problem = match answer {
-            // Use the member list of a partitioned host too. The list may be stale, but it can still exclude a removed
-            // host.
-            Ok(answer) => {
-                let problem = answer.problem();
-                lists.push(answer.hosts.keys);
-                problem
-            }
-            Err(cause) => Some(cause),
-        };
-        is_current |= problem.is_none();
-        failure = failure.or(problem);
-    }
-    let named = lists.first().into_iter().flatten().filter(|key| lists.iter().all(|list| list.contains(key)));
-    let hosts: Vec<_> = named.copied().collect();
-    if hosts.is_empty() || !is_current {
-        let apart = Failure::new(
-            "The slot's hosts disagree about the cluster's members: no member is listed by all of them.",
-        );
-        return Err(failure.unwrap_or(apart.next("first delete any removed host from `service`.")));
-    }
-    let (count, added, removed) = replace_pinned_hosts(path, hosts)?;
-    let sentence = format!(
-        "This client trusts the cluster's current hosts: {count} in all, {added} new, {removed} removed.\nNext: \
-         list them in `service` of slot {}, and restart the programs.",
-        slot.id
-    );
-    Ok(Output::message(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
+/// How the trusted hosts of an identity file have changed.
+#[derive(Serialize)]
+struct HostChanges {
+    hosts: usize,
+    added: usize,
+    removed: usize,
+    /// The number of the member list, or 0 if the hosts have signed none.
+    member_list: u64,
+    #[serde(rename = "saved")]
+    is_saved: bool,
+    /// Whether a new host has published no address.
+    #[serde(skip)]
+    lacks_addresses: bool,
 }
 
-/// Pins TLS host keys that an operator supplied out of band. After a host key is renewed, the new key cannot be fetched
-/// from the host: a thief of the old key could impersonate the host and supply a different one.
-fn pin_host_keys(context: &mut Context, hosts: Vec<PublicKey>, force: bool) -> CommandResult {
-    let (slot, path) = &enrolled_slot(context)?;
-    if !force && !is_client_accepted_by_any_host(slot, path, &hosts)? {
-        return Err(Failure::new(format!(
-            "No host at {} both has one of these keys and accepts this client. Nothing was changed.",
-            slot.display_addresses()
-        ))
-        .next("check the value of --trust, and --slot. If the host is down, or another machine responds at its address, \
-         add --force."));
+impl HostChanges {
+    fn between(before: &ClientIdentity, after: &ClientIdentity) -> HostChanges {
+        let (old, new) = (&before.hosts.keys, &after.hosts.keys);
+        let added = || new.iter().filter(|key| !old.contains(key));
+        HostChanges {
+            hosts: new.len(),
+            added: added().count(),
+            removed: old.iter().filter(|key| !new.contains(key)).count(),
+            member_list: after.hosts.number,
+            is_saved: false,
+            lacks_addresses: added().any(|key| !after.addresses.iter().any(|address| address.host == *key)),
+        }
     }
-    let (count, added, removed) = replace_pinned_hosts(path, hosts)?;
-    let sentence = format!(
-        "This client trusts {count} host key(s): {added} new, {removed} removed.\nNext: restart the programs that use slot {}.",
-        slot.id
-    );
-    Ok(Output::message(sentence, json!({ "hosts": count, "added": added, "removed": removed })))
 }
 
-/// Returns whether one of the slot's hosts presents one of these TLS keys and accepts this client. This guards against
-/// pinning another token's keys, which would lock the client out.
-fn is_client_accepted_by_any_host(
-    slot: &RemoteSlot,
-    path: &Path,
-    hosts: &[PublicKey],
-) -> Result<bool, Failure> {
-    let mut identity = read_client_identity(path)?;
-    identity.hosts = hosts.to_vec();
-    let mut trial = tempfile::NamedTempFile::new_in(parent_directory(path)).map_err(map_write_error(path))?;
-    trial.write_all(identity.pem().as_bytes()).map_err(map_write_error(path))?;
-    let slot = RemoteSlot { identity: Some(trial.path().to_owned()), ..slot.clone() };
-    Ok(hosts::probe_all_hosts(&slot).into_iter().any(|(_, answer)| answer.is_ok()))
+impl fmt::Display for HostChanges {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(to, "{} in all, {} new, {} removed", self.hosts, self.added, self.removed)
+    }
+}
+
+/// Copies what the client has learned from its hosts into its identity. A different order is not a change.
+fn adopt_membership(identity: &mut ClientIdentity, Membership { trusted, token, addresses }: Membership) {
+    identity.token = identity.token.or(token);
+    if trusted.number != identity.hosts.number {
+        identity.hosts = trusted;
+    }
+    if addresses.len() != identity.addresses.len()
+        || addresses.iter().any(|one| !identity.addresses.contains(one))
+    {
+        identity.addresses = addresses;
+    }
+}
+
+/// The configuration file that `enroll` changes.
+fn config_path(context: &Context) -> PathBuf {
+    context.options.config.clone().unwrap_or_else(default_config_path)
 }
 
 /// Returns the selected remote slot and the path of its client identity file.
@@ -306,20 +293,6 @@ fn enrolled_slot(context: &mut Context) -> Result<(RemoteSlot, PathBuf), Failure
         Failure::new(format!("Slot {} is not configured with remote hosts.", context.slot_id()))
             .next("select a slot with --slot; `strongroom slot list` shows the configured slots.")
     })
-}
-
-fn read_client_identity(path: &Path) -> Result<ClientIdentity, Failure> {
-    ClientIdentity::read(path).map_err(|error| Failure::new(format!("{error}.")))
-}
-
-/// Replaces the pinned host keys in the identity file. Returns the total, added and removed counts.
-fn replace_pinned_hosts(path: &Path, hosts: Vec<PublicKey>) -> Result<(usize, usize, usize), Failure> {
-    let mut identity = read_client_identity(path)?;
-    let added = hosts.iter().filter(|key| !identity.hosts.contains(key)).count();
-    let removed = identity.hosts.iter().filter(|key| !hosts.contains(key)).count();
-    identity.hosts = hosts;
-    write_identity_file(path, &identity)?;
-    Ok((identity.hosts.len(), added, removed))
 }
 
 const MAX_INPUT_BYTES: usize = 1 << 20;

@@ -93,7 +93,7 @@ impl Run for Expiring {
         Err(Failure::new(format!("{count} within {within}."))
             .next(
                 "renew a certificate with `strongroom certificate request KEY`, extend a key with `strongroom key \
-                 set-validity`, and extend a client with `serve renew` on a host.",
+                 set-validity`, extend a client with `serve renew` on a host, and replace an expiring file for etcd.",
             )
             .code(EXIT_EXPIRING)
             .with_output(output))
@@ -172,7 +172,9 @@ fn collect_slot_items(
     items: &mut Vec<ExpiringItem>,
 ) -> Result<bool, Failure> {
     match context.remote_slot()? {
-        Some(slot) => items.extend(expiry::read_enrolment_expiry(&slot, now)?),
+        Some(slot) => {
+            items.extend(expiry::read_enrolment_expiry(&slot, context.session().ok().as_deref(), now)?)
+        }
         #[cfg(unix)]
         None => {
             let token = context.require_ready_token()?;
@@ -185,7 +187,8 @@ fn collect_slot_items(
     let session = if may_log_in { context.find(|_| Ok(()))?.0 } else { context.session()? };
     let retired_keys = collect_expiring_keys(&session, items)?;
     items.extend(expiry::list_certificates(&session, &retired_keys, now)?);
-    Ok(session.current_user()?.is_some())
+    // A login by this command needs no round trip to confirm it.
+    Ok(may_log_in && context.password.is_some() || session.current_user()?.is_some())
 }
 
 /// Adds the keys that have a `CKA_END_DATE` to `items`, with one item per key pair. Returns the SubjectPublicKeyInfo of

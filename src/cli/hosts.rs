@@ -1,67 +1,201 @@
-//! Client-side health check of a slot's hosts: reachability, round-trip time and partition state.
+//! What a client finds out about a slot's hosts: their reachability, round-trip time and state, and whether its member
+//! list is current.
 
 use crate::context::build_connection_error;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, queue_notice};
 use serde::Serialize;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
-use strongroom_client::admin::Session;
+use strongroom_client::admin::{ConnectError, Connection, Placement, Session};
+use strongroom_client::cluster::notice::Availability;
+use strongroom_client::cluster::{Affinity, HostSelector, MAX_PLACES, Membership};
+use strongroom_client::transport::identity::ClientIdentity;
+use strongroom_client::transport::tls::{PublicKey, TlsAuthError};
 use strongroom_model::config::{Address, RemoteSlot};
 use strongroom_model::token::HostsInfo;
 
 /// The number of round trips measured for each host. The shortest time is reported.
 const LATENCY_SAMPLES: usize = 5;
 
+/// What to do when no chain of signed member lists leads from the client's hosts to the present ones.
+pub(crate) const TRUST_ADVICE: &str =
+    "run `serve host-key` on one of the hosts, and run the command that it prints here.";
+
 /// The status of a host that responded.
 pub(crate) struct HostHealth {
     pub(crate) hosts: HostsInfo,
+    /// `None` for a host of an older release.
+    availability: Option<Availability>,
     /// The round-trip time of a trivial call.
-    pub(crate) round_trip: Duration,
+    round_trip: Duration,
 }
 
-/// Probes all hosts in parallel, so that the timeouts of unreachable hosts overlap.
-pub(crate) fn probe_all_hosts(slot: &RemoteSlot) -> Vec<(&Address, Result<HostHealth, Failure>)> {
-    std::thread::scope(|scope| {
-        let probes = slot
-            .service
-            .iter()
-            .map(|address| (address, scope.spawn(|| probe_host(&slot.with_single_address(address)))));
-        let probes: Vec<_> = probes.collect();
-        let response = |thread: std::thread::ScopedJoinHandle<'_, _>| {
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        };
-        probes.into_iter().map(|(address, thread)| (address, response(thread))).collect()
-    })
+/// The result of probing one address.
+pub(crate) struct HostReport {
+    pub(crate) address: Address,
+    /// Whether the address is in the configuration. Otherwise a member has published it.
+    pub(crate) is_configured: bool,
+    pub(crate) health: Result<HostHealth, ConnectError>,
 }
 
-fn probe_host(slot: &RemoteSlot) -> Result<HostHealth, Failure> {
-    let session = Session::connect(slot).map_err(|cause| build_connection_error(slot, &cause))?;
-    let mut round_trip = Duration::MAX;
-    for _ in 0..LATENCY_SAMPLES {
-        let begun = Instant::now();
-        session.rules()?;
-        round_trip = round_trip.min(begun.elapsed());
-    }
-    Ok(HostHealth { hosts: session.hosts()?, round_trip })
+/// The results of probing all hosts of a slot, after following the cluster's member lists.
+pub(crate) struct ClusterReport {
+    slot: RemoteSlot,
+    pub(crate) hosts: Vec<HostReport>,
+    /// `None` if the identity file cannot be read.
+    pub(crate) membership: Option<Membership>,
+}
+
+pub(crate) fn key_set<'a>(keys: impl IntoIterator<Item = &'a PublicKey>) -> BTreeSet<PublicKey> {
+    keys.into_iter().copied().collect()
 }
 
 impl HostHealth {
+    fn measure(selector: &Arc<HostSelector>, place: usize) -> Result<HostHealth, ConnectError> {
+        let session = Session::connect_with(selector, Placement::Inspect(place))?;
+        let mut round_trip = Duration::MAX;
+        for _ in 0..LATENCY_SAMPLES {
+            let begun = Instant::now();
+            session.rules().map_err(ConnectError::Refused)?;
+            round_trip = round_trip.min(begun.elapsed());
+        }
+        let hosts = session.hosts().map_err(ConnectError::Refused)?;
+        Ok(HostHealth {
+            hosts,
+            availability: session.connection().and_then(Connection::availability),
+            round_trip,
+        })
+    }
+
     pub(crate) fn milliseconds(&self) -> f64 {
         self.round_trip.as_micros() as f64 / 1000.0
     }
 
-    /// Returns an error to report if the host is partitioned from its cluster, or `None` if it is healthy.
-    pub(crate) fn problem(&self) -> Option<Failure> {
-        self.hosts.is_partitioned.then(|| {
-            Failure::new(
-                "The host is cut off (partitioned) from its cluster's majority: its keys still work, but it \
-                 receives no changes.",
-            )
-            .next("run `strongroom cluster status` on that host to see the cause.")
+    /// The host's own key.
+    pub(crate) fn key(&self) -> Option<&PublicKey> {
+        self.hosts.keys.first()
+    }
+
+    pub(crate) fn is_stale(&self) -> bool {
+        self.hosts.is_partitioned || self.availability >= Some(Availability::Stale)
+    }
+}
+
+impl HostReport {
+    /// Names the host's condition in more detail than the field `state` of `serve status`.
+    pub(crate) fn condition(&self) -> &'static str {
+        match &self.health {
+            Ok(host) if host.is_stale() => "stale",
+            Ok(host) if host.availability == Some(Availability::Draining) => "draining",
+            Ok(_) => "fresh",
+            Err(ConnectError::TooStale) => "refusing",
+            Err(cause) => match cause.tls_auth_error() {
+                Some(TlsAuthError::Revoked) => "client revoked",
+                Some(TlsAuthError::Expired) => "client expired",
+                Some(TlsAuthError::UnknownClient) => "client unknown",
+                Some(TlsAuthError::UnknownHost | TlsAuthError::NoToken) => "not a member",
+                None => "unreachable",
+            },
+        }
+    }
+}
+
+impl ClusterReport {
+    /// Probes all hosts in parallel, so that the timeouts of unreachable hosts overlap.
+    pub(crate) fn probe(slot: &RemoteSlot) -> ClusterReport {
+        ClusterReport::probe_with(HostSelector::new(slot.clone(), Affinity::ConfiguredOrder))
+    }
+
+    pub(crate) fn probe_with(selector: HostSelector) -> ClusterReport {
+        let selector = &Arc::new(selector);
+        let slot = selector.slot();
+        selector.survey_all();
+        let probe = |place: usize| HostReport {
+            address: selector.address(place),
+            is_configured: place < slot.service.len(),
+            health: HostHealth::measure(selector, place),
+        };
+        let (places, probe) = (selector.places(), &probe);
+        let hosts = std::thread::scope(|scope| {
+            let places = (0..MAX_PLACES).filter(|place| places & 1 << place != 0);
+            let threads: Vec<_> = places.map(|place| scope.spawn(move || probe(place))).collect();
+            let reports = threads.into_iter().map(|thread| thread.join());
+            reports.map(|report| report.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+        });
+        ClusterReport { slot: slot.clone(), hosts, membership: selector.membership() }
+    }
+
+    pub(crate) fn responding(&self) -> impl Iterator<Item = &HostHealth> {
+        self.hosts.iter().filter_map(|host| host.health.as_ref().ok())
+    }
+
+    /// Returns why a host should not get calls, or `None` if it is healthy.
+    pub(crate) fn problem(&self, host: &HostReport) -> Option<Failure> {
+        match &host.health {
+            Ok(health) => health.is_stale().then(|| {
+                let reason = health.hosts.stale_reason.as_ref().map(|reason| format!(" ({reason})"));
+                Failure::new(format!(
+                    "The host is cut off from its cluster{}: its keys still work, but it receives no changes.",
+                    reason.unwrap_or_default()
+                ))
+                .next("run `cluster status` on that host to see the cause.")
+            }),
+            Err(_) if self.is_obsolete(host) => Some(
+                Failure::new("No member of the cluster responds at this address, and all respond at others.")
+                    .next(format!("delete the address from `service` of slot {}, unless a new host will get it.", self.slot.id)),
+            ),
+            Err(cause) => Some(build_connection_error(&self.slot.with_single_address(&host.address), cause)),
+        }
+    }
+
+    /// Whether every host that the client trusts has responded.
+    pub(crate) fn has_reached_all_members(&self) -> bool {
+        let reached = key_set(self.responding().filter_map(HostHealth::key));
+        self.membership
+            .as_ref()
+            .is_some_and(|membership| key_set(&membership.trusted.keys).is_subset(&reached))
+    }
+
+    /// Whether an address is left over from a removed member. Several services may share a standalone token and its key.
+    fn is_obsolete(&self, host: &HostReport) -> bool {
+        let is_cluster = self.membership.as_ref().is_some_and(|membership| membership.trusted.number > 0);
+        host.health.is_err() && is_cluster && self.has_reached_all_members()
+    }
+
+    /// Whether the hosts that are in sync name other members than the signed lists have led this client to. One host is
+    /// enough to show a removal, because the removed one may deny it.
+    pub(crate) fn lacks_signed_list(&self) -> bool {
+        let Some(trusted) = self.membership.as_ref().map(|membership| key_set(&membership.trusted.keys))
+        else {
+            return false;
+        };
+        let in_sync = self.responding().filter(|host| !host.is_stale());
+        let lists: Vec<_> = in_sync.map(|host| key_set(&host.hosts.keys)).collect();
+        lists.iter().any(|list| !trusted.is_subset(list)) || !lists.is_empty() && !lists.contains(&trusted)
+    }
+
+    /// Returns what is wrong with the client's member list.
+    pub(crate) fn member_list_warning(&self) -> Option<Failure> {
+        let (trusted, path) = (&self.membership.as_ref()?.trusted, self.slot.identity.as_deref()?);
+        if self.lacks_signed_list() {
+            let advice = if trusted.number == 0 { "run `strongroom enroll --update`." } else { TRUST_ADVICE };
+            let found = "The cluster's members have changed, but too few of the hosts that this client trusts have signed \
+                         the new member list.";
+            return Some(Failure::new(found).next(advice));
+        }
+        let is_old = key_set(&ClientIdentity::read(path).ok()?.hosts.keys) != key_set(&trusted.keys);
+        is_old.then(|| {
+            Failure::new(format!(
+                "{} has an old member list. Programs follow the cluster from there, but each starts by trusting those hosts.",
+                path.display()
+            ))
+            .next("run `strongroom enroll --update`, or enable strongroom-enroll-update.timer.")
         })
     }
 }
 
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 struct HostRow {
     host: String,
     /// The host's member name in its cluster.
@@ -69,26 +203,64 @@ struct HostRow {
     state: &'static str,
     /// The round-trip time of a trivial call.
     milliseconds: Option<f64>,
+    condition: &'static str,
+    source: &'static str,
 }
 
-/// Implements `serve status` on a client. Fails if any host is unreachable or partitioned.
-pub(crate) fn show_hosts_status(slot: &RemoteSlot) -> CommandResult {
-    let (mut rows, mut problems) = (Vec::new(), Vec::new());
-    for (address, response) in probe_all_hosts(slot) {
-        let (member, state, milliseconds, problem) = match response {
-            Ok(host) => {
-                let state = if host.hosts.is_partitioned { "cut off" } else { "answers" };
-                (host.hosts.name.clone(), state, Some(host.milliseconds()), host.problem())
-            }
-            Err(cause) => (String::new(), "no answer", None, Some(cause)),
-        };
-        rows.push(HostRow { host: address.to_string(), member, state, milliseconds });
-        problems.extend(problem.map(|cause| format!("{address}: {}", cause.to_single_line())));
+impl HostRow {
+    fn of(report: &HostReport) -> HostRow {
+        let health = report.health.as_ref().ok();
+        HostRow {
+            host: report.address.to_string(),
+            member: health.map(|host| host.hosts.name.clone()).unwrap_or_default(),
+            state: match report.condition() {
+                "stale" | "refusing" => "cut off",
+                _ if health.is_some() => "answers",
+                _ => "no answer",
+            },
+            milliseconds: health.map(HostHealth::milliseconds),
+            condition: report.condition(),
+            source: if report.is_configured { "configured" } else { "learned" },
+        }
     }
-    let (count, all, response) = (problems.len(), rows.len(), Output::rows("hosts", rows));
+
+    /// In JSON, `state` has only the three values that scripts know.
+    fn for_table(&self) -> HostRow {
+        let state = if self.condition.starts_with("client") { "refuses" } else { self.state };
+        HostRow { state, ..self.clone() }
+    }
+}
+
+/// Implements `serve status` on a client. Fails if any member is unreachable or stale.
+pub(crate) fn show_hosts_status(slot: &RemoteSlot) -> CommandResult {
+    let report = ClusterReport::probe(slot);
+    let (obsolete, current): (Vec<_>, Vec<_>) =
+        report.hosts.iter().partition(|host| report.is_obsolete(host));
+    let describe =
+        |host: &HostReport| Some(format!("{}: {}", host.address, report.problem(host)?.to_single_line()));
+    // Each description takes the queued messages with it, so all are built before the first warning.
+    let problems: Vec<_> = current.into_iter().filter_map(describe).collect();
+    let remarks: Vec<_> = obsolete.into_iter().filter_map(describe).collect();
+    let warning = report.member_list_warning().map(|warning| warning.to_single_line());
+    remarks.iter().chain(&warning).for_each(|warning| queue_notice(format!("Warning: {warning}")));
+    let rows: Vec<_> = report.hosts.iter().map(HostRow::of).collect();
+    let table = rows.iter().map(HostRow::for_table).collect();
+    let trusted = report.membership.as_ref().map(|membership| &membership.trusted);
+    let response = Output::rows_with_table("hosts", rows, table)
+        .with("members", trusted.map(|trusted| trusted.keys.len()).into())
+        .with("member_list", trusted.map(|trusted| trusted.number).into())
+        .with("member_list_warning", warning.into());
     if problems.is_empty() {
         return Ok(response);
     }
-    let failure = Failure::new(format!("{count} of {all} hosts are unreachable or partitioned."));
+    let mut errors = report.hosts.iter().filter_map(|host| host.health.as_ref().err());
+    if let Some(revoked) = errors.find(|cause| cause.tls_auth_error() == Some(TlsAuthError::Revoked)) {
+        return Err(build_connection_error(slot, revoked).with_output(response));
+    }
+    let failure = Failure::new(format!(
+        "{} of {} hosts are unreachable or partitioned.",
+        problems.len(),
+        report.hosts.len()
+    ));
     Err(problems.into_iter().fold(failure, Failure::because).with_output(response))
 }

@@ -188,7 +188,9 @@ fn execute_command(arguments: &Arguments, context: &mut Context, base: &Options)
     if context.options.config != base.config {
         return Err(Failure::usage("The configuration can only be selected when interactive mode starts."));
     }
-    arguments.execute(context)
+    let result = context.begin_interactive_command().and_then(|()| arguments.execute(context));
+    context.end_interactive_command();
+    result
 }
 
 /// Merges the global options of one command line with those that `strongroom interactive` was started with. The command

@@ -6,6 +6,7 @@ mod tests;
 
 use crate::callers::Caller;
 use crate::counters::ConnectionCounters;
+use crate::gate::{RequestGate, RequestKind, Verdict};
 use crate::quota::AccountQuota;
 use crate::reasons::is_caused_by_caller_input;
 use cryptoki_sys::{CKR_ARGUMENTS_BAD, CKR_OK};
@@ -14,7 +15,8 @@ use strongroom_base::codec::{
     DecodeError, DecodeLimits, DecodeResult as Outcome, Field, Fields, Reader, Writer,
 };
 use strongroom_base::error::{Error, Result, with_reasons};
-use strongroom_client::admin::{ADMIN_PROTOCOL_BYTE, frame};
+use strongroom_client::admin::{ADMIN_PROTOCOL_BYTE, RESUME_MESSAGE_NAME, frame};
+use strongroom_client::cluster::notice::{Availability, HostNotice};
 use strongroom_client::transport::receive_buffer::ReceiveBuffer;
 use strongroom_client::transport::stream::Stream;
 use strongroom_crypto::guarded::heap;
@@ -38,6 +40,7 @@ pub(crate) fn serve(
     host: &ApplicationHost,
     stream: &mut Stream,
     (caller, counts, quota): (&Caller, &ConnectionCounters, &AccountQuota),
+    gate: &RequestGate,
     max_length: usize,
 ) -> io::Result<()> {
     let to_io_error = |error: Error| io::Error::other(error.name());
@@ -46,19 +49,27 @@ pub(crate) fn serve(
     stream.write_all(&[ADMIN_PROTOCOL_BYTE])?;
     application.run(|| {
         let library = Library::current().map_err(to_io_error)?;
-        let (mut session, mut incoming) = (None, ReceiveBuffer::new(heap::check_allocation));
-        let mut responses = Vec::new();
+        gate.set_library(library);
+        let mut connection = Connection {
+            library,
+            gate,
+            counts,
+            max_length,
+            session: None,
+            accepted: Some(Availability::Fresh),
+            notice: None,
+        };
+        let (mut incoming, mut responses) = (ReceiveBuffer::new(heap::check_allocation), Vec::new());
         while let Some(message) = incoming.read_message(&mut *stream, max_length)? {
             let permit = quota.acquire_call_permit();
-            let response = build_response(message, library, &mut session, (max_length, counts));
+            let response = connection.build_response(message);
             drop(permit);
             incoming.wipe_consumed();
-            let response =
-                match response.and_then(|response| Ok(frame::end(response).ok_or(ErrorKind::OutOfMemory)?)) {
-                    Ok(response) => response,
-                    // The earlier requests were executed, so answer them before the connection closes.
-                    Err(error) => return stream.write_all(&responses).and(Err(error)),
-                };
+            let response = match response {
+                Ok(response) => response,
+                // The earlier requests were executed, so answer them before the connection closes.
+                Err(error) => return stream.write_all(&responses).and(Err(error)),
+            };
             if responses.is_empty() {
                 responses = response;
             } else {
@@ -72,62 +83,117 @@ pub(crate) fn serve(
     })
 }
 
-/// Executes an admin request and encodes its response. `message` is `Err` if the request was too long, which produces
-/// an error response. Fails only for a malformed request, after which the connection is closed.
-fn build_response(
-    message: Result<&[u8]>,
+/// The state of one connection.
+struct Connection<'a> {
     library: &'static Library,
-    session: &mut Option<LocalSession>,
-    (max_length, counts): (usize, &ConnectionCounters),
-) -> io::Result<Vec<u8>> {
-    let (result, reasons) = with_reasons(|| execute_request(message, library, session, (max_length, counts)));
-    let mut response = Writer::with_prefix(frame::begin());
-    match result {
-        Ok(Ok(value)) => response.fields(&[("value", &*value)]),
-        Ok(Err(error)) => {
-            let logged_in = || matches!(session.as_ref().map(LocalSession::current_login), Some(Ok(Some(_))));
-            let reasons = if is_caused_by_caller_input(error) && logged_in() { reasons } else { Vec::new() };
-            response.fields(&[("error", &error), ("reasons", &reasons)]);
-        }
-        Err(DecodeError::Unknown(name)) => response.fields(&[("unknown", &name)]),
-        Err(DecodeError::TooLarge) => response.fields(&[("error", &Error::HostMemory)]),
-        Err(DecodeError::Malformed) => {
-            return Err(io::Error::new(ErrorKind::InvalidData, "the client sent a malformed request"));
-        }
-    }
-    Ok(response.finish())
+    gate: &'a RequestGate,
+    counts: &'a ConnectionCounters,
+    max_length: usize,
+    session: Option<LocalSession>,
+    /// The worst state of this host in which the client wants its requests executed. It is `None` from a declined request
+    /// until the client resumes, so that no request overtakes a declined one.
+    accepted: Option<Availability>,
+    /// The notice for the current request's response.
+    notice: Option<HostNotice>,
 }
 
-fn execute_request(
-    message: Result<&[u8]>,
-    library: &'static Library,
-    session: &mut Option<LocalSession>,
-    (max_length, counts): (usize, &ConnectionCounters),
-) -> Outcome<Result<Box<dyn Field>>> {
-    let limits = DecodeLimits::new(MAX_REQUEST_ITEMS, heap::check_allocation);
-    let mut reader = Reader::new(message.map_err(|_| DecodeError::TooLarge)?, &limits);
-    let mut arguments = Fields::read(&mut reader)?;
-    reader.check_fully_consumed()?;
-    let name: String = arguments.take("call")?;
-    if let Some(session) = session {
-        if !heap::has_reserve() {
-            return Err(DecodeError::TooLarge);
-        }
-        let result = strongroom_client::admin::dispatch(session, &name, &mut arguments);
-        let code = match &result {
-            Ok(Ok(_)) => CKR_OK,
-            Ok(Err(error)) => error.code(),
-            Err(_) => CKR_ARGUMENTS_BAD,
+/// What became of a well-formed request.
+enum Reply {
+    Executed(Result<Box<dyn Field>>),
+    Declined,
+    /// The client is of an older release, which does not know declining.
+    SentAway,
+    /// The message has no response.
+    None,
+}
+
+impl Connection<'_> {
+    /// Executes an admin request and returns the frame of its response, which is empty if it has none. `message` is `Err`
+    /// if the request was too long, which produces an error response. Fails only for a malformed request, after which
+    /// the connection is closed.
+    fn build_response(&mut self, message: Result<&[u8]>) -> io::Result<Vec<u8>> {
+        let (reply, reasons) = with_reasons(|| self.handle_request(message));
+        let (mut response, notice) = (Writer::with_prefix(frame::begin()), self.notice.take());
+        let notice = notice.map(|notice| notice.encode());
+        let mut write = |fields: &[(&str, &dyn Field)]| match &notice {
+            Some(notice) => response.fields(&[fields, &[("notice", notice as &dyn Field)]].concat()),
+            None => response.fields(fields),
         };
-        counts.record_call(if name == "login" { "C_Login" } else { "" }, code);
-        return result;
+        match reply {
+            Ok(Reply::Executed(Ok(value))) => write(&[("value", &*value)]),
+            Ok(Reply::Executed(Err(error))) => {
+                let logged_in =
+                    || matches!(self.session.as_ref().map(LocalSession::current_login), Some(Ok(Some(_))));
+                let reasons =
+                    if is_caused_by_caller_input(error) && logged_in() { reasons } else { Vec::new() };
+                write(&[("error", &error), ("reasons", &reasons)]);
+            }
+            Ok(Reply::Declined) => write(&[("declined", &true)]),
+            Ok(Reply::SentAway) => {
+                let error = Error::TokenNotPresent;
+                write(&[("error", &error), ("reasons", &vec![(error, self.gate.refusal())])]);
+            }
+            Ok(Reply::None) => return Ok(Vec::new()),
+            Err(DecodeError::Unknown(name)) => write(&[("unknown", &name)]),
+            Err(DecodeError::TooLarge) => write(&[("error", &Error::HostMemory)]),
+            Err(DecodeError::Malformed) => {
+                return Err(io::Error::new(ErrorKind::InvalidData, "the client sent a malformed request"));
+            }
+        }
+        Ok(frame::end(response.finish()).ok_or(ErrorKind::OutOfMemory)?)
     }
-    // The first request on a connection must select the slot.
-    if name != "open" {
-        return Err(DecodeError::Malformed);
+
+    fn handle_request(&mut self, message: Result<&[u8]>) -> Outcome<Reply> {
+        let limits = DecodeLimits::new(MAX_REQUEST_ITEMS, heap::check_allocation);
+        let mut reader = Reader::new(message.map_err(|_| DecodeError::TooLarge)?, &limits);
+        let mut arguments = Fields::read(&mut reader)?;
+        reader.check_fully_consumed()?;
+        let name: String = arguments.take("call")?;
+        let gate = self.gate;
+        if name == RESUME_MESSAGE_NAME && gate.notice().is_some() {
+            let accepted = arguments.take::<u64>("accepted").ok().and_then(|byte| byte.try_into().ok());
+            self.accepted = Some(Availability::from_byte(accepted.ok_or(DecodeError::Malformed)?));
+            return Ok(Reply::None);
+        }
+        let Some(accepted) = self.accepted else {
+            self.notice = gate.notice();
+            return Ok(Reply::Declined);
+        };
+        // A command that has opened its session may finish at a draining host. The notices make it leave afterwards.
+        let kind = if self.session.is_none() { RequestKind::Start } else { RequestKind::Continuation };
+        let (verdict, notice) = gate.check(kind, accepted);
+        self.notice = notice;
+        match verdict {
+            Verdict::Execute(_running) => self.execute(&name, &mut arguments).map(Reply::Executed),
+            Verdict::Decline => {
+                self.accepted = None;
+                Ok(Reply::Declined)
+            }
+            Verdict::SendAway => Ok(Reply::SentAway),
+        }
     }
-    let slot = arguments.take("slot")?;
-    arguments.check_fully_consumed()?;
-    *session = Some(LocalSession::new(library, slot, max_length / RESPONSE_BYTES_PER_OBJECT));
-    Ok(library.token(slot).map(|_| Box::new(max_length) as Box<dyn Field>))
+
+    fn execute(&mut self, name: &str, arguments: &mut Fields<'_>) -> Outcome<Result<Box<dyn Field>>> {
+        if let Some(session) = &self.session {
+            if !heap::has_reserve() {
+                return Err(DecodeError::TooLarge);
+            }
+            let result = strongroom_client::admin::dispatch(session, name, arguments);
+            let code = match &result {
+                Ok(Ok(_)) => CKR_OK,
+                Ok(Err(error)) => error.code(),
+                Err(_) => CKR_ARGUMENTS_BAD,
+            };
+            self.counts.record_call(if name == "login" { "C_Login" } else { "" }, code);
+            return result;
+        }
+        // The first request on a connection must select the slot.
+        if name != "open" {
+            return Err(DecodeError::Malformed);
+        }
+        let (slot, max_length) = (arguments.take("slot")?, self.max_length);
+        arguments.check_fully_consumed()?;
+        self.session = Some(LocalSession::new(self.library, slot, max_length / RESPONSE_BYTES_PER_OBJECT));
+        Ok(self.library.token(slot).map(|_| Box::new(max_length) as Box<dyn Field>))
+    }
 }

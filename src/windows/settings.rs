@@ -24,6 +24,7 @@ struct SlotEntry {
     service_identity: Option<PathBuf>,
     #[serde(default)]
     service_slot: u64,
+    service_discovery: Option<bool>,
 }
 
 /// Returns the first remote slot of the configuration, and the stored PIN: `NAME:PASSWORD`, or only a password.
@@ -67,8 +68,15 @@ fn read_pin_file(file: &Path) -> Option<String> {
 
 fn parse_remote_slot(file: &Path, text: &str) -> std::result::Result<RemoteSlot, String> {
     let config: ConfigFile = toml::from_str(text).map_err(|error| error.message().to_owned())?;
-    let remote_fields = |slot: SlotEntry| Some((slot.service?, slot.service_identity?, slot.service_slot));
-    let (service, identity, theirs) = config
+    let remote_fields = |slot: SlotEntry| {
+        Some((
+            slot.service?,
+            slot.service_identity?,
+            slot.service_slot,
+            slot.service_discovery.unwrap_or(true),
+        ))
+    };
+    let (service, identity, service_slot, discovery) = config
         .slot
         .into_iter()
         .find_map(remote_fields)
@@ -80,7 +88,7 @@ fn parse_remote_slot(file: &Path, text: &str) -> std::result::Result<RemoteSlot,
         .filter(|hosts| !hosts.is_empty())
         .ok_or("`service` must be a list of \"tls:HOST:PORT\" addresses")?;
     let identity = Some(file.parent().unwrap_or(Path::new("")).join(identity));
-    Ok(RemoteSlot { id: 0, service, account: None, identity, service_slot: theirs, prefetch: None })
+    Ok(RemoteSlot { id: 0, service, account: None, identity, service_slot, prefetch: None, discovery })
 }
 
 /// Decodes UTF-16LE up to the first null. Returns `None` if it is malformed.

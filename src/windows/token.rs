@@ -1,7 +1,7 @@
 //! A pool of logged-in sessions on the remote token, with retry and failover. Each session serves one call at a time.
 //!
-//! All sessions connect to the same host, so each sees the objects that the others created. If that host fails, the call is
-//! retried on the next host.
+//! All sessions connect to the same host, so each sees the objects that the others created. If that host fails, becomes
+//! stale or is drained, the sessions go to the host that the selector ranks best.
 
 use crate::{Result, settings, system};
 use std::fs::File;
@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{self, Error};
 use strongroom_base::lock::locked;
-use strongroom_client::admin::{Calls, ConnectError, Connection};
+use strongroom_client::admin::{Calls, ConnectError, Connection, Placement};
+use strongroom_client::cluster::{Affinity, HostSelector};
 use strongroom_crypto::Secret;
 use strongroom_model::config::{RemoteSlot, windows as windows_config};
 use strongroom_model::token::Role;
@@ -28,6 +29,9 @@ const MAX_IDLE_SESSIONS: usize = 16;
 pub(crate) struct Token {
     slot: RemoteSlot,
     pin: Option<String>,
+    selector: Arc<HostSelector>,
+    /// The place of the host that the pool's sessions use.
+    host: Mutex<Option<usize>>,
     idle: Mutex<Vec<Connection>>,
     /// The connection state. A thread holds this lock while it logs in, so that concurrent threads try a wrong password
     /// only once.
@@ -36,8 +40,6 @@ pub(crate) struct Token {
 
 #[derive(Default)]
 struct ConnectState {
-    /// The index of the host that last accepted a connection.
-    host: usize,
     /// Set when a host accepts a connection, and cleared when all hosts stay unreachable for [`FAILOVER_TIMEOUT`].
     was_reachable: bool,
     /// Whether the token has rejected the password. If so, the password is not tried again, because repeated attempts
@@ -62,7 +64,9 @@ impl Token {
         if let Some(known) = pools.iter().find(|token| token.slot == slot && token.pin == pin) {
             return Ok(Arc::clone(known));
         }
-        let token = Arc::new(Token { slot, pin, idle: Mutex::default(), state: Mutex::default() });
+        let selector = Arc::new(HostSelector::new(slot.clone(), Affinity::ConfiguredOrder));
+        let (host, idle, state) = (Mutex::default(), Mutex::default(), Mutex::default());
+        let token = Arc::new(Token { slot, pin, selector, host, idle, state });
         pools.push(Arc::clone(&token));
         Ok(token)
     }
@@ -85,9 +89,11 @@ impl Token {
     ) -> Result<T> {
         let start_time = Instant::now();
         loop {
-            let idle = locked(&self.idle).pop();
+            let idle = self.take_idle_session();
             let (was_idle, session) = (idle.is_some(), idle.map_or_else(|| self.connect(), Ok)?);
+            let place = session.place();
             let (result, reasons) = error::with_reasons(|| f(&session));
+            self.record_move(&session, place);
             reasons.into_iter().for_each(|(_, reason)| system::debug_log(reason));
             // Treat an idle session that is no longer logged in as lost, because an officer may have ended its login.
             let is_lost = session.is_closed() || was_idle && matches!(result, Err(Error::UserNotLoggedIn));
@@ -121,28 +127,48 @@ impl Token {
         result
     }
 
-    /// Opens a session on the first reachable host, starting with the one that was used last.
+    /// Takes a session from the pool, after moving it to a better host if its own is stale or draining. Sessions at other
+    /// hosts than the pool's are dropped.
+    fn take_idle_session(&self) -> Option<Connection> {
+        loop {
+            let session = locked(&self.idle).pop()?;
+            let place = session.place();
+            if Some(place) == *locked(&self.host) && session.begin_task().is_ok() {
+                self.record_move(&session, place);
+                return Some(session);
+            }
+        }
+    }
+
+    /// Makes the pool follow a session that has moved away from the host in place `before`.
+    fn record_move(&self, session: &Connection, before: usize) {
+        if session.place() != before {
+            *locked(&self.host) = Some(session.place());
+        }
+    }
+
+    /// Opens a session on the best host, which among equally good ones is the host that was used last.
     fn connect(&self) -> Result<Connection> {
-        let (mut state, count) = (locked(&self.state), self.slot.service.len());
+        let mut state = locked(&self.state);
         if state.is_password_rejected {
             return Err(NTE_INCORRECT_PASSWORD);
         }
         let start_time = Instant::now();
         loop {
-            for host in (state.host..count).chain(0..state.host) {
-                match self.connect_to(host) {
-                    Ok(session) => {
-                        (state.host, state.was_reachable) = (host, true);
-                        return Ok(session);
-                    }
-                    Err(ConnectError::Refused(error)) if error != Error::DeviceRemoved => {
-                        state.is_password_rejected = error == Error::PinIncorrect;
-                        return Err(to_hresult(error));
-                    }
-                    Err(error) => system::debug_log(format_args!("{}: {error:?}", self.slot.service[host])),
+            match self.connect_and_log_in() {
+                Ok(session) => {
+                    *locked(&self.host) = Some(session.place());
+                    state.was_reachable = true;
+                    return Ok(session);
                 }
+                Err(ConnectError::Refused(error)) if error != Error::DeviceRemoved => {
+                    state.is_password_rejected = error == Error::PinIncorrect;
+                    return Err(to_hresult(error));
+                }
+                Err(error) => system::debug_log(format_args!("{}: {error:?}", self.slot.display_addresses())),
             }
-            if !state.was_reachable || start_time.elapsed() >= FAILOVER_TIMEOUT {
+            if !state.was_reachable || self.selector.is_revoked() || start_time.elapsed() >= FAILOVER_TIMEOUT
+            {
                 // Later calls fail without waiting, until a host is reachable again.
                 state.was_reachable = false;
                 return Err(self.unreachable_error());
@@ -158,9 +184,10 @@ impl Token {
         self.identity_file().filter(is_denied).map_or(NTE_DEVICE_NOT_READY, settings::access_denied)
     }
 
-    fn connect_to(&self, host: usize) -> std::result::Result<Connection, ConnectError> {
-        let session = Connection::open(&self.slot.with_single_address(&self.slot.service[host]), |_| Ok(()))?;
-        if self.slot.service.len() > 1 {
+    fn connect_and_log_in(&self) -> std::result::Result<Connection, ConnectError> {
+        let placement = Placement::Best { preferred: *locked(&self.host) };
+        let session = Connection::open_with(Arc::clone(&self.selector), placement, |_| Ok(()))?;
+        if self.selector.count() > 1 {
             session.use_failover_timeout();
         }
         if self.has_pin() {

@@ -2,9 +2,12 @@
 //!
 //! Whatever is found must be found again, unchanged, after it was printed with its checksum.
 
+use strongroom_client::cluster::trust::TrustedHosts;
 use strongroom_client::transport::enrolment::Invitation;
 use strongroom_client::transport::enrolment::checksum::{self, ChecksumVerdict};
 use strongroom_client::transport::enrolment::line_parser;
+use strongroom_client::transport::enrolment::trust_line::TrustLine;
+use strongroom_model::Id;
 use strongroom_model::config::Address;
 
 pub fn run(input: &[u8]) {
@@ -18,8 +21,8 @@ pub fn run(input: &[u8]) {
         let found = line_parser::parse_enrolment_line(&format!("strongroom enroll {invitation}")).unwrap();
         assert_eq!((found.invitation, found.verdict), (invitation, ChecksumVerdict::Intact));
     }
-    if let Ok(keys) = line_parser::parse_host_keys(&text) {
-        assert_eq!(line_parser::parse_host_keys(&checksum::format_trust_line(&keys)).unwrap(), keys);
+    if let Ok(line) = line_parser::parse_trust_line(&text) {
+        assert_eq!(line_parser::parse_trust_line(&line.to_string()).unwrap(), line);
     }
 }
 
@@ -29,7 +32,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let mut invitation = Invitation { hosts: hosts.to_vec(), slot: 3, code: [5; 16], host: [0xfb; 32] };
     let without_checksum = invitation.to_string();
     checksum::embed_checksums(&mut invitation);
-    let trust = checksum::format_trust_line(&[[1; 32], [0xfe; 32]]);
+    let trusted = TrustedHosts { number: 4, keys: vec![[1; 32], [0xfe; 32]] };
+    let trust = TrustLine { hosts: trusted, token: Some(Id([7; 16])), addresses: hosts.to_vec() }.to_string();
     let old_trust = format!("keys:{}", trust.rsplit(':').next().unwrap());
     let forms = |line: String| {
         let wrapped =

@@ -2,12 +2,17 @@
 
 mod access_model;
 mod agent_shutdown;
+mod availability;
 mod backup;
+mod client_commands;
+mod declining;
 mod etcd_maintenance;
 mod faults;
 mod host_removal;
+mod host_selection;
 mod in_process_replication;
 mod interrupted_commands;
+mod member_lists;
 mod remote_clients;
 mod replication;
 mod revocation;

@@ -3,7 +3,7 @@
 use pkcs11_tests::cheap_config;
 use pkcs11_tests::cli::{self, RunCommand, assert_contains};
 use pkcs11_tests::fault_proxy::Direction;
-use pkcs11_tests::network::Host;
+use pkcs11_tests::network::{Host, RecordingProxy, create_enrolment_string};
 use pkcs11_tests::relay::Relay;
 use pkcs11_tests::remote_token::{RemoteToken, enroll_behind};
 use pkcs11_tests::wait::{WAIT_TIMEOUT, wait_until};
@@ -119,6 +119,22 @@ fn a_host_that_hangs_loses_no_result() {
     signer.sign_until_used(&relay);
     second.service().freeze();
     signer.strand_digests_at(&relay);
+    signer.sign(1);
+    signer.assert_complete(&client, "key-0");
+}
+
+#[test]
+fn a_connection_that_stays_silent_is_given_up_although_its_host_is_healthy() {
+    let token = RemoteToken::with_one_key_pair();
+    let proxy = RecordingProxy::in_front_of(&token.host);
+    let client = token.directory().join("proxied/config.toml");
+    cli::run_for_json(
+        &client,
+        &["enroll", &create_enrolment_string(&token.host.config, "proxied", &[&proxy.address], &[])],
+    );
+    let mut signer = Signer::start(&client, "key-0");
+    signer.sign(1);
+    proxy.drop_responses();
     signer.sign(1);
     signer.assert_complete(&client, "key-0");
 }

@@ -2,6 +2,7 @@
 //! they are services that share one token file; `cluster::remote_clients` tests the hosts of a cluster.
 
 mod enrolment;
+mod identity_file;
 
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{assert_contains, run_expecting_failure, run_for_json, strongroom};
@@ -265,10 +266,10 @@ fn revoked_client_is_disconnected_and_stays_revoked_after_restore() {
     assert_eq!(sign(&module, session, key), CKR_OK);
     run_for_json(&site.config, &["serve", "revoke", "web1"]);
     wait_until("its connections end", || site.hosts.iter().all(|host| host.connections().is_empty()));
-    assert_contains(&run_expecting_failure(&revoked, &["key", "list"]), "this client was revoked");
+    assert_contains(&run_expecting_failure(&revoked, &["key", "list"]), "client was revoked");
     let later = site.enroll("web3", &[]);
     run_for_json(&site.config, &["backup", "restore", backup, "--passphrase-file", passphrase]);
-    assert_contains(&run_expecting_failure(&revoked, &["key", "list"]), "this client was revoked");
+    assert_contains(&run_expecting_failure(&revoked, &["key", "list"]), "client was revoked");
     [stays, later].iter().for_each(|client| drop(run_for_json(client, &["key", "list"])));
     let (_directory, elsewhere) = cheap_config();
     run_for_json(&elsewhere, &["backup", "restore", backup, "--passphrase-file", passphrase]);

@@ -236,8 +236,10 @@ pub(crate) fn list_etcd_certificates(slot: &SlotConfig) -> Vec<ExpiringItem> {
 /// end is known.
 ///
 /// A renewal changes only the hosts' record, so a host is asked. The date in the file counts only if none can tell.
+/// `session` saves a connection, if the caller has one.
 pub(crate) fn read_enrolment_expiry(
     slot: &RemoteSlot,
+    session: Option<&Session>,
     now: SystemTime,
 ) -> Result<Option<ExpiringItem>, Failure> {
     let Some(path) = &slot.identity else { return Ok(None) };
@@ -247,7 +249,9 @@ pub(crate) fn read_enrolment_expiry(
     let in_file: u64 = certificate.not_after.try_into().unwrap_or_default();
     let in_file =
         (in_file != x509_cert::time::Time::INFINITY.to_unix_duration().as_secs()).then_some(in_file);
-    let end = match Session::connect(slot).map(|session| session.enrolment(der.clone())) {
+    let ask = |session: &Session| session.enrolment(der.clone());
+    let end = match session.map_or_else(|| Session::connect(slot).map(|own| ask(&own)), |open| Ok(ask(open)))
+    {
         Ok(Ok(Some(enrolment))) => find_end_of_access(enrolment, now),
         Err(ConnectError::NoService(error))
             if TlsAuthError::from_io_error(&error) == Some(TlsAuthError::Expired) =>

@@ -89,6 +89,7 @@ pub(super) fn run(
     format: Option<Format>,
 ) -> CommandResult {
     let reader = inputs.open()?;
+    hosts::limit_silence(&*context.session()?);
     let found = work.key(context, purpose);
     let hosts = Hosts::of(context)?;
     let found = found.or_else(|failure| hosts.find_key_elsewhere(&work.key, purpose).ok_or(failure))?;

@@ -4,8 +4,7 @@
 use super::Finding;
 use crate::certificate::expiry;
 use crate::context::build_connection_error;
-use crate::hosts;
-use crate::output::Failure;
+use crate::hosts::{ClusterReport, HostHealth, HostReport};
 use std::time::SystemTime;
 use strongroom_client::admin::{ConnectError, Session};
 use strongroom_model::config::RemoteSlot;
@@ -15,9 +14,10 @@ pub(crate) fn check_service(slot: &RemoteSlot) -> Vec<Finding> {
 }
 
 /// Warns if this client's access is about to end. Once it has, the connection check reports an error too.
-fn check_enrolment_expiry(slot: &RemoteSlot) -> Option<Finding> {
+fn check_enrolment_expiry(slot: &RemoteSlot, session: Option<&Session>) -> Option<Finding> {
     let now = SystemTime::now();
-    let found = expiry::format_expiry_warning(&[expiry::read_enrolment_expiry(slot, now).ok()??], now)?;
+    let found =
+        expiry::format_expiry_warning(&[expiry::read_enrolment_expiry(slot, session, now).ok()??], now)?;
     Some(Finding::warning(format!("slot {}: enrolment", slot.id), found, expiry::RENEW_CLIENT_ADVICE))
 }
 
@@ -31,26 +31,37 @@ fn check_certificate_expiry(slot: &RemoteSlot, session: &Session) -> Option<Find
 /// Checks that each host of a remote slot responds. An unreachable host is only a warning if another host responds,
 /// because programs fail over.
 fn check_hosts(slot: &RemoteSlot) -> Vec<Finding> {
-    let answers = hosts::probe_all_hosts(slot);
-    let responding_host = answers
-        .iter()
-        .find(|(_, response)| response.is_ok())
-        .map(|(address, _)| slot.with_single_address(address));
-    let any_responds = responding_host.is_some();
-    let session = responding_host.and_then(|host| Session::connect(&host).ok());
-    let certificates = session.and_then(|session| check_certificate_expiry(slot, &session));
-    let finding = |(address, response): (_, Result<hosts::HostHealth, Failure>)| {
-        let name = format!("slot {}: {address}", slot.id);
-        match response
-            .and_then(|host| host.problem().map_or(Ok(host), Err))
-            .map_err(|cause| cause.message_and_advice())
-        {
-            Ok(host) => Finding::ok(name, format!("answers in {:.2} ms", host.milliseconds())),
-            Err((found, next)) if any_responds => Finding::warning(name, found, next),
-            Err((found, next)) => Finding::error(name, found, next),
+    let report = ClusterReport::probe(slot);
+    let any_responds = report.responding().next().is_some();
+    let session = any_responds.then(|| Session::connect(slot).ok()).flatten();
+    let certificates = session.as_ref().and_then(|session| check_certificate_expiry(slot, session));
+    let finding = |host: &HostReport| {
+        let name = format!("slot {}: {}", slot.id, host.address);
+        match report.problem(host).map(|cause| cause.message_and_advice()) {
+            None => {
+                let milliseconds = host.health.as_ref().map_or(0.0, HostHealth::milliseconds);
+                let source = if host.is_configured { "" } else { ", at an address learned from the cluster" };
+                Finding::ok(
+                    name,
+                    format!("answers in {milliseconds:.2} ms{source}, and is {}", host.condition()),
+                )
+            }
+            Some((found, next)) if any_responds => Finding::warning(name, found, next),
+            Some((found, next)) => Finding::error(name, found, next),
         }
     };
-    answers.into_iter().map(finding).chain(check_enrolment_expiry(slot)).chain(certificates).collect()
+    let member_list = report.member_list_warning().map(|warning| {
+        let (found, next) = warning.message_and_advice();
+        Finding::warning(format!("slot {}: member list", slot.id), found, next)
+    });
+    report
+        .hosts
+        .iter()
+        .map(finding)
+        .chain(member_list)
+        .chain(check_enrolment_expiry(slot, session.as_ref()))
+        .chain(certificates)
+        .collect()
 }
 
 fn check_socket(slot: &RemoteSlot) -> Vec<Finding> {

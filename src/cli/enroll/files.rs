@@ -4,6 +4,8 @@
 //! An invitation is single-use, so [`EnrolmentPlan::prepare`] does everything that can fail before it is redeemed.
 //! Existing keys are never lost.
 
+use super::{recognition, service_list};
+use crate::context::Context;
 use crate::output::{Failure, print_stderr};
 use crate::output_file::PendingFile;
 use crate::system::ADMINISTRATOR;
@@ -39,12 +41,14 @@ enum ConfigChange {
         /// A validated copy of the new configuration, which also reserves disk space for the change.
         trial: NamedTempFile,
     },
-    /// The slot is already configured, so only the key in its identity file is replaced.
-    ReplaceKey { path: PathBuf, backup: Option<NamedTempFile> },
+    /// The slot is already configured, so its identity file and its hosts are replaced.
+    ReplaceKey { configured: RemoteSlot, path: PathBuf, backup: Option<NamedTempFile> },
 }
 
 /// The files that an enrolment has written.
 pub(crate) struct WrittenFiles {
+    /// The slot as it is now configured.
+    pub(crate) slot: RemoteSlot,
     pub(crate) key: PathBuf,
     /// The path where the slot's previous client key was saved, if the slot was already enrolled.
     pub(crate) previous_key: Option<PathBuf>,
@@ -77,13 +81,13 @@ impl EnrolmentPlan {
             Failure::new("The configuration cannot be used.")
                 .next("correct the configuration, or specify another with --config.")
         })?;
-        let is_same = |slot: &&RemoteSlot| {
-            let has_host = invitation.hosts.iter().any(|host| slot.service.contains(host));
-            has_host && slot.service_slot == invitation.slot && wanted.is_none_or(|id| id == slot.id)
-        };
-        let (slot, change) = match config.remote.iter().find(is_same) {
-            Some(slot @ RemoteSlot { identity: Some(path), .. }) => {
-                (slot.clone(), plan_key_replacement(path)?)
+        let (slot, change) = match recognition::find_slot(&config.remote, wanted, invitation) {
+            Some(configured @ RemoteSlot { identity: Some(path), .. }) => {
+                let (service, service_slot) = (invitation.hosts.clone(), invitation.slot);
+                (
+                    RemoteSlot { service, service_slot, ..configured.clone() },
+                    plan_key_replacement(configured, path)?,
+                )
             }
             _ => plan_new_slot(file, &config, wanted, invitation)?,
         };
@@ -96,15 +100,16 @@ impl EnrolmentPlan {
     pub(crate) fn write(self, identity: &ClientIdentity) -> Result<WrittenFiles, Failure> {
         let EnrolmentPlan { file, mut slot, mut key, change, _lock } = self;
         match change {
-            ConfigChange::ReplaceKey { path, backup } => {
+            ConfigChange::ReplaceKey { configured, path, backup } => {
                 // Delete the temporary key file, to release the disk space that it reserved for the real key file.
                 drop(key);
                 let stem = format!("{}-previous", path.file_stem().unwrap_or_default().to_string_lossy());
                 let previous_key =
                     backup.map(|backup| persist_under_free_name(backup, key_file_names(&path, &stem)));
                 let previous_key = previous_key.transpose().map_err(map_write_error(&path))?;
-                write_identity_file(&path, identity)?;
-                Ok(WrittenFiles { key: path, previous_key })
+                write_identity_file(&path, identity).map_err(map_write_error(&path))?;
+                let slot = if service_list::rewrite(&file, &configured, &slot) { slot } else { configured };
+                Ok(WrittenFiles { slot, key: path, previous_key })
             }
             ConfigChange::AddSlot { before, keeps_default_slot, trial } => {
                 let planned = slot.identity.take().unwrap_or_default();
@@ -123,10 +128,16 @@ impl EnrolmentPlan {
                     ))
                     .next(format!("add these lines to the configuration file:\n{addition}"))
                 })?;
-                Ok(WrittenFiles { key, previous_key: None })
+                Ok(WrittenFiles { slot, key, previous_key: None })
             }
         }
     }
+}
+
+/// Keeps other `enroll` commands away until the result is dropped. An update could otherwise write back the key that an
+/// enrolment has just replaced.
+pub(super) fn lock_configuration(context: &Context) -> Option<File> {
+    lock_directory(parent_directory(&super::config_path(context)))
 }
 
 /// Locks the configuration directory, so that concurrent `strongroom enroll` commands choose different slot numbers.
@@ -145,12 +156,12 @@ fn lock_directory(folder: &Path) -> Option<File> {
     Some(file)
 }
 
-fn plan_key_replacement(path: &Path) -> Result<ConfigChange, Failure> {
+fn plan_key_replacement(configured: &RemoteSlot, path: &Path) -> Result<ConfigChange, Failure> {
     let backup = match OpenOptions::new().write(true).open(path).and_then(|_| read_small(path)) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         read => Some(read.and_then(|key| create_temporary_file(path, &key)).map_err(map_write_error(path))?),
     };
-    Ok(ConfigChange::ReplaceKey { path: path.to_owned(), backup })
+    Ok(ConfigChange::ReplaceKey { configured: configured.clone(), path: path.to_owned(), backup })
 }
 
 fn plan_new_slot(
@@ -186,6 +197,7 @@ fn plan_new_slot(
         identity,
         service_slot: invitation.slot,
         prefetch: None,
+        discovery: true,
     };
     let before = match OpenOptions::new().append(true).open(file).and_then(|_| read_small(file)) {
         // The configuration file does not exist yet, so check that it can be created. If its path is a dangling
@@ -220,7 +232,7 @@ fn key_file_names(beside: &Path, stem: &str) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Creates an owner-only temporary file with this content in the directory of `beside`.
-fn create_temporary_file(beside: &Path, content: &[u8]) -> io::Result<NamedTempFile> {
+pub(super) fn create_temporary_file(beside: &Path, content: &[u8]) -> io::Result<NamedTempFile> {
     let mut file = tempfile::Builder::new().prefix(".strongroom-").tempfile_in(parent_directory(beside))?;
     overwrite_and_sync(file.as_file_mut(), content).map(|()| file)
 }
@@ -253,13 +265,12 @@ fn append_and_sync(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 fn format_slot_section(slot: &RemoteSlot, keeps_default_slot: bool) -> String {
-    let listed: Vec<String> = slot.service.iter().map(|host| format!("{:?}", host.with_scheme())).collect();
     let name = slot.identity.as_deref().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
     let mut text = if keeps_default_slot { "\n[[slot]]\nid = 0\n" } else { "" }.to_owned();
     text += &format!(
-        "\n[[slot]]\nid = {}\nservice = [{}]\nservice_identity = {name:?}\n",
+        "\n[[slot]]\nid = {}\nservice = {}\nservice_identity = {name:?}\n",
         slot.id,
-        listed.join(", ")
+        service_list::format_service(&slot.service)
     );
     if slot.service_slot != 0 {
         text += &format!("service_slot = {}\n", slot.service_slot);
@@ -268,7 +279,7 @@ fn format_slot_section(slot: &RemoteSlot, keeps_default_slot: bool) -> String {
 }
 
 /// Encodes text with the encoding and line endings of a file's existing content.
-fn encode_like_file(content: &[u8], text: &str) -> Vec<u8> {
+pub(super) fn encode_like_file(content: &[u8], text: &str) -> Vec<u8> {
     let text = if content.contains(&b'\r') { text.replace('\n', "\r\n") } else { text.to_owned() };
     match content {
         [0xff, 0xfe, ..] | [(1..), 0, ..] => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
@@ -277,8 +288,38 @@ fn encode_like_file(content: &[u8], text: &str) -> Vec<u8> {
     }
 }
 
+pub(super) fn read_client_identity(path: &Path) -> Result<ClientIdentity, Failure> {
+    ClientIdentity::read(path).map_err(|error| Failure::new(format!("{error}.")))
+}
+
 /// Overwrites the client's identity file with `identity`, keeping the file's owner and permissions.
-pub(crate) fn write_identity_file(path: &Path, identity: &ClientIdentity) -> Result<(), Failure> {
-    let mut draft = PendingFile::new(path).map_err(map_write_error(path))?;
-    draft.write_all(identity.pem().as_bytes()).and_then(|()| draft.commit()).map_err(map_write_error(path))
+pub(super) fn write_identity_file(path: &Path, identity: &ClientIdentity) -> io::Result<()> {
+    replace_content(path, identity.pem().as_bytes())
+}
+
+/// Replaces a file that other accounts read, and keeps their access.
+pub(super) fn replace_content(path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut draft = PendingFile::new(path)?;
+    #[cfg(unix)]
+    if let PendingFile::Temporary(temporary, target) = &draft {
+        copy_access_attributes(target, temporary.as_file())?;
+    }
+    draft.write_all(content).and_then(|()| draft.commit())
+}
+
+/// Copies a file's access control list and its SELinux label.
+#[cfg(unix)]
+fn copy_access_attributes(from: &Path, to: &File) -> io::Result<()> {
+    use rustix::fs::{XattrFlags, fgetxattr, fsetxattr, getxattr};
+    /// The kernel's limit for the value of an extended attribute.
+    const MAX_VALUE_LENGTH: usize = 64 << 10;
+    let (mut wanted, mut present) = (vec![0; MAX_VALUE_LENGTH], vec![0; MAX_VALUE_LENGTH]);
+    for name in ["system.posix_acl_access", "security.selinux"] {
+        let Ok(length) = getxattr(from, name, &mut wanted[..]) else { continue };
+        let value = &wanted[..length];
+        if !fgetxattr(to, name, &mut present[..]).is_ok_and(|length| present[..length] == *value) {
+            fsetxattr(to, name, value, XattrFlags::empty())?;
+        }
+    }
+    Ok(())
 }

@@ -11,7 +11,7 @@ use super::state::{
 };
 use super::versions::{SelectedVersions, VersionScope};
 use crate::confirmation::Confirmation;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{self, CommandResult, Failure, Output};
 use crate::prompt;
 use cryptoki_sys::*;
 use serde::Serialize;
@@ -194,11 +194,28 @@ fn build_version_rows(session: &Session, key: Handle) -> Result<Vec<VersionRow>,
     Ok(rows)
 }
 
+/// Makes a change that takes a key out of use. A host that has just lost etcd cannot pass it on, and clients are about to
+/// leave that host, so a remote session repeats a pending change at another one.
+fn repeat_if_pending(session: &Session, change: impl Fn() -> Result<(), Error>) -> Result<(), Error> {
+    let has_moved = || session.connection().is_some_and(|host| host.restart_task_elsewhere() == Ok(true));
+    match change() {
+        Err(Error::Pending) if has_moved() => {
+            change().map_err(|_| Error::Pending)?;
+            // The first host's reason no longer applies.
+            let outdated = |message: &String| message.starts_with(Error::Pending.name());
+            output::reasons().into_iter().filter(|message| !outdated(message)).for_each(output::queue_notice);
+            Ok(())
+        }
+        changed => changed,
+    }
+}
+
 fn set_suspended(session: &Session, key: &str, suspended: bool, only: VersionScope) -> CommandResult {
     let found = find_private_or_secret(session, key)?;
     let selected = only.select(session, found)?;
     let change = vec![(CKA_STRONGROOM_SUSPENDED, Value::Bool(suspended))];
-    let changed = session.modify(found, change);
+    let modify = || session.modify(found, change.clone());
+    let changed = if suspended { repeat_if_pending(session, modify) } else { modify() };
     let explain = |error| explain_key_change_error(session, found, error, key);
     let data = json!({ "key": key, "suspended": suspended });
     if !suspended {
@@ -299,7 +316,8 @@ fn delete_key(
         .partition(|row| selected.keys.contains(&row.handle));
     let is_public = read_attribute(session, selected.keys[0], CKA_CLASS)? == Value::Ulong(CKO_PUBLIC_KEY);
     let keys = [&selected.keys[..], &public_keys].concat();
-    let confirmation = Confirmation::wait(&session.destroy(&*keys), || session.unconfirmed_members())
+    let deleted = repeat_if_pending(session, || session.destroy(&*keys));
+    let confirmation = Confirmation::wait(&deleted, || session.unconfirmed_members())
         .map_err(|error| explain_key_change_error(session, selected.keys[0], error, key))?;
     let public = match public_keys.len() {
         0 => String::new(),

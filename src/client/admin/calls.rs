@@ -3,9 +3,10 @@
 //!
 //! To add a call, add a row, and implement it in `strongroom_token::admin`. An argument that is added later must be an `Option`,
 //! because older clients do not send it. A row may end with `else FUNCTION`: the client then calls that function if the service
-//! is too old to know the call.
+//! is too old to know the call. If the call changes nothing, also add it to `STATELESS_CALLS` in `failover.rs`.
 
 use super::{Connection, Session, decide_and_rotate, frame};
+use std::sync::Arc;
 use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Writer};
 use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
@@ -20,19 +21,19 @@ use strongroom_model::{Id, Purpose};
 
 /// An encoded call.
 #[derive(Clone)]
-pub(super) struct Request {
+pub(crate) struct Request {
     /// The call's wire name.
     pub(super) name: &'static str,
     /// The message with its length prefix. It is empty if the message is too long for a frame.
-    pub(super) frame: Vec<u8>,
+    pub(crate) frame: Arc<Vec<u8>>,
 }
 
 impl Request {
-    pub(super) fn new(name: &'static str, arguments: &[(&str, &dyn Field)]) -> Request {
+    pub(crate) fn new(name: &'static str, arguments: &[(&str, &dyn Field)]) -> Request {
         let call: (&str, &dyn Field) = ("call", &name.to_owned());
         let mut message = Writer::with_prefix(frame::begin());
         message.fields(&[&[call], arguments].concat());
-        Request { name, frame: frame::end(message.finish()).unwrap_or_default() }
+        Request { name, frame: frame::end(message.finish()).unwrap_or_default().into() }
     }
 }
 

@@ -6,19 +6,28 @@
 //! A connection begins with the byte [`ADMIN_PROTOCOL_BYTE`] from each side. Requests and responses follow, each
 //! prefixed by its length. They are CBOR (RFC 8949) with named fields, so client and server may have different
 //! versions: an unknown name is reported as an error. A client may pipeline requests, and the service responds in order.
+//!
+//! On a `strongroom/2` connection each response also carries the host's notice, and a host that is not fresh may decline
+//! a request. docs/protocol.md specifies both.
 
 mod attributes;
 mod calls;
 mod connection;
+mod failover;
 pub mod frame;
 mod key_stores;
+pub(crate) mod link;
+mod opening;
 mod pipeline;
 mod rotation;
 mod session;
 
 pub use attributes::key_id_as_text;
+pub(crate) use calls::Request;
 pub use calls::{Calls, dispatch, read_default_user_record};
-pub use connection::{ConnectError, Connection};
+pub use connection::Connection;
+pub use failover::Placement;
+pub use opening::ConnectError;
 pub use pipeline::{Operation, OperationInput};
 pub use rotation::decide_and_rotate;
 pub use session::{Backend, Session};
@@ -26,3 +35,7 @@ pub use session::{Backend, Session};
 /// The first byte of a connection, which selects the administration protocol. p11-kit clients send a small version
 /// number instead, and the PKCS#11 library sends `protocol::VERSION`.
 pub const ADMIN_PROTOCOL_BYTE: u8 = 0x82;
+
+/// The name of the only message that has no response. Its field `accepted` is the worst state of the host in which the
+/// client wants its next requests executed.
+pub const RESUME_MESSAGE_NAME: &str = "resume";

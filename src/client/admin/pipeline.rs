@@ -88,19 +88,21 @@ impl Connection {
         loop {
             // Refill the window before it is empty, so that the service has work while the new requests travel.
             if in_flight_bytes <= WINDOW_BYTES / 4 {
-                let mut frames = Vec::new();
+                let mut requests = Vec::new();
                 while let Some(group) = groups
                     .next_if(|group| in_flight_bytes == 0 || in_flight_bytes + length(group) <= WINDOW_BYTES)
                 {
                     let checked = group.iter().try_for_each(|request| self.check_length(request));
                     if checked.is_ok() {
-                        group.iter().for_each(|request| frames.extend_from_slice(&request.frame));
+                        requests.extend_from_slice(&group);
                         in_flight_bytes += length(&group);
                     }
                     in_flight.push_back(checked.map(|()| group));
                 }
                 // If this fails, the connection is closed, and `receive` reports that for each group.
-                let _ = self.send(&frames);
+                if !requests.is_empty() {
+                    let _ = self.send(&requests);
+                }
             }
             let Some(group) = in_flight.pop_front() else { return results };
             in_flight_bytes -= group.as_ref().map_or(0, length);

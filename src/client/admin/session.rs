@@ -1,11 +1,13 @@
 //! A session for administration calls, on either a local or a remote token.
 
 use super::attributes::read_display_name;
-use super::{Calls, ConnectError, Connection, Operation, OperationInput};
+use super::{Calls, ConnectError, Connection, Operation, OperationInput, Placement};
+use crate::cluster::HostSelector;
+use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::guarded::heap;
 use strongroom_model::Id;
-use strongroom_model::config::{Address, RemoteSlot};
+use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::{AttributeType, Template};
 use strongroom_model::token::{AttributeResults, Handle, User};
 
@@ -54,6 +56,14 @@ impl Session {
         Connection::open(slot, heap::check_allocation).map(Session::new)
     }
 
+    /// Opens a session at one of the hosts that `selector` knows.
+    pub fn connect_with(
+        selector: &Arc<HostSelector>,
+        placement: Placement,
+    ) -> std::result::Result<Session, ConnectError> {
+        Connection::open_with(Arc::clone(selector), placement, heap::check_allocation).map(Session::new)
+    }
+
     /// The PKCS#11 session handle. Fails unless the token is in this process.
     pub fn handle(&self) -> Result<u64> {
         self.backend.handle()
@@ -71,20 +81,15 @@ impl Session {
         self.backend.connection().is_some_and(Connection::is_closed)
     }
 
-    /// The address of the service, unless the token is in this process.
-    pub fn address(&self) -> Option<&Address> {
-        self.backend.connection().map(Connection::address)
-    }
-
-    /// Shortens the response timeout, for callers that can fail over to another host.
-    pub fn use_failover_timeout(&self) {
-        self.backend.connection().into_iter().for_each(Connection::use_failover_timeout);
+    /// The connection, unless the token is in this process.
+    pub fn connection(&self) -> Option<&Connection> {
+        self.backend.connection()
     }
 
     /// Like [`Session::logged_in`], but needs no round trip before the first login.
     pub fn current_user(&self) -> Result<Option<User>> {
         match self.backend.connection() {
-            Some(connection) if !connection.has_sent_login() => Ok(None),
+            Some(connection) if !connection.has_login() => Ok(None),
             _ => self.logged_in(),
         }
     }

@@ -6,23 +6,34 @@
 
 pub mod checksum;
 pub mod line_parser;
+pub mod trust_line;
 
-use crate::admin::{ConnectError, Connection};
-use crate::transport::dial::Dialer;
+use crate::admin::link::{self, Link};
+use crate::admin::{ConnectError, Request};
+use crate::transport::dial::{AddressChoice, Dialer};
+use crate::transport::dns_cache::LookupUrgency;
+use crate::transport::health::HEALTH_CHECK_TIMEOUT;
 use crate::transport::identity::{self, ClientIdentity};
 use crate::transport::tls::{PublicKey, TlsAuthError};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use std::fmt;
+use std::sync::Arc;
+use strongroom_base::codec::{DecodeResult, Fields};
+use strongroom_base::error::without_error_logging;
+use strongroom_model::Id;
 use strongroom_model::config::{Address, MAX_HOSTS, RemoteSlot};
 
 /// The one-time secret of an invitation.
 pub type EnrolmentCode = [u8; 16];
 
-/// The name of the enrolment request, which is the only request that a client without a certificate may send. Its
-/// fields are `code` (the one-time secret) and `key` (the client's public key). The response contains the client's
-/// certificate, and the TLS public keys of all hosts.
+/// The name of the enrolment request, which a client sends without a certificate. Its fields are `code` (the one-time
+/// secret) and `key` (the client's public key). The response contains the client's certificate, the TLS public keys of all
+/// hosts, the number of their member list, their addresses, and the token's ID.
 pub const ENROLL_REQUEST_NAME: &str = "enroll";
+
+/// The name of the only other request that needs no certificate. The response is the token's ID.
+pub const IDENTIFY_REQUEST_NAME: &str = "identify";
 
 /// An invitation to enrol. Its text form is `HOST:PORT,HOST:PORT/SLOT/SECRET`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,20 +74,53 @@ impl Invitation {
     /// `Refused(PinExpired)` if it has expired.
     pub fn accept(&self) -> Result<ClientIdentity, ConnectError> {
         let (key, public) = identity::generate_key_pair()?;
+        let request = Request::new(ENROLL_REQUEST_NAME, &[("code", &self.code), ("key", &public)]);
+        self.ask_issuer(&request, |response| {
+            let (certificate, keys) = response.take("value")?;
+            let mut identity = ClientIdentity::new(key.clone(), certificate, keys);
+            // Hosts of older releases send none of these fields.
+            identity.token = response.take("token")?;
+            identity.hosts.number = response.take::<Option<u64>>("number")?.unwrap_or_default();
+            identity.addresses = response.take::<Option<_>>("addresses")?.unwrap_or_default();
+            Ok(identity)
+        })
+    }
+
+    /// Asks the issuing host for its token's ID, without redeeming the invitation. Fails with a host of an older release.
+    pub fn identify_token(&self) -> Result<Id, ConnectError> {
+        without_error_logging(|| self.ask_issuer(&Request::new(IDENTIFY_REQUEST_NAME, &[]), link::take_value))
+    }
+
+    /// Returns whether the issuing host has a record of this client, even a revoked or expired one.
+    pub fn knows_client(&self, identity: &ClientIdentity) -> bool {
+        let dialer = Dialer::new(self.slot(), vec![self.host], Some(Arc::new(identity.clone())));
+        self.hosts.iter().any(|address| match connect(&dialer, address) {
+            Ok(_) => true,
+            Err(cause) => {
+                matches!(cause.tls_auth_error(), Some(TlsAuthError::Revoked | TlsAuthError::Expired))
+            }
+        })
+    }
+
+    /// Sends one request to the issuing host, at whichever address it responds.
+    fn ask_issuer<T>(
+        &self,
+        request: &Request,
+        take: impl Fn(&mut Fields<'_>) -> DecodeResult<T>,
+    ) -> Result<T, ConnectError> {
         let dialer = self.dialer();
         let mut failure = ConnectError::ConnectionRejected;
         for (index, address) in self.hosts.iter().enumerate() {
-            match Connection::handshake(&dialer, address, |_| Ok(())) {
-                Ok(connection) => {
-                    let response =
-                        connection.request(ENROLL_REQUEST_NAME, &[("code", &self.code), ("key", &public)]);
-                    let (certificate, hosts) = response.map_err(ConnectError::Refused)?;
-                    return Ok(ClientIdentity { key, certificate, hosts });
+            match connect(&dialer, address) {
+                Ok(mut link) => {
+                    // The host may wait for its cluster's majority.
+                    link.set_time_limit(None)?;
+                    link.write(std::slice::from_ref(request))?;
+                    return link.read_result(take).map_err(ConnectError::Refused);
                 }
                 // A TLS authentication error is expected here: only the issuing host's key is pinned, and the cluster's
                 // other hosts have different keys.
-                Err(ConnectError::NoService(error))
-                    if index > 0 && TlsAuthError::from_io_error(&error).is_some() => {}
+                Err(cause) if index > 0 && cause.tls_auth_error().is_some() => {}
                 Err(reason) => failure = reason,
             }
         }
@@ -85,7 +129,7 @@ impl Invitation {
 
     /// Checks that a Strongroom host responds at this address, without sending the invitation's one-time code.
     pub fn probe(&self, address: &Address) -> std::io::Result<()> {
-        match Connection::handshake(&self.dialer(), address, |_| Ok(())) {
+        match connect(&self.dialer(), address) {
             // An unknown TLS key still shows that a host responds. The invitation contains only the issuing host's key,
             // and the cluster's other hosts have different ones.
             Err(ConnectError::NoService(error))
@@ -99,19 +143,29 @@ impl Invitation {
     }
 
     fn dialer(&self) -> Dialer {
-        let service = self.hosts.clone();
-        Dialer::for_enrolment(
-            RemoteSlot {
-                id: 0,
-                service,
-                account: None,
-                identity: None,
-                service_slot: self.slot,
-                prefetch: None,
-            },
-            self.host,
-        )
+        Dialer::for_enrolment(self.slot(), self.host)
     }
+
+    fn slot(&self) -> RemoteSlot {
+        RemoteSlot {
+            id: 0,
+            service: self.hosts.clone(),
+            account: None,
+            identity: None,
+            service_slot: self.slot,
+            prefetch: None,
+            discovery: false,
+        }
+    }
+}
+
+fn connect(dialer: &Dialer, address: &Address) -> Result<Link, ConnectError> {
+    let (target, timeouts) = (AddressChoice::Any(LookupUrgency::Urgent), link::connection_timeouts(address));
+    let mut stream = dialer.dial_and_handshake(address, target, timeouts, |dialed| {
+        link::greet(dialed.map_err(ConnectError::NoService)?, &[]).map_err(ConnectError::from)
+    })?;
+    stream.set_health_check_timeout(HEALTH_CHECK_TIMEOUT);
+    Ok(Link::new(stream, address.clone(), |_| Ok(()))?)
 }
 
 #[cfg(test)]

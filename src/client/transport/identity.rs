@@ -1,6 +1,11 @@
 //! The identity file of an enrolled client (the `service_identity` setting). It is in PEM format, and holds the
 //! client's private key, its certificate, and the pinned TLS public keys of the token's hosts.
+//!
+//! What the client knows about its cluster is in lines between the PEM sections, which older releases skip.
+//! docs/file-format.md specifies them.
 
+use crate::cluster::directory::MemberAddress;
+use crate::cluster::trust::TrustedHosts;
 use crate::transport::tls::{self, PublicKey};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -10,13 +15,22 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
 use std::io::{Error, ErrorKind, Result};
 use std::path::{Path, PathBuf};
+use strongroom_model::Id;
+
+const TOKEN_FIELD: &str = "Token";
+const MEMBER_LIST_FIELD: &str = "Member-List";
+const MEMBER_ADDRESS_FIELD: &str = "Member-Address";
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClientIdentity {
     /// The private key, as PKCS#8 DER.
     pub(crate) key: Vec<u8>,
     pub(crate) certificate: Vec<u8>,
-    pub hosts: Vec<PublicKey>,
+    /// The ID of the token at which the client is enrolled. Files of older releases lack it.
+    pub token: Option<Id>,
+    pub hosts: TrustedHosts,
+    /// The addresses that members have published. Reading the file does not verify their signatures.
+    pub addresses: Vec<MemberAddress>,
 }
 
 /// A cache of the client identity files that this process has read, as an append-only linked list. It uses no lock,
@@ -73,8 +87,22 @@ impl ClientIdentity {
                 _ => {}
             }
         }
-        let identity = ClientIdentity { key: key?, certificate: certificate?, hosts };
-        (!identity.hosts.is_empty() && identity.signing_key().is_ok()).then_some(identity)
+        let mut identity = ClientIdentity::new(key?, certificate?, hosts);
+        for (name, value) in String::from_utf8_lossy(text).lines().filter_map(|line| line.split_once(':')) {
+            match name {
+                TOKEN_FIELD => identity.token = Some(Id::parse(value.trim().as_bytes())?),
+                MEMBER_LIST_FIELD => identity.hosts.number = value.trim().parse().ok()?,
+                MEMBER_ADDRESS_FIELD => identity.addresses.push(parse_member_address(value)?),
+                _ => {}
+            }
+        }
+        (!identity.hosts.keys.is_empty() && identity.signing_key().is_ok()).then_some(identity)
+    }
+
+    /// An identity that knows only its hosts' keys.
+    pub(crate) fn new(key: Vec<u8>, certificate: Vec<u8>, keys: Vec<PublicKey>) -> ClientIdentity {
+        let hosts = TrustedHosts { number: 0, keys };
+        ClientIdentity { key, certificate, token: None, hosts, addresses: Vec::new() }
     }
 
     /// Encodes the identity as the content of its PEM file.
@@ -84,7 +112,16 @@ impl ClientIdentity {
              secret.\n".to_owned();
         pem += &format_pem_section("PRIVATE KEY", &self.key);
         pem += &format_pem_section("CERTIFICATE", &self.certificate);
+        // These lines precede the keys, so that a truncated file does not end in a truncated number.
+        if let Some(token) = self.token {
+            pem += &format!("{TOKEN_FIELD}: {token}\n");
+        }
+        if self.hosts.number != 0 {
+            pem += &format!("{MEMBER_LIST_FIELD}: {}\n", self.hosts.number);
+        }
+        pem.extend(self.addresses.iter().filter_map(format_member_address));
         self.hosts
+            .keys
             .iter()
             .fold(pem, |pem, host| pem + &format_pem_section("PUBLIC KEY", &tls::encode_spki(host)))
     }
@@ -97,6 +134,25 @@ impl ClientIdentity {
     pub(crate) fn certified_key(&self) -> Result<CertifiedKey> {
         Ok(CertifiedKey::new(vec![CertificateDer::from(self.certificate.clone())], self.signing_key()?))
     }
+}
+
+/// Returns `None` for an invalid address: its text comes from a host, and could otherwise add lines to the file.
+fn format_member_address(member: &MemberAddress) -> Option<String> {
+    let (address, version) = (member.verified()?, member.version);
+    let (host, signature) = (BASE64_STANDARD.encode(member.host), BASE64_STANDARD.encode(member.signature));
+    Some(format!("{MEMBER_ADDRESS_FIELD}: {address} {version} {host} {signature}\n"))
+}
+
+fn parse_member_address(value: &str) -> Option<MemberAddress> {
+    let [address, version, host, signature, ..] = value.split_whitespace().collect::<Vec<_>>()[..] else {
+        return None;
+    };
+    Some(MemberAddress {
+        host: BASE64_STANDARD.decode(host).ok()?.try_into().ok()?,
+        version: version.parse().ok()?,
+        address: address.to_owned(),
+        signature: BASE64_STANDARD.decode(signature).ok()?.try_into().ok()?,
+    })
 }
 
 fn format_pem_section(tag: &str, der: &[u8]) -> String {
@@ -112,7 +168,7 @@ pub(crate) fn generate_key_pair() -> Result<(Vec<u8>, PublicKey)> {
     let mut key = [&PKCS8_PREFIX[..], &[0; 32]].concat();
     let filled = tls::provider().secure_random.fill(&mut key[PKCS8_PREFIX.len()..]);
     filled.map_err(|_| Error::other("the system's random number generator failed"))?;
-    let identity = ClientIdentity { key, certificate: Vec::new(), hosts: Vec::new() };
+    let identity = ClientIdentity::new(key, Vec::new(), Vec::new());
     let public = identity.signing_key()?.public_key().and_then(|info| tls::decode_spki(&info));
     Ok((identity.key, public.ok_or(ErrorKind::InvalidData)?))
 }
@@ -120,21 +176,57 @@ pub(crate) fn generate_key_pair() -> Result<(Vec<u8>, PublicKey)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use strongroom_crypto::ed25519::PrivateKey;
+
+    fn signed_address(address: &str) -> MemberAddress {
+        let (key, mut signature) = (PrivateKey::new(&[1; 32]).unwrap(), [0; 64]);
+        key.sign(&MemberAddress::signed_bytes(2, address), &mut signature).unwrap();
+        MemberAddress { host: key.public(), version: 2, address: address.into(), signature }
+    }
+
+    fn identity() -> ClientIdentity {
+        let (key, public) = generate_key_pair().unwrap();
+        ClientIdentity {
+            key,
+            certificate: vec![7; 300],
+            token: Some(Id([9; 16])),
+            hosts: TrustedHosts { number: 12, keys: vec![public, [1; 32]] },
+            addresses: vec![signed_address("[2001:db8::1]:9466")],
+        }
+    }
 
     #[test]
     fn identity_file_round_trips_and_truncation_is_rejected() {
-        let (key, public) = generate_key_pair().unwrap();
-        let text =
-            ClientIdentity { key: key.clone(), certificate: vec![7; 300], hosts: vec![public, [1; 32]] }
-                .pem();
+        let identity = identity();
+        let text = identity.pem();
         for text in [text.clone(), text.replace('\n', "\r\n")] {
-            let read = ClientIdentity::parse(text.as_bytes()).unwrap();
-            assert_eq!(
-                (read.key, read.certificate, read.hosts),
-                (key.clone(), vec![7; 300], vec![public, [1; 32]])
-            );
+            assert!(ClientIdentity::parse(text.as_bytes()) == Some(identity.clone()));
         }
         assert!(ClientIdentity::parse(&text.as_bytes()[..text.len() / 2]).is_none());
         assert!(ClientIdentity::parse(text.split("-----BEGIN PUBLIC").next().unwrap().as_bytes()).is_none());
+    }
+
+    #[test]
+    fn file_with_only_pem_sections_has_no_list_number() {
+        let ClientIdentity { key, certificate, hosts, .. } = identity();
+        let released = ClientIdentity::new(key, certificate, hosts.keys);
+        assert!(!released.pem().contains(':'));
+        assert!(ClientIdentity::parse(released.pem().as_bytes()) == Some(released));
+    }
+
+    #[test]
+    fn unknown_field_is_ignored_and_damaged_field_is_rejected() {
+        let identity = identity();
+        let parse = |line: &str| ClientIdentity::parse((identity.pem() + line).as_bytes());
+        assert!(parse("Later-Field: 1\n") == Some(identity.clone()));
+        for line in ["Token: 1\n", "Member-List: x\n", "Member-Address: a:1 1\n"] {
+            assert!(parse(line).is_none(), "{line}");
+        }
+    }
+
+    #[test]
+    fn address_from_a_host_cannot_add_lines() {
+        let addresses = vec![signed_address("a:1\nMember-List: 99")];
+        assert!(!ClientIdentity { addresses, ..identity() }.pem().contains("a:1"));
     }
 }

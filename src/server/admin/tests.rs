@@ -3,6 +3,7 @@
 use super::serve;
 use crate::callers::Caller;
 use crate::counters::ConnectionCounters;
+use crate::gate::RequestGate;
 use crate::quota::AccountQuota;
 use cryptoki_sys::*;
 use std::os::unix::net::UnixListener;
@@ -143,6 +144,7 @@ fn with_service_session(users: &[&str], f: impl FnOnce(&Session, &Path)) {
                 &host,
                 &mut strongroom_client::transport::stream::Stream::plain(client),
                 (&caller, &counts, &AccountQuota::privileged()),
+                &RequestGate::default(),
                 MAX_REQUEST_LENGTH,
             )
         });
@@ -153,6 +155,7 @@ fn with_service_session(users: &[&str], f: impl FnOnce(&Session, &Path)) {
             identity: None,
             service_slot: 0,
             prefetch: None,
+            discovery: true,
         };
         let session = Session::connect(&slot).unwrap();
         f(&session, directory.path());

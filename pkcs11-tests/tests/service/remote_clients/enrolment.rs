@@ -215,12 +215,10 @@ fn enrolment_never_overwrites_an_existing_client_key() {
     let site = Deployment::new(1);
     let shared = site.machine_config("machine");
     let own = |name: &str| shared.with_file_name(format!("{name}.toml"));
-    // Enrol concurrently: three configurations in one directory, and three slots in one configuration.
-    let taps = [(); 3].map(|()| RecordingProxy::in_front_of(&site.hosts[0]));
+    // Enrol concurrently: three configurations in one directory, and slots of three tokens in one configuration.
+    let others = [(); 2].map(|()| Deployment::new(1));
     let apart = ["a", "b", "c"].map(|name| (own(name), site.invite(name)));
-    let together = [0, 1, 2].map(|n| {
-        (shared.clone(), create_enrolment_string(&site.config, &format!("s{n}"), &[&taps[n].address], &[]))
-    });
+    let together = [&site, &others[0], &others[1]].map(|site| (shared.clone(), site.invite("shared")));
     let results: Vec<Value> = std::thread::scope(|scope| {
         let threads = apart
             .iter()

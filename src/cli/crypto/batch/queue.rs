@@ -207,8 +207,8 @@ impl Queue {
         !waited.unwrap_or_else(PoisonError::into_inner).0.is_over()
     }
 
-    pub(super) fn has_working_host(&self) -> bool {
-        locked(&self.state).working_hosts > 0
+    pub(super) fn working_hosts(&self) -> usize {
+        locked(&self.state).working_hosts
     }
 
     pub(super) fn add_candidate_hosts(&self, count: usize) {

@@ -253,7 +253,7 @@ impl HostSelector {
             return false;
         }
         let unanswered = awaited & !set_of(survey.answers.iter().map(|answer| answer.place));
-        let candidate = table.pick(table.best(HostSet::MAX, unanswered, now), self.affinity, |_| 0);
+        let candidate = table.pick(HostSet::MAX, unanswered, self.affinity, |_| 0, now);
         !has_good_host
             || !has_majority(table, survey)
             || elapsed < GRACE_PERIOD && candidate.is_some_and(|place| unanswered & 1 << place != 0)
@@ -325,9 +325,7 @@ impl HostSelector {
                 }
             }
             let kept = match purpose {
-                Purpose::Connect { required: 0 } => {
-                    table.pick(table.best(HostSet::MAX, 0, now), self.affinity, |_| 0)
-                }
+                Purpose::Connect { required: 0 } => table.pick(HostSet::MAX, 0, self.affinity, |_| 0, now),
                 Purpose::Connect { required } => places_in(required).next(),
                 _ => None,
             };
@@ -349,10 +347,13 @@ impl HostSelector {
         if !matches!(purpose, Purpose::Connect { .. }) {
             return reports;
         }
-        let is_timeout =
-            |one: &&HostReport| one.outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut);
-        results.unreachable = set_of(reports.iter().filter(is_timeout).map(|one| one.place))
-            & !survey.progressing(GRACE_PERIOD);
+        // Any other failure is quick to repeat, and a host that is merely slow deserves the caller's longer timeouts.
+        let slow = survey.progressing(GRACE_PERIOD);
+        let is_unreachable = |(place, error): &(usize, io::Error)| {
+            slow & 1 << place == 0 && matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable)
+        };
+        let errors = reports.into_iter().filter_map(|one| Some((one.place, one.outcome.err()?)));
+        results.unreachable = errors.filter(is_unreachable).collect();
         results.ended = Some(Instant::now());
         *locked(&self.survey_results) = results;
         Vec::new()

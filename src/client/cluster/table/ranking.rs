@@ -16,6 +16,7 @@ pub enum Affinity {
     /// Each process prefers another host, which spreads the load.
     Process,
     /// Every process prefers the first host of the configuration, so that a command sees the changes of the previous one.
+    /// Distance does not count, because its measurements differ from process to process.
     ConfiguredOrder,
 }
 
@@ -57,9 +58,8 @@ impl HostTable {
         self.places[place].state.round_trip_time().is_some_and(|time| time <= NEAR_MARGIN)
     }
 
-    /// The near ones of the places with the best standing. Those in `assumed_fresh` count as fresh. A host whose
-    /// distance is unknown counts as near.
-    pub(in crate::cluster) fn best(&self, among: HostSet, assumed_fresh: HostSet, now: Instant) -> HostSet {
+    /// The places with the best standing. Those in `assumed_fresh` count as fresh.
+    fn with_best_standing(&self, among: HostSet, assumed_fresh: HostSet, now: Instant) -> HostSet {
         let standing = |place: &usize| match assumed_fresh & 1 << place {
             0 => self.standing(*place, now),
             _ => Standing::Fresh,
@@ -70,29 +70,39 @@ impl HostTable {
         if best == Some(Standing::Failed) {
             return set_of(equals.min_by_key(|place| self.places[*place].state.failed_at));
         }
+        set_of(equals)
+    }
+
+    /// The near ones of the places with the best standing. A host whose distance is unknown counts as near.
+    pub(in crate::cluster) fn best(&self, among: HostSet, assumed_fresh: HostSet, now: Instant) -> HostSet {
+        let equals = places_in(self.with_best_standing(among, assumed_fresh, now));
         let time = |place: usize| self.places[place].state.round_trip_time();
         let limit = equals.clone().filter_map(time).min().map(near_limit);
         set_of(equals.filter(|place| time(*place) <= limit))
     }
 
-    /// Chooses among equally good places.
+    /// Chooses one of the best places.
     pub(in crate::cluster) fn pick(
         &self,
-        equals: HostSet,
+        among: HostSet,
+        assumed_fresh: HostSet,
         affinity: Affinity,
         load: impl Fn(usize) -> usize,
+        now: Instant,
     ) -> Option<usize> {
-        places_in(equals).min_by_key(|place| match affinity {
-            Affinity::Process => (load(*place), *place != self.preferred, self.places[*place].weight),
-            Affinity::ConfiguredOrder => (load(*place), false, 0),
-        })
+        match affinity {
+            Affinity::Process => places_in(self.best(among, assumed_fresh, now))
+                .min_by_key(|place| (load(*place), *place != self.preferred, self.places[*place].weight)),
+            Affinity::ConfiguredOrder => {
+                places_in(self.with_best_standing(among, assumed_fresh, now)).min_by_key(|place| load(*place))
+            }
+        }
     }
 
     /// All places, the best first.
     pub(in crate::cluster) fn ranking(&self, affinity: Affinity, now: Instant) -> Vec<usize> {
         let mut left = self.occupied;
-        let next =
-            || self.pick(self.best(left, 0, now), affinity, |_| 0).inspect(|place| left &= !(1 << place));
+        let next = || self.pick(left, 0, affinity, |_| 0, now).inspect(|place| left &= !(1 << place));
         std::iter::from_fn(next).collect()
     }
 
@@ -104,7 +114,7 @@ impl HostTable {
         load: impl Fn(usize) -> usize,
         now: Instant,
     ) -> Option<(usize, Option<usize>)> {
-        let chosen = self.pick(self.best(among, 0, now), affinity, &load)?;
+        let chosen = self.pick(among, 0, affinity, &load, now)?;
         let is_due = |place: &usize| self.places[*place].state.is_probe_due(now) && !self.is_obsolete(*place);
         let mut due = set_of(places_in(among & self.occupied).filter(is_due));
         // The call itself tests the chosen host, and a probe first pays only if that host has failed before.
@@ -114,7 +124,7 @@ impl HostTable {
         if due == 0 || self.occupied.is_power_of_two() || self.is_untried(chosen, now) {
             return Some((chosen, None));
         }
-        let candidate = self.pick(self.best(among, due, now), affinity, &load);
+        let candidate = self.pick(among, due, affinity, &load, now);
         Some((chosen, candidate.filter(|place| due & 1 << place != 0)))
     }
 

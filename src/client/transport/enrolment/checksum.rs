@@ -1,5 +1,5 @@
-//! Checksums for the one-line strings that users copy between machines: enrolment invitations, and the host key lists
-//! for `--trust`. They detect typos and truncation, not tampering.
+//! Checksums for the one-line strings that users copy between machines: enrolment invitations, and the lines for
+//! `--trust`. They detect typos and truncation, not tampering.
 //!
 //! Clients of earlier releases reject an invitation with an additional field, but treat its one-time code as opaque.
 //! The checksums are therefore embedded in that code:
@@ -17,6 +17,7 @@ use crate::transport::enrolment::Invitation;
 use crate::transport::tls::PublicKey;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use strongroom_base::format::hex;
 use strongroom_crypto::Hash;
 use strongroom_model::config::Address;
 
@@ -94,13 +95,18 @@ fn has_typo_in_both_parts(invitation: &Invitation) -> bool {
     exchanged.chain([corrected]).any(|invitation| verify_both_checksums(&invitation) == (true, true))
 }
 
-/// Formats the hosts' TLS public keys as the argument of the `--trust` option: `keys:CHECKSUM:KEY,KEY`. The checksum
-/// comes first, so that it survives if the text is truncated.
-pub fn format_trust_line(keys: &[PublicKey]) -> String {
+/// Formats the hosts' TLS public keys as the last part of a trust line: `keys:CHECKSUM:KEY,KEY`. The checksum comes
+/// first, so that it survives if the text is truncated.
+pub(super) fn format_keys(keys: &[PublicKey]) -> String {
     let encoded: Vec<String> = keys.iter().map(|key| BASE64_URL_SAFE_NO_PAD.encode(key)).collect();
     format!("keys:{}:{}", keys_checksum(keys), encoded.join(","))
 }
 
-pub(crate) fn keys_checksum(keys: &[PublicKey]) -> String {
-    compute_truncated_hash(&[b"keys ", &keys.concat()]).iter().map(|byte| format!("{byte:02x}")).collect()
+pub(super) fn keys_checksum(keys: &[PublicKey]) -> String {
+    hex(&compute_truncated_hash(&[b"keys ", &keys.concat()]))
+}
+
+/// The checksum of the first part of a trust line. It also covers the keys, so parts of two lines do not fit together.
+pub(super) fn trust_prefix_checksum(prefix: &str, keys: &[PublicKey]) -> String {
+    hex(&compute_truncated_hash(&[prefix.as_bytes(), keys.as_flattened()]))
 }

@@ -1,4 +1,4 @@
-//! Extracts an enrolment invitation, or a list of host keys for `--trust`, from text that a user has pasted. Each is
+//! Extracts an enrolment invitation, or a line for `--trust`, from text that a user has pasted. Each is
 //! normally a single line.
 //!
 //! Pasted lines may be wrapped or quoted. The text is therefore split into words at every character that cannot occur
@@ -6,12 +6,16 @@
 //! Consecutive words are then joined to reconstruct the line.
 
 use super::checksum::{self, ChecksumVerdict};
+use super::trust_line::TrustLine;
+use crate::cluster::trust::TrustedHosts;
 use crate::transport::enrolment::Invitation;
 use crate::transport::tls::PublicKey;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use std::net::SocketAddr;
+use std::ops::Range;
 use strongroom_base::problem::Problem;
+use strongroom_model::Id;
 use strongroom_model::config::{Address, MAX_HOSTS};
 
 /// The length, in base64 characters, of an invitation's secret part: the one-time code followed by the host's public
@@ -162,7 +166,7 @@ pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Problem> {
         })
         .collect();
     let Some(last) = lines.pop() else {
-        if parse_host_keys(text).is_ok() {
+        if parse_trust_line(text).is_ok() {
             return Err(Problem::usage("This line is a list of host keys from `strongroom serve host-key`, not an enrolment invitation.")
                 .next("pass this line to --trust."));
         }
@@ -189,17 +193,21 @@ fn build_checksum_error(command: &str) -> Problem {
     .next("copy the whole line again from that command's output. Nothing was sent or changed.")
 }
 
-/// Extracts the hosts' TLS public keys from pasted text in the form `keys:CHECKSUM:KEY,KEY`, or the older form
-/// `keys:KEY,KEY`.
-pub fn parse_host_keys(text: &str) -> Result<Vec<PublicKey>, Problem> {
+/// Extracts a [`TrustLine`] from pasted text. Also accepts the form `keys:KEY,KEY`, without a checksum.
+pub fn parse_trust_line(text: &str) -> Result<TrustLine, Problem> {
     let words = JoinedWords::from_text(text);
-    let mut found: Vec<Vec<PublicKey>> = Vec::new();
+    let (mut found, mut previous_line) = (Vec::new(), 0);
     let mut failure =
         Problem::usage("This line is not from `strongroom serve host-key`, or it was truncated.")
             .next("copy the whole line again from the output of the command that printed it.");
     for (start, prefix) in words.joined.match_indices("keys:") {
         match parse_host_keys_at(&words, start + prefix.len()) {
-            Ok(keys) => found.extend(keys),
+            Ok(Some(keys)) => {
+                let line = parse_trust_prefix(&words, previous_line..start, keys);
+                found.push(line.ok_or_else(|| build_checksum_error("serve host-key"))?);
+                previous_line = start;
+            }
+            Ok(None) => {}
             Err(damage) => failure = damage,
         }
     }
@@ -209,6 +217,36 @@ pub fn parse_host_keys(text: &str) -> Result<Vec<PublicKey>, Problem> {
             .next("pass only the newest line of host keys."));
     }
     found.pop().ok_or(failure)
+}
+
+/// Completes a trust line from the text in `range`, which precedes its keys. Returns `None` if the line's first part is
+/// damaged. That part is recognised by its start or its end, because one typo cannot destroy both.
+fn parse_trust_prefix(words: &JoinedWords, range: Range<usize>, keys: Vec<PublicKey>) -> Option<TrustLine> {
+    let text = &words.joined[range.clone()];
+    let start = text.rmatch_indices("token:").find_map(|(start, label)| {
+        let (token, rest) = text[start + label.len()..].split_once('/')?;
+        Some((Id::parse(token.as_bytes())?, rest))
+    });
+    let Some((token, rest)) = start else {
+        let last_field = text.strip_suffix('/').and_then(|text| text.rsplit('/').next());
+        let ends_in_checksum =
+            last_field.is_some_and(|field| field.len() == 6 && field.bytes().all(|c| c.is_ascii_hexdigit()));
+        let hosts = TrustedHosts { number: 0, keys };
+        return (!ends_in_checksum).then_some(TrustLine { hosts, token: None, addresses: Vec::new() });
+    };
+    let [number, list, checksum, ""] = rest.split('/').collect::<Vec<_>>()[..] else { return None };
+    let list_start = range.end - rest.len() + number.len() + 1;
+    let list_end = list_start + list.len();
+    let inner = words.starts.iter().copied().filter(|start| (list_start + 1..list_end).contains(start));
+    let restored =
+        words.join_address_list(&[list_start].into_iter().chain(inner).collect::<Vec<_>>(), list_end);
+    let hosts = TrustedHosts { number: number.parse().ok()?, keys };
+    [list, &restored].into_iter().find_map(|list| {
+        let prefix = format!("token:{token}/{number}/{list}");
+        (checksum::trust_prefix_checksum(&prefix, &hosts.keys) == checksum).then_some(())?;
+        let addresses = list.split_terminator(',').map(Address::tls).collect::<Option<_>>()?;
+        Some(TrustLine { hosts: hosts.clone(), token: Some(token), addresses })
+    })
 }
 
 /// Parses the host keys that follow the `keys:` prefix. Returns `None` if the text there is not a key list.

@@ -1,0 +1,357 @@
+//! Keeps a session of the administration protocol away from hosts that are stale, draining or removed.
+//!
+//! A session *moves* to another host by opening a session there and repeating its login. Handles of token objects are
+//! the same at all hosts, so the caller does not notice. A session cannot move once its current task has started an
+//! operation or made a change. If it must leave its host then, it is closed.
+
+use super::calls::Request;
+use super::link::{self, Reply, take_value};
+use super::opening::{ACCEPTED_WHEN_OPENING, ConnectError, OpenHost};
+use crate::cluster::notice::Availability;
+use crate::cluster::{HostSelector, HostSet};
+use crate::transport::dial::ConnectionTimeouts;
+use crate::transport::health;
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use strongroom_base::AllocationCheck;
+use strongroom_base::codec::{DecodeError, Field};
+use strongroom_base::error::{Error, Result};
+
+/// The calls that leave nothing at a host, apart from a login.
+const STATELESS_CALLS: &[&str] = &[
+    "attributes",
+    "checks_certificate_dates",
+    "default_user_record",
+    "enrolment",
+    "find",
+    "has_others",
+    "hosts",
+    "info",
+    "is_certified",
+    "is_own",
+    "logged_in",
+    "login",
+    "logout",
+    "meant_versions",
+    "page",
+    "predecessor",
+    "public_halves",
+    "rules",
+    "successor",
+    "user",
+    "usual_user",
+    "versions",
+];
+
+/// The calls that concern the session's own host, and are therefore sent there even if it is stale.
+const CALLS_ABOUT_THE_HOST: &[&str] = &["hosts", "logged_in", "logout", "rules", "unconfirmed_members"];
+
+/// How long a session that cannot move waits for the other hosts to turn stale too. When etcd fails, they do so at
+/// slightly different times.
+const STALENESS_SKEW: Duration = Duration::from_secs(3);
+const SKEW_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How often one request is sent again. A host could otherwise decline it forever.
+const MAX_RESENDS: usize = 8;
+
+/// Which of a slot's hosts a session uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Placement {
+    /// The best host. `preferred` is a place in the selector, and decides among equally good hosts.
+    Best { preferred: Option<usize> },
+    /// The host in this place. The session is closed when that host is stale and another one is not.
+    At(usize),
+    /// The host in this place, even if it is stale. This is for reports on the host.
+    Inspect(usize),
+}
+
+enum Login {
+    None,
+    Repeatable(Request),
+    /// The password was discarded, so the session cannot move.
+    Unrepeatable,
+}
+
+pub(super) struct RemoteSession {
+    pub(super) selector: Arc<HostSelector>,
+    pub(super) placement: Placement,
+    pub(super) host: OpenHost,
+    check_allocation: AllocationCheck,
+    health_check_timeout: Duration,
+    /// The worst state in which the host executes requests, or `None` if it declines all until the next resume message.
+    accepted: Option<Availability>,
+    /// The requests whose responses have not been read.
+    unanswered: VecDeque<Request>,
+    login: Login,
+    /// Whether the current task has started an operation or made a change.
+    has_host_state: bool,
+    /// After an error the link is not used again, because a late response would be mistaken for the response to a later
+    /// request.
+    pub(super) is_closed: bool,
+}
+
+impl RemoteSession {
+    pub(super) fn open(
+        selector: Arc<HostSelector>,
+        placement: Placement,
+        check_allocation: AllocationCheck,
+    ) -> std::result::Result<RemoteSession, ConnectError> {
+        let host = match placement {
+            Placement::Best { preferred } => OpenHost::best(&selector, preferred, 0, check_allocation)?,
+            Placement::At(place) | Placement::Inspect(place) => {
+                OpenHost::at(&selector, place, check_allocation)?
+            }
+        };
+        let mut session = RemoteSession {
+            selector,
+            placement,
+            host,
+            check_allocation,
+            health_check_timeout: health::HEALTH_CHECK_TIMEOUT,
+            accepted: Some(ACCEPTED_WHEN_OPENING),
+            unanswered: VecDeque::new(),
+            login: Login::None,
+            has_host_state: false,
+            is_closed: false,
+        };
+        // Not every session can fail over, so wait longer before treating the service as dead.
+        session.host.link.stream.set_health_check_timeout(health::HEALTH_CHECK_TIMEOUT);
+        Ok(session)
+    }
+
+    pub(super) fn use_failover_timeout(&mut self) {
+        self.health_check_timeout = ConnectionTimeouts::WITH_FAILOVER.health_check;
+        self.host.link.stream.set_health_check_timeout(self.health_check_timeout);
+    }
+
+    pub(super) fn has_login(&self) -> bool {
+        !matches!(self.login, Login::None)
+    }
+
+    pub(super) fn forget_password(&mut self) {
+        if self.has_login() {
+            self.login = Login::Unrepeatable;
+        }
+    }
+
+    /// Begins a task that does not depend on earlier ones, and leaves the host if the selector knows a better one.
+    pub(super) fn begin_task(&mut self) -> Result<()> {
+        self.has_host_state = false;
+        self.check_usable()?;
+        let place = self.host.place;
+        let is_fresh = self.host.link.notice.is_some_and(|notice| notice.availability == Availability::Fresh);
+        if is_fresh || !self.selector.has_better_host(place) {
+            return Ok(());
+        }
+        match self.can_move() {
+            true => self.move_to_better_host().map(drop),
+            false => Err(self.close("another host is in a better state")),
+        }
+    }
+
+    /// Sends requests without waiting for their responses.
+    pub(super) fn send(&mut self, requests: &[Request]) -> Result<()> {
+        if self.is_closed || self.unanswered.is_empty() {
+            self.check_host(requests)?;
+        }
+        self.unanswered.extend(requests.iter().cloned());
+        self.write(requests).or_else(|error| self.recover_from_loss(&error))
+    }
+
+    /// Reads the response to the oldest unanswered request. Returns `None` if the host does not know the call.
+    pub(super) fn receive<T: Field>(&mut self) -> Result<Option<T>> {
+        let mut write_protected: HostSet = 0;
+        for _ in 0..=MAX_RESENDS {
+            let request =
+                self.unanswered.front().filter(|_| !self.is_closed).ok_or(Error::DeviceRemoved)?.clone();
+            let result = match self.read() {
+                Ok(Reply::Executed(result)) => result.map(Some),
+                Ok(Reply::NotUnderstood(DecodeError::Unknown(name))) if name == request.name => Ok(None),
+                Ok(Reply::NotUnderstood(fault)) => Err(self.host.link.build_protocol_error(&fault)),
+                Ok(Reply::Declined) => {
+                    self.recover_from_decline()?;
+                    continue;
+                }
+                Err(error) => {
+                    self.recover_from_loss(&error)?;
+                    continue;
+                }
+            };
+            // A host refuses changes from the moment that it loses etcd, some seconds before it counts as stale.
+            if matches!(result, Err(Error::TokenWriteProtected)) && self.unanswered.len() == 1 {
+                write_protected |= 1 << self.host.place;
+                if self.move_away(write_protected, Availability::Stale)? {
+                    self.resend()?;
+                    continue;
+                }
+            }
+            self.unanswered.pop_front();
+            self.record_effect(request, &result);
+            return result;
+        }
+        Err(self.close("it does not execute requests"))
+    }
+
+    fn record_effect<T>(&mut self, request: Request, result: &Result<Option<T>>) {
+        match (request.name, result) {
+            ("login", Ok(_)) => self.login = Login::Repeatable(request),
+            ("logout", Ok(_)) => self.login = Login::None,
+            (_, Ok(None)) => {}
+            (name, _) => self.has_host_state |= !STATELESS_CALLS.contains(&name),
+        }
+    }
+
+    /// Writes requests. Before them it tells the host which state the client accepts: the one that it last reported, so
+    /// that the host declines requests as soon as its state gets worse.
+    fn write(&mut self, requests: &[Request]) -> io::Result<()> {
+        let link = &mut self.host.link;
+        let reported = link.availability().min(Availability::Stale);
+        // A resume message in the middle of a pipeline would let requests overtake declined ones.
+        let is_first = self.unanswered.len() == requests.len();
+        if !is_first || self.accepted == Some(reported) || !link.stream.has_alpn() {
+            return link.write(requests);
+        }
+        self.accepted = Some(reported);
+        link.write(&[&[link::resume_message(reported)], requests].concat())
+    }
+
+    fn resend(&mut self) -> Result<()> {
+        let requests = Vec::from(self.unanswered.clone());
+        self.write(&requests).map_err(|error| self.close_after_loss(&error))
+    }
+
+    fn read<T: Field>(&mut self) -> io::Result<Reply<T>> {
+        let OpenHost { place, link, .. } = &mut self.host;
+        let reply = link.read(take_value)?;
+        self.selector.record_response(*place, &link.stream, link.notice);
+        Ok(reply)
+    }
+
+    fn recover_from_decline(&mut self) -> Result<()> {
+        self.accepted = None;
+        // The host declines all later requests too.
+        for _ in 1..self.unanswered.len() {
+            self.read::<()>().map_err(|error| self.close_after_loss(&error))?;
+        }
+        self.check_host(&Vec::from(self.unanswered.clone()))?;
+        self.resend()
+    }
+
+    /// Repeats the unanswered requests at another host, if it does not matter whether this one has executed them.
+    fn recover_from_loss(&mut self, error: &io::Error) -> Result<()> {
+        self.selector.record_failure(self.host.place, Duration::ZERO);
+        let is_repeatable = self.unanswered.iter().all(|request| STATELESS_CALLS.contains(&request.name));
+        if is_repeatable && self.move_away(1 << self.host.place, Availability::Refusing)? {
+            return self.resend();
+        }
+        Err(self.close_after_loss(error))
+    }
+
+    /// Leaves the host if it must not get these requests.
+    fn check_host(&mut self, requests: &[Request]) -> Result<()> {
+        self.check_usable()?;
+        let (availability, place) = (self.host.link.availability(), self.host.place);
+        if availability == Availability::Refusing {
+            return match self.move_to_better_host()? {
+                true => Ok(()),
+                false => {
+                    Err(self
+                        .close("it has been out of sync with its cluster for longer than its max_staleness"))
+                }
+            };
+        }
+        if availability != Availability::Stale
+            || matches!(self.placement, Placement::Inspect(_))
+            || requests.iter().all(|request| CALLS_ABOUT_THE_HOST.contains(&request.name))
+            || !self.selector.has_better_host(place)
+        {
+            return Ok(());
+        }
+        if self.can_move() {
+            return self.move_to_better_host().map(drop);
+        }
+        let deadline = Instant::now() + STALENESS_SKEW;
+        while matches!(self.placement, Placement::Best { .. }) && Instant::now() < deadline {
+            std::thread::sleep(SKEW_POLL_INTERVAL);
+            if !self.selector.has_better_host(place) {
+                return Ok(());
+            }
+        }
+        Err(self.close("it is out of sync with its cluster, and another host is not"))
+    }
+
+    /// Leaves the host if it is no longer a member, or the client was revoked.
+    fn check_usable(&mut self) -> Result<()> {
+        if self.is_closed {
+            return Err(Error::DeviceRemoved);
+        }
+        self.selector.refresh();
+        if self.selector.may_use(self.host.place, &self.host.link.stream)
+            || self.move_away(0, Availability::Refusing)?
+        {
+            return Ok(());
+        }
+        let reason = self.selector.refusal().unwrap_or_else(|| "the cluster's hosts have changed".into());
+        Err(self.close(&reason))
+    }
+
+    fn can_move(&self) -> bool {
+        matches!(self.placement, Placement::Best { .. })
+            && self.selector.slot().uses_tls()
+            && !self.has_host_state
+            && !matches!(self.login, Login::Unrepeatable)
+    }
+
+    /// Moves to another host that is in sync, and returns whether it did. The caller must need nothing that its task has
+    /// left at this host.
+    pub(super) fn restart_task_elsewhere(&mut self) -> Result<bool> {
+        let had_host_state = std::mem::take(&mut self.has_host_state);
+        let has_moved = !self.is_closed && self.move_away(1 << self.host.place, Availability::Stale)?;
+        self.has_host_state = had_host_state && !has_moved;
+        Ok(has_moved)
+    }
+
+    fn move_to_better_host(&mut self) -> Result<bool> {
+        // A host that sends no notices has no state to compare with.
+        let bound = self.host.link.notice.map_or(Availability::Stale, |notice| notice.availability);
+        self.move_away(1 << self.host.place, bound)
+    }
+
+    /// Moves to a host outside `excluded` whose state is better than `bound`, and returns whether it did. If that host
+    /// rejects the login, the session is closed: it may know of a lock or a new password.
+    fn move_away(&mut self, excluded: HostSet, bound: Availability) -> Result<bool> {
+        let open = || OpenHost::best(&self.selector, None, excluded, self.check_allocation).ok();
+        let Some(mut host) = self.can_move().then(open).flatten().filter(|host| host.availability() < bound)
+        else {
+            return Ok(false);
+        };
+        host.link.time_limit = self.host.link.time_limit;
+        host.link.stream.set_health_check_timeout(self.health_check_timeout);
+        (self.host, self.accepted) = (host, Some(ACCEPTED_WHEN_OPENING));
+        if let Login::Repeatable(login) = &self.login {
+            let link = &mut self.host.link;
+            let sent = link.write(std::slice::from_ref(login)).map_err(|error| link.build_lost_error(&error));
+            let logged_in = sent.and_then(|()| link.read_result(take_value::<()>));
+            logged_in.inspect_err(|_| self.is_closed = true)?;
+        }
+        Ok(true)
+    }
+
+    fn close(&mut self, reason: &str) -> Error {
+        self.is_closed = true;
+        Error::DeviceRemoved
+            .because(format_args!("the session at {} was closed: {reason}", self.host.link.address))
+    }
+
+    fn close_after_loss(&mut self, error: &io::Error) -> Error {
+        match self.selector.refusal() {
+            Some(reason) => self.close(&reason),
+            None => {
+                self.is_closed = true;
+                self.host.link.build_lost_error(error)
+            }
+        }
+    }
+}

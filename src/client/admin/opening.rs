@@ -1,0 +1,164 @@
+//! Opens a session of the administration protocol at one host, or at the best host that the selector knows.
+
+use super::calls::Request;
+use super::link::{self, Link, Reply, take_value};
+use crate::cluster::notice::Availability;
+use crate::cluster::{HostSelector, HostSet};
+use crate::transport::dial::AddressChoice;
+use crate::transport::dns_cache::LookupUrgency;
+use crate::transport::health;
+use crate::transport::stream::Stream;
+use crate::transport::tls::TlsAuthError;
+use std::cell::Cell;
+use std::io::{self, ErrorKind};
+use std::time::Instant;
+use strongroom_base::AllocationCheck;
+use strongroom_base::error::Error;
+use strongroom_model::token::HostsInfo;
+
+/// The reason why a session could not be opened on a remote slot.
+#[derive(Debug)]
+pub enum ConnectError {
+    /// Connecting, or authenticating either end, failed with this error.
+    NoService(io::Error),
+    /// The service closed the connection immediately: the client's OS account is not allowed, or there are too many
+    /// connections.
+    ConnectionRejected,
+    /// The service is too old to support the administration protocol.
+    UnsupportedProtocol,
+    /// The host has been out of sync with its cluster for longer than its `max_staleness`.
+    TooStale,
+    /// The service has no such slot.
+    Refused(Error),
+}
+
+impl From<io::Error> for ConnectError {
+    fn from(error: io::Error) -> ConnectError {
+        match error.kind() {
+            ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
+                ConnectError::ConnectionRejected
+            }
+            ErrorKind::Unsupported => ConnectError::UnsupportedProtocol,
+            _ => ConnectError::NoService(health::normalize_timeout_error(error)),
+        }
+    }
+}
+
+impl ConnectError {
+    /// Why TLS authentication failed, if that is the reason.
+    pub fn tls_auth_error(&self) -> Option<TlsAuthError> {
+        match self {
+            ConnectError::NoService(error) => TlsAuthError::from_io_error(error),
+            _ => None,
+        }
+    }
+
+    /// Orders the errors of several hosts: the lowest one explains best why none can be used.
+    fn rank(&self) -> u8 {
+        match self {
+            _ if self.tls_auth_error() == Some(TlsAuthError::Revoked) => 0,
+            ConnectError::TooStale => 1,
+            _ => 2,
+        }
+    }
+}
+
+/// A link with an open session.
+pub(super) struct OpenHost {
+    /// The host's place in the selector.
+    pub(super) place: usize,
+    pub(super) link: Link,
+    /// The maximum request length, in bytes.
+    pub(super) max_request_length: usize,
+    /// Whether the host is of an older release, which sends no notices, and said that it is partitioned.
+    is_partitioned: bool,
+}
+
+/// The state that a client accepts while it opens a session. It decides afterwards, when it has the host's notice.
+pub(super) const ACCEPTED_WHEN_OPENING: Availability = Availability::Stale;
+
+impl OpenHost {
+    /// Opens a session at one host, and tells the selector the outcome.
+    pub(super) fn at(
+        selector: &HostSelector,
+        place: usize,
+        check_allocation: AllocationCheck,
+    ) -> Result<OpenHost, ConnectError> {
+        let started = Instant::now();
+        let opened = OpenHost::open(selector, place, check_allocation);
+        if !matches!(opened, Ok(_) | Err(ConnectError::TooStale)) {
+            selector.record_failure(place, started.elapsed());
+        }
+        opened
+    }
+
+    fn open(
+        selector: &HostSelector,
+        place: usize,
+        check_allocation: AllocationCheck,
+    ) -> Result<OpenHost, ConnectError> {
+        let (address, has_connected) = (selector.address(place), Cell::new(false));
+        let (open, has_other_hosts) =
+            (Request::new("open", &[("slot", &selector.slot().service_slot)]), selector.count() > 1);
+        let greet = |stream: Stream| {
+            has_connected.set(true);
+            let requests = match stream.has_alpn() {
+                true => [&link::resume_message(ACCEPTED_WHEN_OPENING).frame[..], &open.frame].concat(),
+                false if has_other_hosts => [&open.frame[..], &Request::hosts().frame].concat(),
+                false => open.frame.to_vec(),
+            };
+            link::greet(stream, &requests)
+        };
+        let target = AddressChoice::Any(LookupUrgency::Urgent);
+        let stream = selector.connect(place, target, link::connection_timeouts(&address), greet);
+        let stream = stream.map_err(|error| {
+            if has_connected.get() { error.into() } else { ConnectError::NoService(error) }
+        })?;
+        let mut link = Link::new(stream, address, check_allocation)?;
+        let opened = link.read_result(take_value);
+        if opened != Err(Error::DeviceRemoved) {
+            selector.record_response(place, &link.stream, link.notice);
+        }
+        if link.availability() == Availability::Refusing {
+            return Err(ConnectError::TooStale);
+        }
+        let max_request_length = opened.map_err(ConnectError::Refused)?;
+        let is_partitioned = has_other_hosts
+            && !link.stream.has_alpn()
+            && matches!(link.read(take_value::<HostsInfo>)?, Reply::Executed(Ok(hosts)) if hosts.is_partitioned);
+        link.set_time_limit(None)?;
+        Ok(OpenHost { place, link, max_request_length, is_partitioned })
+    }
+
+    /// Opens a session at the best host that accepts one, except for those in `excluded`. `preferred` decides among
+    /// equally good hosts.
+    pub(super) fn best(
+        selector: &HostSelector,
+        preferred: Option<usize>,
+        mut excluded: HostSet,
+        check_allocation: AllocationCheck,
+    ) -> Result<OpenHost, ConnectError> {
+        let (mut inferior, mut failures) = (Vec::new(), Vec::new());
+        while let Some(place) = selector.choose(excluded, |place| usize::from(Some(place) != preferred)) {
+            excluded |= 1 << place;
+            match OpenHost::at(selector, place, check_allocation) {
+                Ok(host) if host.is_partitioned => inferior.push(host),
+                // The host's state may have been unknown when the selector chose it.
+                Ok(host) if host.availability() != Availability::Fresh && selector.has_better_host(place) => {
+                    inferior.push(host);
+                }
+                Ok(host) => return Ok(host),
+                Err(error) => failures.push((place, error)),
+            }
+        }
+        inferior.retain(|host| selector.may_use(host.place, &host.link.stream));
+        inferior.into_iter().min_by_key(OpenHost::availability).ok_or_else(|| {
+            let failure = failures.into_iter().min_by_key(|(place, error)| (error.rank(), *place));
+            failure.map_or(ConnectError::ConnectionRejected, |(_, error)| error)
+        })
+    }
+
+    pub(super) fn availability(&self) -> Availability {
+        if self.is_partitioned { Availability::Stale } else { self.link.availability() }
+    }
+}
