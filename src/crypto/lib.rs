@@ -46,7 +46,7 @@ pub mod sha512_t;
 pub mod shamir;
 pub mod slh_dsa;
 pub mod sp800_108;
-mod stack;
+pub mod stack;
 pub mod tls12;
 pub mod triple_des;
 pub mod types;

@@ -1,11 +1,11 @@
 //! Ensures enough stack for post-quantum signatures: SLH-DSA needs 153 KiB, and ML-DSA 114 KiB. Some programs' threads
-//! have less; musl's default is 128 KiB.
+//! have less; musl's default is 128 KiB. A request to etcd from one of the service's threads needs it too.
 
 use super::guarded::heap;
 
 /// Runs `f`, switching to a newly allocated stack if less than 256 KiB of the current one remains. If that allocation
 /// is impossible, `f` runs on the current stack anyway.
-pub(crate) fn with_enough_stack<T>(f: impl FnOnce() -> T) -> T {
+pub fn with_enough_stack<T>(f: impl FnOnce() -> T) -> T {
     const MIN_REMAINING: usize = 256 * 1024;
     // 2 MiB, which is Rust's default thread stack size. Unoptimised builds need far more stack than release builds.
     const NEW_STACK_SIZE: usize = 2 * 1024 * 1024;

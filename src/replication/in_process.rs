@@ -29,7 +29,9 @@ impl MajorityWriter for InProcessReplication {
         unconfirmed: &mut Vec<Member>,
         until: Instant,
     ) -> Result<()> {
-        confirmation::await_confirmations(token, cluster, unconfirmed, until)
+        strongroom_crypto::stack::with_enough_stack(|| {
+            confirmation::await_confirmations(token, cluster, unconfirmed, until)
+        })
     }
 }
 
