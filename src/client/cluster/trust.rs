@@ -82,6 +82,7 @@ mod tests {
         }
     }
 
+    /// Threat model, "Remote clients": the key of one member of three, without access to etcd
     #[test]
     fn one_host_of_three_can_neither_add_nor_drop_a_host() {
         let start = trusted(3, "abc");
