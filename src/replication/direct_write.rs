@@ -14,6 +14,7 @@ use super::{build_runtime, recognition};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
+use strongroom_crypto::stack::with_enough_stack;
 use strongroom_model::config::ClusterConfig;
 use strongroom_token::Token;
 use strongroom_token::cluster::majority::{self, PendingWrite, QuorumReachability, build_no_quorum_error};
@@ -50,12 +51,14 @@ pub(crate) fn prepare_majority_write<'a>(
             QuorumReachability::Connecting => {}
             QuorumReachability::NoAgent
                 if background::wake(token.path()) && is_within_start_timeout(&mut woken_at) => {}
-            QuorumReachability::NoAgent => match DirectWrite::begin(token, cluster, until) {
-                Ok(Some(direct)) => return Ok(Box::new(direct)),
-                Ok(None) => {}
-                Err(ReplicationError::Local(error)) => return Err(error),
-                Err(stop) => return Err(build_no_quorum_error(&stop.to_string())),
-            },
+            QuorumReachability::NoAgent => {
+                match with_enough_stack(|| DirectWrite::begin(token, cluster, until)) {
+                    Ok(Some(direct)) => return Ok(Box::new(direct)),
+                    Ok(None) => {}
+                    Err(ReplicationError::Local(error)) => return Err(error),
+                    Err(stop) => return Err(build_no_quorum_error(&stop.to_string())),
+                }
+            }
         }
         if Instant::now() >= until {
             return Err(build_no_quorum_error(
@@ -95,7 +98,7 @@ impl PendingWrite for DelegatedWrite<'_> {
             if outcome != ReplicationOutcome::Pending || Instant::now() >= until {
                 return Ok(outcome);
             }
-            match DirectWrite::begin(self.token, self.cluster, until) {
+            match with_enough_stack(|| DirectWrite::begin(self.token, self.cluster, until)) {
                 Ok(Some(mut direct)) => return direct.await_outcome(store, changed, until),
                 // Another process has started replicating, or etcd is unreachable. The change stays queued, so wait and
                 // check again.
@@ -295,9 +298,11 @@ impl PendingWrite for DirectWrite<'_> {
     ) -> Result<ReplicationOutcome> {
         let EtcdConnectionWithRuntime { client, runtime, .. } =
             self.connection.as_mut().ok_or(Error::GeneralError)?;
-        let sending = send_until_outcome_known(&mut self.host, client, self.cluster, (store, changed));
-        let in_time = async { timeout_at(until.into(), sending).await };
-        let settled = runtime.block_on(in_time).unwrap_or(Ok(ReplicationOutcome::Pending));
+        let settled = with_enough_stack(|| {
+            let sending = send_until_outcome_known(&mut self.host, client, self.cluster, (store, changed));
+            let in_time = async { timeout_at(until.into(), sending).await };
+            runtime.block_on(in_time).unwrap_or(Ok(ReplicationOutcome::Pending))
+        });
         self.is_healthy =
             matches!(settled, Ok(ReplicationOutcome::Replicated | ReplicationOutcome::Overruled));
         settled
