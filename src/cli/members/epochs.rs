@@ -12,6 +12,7 @@ use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
 use strongroom_replication::{ReplicationError, epochs};
+use strongroom_token::cluster::majority::{QuorumReachability, quorum_reachability};
 use strongroom_token::store::sync_lock::MemberSyncState;
 use strongroom_token::{Access, Client, Token};
 
@@ -53,6 +54,19 @@ fn find_unreplicated_changes(overview: ClusterOverview, member: Id) -> Option<(S
     let last_seen = if heard > 0 { format_timestamp(heard) } else { status.time };
     (row.standing == Some(MemberSyncState::Silent) || status.pending > 0)
         .then_some((last_seen, status.pending))
+}
+
+/// Reads the members' statuses, and returns them and whether etcd is unreachable. Does not try if the agent already
+/// knows that it is.
+fn observe_cluster(token: &Token, etcd: &ClusterConfig) -> Result<(Option<ClusterOverview>, bool), Error> {
+    let is_cut_off = matches!(quorum_reachability(token.path()), QuorumReachability::Unreachable(_));
+    if is_cut_off && !token.was_removed_from_cluster()? {
+        return Ok((None, true));
+    }
+    let observer = ClusterObserver::new(token, etcd);
+    let overview = observer.and_then(|observer| observer.with_time_limit(STATUS_TIMEOUT).overview()).ok();
+    let is_etcd_away = overview.as_ref().is_some_and(|overview| overview.unreachable.is_some());
+    Ok((overview, is_etcd_away))
 }
 
 /// Removes the member, and returns the new epoch. The inner error means that the member is removed on this host, but the
@@ -113,9 +127,7 @@ pub(super) fn remove_member_as(
         return Err(Failure::new("A host cannot remove itself; nothing was changed.")
             .next("ask an officer to remove this host from another member."));
     }
-    let observer = ClusterObserver::new(token, etcd);
-    let overview = observer.and_then(|observer| observer.with_time_limit(STATUS_TIMEOUT).overview()).ok();
-    let is_etcd_away = overview.as_ref().is_some_and(|overview| overview.unreachable.is_some());
+    let (overview, is_etcd_away) = observe_cluster(token, etcd)?;
     let unreplicated_changes = overview.and_then(|overview| find_unreplicated_changes(overview, member));
     let epoch = remove_and_rotate(token, etcd, access, member, is_etcd_away)?;
     let confirmation = Confirmation::wait(&Ok(()), || token.unconfirmed_members())?;
