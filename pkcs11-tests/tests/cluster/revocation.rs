@@ -76,7 +76,11 @@ fn check_healthy_members_confirm(site: &Site) {
     };
     assert!(is_locked(B) && is_locked(C));
     site.hosts.strongroom(A, &["user", "unlock", "bob"], "");
-    assert_contains(&site.hosts.run_expecting_failure(A, &["expiring"]), "host.pem");
+    wait_until("all confirm to a client of the service", || {
+        let suspended = run_for_json(&site.services[A].service().client, &["key", "suspend", "deleted"]);
+        suspended["unconfirmed_members"].as_array().expect("names").is_empty()
+    });
+    assert_contains(&combined_output(&site.hosts.try_strongroom(A, &["expiring"], "")), "host.pem");
     let doctor = combined_output(&site.hosts.try_strongroom(A, &["doctor", "--quick"], ""));
     assert!(doctor.contains("ca.pem (") && doctor.contains("host.pem ("), "{doctor}");
 }

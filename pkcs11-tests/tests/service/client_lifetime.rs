@@ -94,6 +94,7 @@ fn officer_renews_a_connected_client() {
     let client = enroll(&[&host], "web", &["--for", "2d"]);
     let again = run_expecting_failure(&config, &["serve", "enroll", "web", "--hosts", &host.address]);
     assert_contains(&again, "serve renew web");
+    enroll(&[&host], "lasting", &[]);
     let program = Signer::log_in(&client);
     let expiry =
         || scrape_metrics(&metrics)[r#"service_client_expiry_timestamp_seconds{slot="0",client="web"}"#];
@@ -116,7 +117,6 @@ fn officer_renews_a_connected_client() {
     run_for_json(&config, &["serve", "renew", "web", "--for", "90d"]);
     assert_eq!(program.sign(), CKR_OK);
 
-    enroll(&[&host], "lasting", &[]);
     assert_contains(&run_expecting_failure(&config, &["serve", "renew", "lasting"]), "--for");
 }
 
@@ -150,12 +150,11 @@ fn restore_with_clients_brings_them_back_with_one_line() {
     assert_eq!(list_names(&run_for_json(&new_config, &["serve", "clients"])["clients"]), ["late", "web"]);
     host.config.clone_from(&new_config);
     host.restart(&[]);
-    for client in [&web, &early] {
-        run_expecting_failure(client, &["key", "list"]);
-        strongroom(client, &["enroll", "--trust", restored["line"].as_str().expect("a line")]).run();
-    }
+    let trust = ["enroll", "--trust", restored["line"].as_str().expect("a line")];
+    run_expecting_failure(&web, &["key", "list"]);
+    run_for_json(&web, &trust);
     assert_eq!(Signer::log_in(&web).sign(), CKR_OK);
-    assert_contains(&run_expecting_failure(&early, &["key", "list"]), "revoked");
+    assert_contains(&run_expecting_failure(&early, &trust), "client revoked");
     assert_ne!(program.sign(), CKR_OK, "the old login ticket is invalid");
 
     // The old token knows of a revocation that the backup does not.
