@@ -100,8 +100,10 @@ pub struct Enrolment {
 pub struct HostsInfo {
     /// This host's name in its cluster. Empty if it is not in a cluster.
     pub name: String,
-    /// Whether this host is partitioned from the majority of its cluster, and so neither receives nor accepts changes.
+    /// Whether this host is partitioned from the majority of its cluster, or receives no changes for another reason.
     pub is_partitioned: bool,
+    /// Why the host receives no changes. Build 02bb76b does not say.
+    pub stale_reason: Option<String>,
     /// The public signing keys of all hosts that serve the token, starting with this host's.
     pub keys: Vec<[u8; 32]>,
 }

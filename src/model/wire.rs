@@ -25,7 +25,7 @@ macro_rules! records {
 
 records! {
     User { name as "name", role as "role" }
-    HostsInfo { name as "name", is_partitioned as "is_cut_off", keys as "keys" }
+    HostsInfo { name as "name", is_partitioned as "is_cut_off", keys as "keys", stale_reason as "stale_reason" }
     Enrolment { valid_until as "valid_until", renewal_period as "renewal_period" }
     SlotSettings { max_failures as "max_failures", token_ivs as "token_ivs" }
     TokenDetails { label as "label", serial as "serial", flags as "flags", min_pin_length as "min_pin_length", max_pin_length as "max_pin_length" }

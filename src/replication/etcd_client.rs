@@ -8,6 +8,7 @@ use super::etcd_messages::*;
 use super::name_lookup::LookupMode;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 use strongroom_model::config::{ClusterConfig, parse_password_file};
 use tokio_stream::StreamExt;
@@ -29,6 +30,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_RELOGINS: u32 = 3;
 /// The largest message that is accepted, in bytes. etcd's own limit for a request is 1.5 MiB.
 const MAX_MESSAGE_SIZE: usize = 16 << 20;
+/// A watch stops adding further messages to a batch at this number of changes.
+const MAX_WATCH_BATCH_CHANGES: usize = 2_000;
 
 pub type Result<T> = std::result::Result<T, EtcdError>;
 
@@ -343,8 +346,26 @@ impl EtcdClient {
 }
 
 impl EtcdWatch {
-    /// Returns the next changes, in order. The changes of one revision are never split across calls.
+    /// Waits for changes, and returns all that have arrived, in order. The changes of one revision are never split across
+    /// calls. etcd sends a message for each transaction, so a busy caller that took one at a time would fall behind.
     pub async fn next(&mut self) -> Result<Vec<KeyChange>> {
+        let changes = self.next_message().await?;
+        self.take_arrived(changes).await
+    }
+
+    /// Appends the changes that have already arrived to `changes`, without waiting.
+    pub(crate) async fn take_arrived(&mut self, mut changes: Vec<KeyChange>) -> Result<Vec<KeyChange>> {
+        while changes.len() < MAX_WATCH_BATCH_CHANGES {
+            let mut more = std::pin::pin!(self.next_message());
+            match std::future::poll_fn(|context| Poll::Ready(more.as_mut().poll(context))).await {
+                Poll::Ready(more) => changes.extend(more?),
+                Poll::Pending => break,
+            }
+        }
+        Ok(changes)
+    }
+
+    async fn next_message(&mut self) -> Result<Vec<KeyChange>> {
         let message = self.responses.message().await.map_err(|status| to_etcd_error(&status))?;
         let message = message.ok_or_else(|| EtcdError::Unavailable("the watch stream ended".into()))?;
         if message.compact_revision > 0 {

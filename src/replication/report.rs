@@ -65,7 +65,11 @@ pub(crate) struct ReplicationReport {
 impl Default for ReplicationReport {
     fn default() -> ReplicationReport {
         ReplicationReport {
-            condition: ReplicationStatus { pid: std::process::id(), ..ReplicationStatus::default() },
+            condition: ReplicationStatus {
+                pid: std::process::id(),
+                records_sync_time: true,
+                ..ReplicationStatus::default()
+            },
             metrics: ReplicationMetrics::default(),
             peers: PeerMonitor::default(),
             owes_confirmation: false,

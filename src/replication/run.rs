@@ -3,12 +3,14 @@
 
 use super::commit_watch::CommitWatch;
 use super::confirmation::MIN_CONFIRMATION_INTERVAL;
+use super::directory::leave_cluster;
 use super::epochs::EpochTransition;
 use super::error::ReplicationError;
-use super::etcd_client::{EtcdClient, EtcdError};
+use super::etcd_client::{EtcdClient, EtcdError, KeyChange};
 use super::host_status::HostStatus;
 use super::quota_monitor::QuotaMonitor;
 use super::replica::Replica;
+use super::sync_tracker::SyncTracker;
 use super::{ReplicationMetrics, block_on, status};
 use std::convert::Infallible;
 use std::path::Path;
@@ -17,7 +19,8 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::ClusterConfig;
 use strongroom_token::Token;
-use strongroom_token::store::sync_lock::{self, SyncLock};
+use strongroom_token::store::sync_lock::{self, DISK_FULL_ERROR, SyncLock};
+use strongroom_token::store::sync_time::{boot_clock, write_sync_time};
 use tokio::time::{MissedTickBehavior, sleep};
 
 /// How often this host checks that etcd has a quorum.
@@ -117,6 +120,11 @@ pub(crate) async fn replicate(
     sync_lock: SyncLock,
     mut stopped: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<()> {
+    // Another process may have received this host's removal.
+    tokio::select! {
+        left = leave_cluster(token, config) => left?,
+        () = &mut stopped => return Ok(()),
+    }
     let mut host = Replica::new(token, &config.prefix)?;
     host.resume_from_previous_process()?;
     sync_lock.publish_status(&host.report.condition)?;
@@ -127,6 +135,7 @@ pub(crate) async fn replicate(
         is_excluded: false,
         transition,
         quota_monitor,
+        sync_tracker: SyncTracker::new(0),
         sync_lock,
         commit_watch,
         agent,
@@ -149,7 +158,7 @@ pub(crate) async fn replicate(
         );
         let is_etcd_error = matches!(ended, ReplicationError::Etcd(_));
         let reason = match ended {
-            ReplicationError::Local(Error::DeviceMemory) => "the disk is full".to_owned(),
+            ReplicationError::Local(Error::DeviceMemory) => DISK_FULL_ERROR.to_owned(),
             ReplicationError::Local(error) if state.host.member.is_valid() => error.cause().to_owned(),
             // The token file was recreated, or now belongs to another cluster.
             ReplicationError::Local(error) => return Err(error),
@@ -175,6 +184,10 @@ pub(crate) async fn replicate(
         let _ = state.sync_lock.publish_status(&report.condition);
         agent.on_state_change(false, &report.condition.last_error);
         if state.host.etcd.removed {
+            tokio::select! {
+                left = leave_cluster(token, config) => left?,
+                () = &mut stopped => {}
+            }
             return Err(Error::ActionProhibited);
         }
         pause = if was_connected { Duration::from_millis(100) } else { (pause * 2).min(MAX_BACKOFF) };
@@ -193,6 +206,7 @@ struct ReplicationLoop<'a, A> {
     is_excluded: bool,
     transition: EpochTransition,
     quota_monitor: QuotaMonitor,
+    sync_tracker: SyncTracker,
     sync_lock: SyncLock,
     commit_watch: CommitWatch,
     agent: &'a A,
@@ -245,29 +259,33 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         client: &mut EtcdClient,
     ) -> std::result::Result<Infallible, ReplicationError> {
         self.catch_up_with_progress(client).await?;
-        let host = &self.host;
         let mut watch =
-            client.watch(&host.member.etcd_keys.watch_prefix(), host.etcd.position.revision + 1).await?;
+            client.watch(self.config.prefix.as_bytes(), self.host.etcd.position.revision + 1).await?;
         let (mut published, mut reported) = (None, None);
         let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             // Send one batch per iteration, so that a host that writes continuously still receives changes.
             self.host.check_still_member_with_current_key()?;
+            self.host.sign_member_list();
             let more = self.host.send_outbox(client).await?;
             let has_epoch_work = self.transition.step(&mut self.host, client).await?;
             if self.host.etcd.needs_full_resync {
                 self.catch_up_with_progress(client).await?;
                 continue;
             }
-            let host = &mut self.host;
             if published.is_none() {
                 // Publish this host's status before reporting it as connected. That proves that etcd accepts writes,
                 // which a full etcd does not.
-                status::publish_host_status(host, client, &mut published, STATUS_INTERVAL).await?;
+                self.exchange_statuses(client, &mut published).await?;
                 if std::mem::take(&mut self.is_excluded) {
-                    host.report.condition.last_error.clear();
+                    self.host.report.condition.last_error.clear();
                 }
+            }
+            let host = &mut self.host;
+            // Only here is it known that this host is still a member, and has skipped no change that it could apply.
+            if let Some(time) = self.sync_tracker.take_sync_time() {
+                write_sync_time(host.member.token.path(), time)?;
             }
             (host.report.condition.connected, host.report.condition.returning) = (true, false);
             host.report.metrics.connected = true;
@@ -289,17 +307,49 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
             tokio::select! {
                 // `biased` polls the heartbeat first, so that heavy traffic cannot starve it.
                 biased;
-                _ = heartbeat.tick() => self.heartbeat(client, &mut published).await?,
-                changes = watch.next() => {
-                    let changes = changes?;
-                    let newest = changes.iter().map(|seen| seen.revision).max();
-                    host.apply_changes(changes)?;
-                    host.etcd.position.revision = host.etcd.position.revision.max(newest.unwrap_or_default());
+                _ = heartbeat.tick() => {
+                    self.heartbeat(client, &mut published).await?;
+                    // On a slow link the next heartbeat is already due, and must not starve the watch either.
+                    self.apply_watched_changes(watch.take_arrived(Vec::new()).await?)?;
                 }
+                changes = watch.next() => self.apply_watched_changes(changes?)?,
                 () = self.commit_watch.wait_for_commit() => {}
                 () = std::future::ready(()), if more || has_epoch_work => {}
             }
         }
+    }
+
+    /// Applies the changes to this token's records. The others, such as statuses, only show how far the watch has come.
+    fn apply_watched_changes(&mut self, mut changes: Vec<KeyChange>) -> Result<()> {
+        let newest = |changes: &[KeyChange]| changes.iter().map(|one| one.revision).max().unwrap_or_default();
+        let (watched, prefix) = (newest(&changes), self.host.member.etcd_keys.token_prefix());
+        changes.retain(|one| one.key.starts_with(&prefix));
+        if !changes.is_empty() {
+            let revision = newest(&changes).max(self.host.etcd.position.revision);
+            self.host.apply_changes(changes)?;
+            self.host.etcd.position.revision = revision;
+        }
+        self.sync_tracker.record_applied(watched);
+        Ok(())
+    }
+
+    /// Reads the members' statuses, which shows etcd's current revision, and publishes this host's status if it is due.
+    async fn exchange_statuses(
+        &mut self,
+        client: &mut EtcdClient,
+        published: &mut Option<(Instant, HostStatus)>,
+    ) -> std::result::Result<(), ReplicationError> {
+        // If the last read saw a revision outside the watched prefix, only a later write lets the watch pass it.
+        let interval = if self.sync_tracker.is_behind() { Duration::ZERO } else { STATUS_INTERVAL };
+        let began = boot_clock();
+        status::publish_host_status(&mut self.host, client, published, interval).await?;
+        self.sync_tracker.record_read(began, self.host.report.metrics.etcd_revision);
+        if self.sync_tracker.is_watch_dead() {
+            return Err(
+                EtcdError::Unavailable("its watch delivers no changes, although reads work".into()).into()
+            );
+        }
+        Ok(())
     }
 
     /// Runs the tasks that are due once a second, however busy the loop is.
@@ -312,7 +362,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         self.host.save_position(position)?;
         let revision = self.host.report.metrics.etcd_revision;
         self.host.etcd.compaction.compact(client, revision).await?;
-        status::publish_host_status(&mut self.host, client, published, STATUS_INTERVAL).await?;
+        self.exchange_statuses(client, published).await?;
         self.quota_monitor.check(&mut self.host, client).await?;
         if let Some(request) = self.sync_lock.pending_resync_request() {
             self.host.request_full_resync("requested by `strongroom cluster resync`");
@@ -343,8 +393,11 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
             let _ = sync_lock.publish_status(&condition);
             agent.on_progress(done, all);
         };
+        let began = boot_clock();
         self.host.catch_up(client, &mut progress).await?;
         let host = &mut self.host;
+        self.sync_tracker = SyncTracker::new(host.etcd.position.revision);
+        self.sync_tracker.record_read(began, host.etcd.position.revision);
         host.report.metrics.last_contact = super::report::unix_time_now();
         host.report.log_caught_up(
             host.report.metrics.received - taken,

@@ -11,6 +11,7 @@ use super::{etcd_messages, recognition, report, versions, wire};
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::error::Result;
 use strongroom_model::config::ClusterConfig;
+use strongroom_token::cluster::freshness::StaleReason;
 use strongroom_token::store::sync_lock::{self, MemberSyncState, MemberSyncStatus, ReplicationStatus};
 use strongroom_token::{Member, Token};
 
@@ -31,6 +32,8 @@ pub struct MemberOverview {
 pub struct ClusterOverview {
     /// The state of this host's replicating process. `None` if there is none.
     pub agent: Option<ReplicationStatus>,
+    /// Why this host is stale, or `None` if it is fresh.
+    pub stale_reason: Option<StaleReason>,
     /// This host's current status.
     pub local: HostStatus,
     /// Whether the token file has been replaced by an older copy. This is detected because etcd holds a status from
@@ -78,6 +81,7 @@ pub(crate) async fn publish_host_status(
         );
     }
     observe_peers(host, &all, &now)?;
+    host.accept_leaving_signatures(&all.kvs);
     versions::cache_feature_levels(&host.member, &all.kvs);
     let key = host.member.etcd_keys.status_key(host.member.signer.id);
     let old = |(at, status): &(Instant, HostStatus)| {
@@ -187,6 +191,7 @@ impl<'a> ClusterObserver<'a> {
         let engine = found.map(|(all, endpoint)| (all.header.unwrap_or_default().revision, endpoint));
         Ok(ClusterOverview {
             agent,
+            stale_reason: self.token.freshness().stale_reason,
             local,
             is_older_copy,
             unreachable,

@@ -81,10 +81,10 @@ pub(crate) fn build_health_status_response(account: &XksAccount) -> Json {
 fn collect_host_statuses(token: &Token, self_test_result: bool) -> Vec<(String, &'static str)> {
     let in_cluster = token.config().cluster.is_some();
     let condition = sync_lock::read_status(token.path());
-    let status = if self_test_result {
-        local_host_health_status(condition.as_ref(), in_cluster)
-    } else {
-        "UNAVAILABLE"
+    let status = match self_test_result {
+        false => "UNAVAILABLE",
+        true if token.freshness().stale_reason.is_some() => "DEGRADED",
+        true => local_host_health_status(condition.as_ref(), in_cluster),
     };
     let serial = token.info().map(|info| info.serial).unwrap_or_default();
     let own_id = token.host_identity().ok().flatten().map(|host| host.id.to_string());

@@ -54,6 +54,11 @@ impl AgentMetricsSource {
             replication.connected.into(),
         );
         gauge(
+            "fresh",
+            "Whether this host was in sync with its cluster within the last few seconds",
+            self.token.freshness().stale_reason.is_none().into(),
+        );
+        gauge(
             "applied_revision",
             "The etcd revision up to which this host has applied all changes",
             replication.applied_revision.max(local.revision),

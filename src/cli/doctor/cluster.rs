@@ -49,14 +49,16 @@ fn check_cluster_connection(check: String, token: &Token) -> Option<Finding> {
             "this host was removed from its cluster, and continues to serve as a standalone host",
             "Disable this host's agent.",
         ),
-        Some(now) if now.connected => {
-            Finding::ok(check, format!("connected to the cluster through {}", now.endpoint))
-        }
+        Some(now) if now.connected => match token.freshness().stale_reason {
+            None => Finding::ok(check, format!("connected to the cluster through {}", now.endpoint)),
+            Some(reason) => Finding::warning(check, format!("this host is stale: {reason}"), status),
+        },
         Some(now) if !now.last_error.is_empty() => Finding::warning(
             check,
             format!("cut off: {}", now.last_error),
             "See docs/cluster-troubles.md, \"Why a host is cut off\".",
         ),
+        Some(now) if now.reading.is_some() => Finding::warning(check, "catching up with the cluster", status),
         Some(_) => Finding::warning(check, "connecting to the cluster", status),
         None => Finding::warning(
             check,

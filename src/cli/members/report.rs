@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::printable;
 use strongroom_replication::status::{ClusterOverview, MemberOverview};
 use strongroom_replication::versions::FEATURE_LEVEL;
+use strongroom_token::cluster::freshness::StaleReason;
 use strongroom_token::store::sync_lock::{MemberSyncState, ReplicationStatus};
 
 /// How many seconds a cluster member must stay behind before `cluster status --check` raises an alert.
@@ -97,6 +98,7 @@ pub(crate) fn build_cluster_report(overview: &ClusterOverview) -> ClusterReport 
         "problems": problems.iter().map(|(_, what)| what).collect::<Vec<_>>(),
         "kept_in_step_by": kept_by,
         "connected": overview.agent.as_ref().is_some_and(|agent| agent.connected),
+        "stale_reason": overview.stale_reason.as_ref().map(StaleReason::to_string),
         "endpoint": overview.agent.as_ref().map(|agent| &agent.endpoint),
         "reading": overview.agent.as_ref().and_then(|agent| agent.reading),
         "etcd_revision": overview.etcd_revision.as_ref().map(|(revision, _)| revision),
@@ -112,6 +114,13 @@ pub(crate) fn build_cluster_report(overview: &ClusterOverview) -> ClusterReport 
 }
 
 impl ClusterReport {
+    /// Adds a field to the JSON output, and lines below the table.
+    pub(crate) fn with_section(mut self, field: &str, (lines, data): (Vec<String>, Value)) -> ClusterReport {
+        self.data[field] = data;
+        self.footer.extend(lines);
+        self
+    }
+
     /// Returns the alert level of the most serious problem, or `None` if there are no problems.
     pub(crate) fn level(&self) -> Option<AlertLevel> {
         self.problems.iter().map(|(level, _)| *level).max()
@@ -234,7 +243,7 @@ fn has_same_policy(overview: &ClusterOverview, row: &MemberOverview) -> bool {
 }
 
 /// Returns a short description of a member's replication state, such as `behind`.
-fn describe_member_state(overview: &ClusterOverview, row: &MemberOverview) -> String {
+pub(super) fn describe_member_state(overview: &ClusterOverview, row: &MemberOverview) -> String {
     if row.this_host {
         match &overview.agent {
             None => return "not kept in step".into(),
@@ -295,18 +304,29 @@ fn seconds_in_state(row: &MemberOverview, now: u64) -> u64 {
     }
 }
 
+/// Returns why this host does not receive the cluster's changes.
+fn find_replication_problem(overview: &ClusterOverview) -> Option<(AlertLevel, String)> {
+    let critical = |what| Some((AlertLevel::Critical, what));
+    match (&overview.agent, &overview.stale_reason) {
+        (_, Some(reason @ StaleReason::Removed)) => critical(format!("this host is stale: {reason}")),
+        (None, _) => critical("replication is not running on this host".into()),
+        (Some(agent), _) if !agent.connected && !agent.last_error.is_empty() => {
+            critical(format!("this host is cut off: {}", agent.last_error))
+        }
+        (Some(agent), _) if !agent.connected && agent.reading.is_none() => {
+            critical(format!("this host is cut off: {}", StaleReason::Connecting))
+        }
+        // A catch-up ends by itself.
+        (_, Some(reason @ StaleReason::CatchingUp)) => {
+            Some((AlertLevel::Warning, format!("this host is stale: {reason}")))
+        }
+        (_, reason) => critical(format!("this host is stale: {}", reason.as_ref()?)),
+    }
+}
+
 /// Returns the problems that have lasted too long to be transient.
 fn find_persistent_problems(overview: &ClusterOverview, now: u64) -> Vec<(AlertLevel, String)> {
-    let mut found = Vec::new();
-    match &overview.agent {
-        None => found.push((AlertLevel::Critical, "replication is not running on this host".into())),
-        // A disconnected host is not a problem during a full resync, unless it also has an error. Such an error means
-        // that the other members reject this host's writes.
-        Some(agent) if !agent.connected && (agent.reading.is_none() || !agent.last_error.is_empty()) => {
-            found.push((AlertLevel::Critical, format!("this host is cut off: {}", agent.last_error)));
-        }
-        Some(_) => {}
-    }
+    let mut found = Vec::from_iter(find_replication_problem(overview));
     if let (Some(why), Some(true)) =
         (&overview.unreachable, overview.agent.as_ref().map(|agent| agent.connected))
     {
@@ -415,7 +435,8 @@ fn format_header(overview: &ClusterOverview, kept_by: Option<String>) -> String 
             )
         }
     };
-    format!("This host is kept in step by: {who}\netcd: {etcd}\n\n")
+    let stale = overview.stale_reason.as_ref().map(|reason| format!("This host is stale: {reason}\n"));
+    format!("This host is kept in step by: {who}\n{}etcd: {etcd}\n\n", stale.unwrap_or_default())
 }
 
 /// Describes the process that replicates this host: its program name and PID.
@@ -466,6 +487,7 @@ mod tests {
         };
         let report = build_cluster_report(&ClusterOverview {
             agent: Some(ReplicationStatus { connected: true, ..<_>::default() }),
+            stale_reason: None,
             local: <_>::default(),
             is_older_copy: false,
             unreachable: None,
@@ -488,6 +510,7 @@ mod tests {
                 ReplicationStatus { last_error: last_error.into(), reading: Some((0, 5)), ..<_>::default() };
             let overview = ClusterOverview {
                 agent: Some(agent),
+                stale_reason: None,
                 local: <_>::default(),
                 is_older_copy: false,
                 unreachable: None,

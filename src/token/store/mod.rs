@@ -44,6 +44,7 @@ mod restored;
 mod seals;
 mod search;
 pub mod sync_lock;
+pub mod sync_time;
 mod temp_file;
 mod unlinked_wal;
 mod verify;

@@ -11,11 +11,17 @@ use super::connection::io_error;
 use super::new_file::create_file;
 use super::process_lock::ProcessLock;
 use super::temp_file::temp_path_for;
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
+use std::fs::OpenOptions;
 use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_base::error::{Error, Result};
+
+/// The value of [`ReplicationStatus::last_error`] while the token's disk has no space.
+pub const DISK_FULL_ERROR: &str = "the disk is full";
 
 /// The status of the process that replicates the token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +48,8 @@ pub struct ReplicationStatus {
     /// The status of the other hosts, as far as this process knows.
     #[serde(rename = "peers")]
     pub members: Vec<MemberSyncStatus>,
+    /// Whether the process records when it was last in sync (`sync_time`). Build 02bb76b does not.
+    pub records_sync_time: bool,
 }
 
 /// The status of another cluster member. Times are Unix seconds by this host's clock; 0 means never.
@@ -102,11 +110,24 @@ fn resync_request_path(token: &Path) -> PathBuf {
 }
 
 /// Atomically replaces a file next to the token file.
-fn write_atomically(token: &Path, path: &Path, text: &[u8]) -> Result<()> {
+pub(super) fn write_atomically(token: &Path, path: &Path, text: &[u8]) -> Result<()> {
     let temp_path = temp_path_for(path);
     let written = create_file(&temp_path, 0o666, Some(token)).and_then(|mut file| file.write_all(text));
     let written = written.and_then(|()| std::fs::rename(&temp_path, path));
-    written.map_err(|e| io_error(path, &e))
+    written.map_err(|e| {
+        let _ = std::fs::remove_file(&temp_path);
+        io_error(path, &e)
+    })
+}
+
+/// Replaces the status in an existing file, which needs no free space. A reader may find it half written, and then
+/// ignores it.
+fn overwrite_status(path: &Path, status: &ReplicationStatus) -> std::io::Result<()> {
+    let flags = OFlags::NOFOLLOW.bits().cast_signed();
+    let (mut file, text) =
+        (OpenOptions::new().write(true).custom_flags(flags).open(path)?, serde_json::to_vec(status)?);
+    file.write_all(&text)?;
+    file.set_len(text.len() as u64)
 }
 
 /// Requests a full resync from the replicating process, and returns the request id. [`ReplicationStatus::resynced`]
@@ -138,14 +159,24 @@ impl SyncLock {
         Ok(Some(SyncLock { _lock: lock, token: token.to_owned() }))
     }
 
-    /// Publishes this process's status for other processes to read.
+    /// Publishes this process's status for other processes to read. If that fails, they read that this process is
+    /// disconnected, and why.
     pub fn publish_status(&self, status: &ReplicationStatus) -> Result<()> {
         let text = serde_json::to_vec(status).map_err(|e| Error::GeneralError.because(e))?;
         let path = status_path(&self.token);
-        write_atomically(&self.token, &path, &text).inspect_err(|_| {
-            // If the new status cannot be written, delete the old status file so that nobody reads outdated
-            // information.
-            let _ = std::fs::remove_file(&path);
+        write_atomically(&self.token, &path, &text).inspect_err(|error| {
+            let reason = if *error == Error::DeviceMemory { DISK_FULL_ERROR } else { error.cause() };
+            let failed = ReplicationStatus {
+                connected: false,
+                returning: false,
+                reading: None,
+                last_error: reason.to_owned(),
+                ..status.clone()
+            };
+            if overwrite_status(&path, &failed).is_err() {
+                // Nobody must read the outdated status.
+                let _ = std::fs::remove_file(&path);
+            }
         })
     }
 
@@ -221,6 +252,18 @@ mod tests {
         drop(sync_lock);
         assert_eq!(read_status(&token), None);
         assert!(SyncLock::try_acquire(&token).unwrap().is_some());
+    }
+
+    #[test]
+    fn status_gives_a_reason_if_no_new_file_can_be_created() {
+        let directory = tempfile::tempdir().unwrap();
+        // With this name, that of a temporary file is too long.
+        let token = directory.path().join("t".repeat(245));
+        let sync_lock = SyncLock::try_acquire(&token).unwrap().unwrap();
+        std::fs::write(status_path(&token), format!("{{\"connected\":true}}{:2000}", "")).unwrap();
+        let status = ReplicationStatus { connected: true, ..ReplicationStatus::default() };
+        assert!(sync_lock.publish_status(&status).is_err());
+        assert!(read_status(&token).is_some_and(|now| !now.connected && !now.last_error.is_empty()));
     }
 
     #[test]

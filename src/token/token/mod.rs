@@ -20,8 +20,8 @@ mod tests;
 mod transaction;
 pub mod write_tokens;
 
+pub use crate::store::sync_time::boot_id;
 pub use accounts::enrolment::ClientLifetime;
-pub use accounts::resumable_logins::boot_id;
 pub use audit::{AuditFilter, AuditUserFilter};
 pub use cluster::members::{ApprovedJoin, JoinApproval, JoinRequest, Member, PendingJoin};
 pub use objects::idempotency;

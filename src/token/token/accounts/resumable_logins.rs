@@ -8,6 +8,7 @@
 //! processes, such as a web server's later workers, have the secret, so such a file stays until the next reboot.
 
 use super::login_audit::AuthenticationMethod;
+use crate::store::sync_time::boot_id;
 use crate::store::{ReadRecords, Store};
 use crate::token::records::client;
 use crate::token::records::login::seconds_since_boot;
@@ -29,12 +30,6 @@ use strongroom_model::Id;
 /// A plaintext header precedes them: the boot id, the user id, the login time (seconds since boot, u64 big-endian) and
 /// the user's logout counter (u64 big-endian). Files written by an old release (build 02bb76b) have no counter.
 const ENCRYPTED_KEYS_LENGTH: usize = 12 + 64 + 16;
-
-/// Returns the kernel's boot id, which changes at every reboot.
-pub fn boot_id() -> io::Result<[u8; 16]> {
-    let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
-    Id::parse(text.trim().as_bytes()).map(|id| id.0).ok_or_else(|| ErrorKind::InvalidData.into())
-}
 
 /// Returns the user that a login file belongs to, or `None` if the file is truncated or from an earlier boot.
 fn parse_login_file_user(file: &[u8], boot: &[u8]) -> Option<Id> {

@@ -1,13 +1,13 @@
 //! An authenticated login: the user, the keys that their password decrypted, and the checks that it is still valid.
 
 use crate::audit::AuditPrincipal;
+use crate::store::sync_time::boot_clock;
 use crate::store::{ReadRecords, Store, WriteTransaction};
 use crate::token::records::earlier_keys::EarlierKeys;
 use crate::token::records::shared_cache::SharedCache;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
 use crate::token::records::{client, host};
-use rustix::time::{ClockId, clock_gettime};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -54,7 +54,7 @@ pub struct Login {
 /// Returns the seconds since boot. This clock is unaffected by changes to the system time, and is the same for all
 /// processes.
 pub(crate) fn seconds_since_boot() -> u64 {
-    clock_gettime(ClockId::Boottime).tv_sec as u64
+    boot_clock().as_secs()
 }
 
 impl Login {

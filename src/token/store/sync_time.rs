@@ -1,0 +1,95 @@
+//! The time as of which this host is in sync with its cluster, in a file next to the token file (`.sync-time`).
+//!
+//! The replicating process writes it about once a second. The time is on the boot clock, which is the same for all
+//! processes, cannot be set, and keeps running while the machine is suspended. The file outlives its writer, so a
+//! process that hangs, dies or cannot write simply leaves a time that grows older.
+
+use super::sync_lock::write_atomically;
+use rustix::fs::OFlags;
+use rustix::time::{ClockId, clock_gettime};
+use std::fs::OpenOptions;
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+
+/// How often a reader tries to get a record that is not being overwritten.
+const MAX_READ_ATTEMPTS: usize = 3;
+
+/// Returns the time since boot. This clock is unaffected by changes to the system time, and is the same for all
+/// processes.
+pub fn boot_clock() -> Duration {
+    let now = clock_gettime(ClockId::Boottime);
+    Duration::new(now.tv_sec as u64, now.tv_nsec as u32)
+}
+
+/// Returns the kernel's boot id, which changes at every reboot.
+pub fn boot_id() -> io::Result<[u8; 16]> {
+    let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+    Id::parse(text.trim().as_bytes()).map(|id| id.0).ok_or_else(|| ErrorKind::InvalidData.into())
+}
+
+fn sync_time_path(token: &Path) -> PathBuf {
+    token.with_extension("sync-time")
+}
+
+/// Records that this host has all changes that the cluster had at `time`, a reading of [`boot_clock`].
+pub fn write_sync_time(token: &Path, time: Duration) -> Result<()> {
+    let (path, record) = (sync_time_path(token), encode(boot_id().unwrap_or_default(), time));
+    // Overwrite the file in place, which needs no free space and causes no flush, unlike a rename.
+    let flags = OFlags::NOFOLLOW.bits().cast_signed();
+    let file = OpenOptions::new().write(true).custom_flags(flags).open(&path);
+    file.and_then(|mut file| file.write_all(&record)).or_else(|_| write_atomically(token, &path, &record))
+}
+
+/// Returns the last recorded time, or `None` if this host has not been in sync since it booted.
+pub(crate) fn read_sync_time(token: &Path) -> Option<Duration> {
+    let read = || std::fs::read(sync_time_path(token)).ok();
+    let (boot, time) = std::iter::from_fn(read).take(MAX_READ_ATTEMPTS).find_map(|record| decode(&record))?;
+    // A sandbox may hide the boot id from either process.
+    let own_boot = boot_id().unwrap_or_default();
+    let is_this_boot = boot == own_boot || [boot, own_boot].contains(&[0; 16]);
+    (is_this_boot && time <= boot_clock()).then_some(time)
+}
+
+/// Returns whether a time was ever recorded for this token, also before the last boot.
+pub(crate) fn has_sync_time_file(token: &Path) -> bool {
+    sync_time_path(token).exists()
+}
+
+/// The time is stored twice, so that a reader notices a record that is half overwritten.
+fn encode(boot: [u8; 16], time: Duration) -> Vec<u8> {
+    let milliseconds = (time.as_millis() as u64).to_le_bytes();
+    [&milliseconds[..], &boot, &milliseconds].concat()
+}
+
+fn decode(record: &[u8]) -> Option<([u8; 16], Duration)> {
+    let (milliseconds, rest) = record.split_first_chunk::<8>()?;
+    let (boot, rest) = rest.split_first_chunk()?;
+    rest.starts_with(milliseconds).then(|| (*boot, Duration::from_millis(u64::from_le_bytes(*milliseconds))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_complete_past_time_of_this_boot_counts() {
+        let directory = tempfile::tempdir().unwrap();
+        let (token, time) = (directory.path().join("token.db"), Duration::from_millis(1_234));
+        assert_eq!(read_sync_time(&token), None);
+        for time in [time / 2, time] {
+            write_sync_time(&token, time).unwrap();
+            assert_eq!(read_sync_time(&token), Some(time));
+        }
+        let (boot, whole) = (boot_id().unwrap(), std::fs::read(sync_time_path(&token)).unwrap());
+        let torn = [&encode(boot, time / 2)[..8], &whole[8..]].concat();
+        let future = encode(boot, boot_clock() + Duration::from_secs(3_600));
+        for record in [encode([1; 16], time), future, torn, whole[..31].to_vec()] {
+            std::fs::write(sync_time_path(&token), &record).unwrap();
+            assert_eq!(read_sync_time(&token), None, "{record:?}");
+        }
+    }
+}

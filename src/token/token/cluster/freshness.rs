@@ -1,0 +1,172 @@
+//! Decides whether this host is fresh or stale, and why (docs/cluster-design.md).
+//!
+//! A host is in sync as of the time at which it began the last read that etcd's majority confirmed, and whose revision
+//! it has applied. It is stale when that time is too long ago. Nothing has to work for a host to become stale; the
+//! status of the replicating process only supplies the reason.
+
+use crate::store::sync_lock::{self, DISK_FULL_ERROR, MemberSyncState, ReplicationStatus};
+use crate::store::sync_time::{self, boot_clock};
+use crate::token::Token;
+use std::fmt;
+use std::time::Duration;
+use strongroom_base::error::{Error, printable, without_error_logging};
+
+/// How long a host stays fresh after it was last in sync. Clients are promised 5 s. A healthy host confirms its state
+/// once a second, so it can be delayed by 3.5 s without turning stale.
+pub const STALE_AFTER: Duration = Duration::from_millis(4_500);
+
+/// A host's state of replication at one moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Freshness {
+    pub is_member: bool,
+    /// When the host was last known to be in sync, on the boot clock. Outside a cluster, this is the present.
+    pub synced_at: Option<Duration>,
+    /// Why the host is stale, or `None` if it is fresh.
+    pub stale_reason: Option<StaleReason>,
+    /// Whether another member was alive when this host last heard from etcd.
+    pub has_live_peer: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StaleReason {
+    Removed,
+    NotRunning,
+    DiskFull,
+    /// The replicating process reports this error.
+    Disconnected(String),
+    Connecting,
+    CatchingUp,
+    /// The process with this PID reports no problem, but has confirmed nothing.
+    Stalled(u32),
+}
+
+impl StaleReason {
+    /// Explains why a host with this replicating process is stale.
+    fn from_status(status: Option<ReplicationStatus>) -> StaleReason {
+        let Some(status) = status else { return StaleReason::NotRunning };
+        // While the process is connected, `last_error` is an old warning.
+        let error = if status.connected { "" } else { &status.last_error };
+        match error {
+            DISK_FULL_ERROR => StaleReason::DiskFull,
+            "" if status.reading.is_some() => StaleReason::CatchingUp,
+            "" if status.connected => StaleReason::Stalled(status.pid),
+            "" => StaleReason::Connecting,
+            error => StaleReason::Disconnected(printable(error)),
+        }
+    }
+
+    /// The reason's name in metrics.
+    pub fn label(&self) -> &'static str {
+        match self {
+            StaleReason::Removed => "removed",
+            StaleReason::NotRunning => "not_running",
+            StaleReason::DiskFull => "disk_full",
+            StaleReason::Disconnected(_) => "disconnected",
+            StaleReason::Connecting => "connecting",
+            StaleReason::CatchingUp => "catching_up",
+            StaleReason::Stalled(_) => "stalled",
+        }
+    }
+}
+
+impl fmt::Display for StaleReason {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            StaleReason::Removed => to.write_str("it was removed from its cluster"),
+            StaleReason::NotRunning => to.write_str("replication is not running"),
+            StaleReason::DiskFull => to.write_str(DISK_FULL_ERROR),
+            StaleReason::Disconnected(error) => to.write_str(error),
+            StaleReason::Connecting => to.write_str("replication is still connecting to etcd"),
+            StaleReason::CatchingUp => to.write_str("it is catching up with etcd"),
+            StaleReason::Stalled(pid) => write!(
+                to,
+                "the replicating process (pid {pid}) has stalled, or etcd is not delivering changes to it"
+            ),
+        }
+    }
+}
+
+impl Token {
+    /// Returns whether this host is in sync with its cluster. It reads two small files, and never waits for etcd.
+    pub fn freshness(&self) -> Freshness {
+        let (status, now) = (sync_lock::read_status(self.path()), boot_clock());
+        let synced_at = match &status {
+            // An agent of build 02bb76b records no time.
+            Some(status) if status.connected && !status.records_sync_time => Some(now),
+            _ => sync_time::read_sync_time(self.path()),
+        };
+        let mut peers = status.iter().flat_map(|status| &status.members);
+        let has_live_peer =
+            peers.any(|peer| !matches!(peer.standing, MemberSyncState::Silent | MemberSyncState::Unheard));
+        if synced_at.is_some_and(|time| now < time + STALE_AFTER) {
+            return Freshness { is_member: true, synced_at, stale_reason: None, has_live_peer };
+        }
+        if status.is_none() && !self.may_be_member() {
+            return Freshness { is_member: false, synced_at: Some(now), stale_reason: None, has_live_peer };
+        }
+        let reason = match without_error_logging(|| self.was_removed_from_cluster()) {
+            Ok(true) => StaleReason::Removed,
+            _ => StaleReason::from_status(status),
+        };
+        Freshness { is_member: true, synced_at, stale_reason: Some(reason), has_live_peer }
+    }
+
+    /// Returns false if the token is known to be outside any cluster. Does not open a token that was never replicated.
+    fn may_be_member(&self) -> bool {
+        (self.config.cluster.is_some() || sync_time::has_sync_time_file(self.path()))
+            && !matches!(
+                without_error_logging(|| self.member_id()),
+                Ok(None) | Err(Error::TokenNotRecognized)
+            )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::sync_lock::SyncLock;
+    use strongroom_model::config::SlotConfig;
+
+    #[test]
+    fn connected_counts_only_for_an_agent_that_records_no_time() {
+        let directory = tempfile::tempdir().unwrap();
+        let token = Token::new(SlotConfig::for_test(directory.path()));
+        assert_eq!((token.freshness().is_member, token.freshness().stale_reason), (false, None));
+        let sync_lock = SyncLock::try_acquire(token.path()).unwrap().unwrap();
+        let is_fresh = |connected, records_sync_time| {
+            let status = ReplicationStatus { connected, records_sync_time, ..<_>::default() };
+            sync_lock.publish_status(&status).unwrap();
+            token.freshness().stale_reason.is_none()
+        };
+        assert_eq!(
+            [is_fresh(true, false), is_fresh(false, false), is_fresh(true, true)],
+            [true, false, false]
+        );
+        sync_time::write_sync_time(token.path(), boot_clock() - STALE_AFTER).unwrap();
+        assert!(!is_fresh(true, true));
+        // A host stays fresh while it reconnects.
+        sync_time::write_sync_time(token.path(), boot_clock()).unwrap();
+        assert!(is_fresh(false, true));
+    }
+
+    #[test]
+    fn each_status_has_a_reason() {
+        let reason = |connected, last_error: &str, reading| {
+            let status = ReplicationStatus {
+                pid: 7,
+                connected,
+                last_error: last_error.into(),
+                reading,
+                ..<_>::default()
+            };
+            StaleReason::from_status(Some(status))
+        };
+        assert_eq!(StaleReason::from_status(None), StaleReason::NotRunning);
+        assert_eq!(reason(false, "", None), StaleReason::Connecting);
+        assert_eq!(reason(false, DISK_FULL_ERROR, None), StaleReason::DiskFull);
+        assert_eq!(reason(false, "", Some((1, 2))), StaleReason::CatchingUp);
+        assert_eq!(reason(true, "an old warning", Some((1, 2))), StaleReason::CatchingUp);
+        assert_eq!(reason(true, "an old warning", None), StaleReason::Stalled(7));
+        assert_eq!(reason(false, "rejected", Some((1, 2))), StaleReason::Disconnected("rejected".into()));
+    }
+}
