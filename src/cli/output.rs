@@ -92,6 +92,12 @@ impl Output {
         self
     }
 
+    /// Puts text in front of the human-readable output.
+    #[cfg(unix)]
+    pub(crate) fn prepend(self, text: &str) -> Output {
+        Output { layout: Layout::Bytes([text.as_bytes(), &self.render_text()].concat()), ..self }
+    }
+
     /// Adds a field to the JSON output.
     pub(crate) fn with(mut self, field: &str, value: Value) -> Output {
         if let Value::Object(fields) = &mut self.data {

@@ -1,7 +1,9 @@
 //! `strongroom serve`: the service that isolates keys from the programs that use them.
 
 mod clients;
+mod drain;
 mod host_key;
+pub(crate) mod hosts;
 pub(crate) mod status;
 mod unit;
 
@@ -52,9 +54,12 @@ pub(crate) struct Serve {
 
 #[derive(clap::Subcommand)]
 enum Subcommand {
-    /// Show who is connected and logged in. For root, and the account that the service runs as. On a client: show which
-    /// hosts respond, and their latency.
+    /// Show who is connected and logged in, and whether the host is in sync. For root, and the account that the service
+    /// runs as. On a client: show which hosts respond, and their latency.
     Status(status::Status),
+    /// Send clients to other hosts, and wait until running operations have ended. For root, and the account that the
+    /// service runs as.
+    Drain(drain::Drain),
     /// Log a user out of all programs, which must then enter the PIN again. For root, and the account that the service
     /// runs as.
     Logout(status::Logout),
@@ -77,6 +82,7 @@ impl Run for Serve {
     fn run(&self, context: &mut Context) -> CommandResult {
         match &self.command {
             Some(Subcommand::Status(status)) => return status.run(context),
+            Some(Subcommand::Drain(drain)) => return drain.run(context),
             Some(Subcommand::Logout(logout)) => return logout.run(context),
             Some(Subcommand::Enroll(enroll)) => return enroll.run(context),
             Some(Subcommand::Clients) => return clients::list_clients(context),
@@ -125,6 +131,8 @@ impl Run for Serve {
         let mut address = config.service.socket.display().to_string();
         if let Some(listen) = port.as_ref().and_then(|port| port.local_addr().ok()) {
             address += &format!(", and other machines to {listen}");
+            // With port 0, the system has chosen the port that is to be published.
+            config.service.listen = Some(listen);
         }
         let monitor = config.service.metrics;
         let admission = listeners::ConnectionAdmission::new(&mut config.service);

@@ -2,6 +2,7 @@
 
 use super::callers::{Account, Caller, EnrolledClient};
 use super::counters::{self, ConnectionCounters, UsageGroup, UsageTotals};
+use super::drain::ConnectionActivity;
 use super::quota::{AccountQuota, AccountQuotas};
 use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
@@ -23,8 +24,7 @@ struct ConnectedClient {
     socket: Arc<Socket>,
     group: UsageGroup,
     counts: Arc<ConnectionCounters>,
-    /// The client's sessions and logins, or `None` if it has none yet.
-    library: Option<&'static Library>,
+    activity: Arc<ConnectionActivity>,
 }
 
 #[derive(Default)]
@@ -60,6 +60,7 @@ pub(crate) struct AdmittedClient<'a> {
     caller: Arc<Caller>,
     counts: Arc<ConnectionCounters>,
     quota: Arc<AccountQuota>,
+    activity: Arc<ConnectionActivity>,
 }
 
 impl ClientRegistry {
@@ -129,6 +130,7 @@ impl ClientRegistry {
         let id = state.last_id;
         let (group, usage) = state.usage(account, process);
         usage.accepted += 1;
+        let activity = Arc::<ConnectionActivity>::default();
         let client = ConnectedClient {
             caller: Arc::clone(&caller),
             is_privileged,
@@ -136,13 +138,13 @@ impl ClientRegistry {
             socket: Arc::clone(socket),
             group,
             counts: Arc::clone(&counts),
-            library: None,
+            activity: Arc::clone(&activity),
         };
         state.clients.insert(id, client);
         let quota =
             if is_privileged { Arc::new(AccountQuota::privileged()) } else { state.quotas.of(account) };
         quota.charge_current_thread();
-        Some(AdmittedClient { clients: self, id, caller, counts, quota })
+        Some(AdmittedClient { clients: self, id, caller, counts, quota, activity })
     }
 
     pub(crate) fn max_login_age(&self) -> Option<Duration> {
@@ -155,7 +157,7 @@ impl ClientRegistry {
         let line = |client: &ConnectedClient| {
             let (Caller { account, process, .. }, calls) = (&*client.caller, client.counts.calls());
             let program = process.program.replace(char::is_control, " ");
-            let users = client.library.map(Library::logged_in_users).unwrap_or_default().join(" ");
+            let users = client.activity.library().map(Library::logged_in_users).unwrap_or_default().join(" ");
             let since = format_audit_timestamp(client.since);
             format!("{since}\t{account}\t{}\t{program}\t{calls}\t{users}\n", process.pid)
         };
@@ -181,6 +183,16 @@ impl ClientRegistry {
         let all =
             state.clients.values().filter(|client| client.caller.enrolled.as_ref().is_some_and(is_at_slot));
         all.map(|client| (Arc::clone(&client.caller), Arc::clone(&client.socket))).collect()
+    }
+
+    /// Returns the caller and the activity of each connection.
+    pub(crate) fn activities(&self) -> Vec<(Arc<Caller>, Arc<ConnectionActivity>)> {
+        let state = self.state.lock();
+        state
+            .clients
+            .values()
+            .map(|client| (Arc::clone(&client.caller), Arc::clone(&client.activity)))
+            .collect()
     }
 
     /// Returns whether the service is shutting down.
@@ -218,6 +230,10 @@ impl AdmittedClient<'_> {
         &self.counts
     }
 
+    pub(crate) fn activity(&self) -> &Arc<ConnectionActivity> {
+        &self.activity
+    }
+
     pub(crate) fn quota(&self) -> &AccountQuota {
         &self.quota
     }
@@ -229,9 +245,7 @@ impl AdmittedClient<'_> {
     /// Records which `Library` holds this client's sessions and logins, so that the client list can show its logged-in
     /// users.
     pub(crate) fn set_library(&self, library: &'static Library) {
-        if let Some(client) = self.clients.state.lock().clients.get_mut(&self.id) {
-            client.library = Some(library);
-        }
+        self.activity.set_library(library);
     }
 
     /// Returns whether the connection is closing because the service is shutting down.

@@ -1,5 +1,6 @@
 //! The service's Prometheus metrics, labelled by each client's account and program.
 
+use crate::host_state::availability_name;
 use crate::{Account, Server, UsageGroup, UsageTotals, account, metrics_endpoint as metrics};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
@@ -8,6 +9,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
+use strongroom_client::cluster::notice::Availability;
+use strongroom_token::store::sync_time::boot_clock;
 
 /// The label value for accounts and programs that are aggregated rather than counted individually.
 const AGGREGATED_LABEL_VALUE: &str = "other";
@@ -39,6 +42,29 @@ impl ServiceMetrics {
             ("account", account),
             ("program", group.program.clone().unwrap_or_else(|| AGGREGATED_LABEL_VALUE.into())),
         ]
+    }
+
+    fn register_availability(&self, service: &mut Registry) {
+        let (states, reasons) = (Family::<Labels, Gauge>::default(), Family::<Labels, Gauge>::default());
+        let ages = Family::<[(&'static str, String); 1], Gauge<f64, AtomicU64>>::default();
+        for host in self.server.host_states() {
+            let ((availability, freshness), slot) = (host.details(), ("slot", host.slot().to_string()));
+            for state in
+                [Availability::Fresh, Availability::Draining, Availability::Stale, Availability::Refusing]
+            {
+                let labels = [slot.clone(), ("state", availability_name(state).into())];
+                states.get_or_create(&labels).set((state == availability).into());
+            }
+            if let Some(reason) = freshness.stale_reason {
+                reasons.get_or_create(&[slot.clone(), ("reason", reason.label().into())]).set(1);
+            }
+            if let Some(time) = freshness.synced_at.filter(|_| freshness.is_member) {
+                ages.get_or_create(&[slot]).set(boot_clock().saturating_sub(time).as_secs_f64());
+            }
+        }
+        service.register("availability", "Whether this host is in the state that the label names", states);
+        service.register("stale", "Why this host is not in sync with its cluster", reasons);
+        service.register_with_unit("sync_age", "Time since this host was last in sync", Unit::Seconds, ages);
     }
 
     fn register_client_expiry(&self, service: &mut Registry) {
@@ -93,6 +119,7 @@ impl metrics::MetricsSource for ServiceMetrics {
             busy.get_or_create(labels).inc_by(counters.cpu_time.as_secs_f64());
         }
         service.register_with_unit("processor", "CPU time spent on calls", Unit::Seconds, busy);
+        self.register_availability(service);
         self.register_client_expiry(service);
         Ok(())
     }

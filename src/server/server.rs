@@ -3,7 +3,12 @@
 
 use super::callers::{Account, Caller, EnrolledClient};
 use super::clients::{AdmittedClient, ClientRegistry};
+use super::control::CONTROL_REQUEST_BYTE;
 use super::counters::{UsageGroup, UsageTotals};
+use super::directory::DirectoryCache;
+use super::drain::{DrainSwitch, RunningCall};
+use super::gate::RequestGate;
+use super::host_state::HostState;
 use super::native::Applications;
 use super::quota::{self, CallPermit};
 use super::renewal::{self, CurrentClients};
@@ -11,6 +16,7 @@ use super::{admin, p11_kit, peer};
 use cryptoki_sys::{CK_RV, CKR_OK};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, recv};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown};
@@ -19,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use strongroom_base::error::Result;
 use strongroom_client::admin::ADMIN_PROTOCOL_BYTE;
+use strongroom_client::cluster::notice::{Availability, HostNotice};
 use strongroom_client::protocol::{LOGOUT_REQUEST_BYTE, negotiate_version};
 use strongroom_client::transport::health::STATUS_REQUEST_BYTE;
 use strongroom_client::transport::stream::{Socket, Stream};
@@ -28,17 +35,22 @@ use strongroom_pkcs11::intercept_calls;
 use strongroom_token::Token;
 use strongroom_token::audit::AuditProcess;
 use strongroom_token::session::application::{Application, ApplicationHost};
+use strongroom_token::store::sync_time::boot_clock;
 
 /// Serves the tokens to clients for the lifetime of the process.
 pub struct Server {
-    host: ApplicationHost,
+    host: &'static ApplicationHost,
     applications: Applications,
     config: ServiceConfig,
-    clients: ClientRegistry,
+    pub(crate) clients: ClientRegistry,
+    pub(crate) drain: Arc<DrainSwitch>,
+    /// One for each token.
+    host_states: Vec<HostState>,
+    pub(crate) directories: DirectoryCache,
 }
 
 /// Adapts a client's application, quota and counters to the p11-kit protocol handler.
-struct P11KitApplication<'a>(&'a Application<'a>, &'a AdmittedClient<'a>);
+struct P11KitApplication<'a>(&'a Application<'a>, &'a AdmittedClient<'a>, Cell<Option<RunningCall<'a>>>);
 
 impl p11_kit::Application for P11KitApplication<'_> {
     fn initialize(&self) -> CK_RV {
@@ -50,10 +62,12 @@ impl p11_kit::Application for P11KitApplication<'_> {
     }
 
     fn acquire_call_permit(&self) -> CallPermit<'_> {
+        self.2.set(Some(self.1.activity().begin_call(boot_clock())));
         self.1.quota().acquire_call_permit()
     }
 
     fn record_call(&self, name: &str, code: CK_RV) {
+        self.2.set(None);
         self.1.counts().record_call(name, code);
     }
 }
@@ -63,14 +77,19 @@ impl Server {
     /// entry, in the same order. The server is leaked, because its threads use it until the process exits.
     pub fn new(config: Config, accounts: &[u32]) -> Result<&'static Server> {
         let clients = ClientRegistry::new(&config.service, accounts);
-        let (host, applications) = (ApplicationHost::new(config.slots)?, Applications::default());
+        let host: &'static ApplicationHost = Box::leak(Box::new(ApplicationHost::new(config.slots)?));
+        let (applications, drain) = (Applications::default(), Arc::<DrainSwitch>::default());
+        let host_state = |token| HostState::new(token, config.service.max_staleness, Arc::clone(&drain));
+        let host_states = host.tokens().iter().map(host_state).collect();
         // Calls operate on copies of the client's memory, so they must be intercepted.
         intercept_calls();
         quota::limit_memory(config.service.memory_mib.unwrap_or_else(quota::half_of_memory_mib));
         let max_login_age = clients.max_login_age();
-        let server = Server { host, applications, config: config.service, clients };
+        let (config, directories) = (config.service, DirectoryCache::default());
+        let server = Server { host, applications, config, clients, drain, host_states, directories };
         let server: &'static Server = Box::leak(Box::new(server));
-        if server.config.listen.is_some() {
+        if let Some(listen) = server.config.listen {
+            std::thread::spawn(move || server.watch_directories(listen, server.config.advertise.as_ref()));
             std::thread::spawn(move || server.watch_revocations());
         }
         if let Some(max_login_age) = max_login_age {
@@ -81,6 +100,20 @@ impl Server {
 
     pub fn tokens(&self) -> &[Token] {
         self.host.tokens()
+    }
+
+    pub(crate) fn host_states(&self) -> &[HostState] {
+        &self.host_states
+    }
+
+    pub(crate) fn host_state(&self, slot: u64) -> Option<&HostState> {
+        self.host_states.iter().find(|state| state.slot() == slot)
+    }
+
+    /// Returns what this host tells the clients of a slot about its state.
+    pub(crate) fn notice(&self, slot: u64) -> HostNotice {
+        let unknown = HostNotice { availability: Availability::Refusing, directory_digest: 0 };
+        self.host_state(slot).map_or(unknown, |state| state.notice(boot_clock()))
     }
 
     /// Returns the clients' usage metrics since startup.
@@ -108,7 +141,8 @@ impl Server {
         // Only peek, because the p11-kit handler reads this byte itself.
         let mut first = [0];
         recv(&socket, &mut first, RecvFlags::PEEK)?;
-        let is_ours = [STATUS_REQUEST_BYTE, LOGOUT_REQUEST_BYTE, ADMIN_PROTOCOL_BYTE].contains(&first[0])
+        let is_ours = [STATUS_REQUEST_BYTE, LOGOUT_REQUEST_BYTE, CONTROL_REQUEST_BYTE, ADMIN_PROTOCOL_BYTE]
+            .contains(&first[0])
             || negotiate_version(first[0]).is_some();
         if is_ours {
             stream.read_exact(&mut first)?;
@@ -120,7 +154,10 @@ impl Server {
             LOGOUT_REQUEST_BYTE if is_privileged => {
                 return AuditProcess::on_behalf_of(process.clone(), || self.log_out(&mut stream));
             }
-            STATUS_REQUEST_BYTE | LOGOUT_REQUEST_BYTE => return Ok(()),
+            CONTROL_REQUEST_BYTE if is_privileged => {
+                return self.serve_control_request(&mut stream, &process);
+            }
+            STATUS_REQUEST_BYTE | LOGOUT_REQUEST_BYTE | CONTROL_REQUEST_BYTE => return Ok(()),
             _ => {}
         }
         let Some(admitted) = admitted.or_else(admit) else { return Ok(()) };
@@ -143,15 +180,14 @@ impl Server {
         // A short connection may end before `watch_revocations` sees it.
         renewal::renew_if_due(token, &client, &caller.process);
         let Some(admitted) = self.clients.admit(caller, stream.socket()) else { return Ok(()) };
-        let mut first = [0];
-        stream.read_exact(&mut first)?;
-        if first[0] != ADMIN_PROTOCOL_BYTE && negotiate_version(first[0]).is_none() {
+        let Some(first) = self.answer_directory_requests(token, &mut stream)? else { return Ok(()) };
+        if first != ADMIN_PROTOCOL_BYTE && negotiate_version(first).is_none() {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 "the client requested a protocol that this service does not support",
             ));
         }
-        self.dispatch_protocol(&admitted, &mut stream, first[0])
+        self.dispatch_protocol(&admitted, &mut stream, first)
     }
 
     /// Dispatches a connection to the protocol that its first byte selects.
@@ -166,13 +202,25 @@ impl Server {
         // Cancel long computations when the client disconnects. During a graceful shutdown the socket also looks
         // disconnected, but running calls must finish, so they are not cancelled.
         cancellation::set_client(Box::new(move || !is_disconnected(&socket) || self.clients.is_closed()));
-        AuditProcess::on_behalf_of(admitted.caller().process.clone(), || match first {
-            _ if negotiate_version(first).is_some() => {
-                self.applications.serve(&self.host, stream, admitted, max_length + REQUEST_OVERHEAD_BYTES)
+        let activity = Arc::clone(admitted.activity());
+        let gate = match &admitted.caller().enrolled {
+            Some(enrolled) => {
+                let host = self.host_state(enrolled.slot).ok_or(io::ErrorKind::NotFound)?;
+                RequestGate::remote(activity, host, stream.has_alpn())
             }
+            None => RequestGate::local(activity),
+        };
+        AuditProcess::on_behalf_of(admitted.caller().process.clone(), || match first {
+            _ if negotiate_version(first).is_some() => self.applications.serve(
+                self.host,
+                stream,
+                admitted,
+                &gate,
+                max_length + REQUEST_OVERHEAD_BYTES,
+            ),
             ADMIN_PROTOCOL_BYTE => {
                 let client = (admitted.caller(), admitted.counts(), admitted.quota());
-                admin::serve(&self.host, stream, client, max_length + REQUEST_OVERHEAD_BYTES)
+                admin::serve(self.host, stream, client, &gate, max_length + REQUEST_OVERHEAD_BYTES)
             }
             _ => self.serve_p11_kit(admitted, stream.socket(), max_length),
         })
@@ -184,10 +232,11 @@ impl Server {
         socket: &Socket,
         max_length: usize,
     ) -> io::Result<()> {
-        let application = admitted.caller().application(&self.host);
+        let application = admitted.caller().application(self.host);
         let application = application.map_err(|error| io::Error::other(error.name()))?;
         admitted.set_library(application.library());
-        application.run(|| p11_kit::serve(socket, &P11KitApplication(&application, admitted), max_length))
+        let adapter = P11KitApplication(&application, admitted, Cell::new(None));
+        application.run(|| p11_kit::serve(socket, &adapter, max_length))
     }
 
     /// Reads a user name from `stream`, ends all logins of that user, and responds with the number of logins ended.
@@ -209,6 +258,8 @@ impl Server {
             // Ignore errors: a token that cannot be read now is checked again at the next poll.
             for token in self.tokens() {
                 let _ = self.disconnect_revoked_clients(token);
+                // This logs a change of the host's state, also while no client is making calls.
+                self.notice(token.config().id);
             }
             std::thread::sleep(REVOCATION_POLL_INTERVAL);
         }
@@ -256,9 +307,12 @@ impl Server {
         }
     }
 
-    /// Closes all connections, and waits for a limited time until their threads have wiped the clients' secrets and
-    /// recorded their usage.
+    /// Drains the service if its clients may have another host. Then closes all connections, and waits for a limited time
+    /// until their threads have wiped the clients' secrets and recorded their usage.
     pub fn stop(&self) {
+        if self.config.listen.is_some() && self.host_states.iter().any(|state| state.details().1.is_member) {
+            self.drain_before_stop();
+        }
         self.clients.disconnect_all();
     }
 }

@@ -228,6 +228,24 @@ fn as_root_other_accounts_cannot_create_or_reset_a_token() {
     );
 }
 
+#[test]
+#[ignore = "needs root"]
+fn as_root_other_accounts_cannot_drain_the_service() {
+    use std::os::unix::process::CommandExt;
+    let (directory, config, service) = start_service("");
+    let tool = directory.path().join("strongroom");
+    pkcs11_tests::copy_tool(&tool);
+    let drain = |account| {
+        let mut command = std::process::Command::new(&tool);
+        command.uid(account).args(["serve", "drain", "--config"]).arg(&service.client);
+        cli::combined_output(&command.output().expect("the command"))
+    };
+    cli::assert_contains(&drain(LIGHT_CLIENT_UID), "did not accept the drain request");
+    assert!(!serve_status_output(&config).contains("draining"));
+    cli::assert_contains(&drain(0), "is drained");
+    cli::assert_contains(&serve_status_output(&config), "draining");
+}
+
 /// Returns the output of `serve status`, which has a line for each client.
 fn serve_status_output(config: &Path) -> String {
     let mut command = cli::program();

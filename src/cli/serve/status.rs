@@ -8,15 +8,16 @@ use crate::output::{CommandResult, Failure, Output};
 use serde::Serialize;
 use serde_json::json;
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::Shutdown;
 use std::path::{Path, PathBuf};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Error, printable};
 use strongroom_client::protocol::LOGOUT_REQUEST_BYTE;
 use strongroom_client::transport::health::{self, STATUS_REQUEST_BYTE};
 use strongroom_client::transport::stream::Stream;
 use strongroom_model::config::Address;
 use strongroom_server::account;
+use strongroom_server::control::{CONTROL_REQUEST_BYTE, ControlCommand, ServiceState, SlotState};
 
 #[derive(clap::Args)]
 pub(crate) struct Status {
@@ -108,7 +109,7 @@ fn is_unknown_user(context: &mut Context, name: &str) -> bool {
 
 /// Returns the path of the service's Unix socket. In order of precedence: `explicit`, the first remote slot's socket
 /// (if the configuration has no local slots), and the socket in `[service]`.
-fn socket_path(explicit: &Option<PathBuf>, context: &mut Context) -> Result<PathBuf, Failure> {
+pub(super) fn socket_path(explicit: &Option<PathBuf>, context: &mut Context) -> Result<PathBuf, Failure> {
     let config = context.config()?;
     let remote =
         config.remote.first().filter(|_| config.slots.is_empty()).and_then(|slot| match &slot.service[..] {
@@ -118,7 +119,7 @@ fn socket_path(explicit: &Option<PathBuf>, context: &mut Context) -> Result<Path
     Ok(explicit.as_ref().or(remote).unwrap_or(&config.service.socket).clone())
 }
 
-fn build_no_response_error(socket: &Path, error: std::io::Error) -> Failure {
+pub(super) fn build_no_response_error(socket: &Path, error: std::io::Error) -> Failure {
     Failure::new(format!(
         "No service responds at {}: {}.",
         socket.display(),
@@ -135,7 +136,37 @@ impl Status {
         let socket = socket_path(&self.socket, context)?;
         let clients =
             fetch_connected_clients(&socket).map_err(|error| build_no_response_error(&socket, error))?;
-        Ok(Output::rows("clients", clients))
+        let clients = Output::rows("clients", clients);
+        let Ok(Some(state)) = send_control_request(&socket, ControlCommand::Show) else { return Ok(clients) };
+        let slots = state.slots.iter().filter_map(describe_slot);
+        let running = state.running.iter().map(|work| format!("The drain is waiting for {work}."));
+        let lines: String = slots.chain(running).map(|line| printable(&line) + "\n").collect();
+        Ok(clients.with("draining", json!(state.draining)).with("slots", json!(state.slots)).prepend(&lines))
+    }
+}
+
+/// Describes a slot's availability, unless it is a standalone token that is served as usual.
+fn describe_slot(slot: &SlotState) -> Option<String> {
+    let state = format!("Slot {} is {}", slot.slot, slot.state);
+    match (&slot.reason, slot.seconds_since_sync) {
+        (Some(reason), Some(seconds)) => {
+            Some(format!("{state}: {reason}. It was last in sync {seconds} s ago."))
+        }
+        (Some(reason), None) => Some(format!("{state}: {reason}.")),
+        (None, _) => (slot.in_cluster || slot.state != "fresh").then(|| format!("{state}.")),
+    }
+}
+
+/// Returns the service's state after the command, or `None` if the service is too old for it, or does not accept it from
+/// this account.
+pub(super) fn send_control_request(
+    socket: &Path,
+    command: ControlCommand,
+) -> std::io::Result<Option<ServiceState>> {
+    match send_request(socket, &[CONTROL_REQUEST_BYTE, command as u8]) {
+        // The service closed the connection without reading the command.
+        Err(error) if error.kind() == ErrorKind::ConnectionReset => Ok(None),
+        response => Ok(serde_json::from_str(&response?).ok()),
     }
 }
 

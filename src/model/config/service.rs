@@ -8,6 +8,7 @@ use crate::config::{Address, MAX_HOSTS};
 use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// The service's socket, its clients and its limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +18,8 @@ pub struct ServiceConfig {
     /// `listen`: the address and port to which clients on other machines connect. If absent, only the Unix socket is
     /// served.
     pub listen: Option<SocketAddr>,
+    /// `advertise`: the address at which clients reach this host, if it is not the default.
+    pub advertise: Option<Address>,
     /// `connections`: the maximum number of concurrent connections, 1..=100000. Default 1000.
     pub connections: u32,
     /// `request_mib`: the longest request, in MiB, 1..=1024. Default 16.
@@ -27,6 +30,9 @@ pub struct ServiceConfig {
     /// `login_hours`: the hours after which a program must log in again, 1..=8760. Absent: it stays logged in as long
     /// as it runs.
     pub login_hours: Option<u32>,
+    /// `max_staleness`: how long a cluster member may be out of sync before it refuses remote clients, at least 5 s.
+    /// Absent: it never refuses them.
+    pub max_staleness: Option<Duration>,
     /// `metrics`: the address at which the service serves OpenMetrics. It must be a loopback address unless
     /// `metrics_from_network` is true. If absent, no metrics are served.
     pub metrics: Option<SocketAddr>,
@@ -53,10 +59,12 @@ impl Default for ServiceConfig {
         ServiceConfig {
             socket,
             listen: None,
+            advertise: None,
             connections: 1000,
             request_mib: 16,
             memory_mib: None,
             login_hours: None,
+            max_staleness: None,
             metrics: None,
             clients: Vec::new(),
         }
@@ -108,15 +116,25 @@ impl RawServiceAddresses {
 pub(super) struct RawServiceConfig {
     socket: Option<PathBuf>,
     listen: Option<ListenAddress>,
+    advertise: Option<String>,
     connections: Option<u32>,
     request_mib: Option<u32>,
     memory_mib: Option<u32>,
     login_hours: Option<u32>,
+    max_staleness: Option<String>,
     metrics: Option<ListenAddress>,
     #[serde(default)]
     metrics_from_network: bool,
     #[serde(default)]
     client: Vec<ClientConfig>,
+}
+
+fn parse_max_staleness(text: &str) -> ConfigResult<Duration> {
+    /// A healthy host may be out of sync for almost this long.
+    const MINIMUM: Duration = Duration::from_secs(5);
+    humantime::parse_duration(text).ok().filter(|time| *time >= MINIMUM).ok_or_else(|| {
+        format!("service.max_staleness is {text:?}, but must be a time of at least 5 seconds, such as \"30s\" or \"10m\"")
+    })
 }
 
 impl RawServiceConfig {
@@ -125,9 +143,14 @@ impl RawServiceConfig {
         let optional = |name, value: Option<u32>, min, max| {
             value.map(|value| validate_range_or_default(name, Some(value), value, min, max)).transpose()
         };
+        let parse_advertised = |text: String| {
+            Address::tls(&text)
+                .ok_or_else(|| format!("service.advertise is {text:?}, but must be \"HOST:PORT\""))
+        };
         Ok(ServiceConfig {
             socket: self.socket.map_or(defaults.socket, |socket| resolve_path(directory, &socket)),
             listen: self.listen.map(|address| address.0),
+            advertise: self.advertise.map(parse_advertised).transpose()?,
             connections: validate_range_or_default(
                 "service.connections",
                 self.connections,
@@ -144,6 +167,7 @@ impl RawServiceConfig {
             )?,
             memory_mib: optional("service.memory_mib", self.memory_mib, 256, 1 << 20)?,
             login_hours: optional("service.login_hours", self.login_hours, 1, 8760)?,
+            max_staleness: self.max_staleness.as_deref().map(parse_max_staleness).transpose()?,
             metrics: validate_metrics_address("service", self.metrics, self.metrics_from_network)?,
             clients: self.client,
         })

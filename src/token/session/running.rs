@@ -221,6 +221,14 @@ impl Operation {
         !matches!(&self.context, OperationContext::Messages(messages) if messages.current.is_none())
     }
 
+    /// Returns whether the operation has processed a part of its input, or of the current message.
+    pub(crate) fn has_partial_input(&self) -> bool {
+        match &self.context {
+            OperationContext::Messages(messages) => messages.current.is_some(),
+            OperationContext::Transform(_) | OperationContext::Verifier(_) => self.is_multi_part,
+        }
+    }
+
     pub(crate) fn transform(&mut self) -> Result<&mut dyn Transform> {
         match &mut self.context {
             OperationContext::Transform(transform) => Ok(&mut **transform),

@@ -4,6 +4,7 @@ use super::library::Library;
 use super::state::{Session, SessionState};
 use crate::token::profile::VALIDATION_FLAG;
 use cryptoki_sys::*;
+use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::MutexGuard;
 use strongroom_crypto as crypto;
@@ -24,6 +25,26 @@ impl Library {
     #[inline(always)]
     pub(super) fn lock_session_state(&self, handle: u64) -> Result<MutexGuard<'_, SessionState>> {
         self.sessions.lock(handle)
+    }
+
+    /// Counts the sessions that are in the middle of a multi-part operation. A call may hold its session for minutes, so
+    /// this waits only briefly, and counts a session that stays busy.
+    pub fn count_multi_part_operations(&self) -> usize {
+        const POLL_INTERVAL: Duration = Duration::from_millis(1);
+        const MAX_POLLS: usize = 20;
+        let (mut busy, mut count) = (self.sessions.handles(None), 0);
+        for _ in 0..MAX_POLLS {
+            busy.retain(|handle| {
+                let Some(mut state) = self.sessions.try_lock(*handle) else { return true };
+                count += usize::from(state.operations.active_operations().any(|one| one.has_partial_input()));
+                false
+            });
+            if busy.is_empty() {
+                break;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        count + busy.len()
     }
 
     pub(super) fn session(&self, handle: u64) -> Result<Session> {

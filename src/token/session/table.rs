@@ -146,6 +146,11 @@ impl<T: Default> SessionTable<T> {
         }
     }
 
+    /// Locks a session's state unless a call is using it. A closed session has the default state.
+    pub(crate) fn try_lock(&self, handle: u64) -> Option<MutexGuard<'_, T>> {
+        self.cell_for_handle(handle)?.state.try_lock()
+    }
+
     /// Opens a session and returns its handle, which is also passed to `state`. Returns `SessionCount` if the table is
     /// full.
     pub(crate) fn insert(&self, slot: u64, write: bool, state: impl FnOnce(u64) -> T) -> Result<u64> {

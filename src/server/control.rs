@@ -1,0 +1,151 @@
+//! The control request on the Unix socket, by which `strongroom serve status` reads the service's state, and
+//! `strongroom serve drain` changes it. Only root and the service's account may send it.
+//!
+//! The request is [`CONTROL_REQUEST_BYTE`] and a [`ControlCommand`]. The response is a [`ServiceState`] as JSON.
+//! An orderly stop drains by the same rules.
+
+use crate::Server;
+use crate::host_state::{HostState, availability_name};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io::{self, Read, Write};
+use std::time::{Duration, Instant};
+use strongroom_client::transport::stream::Stream;
+use strongroom_token::audit::AuditProcess;
+use strongroom_token::session::Library;
+use strongroom_token::store::sync_time::boot_clock;
+
+pub const CONTROL_REQUEST_BYTE: u8 = 0xfd;
+
+/// How long an orderly stop waits for running operations at most.
+const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// An orderly stop does not wait for a program that has made no call for this long. It may never finish its operation.
+const ABANDONED_OPERATION_AGE: Duration = Duration::from_secs(5);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum ControlCommand {
+    Show = b's',
+    Drain = b'd',
+    UndoDrain = b'u',
+}
+
+impl ControlCommand {
+    fn from_byte(byte: u8) -> Option<ControlCommand> {
+        let all = [ControlCommand::Show, ControlCommand::Drain, ControlCommand::UndoDrain];
+        all.into_iter().find(|command| *command as u8 == byte)
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ServiceState {
+    pub draining: bool,
+    pub slots: Vec<SlotState>,
+    /// The programs that a drain is waiting for. Empty if there is no drain.
+    pub running: Vec<RunningWork>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SlotState {
+    pub slot: u64,
+    /// `fresh`, `draining`, `stale` or `refusing`.
+    pub state: String,
+    pub in_cluster: bool,
+    /// Why the host is not in sync.
+    pub reason: Option<String>,
+    /// `None` if the host has not been in sync since it booted.
+    pub seconds_since_sync: Option<u64>,
+    /// Whether another member is alive, as far as this host knows.
+    pub has_live_peer: bool,
+}
+
+/// The unfinished work of one program.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunningWork {
+    pub program: String,
+    pub calls: usize,
+    pub multi_part_operations: usize,
+}
+
+impl SlotState {
+    fn of(host: &HostState) -> SlotState {
+        let (availability, freshness) = host.details();
+        SlotState {
+            slot: host.slot(),
+            state: availability_name(availability).to_owned(),
+            in_cluster: freshness.is_member,
+            reason: freshness.stale_reason.map(|reason| reason.to_string()),
+            seconds_since_sync: freshness.synced_at.map(|time| boot_clock().saturating_sub(time).as_secs()),
+            has_live_peer: freshness.has_live_peer,
+        }
+    }
+}
+
+impl std::fmt::Display for RunningWork {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // The next part of an operation is also a call, so naming both would count the same work twice.
+        let (count, what) = match self.multi_part_operations {
+            0 => (self.calls, "call"),
+            count => (count, "multi-part operation"),
+        };
+        write!(to, "{}: {count} {what}{}", self.program, if count == 1 { "" } else { "s" })
+    }
+}
+
+impl Server {
+    /// Serves a control request from `process`, whose first byte has been read.
+    pub(crate) fn serve_control_request(
+        &self,
+        stream: &mut Stream,
+        process: &AuditProcess,
+    ) -> io::Result<()> {
+        let mut command = [0];
+        stream.read_exact(&mut command)?;
+        match ControlCommand::from_byte(command[0]) {
+            None => return Ok(()),
+            Some(ControlCommand::Drain) if self.drain.set(true) => log::warn!("{process} began a drain"),
+            Some(ControlCommand::UndoDrain) if self.drain.set(false) => {
+                log::warn!("{process} ended the drain")
+            }
+            Some(_) => {}
+        }
+        let state = ServiceState {
+            draining: self.drain.since().is_some(),
+            slots: self.host_states().iter().map(SlotState::of).collect(),
+            running: self.find_running_work(Duration::ZERO),
+        };
+        stream.write_all(&serde_json::to_vec(&state)?)
+    }
+
+    /// Sends clients to other hosts, and waits for a limited time until their operations have ended.
+    pub(crate) fn drain_before_stop(&self) {
+        self.drain.set(true);
+        let deadline = Instant::now() + STOP_DRAIN_TIMEOUT;
+        loop {
+            let running = self.find_running_work(boot_clock().saturating_sub(ABANDONED_OPERATION_AGE));
+            if running.is_empty() || Instant::now() >= deadline {
+                return running.iter().for_each(|work| log::warn!("stopping without waiting for {work}"));
+            }
+            std::thread::sleep(STOP_POLL_INTERVAL);
+        }
+    }
+
+    /// Returns the work that the drain waits for, of each program that has made a call since `active_since`.
+    fn find_running_work(&self, active_since: Duration) -> Vec<RunningWork> {
+        let Some(draining_since) = self.drain.since() else { return Vec::new() };
+        let (mut programs, now) = (BTreeMap::<*const Library, RunningWork>::new(), boot_clock());
+        for (caller, activity) in self.clients.activities() {
+            let Some(library) = activity.library().filter(|_| activity.is_active_since(active_since)) else {
+                continue;
+            };
+            let work = programs.entry(library).or_insert_with(|| RunningWork {
+                program: caller.process.to_string(),
+                calls: 0,
+                multi_part_operations: library.count_multi_part_operations(),
+            });
+            work.calls += usize::from(activity.has_running_call(draining_since, now));
+        }
+        programs.into_values().filter(|work| work.calls + work.multi_part_operations > 0).collect()
+    }
+}

@@ -1,0 +1,166 @@
+//! The availability of one token at this host: fresh, draining, stale or refusing.
+//!
+//! The state is cached together with the time until which it holds, so a call costs one clock read. The caller that
+//! finds it expired renews it. No background thread has to run on time for the answer to be right.
+
+use crate::drain::DrainSwitch;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+use strongroom_client::cluster::notice::{Availability, HostNotice};
+use strongroom_token::Token;
+use strongroom_token::cluster::freshness::{Freshness, STALE_AFTER};
+use strongroom_token::store::sync_time::boot_clock;
+
+/// How long the state is cached at most while the host is fresh.
+const FRESH_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How soon a host that is stale or refusing notices that it has caught up.
+const STALE_RECHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(crate) struct HostState {
+    token: &'static Token,
+    max_staleness: Option<Duration>,
+    pub(crate) drain: Arc<DrainSwitch>,
+    /// An [`Availability`] that ignores draining in the lowest byte. Above it, the millisecond on the boot clock at
+    /// which that value expires.
+    cached: AtomicU64,
+    /// What the last check found. The lock also makes concurrent callers share one check.
+    last_check: Mutex<Option<Freshness>>,
+    directory_digest: AtomicU64,
+}
+
+impl HostState {
+    pub(crate) fn new(
+        token: &'static Token,
+        max_staleness: Option<Duration>,
+        drain: Arc<DrainSwitch>,
+    ) -> HostState {
+        let (cached, directory_digest) = (AtomicU64::new(0), AtomicU64::new(0));
+        HostState { token, max_staleness, drain, cached, last_check: Mutex::new(None), directory_digest }
+    }
+
+    pub(crate) fn slot(&self) -> u64 {
+        self.token.config().id
+    }
+
+    pub(crate) fn set_directory_digest(&self, digest: u64) {
+        self.directory_digest.store(digest, Relaxed);
+    }
+
+    /// Returns the host's state at `now`, the present time on the boot clock.
+    pub(crate) fn notice(&self, now: Duration) -> HostNotice {
+        let availability = match self.cached_at(now).unwrap_or_else(|| self.check()) {
+            Availability::Fresh if self.drain.since().is_some() => Availability::Draining,
+            availability => availability,
+        };
+        HostNotice { availability, directory_digest: self.directory_digest.load(Relaxed) }
+    }
+
+    /// Returns the present state, and what it is based on.
+    pub(crate) fn details(&self) -> (Availability, Freshness) {
+        let availability = self.notice(boot_clock()).availability;
+        let last_check = self.last_check.lock().clone();
+        (availability, last_check.unwrap_or_else(|| self.token.freshness()))
+    }
+
+    /// Tells a client why it is refused.
+    pub(crate) fn refusal(&self) -> String {
+        let limit = self.max_staleness.unwrap_or_default().as_secs();
+        format!(
+            "the host refuses remote clients, because it has not been in sync with its cluster within the last \
+             {limit} s (max_staleness)"
+        )
+    }
+
+    fn cached_at(&self, now: Duration) -> Option<Availability> {
+        let cached = self.cached.load(Relaxed);
+        (now < Duration::from_millis(cached >> 8)).then(|| Availability::from_byte(cached as u8))
+    }
+
+    #[cold]
+    fn check(&self) -> Availability {
+        let mut last_check = self.last_check.lock();
+        let now = boot_clock();
+        if let Some(availability) = self.cached_at(now) {
+            return availability;
+        }
+        let mut freshness = self.token.freshness();
+        // An agent of build 02bb76b leaves no time behind when it loses etcd.
+        let remembered = last_check.as_ref().filter(|last| last.is_member).and_then(|last| last.synced_at);
+        freshness.synced_at = freshness.synced_at.max(remembered);
+        let (availability, until) = classify(&freshness, self.max_staleness, now);
+        let before = self.cached.swap((until.as_millis() as u64) << 8 | availability as u64, Relaxed);
+        let before = last_check.is_some().then(|| Availability::from_byte(before as u8));
+        self.log_change(before, availability, &freshness);
+        *last_check = Some(freshness);
+        availability
+    }
+
+    fn log_change(&self, before: Option<Availability>, now: Availability, freshness: &Freshness) {
+        let slot = self.slot();
+        match (before, now, &freshness.stale_reason) {
+            _ if before == Some(now) => {}
+            (_, Availability::Refusing, Some(reason)) => {
+                log::warn!("slot {slot}: {}: {reason}", self.refusal())
+            }
+            // Replication has not begun when the service starts.
+            (None, ..) => {}
+            (_, _, Some(reason)) => {
+                log::warn!("slot {slot}: this host is stale, so clients prefer others: {reason}")
+            }
+            (_, _, None) => log::info!("slot {slot}: this host is in sync with its cluster"),
+        }
+    }
+}
+
+/// Returns the availability that follows from a check at `now`, and the time until which it may be cached.
+fn classify(
+    freshness: &Freshness,
+    max_staleness: Option<Duration>,
+    now: Duration,
+) -> (Availability, Duration) {
+    let synced_plus = |limit| freshness.synced_at.map_or(Duration::ZERO, |time| time.saturating_add(limit));
+    let refuses_from = max_staleness.map_or(Duration::MAX, synced_plus);
+    match freshness.stale_reason {
+        None => (Availability::Fresh, synced_plus(STALE_AFTER).min(now + FRESH_RECHECK_INTERVAL)),
+        Some(_) if now < refuses_from => {
+            (Availability::Stale, refuses_from.min(now + STALE_RECHECK_INTERVAL))
+        }
+        Some(_) => (Availability::Refusing, now + STALE_RECHECK_INTERVAL),
+    }
+}
+
+/// The name of a state in `serve status` and in metrics.
+pub(crate) fn availability_name(availability: Availability) -> &'static str {
+    match availability {
+        Availability::Fresh => "fresh",
+        Availability::Draining => "draining",
+        Availability::Stale => "stale",
+        Availability::Refusing => "refusing",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use strongroom_token::cluster::freshness::StaleReason;
+
+    #[test]
+    fn no_state_is_cached_beyond_its_end() {
+        let at = Duration::from_millis;
+        let state = |synced_at: Option<u64>, stale_reason, limit: Option<u64>, now| {
+            let synced_at = synced_at.map(at);
+            let freshness = Freshness { is_member: true, synced_at, stale_reason, has_live_peer: true };
+            classify(&freshness, limit.map(at), at(now))
+        };
+        let stale = || Some(StaleReason::NotRunning);
+        assert_eq!(state(Some(1_000), None, None, 1_100), (Availability::Fresh, at(1_600)));
+        assert_eq!(state(Some(1_000), None, None, 5_400), (Availability::Fresh, at(5_500)));
+        assert_eq!(state(Some(1_000), stale(), Some(9_000), 9_990), (Availability::Stale, at(10_000)));
+        assert_eq!(state(Some(1_000), stale(), Some(9_000), 10_000).0, Availability::Refusing);
+        // The host has not been in sync since it booted, which may be less than `max_staleness` ago.
+        assert_eq!(state(None, stale(), Some(9_000), 2_000).0, Availability::Refusing);
+        assert_eq!(state(None, stale(), None, 2_000).0, Availability::Stale);
+    }
+}
