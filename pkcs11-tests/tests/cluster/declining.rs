@@ -149,6 +149,7 @@ fn programs_use_the_best_host() {
     check_drain(&site, &client);
     check_stale_host(&site, &client);
     check_cluster_without_etcd(&mut site, &client);
+    check_unreplicated_change(&mut site, &client);
 }
 
 /// A running operation ends at the draining host, new work starts at the other one, and then the program leaves.
@@ -263,4 +264,24 @@ fn check_cluster_without_etcd(site: &mut Site, client: &Path) {
     site.cluster.hosts.heal(B);
     site.wait_for(B, FRESH);
     wait_until("the login is restored", || program.sign(key) == CKR_OK);
+}
+
+/// With `local` durability, A accepts a change that it cannot replicate. That must not keep the program from B.
+fn check_unreplicated_change(site: &mut Site, client: &Path) {
+    let config = site.cluster.services[A].config.clone();
+    let text = std::fs::read_to_string(&config).expect("a file");
+    let text = text.replace("\"quorum\"", "\"local\"").replace("max_staleness = \"5s\"", "");
+    std::fs::write(&config, text).expect("a file");
+    site.cluster.services[A].restart(&[]);
+    site.cluster.hosts.heal(A);
+    site.wait_for(A, FRESH);
+    let (program, key) = site.start_at(A, || Program::start(client, "site"));
+    site.cluster.hosts.proxies[A].cut();
+    generate_key_pair(&program.module, program.session, "local").expect("a key pair");
+    assert_eq!([A, B].map(|host| site.cluster.count_private_keys(host, "local")), [1, 0]);
+    site.wait_for(A, STALE);
+    assert_eq!(program.sign(key), CKR_OK);
+    generate_key_pair(&program.module, program.session, "later").expect("a key pair");
+    assert_eq!([A, B].map(|host| site.cluster.count_private_keys(host, "later")), [0, 1]);
+    assert_contains(&read_log(client), "has not received the changes");
 }

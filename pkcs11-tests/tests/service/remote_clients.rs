@@ -277,7 +277,7 @@ fn revoked_client_is_disconnected_and_stays_revoked_after_restore() {
     [&site.config, &elsewhere].iter().for_each(|config| drop(run_for_json(config, &["verify"])));
     // A revoked machine can enrol again with a new invitation. Its running application must then log in again.
     let before = std::fs::read(&revoked).expect("the client's configuration");
-    run_for_json(&revoked, &["enroll", &site.invite("web1")]);
+    assert_eq!(site.enroll("web1", &[]), revoked);
     assert_eq!(std::fs::read(&revoked).expect("the client's configuration"), before);
     assert_eq!(sign(&module, session, key), CKR_USER_NOT_LOGGED_IN);
     assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));

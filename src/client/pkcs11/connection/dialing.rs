@@ -214,6 +214,7 @@ impl ConnectionPool {
     ) -> io::Result<(ApplicationCredential, PooledConnection)> {
         let mut connection = PooledConnection {
             entry: stream.take_registration()?,
+            has_notices: stream.has_alpn(),
             stream,
             incoming: ReceiveBuffer::new(self.check_allocation),
             login_generation: None,

@@ -34,6 +34,8 @@ pub(crate) struct PooledConnection {
     /// Whether a query timed out on this connection, or a request was sent without waiting. Its response must be read
     /// and discarded before the next response.
     pub(crate) has_abandoned_response: bool,
+    /// Whether the host knows batch headers, and sends notices.
+    pub(crate) has_notices: bool,
     /// The host's latest notice on this connection. It holds until the host sends another.
     pub(crate) notice: Option<HostNotice>,
 }
@@ -62,7 +64,7 @@ impl PooledConnection {
     /// Sends `start` and then a batch, with its header if the host knows headers.
     pub(crate) fn send(&mut self, start: &[u8], batch: Batch<'_>) -> io::Result<()> {
         let Batch { messages, count, accepted } = batch;
-        let header = (count > 0 && self.stream.has_alpn()).then(|| BatchHeader { count, accepted }.encode());
+        let header = (count > 0 && self.has_notices).then(|| BatchHeader { count, accepted }.encode());
         if start.is_empty() && header.is_none() {
             return self.stream.write_all(messages);
         }
@@ -98,13 +100,13 @@ impl PooledConnection {
         batch: Batch<'_>,
         mut on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> io::Result<Reply> {
-        let (mut write_token, mut left, has_notices) = (Vec::new(), batch.count, self.stream.has_alpn());
+        let (mut write_token, mut left) = (Vec::new(), batch.count);
         while left > 0 || self.has_abandoned_response {
             let response = self
                 .incoming
                 .read_message(&mut self.stream, MAX_RESPONSE_LENGTH)?
                 .ok_or(io::ErrorKind::UnexpectedEof)?;
-            if let Some(message) = response.ok().filter(|_| has_notices).and_then(HostMessage::decode) {
+            if let Some(message) = response.ok().filter(|_| self.has_notices).and_then(HostMessage::decode) {
                 let availability = message.notice.availability;
                 self.notice = Some(message.notice);
                 match (message.declines, self.has_abandoned_response) {
@@ -145,5 +147,72 @@ impl Drop for PooledConnection {
             // close a descriptor that is no longer ours.
             std::mem::forget(Arc::clone(self.stream.socket()));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::Writer;
+    use Availability::*;
+    use std::os::unix::net::UnixStream;
+
+    /// What a host sends.
+    #[derive(Clone, Copy)]
+    enum Sent {
+        Response,
+        Notice(Availability),
+        Decline(Availability),
+    }
+    use Sent::*;
+
+    /// Reads the reply to two requests that accept a draining host. Returns the availability if they were declined.
+    fn read_reply(
+        has_abandoned_response: bool,
+        sent: &[Sent],
+    ) -> std::result::Result<Option<Availability>, io::ErrorKind> {
+        let ((client, mut host), mut messages) = (UnixStream::pair().unwrap(), Writer::default());
+        for one in sent {
+            match *one {
+                Response => messages.bytes(&[0; 12]),
+                Notice(availability) | Decline(availability) => {
+                    let notice = HostNotice { availability, directory_digest: 0 };
+                    HostMessage { notice, declines: matches!(one, Decline(_)) }.write(&mut messages);
+                }
+            }
+        }
+        host.write_all(messages.written()).unwrap();
+        drop(host);
+        let mut stream = Stream::plain(client);
+        let mut connection = PooledConnection {
+            entry: stream.take_registration().unwrap(),
+            stream,
+            incoming: ReceiveBuffer::new(|_| Ok(())),
+            login_generation: None,
+            has_abandoned_response,
+            has_notices: true,
+            notice: None,
+        };
+        match connection.read_responses(Batch { messages: &[], count: 2, accepted: Draining }, |_| Ok(())) {
+            Ok(Reply::Executed { .. }) => Ok(None),
+            Ok(Reply::Declined(availability)) => Ok(Some(availability)),
+            Err(error) => Err(error.kind()),
+        }
+    }
+
+    #[test]
+    fn decline_must_cover_the_whole_batch_and_have_a_reason() {
+        assert_eq!(read_reply(false, &[Notice(Draining), Response, Response]), Ok(None));
+        assert_eq!(read_reply(false, &[Notice(Fresh), Response]), Err(io::ErrorKind::UnexpectedEof));
+        assert_eq!(read_reply(false, &[Decline(Stale)]), Ok(Some(Stale)));
+        assert_eq!(read_reply(false, &[Decline(Draining)]), Err(io::ErrorKind::Other));
+        assert_eq!(read_reply(false, &[Response, Decline(Stale)]), Err(io::ErrorKind::Other));
+    }
+
+    #[test]
+    fn decline_of_an_abandoned_request_does_not_apply_to_the_next_batch() {
+        assert_eq!(read_reply(true, &[Decline(Stale), Notice(Fresh), Response, Response]), Ok(None));
+        assert_eq!(read_reply(true, &[Response, Decline(Stale)]), Ok(Some(Stale)));
+        assert_eq!(read_reply(true, &[Decline(Refusing)]), Err(io::ErrorKind::ConnectionAborted));
     }
 }
