@@ -217,7 +217,12 @@ impl ClientSessionOperations {
         let operations = (essential | also) & status.active;
         let mut replay = OperationReplay { operations, essential, ..OperationReplay::default() };
         let lost = operations & self.journal.truncated() & !self.at_host;
-        replay.mark_failed(lost, CKR_DEVICE_ERROR);
+        // A dual-function call that lacks one of its two operations is refused, and leaves the other as it is.
+        if call.function.dual_function_parts().is_some() && essential & !status.active != 0 {
+            replay.failed |= lost;
+        } else {
+            replay.mark_failed(lost, CKR_DEVICE_ERROR);
+        }
         for entry in self.journal.entries_for(operations & !lost).filter(|entry| !entry.is_sent) {
             to.raw(&entry.message);
             replay.expected.push((entry.operation, entry.response));
