@@ -71,6 +71,7 @@ pub fn find_tolerated_difference(
     let wants_pin_again = is_context_login
         && local == "CKR_OPERATION_NOT_INITIALIZED"
         && ["CKR_OK", "CKR_PIN_INCORRECT"].contains(&remote);
+    let has_nothing_to_authenticate = is_context_login && remote == "CKR_OPERATION_NOT_INITIALIZED";
     let purposes = step.purposes();
     let operations = model.sessions.get(step.get("session"))?.operations.iter();
     let concerned =
@@ -78,7 +79,10 @@ pub fn find_tolerated_difference(
     let mut possible_losses = concerned.flat_map(|(_, operation)| possible_losses(operation));
     possible_losses
         .find(|(row, codes)| {
-            shows_end || codes.contains(&remote) || wants_pin_again && *row == REAUTHENTICATION_DIFFERENCE
+            shows_end
+                || codes.contains(&remote)
+                || wants_pin_again && *row == REAUTHENTICATION_DIFFERENCE
+                || has_nothing_to_authenticate && *row == LOST_KEY_DIFFERENCE
         })
         .map(|(row, _)| row)
 }
