@@ -1,7 +1,6 @@
 //! Opens connections to trusted hosts, and reuses the one that a survey has left.
 
 use super::HostSelector;
-use crate::cluster::table::HostSet;
 use crate::transport::dial::{AddressChoice, ConnectionTimeouts, Dialer};
 use crate::transport::dns_cache::{self, LookupUrgency};
 use crate::transport::health::HealthMonitor;
@@ -22,8 +21,8 @@ pub(super) struct SurveyResults {
     pub(super) ended: Option<Instant>,
     /// The chosen place, and the connection to it.
     pub(super) connection: Option<(usize, Stream)>,
-    /// The places that did not accept a TCP connection in time, so that the caller does not wait for them again.
-    pub(super) unreachable: HostSet,
+    /// The places that a TCP connection did not reach, so that the caller does not wait for them again.
+    pub(super) unreachable: Vec<(usize, io::Error)>,
 }
 
 impl SurveyResults {
@@ -36,9 +35,8 @@ impl SurveyResults {
         if let Some((_, stream)) = self.connection.take_if(is_usable) {
             return Some(Ok(stream));
         }
-        let is_unreachable = self.unreachable & 1 << place != 0;
-        self.unreachable &= !(1 << place);
-        is_unreachable.then(|| Err(io::Error::new(io::ErrorKind::TimedOut, "connection timed out")))
+        let index = self.unreachable.iter().position(|(failed, _)| *failed == place)?;
+        Some(Err(self.unreachable.swap_remove(index).1))
     }
 }
 
@@ -118,8 +116,8 @@ impl HostSelector {
                     result => return result,
                 }
             }
-            // If a DNS lookup is due, the name may have a new address.
-            Some(Err(error)) if !dns_cache::is_lookup_due(name, urgency_of(target)) => return Err(error),
+            // Try again only if the name has a new address.
+            Some(Err(error)) if !dns_cache::refresh(name, urgency_of(target)) => return Err(error),
             _ => {}
         }
         dialer.dial_and_handshake(&address, target, timeouts, |stream| run_handshake(stream?))

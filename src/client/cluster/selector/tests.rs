@@ -105,10 +105,12 @@ fn hung_host_does_not_hold_up_a_majority() {
 }
 
 #[test]
-fn far_host_is_passed_over() {
+fn survey_measures_the_distance() {
     let hosts = start(b"ab");
     hosts[0].behavior().round_trip_time = Duration::from_millis(200);
-    assert_eq!(call(&selector(&hosts, trusted(2, "ab"))), 'b');
+    let selector = selector(&hosts, trusted(2, "ab"));
+    selector.refresh();
+    assert_eq!([0, 1].map(|place| selector.is_among_best(place)), [false, true]);
 }
 
 #[test]
