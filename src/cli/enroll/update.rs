@@ -77,7 +77,11 @@ fn update(slot: &RemoteSlot, path: &Path, evidence: Evidence) -> Result<HostChan
                 let apart = "The slot's hosts disagree about the cluster's members: no member is listed by all of them.";
                 problem = Some(Failure::new(apart).next("first delete any removed host from `service`."));
             }
-            None => problem = report.member_list_warning().map(|warning| warning.next(TRUST_ADVICE)),
+            None => {
+                let by_hand = "the hosts sign no member lists yet. To believe them anyway, omit --all.";
+                let advice = if identity.hosts.number == 0 { by_hand } else { TRUST_ADVICE };
+                problem = report.member_list_warning().map(|warning| warning.next(advice));
+            }
         }
     }
     identity.addresses.retain(|address| identity.hosts.keys.contains(&address.host));
