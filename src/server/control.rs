@@ -12,7 +12,6 @@ use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 use strongroom_client::transport::stream::Stream;
 use strongroom_token::audit::AuditProcess;
-use strongroom_token::session::Library;
 use strongroom_token::store::sync_time::boot_clock;
 
 pub const CONTROL_REQUEST_BYTE: u8 = 0xfd;
@@ -134,12 +133,13 @@ impl Server {
     /// Returns the work that the drain waits for, of each program that has made a call since `active_since`.
     fn find_running_work(&self, active_since: Duration) -> Vec<RunningWork> {
         let Some(draining_since) = self.drain.since() else { return Vec::new() };
-        let (mut programs, now) = (BTreeMap::<*const Library, RunningWork>::new(), boot_clock());
+        let (mut programs, now) = (BTreeMap::new(), boot_clock());
         for (caller, activity) in self.clients.activities() {
             let Some(library) = activity.library().filter(|_| activity.is_active_since(active_since)) else {
                 continue;
             };
-            let work = programs.entry(library).or_insert_with(|| RunningWork {
+            // The connections of one program share their `Library`.
+            let work = programs.entry(std::ptr::from_ref(library).addr()).or_insert_with(|| RunningWork {
                 program: caller.process.to_string(),
                 calls: 0,
                 multi_part_operations: library.count_multi_part_operations(),
