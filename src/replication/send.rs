@@ -178,18 +178,35 @@ impl Replica<'_> {
             .map(|header| header.id)
             .collect();
         for id in members {
-            if !self.member.store.is_awaiting_replication(id)? {
-                continue;
-            }
-            if let Some(row) = self.member.store.full_record(id)? {
-                self.trust_member(Some(&row).filter(|row| row.record.header.kind == RecordKind::Member));
-                self.send_record(client, row).await?;
-            }
-            if self.member.store.is_awaiting_replication(id)? {
-                return Err(EtcdError::Refused(format!("the record of member {id} was not accepted")).into());
-            }
+            self.send_member_record(client, id).await?;
         }
         Ok(())
+    }
+
+    /// Sends a member's record or tombstone until it is no longer queued. After a removal, this host's agent may queue or
+    /// re-encrypt it again at any moment, so one attempt is not enough.
+    async fn send_member_record(
+        &mut self,
+        client: &mut EtcdClient,
+        id: Id,
+    ) -> std::result::Result<(), ReplicationError> {
+        for _ in 0..MAX_SEND_ATTEMPTS {
+            if !self.member.store.is_awaiting_replication(id)? {
+                return Ok(());
+            }
+            let Some(row) = self.member.store.full_record(id)? else { break };
+            let header = row.record.header;
+            if self.member.store.needs_reencryption(&header) {
+                self.member.write(|change| change.reencrypt_record(header.kind, id))?;
+                continue;
+            }
+            self.trust_member(Some(&row).filter(|_| header.kind == RecordKind::Member));
+            self.send_record(client, row).await?;
+            if self.etcd.unsendable.contains(&id) && self.member.store.is_awaiting_replication(id)? {
+                break;
+            }
+        }
+        Err(EtcdError::Refused(format!("the record of member {id} was not accepted")).into())
     }
 
     /// Sends one record. If etcd has another version of it, conflict resolution decides which one wins.
