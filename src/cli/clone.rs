@@ -126,8 +126,12 @@ impl Clone {
         joined.create_token(&config)?;
         let reading = Token::new(config);
         let mut progress = Progress::new("records");
-        let read =
-            join::run_initial_sync(&reading, &source_config, &mut |done, all| progress.update(done, all));
+        let read = join::run_initial_sync(
+            &reading,
+            &source_config,
+            &mut |done, all| progress.update(done, all),
+            &|message| crate::output::print_stderr(format_args!("{message}\n")),
+        );
         progress.finish();
         read.map_err(|stop| {
             build_replication_error("The cluster could not be read; no clone was created.", stop)

@@ -261,7 +261,10 @@ fn wait_until_admitted(
 fn run_initial_sync(context: &mut Context, etcd_config: &ClusterConfig) -> CommandResult {
     let token = context.require_ready_token()?;
     let mut progress = Progress::new("records");
-    let read = join::run_initial_sync(token, etcd_config, &mut |done, all| progress.update(done, all));
+    let read =
+        join::run_initial_sync(token, etcd_config, &mut |done, all| progress.update(done, all), &|message| {
+            print_stderr(format_args!("{message}\n"))
+        });
     progress.finish();
     let what = "This host joined, but the initial sync is incomplete. Start the agent or repeat this command to finish \
          it.";

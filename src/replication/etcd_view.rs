@@ -23,6 +23,9 @@ pub(crate) struct EtcdView {
     /// The records that this host currently does not try to send. Either etcd has rejected them, or etcd holds a
     /// version that this host cannot verify yet.
     pub(crate) unsendable: HashSet<Id>,
+    /// The records whose values in etcd were rejected because a removed host has signed them. The members sign them
+    /// again when they re-encrypt them for the next epoch.
+    pub(crate) signed_by_removed: HashSet<Id>,
     /// Whether a value from an unknown signer was skipped. If so, a full resync is done when a new member appears,
     /// because that member may be the signer.
     pub(crate) saw_unknown_signer: bool,
@@ -49,6 +52,7 @@ impl EtcdView {
             record_revisions: HashMap::new(),
             member_record_signers: BTreeMap::new(),
             unsendable: HashSet::new(),
+            signed_by_removed: HashSet::new(),
             saw_unknown_signer: false,
             saw_unknown_epoch: false,
             has_skipped_values: false,

@@ -6,9 +6,10 @@ use super::etcd_client::{EtcdClient, EtcdError};
 use super::replica::Replica;
 use super::{block_on, recognition, wire};
 use std::time::{Duration, Instant};
+use strongroom_base::error::Error;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
-use strongroom_token::store::RecordKind;
+use strongroom_token::store::{ReadRecords, RecordKind, ReplicationPosition};
 use strongroom_token::{Access, JoinApproval, JoinRequest, Token};
 use tokio::time::sleep;
 
@@ -16,6 +17,9 @@ use tokio::time::sleep;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long a request is retried while etcd is unavailable.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a new host waits for the members to sign a removed host's records again, while they make no progress. A
+/// record that no member has is never signed again.
+const RESIGNING_TIMEOUT: Duration = Duration::from_secs(10);
 
 type ReplicationResult<T> = std::result::Result<T, ReplicationError>;
 
@@ -147,16 +151,42 @@ pub fn has_token_data(config: &ClusterConfig, token: Id) -> ReplicationResult<bo
 }
 
 /// Does the initial full sync of a new host. `progress` receives the number of records read, and the total.
+///
+/// Soon after a removal, etcd still has records with the removed host's signature. This function then calls `on_wait`
+/// with a message, and waits until the members have signed them again.
 pub fn run_initial_sync(
     token: &Token,
     config: &ClusterConfig,
     progress: &mut dyn FnMut(u64, u64),
+    on_wait: &dyn Fn(&str),
 ) -> ReplicationResult<()> {
     let mut host = Replica::new(token, &config.prefix)?;
+    let (mut missing, mut since) = (0, Instant::now());
     block_on(async {
-        let read = poll_until_some(config, RETRY_TIMEOUT, async |client| {
-            host.catch_up(client, progress).await.map(Some)
-        });
-        read.await.map(drop)
+        loop {
+            let read = poll_until_some(config, RETRY_TIMEOUT, async |client| {
+                host.catch_up(client, progress).await.map(Some)
+            });
+            read.await?;
+            let store = &host.member.store;
+            let before = std::mem::replace(&mut missing, host.etcd.signed_by_removed.len());
+            since = if missing == before { since } else { Instant::now() };
+            let is_usable = !host.etcd.signed_by_removed.contains(&store.token_id());
+            let is_rotating = missing > 0 && store.ring().epochs.len() > 1;
+            if is_usable && (!is_rotating || since.elapsed() >= RESIGNING_TIMEOUT) {
+                return Ok(());
+            }
+            if since.elapsed() >= RETRY_TIMEOUT {
+                // A host that has read nothing may repeat the command.
+                host.save_position(ReplicationPosition::default())?;
+                let reason =
+                    "no member has signed the records of a removed host again; their agents must be running";
+                return Err(Error::FunctionFailed.because(reason).into());
+            }
+            if before == 0 {
+                on_wait("Waiting for the members to re-encrypt the records of a removed host.");
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     })?
 }

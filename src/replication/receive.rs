@@ -66,6 +66,10 @@ impl Replica<'_> {
                 location,
                 &value,
             );
+            match record {
+                Err(ValueRejection::RemovedSigner(_)) => self.etcd.signed_by_removed.insert(id),
+                _ => self.etcd.signed_by_removed.remove(&id),
+            };
             if let Err(rejection) = &record {
                 self.report_rejection(&key, rejection, value.get(..16));
             } else if let Ok(RecordRow { record: taken, .. }) = &record

@@ -73,6 +73,30 @@ fn hosts_publish_their_addresses_and_a_leaving_host_signs() {
 }
 
 #[test]
+fn join_waits_until_the_records_of_a_removed_host_are_signed_again() {
+    let mut hosts = TestCluster::with_first_host(&[]);
+    hosts.join(B, "b");
+    // B removes the founder, which has signed all records. B has no agent yet that could re-encrypt them.
+    hosts.kill_agent(A);
+    hosts.strongroom(B, &["cluster", "remove", "a"], "");
+    let joining = PendingJoin::new(&hosts, hosts.command(C, &["cluster", "join", "--name", "c"]));
+    let approved = run(&hosts, B, &["cluster", "approve", &joining.fingerprint]);
+    std::thread::scope(|scope| {
+        let entered = scope.spawn(|| joining.enter_code(approved["code"].as_str().expect("a code")));
+        wait_until("the new host has read etcd once", || {
+            let status = hosts.try_strongroom(C, &["cluster", "status", "--json"], "");
+            let status: Value = serde_json::from_slice(&status.stdout).unwrap_or_default();
+            let mut rows = status["data"]["members"].as_array().into_iter().flatten();
+            entered.is_finished() || rows.any(|row| row["here"] == true && row["revision"] != 0)
+        });
+        hosts.start_agent(B);
+        let (joined, output) = entered.join().expect("the join");
+        assert!(joined && output.contains("Waiting for the members"), "{output}");
+    });
+    assert!(hosts.strongroom(C, &["user", "list"], "").contains("user"));
+}
+
+#[test]
 fn failed_join_and_replacement_under_the_same_name() {
     let mut hosts = TestCluster::with_first_host(&[]);
     let ask_to_join = |hosts: &TestCluster, host| {
