@@ -6,7 +6,6 @@
 use super::enrolment::{find_clients_by_name, unix_time};
 use crate::audit::{AuditProcess, Event, PendingAuditEntry, format_audit_timestamp};
 use crate::store::Store;
-use crate::token::cluster::clock::ClusterTime;
 use crate::token::policy::Operation;
 use crate::token::records::client::Client;
 use crate::token::records::login::check_login_valid;
@@ -88,7 +87,9 @@ impl Token {
     /// earlier one.
     pub fn renew_client_in_use(&self, id: Id) -> Result<()> {
         let (store, time) = (self.store()?, self.cluster_time());
-        let Some(delay) = self.renewal_delay(&store, time)? else { return Ok(()) };
+        let Some(delay) = self.renewal_delay(&store, time.is_connected && !time.is_provisional)? else {
+            return Ok(());
+        };
         let renewed = |client: Option<Client>| {
             let client = client.filter(|client| client.valid_until > Some(time.own.max(time.latest)))?;
             Some(Client { valid_until: Some(client.renewed_date(time.earliest, delay)?), ..client })
@@ -105,10 +106,10 @@ impl Token {
     }
 
     /// Returns how many seconds this host leaves a renewal to other members, or `None` if it must not renew now.
-    fn renewal_delay(&self, store: &Store, time: ClusterTime) -> Result<Option<u64>> {
+    fn renewal_delay(&self, store: &Store, knows_cluster: bool) -> Result<Option<u64>> {
         let Some(own) = store.member_id()? else { return Ok(Some(0)) };
         let rank = self.members()?.iter().filter(|member| member.id < own).count() as u64;
-        Ok((time.is_connected && !time.is_provisional).then_some(rank * RENEWAL_STAGGER_SECONDS))
+        Ok(knows_cluster.then_some(rank * RENEWAL_STAGGER_SECONDS))
     }
 
     /// Returns the dates of the calling client, which has this certificate. Fails with `ArgumentsBad` for any other
