@@ -231,16 +231,17 @@ impl HostRow {
     }
 }
 
-/// Implements `serve status` on a client. Fails if any member is unreachable or stale.
+/// Implements `serve status` on a client. Fails if a configured member is unreachable or stale.
 pub(crate) fn show_hosts_status(slot: &RemoteSlot) -> CommandResult {
     let report = ClusterReport::probe(slot);
-    let (obsolete, current): (Vec<_>, Vec<_>) =
-        report.hosts.iter().partition(|host| report.is_obsolete(host));
+    // A learned address may be unreachable by design, as behind NAT, so it does not affect the exit code.
+    let (required, optional): (Vec<_>, Vec<_>) =
+        report.hosts.iter().partition(|host| host.is_configured && !report.is_obsolete(host));
     let describe =
         |host: &HostReport| Some(format!("{}: {}", host.address, report.problem(host)?.to_single_line()));
     // Each description takes the queued messages with it, so all are built before the first warning.
-    let problems: Vec<_> = current.into_iter().filter_map(describe).collect();
-    let remarks: Vec<_> = obsolete.into_iter().filter_map(describe).collect();
+    let problems: Vec<_> = required.into_iter().filter_map(describe).collect();
+    let remarks: Vec<_> = optional.into_iter().filter_map(describe).collect();
     let warning = report.member_list_warning().map(|warning| warning.to_single_line());
     remarks.iter().chain(&warning).for_each(|warning| queue_notice(format!("Warning: {warning}")));
     let rows: Vec<_> = report.hosts.iter().map(HostRow::of).collect();
