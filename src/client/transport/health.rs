@@ -48,11 +48,11 @@ pub(crate) struct ProbeResponse {
 /// Probes all of these addresses in parallel, and returns the responses, the fastest first. Each address has `timeout` to
 /// connect, and the same again to respond.
 pub(crate) fn probe(addresses: &[SocketAddr], timeout: Duration) -> Vec<ProbeResponse> {
-    let (started, start) =
-        (Instant::now(), |address: &SocketAddr| ConnectAttempt::start(*address, timeout).ok());
+    let start = |address: &SocketAddr| ConnectAttempt::start(*address, timeout).ok();
     let (mut attempts, mut responses) = (addresses.iter().filter_map(start).collect(), Vec::new());
     while let Some(finished) = wait_for_next_attempt(&mut attempts, None) {
         let Ok(attempt) = finished else { continue };
+        let deadline = Instant::now() + timeout;
         if attempt.events == PollFlags::IN {
             let mut byte = [0];
             let availability = match (&attempt.socket).read(&mut byte) {
@@ -60,15 +60,12 @@ pub(crate) fn probe(addresses: &[SocketAddr], timeout: Duration) -> Vec<ProbeRes
                 Err(error) if !is_reset(&error) => continue,
                 _ => None,
             };
-            // Connecting took one round trip, and the probe another.
-            let round_trip_time = started.elapsed() / 2;
+            // The time since the probe was sent. Connecting does not count, because a proxy accepts the connection for
+            // a distant host.
+            let round_trip_time = deadline.saturating_duration_since(attempt.deadline);
             responses.push(ProbeResponse { address: attempt.address, availability, round_trip_time });
         } else if send(&attempt.socket, &HEALTH_PROBE, NO_SIGPIPE).is_ok() {
-            attempts.push(ConnectAttempt {
-                events: PollFlags::IN,
-                deadline: Instant::now() + timeout,
-                ..attempt
-            });
+            attempts.push(ConnectAttempt { events: PollFlags::IN, deadline, ..attempt });
         }
     }
     responses
