@@ -1,0 +1,49 @@
+//! What a host reports about its etcd, to the other hosts and to `strongroom cluster status`.
+//!
+//! These types are sent between hosts as JSON. Their field names never change, and unknown fields are ignored.
+
+use serde::{Deserialize, Serialize};
+
+/// Identifies one etcd cluster. `cluster create` starts the first generation, and each recovery starts another. The
+/// greatest generation wins, and etcd members of different generations are never connected to each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Generation {
+    pub number: u32,
+    /// Distinguishes recoveries that were started concurrently on different hosts.
+    pub nonce: u32,
+}
+
+/// The state of a host's etcd process.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EtcdState {
+    /// The host has no etcd data. It is not a member of etcd, or has lost its data.
+    #[default]
+    Absent,
+    /// The host has etcd data, but its etcd does not respond.
+    Down,
+    Learner,
+    Follower,
+    Leader,
+    /// A state of a later release.
+    #[serde(other)]
+    Unknown,
+}
+
+/// A host's report. A member may lie, so a report never grants a right.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HostReport {
+    /// `None` until the host has founded a generation, or has learned one from another host.
+    pub generation: Option<Generation>,
+    pub etcd: EtcdState,
+    /// The ID of the etcd member whose data the host has.
+    pub etcd_member: Option<u64>,
+    /// Whether the host's etcd knows a leader.
+    pub has_leader: bool,
+    /// The version of the host's etcd program, such as `3.5.16`.
+    pub etcd_version: String,
+    pub is_confined: bool,
+    /// Why the host's etcd does not run as it should.
+    pub problem: Option<String>,
+}
