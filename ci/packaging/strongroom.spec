@@ -5,6 +5,7 @@ Release: 1
 Summary: HSM as a PKCS#11 library, with a command to care for it
 License: Apache-2.0
 Requires(post): shadow-utils
+Suggests: strongroom-etcd
 # A pkg-config file needs no pkg-config.
 %global __requires_exclude pkg-config
 
@@ -31,6 +32,7 @@ report_upgrade
 %postun
 @system.sh@
 if [ "$1" = 0 ]; then
+    unlink_cluster_drop_in
     reload_services
     report_removal
 fi

@@ -60,3 +60,24 @@ restart_services() {
         $service_manager try-restart strongroom-serve.service || true
     fi
 }
+
+# Restarts the service if its etcd has been replaced. When both packages are upgraded, the main one has done that already.
+restart_etcd() {
+    has_systemd || return 0
+    group=$(systemctl show --property=ControlGroup --value strongroom-serve.service) && [ -n "$group" ] || return 0
+    for maps in $(grep -lsE '/libexec/strongroom/etcd[^/]* \(deleted\)$' /proc/[0-9]*/maps); do
+        grep -qs -- ":$group\$" "${maps%/maps}/cgroup" || continue
+        $service_manager try-restart strongroom-serve.service || true
+        break
+    done
+}
+
+# Removes what `cluster create` and `cluster join` added to the service's unit, once the packaged drop-in is gone.
+unlink_cluster_drop_in() {
+    drop_ins=/etc/systemd/system/strongroom-serve.service.d
+    link=$drop_ins/cluster.conf
+    [ -L $link ] && [ ! -e $link ] || return 0
+    for link in $link /etc/systemd/system/*.wants/strongroom-serve.*; do [ -e "$link" ] || rm -f "$link"; done
+    rm -f $drop_ins/cluster-host.conf
+    rmdir --ignore-fail-on-non-empty $drop_ins
+}
