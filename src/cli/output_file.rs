@@ -92,7 +92,7 @@ fn list_protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>,
             add(Some(Path::new(&name)), format!("a file of the token in slot {id}"));
         }
         add(slot.seal.file(), format!("the seal key or passphrase file of slot {id}"));
-        let cluster_key = slot.cluster.as_ref().map(|cluster| cluster.key.as_path());
+        let cluster_key = slot.cluster.as_ref().and_then(|cluster| Some(cluster.external()?.key.as_path()));
         add(cluster_key, format!("the etcd client key of slot {id}"));
     }
     for slot in &config.remote {

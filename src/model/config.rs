@@ -7,6 +7,7 @@
 
 mod address;
 mod allow;
+mod cluster;
 mod file;
 mod kms;
 mod password;
@@ -20,6 +21,7 @@ pub mod windows;
 
 pub use address::parse_listen_address;
 pub use allow::{AllowSwitch, AllowedSwitches};
+pub use cluster::{ClusterConfig, Durability, EtcdConfig, ExternalEtcd, ManagedEtcd};
 pub use kms::{KmsAccessRule, KmsConfig, KmsUser, principal_may_use_key};
 pub use password::{parse_password_file, trim_line_endings};
 pub use paths::{base_directory, distrust_environment, variable};
@@ -30,7 +32,6 @@ pub use strongroom_base::text::{read_small, text};
 use file::File;
 use paths::{data_directory, find};
 use serde::Deserialize;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::warning::print_warning;
@@ -134,42 +135,6 @@ impl Defaults {
     }
 }
 
-/// `[slot.cluster]`: the etcd connection settings, and the durability that a change needs before it is acknowledged.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClusterConfig {
-    /// `endpoints`: addresses of etcd's servers, `https://host:port`, tried in turn.
-    pub endpoints: Vec<String>,
-    /// `ca`: the certificate of the CA that issued the etcd servers' certificates (PEM).
-    pub ca: PathBuf,
-    /// `certificate`, `key`: the certificate that this host shows to etcd, and its private key (PEM).
-    pub certificate: PathBuf,
-    pub key: PathBuf,
-    /// `user`, `password_file`: the user name and password file with which this host authenticates to etcd. If absent,
-    /// no password is used.
-    pub user: Option<(String, PathBuf)>,
-    /// `prefix`: the prefix of all etcd keys that this cluster uses. Default `strongroom/`.
-    pub prefix: String,
-    /// `durability`: when a change counts as committed. With `quorum` (default), a majority of etcd's servers must have
-    /// stored it. With `local`, only this host's disk must have it.
-    pub durability: Durability,
-    /// `quorum_timeout_ms`: how long a call waits for a majority of etcd's servers, 100..=600000. Default 5000.
-    pub quorum_timeout_ms: u64,
-    /// `metrics`: the address at which the replication daemon, `strongroom agent`, serves OpenMetrics. It must be a
-    /// loopback address unless `metrics_from_network` is true. If absent, no metrics are served.
-    pub metrics: Option<SocketAddr>,
-    /// `background`: whether the PKCS#11 module replicates the token in a background thread when the replication daemon
-    /// (`strongroom agent`) is not running. Default true; ignored if the program forbids threads.
-    pub background: bool,
-}
-
-/// When a change counts as committed: on the local disk, or on a quorum of etcd's servers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Durability {
-    Local,
-    Quorum,
-}
-
 /// The password reset policy: how many officers must approve a reset, and whether the user's objects survive it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResetPolicy {
@@ -186,30 +151,16 @@ impl ResetPolicy {
     pub const QUORUM_THRESHOLD_RANGE: std::ops::RangeInclusive<u32> = 2..=8;
 }
 
-impl ClusterConfig {
-    /// Returns a test configuration whose etcd endpoint is unreachable.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn for_test() -> ClusterConfig {
-        ClusterConfig {
-            endpoints: vec!["https://127.0.0.1:1".into()],
-            ca: "ca".into(),
-            certificate: "certificate".into(),
-            key: "key".into(),
-            user: None,
-            prefix: "strongroom/".into(),
-            durability: Durability::Quorum,
-            quorum_timeout_ms: 100,
-            metrics: None,
-            background: false,
-        }
-    }
-}
-
 impl SlotConfig {
     /// Returns whether a program that uses this token replicates it in a background thread when the replication daemon
     /// (`strongroom agent`) is not running.
     pub fn syncs_in_background(&self) -> bool {
         self.cluster.as_ref().is_some_and(|cluster| cluster.background)
+    }
+
+    /// Returns the settings of the slot's managed etcd, if it has one.
+    pub fn managed_etcd(&self) -> Option<&ManagedEtcd> {
+        self.cluster.as_ref()?.managed()
     }
 
     /// For tests: slot 0, with its files in `directory` and cheap KDF parameters.

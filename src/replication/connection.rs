@@ -1,12 +1,15 @@
-//! The TCP connection to an etcd member, made safe for use inside another program's process.
+//! The connection to an etcd member, made safe for use inside another program's process.
 //!
 //! It never raises SIGPIPE. Forked children close it, or it would stay open at etcd after their parent exits. It counts
 //! the bytes transferred, so that a slow response can be distinguished from a missing one.
 
+use super::etcd_layout::connect_socket;
 use super::name_lookup::{LookupMode, resolve_host_name};
 use hyper_util::rt::TokioIo;
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +17,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use strongroom_base::descriptors::DescriptorRegistration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::codegen::Service;
@@ -67,26 +70,39 @@ impl TrafficCounters {
     }
 }
 
-/// A TCP connection to etcd. The field order matters: `_registration` must be dropped before `stream` closes the
-/// socket.
+/// How a connection reaches etcd.
+#[derive(Clone)]
+pub(crate) enum Route {
+    /// To the host and port of the URI.
+    Tcp(LookupMode),
+    Unix(PathBuf),
+}
+
+trait Socket: AsyncRead + AsyncWrite + AsFd + Send + Unpin {}
+
+impl Socket for TcpStream {}
+impl Socket for UnixStream {}
+
+/// A connection to etcd. The field order matters: `_registration` must be dropped before `stream` closes the socket.
 pub(crate) struct EtcdStream {
     _registration: DescriptorRegistration,
-    stream: TcpStream,
+    stream: Box<dyn Socket>,
     traffic: Arc<TrafficCounters>,
 }
 
 impl EtcdStream {
-    async fn connect(
-        uri: Uri,
-        lookup_mode: LookupMode,
-        traffic: Arc<TrafficCounters>,
-    ) -> io::Result<EtcdStream> {
-        let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
-        let stream =
-            connect_to_any(resolve_host_name(host, uri.port_u16().unwrap_or(443), lookup_mode).await?)
-                .await?;
-        stream.set_nodelay(true)?;
-        Ok(EtcdStream { _registration: DescriptorRegistration::register(&stream)?, stream, traffic })
+    async fn connect(uri: Uri, route: Route, traffic: Arc<TrafficCounters>) -> io::Result<EtcdStream> {
+        let stream: Box<dyn Socket> = match route {
+            Route::Tcp(lookup_mode) => {
+                let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
+                let addresses = resolve_host_name(host, uri.port_u16().unwrap_or(443), lookup_mode).await?;
+                let stream = connect_to_any(addresses).await?;
+                stream.set_nodelay(true)?;
+                Box::new(stream)
+            }
+            Route::Unix(socket) => Box::new(connect_socket(&socket).await?),
+        };
+        Ok(EtcdStream { _registration: DescriptorRegistration::register(&stream.as_fd())?, stream, traffic })
     }
 }
 
@@ -154,7 +170,7 @@ impl AsyncWrite for EtcdStream {
 
 /// The connector that opens connections for tonic.
 pub(crate) struct EtcdConnector {
-    pub(crate) lookup_mode: LookupMode,
+    pub(crate) route: Route,
     pub(crate) traffic: Arc<TrafficCounters>,
 }
 
@@ -168,7 +184,7 @@ impl Service<Uri> for EtcdConnector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let connection = EtcdStream::connect(uri, self.lookup_mode, Arc::clone(&self.traffic));
+        let connection = EtcdStream::connect(uri, self.route.clone(), Arc::clone(&self.traffic));
         Box::pin(async move { connection.await.map(TokioIo::new) })
     }
 }

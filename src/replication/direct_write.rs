@@ -230,7 +230,7 @@ async fn connect_and_catch_up(
             Ok(Err(stop)) => return Err(stop),
         }
     }
-    let mut client = EtcdClient::connect_with(cluster, LookupMode::CallerThread).await?;
+    let mut client = EtcdClient::connect_with(cluster, LookupMode::CallerThread, "").await?;
     catch_up_and_verify(host, &mut client).await?;
     Ok(client)
 }
@@ -273,7 +273,7 @@ async fn send_until_outcome_known(
         };
         log::info!("cluster: {failure}; trying again");
         sleep(RETRY_DELAY).await;
-        if let Ok(again) = EtcdClient::connect_with(cluster, LookupMode::CallerThread).await {
+        if let Ok(again) = EtcdClient::connect_with(cluster, LookupMode::CallerThread, "").await {
             *client = again;
         }
     }

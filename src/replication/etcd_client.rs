@@ -1,16 +1,18 @@
-//! The etcd client: gRPC with mutual TLS, authentication as the configured user, and the calls that replication needs.
-//! It deals in keys, values and revisions, not in records.
+//! The etcd client: gRPC with mutual TLS or on a Unix socket, authentication as the configured user, and the calls that
+//! replication needs. It deals in keys, values and revisions, not in records.
 
-use super::connection::{EtcdConnector, TrafficCounters};
-pub(crate) use super::etcd_errors::EtcdError;
+use super::connection::{EtcdConnector, Route, TrafficCounters};
+pub use super::etcd_admin::{EtcdAlarm, EtcdMember};
+pub use super::etcd_errors::EtcdError;
 use super::etcd_errors::{ErrorClass, error_class, to_etcd_error};
+pub use super::etcd_messages::StatusResponse;
 use super::etcd_messages::*;
 use super::name_lookup::LookupMode;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
-use strongroom_model::config::{ClusterConfig, parse_password_file};
+use strongroom_model::config::{ClusterConfig, EtcdConfig, ExternalEtcd, parse_password_file};
 use tokio_stream::StreamExt;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -37,7 +39,7 @@ pub type Result<T> = std::result::Result<T, EtcdError>;
 
 /// A connection to one member of etcd.
 pub struct EtcdClient {
-    /// The configured address of the etcd member that this client is connected to.
+    /// The address or socket of the etcd member that this client is connected to.
     pub endpoint: String,
     /// Counts the bytes sent and received on this connection.
     pub(crate) traffic: Arc<TrafficCounters>,
@@ -46,6 +48,8 @@ pub struct EtcdClient {
     user: Option<(String, PathBuf)>,
     /// The auth token for later requests. `None` if no user is configured or etcd's authentication is disabled.
     token: Option<MetadataValue<Ascii>>,
+    /// Whether reads are serializable instead of linearizable.
+    reads_locally: bool,
 }
 
 /// A change to a key in etcd. `value` is `None` if the key was deleted.
@@ -84,16 +88,27 @@ fn prefix_range_end(prefix: &[u8]) -> Vec<u8> {
 }
 
 impl EtcdClient {
-    /// Connects to the first reachable etcd member among the configured endpoints.
+    /// Connects to the first etcd member that has a quorum. With a managed etcd, this host's own member comes first.
     pub async fn connect(config: &ClusterConfig) -> Result<EtcdClient> {
-        Self::connect_with(config, LookupMode::HelperThread).await
+        Self::connect_with(config, LookupMode::HelperThread, "").await
     }
 
-    /// Like `connect`, but `lookup_mode` selects the thread that resolves host names.
-    pub(crate) async fn connect_with(config: &ClusterConfig, lookup_mode: LookupMode) -> Result<EtcdClient> {
+    /// Like `connect`, but `lookup_mode` selects the thread that resolves host names. The endpoint `previous` is tried
+    /// last: it may be partitioned from the rest of etcd, and then responds late or never.
+    pub(crate) async fn connect_with(
+        config: &ClusterConfig,
+        lookup_mode: LookupMode,
+        previous: &str,
+    ) -> Result<EtcdClient> {
+        let external = match &config.etcd {
+            EtcdConfig::External(external) => external,
+            EtcdConfig::Managed(managed) => return Self::connect_managed(managed, &config.prefix).await,
+        };
+        let mut endpoints: Vec<&String> = external.endpoints.iter().collect();
+        endpoints.sort_by_key(|endpoint| *endpoint == previous);
         let mut last = EtcdError::Unavailable("no etcd endpoint is configured".into());
-        for endpoint in &config.endpoints {
-            match Self::connect_to(config, endpoint, lookup_mode).await {
+        for endpoint in endpoints {
+            match Self::connect_external(external, endpoint, lookup_mode, &config.prefix).await {
                 Ok(client) => return Ok(client),
                 Err(fault) => last = fault,
             }
@@ -101,39 +116,58 @@ impl EtcdClient {
         Err(last)
     }
 
-    async fn connect_to(
-        config: &ClusterConfig,
+    async fn connect_external(
+        config: &ExternalEtcd,
         endpoint: &str,
         lookup_mode: LookupMode,
+        prefix: &str,
     ) -> Result<EtcdClient> {
-        let broken =
-            |e: tonic::transport::Error| EtcdError::Unavailable(format!("{endpoint}: {}", root_cause(&e)));
         let tls = ClientTlsConfig::new()
             .ca_certificate(Certificate::from_pem(read_credential_file(&config.ca)?))
             .identity(Identity::from_pem(
                 read_credential_file(&config.certificate)?,
                 read_credential_file(&config.key)?,
             ));
-        let reached = Endpoint::from_shared(endpoint.to_owned())
-            .and_then(|endpoint| endpoint.tls_config(tls))
-            .map_err(broken)?
-            .connect_timeout(CONNECT_TIMEOUT);
+        let uri = Endpoint::from_shared(endpoint.to_owned()).and_then(|uri| uri.tls_config(tls));
+        let uri = uri.map_err(|error| connection_error(endpoint, &error))?;
+        let mut client = Self::open(endpoint, uri, Route::Tcp(lookup_mode)).await?;
+        client.user.clone_from(&config.user);
+        client.log_in().await?;
+        client.check_quorum(prefix).await
+    }
+
+    /// Connects to the client socket of a managed etcd. Unlike `connect`, it sends no request, so it also works with a
+    /// learner and without a quorum.
+    pub async fn connect_socket(socket: &Path) -> Result<EtcdClient> {
+        let uri = Endpoint::from_static("http://etcd");
+        Self::open(&socket.display().to_string(), uri, Route::Unix(socket.to_owned())).await
+    }
+
+    async fn open(endpoint: &str, uri: Endpoint, route: Route) -> Result<EtcdClient> {
         // The timeout includes the TLS handshake: a server that accepts the connection and then stays silent would
         // block us forever.
         let silent = |_| {
             EtcdError::Unavailable(format!("{endpoint}: no response within {} s", CONNECT_TIMEOUT.as_secs()))
         };
         let traffic = Arc::default();
-        let dial = EtcdConnector { lookup_mode, traffic: Arc::clone(&traffic) };
-        let channel = tokio::time::timeout(CONNECT_TIMEOUT, reached.connect_with_connector(dial)).await;
-        let channel = channel.map_err(silent)?.map_err(broken)?;
+        let dial = EtcdConnector { route, traffic: Arc::clone(&traffic) };
+        let uri = uri.connect_timeout(CONNECT_TIMEOUT);
+        let channel = tokio::time::timeout(CONNECT_TIMEOUT, uri.connect_with_connector(dial)).await;
+        let channel = channel.map_err(silent)?.map_err(|error| connection_error(endpoint, &error))?;
         let grpc = Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_SIZE);
-        let (endpoint, user) = (endpoint.to_owned(), config.user.clone());
-        let mut client = EtcdClient { endpoint, traffic, grpc, user, token: None };
-        client.log_in().await?;
-        // This read fails if etcd has no quorum, or if this host lacks read permission.
-        client.get(config.prefix.as_bytes()).await?;
-        Ok(client)
+        let endpoint = endpoint.to_owned();
+        Ok(EtcdClient { endpoint, traffic, grpc, user: None, token: None, reads_locally: false })
+    }
+
+    /// Fails if etcd has no quorum, or if this host lacks read permission.
+    pub(crate) async fn check_quorum(mut self, prefix: &str) -> Result<EtcdClient> {
+        self.get(prefix.as_bytes()).await.map(|_| self)
+    }
+
+    /// Makes all further reads serializable: the connected member answers them from its own copy, also without a quorum
+    /// or as a learner. The results may be outdated.
+    pub fn allow_stale_reads(&mut self) {
+        self.reads_locally = true;
     }
 
     /// Authenticates to etcd as the configured user, and stores the auth token. Does nothing if no user is configured,
@@ -173,7 +207,7 @@ impl EtcdClient {
 
     /// Sends a request to etcd and returns the response. If etcd rejects the auth token, authenticates again and
     /// resends the request.
-    async fn call<Q, A>(&mut self, path: &'static str, message: Q) -> Result<A>
+    pub(crate) async fn call<Q, A>(&mut self, path: &'static str, message: Q) -> Result<A>
     where
         Q: prost::Message + Clone + Send + Sync + 'static,
         A: prost::Message + Default + Send + Sync + 'static,
@@ -202,14 +236,29 @@ impl EtcdClient {
         Q: prost::Message + Send + Sync + 'static,
         A: prost::Message + Default + Send + Sync + 'static,
     {
-        let (request, traffic) = (self.request(message), Arc::clone(&self.traffic));
-        let future = async {
-            self.wait_until_ready().await?;
-            let codec = ProstCodec::<Q, A>::default();
-            let response = self.grpc.unary(request, PathAndQuery::from_static(path), codec).await;
-            Ok(response.map(tonic::Response::into_inner))
-        };
-        with_idle_timeout(&traffic, future).await
+        with_idle_timeout(&Arc::clone(&self.traffic), self.unary(path, message)).await
+    }
+
+    /// Like `call_once`, but without a timeout.
+    pub(crate) async fn unary<Q, A>(
+        &mut self,
+        path: &'static str,
+        message: Q,
+    ) -> Result<std::result::Result<A, Status>>
+    where
+        Q: prost::Message + Send + Sync + 'static,
+        A: prost::Message + Default + Send + Sync + 'static,
+    {
+        let request = self.request(message);
+        self.wait_until_ready().await?;
+        let response =
+            self.grpc.unary(request, PathAndQuery::from_static(path), ProstCodec::<Q, A>::default()).await;
+        Ok(response.map(tonic::Response::into_inner))
+    }
+
+    async fn range(&mut self, request: RangeRequest) -> Result<RangeResponse> {
+        self.call("/etcdserverpb.KV/Range", RangeRequest { serializable: self.reads_locally, ..request })
+            .await
     }
 
     /// Reads all keys with this prefix, ordered by modification revision.
@@ -221,14 +270,14 @@ impl EtcdClient {
             sort_target: SORT_BY_MOD_REVISION,
             ..RangeRequest::default()
         };
-        self.call("/etcdserverpb.KV/Range", request).await
+        self.range(request).await
     }
 
     /// Whether there is a key that begins with `prefix`.
     pub(crate) async fn has_prefix(&mut self, prefix: &[u8]) -> Result<bool> {
         let (key, range_end) = (prefix.to_vec(), prefix_range_end(prefix));
         let request = RangeRequest { key, range_end, limit: 1, ..RangeRequest::default() };
-        let found: RangeResponse = self.call("/etcdserverpb.KV/Range", request).await?;
+        let found = self.range(request).await?;
         Ok(!found.kvs.is_empty())
     }
 
@@ -249,13 +298,13 @@ impl EtcdClient {
             min_mod_revision: since,
             ..RangeRequest::default()
         };
-        self.call("/etcdserverpb.KV/Range", request).await
+        self.range(request).await
     }
 
     /// Reads one key as of a revision.
     pub(crate) async fn get_at_revision(&mut self, key: &[u8], revision: i64) -> Result<Option<KeyValue>> {
         let request = RangeRequest { key: key.to_vec(), revision, ..RangeRequest::default() };
-        let response: RangeResponse = self.call("/etcdserverpb.KV/Range", request).await?;
+        let response = self.range(request).await?;
         Ok(response.kvs.into_iter().next())
     }
 
@@ -316,7 +365,7 @@ impl EtcdClient {
     /// Returns the size and quota of the etcd member's database. Returns `None` if etcd restricts this query to
     /// administrators, as do versions 3.4.42 and later, 3.5.28 to 3.5.31, and 3.6 before 3.6.12.
     pub async fn status(&mut self) -> Result<Option<StatusResponse>> {
-        match self.call("/etcdserverpb.Maintenance/Status", StatusRequest {}).await {
+        match self.call("/etcdserverpb.Maintenance/Status", EmptyRequest {}).await {
             Err(EtcdError::Refused(_)) => Ok(None),
             response => response.map(Some),
         }
@@ -418,6 +467,10 @@ async fn with_idle_timeout<T>(
         received = now;
     }
     Err(EtcdError::Unavailable(format!("no response within {} s", IDLE_TIMEOUT.as_secs())))
+}
+
+fn connection_error(endpoint: &str, error: &tonic::transport::Error) -> EtcdError {
+    EtcdError::Unavailable(format!("{endpoint}: {}", root_cause(error)))
 }
 
 /// The innermost cause of an error. The outer ones only say "transport error".

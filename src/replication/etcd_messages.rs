@@ -7,7 +7,10 @@ use prost::{Message, Oneof};
 #[derive(Clone, PartialEq, Message)]
 pub struct ResponseHeader {
     #[prost(uint64, tag = "1")]
-    pub(crate) cluster_id: u64,
+    pub cluster_id: u64,
+    /// The ID of the etcd member that responded.
+    #[prost(uint64, tag = "2")]
+    pub member_id: u64,
     #[prost(int64, tag = "3")]
     pub revision: i64,
 }
@@ -39,6 +42,8 @@ pub(crate) struct RangeRequest {
     pub(crate) sort_order: i32,
     #[prost(int32, tag = "6")]
     pub(crate) sort_target: i32,
+    #[prost(bool, tag = "7")]
+    pub(crate) serializable: bool,
     #[prost(int64, tag = "10")]
     pub(crate) min_mod_revision: i64,
 }
@@ -67,7 +72,7 @@ pub(crate) struct PutRequest {
     pub value: Vec<u8>,
 }
 
-/// The response to a put, a delete or a compaction.
+/// A response of which only the header is used.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct AckResponse {
     #[prost(message, optional, tag = "1")]
@@ -224,15 +229,42 @@ pub(crate) struct AuthenticateResponse {
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]
-pub(crate) struct StatusRequest {}
+pub(crate) struct EmptyRequest {}
 
-/// The size and quota of an etcd member's database, in bytes.
-#[derive(Clone, Copy, PartialEq, Message)]
+/// The state of an etcd member.
+#[derive(Clone, PartialEq, Message)]
 pub struct StatusResponse {
+    #[prost(message, optional, tag = "1")]
+    pub header: Option<ResponseHeader>,
+    #[prost(string, tag = "2")]
+    pub version: String,
+    /// The size of the database in bytes.
     #[prost(int64, tag = "3")]
     pub size: i64,
+    /// The ID of the leader, or 0 if the member knows none.
+    #[prost(uint64, tag = "4")]
+    pub leader: u64,
+    #[prost(uint64, tag = "5")]
+    pub raft_index: u64,
+    #[prost(uint64, tag = "7")]
+    pub raft_applied_index: u64,
+    /// The active alarms, and other errors.
+    #[prost(string, repeated, tag = "8")]
+    pub errors: Vec<String>,
+    /// The number of bytes that the database would have after defragmentation.
+    #[prost(int64, tag = "9")]
+    pub size_in_use: i64,
+    #[prost(bool, tag = "10")]
+    pub is_learner: bool,
     /// The database quota in bytes. Zero means that etcd uses its default, or is older than 3.6 and does not report the
     /// quota. A negative value means no limit.
     #[prost(int64, tag = "12")]
     pub(crate) quota: i64,
+}
+
+impl StatusResponse {
+    /// Returns the ID of the etcd member that responded.
+    pub fn member_id(&self) -> u64 {
+        self.header.as_ref().map_or(0, |header| header.member_id)
+    }
 }

@@ -4,8 +4,8 @@
 //! meaning this crate does not know. docs/file-format.md describes the layout in etcd, and docs/cluster-design.md the
 //! invariants.
 //!
-//! The agent is the replication daemon, `strongroom agent`. The outbox is the token file's queue of unsent changes. An
-//! epoch is one generation of the cluster key.
+//! The agent is the replication daemon: `strongroom agent`, or the service if etcd is managed. The outbox is the token
+//! file's queue of unsent changes. An epoch is one generation of the cluster key.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -29,6 +29,7 @@
 //! | `report` | log messages and metrics |
 //! | `compare` | compares every record with etcd; does a full resync on request |
 //! | `etcd_client` | the etcd client, built on `etcd_messages`, `etcd_errors`, `connection` and `name_lookup` |
+//! | `etcd_layout`, `etcd_sockets`, `etcd_admin` | a managed etcd: its paths, the choice of a socket, and the calls that administer it |
 //! | `commit_watch` | detects commits by programs on this host |
 //! | `canary` | detects that the program has closed a runtime's file descriptors |
 
@@ -46,9 +47,12 @@ mod direct_write;
 mod directory;
 pub mod epochs;
 mod error;
+mod etcd_admin;
 pub mod etcd_client;
 mod etcd_errors;
+pub mod etcd_layout;
 mod etcd_messages;
+mod etcd_sockets;
 mod etcd_view;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -79,7 +83,7 @@ mod wire;
 pub use error::ReplicationError;
 pub use host_status::{HostStatus, current_host_status};
 pub use report::ReplicationMetrics;
-pub use run::{AgentHooks, run};
+pub use run::{AgentHooks, run, run_with_lock};
 
 /// Enables replication for the tokens that this process opens. Must be called before the process opens any token.
 pub fn register() {

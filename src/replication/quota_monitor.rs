@@ -78,7 +78,7 @@ async fn is_history_uncompacted(client: &mut EtcdClient, key: &[u8], revision: i
     Ok(false)
 }
 
-fn format_quota_warning(StatusResponse { size, quota }: StatusResponse) -> Option<String> {
+fn format_quota_warning(StatusResponse { size, quota, .. }: StatusResponse) -> Option<String> {
     let (limit, quota_description) =
         if quota == 0 { (DEFAULT_ETCD_QUOTA_BYTES, "etcd's default quota") } else { (quota, "its quota") };
     // If etcd reports no quota and its database already exceeds the default, the real quota must be larger, and is
@@ -100,7 +100,12 @@ mod tests {
     #[test]
     fn warning_starts_at_three_quarters_of_the_quota() {
         let warns = |size_mib: i64, quota_mib: i64| {
-            format_quota_warning(StatusResponse { size: size_mib << 20, quota: quota_mib << 20 }).is_some()
+            format_quota_warning(StatusResponse {
+                size: size_mib << 20,
+                quota: quota_mib << 20,
+                ..StatusResponse::default()
+            })
+            .is_some()
         };
         assert!(!warns(5_900, 8_000) && warns(6_100, 8_000) && warns(8_001, 8_000));
         // etcd versions before 3.6 do not report their quota (0 here), so the default of 2 GiB is assumed.

@@ -8,6 +8,7 @@ use super::epochs::EpochTransition;
 use super::error::ReplicationError;
 use super::etcd_client::{EtcdClient, EtcdError, KeyChange};
 use super::host_status::HostStatus;
+use super::name_lookup::LookupMode;
 use super::quota_monitor::QuotaMonitor;
 use super::replica::Replica;
 use super::sync_tracker::SyncTracker;
@@ -19,7 +20,7 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::ClusterConfig;
 use strongroom_token::Token;
-use strongroom_token::store::sync_lock::{self, DISK_FULL_ERROR, SyncLock};
+use strongroom_token::store::sync_lock::{self, AgentLock, DISK_FULL_ERROR, SyncLock};
 use strongroom_token::store::sync_time::{boot_clock, write_sync_time};
 use tokio::time::{MissedTickBehavior, sleep};
 
@@ -63,31 +64,48 @@ pub trait AgentHooks {
 /// Returns `ActionProhibited` if the token is not a member of a cluster. If another daemon is running, returns
 /// `CantLock`, or waits for that daemon to exit if `standby` is set.
 pub fn run(token: &Token, config: &ClusterConfig, agent: &impl AgentHooks, standby: bool) -> Result<()> {
+    run_as_agent(token, config, agent, acquire_agent_lock(token.path(), agent, standby))
+}
+
+/// Like [`run`], for a process that already holds the agent lock.
+pub fn run_with_lock(
+    token: &Token,
+    config: &ClusterConfig,
+    agent: &impl AgentHooks,
+    lock: &AgentLock,
+) -> Result<()> {
+    run_as_agent(token, config, agent, std::future::ready(Ok(lock)))
+}
+
+/// The agent lock announces the daemon, which makes other processes stop replicating. The replication lock then grants
+/// the exclusive right to replicate.
+fn run_as_agent<L>(
+    token: &Token,
+    config: &ClusterConfig,
+    agent: &impl AgentHooks,
+    agent_lock: impl Future<Output = Result<L>>,
+) -> Result<()> {
     let none = || Error::ActionProhibited.because("this token is not a member of a cluster");
     token.member_id()?.ok_or_else(none)?;
     block_on(async {
         let mut stopped = std::pin::pin!(agent.stopped());
-        let (_agent, sync_lock) = tokio::select! {
+        let locks =
+            async { Ok::<_, Error>((agent_lock.await?, acquire_sync_lock(token.path(), agent).await?)) };
+        let (_agent_lock, sync_lock) = tokio::select! {
             // `biased` polls `stopped` first, so that from here on a signal shuts the process down cleanly.
             biased;
             () = &mut stopped => return Ok(()),
-            agent_lock = acquire_agent_locks(token.path(), agent, standby) => agent_lock?,
+            locks = locks => locks?,
         };
         replicate(token, config, agent, sync_lock, stopped).await
     })?
 }
 
-/// Acquires the two file locks that the replication daemon needs. The agent lock announces the daemon, which makes
-/// other processes stop replicating. The replication lock then grants the exclusive right to replicate.
-async fn acquire_agent_locks(
-    path: &Path,
-    agent: &impl AgentHooks,
-    standby: bool,
-) -> Result<(sync_lock::AgentLock, SyncLock)> {
+async fn acquire_agent_lock(path: &Path, agent: &impl AgentHooks, standby: bool) -> Result<AgentLock> {
     let mut is_reported = false;
-    let agent_lock = loop {
-        if let Some(agent_lock) = sync_lock::AgentLock::try_acquire(path)? {
-            break agent_lock;
+    loop {
+        if let Some(agent_lock) = AgentLock::try_acquire(path)? {
+            return Ok(agent_lock);
         }
         let other = sync_lock::agent_pid(path).unwrap_or_default();
         let reason = format!("another agent, process {other}, is already replicating this token");
@@ -98,11 +116,14 @@ async fn acquire_agent_locks(
             agent.on_lock_wait(&format!("standing by: {reason}"));
         }
         sleep(LOCK_POLL_INTERVAL).await;
-    };
+    }
+}
+
+async fn acquire_sync_lock(path: &Path, agent: &impl AgentHooks) -> Result<SyncLock> {
     let (since, mut is_reported) = (Instant::now(), false);
     loop {
         if let Some(sync_lock) = SyncLock::try_acquire(path)? {
-            return Ok((agent_lock, sync_lock));
+            return Ok(sync_lock);
         }
         if since.elapsed() > HANDOVER_WARNING_DELAY && !std::mem::replace(&mut is_reported, true) {
             let other = sync_lock::holder_pid(path).unwrap_or_default();
@@ -223,11 +244,8 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
     }
 
     async fn connect_and_replicate(&mut self) -> std::result::Result<Infallible, ReplicationError> {
-        let mut config = self.config.clone();
-        // Try the previously used etcd endpoint last. It may be partitioned from the rest of the etcd cluster, and then
-        // responds late or never.
-        config.endpoints.sort_by_key(|endpoint| *endpoint == self.host.report.condition.endpoint);
-        let mut client = EtcdClient::connect(&config).await?;
+        let previous = &self.host.report.condition.endpoint;
+        let mut client = EtcdClient::connect_with(self.config, LookupMode::HelperThread, previous).await?;
         self.host.report.connected(&client.endpoint);
         self.host.report.condition.endpoint.clone_from(&client.endpoint);
         if !self.is_excluded {

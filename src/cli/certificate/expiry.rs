@@ -215,7 +215,11 @@ pub(crate) fn list_expiring_clients(
 /// lifetime of the certificate in it that expires first. Unreadable files are left out.
 #[cfg(unix)]
 pub(crate) fn read_etcd_certificates(slot: &SlotConfig) -> Vec<(&'static str, &std::path::Path, Lifetime)> {
-    let files = slot.cluster.iter().flat_map(|etcd| [("certificate", &etcd.certificate), ("ca", &etcd.ca)]);
+    let files = slot
+        .cluster
+        .iter()
+        .flat_map(|cluster| cluster.external())
+        .flat_map(|etcd| [("certificate", &etcd.certificate), ("ca", &etcd.ca)]);
     let dated = files.filter_map(|(option, path)| {
         let blocks = pem::blocks(&std::fs::read(path).ok()?)?;
         let lifetimes = blocks.iter().filter_map(|block| Lifetime::from_certificate(block.contents()));

@@ -2,12 +2,13 @@
 
 use super::address::ListenAddress;
 use super::allow::RawAllowTable;
+use super::cluster::RawClusterConfig;
 use super::kms::RawKmsConfig;
 use super::paths::{data_directory, resolve_path, variable};
 use super::service::{RawServiceAddresses, RawServiceConfig};
 use super::{
-    Address, ClusterConfig, Config, ConfigResult, Defaults, Durability, KdfCost, PassphraseSource,
-    RemoteSlot, ResetPolicy, SealConfig, SlotConfig,
+    Address, Config, ConfigResult, Defaults, KdfCost, PassphraseSource, RemoteSlot, ResetPolicy, SealConfig,
+    SlotConfig,
 };
 use serde::Deserialize;
 use std::collections::BTreeSet;
@@ -118,24 +119,6 @@ struct RawSlotConfig {
     cluster: Option<RawClusterConfig>,
 }
 
-#[derive(Deserialize, PartialEq)]
-#[serde(deny_unknown_fields)]
-struct RawClusterConfig {
-    endpoints: Vec<String>,
-    ca: PathBuf,
-    certificate: PathBuf,
-    key: PathBuf,
-    user: Option<String>,
-    password_file: Option<PathBuf>,
-    prefix: Option<String>,
-    durability: Option<Durability>,
-    quorum_timeout_ms: Option<u64>,
-    metrics: Option<ListenAddress>,
-    #[serde(default)]
-    metrics_from_network: bool,
-    background: Option<bool>,
-}
-
 /// Validates the `metrics` address in the TOML table named `table`. It must be a loopback address unless `from_network`
 /// is set.
 pub(super) fn validate_metrics_address(
@@ -150,38 +133,6 @@ pub(super) fn validate_metrics_address(
         ));
     }
     Ok(metrics)
-}
-
-impl RawClusterConfig {
-    fn validate(self, directory: &Path) -> ConfigResult<ClusterConfig> {
-        let wrong = |reason: &str| format!("cluster: {reason}");
-        if self.endpoints.is_empty() || !self.endpoints.iter().all(|at| at.starts_with("https://")) {
-            return Err(wrong("each etcd address in `endpoints` must begin with https://"));
-        }
-        let user = match (self.user, self.password_file) {
-            (Some(user), Some(file)) => Some((user, resolve_path(directory, &file))),
-            (None, None) => None,
-            _ => return Err(wrong("the etcd options `user` and `password_file` must be set together")),
-        };
-        Ok(ClusterConfig {
-            endpoints: self.endpoints,
-            ca: resolve_path(directory, &self.ca),
-            certificate: resolve_path(directory, &self.certificate),
-            key: resolve_path(directory, &self.key),
-            user,
-            prefix: self.prefix.unwrap_or_else(|| "strongroom/".into()),
-            durability: self.durability.unwrap_or(Durability::Quorum),
-            quorum_timeout_ms: validate_range_or_default(
-                "quorum_timeout_ms",
-                self.quorum_timeout_ms,
-                5000,
-                100,
-                600_000,
-            )?,
-            metrics: validate_metrics_address("cluster", self.metrics, self.metrics_from_network)?,
-            background: self.background.unwrap_or(true),
-        })
-    }
 }
 
 #[derive(Clone, Copy, Deserialize, PartialEq)]
@@ -327,6 +278,7 @@ impl RawSlotConfig {
         };
         let seal = self.seal.validate(&path, directory)?;
         let allow = self.allow.validate()?;
+        let cluster = self.cluster.map(|cluster| cluster.validate(&path, directory)).transpose()?;
         Ok(SlotConfig {
             id,
             path,
@@ -335,7 +287,7 @@ impl RawSlotConfig {
             default_user: self.default_user.unwrap_or_else(|| "user".into()),
             default_officer: self.default_officer.unwrap_or_else(|| "so".into()),
             max_failures: validate_range_or_default("max_failures", self.max_failures, 5, 1, 1000)?,
-            cluster: self.cluster.map(|cluster| cluster.validate(directory)).transpose()?,
+            cluster,
             defaults: self.defaults,
             // `approved_only` implies `token_ivs`: FIPS 140-3 requires the token to generate AES-GCM IVs, so C_Encrypt
             // would otherwise always fail.

@@ -91,11 +91,9 @@ fn cluster_requires_tls_and_defaults_to_quorum() {
     let text =
         "[[slot]]\n[slot.cluster]\nendpoints = ['https://a:1']\nca = 'ca'\ncertificate = '/c'\nkey = 'k'\n";
     let cluster = parse(text).unwrap().slots[0].cluster.clone().unwrap();
-    assert_eq!((&*cluster.ca, &*cluster.certificate), (Path::new("/base/ca"), Path::new("/c")));
-    assert_eq!(
-        (cluster.durability, &*cluster.prefix, cluster.user),
-        (Durability::Quorum, "strongroom/", None)
-    );
+    let etcd = cluster.external().unwrap().clone();
+    assert_eq!((&*etcd.ca, &*etcd.certificate), (Path::new("/base/ca"), Path::new("/c")));
+    assert_eq!((cluster.durability, &*cluster.prefix, etcd.user), (Durability::Quorum, "strongroom/", None));
     assert!(cluster.background);
     let out = "metrics = '10.0.0.1:9464'";
     for more in ["user = 'u'", "durability = 'some'", "quorum_timeout_ms = 1", "metrics = 'here'", out] {
@@ -109,6 +107,18 @@ fn cluster_requires_tls_and_defaults_to_quorum() {
         assert!(parse(&format!("{text}{more}")).is_ok(), "{more}");
     }
     assert!(parse(&text.replace("https", "http")).is_err());
+}
+
+#[test]
+fn managed_etcd_is_confined_by_default_and_replicated_only_by_the_service() {
+    let text = "[[slot]]\npath = 't.db'\n[slot.cluster]\nmanaged = true\n";
+    let slot = parse(text).unwrap().slots.remove(0);
+    let expected = ManagedEtcd { token: "/base/t.db".into(), program: None, confine: true };
+    assert_eq!(slot.managed_etcd(), Some(&expected));
+    assert!(!slot.syncs_in_background());
+    let slot = parse(&format!("{text}etcd = 'bin/etcd'\nconfine_etcd = false")).unwrap().slots.remove(0);
+    let expected = ManagedEtcd { program: Some("/base/bin/etcd".into()), confine: false, ..expected };
+    assert_eq!(slot.managed_etcd(), Some(&expected));
 }
 
 #[test]
