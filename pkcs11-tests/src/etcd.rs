@@ -29,6 +29,17 @@ pub struct Etcd {
     pub traffic: Arc<KillTrigger>,
     members: Vec<Option<Child>>,
     options: Vec<String>,
+    /// Whether the members reach each other through [`Etcd::links`].
+    uses_links: bool,
+}
+
+/// Returns the path of the etcd program under test: the value of `TEST_ETCD`, or else the first `etcd` in `PATH`.
+pub fn etcd_program() -> PathBuf {
+    std::env::var_os("TEST_ETCD").map(PathBuf::from).unwrap_or_else(|| {
+        let path = std::env::var_os("PATH").expect("PATH");
+        let mut candidates = std::env::split_paths(&path).map(|directory| directory.join("etcd"));
+        candidates.find(|program| program.is_file()).expect("etcd; ci/install etcd-server")
+    })
 }
 
 /// Returns a free port below the kernel's ephemeral range, so that a killed member can bind it again on restart.
@@ -81,6 +92,15 @@ impl Etcd {
 
     /// Like [`Etcd::start`], but passes these extra options to each member.
     pub fn start_with(directory: &Path, options: &[&str]) -> Etcd {
+        Etcd::start_members(directory, options, true)
+    }
+
+    /// Like [`Etcd::start`], but the members connect to each other directly, so that no proxy slows a benchmark down.
+    pub fn start_without_links(directory: &Path) -> Etcd {
+        Etcd::start_members(directory, &[], false)
+    }
+
+    fn start_members(directory: &Path, options: &[&str], uses_links: bool) -> Etcd {
         create_certificates(directory);
         std::fs::write(directory.join("engine.pw"), PASSWORD).expect("password");
         let ports = (0..links::MEMBER_COUNT).map(|_| free_port()).collect();
@@ -88,8 +108,16 @@ impl Etcd {
         let traffic = Arc::default();
         let links = PeerLinks::new(&peers, &traffic);
         let (members, options) = (vec![None, None, None], options.iter().map(|o| (*o).to_owned()).collect());
-        let mut etcd =
-            Etcd { directory: directory.to_owned(), ports, peers, links, traffic, members, options };
+        let mut etcd = Etcd {
+            directory: directory.to_owned(),
+            ports,
+            peers,
+            links,
+            traffic,
+            members,
+            options,
+            uses_links,
+        };
         (0..3).for_each(|member| etcd.start_member(member));
         etcd.wait_until_all_healthy();
         for args in [
@@ -107,20 +135,24 @@ impl Etcd {
         etcd
     }
 
+    fn peer_url(&self, member: usize) -> String {
+        if self.uses_links { links::url(member) } else { url(self.peers[member]) }
+    }
+
     /// The list of all members, as etcd's option `--initial-cluster` takes it.
     fn initial_cluster_option(&self) -> String {
-        let one = |member: usize| format!("m{member}={}", links::url(member));
+        let one = |member: usize| format!("m{member}={}", self.peer_url(member));
         (0..3).map(one).collect::<Vec<_>>().join(",")
     }
 
     pub fn start_member(&mut self, member: usize) {
         let (client, peer) = (url(self.ports[member]), url(self.peers[member]));
         let log = std::fs::File::create(self.directory.join(format!("etcd-{member}.log"))).expect("log");
-        let child = Command::new("etcd")
+        let child = Command::new(etcd_program())
             .current_dir(&self.directory)
             .args(["--name", &format!("m{member}"), "--data-dir", &format!("etcd-{member}")])
             .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
-            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &links::url(member)])
+            .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &self.peer_url(member)])
             .envs(self.links.environment(member))
             .args(["--initial-cluster", &self.initial_cluster_option(), "--initial-cluster-state", "new"])
             .args(["--cert-file", "host.pem", "--key-file", "host.key", "--trusted-ca-file", "ca.pem"])
@@ -201,7 +233,7 @@ impl Etcd {
             restore.current_dir(&self.directory).env("ETCDCTL_API", "3");
             restore.args(["snapshot", "restore", name, "--name", &format!("m{member}")]);
             restore.args(["--data-dir", &data, "--initial-cluster", &self.initial_cluster_option()]);
-            run(restore.args(["--initial-advertise-peer-urls", &links::url(member)]));
+            run(restore.args(["--initial-advertise-peer-urls", &self.peer_url(member)]));
         }
         (0..3).for_each(|member| self.start_member(member));
         self.wait_until_all_healthy();

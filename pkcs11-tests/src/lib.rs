@@ -23,6 +23,7 @@ pub mod isolation;
 pub mod keys;
 pub mod kms;
 pub mod links;
+pub mod managed;
 pub mod markdown_table;
 pub mod model_based;
 pub mod native;
