@@ -1,4 +1,4 @@
-# The hosts 1 to 3, which are those of examples/cluster-of-three, and the client, where this script runs. Sourced by run.
+# The hosts 1 to 3, and the client, where this script runs. Sourced by run.
 end_all() {
     local code=$?
     end_by KILL "${service[@]}" "${agent[@]}" "${etcd[@]}"
@@ -67,7 +67,7 @@ play_page() {
     local n
     for n in 1 2 3; do
         listen $n >>host-$n/config/strongroom/config.toml
-        step "examples/hosts: ${members[n]} has a unit with a network" saying "AF_INET" played_on $n "The hosts"
+        step "examples/hosts: ${members[n]} has a unit with a network" saying "AF_INET" played_on $n "A single host, or your own etcd"
         start_service $n
     done
     for n in 1 2 3; do step "${members[n]} serves" until_true 30 on $n serve status; done
