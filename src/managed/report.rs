@@ -39,11 +39,16 @@ pub struct HostReport {
     pub etcd: EtcdState,
     /// The ID of the etcd member whose data the host has.
     pub etcd_member: Option<u64>,
+    /// An etcd member of this host whose data is missing or damaged. The leader removes it, and adds a new one.
+    pub lost_member: Option<u64>,
     /// Whether the host's etcd knows a leader.
     pub has_leader: bool,
     /// The version of the host's etcd program, such as `3.5.16`.
     pub etcd_version: String,
     pub is_confined: bool,
+    pub wants_defragmentation: bool,
+    /// In the leader's report, the etcd member whose turn it is to defragment.
+    pub defragmenting_member: Option<u64>,
     /// Why the host's etcd does not run as it should.
     pub problem: Option<String>,
 }

@@ -217,12 +217,14 @@ fn key_subcommands_do_not_import_from_parent_module() {
 /// The files and directories that deal with C or raw memory. Only they may have `unsafe` and C structures.
 const UNSAFE_ALLOWED: &[&str] = &[
     "cli/key/import/pkcs11/module.rs",
+    "cli/members/setup/account.rs",
     "cli/windows/win32.rs",
     "command/main.rs",
     "crypto/aws_lc",
     "crypto/guarded",
     "crypto/guarded.rs",
     "crypto/guarded_windows.rs",
+    "managed/etcd/sandbox.rs",
     "module",
     "pkcs11",
     "server/activation.rs",

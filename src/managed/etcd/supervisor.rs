@@ -1,0 +1,337 @@
+//! The supervisor's loop. Each round reads the state of the cluster anew and takes the next step, so a round may be
+//! interrupted at any point.
+
+use super::Result;
+use super::leader::{ClusterFacts, Leader, confirmed_members};
+use super::local::LocalMember;
+use super::maintenance::Maintenance;
+use super::plan::Hosts;
+use crate::peer::Peers;
+use crate::report::{EtcdState, Generation, HostReport};
+use std::time::Duration;
+use strongroom_base::problem::Problem;
+use strongroom_model::Id;
+use strongroom_model::config::ManagedEtcd;
+use strongroom_replication::etcd_client::{EtcdClient, EtcdMember};
+use strongroom_token::Token;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+/// The time between rounds while nothing changes, and for [`BUSY_PERIOD`] after a change.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+const BUSY_PERIOD: Duration = Duration::from_secs(3);
+/// How long a new host may take to learn the generation from another host, before that counts as a problem.
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
+const FOUNDING_TIMEOUT: Duration = Duration::from_secs(25);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+
+enum Command {
+    Found(oneshot::Sender<Result<Generation>>),
+    Stop,
+}
+
+/// Controls a running [`Supervisor`] from any thread.
+#[derive(Clone)]
+pub struct SupervisorHandle {
+    commands: mpsc::UnboundedSender<Command>,
+    members: watch::Receiver<Vec<EtcdMember>>,
+}
+
+impl SupervisorHandle {
+    /// Deletes etcd's data, and starts a new generation with this host as the only member. Returns when that etcd leads.
+    pub async fn found(&self) -> Result<Generation> {
+        let (reply, response) = oneshot::channel();
+        let _ = self.commands.send(Command::Found(reply));
+        response.await.unwrap_or_else(|_| Err(Problem::new("The service is stopping.")))
+    }
+
+    /// Makes [`Supervisor::run`] stop etcd and return.
+    pub fn stop(&self) {
+        let _ = self.commands.send(Command::Stop);
+    }
+
+    /// Returns etcd's members as this host last saw them. The list is empty if it has seen none in this generation.
+    pub fn etcd_members(&self) -> Vec<EtcdMember> {
+        self.members.borrow().clone()
+    }
+}
+
+/// Runs the etcd of one token.
+pub struct Supervisor {
+    config: ManagedEtcd,
+    token: &'static Token,
+    own: Id,
+    report: watch::Sender<HostReport>,
+    members: watch::Sender<Vec<EtcdMember>>,
+    commands: mpsc::UnboundedReceiver<Command>,
+}
+
+impl Supervisor {
+    /// `own` is this host's member ID. The supervisor publishes the host's report to `report`.
+    pub fn new(
+        config: ManagedEtcd,
+        token: &'static Token,
+        own: Id,
+        report: watch::Sender<HostReport>,
+    ) -> (Supervisor, SupervisorHandle) {
+        let ((sender, commands), (members, receiver)) =
+            (mpsc::unbounded_channel(), watch::channel(Vec::new()));
+        let supervisor = Supervisor { config, token, own, report, members, commands };
+        (supervisor, SupervisorHandle { commands: sender, members: receiver })
+    }
+
+    /// Supervises etcd until [`SupervisorHandle::stop`]. etcd is killed if the thread that runs this future ends.
+    pub async fn run(mut self, peers: Peers) {
+        let Some(local) = self.load_state().await else { return };
+        let Supervisor { token, own, report, members, mut commands, .. } = self;
+        let mut rounds = Rounds {
+            token,
+            own,
+            peers,
+            report,
+            members,
+            local,
+            leader: Leader::default(),
+            maintenance: Maintenance::default(),
+            voter: None,
+            membership_problem: None,
+            started_at: Instant::now(),
+            changed_at: Instant::now(),
+        };
+        loop {
+            let command = tokio::select! {
+                command = commands.recv() => command,
+                () = rounds.run_forever() => None,
+            };
+            let Some(Command::Found(reply)) = command else { return rounds.stop().await };
+            let _ = reply.send(rounds.found().await);
+        }
+    }
+
+    /// Retries until the state file can be read. Returns `None` if the supervisor is stopped first.
+    async fn load_state(&mut self) -> Option<LocalMember> {
+        loop {
+            let problem = match LocalMember::load(&self.config, self.own) {
+                Ok(local) => return Some(local),
+                Err(problem) => problem,
+            };
+            publish(
+                &self.report,
+                HostReport { problem: Some(problem.to_line(&[])), ..HostReport::default() },
+            );
+            match timeout(IDLE_INTERVAL, self.commands.recv()).await {
+                Ok(Some(Command::Found(reply))) => drop(reply.send(Err(problem))),
+                Ok(Some(Command::Stop) | None) => return None,
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+/// What the supervisor keeps from one round to the next.
+struct Rounds {
+    token: &'static Token,
+    own: Id,
+    peers: Peers,
+    report: watch::Sender<HostReport>,
+    members: watch::Sender<Vec<EtcdMember>>,
+    local: LocalMember,
+    leader: Leader,
+    maintenance: Maintenance,
+    /// A connection to the leader's etcd, while this host is not a working voter.
+    voter: Option<(Id, EtcdClient)>,
+    /// Why this host could not act on etcd's member list, when it last read it.
+    membership_problem: Option<String>,
+    started_at: Instant,
+    changed_at: Instant,
+}
+
+impl Rounds {
+    async fn run_forever(&mut self) {
+        let (mut changes, mut hosts) = (self.peers.changes(), Hosts::new());
+        loop {
+            self.run_round().await;
+            let is_busy = self.changed_at.elapsed() < BUSY_PERIOD;
+            // The minimum pause also bounds the work that another host can cause by changing its report.
+            sleep(BUSY_INTERVAL).await;
+            if !is_busy {
+                tokio::select! {
+                    Ok(()) = changes.changed() => {}
+                    () = sleep(IDLE_INTERVAL - BUSY_INTERVAL) => {}
+                }
+            }
+            let previous = std::mem::replace(&mut hosts, self.hosts());
+            if previous != hosts {
+                self.changed_at = Instant::now();
+            }
+        }
+    }
+
+    async fn run_round(&mut self) {
+        let problem = self.supervise().await.err();
+        let can_start = problem.is_none();
+        self.publish(problem);
+        if self.peers.is_removed() {
+            return;
+        }
+        let report = self.report.borrow().clone();
+        if report.etcd != EtcdState::Leader {
+            self.leader = Leader::default();
+        }
+        if report.has_leader && report.etcd != EtcdState::Learner {
+            (self.voter, self.membership_problem) = (None, None);
+            self.act_as_voter(&report).await;
+        } else if let Some(members) = self.ask_leader().await {
+            let followed = self.local.follow_members(&members, can_start);
+            self.membership_problem = followed.err().map(|problem| problem.to_line(&[]));
+            self.members.send_replace(members);
+        }
+    }
+
+    /// Keeps this host's etcd in the newest generation, and running.
+    async fn supervise(&mut self) -> Result<()> {
+        if self.peers.is_removed() {
+            return self.local.discard();
+        }
+        if let Some(newest) =
+            self.newest_generation().filter(|newest| Some(*newest) > self.local.generation())
+        {
+            self.forget_generation();
+            self.local.adopt(newest)?;
+        }
+        // The relay must know the generation before etcd connects to it.
+        if self.report.borrow().generation != self.local.generation()
+            && self.local.report().etcd == EtcdState::Down
+        {
+            self.publish(None);
+        }
+        self.local.keep_running(&self.hosts()).await?;
+        let is_overdue =
+            self.local.generation().is_none() && self.started_at.elapsed() > FIRST_CONTACT_TIMEOUT;
+        if is_overdue && self.peers.list().iter().all(|peer| peer.responds) {
+            return Err(Problem::new("No host has etcd's state file.")
+                .next("If this lasts, run `strongroom cluster recover` on one host."));
+        }
+        Ok(())
+    }
+
+    fn newest_generation(&self) -> Option<Generation> {
+        self.peers.list().into_iter().filter_map(|peer| peer.report?.generation).max()
+    }
+
+    fn forget_generation(&mut self) {
+        (self.voter, self.membership_problem, self.leader) = (None, None, Leader::default());
+        self.members.send_replace(Vec::new());
+    }
+
+    fn hosts(&self) -> Hosts {
+        let generation = self.local.generation();
+        let peers =
+            self.peers.list().into_iter().map(|peer| (peer.id, peer.report.filter(|_| peer.responds)));
+        let hosts = peers.chain([(self.own, Some(self.report.borrow().clone()))]);
+        hosts.map(|(id, report)| (id, report.filter(|report| report.generation == generation))).collect()
+    }
+
+    fn publish(&mut self, problem: Option<Problem>) {
+        let mut report = self.local.report();
+        let problem = problem.map(|problem| problem.to_line(&[]));
+        report.problem = problem.or(self.membership_problem.clone()).or(report.problem);
+        report.defragmenting_member = self.leader.defragmenting;
+        report.wants_defragmentation =
+            self.local.connection().is_some_and(|(_, status)| self.maintenance.wants_defragmentation(status));
+        publish(&self.report, report);
+    }
+
+    async fn act_as_voter(&mut self, report: &HostReport) {
+        let (hosts, layout) = (self.hosts(), self.local.layout().clone());
+        let Some((client, status)) = self.local.connection() else { return };
+        let Ok(members) = client.member_list().await else { return };
+        self.members.send_replace(members.clone());
+        let has_turn =
+            find_leader(&hosts).is_some_and(|(_, leader)| leader.defragmenting_member == report.etcd_member);
+        if has_turn && self.maintenance.wants_defragmentation(status) {
+            self.maintenance.defragment(&layout, client, status).await;
+        } else if report.etcd == EtcdState::Leader {
+            let cluster = ClusterFacts { token: self.token, hosts: &hosts, members: &members };
+            match self.leader.step((client, status), &cluster, &mut self.maintenance).await {
+                Ok(true) => self.changed_at = Instant::now(),
+                Ok(false) => {}
+                // Usually the learner has not caught up yet. The next round tries again.
+                Err(error) => log::debug!("cluster: a change to etcd's members has failed: {error}"),
+            }
+        }
+    }
+
+    /// Reads etcd's members from the other host that says that it leads. Returns `None` unless a majority confirms it.
+    async fn ask_leader(&mut self) -> Option<Vec<EtcdMember>> {
+        let kept = self.voter.take();
+        let (leader, _) = find_leader(&self.hosts()).filter(|(leader, _)| *leader != self.own)?;
+        let mut client = match kept {
+            Some((host, client)) if host == leader => client,
+            _ => EtcdClient::connect_socket(&self.local.layout().voter_socket(leader)).await.ok()?,
+        };
+        let members = confirmed_members(&mut client).await.ok()?;
+        self.voter = Some((leader, client));
+        Some(members)
+    }
+
+    async fn found(&mut self) -> Result<Generation> {
+        if self.peers.is_removed() {
+            return Err(
+                Problem::new("This host was removed from its cluster.").next("Use one of the members.")
+            );
+        }
+        self.local.found(self.newest_generation()).await?;
+        self.forget_generation();
+        let (founded, deadline) = (self.local.generation(), Instant::now() + FOUNDING_TIMEOUT);
+        loop {
+            self.run_round().await;
+            let report = self.report.borrow().clone();
+            if report.generation != founded {
+                return Err(Problem::new("Another host has started a new etcd at the same time.")
+                    .next("Wait until `strongroom cluster status` shows a quorum."));
+            }
+            if let Some(generation) = founded.filter(|_| report.etcd == EtcdState::Leader) {
+                log::info!("cluster: started etcd generation {}", generation.number);
+                return Ok(generation);
+            }
+            if Instant::now() > deadline {
+                let problem = Problem::new("etcd has not started.").next("Read the service's log.");
+                return Err(report.problem.into_iter().fold(problem, Problem::because));
+            }
+            sleep(BUSY_INTERVAL).await;
+        }
+    }
+
+    /// Hands the leadership to a live voter, so that the others need no election, and stops etcd.
+    async fn stop(&mut self) {
+        let is_follower = |report: &HostReport| report.etcd == EtcdState::Follower && report.has_leader;
+        let successor =
+            self.hosts().into_values().flatten().find(is_follower).and_then(|report| report.etcd_member);
+        let is_leader = self.report.borrow().etcd == EtcdState::Leader;
+        self.report.send_modify(|report| (report.etcd, report.has_leader) = (EtcdState::Down, false));
+        if let Some(successor) = successor.filter(|_| is_leader) {
+            let socket = self.local.layout().client_socket();
+            let handover = async { EtcdClient::connect_socket(&socket).await?.move_leader(successor).await };
+            let _ = timeout(HANDOVER_TIMEOUT, handover).await;
+        }
+        self.local.stop().await;
+    }
+}
+
+fn find_leader(hosts: &Hosts) -> Option<(Id, HostReport)> {
+    hosts
+        .iter()
+        .find_map(|(id, report)| Some((*id, report.clone().filter(|it| it.etcd == EtcdState::Leader)?)))
+}
+
+/// Publishes the report if it has changed, and logs a new problem.
+fn publish(sender: &watch::Sender<HostReport>, report: HostReport) {
+    sender.send_if_modified(|published| {
+        if let Some(problem) = report.problem.as_ref().filter(|_| report.problem != published.problem) {
+            log::warn!("cluster: {problem}");
+        }
+        std::mem::replace(published, report) != *published
+    });
+}
