@@ -5,6 +5,7 @@
 //! code, so it cannot be redeemed at two hosts.
 
 pub mod checksum;
+pub mod join_line;
 pub mod line_parser;
 pub mod trust_line;
 

@@ -144,7 +144,11 @@ events! {
     ClusterFounded = "cluster-founded",
     /// This host joined a cluster, and received the token from it.
     ClusterJoined = "cluster-joined",
-    /// An officer allowed a host to join the cluster. The host then receives the cluster's root secret.
+    /// An officer invited a host to join the cluster. The entry has the host's name, and the invitation's id and
+    /// lifetime.
+    MemberInvited = "member-invited",
+    /// An officer allowed a host to join the cluster, directly or by an `invitation`. The host then receives the
+    /// cluster's root secret.
     MemberApproved = "member-approved",
     /// An officer allowed a host to copy the token into a separate cluster (a clone). The host then receives this
     /// cluster's root secret.

@@ -6,6 +6,7 @@
 //! Consecutive words are then joined to reconstruct the line.
 
 use super::checksum::{self, ChecksumVerdict};
+use super::join_line::JoinLine;
 use super::trust_line::TrustLine;
 use crate::cluster::trust::TrustedHosts;
 use crate::transport::enrolment::Invitation;
@@ -35,14 +36,14 @@ fn is_base64(c: char) -> bool {
 
 /// Pasted text with whitespace, quotes and other separators removed, plus the original word boundaries. It contains
 /// only ASCII.
-struct JoinedWords {
-    joined: String,
+pub(super) struct JoinedWords {
+    pub(super) joined: String,
     /// Where each word starts in `joined`, in ascending order.
     starts: Vec<usize>,
 }
 
 impl JoinedWords {
-    fn from_text(text: &str) -> JoinedWords {
+    pub(super) fn from_text(text: &str) -> JoinedWords {
         let mut words = JoinedWords { joined: String::new(), starts: Vec::new() };
         for word in text.split(|c| !is_base64(c) && !".:,/[]%".contains(c)).filter(|word| !word.is_empty()) {
             words.starts.push(words.joined.len());
@@ -170,6 +171,7 @@ pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Problem> {
             return Err(Problem::usage("This line is a list of host keys from `strongroom serve host-key`, not an enrolment invitation.")
                 .next("pass this line to --trust."));
         }
+        refuse_join_line(&words)?;
         return Err(Problem::usage("This line is not from `strongroom serve enroll`, or it was truncated.")
             .next("copy the whole line again from the output of the command that printed it."));
     };
@@ -184,6 +186,18 @@ pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Problem> {
         return Err(build_checksum_error("serve enroll"));
     }
     Ok(last)
+}
+
+/// Fails if the text has a line from `strongroom cluster invite`.
+fn refuse_join_line(words: &JoinedWords) -> Result<(), Problem> {
+    if JoinLine::find_all(words).is_empty() {
+        return Ok(());
+    }
+    Err(Problem::usage("This line adds a host to a cluster, and is not for a client. Nothing was sent or changed.")
+        .next(
+            "pass it to `strongroom cluster join` on the new host. For a client, run `strongroom serve enroll NAME` on \
+             one of the hosts.",
+        ))
 }
 
 fn build_checksum_error(command: &str) -> Problem {
@@ -216,7 +230,7 @@ pub fn parse_trust_line(text: &str) -> Result<TrustLine, Problem> {
         return Err(Problem::usage("This text has several lines of host keys.")
             .next("pass only the newest line of host keys."));
     }
-    found.pop().ok_or(failure)
+    found.pop().map_or_else(|| refuse_join_line(&words).and(Err(failure)), Ok)
 }
 
 /// Completes a trust line from the text in `range`, which precedes its keys. Returns `None` if the line's first part is

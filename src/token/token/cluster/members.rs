@@ -4,11 +4,13 @@
 //! [`JoinRequest`]. An officer on an existing member checks the request's fingerprint and approves it. The response is
 //! an HPKE ciphertext that only the new host can decrypt; it holds the token's secrets, its id and the current members.
 //! HPKE does not authenticate the sender, so both sides then compare a confirmation code derived from these secrets.
+//! An officer can also approve a host in advance (see `invitations`).
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{
     BodyKey, KeyRing, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
 };
+use crate::token::cluster::invitations::JOINED_WITH_ROW_NAME;
 use crate::token::policy::{Operation, may_manage};
 use crate::token::records::directory;
 use crate::token::records::host::{self, HostIdentity};
@@ -18,9 +20,10 @@ use crate::token::{Access, Token};
 use std::collections::BTreeMap;
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_base::format::hex;
+use strongroom_client::transport::enrolment::join_line::{InvitationId, JoinLine};
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey};
 use strongroom_crypto::hash::Hmac;
-use strongroom_crypto::{Hash, Secret, hpke};
+use strongroom_crypto::{Hash, Secret, derive, hpke};
 use strongroom_model::Id;
 use strongroom_model::config::SlotConfig;
 use strongroom_model::object::{Object, Value};
@@ -48,7 +51,7 @@ pub struct Member {
 }
 
 impl Member {
-    fn write(&self, change: &mut WriteTransaction<'_>, version: u64) -> Result<()> {
+    pub(super) fn write(&self, change: &mut WriteTransaction<'_>, version: u64) -> Result<()> {
         let author = change.author();
         let header = RecordHeader {
             kind: RecordKind::Member,
@@ -116,6 +119,7 @@ pub struct PendingJoin {
     pub request: JoinRequest,
     seed: Secret,
     private: Secret,
+    invitation: Option<InvitationId>,
 }
 
 impl JoinRequest {
@@ -180,12 +184,22 @@ impl PendingJoin {
     /// Generates the keys for a join request. Fails with `ArgumentsBad` unless `name` is 1 to 64 visible ASCII
     /// characters.
     pub fn new(name: &str) -> Result<PendingJoin> {
+        PendingJoin::from_seed(name, PrivateKey::generate()?, None)
+    }
+
+    /// Derives the keys for a join request from an invitation and a secret `salt`. A host that keeps the salt can
+    /// repeat an interrupted join with the same keys.
+    pub fn invited(line: &JoinLine, salt: &Secret) -> Result<PendingJoin> {
+        let seed = derive::hkdf_sha256(salt, &line.code, b"strongroom invited host", 32);
+        PendingJoin::from_seed(&line.name, seed, Some(line.id()))
+    }
+
+    fn from_seed(name: &str, seed: Secret, invitation: Option<InvitationId>) -> Result<PendingJoin> {
         validate_member_name(name)?;
-        let seed = PrivateKey::generate()?;
         let HostIdentity { id, public } = HostIdentity::from_seed(&seed)?;
         let (private, response_key) = host::derive_encryption_key_pair(&seed);
         let member = Member { id, name: name.to_owned(), signing_key: public, encryption_key: response_key };
-        Ok(PendingJoin { request: JoinRequest { member, response_key }, seed, private })
+        Ok(PendingJoin { request: JoinRequest { member, response_key }, seed, private, invitation })
     }
 
     /// Decrypts an officer's approval of this join request. Fails with `EncryptedDataInvalid` if the approval belongs
@@ -237,7 +251,7 @@ impl ApprovedJoin<'_> {
     }
 
     /// Creates the token file on this host, protected by a new seal (the key that unlocks the file). At first the file
-    /// contains only the member records. Fails with `ActionProhibited` if a token already exists.
+    /// contains only the records of the response. Fails with `ActionProhibited` if a token already exists.
     pub fn create_token(self, config: &SlotConfig) -> Result<()> {
         if Store::exists(config) {
             return Err(Error::ActionProhibited.because("a token already exists in this slot"));
@@ -245,6 +259,9 @@ impl ApprovedJoin<'_> {
         Store::create_replica(config, self.token, self.ring, |change| {
             let host = host::store_identity(change, &self.joining.seed)?;
             change.join_cluster(host.id)?;
+            if let Some(invitation) = &self.joining.invitation {
+                change.set_local_value(JOINED_WITH_ROW_NAME, invitation)?;
+            }
             change.skip_outbox();
             self.members.iter().try_for_each(|member| change.apply_remote(member))?;
             change.append_audit_entry(PendingAuditEntry::of(Event::ClusterJoined).object(host.id))
@@ -292,7 +309,7 @@ impl Token {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
         let store = self.store()?;
-        let members = self.write(&store, WriteDurability::OnDisk, |change| {
+        let sealed = self.write(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             if change.member_id().is_none() {
                 return Err(Error::ActionProhibited.because("this token is not a member of a cluster"));
@@ -310,19 +327,9 @@ impl Token {
                     request.member.write(change, 1)?;
                 }
             }
-            let mut members = Vec::new();
-            for header in change.list(RecordKind::Member)? {
-                members.extend(change.full_record(header.id)?);
-            }
-            Ok(members)
+            encrypt_approval(change, &store, request, &change.list(RecordKind::Member)?)
         })?;
-        let (members, ring) = (RecordRow::encode_all(&members), store.ring().encode());
-        let length = (ring.len() as u32).to_le_bytes();
-        let plain = Secret::from([&store.token_id().0[..], &length, &ring, &members].concat());
         let fingerprint = request.fingerprint();
-        let sealed =
-            hpke::seal(&request.response_key, JOIN_APPROVAL_HPKE_INFO, fingerprint.as_bytes(), &plain)
-                .map_err(|_| Error::PublicKeyInvalid)?;
         Ok(JoinApproval {
             sealed,
             confirmation_code: confirmation_code(
@@ -364,6 +371,24 @@ impl Token {
             f(change)
         })
     }
+}
+
+/// Encrypts the response to a join request: the token's id, its secrets, and the records with these headers.
+pub(super) fn encrypt_approval(
+    change: &WriteTransaction<'_>,
+    store: &Store,
+    request: &JoinRequest,
+    headers: &[RecordHeader],
+) -> Result<Vec<u8>> {
+    let mut records = Vec::new();
+    for header in headers {
+        records.extend(change.full_record(header.id)?);
+    }
+    let (records, ring) = (RecordRow::encode_all(&records), store.ring().encode());
+    let length = (ring.len() as u32).to_le_bytes();
+    let plain = Secret::from([&store.token_id().0[..], &length, &ring, &records].concat());
+    hpke::seal(&request.response_key, JOIN_APPROVAL_HPKE_INFO, request.fingerprint().as_bytes(), &plain)
+        .map_err(|_| Error::PublicKeyInvalid)
 }
 
 /// Removes the member records, the epoch (cluster key generation) records and the directory of a former cluster. The

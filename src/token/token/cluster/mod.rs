@@ -7,6 +7,7 @@ pub mod directory;
 pub mod epochs;
 pub mod freshness;
 pub(in crate::token) mod history;
+pub mod invitations;
 pub mod majority;
 pub mod members;
 pub mod reconciliation;

@@ -5,7 +5,7 @@ use super::*;
 use crate::store::sync_lock::{ReplicationStatus, SyncLock};
 use crate::store::{RecordKind, RecordRow, WriteTransaction};
 use crate::token::{JoinRequest, PendingJoin};
-use strongroom_model::config::ClusterConfig;
+use strongroom_model::config::{Address, ClusterConfig};
 
 fn quorum_config(fixture: &TokenFixture) -> SlotConfig {
     let cluster = ClusterConfig::for_test();
@@ -51,6 +51,35 @@ fn deleted_officer_cannot_found_cluster_or_approve_join() {
     let request = PendingJoin::new("two").unwrap().request;
     assert_eq!(token.approve_join(read_write_access(&gone), &request).err(), Some(Error::UserNotLoggedIn));
     assert_eq!(token.members().unwrap().len(), 1);
+}
+
+#[test]
+fn invitation_admits_one_host_under_one_name() {
+    use crate::token::cluster::invitations::InvitationRefusal::{Used, WrongName};
+    let fixture = TokenFixture::new();
+    let token = found_test_cluster(&fixture);
+    let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
+    let (inviter, lifetime) = (Address::tls("one:9466").unwrap(), std::time::Duration::from_secs(600));
+    let line = token.invite_member(read_write_access(&officer), inviter, "two", lifetime).unwrap();
+    let redeem = |request: &JoinRequest| token.redeem_invitation(&line.id(), request).unwrap();
+    let [invited, other] = ["two", "three"].map(|name| PendingJoin::new(name).unwrap());
+    assert_eq!(redeem(&other.request), Err(WrongName));
+
+    // No secret can be encrypted for this key. The failure must neither add a member nor spend the invitation.
+    let mut unusable = invited.request.encode();
+    unusable[33..65].fill(0);
+    let unusable = JoinRequest::decode(&unusable).unwrap();
+    assert_eq!(token.redeem_invitation(&line.id(), &unusable), Err(Error::PublicKeyInvalid));
+    assert_eq!(token.members().unwrap().len(), 1);
+
+    for _ in 0..2 {
+        assert!(invited.decrypt_approval(&redeem(&invited.request).unwrap()).unwrap().is_member());
+    }
+    // The member's public signing key must not get the secrets encrypted for another key.
+    let mut mixed = invited.request.encode();
+    mixed[33..65].copy_from_slice(&other.request.member.encryption_key);
+    assert_eq!(redeem(&JoinRequest::decode(&mixed).unwrap()), Err(Used));
+    assert_eq!(token.members().unwrap().len(), 2);
 }
 
 #[test]

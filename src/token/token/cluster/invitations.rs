@@ -1,0 +1,230 @@
+//! Invitations for new members: an officer approves a host in advance, by its name and a one-time code.
+//!
+//! Invitations are stored in one local row of the inviting host's token file. They are neither replicated nor backed
+//! up, so a code can be redeemed at only one place, in one transaction.
+
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{ReadRecords, RecordKind, WriteTransaction};
+use crate::token::accounts::enrolment::unix_time;
+use crate::token::cluster::members::{self, JoinRequest, load_members};
+use crate::token::policy::{Operation, may_manage};
+use crate::token::records::login::{audit_principal, check_login_valid};
+use crate::token::records::user::{ReadUsers, User};
+use crate::token::records::{directory, user_keys};
+use crate::token::transaction::WriteDurability;
+use crate::token::{Access, Token};
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::format::hex;
+use strongroom_client::cluster::directory::MAX_MEMBERS;
+use strongroom_client::transport::enrolment::join_line::{InvitationId, JoinLine};
+use strongroom_crypto::Secret;
+use strongroom_model::Id;
+use strongroom_model::config::Address;
+
+/// The row with the invitations that this host has issued. Its name is also the label of its key.
+const INVITATIONS_ROW_NAME: &str = "invitations";
+/// The row with the id of the invitation with which this host has joined.
+pub(super) const JOINED_WITH_ROW_NAME: &str = "joined-with";
+
+pub const MAX_INVITATION_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
+/// How many invitations a host remembers. Used and expired ones are kept to explain a refusal, and to answer a host
+/// whose join was interrupted.
+const MAX_INVITATIONS: usize = 64;
+
+#[derive(Serialize, Deserialize)]
+struct Invitation {
+    id: InvitationId,
+    proof_key: Vec<u8>,
+    name: String,
+    /// A Unix time.
+    expires: u64,
+    officer: [u8; 16],
+    /// The officer's [`User::last_lock`] at the time of the invitation.
+    officer_last_lock: u64,
+    /// The id of the member that has joined with this invitation.
+    used_by: Option<[u8; 16]>,
+}
+
+/// Why a host cannot join with an invitation. The names are part of the join protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum InvitationRefusal {
+    /// This host has not issued the invitation, or has replaced it.
+    Unknown,
+    /// Another host has joined with it.
+    Used,
+    Expired,
+    /// The officer who issued it was deleted or locked.
+    OfficerRevoked,
+    /// It is for another name.
+    WrongName,
+    NameInUse,
+    /// The joining host has joined with it, and was then removed.
+    JoinerRemoved,
+    InviterRemoved,
+    TooManyMembers,
+}
+
+/// The result of presenting an invitation.
+pub type Redemption<T> = std::result::Result<T, InvitationRefusal>;
+
+/// Loads the invitations, oldest first. A row that cannot be decrypted or parsed holds none.
+fn load(records: &impl ReadRecords) -> Result<Vec<Invitation>> {
+    let Some(row) = records.local_value(INVITATIONS_ROW_NAME)? else { return Ok(Vec::new()) };
+    let key = records.derived_secret(INVITATIONS_ROW_NAME.as_bytes());
+    let json = without_error_logging(|| user_keys::unwrap(&key, &records.token_id().0, &row)).ok();
+    Ok(json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default())
+}
+
+fn save(change: &mut WriteTransaction<'_>, invitations: &[Invitation]) -> Result<()> {
+    let json = serde_json::to_vec(invitations).map_err(|error| Error::GeneralError.because(error))?;
+    let key = change.derived_secret(INVITATIONS_ROW_NAME.as_bytes());
+    change.set_local_value(INVITATIONS_ROW_NAME, &user_keys::wrap(&key, &change.token_id().0, &json)?)
+}
+
+/// Returns the officer in whose name the host is to be added, or `None` if it has already joined with this invitation.
+fn authorize(
+    records: &impl ReadRecords,
+    invitation: Option<&Invitation>,
+    JoinRequest { member, .. }: &JoinRequest,
+) -> Result<Redemption<Option<User>>> {
+    let Some(invitation) = invitation else { return Ok(Err(InvitationRefusal::Unknown)) };
+    let members = load_members(records)?;
+    let officer = records.user(Id(invitation.officer))?.filter(|officer| {
+        !officer.is_locked_by_officer()
+            && officer.last_lock.unwrap_or_default() <= invitation.officer_last_lock
+    });
+    Ok(Err(match invitation.used_by {
+        Some(user) if user != member.id.0 => InvitationRefusal::Used,
+        _ if member.name != invitation.name => InvitationRefusal::WrongName,
+        // Member ids are public, so all keys must match. Otherwise anybody with a used line could get the secrets.
+        Some(_) if members.contains(member) => return Ok(Ok(None)),
+        _ if records.load(RecordKind::Gone, member.id)?.is_some() => InvitationRefusal::JoinerRemoved,
+        Some(_) => InvitationRefusal::Used,
+        None if invitation.expires <= unix_time() => InvitationRefusal::Expired,
+        None if officer.is_none() => InvitationRefusal::OfficerRevoked,
+        None if members.iter().any(|other| other.name == member.name || other.id == member.id) => {
+            InvitationRefusal::NameInUse
+        }
+        None if members.len() >= MAX_MEMBERS => InvitationRefusal::TooManyMembers,
+        None => return Ok(Ok(officer)),
+    }))
+}
+
+impl Token {
+    /// Invites a host to join as `name` within `lifetime`, and replaces an unused invitation for that name. `inviter`
+    /// is the address of this host's service.
+    ///
+    /// Requires an officer. Fails with `ArgumentsBad` for an invalid name or lifetime, and with `ActionProhibited` if
+    /// this host is not a member, or the name is in use.
+    pub fn invite_member(
+        &self,
+        access: Access<'_>,
+        inviter: Address,
+        name: &str,
+        lifetime: Duration,
+    ) -> Result<JoinLine> {
+        may_manage(access, Operation::ManageMembers)?;
+        let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
+        if !JoinLine::is_valid_name(name) || lifetime > MAX_INVITATION_LIFETIME {
+            return Err(Error::ArgumentsBad.because("the name or the lifetime of the invitation is invalid"));
+        }
+        let line = JoinLine { inviter, name: name.to_owned(), code: Id::random()?.0 };
+        self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
+            check_login_valid(change, officer)?;
+            let members = load_members(change)?;
+            if !members.iter().any(|member| Some(member.id) == change.member_id()) {
+                return Err(Error::ActionProhibited.because("this token is not a member of a cluster"));
+            }
+            if members.iter().any(|member| member.name == name) {
+                return Err(Error::ActionProhibited.because("a member already has this name"));
+            }
+            let mut invitations = load(change)?;
+            invitations.retain(|earlier| earlier.name != name || earlier.used_by.is_some());
+            if invitations.len() >= MAX_INVITATIONS {
+                let is_spent = |old: &Invitation| old.used_by.is_some() || old.expires <= unix_time();
+                invitations.remove(invitations.iter().position(is_spent).unwrap_or(0));
+            }
+            invitations.push(Invitation {
+                id: line.id(),
+                proof_key: line.proof_key().to_vec(),
+                name: name.to_owned(),
+                expires: unix_time() + lifetime.as_secs(),
+                officer: officer.user.0,
+                officer_last_lock: officer.last_lock,
+                used_by: None,
+            });
+            save(change, &invitations)?;
+            let entry = PendingAuditEntry::of(Event::MemberInvited).detail("name", name);
+            let entry = entry.detail("invitation", hex(&line.id())).detail("seconds", lifetime.as_secs());
+            change.audit(access.login, entry)
+        })?;
+        Ok(line)
+    }
+
+    /// Returns the key with which a host must prove that it has this invitation, if this host has issued it.
+    pub fn invitation_proof_key(&self, id: &InvitationId) -> Result<Option<Secret>> {
+        let invitation = load(&*self.store()?)?.into_iter().find(|invitation| invitation.id == *id);
+        Ok(invitation.map(|invitation| Secret::from(invitation.proof_key)))
+    }
+
+    /// Checks whether [`Token::redeem_invitation`] would succeed.
+    pub fn check_invitation(&self, id: &InvitationId, request: &JoinRequest) -> Result<Redemption<()>> {
+        if self.was_removed_from_cluster()? {
+            return Ok(Err(InvitationRefusal::InviterRemoved));
+        }
+        let store = self.store()?;
+        let invitation = load(&*store)?.into_iter().find(|invitation| invitation.id == *id);
+        Ok(authorize(&*store, invitation.as_ref(), request)?.map(drop))
+    }
+
+    /// Adds a member, which must have proved that it has the invitation, and returns the encrypted response for it.
+    /// The same request gets a response again, even after the invitation has expired.
+    ///
+    /// The caller replicates the new member record before it responds to the host.
+    pub fn redeem_invitation(&self, id: &InvitationId, request: &JoinRequest) -> Result<Redemption<Vec<u8>>> {
+        if let Err(refusal) = self.check_invitation(id, request)? {
+            return Ok(Err(refusal));
+        }
+        let store = self.store()?;
+        self.write(&store, WriteDurability::OnDisk, |change| {
+            let mut invitations = load(change)?;
+            let invitation = invitations.iter_mut().find(|invitation| invitation.id == *id);
+            match (authorize(change, invitation.as_deref(), request)?, invitation) {
+                (Err(refusal), _) => return Ok(Err(refusal)),
+                (Ok(Some(officer)), Some(invitation)) => {
+                    invitation.used_by = Some(request.member.id.0);
+                    save(change, &invitations)?;
+                    add_member(change, &officer, id, request)?;
+                }
+                (Ok(_), _) => {}
+            }
+            // The new host reaches etcd only through other members, so it needs their addresses in advance.
+            let headers = [change.list(RecordKind::Member)?, directory::list_headers(change)?].concat();
+            // Encrypting inside the transaction means that a host with an invalid key is not added.
+            members::encrypt_approval(change, &store, request, &headers).map(Ok)
+        })
+    }
+
+    /// Returns whether this token was created by a join with this invitation.
+    pub fn has_joined_with(&self, id: &InvitationId) -> Result<bool> {
+        Ok(self.store()?.local_value(JOINED_WITH_ROW_NAME)?.is_some_and(|row| row == id))
+    }
+}
+
+fn add_member(
+    change: &mut WriteTransaction<'_>,
+    officer: &User,
+    invitation: &InvitationId,
+    request: &JoinRequest,
+) -> Result<()> {
+    let entry = PendingAuditEntry::of(Event::MemberApproved)
+        .with_actor(Some(audit_principal(officer.header.id, &officer.name, officer.role)))
+        .object(request.member.id)
+        .detail("fingerprint", request.fingerprint())
+        .detail("invitation", hex(invitation));
+    change.append_audit_entry(entry)?;
+    request.member.write(change, 1)
+}
