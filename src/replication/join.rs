@@ -1,5 +1,5 @@
 //! How a new host joins a cluster: it writes a join request to etcd, and an officer on an existing member writes the
-//! response.
+//! response. An invited host asks a member's service instead, which calls [`change_members`].
 
 use super::error::ReplicationError;
 use super::etcd_client::{EtcdClient, EtcdError};
@@ -115,6 +115,26 @@ pub fn approve_join_request(
         }
         Ok(welcome)
     })?
+}
+
+/// Reads the current members from etcd, and fails if etcd has no quorum or the members would reject this host's writes.
+/// Then runs `change`, and writes the member records that it has added to etcd.
+pub fn change_members<T>(
+    token: &Token,
+    config: &ClusterConfig,
+    timeout: Duration,
+    change: impl FnOnce() -> Result<T, Error>,
+) -> ReplicationResult<T> {
+    let mut host = Replica::new(token, &config.prefix)?;
+    let steps = async {
+        let mut client = EtcdClient::connect(config).await?;
+        recognition::refresh_members_and_check_recognised(&mut host, &mut client).await?;
+        let result = change()?;
+        host.send_membership_changes(&mut client).await?;
+        Ok(result)
+    };
+    let timed_out = || EtcdError::Unavailable("no response in time".into()).into();
+    block_on(async { tokio::time::timeout(timeout, steps).await.unwrap_or_else(|_| Err(timed_out())) })?
 }
 
 /// Waits until an existing member has signed the new host's member record in etcd, which the other members require

@@ -1,0 +1,18 @@
+//! The join protocol: a new host presents an invitation to the service that issued it, and receives the token's
+//! secrets. docs/join-protocol.md specifies it.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `messages` | the proofs, the request and the response |
+//! | `inviter` | the service's side |
+//! | `joiner` | the side of `strongroom cluster join` |
+//! | `dial_back` | checks that the inviter can reach the new host |
+
+mod dial_back;
+mod inviter;
+mod joiner;
+mod messages;
+
+pub use inviter::accept;
+pub use joiner::{Acceptance, JoinError, Joiner};
+pub use messages::Refusal;
