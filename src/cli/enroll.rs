@@ -1,6 +1,6 @@
 //! `strongroom enroll`: makes this machine a client of a token on other hosts.
 
-mod files;
+pub(crate) mod files;
 mod recognition;
 mod service_list;
 mod trust;
@@ -297,9 +297,8 @@ fn enrolled_slot(context: &mut Context) -> Result<(RemoteSlot, PathBuf), Failure
 
 const MAX_INPUT_BYTES: usize = 1 << 20;
 
-/// Returns the enrolment line or host key line that the user pasted: the arguments joined by spaces, or standard input
-/// if the only argument is `-`.
-fn read_pasted_text(arguments: &[String]) -> Result<String, Failure> {
+/// Returns the text that the user pasted: the arguments joined by spaces, or standard input if the only argument is `-`.
+pub(crate) fn read_pasted_text(arguments: &[String]) -> Result<String, Failure> {
     if arguments != ["-"] {
         return Ok(arguments.join(" "));
     }
@@ -314,12 +313,13 @@ fn read_pasted_text(arguments: &[String]) -> Result<String, Failure> {
         Err(error) => format!("cannot be read: {error}"),
         Ok(0) => "is empty".into(),
         Ok(length) if length > MAX_INPUT_BYTES => "is longer than 1 MiB".into(),
-        // The enrolment line itself is ASCII, so lossy decoding of the surrounding text is harmless.
-        Ok(_) => {
-            return Ok(strongroom_base::text::text(&bytes)
-                .unwrap_or_else(|_| String::from_utf8_lossy(&bytes).replace('\0', "")));
-        }
+        Ok(_) => return Ok(decode_pasted_bytes(&bytes)),
     };
     Err(Failure::usage(format!("Standard input {problem}."))
         .next("pass the line that the host printed on standard input, or as an argument."))
+}
+
+/// Decodes text that contains a line from a host. The line is ASCII, so lossy decoding of the rest is harmless.
+pub(crate) fn decode_pasted_bytes(bytes: &[u8]) -> String {
+    strongroom_base::text::text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).replace('\0', ""))
 }

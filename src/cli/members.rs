@@ -1,12 +1,22 @@
 //! `strongroom cluster init|join|approve|list`: manages the hosts that replicate a token. The other commands are in
-//! `members/`: `remove` and `rotate` (`epochs`), `status` (with `report`), `verify` and `resync` (`records`).
+//! `members/`: `remove` (`removal`), `recover`, `rotate` (`epochs`), `status` (with `report`), `verify` and `resync` (`records`).
 
 mod confirmation_code;
+mod create;
 mod epochs;
+pub(crate) mod etcd_report;
+mod invite;
+mod join_command;
+mod join_refusals;
+pub(crate) mod managed_etcd;
 mod member_list;
+mod migrate;
 mod namesakes;
 mod records;
+mod recover;
+mod removal;
 mod report;
+mod setup;
 mod status;
 pub(crate) mod versions;
 
@@ -22,30 +32,24 @@ use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
 use strongroom_replication::status::ClusterObserver;
 use strongroom_replication::{ReplicationError, join};
-use strongroom_token::{Access, ApprovedJoin, JoinRequest, Member, PendingJoin, Token};
+use strongroom_token::{ApprovedJoin, JoinRequest, Member, PendingJoin};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
-    /// Make this token the first member of a cluster. Needs an officer.
+    Create(create::Create),
+    /// Make this token the first member of a cluster with an etcd of your own. Needs an officer.
+    ///
+    /// `cluster create` needs no etcd of your own.
     Init {
         /// This host's name among the members [default: the host's].
         #[arg(long)]
         name: Option<String>,
     },
-    /// Join a cluster and copy its token to this host, which must not have a token yet. An officer on a member must
-    /// approve.
+    Invite(invite::Invite),
+    Join(join_command::Join),
+    /// Approve a host's request to join a cluster with an etcd of your own. Needs an officer.
     ///
-    /// Waits for the approval, then prompts for the code that `cluster approve` showed, or reads it from standard
-    /// input. The code proves that the response came from that member.
-    Join {
-        /// This host's name among the members [default: the host's].
-        #[arg(long)]
-        name: Option<String>,
-        /// How long to wait for the approval, in seconds.
-        #[arg(long, default_value_t = 900, value_name = "SECONDS")]
-        wait: u64,
-    },
-    /// Approve a host's request to join. The host receives the token's entire contents. Needs an officer.
+    /// The host receives the token's entire contents.
     Approve {
         /// The fingerprint that `cluster join` (or `clone`) shows on the new host. Compare it in full.
         fingerprint: String,
@@ -60,12 +64,14 @@ pub(crate) enum Command {
     /// Remove a host from the cluster. Needs an officer, on a member that stays.
     ///
     /// Its writes are rejected from then on, and a new epoch begins: its keys cannot decrypt anything written later. It
-    /// keeps its copy of the existing data, and continues to serve alone.
+    /// keeps its copy of the existing data, and continues to serve alone. A managed etcd drops the host too.
     Remove {
         /// Its name or id, as `cluster list` shows it.
         #[arg(value_name = "MEMBER")]
         member: String,
     },
+    Recover(recover::Recover),
+    Migrate(migrate::Migrate),
     /// Begin a new epoch (key generation): replace the keys that encrypt replicated data. Needs an officer.
     Rotate,
     /// List the members, and the hosts that ask to join. Needs no login.
@@ -85,12 +91,16 @@ pub(crate) enum Command {
 impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
+            Command::Create(create) => create.run(context),
+            Command::Migrate(migrate) => migrate.run(context),
             Command::Init { name } => init_cluster(context, name.clone()),
-            Command::Join { name, wait } => join_cluster(context, name.clone(), *wait),
+            Command::Invite(invite) => invite.run(context),
+            Command::Join(join) => join.run(context),
             Command::Approve { fingerprint, as_clone, replace } => {
                 approve_join_request(context, fingerprint, *as_clone, *replace)
             }
-            Command::Remove { member } => epochs::remove_member(context, member),
+            Command::Remove { member } => removal::remove_member(context, member),
+            Command::Recover(recover) => recover.run(context),
             Command::Rotate => epochs::rotate_epoch(context),
             Command::List => list_members(context),
             Command::Status(status) => status.run(context),
@@ -104,9 +114,24 @@ impl Run for Command {
 pub(crate) fn etcd_config(context: &mut Context) -> Result<ClusterConfig, Failure> {
     context.slot()?.cluster.ok_or_else(|| {
         Failure::new("No etcd is configured for this slot.").next(
-            "add a [slot.cluster] section with endpoints, ca, certificate and key; docs/configuration.md has an \
-             example.",
+            "run `strongroom cluster create`, or join a cluster with the line that `cluster invite` prints there. For an \
+             etcd of your own, add a [slot.cluster] section as docs/external-etcd.md describes.",
         )
+    })
+}
+
+/// Returns the etcd settings for a command that works only with an external etcd. On a slot with a managed etcd, it
+/// fails with the advice `instead`.
+pub(crate) fn external_etcd_config(
+    context: &mut Context,
+    command: &str,
+    instead: &str,
+) -> Result<ClusterConfig, Failure> {
+    Some(etcd_config(context)?).filter(|etcd| etcd.managed().is_none()).ok_or_else(|| {
+        Failure::new(format!(
+            "This slot has a managed etcd, and `{command}` is for an etcd of your own; nothing was changed."
+        ))
+        .next(instead)
     })
 }
 
@@ -117,7 +142,7 @@ pub(crate) fn build_replication_error(what: &str, stop: ReplicationError) -> Fai
         ReplicationError::Local(error) => Failure::new(what).because(error.cause()).next(error.remedy()),
         ReplicationError::Etcd(fault) => Failure::new(what)
             .because(fault)
-            .next("check [slot.cluster] in the configuration, and check etcd."),
+            .next("`strongroom cluster status` shows the state of etcd. With an etcd of your own, also check [slot.cluster] in the configuration."),
         ReplicationError::Removed
         | ReplicationError::NotRecognised(_)
         | ReplicationError::WrongEpoch(..)
@@ -130,7 +155,8 @@ fn map_not_a_member_error(error: Error) -> Failure {
         Error::ActionProhibited => Failure::new(
             "This token is not a member of a cluster, or was removed from its cluster.",
         )
-        .next("run `strongroom cluster init` to create a cluster with this token as its first member."),
+        .next("`strongroom cluster create` starts a cluster with a token that was never in one (`cluster init` does with an \
+             etcd of your own). A removed host must join again, with a slot that has no token."),
         other => other.into(),
     }
 }
@@ -173,7 +199,8 @@ pub(crate) fn require_unused_prefix(etcd: &ClusterConfig, token: Id) -> Result<(
 }
 
 fn init_cluster(context: &mut Context, name: Option<String>) -> CommandResult {
-    let (name, etcd) = (name_or_hostname(name), etcd_config(context)?);
+    let instead = "run `strongroom cluster create`.";
+    let (name, etcd) = (name_or_hostname(name), external_etcd_config(context, "cluster init", instead)?);
     let officer = context.log_in_officer(false)?;
     let token = context.require_ready_token()?;
     if token.member_id()?.is_none() {
@@ -195,7 +222,9 @@ fn init_cluster(context: &mut Context, name: Option<String>) -> CommandResult {
 }
 
 fn join_cluster(context: &mut Context, name: Option<String>, wait: u64) -> CommandResult {
-    let (slot, etcd_config) = (context.slot()?, etcd_config(context)?);
+    let instead = "run `cluster invite NAME` on a member, and then `strongroom cluster join LINE` here.";
+    let (slot, etcd_config) =
+        (context.slot()?, external_etcd_config(context, "cluster join --name", instead)?);
     if context.token()?.path().exists() {
         if is_join_incomplete(context)? {
             return run_initial_sync(context, &etcd_config);
@@ -319,35 +348,17 @@ fn hex_digits_match(actual: &str, wanted: &str) -> bool {
     digits(actual) == digits(wanted)
 }
 
-/// Removes the members that have the name of a joining host.
-fn replace_namesakes(
-    token: &Token,
-    etcd: &ClusterConfig,
-    access: Access<'_>,
-    namesakes: &[&Member],
-) -> Result<(), Failure> {
-    let own = token.member_id()?;
-    if let Some(own) = namesakes.iter().find(|member| Some(member.id) == own) {
-        return Err(Failure::new(format!(
-            "This host is {}, and cannot replace itself; nothing was changed.",
-            own.name
-        ))
-        .next("approve the request on another member."));
-    }
-    for member in namesakes {
-        let removed = epochs::remove_member_as(token, etcd, access, &member.id.to_string())?;
-        queue_notice(String::from_utf8_lossy(&removed.render_text()).trim_end().to_owned());
-    }
-    Ok(())
-}
-
 fn approve_join_request(
     context: &mut Context,
     fingerprint: &str,
     as_clone: bool,
     replace: bool,
 ) -> CommandResult {
-    let etcd_config = etcd_config(context)?;
+    let instead = match as_clone {
+        true => "run `strongroom backup create`, and create the clone from that backup.",
+        false => "run `strongroom cluster invite NAME`, and then `cluster join LINE` on the new host.",
+    };
+    let etcd_config = external_etcd_config(context, "cluster approve", instead)?;
     let officer = context.log_in_officer(false)?;
     let failed = |stop| match stop {
         ReplicationError::Local(error @ Error::ActionProhibited) => map_not_a_member_error(error),
@@ -388,7 +399,8 @@ fn approve_join_request(
     let namesakes: Vec<_> =
         namesakes::find_namesakes(&members, &request.member).filter(|_| !as_clone).collect();
     if replace {
-        replace_namesakes(token, &etcd_config, officer.access(), &namesakes)?;
+        let ids: Vec<Id> = namesakes.iter().map(|member| member.id).collect();
+        removal::replace_members(token, officer.access(), &request.member.name, &ids)?;
     }
     let welcome = join::approve_join_request(token, &etcd_config, officer.access(), (&request, as_clone))
         .map_err(failed)?;
@@ -432,7 +444,10 @@ fn list_members(context: &mut Context) -> CommandResult {
             fingerprint: String::new(),
         })
         .collect();
-    let join_requests = join::list_pending_join_requests(&etcd_config)
+    // A managed etcd has no join requests, so its members can be listed without a quorum.
+    let join_requests =
+        etcd_config.external().map_or(Ok(Vec::new()), |_| join::list_pending_join_requests(&etcd_config));
+    let join_requests = join_requests
         .map_err(|stop| build_replication_error("The join requests could not be read.", stop))?;
     rows.extend(join_requests.into_iter().map(|request: JoinRequest| MemberRow {
         state: if known.contains(&request.member.id) { "asks again" } else { "asks to join" },

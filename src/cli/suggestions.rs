@@ -27,6 +27,7 @@ const SUGGESTIONS: &[(&str, &str)] = &[
     ("import", "key import"),
     ("info", "status"),
     ("initialize", "init"),
+    ("invite", "cluster invite"),
     ("join", "cluster join"),
     ("keygen", "key create"),
     ("keys", "key list"),
