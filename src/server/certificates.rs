@@ -32,12 +32,6 @@ impl HostKey {
         Ok(HostKey(Arc::new(host::signing_key(&*token.store()?)?.ok_or(Error::TokenNotRecognized)?)))
     }
 
-    /// Pairs the key with a self-signed certificate, for use by rustls.
-    pub(crate) fn into_rustls_certified_key(self) -> Result<CertifiedKey> {
-        let certificate = self.issue_certificate(HOST_COMMON_NAME, &self.0.public(), None)?;
-        Ok(CertifiedKey::new(vec![certificate.into()], Arc::new(self)))
-    }
-
     fn signature(&self, message: &[u8]) -> Result<Vec<u8>> {
         let mut signature = [0; 64];
         self.0.sign(message, &mut signature).map(|()| signature.to_vec())
@@ -64,6 +58,13 @@ impl HostKey {
         let tbs_der = content.into_tbs_der(algorithm.clone())?;
         SignedStructure::encode_der(&tbs_der, algorithm, &self.signature(&tbs_der)?).map_err(encoding_error)
     }
+}
+
+/// Returns this host's identity key with a self-signed certificate, for use by rustls.
+pub fn load_certified_host_key(token: &Token) -> Result<CertifiedKey> {
+    let key = HostKey::load(token)?;
+    let certificate = key.issue_certificate(HOST_COMMON_NAME, &key.0.public(), None)?;
+    Ok(CertifiedKey::new(vec![certificate.into()], Arc::new(key)))
 }
 
 pub(crate) fn issue_client_certificate(token: &Token, client: &Client, key: &PublicKey) -> Result<Vec<u8>> {

@@ -13,6 +13,7 @@ pub mod directory;
 mod drain;
 mod gate;
 mod health_probe;
+pub mod host_connections;
 mod host_state;
 pub mod isolation;
 pub mod listeners;

@@ -1,8 +1,9 @@
 //! The service's TCP listener for remote clients. It identifies the client and its token by mutual TLS, and enrols new
-//! clients.
+//! clients. Connections from the other hosts of a cluster go to a hook.
 
-use crate::certificates::{self, HostKey};
+use crate::certificates;
 use crate::health_probe::answer_health_probe;
+use crate::host_connections::{HostConnection, HostConnectionHook, HostProtocol};
 use crate::listeners::{self, ConnectionAdmission, HANDSHAKE_TIMEOUT};
 use crate::pending_connections::{PendingConnection, ReadLimitedStream};
 use crate::supervision::classify_bind_failure;
@@ -29,13 +30,13 @@ use tokio_rustls::rustls::client::danger::HandshakeSignatureValid;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::server::{
-    Acceptor, ClientHello, NoServerSessionStorage, ResolvesServerCert, ServerConnection,
+    Accepted, Acceptor, ClientHello, NoServerSessionStorage, ResolvesServerCert, ServerConnection,
 };
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{
     self, CertificateError, DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme,
 };
-use tokio_rustls::server::TlsStream;
+use tokio_rustls::server::{StartHandshake, TlsStream};
 
 /// How long a rejected connection stays open, so that the peer can read the reason.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,10 +62,12 @@ pub fn listen(address: SocketAddr) -> std::result::Result<TcpListener, Problem> 
 }
 
 /// Serves remote clients, and returns only if the socket fails. Several threads may run this on the same socket.
+/// Without a `hook`, connections from other hosts are closed.
 pub async fn serve_remote_clients(
     server: &'static Server,
     admission: &'static ConnectionAdmission,
     listener: TcpListener,
+    hook: Option<HostConnectionHook>,
 ) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let listener = tokio::net::TcpListener::from_std(listener)?;
@@ -72,17 +75,25 @@ pub async fn serve_remote_clients(
         let (socket, from) = listeners::accept_with_retry(async || listener.accept().await).await?;
         let from = from.ip().to_canonical();
         let pending = admission.pending_connections.admit(from.into()).await;
+        let hook = hook.clone();
         tokio::spawn(async move {
             let mut wire = ReadLimitedStream { stream: socket, remaining: Some(MAX_HANDSHAKE_BYTES) };
             match identify_client(server, &mut wire, &pending, from).await {
-                Ok(Some((enrolled, tls))) => admission.spawn_client_thread({
+                Ok(Some(Caller::Client(enrolled, tls))) => admission.spawn_client_thread({
                     let socket = wire.stream.into_std();
                     move || {
-                        let mut stream = Stream::from_accepted_tls(socket?, tls)?;
+                        let mut stream = Stream::from_accepted_tls(socket?, *tls)?;
                         stream.set_time_limit(Some(HANDSHAKE_TIMEOUT))?;
                         server.serve_remote_client(stream, enrolled, from)
                     }
                 }),
+                Ok(Some(Caller::Host(protocol, accepted))) => {
+                    let server_name = accepted.client_hello().server_name().map(str::to_owned);
+                    let hello = StartHandshake::from_parts(*accepted, wire);
+                    if let Some(hook) = hook {
+                        hook(HostConnection { protocol, server_name, from, pending, hello });
+                    }
+                }
                 Ok(None) => {}
                 Err(error) => {
                     log::warn!("a connection from {from} was refused: {error}");
@@ -101,25 +112,31 @@ async fn close_gracefully(wire: &mut LimitedTcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// The outcome of a handshake: an enrolled client, an enrolment request or a health check.
-enum HandshakeOutcome<'a> {
+/// The other end of a connection that remains to be served.
+enum Caller {
     Client(EnrolledClient, Box<ServerConnection>),
+    /// Another host, which has not authenticated. Only its ClientHello has been read.
+    Host(HostProtocol, Box<Accepted>),
+}
+
+/// The outcome of a handshake: a caller, an enrolment request or a health check.
+enum HandshakeOutcome<'a> {
+    Caller(Caller),
     Enrolment(&'static Token, EnrolmentCode, PublicKey, Box<TlsStream<&'a mut LimitedTcpStream>>),
     /// The connection needs no further response, as after a health check.
     Finished,
 }
 
-/// Performs the TLS handshake, and returns the authenticated client with its TLS connection. Returns `None` if nothing
-/// is left to serve: the handshake timed out, or the connection was a health check or an enrolment, which this function
-/// completes itself.
+/// Performs the TLS handshake, and returns the caller. Returns `None` if nothing is left to serve: the handshake timed
+/// out, or the connection was a health check or an enrolment, which this function completes itself.
 async fn identify_client(
     server: &'static Server,
     wire: &mut LimitedTcpStream,
     pending: &PendingConnection,
     from: IpAddr,
-) -> io::Result<Option<(EnrolledClient, ServerConnection)>> {
+) -> io::Result<Option<Caller>> {
     match pending.within(HANDSHAKE_TIMEOUT, handshake(server, wire)).await.transpose()? {
-        Some(HandshakeOutcome::Client(enrolled, tls)) => Ok(Some((enrolled, *tls))),
+        Some(HandshakeOutcome::Caller(caller)) => Ok(Some(caller)),
         Some(HandshakeOutcome::Enrolment(token, code, key, mut tls)) => {
             // Enrol on a blocking thread, because enrolment waits for the disk and etcd. No timeout or eviction applies
             // to this step, because cancelling it could waste the client's one-time code.
@@ -141,6 +158,9 @@ async fn handshake<'a>(
     }
     wire.stream.set_nodelay(true)?;
     let hello = LazyConfigAcceptor::new(Acceptor::default(), wire).await?;
+    if let Some(protocol) = HostProtocol::offered_in(&hello.client_hello()) {
+        return Ok(HandshakeOutcome::Caller(Caller::Host(protocol, Box::new(hello.accepted))));
+    }
     let slot = hello.client_hello().server_name().and_then(tls::slot_from_server_name);
     let token = server.tokens().iter().find(|token| slot.is_none_or(|slot| slot == token.config().id));
     let has_alpn =
@@ -154,7 +174,7 @@ async fn handshake<'a>(
     let token = token.ok_or(ErrorKind::NotFound)?;
     if let Some(client) = verifier.client.get() {
         let enrolled = EnrolledClient { slot: token.config().id, client: client.clone() };
-        return Ok(HandshakeOutcome::Client(enrolled, Box::new(tls.into_inner().1)));
+        return Ok(HandshakeOutcome::Caller(Caller::Client(enrolled, Box::new(tls.into_inner().1))));
     }
     match read_anonymous_request(&mut tls).await? {
         AnonymousRequest::Enrol(code, key) => {
@@ -282,7 +302,7 @@ impl HandshakeVerifier {
         if token.was_removed_from_cluster()? {
             return Err(Error::TokenNotRecognized);
         }
-        HostKey::load(token)?.into_rustls_certified_key()
+        certificates::load_certified_host_key(token)
     }
 }
 

@@ -61,7 +61,7 @@ pub fn verify_handshake_signature(
 
 /// The host keys that a handshake accepts.
 #[derive(Debug)]
-pub(crate) enum AcceptedKeys {
+pub enum AcceptedKeys {
     Pinned(Vec<PublicKey>),
     /// The host only has to prove that it holds its key. The caller must send nothing but a directory request until it
     /// has checked [`peer_key`].
@@ -95,7 +95,7 @@ fn key_of_certificate(certificate: &CertificateDer<'_>) -> Option<PublicKey> {
 }
 
 /// The key that the peer has proved to hold. `None` until the handshake is complete.
-pub(crate) fn peer_key(tls: &CommonState) -> Option<PublicKey> {
+pub fn peer_key(tls: &CommonState) -> Option<PublicKey> {
     key_of_certificate(tls.peer_certificates().filter(|_| !tls.is_handshaking())?.first()?)
 }
 
