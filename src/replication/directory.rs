@@ -39,8 +39,12 @@ impl DirectoryProgress {
     pub(crate) fn observe(&mut self, header: &RecordHeader) {
         let changes_members = header.kind == RecordKind::Member || header.is_tombstone_of(RecordKind::Member);
         if changes_members || is_directory_record(header) {
-            (self.is_signed, self.leaving_revision) = (false, 0);
+            self.note_members_changed();
         }
+    }
+
+    pub(crate) fn note_members_changed(&mut self) {
+        (self.is_signed, self.leaving_revision) = (false, 0);
     }
 }
 
@@ -97,8 +101,10 @@ impl Replica<'_> {
 
 /// On a host that has learned of its removal: sends the members its signature of the list without itself, and then
 /// erases its key. Does nothing on any other host. If it is interrupted, the next call starts over.
+///
+/// A removed host cannot reach a managed etcd, so there the service's relay does this instead.
 pub(crate) async fn leave_cluster(token: &Token, config: &ClusterConfig) -> Result<()> {
-    if !token.is_leaving_cluster()? {
+    if config.managed().is_some() || !token.is_leaving_cluster()? {
         return Ok(());
     }
     if let Some(signed) = token.sign_list_of_remaining_members()? {

@@ -136,14 +136,16 @@ impl EpochTransition {
 }
 
 impl Replica<'_> {
-    /// Stops accepting the signatures of members that another process on this host has removed.
+    /// Stops accepting the signatures of members that another process on this host has removed, or that another host
+    /// has reported as removed. Also starts accepting those that were added in such a way.
     pub(crate) fn revoke_removed_members(&mut self) -> Result<()> {
         for member in self.member.signers.keys().copied().collect::<Vec<_>>() {
             if self.member.store.has_tombstone(member)? {
                 self.revoke_member(member)?;
+                self.etcd.directory.note_members_changed();
             }
         }
-        Ok(())
+        self.trust_stored_members()
     }
 }
 

@@ -244,6 +244,11 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
     }
 
     async fn connect_and_replicate(&mut self) -> std::result::Result<Infallible, ReplicationError> {
+        // A managed etcd is closed to a removed host, which learns of its removal from the other hosts.
+        self.host.revoke_removed_members()?;
+        if self.host.etcd.removed {
+            return Err(ReplicationError::Removed);
+        }
         let previous = &self.host.report.condition.endpoint;
         let mut client = EtcdClient::connect_with(self.config, LookupMode::HelperThread, previous).await?;
         self.host.report.connected(&client.endpoint);
