@@ -1,0 +1,136 @@
+//! Tests of the connections between hosts with a managed etcd. The relay's unit tests cover its rules in detail.
+
+use pkcs11_tests::cli::assert_contains;
+use pkcs11_tests::managed::{ManagedHost, start_cluster, wait_until_converged};
+use pkcs11_tests::wait::{WAIT_TIMEOUT, wait_until};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme, StreamOwned};
+use serde_json::json;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+use std::sync::Arc;
+use strongroom_base::codec::Writer;
+
+/// The test's own host needs no verification.
+#[derive(Debug)]
+struct AnyHost;
+
+impl ServerCertVerifier for AnyHost {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![SignatureScheme::ED25519]
+    }
+}
+
+/// Asks a host for a tunnel with the certificate of an enrolled client. Returns all that the host sends until it closes
+/// the connection.
+fn request_tunnel_as_client(host: &ManagedHost, client: &Path, socket: &str) -> String {
+    let files = std::fs::read_dir(client.parent().expect("a directory")).expect("list it").flatten();
+    let mut texts = files.filter_map(|file| std::fs::read_to_string(file.path()).ok());
+    let pem = texts.find(|text| text.contains("PRIVATE KEY")).expect("the identity file");
+    let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
+    let mut config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("TLS versions")
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyHost))
+        .with_client_auth_cert(
+            vec![certificate],
+            PrivateKeyDer::from_pem_slice(pem.as_bytes()).expect("a key"),
+        )
+        .expect("an identity");
+    config.alpn_protocols = vec![b"strongroom-peer/1".to_vec()];
+    let token = pem.lines().find_map(|line| line.strip_prefix("Token:")).expect("the token's ID").trim();
+    let name = ServerName::try_from(format!("m0.t{token}")).expect("a name");
+    let tcp = TcpStream::connect(&host.address).expect("connect");
+    tcp.set_read_timeout(Some(WAIT_TIMEOUT)).expect("set a timeout");
+    let mut stream = StreamOwned::new(ClientConnection::new(Arc::new(config), name).expect("TLS"), tcp);
+    let mut request = Writer::with_prefix(Vec::new());
+    request.fields(&[("tunnel", &socket.to_owned()), ("generation", &(1_u32, 0_u32))]);
+    let (request, mut response) = (request.finish(), Vec::new());
+    stream.write_all(&[&(request.len() as u32).to_le_bytes()[..], &request].concat()).expect("send");
+    let _ = stream.read_to_end(&mut response);
+    String::from_utf8_lossy(&response).into_owned()
+}
+
+fn wait_until_signed(host: &ManagedHost, by_all_but: &[&str]) {
+    let what = "the running hosts have signed the member list";
+    host.wait_for_status(what, |status| status["member_list"]["not_signed_by"] == json!(by_all_but));
+}
+
+#[test]
+fn client_certificate_gets_no_tunnel() {
+    let [host] = start_cluster();
+    let client = host.enroll_client("web1");
+    for socket in ["peer", "client"] {
+        let response = request_tunnel_as_client(&host, &client, socket);
+        assert_contains(&response, "only members of the cluster can reach its etcd");
+    }
+}
+
+#[test]
+fn host_returns_after_all_others_were_replaced_and_again_after_its_removal() {
+    let [a, b, away] = start_cluster();
+    wait_until_signed(&a, &[]);
+    wait_until_converged(&[&a, &b, &away]);
+    away.stop();
+    let [d, e] = ["hsm-d", "hsm-e"].map(ManagedHost::new);
+    for new in [&d, &e] {
+        new.join(&a);
+        wait_until_signed(new, &["hsm-c"]);
+    }
+    for old in [&a, &b] {
+        d.run(&["cluster", "remove", &old.name]);
+        wait_until_signed(&d, &["hsm-c"]);
+        old.kill();
+    }
+    d.create_key("in-epoch-3");
+
+    away.start();
+    away.wait_for_key("in-epoch-3");
+    away.wait_until_connected();
+    away.create_key("after-return");
+    e.wait_for_key("after-return");
+
+    away.stop();
+    d.run(&["cluster", "remove", "hsm-c"]);
+    // After a restart, the members no longer dial the removed host.
+    for member in [&d, &e] {
+        member.stop();
+        member.start();
+    }
+    away.start();
+    wait_until("the host erases its key", || away.log().contains("erased the key"));
+    assert_contains(&away.run_expecting_failure(&["key", "create", "too-late"]), "removed");
+}

@@ -1,0 +1,123 @@
+//! What this host knows about one other member, and the limits on that member's connections.
+
+use super::PeerStatus;
+use crate::report::HostReport;
+use parking_lot::Mutex;
+use std::net::SocketAddr;
+use std::time::Instant;
+use strongroom_client::cluster::directory::MemberAddress;
+use strongroom_model::config::Address;
+use strongroom_token::Member;
+use tokio::sync::{Notify, Semaphore};
+
+/// The maximum number of tunnels that this host opens to one of a member's two etcd sockets.
+const MAX_OUTBOUND_TUNNELS: usize = 48;
+/// The maximum number of tunnels that one member may hold at this host. It leaves room for tunnels that have died
+/// unnoticed.
+pub(super) const MAX_INBOUND_TUNNELS: usize = 128;
+/// The maximum number of connections on which one member exchanges updates. It needs one.
+const MAX_INBOUND_EXCHANGES: usize = 8;
+
+pub(super) struct Link {
+    pub member: Member,
+    pub state: Mutex<LinkState>,
+    /// Makes this host send its next update, or dial again, without waiting.
+    pub wake: Notify,
+    /// Tunnels that this host has opened to the member's peer socket, and to its client socket.
+    pub peer_tunnels: TunnelGroup,
+    pub client_tunnels: TunnelGroup,
+    /// Tunnels that the member has opened.
+    pub inbound_tunnels: TunnelGroup,
+    pub inbound_exchanges: Semaphore,
+}
+
+/// Tunnels that share a limit, and are closed together.
+pub(super) struct TunnelGroup {
+    pub permits: Semaphore,
+    pub closed: Notify,
+    /// When an attempt to open one last failed.
+    pub failed_at: Mutex<Option<Instant>>,
+}
+
+#[derive(Default)]
+pub(super) struct LinkState {
+    /// The member's newest address, with a valid signature.
+    pub address: Option<MemberAddress>,
+    /// Where the member answers this host's updates. `None` while it does not.
+    pub connected_to: Option<SocketAddr>,
+    /// The number of connections on which the member is sending updates.
+    pub inbound_exchanges: usize,
+    /// The member's last report, and when it arrived.
+    pub report: Option<(HostReport, Instant)>,
+    /// When the member last sent an update on a connection of its own.
+    pub last_inbound: Option<Instant>,
+    /// Why the last attempt to reach the member failed.
+    pub problem: Option<String>,
+    /// The member has received everything that this host knew at this time, or could not be reached.
+    pub settled_at: Option<Instant>,
+    /// When this host found that the member was removed.
+    pub removed_at: Option<Instant>,
+    /// Whether the removed member needs no further notice.
+    pub has_left: bool,
+}
+
+impl TunnelGroup {
+    fn new(limit: usize) -> TunnelGroup {
+        TunnelGroup { permits: Semaphore::new(limit), closed: Notify::new(), failed_at: Mutex::new(None) }
+    }
+
+    pub(super) fn close(&self) {
+        self.closed.notify_waiters();
+    }
+}
+
+impl Link {
+    pub(super) fn new(member: Member) -> Link {
+        Link {
+            member,
+            state: Mutex::default(),
+            wake: Notify::new(),
+            peer_tunnels: TunnelGroup::new(MAX_OUTBOUND_TUNNELS),
+            client_tunnels: TunnelGroup::new(MAX_OUTBOUND_TUNNELS),
+            inbound_tunnels: TunnelGroup::new(MAX_INBOUND_TUNNELS),
+            inbound_exchanges: Semaphore::new(MAX_INBOUND_EXCHANGES),
+        }
+    }
+
+    pub(super) fn close_outbound_tunnels(&self) {
+        self.peer_tunnels.close();
+        self.client_tunnels.close();
+    }
+
+    pub(super) fn close_all_tunnels(&self) {
+        self.close_outbound_tunnels();
+        self.inbound_tunnels.close();
+    }
+
+    /// Adopts an address if this member has signed it, and it is newer than the known one.
+    pub(super) fn learn_address(&self, address: &MemberAddress) {
+        if address.host != self.member.signing_key {
+            return;
+        }
+        let mut state = self.state.lock();
+        let is_newer = state.address.as_ref().is_none_or(|known| known.version < address.version);
+        if is_newer && address.verified().is_some() {
+            state.address = Some(address.clone());
+            self.wake.notify_one();
+        }
+    }
+
+    /// Returns the member's status, or `None` if it was removed.
+    pub(super) fn status(&self) -> Option<PeerStatus> {
+        let state = self.state.lock();
+        state.removed_at.is_none().then(|| PeerStatus {
+            id: self.member.id,
+            name: self.member.name.clone(),
+            address: state.address.as_ref().and_then(|signed| Address::tls(&signed.address)),
+            report: state.report.as_ref().map(|(report, _)| report.clone()),
+            report_age: state.report.as_ref().map(|(_, at)| at.elapsed()),
+            responds: state.connected_to.is_some() || state.inbound_exchanges > 0,
+            problem: state.problem.clone(),
+        })
+    }
+}

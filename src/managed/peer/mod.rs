@@ -1,0 +1,109 @@
+//! The relay: connects a cluster's hosts to each other, and carries etcd's traffic between them. docs/peer-protocol.md
+//! specifies the protocol.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `relay` | the shared state; follows the token's members, and leaves the cluster after a removal |
+//! | `roster`, `link` | the members according to the token; what is known about each of the others |
+//! | `conversation` | what a member, a removed host and an unknown key are told, and are believed |
+//! | `outbound`, `inbound` | the two ends of a connection |
+//! | `sockets`, `tunnel` | the Unix sockets that lead to the other hosts' etcd, and the tunnels behind them |
+//! | `message`, `frame`, `tls` | the wire format |
+
+mod conversation;
+pub(crate) mod frame;
+mod inbound;
+mod link;
+mod message;
+mod outbound;
+mod probe;
+mod relay;
+mod roster;
+mod sockets;
+#[cfg(test)]
+mod test_hosts;
+#[cfg(test)]
+mod tests;
+pub(crate) mod tls;
+mod tunnel;
+
+use crate::report::HostReport;
+pub use inbound::accept;
+pub use probe::find_managed_host;
+use relay::Relay;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+use strongroom_model::config::Address;
+use strongroom_token::Token;
+use tokio::sync::watch;
+
+/// How often a host sends each member an update while nothing changes.
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a host waits for the response to a request.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long [`Peers::announce_removals`] waits for the other hosts.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// One token's connections to the other members of its cluster.
+#[derive(Clone)]
+pub struct Peers(Arc<Relay>);
+
+/// What this host knows about another member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerStatus {
+    pub id: Id,
+    pub name: String,
+    pub address: Option<Address>,
+    /// The member's last report, which is outdated unless it responds.
+    pub report: Option<HostReport>,
+    pub report_age: Option<Duration>,
+    /// Whether the hosts exchange reports, on a connection of either one.
+    pub responds: bool,
+    /// Why this host cannot connect to the member.
+    pub problem: Option<String>,
+}
+
+impl Peers {
+    /// Starts the relay on the current runtime, where it runs until that shuts down. On a removed host, it completes the
+    /// departure. Fails with `ActionProhibited` if the token has never been a member of a cluster.
+    pub fn start(token: &'static Token, own_report: watch::Receiver<HostReport>) -> Result<Peers> {
+        let relay = Relay::new(token, own_report)?;
+        tokio::spawn(Arc::clone(&relay).follow_token());
+        tokio::spawn(sockets::maintain(Arc::clone(&relay)));
+        Ok(Peers(relay))
+    }
+
+    /// Returns the other members, in the order of their IDs.
+    pub fn list(&self) -> Vec<PeerStatus> {
+        self.0.links().iter().filter_map(|link| link.status()).collect()
+    }
+
+    /// Returns a receiver that is signalled when the members change, or one's report, or whether one responds.
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.0.changes.subscribe()
+    }
+
+    /// Returns whether this host was removed from the cluster.
+    pub fn is_removed(&self) -> bool {
+        self.0.roster().is_removed()
+    }
+
+    /// Reads the members from the token now, instead of at the next poll.
+    pub async fn refresh(&self) {
+        // The next poll reports a token that cannot be read.
+        let _ = self.0.refresh().await;
+    }
+
+    /// Cuts off the members that the token has removed, and tells the other hosts and the removed ones. Returns when
+    /// each has been told or has not responded. A removed host that responds has handed over its last signature by then.
+    pub async fn announce_removals(&self) {
+        self.refresh().await;
+        let (began, mut settled) = (Some(Instant::now()), self.0.settled.subscribe());
+        self.0.links().iter().for_each(|link| link.wake.notify_one());
+        let all =
+            settled.wait_for(|()| self.0.links().iter().all(|link| link.state.lock().settled_at >= began));
+        let _ = tokio::time::timeout(ANNOUNCEMENT_TIMEOUT, all).await;
+    }
+}
