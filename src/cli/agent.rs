@@ -1,6 +1,6 @@
 //! `strongroom agent`: the daemon that replicates this host's token to and from the other cluster members.
 
-mod metrics;
+pub(crate) mod metrics;
 
 use crate::Run;
 use crate::context::Context;
@@ -36,6 +36,14 @@ pub(crate) struct Agent {
 
 impl Run for Agent {
     fn run(&self, context: &mut Context) -> CommandResult {
+        if context.slot().is_ok_and(|slot| slot.managed_etcd().is_some()) {
+            return Err(mark_as_config_error(
+                Failure::new(
+                    "This slot has a managed etcd, so it needs no agent: the service replicates its token.",
+                )
+                .next("run `strongroom serve` instead, and disable the agent's unit if it has one."),
+            ));
+        }
         if self.print_unit {
             return Ok(Output::text(self.render_unit(context)?));
         }

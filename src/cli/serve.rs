@@ -4,6 +4,7 @@ mod clients;
 mod drain;
 mod host_key;
 pub(crate) mod hosts;
+mod managed;
 pub(crate) mod status;
 mod unit;
 
@@ -12,20 +13,23 @@ use crate::context::Context;
 use crate::output::{self, CommandResult, Failure, Output};
 use crate::systemd::metrics::Options;
 use crate::systemd::{RawOptions, UnitCommand, mark_as_config_error};
+use std::io;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
+use std::sync::Arc;
 use strongroom_base::error::Error;
+use strongroom_managed::daemon::{Daemon, FailureCallback, host_connection_hook};
 use strongroom_model::config::{Config, parse_listen_address};
 use strongroom_server::Server;
 use strongroom_server::account;
 use strongroom_server::isolation;
 use strongroom_server::listeners;
-use strongroom_server::metrics;
 use strongroom_server::network;
 use strongroom_server::socket;
 use strongroom_server::undumpable;
 use strongroom_token::cluster::sync::cluster_sync;
+use tokio::sync::mpsc;
 
 /// Serve programs over a socket, and on other machines, until SIGTERM.
 ///
@@ -102,6 +106,13 @@ impl Run for Serve {
             }
             return Ok(Output::text(unit.render(context, &config, &command)?));
         }
+        self.start(context)
+    }
+}
+
+impl Serve {
+    /// Runs the service until it is told to stop.
+    fn start(&self, context: &mut Context) -> CommandResult {
         undumpable::protect_memory()?;
         // Take over the sockets from systemd's socket activation before starting any child process, which would inherit
         // them.
@@ -137,27 +148,25 @@ impl Run for Serve {
         let monitor = config.service.metrics;
         let admission = listeners::ConnectionAdmission::new(&mut config.service);
         let server = Server::new(config, &accounts)?;
-        self.metrics
-            .serve(monitor, metrics::ServiceMetrics::new(server))
-            .inspect_err(|_| socket::reject_clients(inherited))?;
+        let (failed, failure) = mpsc::channel(1);
+        let daemons =
+            start_daemons(server, monitor, &failed).inspect_err(|_| socket::reject_clients(inherited))?;
         open_tokens(server);
         undumpable::spawn_deleted_wal_watcher(server.tokens());
-        let mut all: Vec<Listener> = Vec::new();
         for socket in sockets {
-            all.push(Box::new(move || {
+            spawn_listener(&failed, move || {
                 listeners::run_listener(listeners::serve_unix_socket(server, admission, socket))
-            }));
+            });
         }
         for port in port.iter().flat_map(|port| (0..handshake_thread_count()).map(|_| port.try_clone())) {
-            all.push(Box::new(move || {
-                listeners::run_listener(network::serve_remote_clients(server, admission, port?))
-            }));
+            let hook = host_connection_hook(&daemons);
+            spawn_listener(&failed, move || {
+                listeners::run_listener(network::serve_remote_clients(server, admission, port?, hook))
+            });
         }
-        serve(server, all, &address)
+        serve(server, daemons, failure, &address)
     }
-}
 
-impl Serve {
     /// Returns the service's configuration, overridden by `--socket`, `--listen` and `--metrics`.
     fn config(&self, context: &mut Context) -> Result<Config, Failure> {
         let mut config = context.config()?.clone();
@@ -172,6 +181,7 @@ impl Serve {
             )
             .next("give the service its own configuration, with a slot that sets `path` or uses the default path."));
         }
+        managed::require_listen_address(&config)?;
         Ok(config)
     }
 }
@@ -216,32 +226,55 @@ fn raise_open_file_limit() {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
-/// A closure that accepts connections on one socket until an error occurs.
-type Listener = Box<dyn FnOnce() -> std::io::Result<()> + Send>;
+/// Starts the daemons of the managed slots, and serves the metrics at `monitor`.
+fn start_daemons(
+    server: &'static Server,
+    monitor: Option<SocketAddr>,
+    failed: &mpsc::Sender<io::Error>,
+) -> Result<Vec<Daemon>, Failure> {
+    let failed = failed.clone();
+    let on_failure: FailureCallback =
+        Arc::new(move || drop(failed.try_send(io::Error::other("a thread of the cluster has panicked"))));
+    let daemons = managed::start_daemons(server, &on_failure)?;
+    managed::serve_metrics(monitor, server, &daemons)?;
+    Ok(daemons)
+}
 
-fn serve(server: &'static Server, listeners: Vec<Listener>, address: &str) -> CommandResult {
+/// Runs `listener`, which accepts connections on one socket until an error occurs, on a new thread.
+fn spawn_listener(
+    failed: &mpsc::Sender<io::Error>,
+    listener: impl FnOnce() -> io::Result<()> + Send + 'static,
+) {
+    let failed = failed.clone();
+    std::thread::spawn(move || {
+        if let Err(error) = listener() {
+            let _ = failed.blocking_send(error);
+        }
+    });
+}
+
+/// Waits for a signal or a failure, and then stops the service.
+fn serve(
+    server: &Server,
+    daemons: Vec<Daemon>,
+    mut failure: mpsc::Receiver<io::Error>,
+    address: &str,
+) -> CommandResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Error::GeneralError.because(error))?;
-    let (failed, mut failure) = tokio::sync::mpsc::channel(1);
-    for listener in listeners {
-        let failed = failed.clone();
-        std::thread::spawn(move || {
-            if let Err(error) = listener() {
-                let _ = failed.blocking_send(error);
-            }
-        });
-    }
     let ended = runtime.block_on(async {
         let termination = crate::signals::listen_for_termination()?;
         output::log_line(&format!("strongroom serve: programs connect to {address}"));
         let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
         tokio::select! {
             () = termination => Ok(()),
-            error = failure.recv() => Err(error.unwrap_or_else(|| std::io::Error::other("the socket was closed"))),
+            error = failure.recv() => Err(error.unwrap_or_else(|| io::Error::other("the socket was closed"))),
         }
     });
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+    // Running calls may be waiting for etcd, so the daemons stop after them.
     server.stop();
+    daemons.into_iter().for_each(Daemon::stop);
     cluster_sync().stop();
     match ended {
         Ok(()) => Ok(Output::silent()),

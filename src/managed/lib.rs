@@ -1,3 +1,11 @@
 //! Managed etcd: the service runs etcd as its child, and carries etcd's traffic between the hosts.
 
+mod agent;
+pub mod control;
+pub mod daemon;
+pub mod etcd;
+pub mod join;
+pub mod layout;
+pub mod peer;
 pub mod report;
+mod view;

@@ -96,6 +96,18 @@ impl EtcdClient {
         response.map(drop).map_err(|status| super::etcd_errors::to_etcd_error(&status))
     }
 
+    /// Discards the history before a revision, and waits until the connected member has deleted it from its database.
+    pub async fn compact_physically(&mut self, revision: i64) -> Result<()> {
+        let request = PhysicalCompactionRequest { revision, is_physical: true };
+        let call = self.unary::<_, AckResponse>("/etcdserverpb.KV/Compact", request);
+        let response = tokio::time::timeout(DEFRAGMENT_TIMEOUT, call).await;
+        let response = response.map_err(|_| EtcdError::Unavailable("compaction timed out".into()))??;
+        match response.map_err(|status| super::etcd_errors::to_etcd_error(&status)) {
+            Ok(_) | Err(EtcdError::Compacted) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     pub async fn alarms(&mut self) -> Result<Vec<EtcdAlarm>> {
         self.call_alarm(AlarmRequest { action: ALARM_GET, member: 0, kind: 0 }).await
     }
@@ -134,6 +146,14 @@ struct MemberAddRequest {
 struct MemberRequest {
     #[prost(uint64, tag = "1")]
     id: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+struct PhysicalCompactionRequest {
+    #[prost(int64, tag = "1")]
+    revision: i64,
+    #[prost(bool, tag = "2")]
+    is_physical: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Message)]

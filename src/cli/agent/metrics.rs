@@ -1,4 +1,4 @@
-//! Prometheus metrics of `strongroom agent`, the daemon that replicates the token through etcd.
+//! Prometheus metrics of replication, which `strongroom agent` serves, or the service if etcd is managed.
 
 use crate::certificate::expiry;
 use parking_lot::Mutex;
@@ -15,6 +15,12 @@ use strongroom_token::store::sync_lock::{self, MemberSyncState};
 /// The most recent metrics from the replication loop, shared with the metrics endpoint.
 #[derive(Clone, Default)]
 pub(crate) struct LatestMetrics(Arc<Mutex<ReplicationMetrics>>);
+
+impl From<ReplicationMetrics> for LatestMetrics {
+    fn from(now: ReplicationMetrics) -> LatestMetrics {
+        LatestMetrics(Arc::new(Mutex::new(now)))
+    }
+}
 
 impl LatestMetrics {
     pub(crate) fn set(&self, now: ReplicationMetrics) {
