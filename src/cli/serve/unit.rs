@@ -12,6 +12,13 @@ use std::path::Path;
 use strongroom_model::config::{Config, ServiceConfig};
 use strongroom_server::socket;
 
+/// What a service needs to run etcd, as in ci/packaging/cluster.conf. The system calls are named, because older versions
+/// of systemd have them in no group.
+const MANAGED_ETCD_LINES: &str = "# The service confines its etcd, and stops it after its clients have left.
+SystemCallFilter=landlock_create_ruleset landlock_add_rule landlock_restrict_self
+KillMode=mixed
+";
+
 #[derive(Clone, Copy, clap::ValueEnum)]
 pub(crate) enum Unit {
     Service,
@@ -83,6 +90,8 @@ fn render_service_unit(
         true => "RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6",
         false => "PrivateNetwork=yes\nRestrictAddressFamilies=AF_UNIX",
     };
+    let has_etcd = config.slots.iter().any(|slot| slot.managed_etcd().is_some());
+    let etcd = if has_etcd { MANAGED_ETCD_LINES } else { "" };
     let capabilities = match has_privileged_port(&[listen, metrics]) {
         true => "AmbientCapabilities=CAP_NET_BIND_SERVICE\nCapabilityBoundingSet=CAP_NET_BIND_SERVICE",
         false => "CapabilityBoundingSet=",
@@ -95,7 +104,7 @@ fn render_service_unit(
          UMask=0077\nLimitNOFILE=100000\n\
          # Nothing but its tokens, and the socket.\n\
          ProtectSystem=strict\nReadWritePaths={}\n{}{network}\n\
-         {capabilities}\nRestrictSUIDSGID=yes\n{HARDENING_LINES}\n\
+         {capabilities}\nRestrictSUIDSGID=yes\n{HARDENING_LINES}{etcd}\n\
          [Install]\n{at_boot}Also=strongroom-serve.socket\n",
         common_unit_lines(context)?,
         format_exec_start(command.words()),
