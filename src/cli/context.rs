@@ -96,23 +96,28 @@ impl Context {
                 Some(path) => Config::read(path),
                 None => Config::load(None),
             };
-            let mut config = config.map_err(|_| {
+            let config = config.map_err(|_| {
                 Failure::new("The configuration cannot be used.").next(
                     "correct the configuration, or specify another with --config; `strongroom doctor` shows which \
                      file is read.",
                 )
             })?;
-            self.durability = self.options.durability.clone().or(self.durability.take());
-            for cluster in config.slots.iter_mut().filter_map(|slot| slot.cluster.as_mut()) {
-                match self.durability.as_deref() {
-                    Some("local") => cluster.durability = Durability::Local,
-                    Some(_) => cluster.durability = Durability::Quorum,
-                    None => {}
-                }
-            }
-            self.config = Some(config);
+            self.set_config(config);
         }
         self.config.as_ref().ok_or_else(|| Error::GeneralError.into())
+    }
+
+    /// Uses this configuration instead of reading the file. No token may have been opened yet.
+    pub(crate) fn set_config(&mut self, mut config: Config) {
+        self.durability = self.options.durability.clone().or(self.durability.take());
+        for cluster in config.slots.iter_mut().filter_map(|slot| slot.cluster.as_mut()) {
+            match self.durability.as_deref() {
+                Some("local") => cluster.durability = Durability::Local,
+                Some(_) => cluster.durability = Durability::Quorum,
+                None => {}
+            }
+        }
+        self.config = Some(config);
     }
 
     /// Queues a warning if the user passed `--durability` but it had no effect on the command.

@@ -59,6 +59,9 @@ pub(crate) struct IdentityOptions {
     /// An open file descriptor with the officer's password.
     #[arg(long, global = true, value_name = "NUMBER", conflicts_with = "officer_password_file", hide = cfg!(windows))]
     pub(crate) officer_password_fd: Option<u32>,
+    /// The contents of the user's and the officer's password file, if they were read ahead.
+    #[arg(skip)]
+    pub(crate) read_ahead: (Option<Secret>, Option<Secret>),
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
@@ -250,11 +253,21 @@ pub(crate) fn read_key_file_password(
 
 impl IdentityOptions {
     fn read_user_password_option(&self) -> Option<Result<Secret, Failure>> {
-        password_from_option(self.password_file.as_deref(), self.password_fd)
+        let read = || password_from_option(self.password_file.as_deref(), self.password_fd);
+        self.read_ahead.0.clone().map(Ok).or_else(read)
     }
 
     fn read_officer_password_option(&self) -> Option<Result<Secret, Failure>> {
-        password_from_option(self.officer_password_file.as_deref(), self.officer_password_fd)
+        let read = || password_from_option(self.officer_password_file.as_deref(), self.officer_password_fd);
+        self.read_ahead.1.clone().map(Ok).or_else(read)
+    }
+
+    /// Reads the password files, for a command that is about to give up the right to read them.
+    #[cfg(unix)]
+    pub(crate) fn read_password_files_now(&mut self) -> Result<(), Failure> {
+        self.read_ahead =
+            (self.read_user_password_option().transpose()?, self.read_officer_password_option().transpose()?);
+        Ok(())
     }
 
     /// Reads the acting user's password from an option, an environment variable or a prompt. `STRONGROOM_PIN` is not

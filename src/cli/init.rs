@@ -14,7 +14,7 @@ use cryptoki_sys::CKU_SO;
 use serde_json::json;
 use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
-use strongroom_model::config::ResetPolicy;
+use strongroom_model::config::{ResetPolicy, SlotConfig};
 use strongroom_model::token::Role;
 use strongroom_token::Access;
 
@@ -27,6 +27,16 @@ use strongroom_token::Access;
                   otherwise --reset-policy or `reset_policy` in the slot's configuration decides."
 )]
 pub(crate) struct Init {
+    #[command(flatten)]
+    token: TokenOptions,
+    /// If the slot already has a token, succeed without changing it, even if its label, users or reset policy differ.
+    #[arg(long)]
+    skip_existing: bool,
+}
+
+// The options for a new token, which `cluster create` shares.
+#[derive(clap::Args)]
+pub(crate) struct TokenOptions {
     /// The token's label, which programs show; at most 32 bytes.
     #[arg(long, default_value = "strongroom", value_parser = parse_token_label)]
     label: String,
@@ -37,9 +47,15 @@ pub(crate) struct Init {
     /// With `quorum`: the number of officers needed to reset a password [default: 2].
     #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = build_threshold_parser())]
     reset_threshold: Option<u32>,
-    /// If the slot already has a token, succeed without changing it, even if its label, users or reset policy differ.
-    #[arg(long)]
-    skip_existing: bool,
+}
+
+/// The settings and passwords of a token that is about to be created.
+pub(crate) struct NewToken {
+    label: String,
+    reset_policy: ResetPolicy,
+    officer_password: Secret,
+    /// `None` with reset policy `quorum`, where the officers must be created before the first user.
+    user_password: Option<Secret>,
 }
 
 const RESET_POLICY_HELP: &str = "\
@@ -79,37 +95,22 @@ impl Init {
     }
 }
 
-impl Run for Init {
-    fn run(&self, context: &mut Context) -> CommandResult {
-        let slot = context.slot()?;
-        let given_policy = build_reset_policy(self.reset_policy, self.reset_threshold)?;
-        if let Some(output) = self.handle_existing_token(context)? {
-            return Ok(output);
-        }
-        if let (None, ResetPolicy::Quorum { threshold }) = (given_policy, slot.reset_policy) {
-            return Err(Failure::new(format!(
-                "With reset policy quorum, {threshold} officers must be created before the first user."
-            ))
-            .next("`strongroom cluster activate`, then `strongroom user create NAME --role CO`."));
-        }
+impl TokenOptions {
+    fn given_policy(&self) -> Result<Option<ResetPolicy>, Failure> {
+        build_reset_policy(self.reset_policy, self.reset_threshold)
+    }
+
+    /// Reads the passwords and the reset policy for the slot, which must have no token. Changes nothing.
+    pub(crate) fn read_passwords(&self, context: &mut Context) -> Result<NewToken, Failure> {
         context.ensure_no_token()?;
-        let (officer, user) = (&slot.default_officer, &slot.default_user);
+        let (slot, given_policy) = (context.slot()?, self.given_policy()?);
         let identity = context.options.identity.clone();
         // Check the length of each password before prompting for the next one, and before creating the token.
-        let fits = |password: Secret| match password_length_range(&slot).contains(&password.len()) {
-            true => Ok(password),
-            false => Err(build_password_length_error(slot.min_pin_length)),
-        };
-        let officer_password = identity.read_first_officer_password(&slot).and_then(fits)?;
-        if let Some(quorum @ ResetPolicy::Quorum { .. }) = given_policy {
-            return activate_without_user(context, &self.label, quorum, &officer_password);
-        }
-        if prompt::is_interactive() && !has_user_password(&identity) {
-            print_stderr(format_args!(
-                "The crypto user \"{user}\" owns and uses keys. Programs give this password as their PIN.\n"
-            ));
-        }
-        let password = identity.new_password(&slot, None, user, false).and_then(fits)?;
+        let officer_password = check_length(&slot, identity.read_first_officer_password(&slot)?)?;
+        let needs_user = |policy| !matches!(policy, ResetPolicy::Quorum { .. });
+        let user_password = needs_user(given_policy.unwrap_or(slot.reset_policy))
+            .then(|| read_user_password(context))
+            .transpose()?;
         // Prompt for the reset policy after the passwords, so that this prompt does not consume input meant for the
         // password prompts.
         let asks = slot.reset_policy == ResetPolicy::Keeps
@@ -120,30 +121,94 @@ impl Run for Init {
             None if asks => prompt_reset_policy()?,
             None => slot.reset_policy,
         };
-        if matches!(reset_policy, ResetPolicy::Quorum { .. }) {
-            let output = activate_without_user(context, &self.label, reset_policy, &officer_password)?;
-            return Ok(output.append_line(format!(
-                "The user {user} was not created: with reset policy quorum, the officers must be created first."
-            )));
-        }
-        initialize_token(context, &self.label, reset_policy, &officer_password)?;
+        let user_password = user_password.filter(|_| needs_user(reset_policy));
+        Ok(NewToken { label: self.label.clone(), reset_policy, officer_password, user_password })
+    }
+}
+
+impl NewToken {
+    /// Creates the token and its first user, and then calls `as_officer` with the officer's login.
+    pub(crate) fn create(
+        &self,
+        context: &mut Context,
+        as_officer: impl FnOnce(Access<'_>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let slot = context.slot()?;
+        initialize_token(context, &self.label, self.reset_policy, &self.officer_password)?;
         let session = context.session()?.handle()?;
         let (library, token) = (context.library()?, context.require_ready_token()?);
-        library.login(session, CKU_SO, Some(officer), &officer_password)?;
+        library.login(session, CKU_SO, Some(&slot.default_officer), &self.officer_password)?;
         let login = library.current_login(slot.id)?.ok_or(Error::UserNotLoggedIn)?;
-        let access = Access { login: Some(&login), write: true, session };
-        let made = token.create_user(access, user, Role::User, &password);
+        let access = || Access { login: Some(&login), write: true, session };
+        let create_user =
+            |password: &Secret| token.create_user(access(), &slot.default_user, Role::User, password);
+        let made = self.user_password.as_ref().map(create_user).transpose().map_err(Failure::from);
+        let made = made.and_then(|_| as_officer(access()));
         library.logout(session)?;
-        made?;
+        made
+    }
+}
+
+fn check_length(slot: &SlotConfig, password: Secret) -> Result<Secret, Failure> {
+    match password_length_range(slot).contains(&password.len()) {
+        true => Ok(password),
+        false => Err(build_password_length_error(slot.min_pin_length)),
+    }
+}
+
+/// Returns whether the first user's password is supplied, or can be prompted for.
+pub(crate) fn can_read_user_password(identity: &IdentityOptions) -> bool {
+    prompt::is_interactive() || has_user_password(identity)
+}
+
+/// Reads the password of the token's first crypto user.
+pub(crate) fn read_user_password(context: &mut Context) -> Result<Secret, Failure> {
+    let slot = context.slot()?;
+    let (identity, user) = (&context.options.identity, &slot.default_user);
+    if prompt::is_interactive() && !has_user_password(identity) {
+        print_stderr(format_args!(
+            "The crypto user \"{user}\" owns and uses keys. Programs give this password as their PIN.\n"
+        ));
+    }
+    check_length(&slot, identity.new_password(&slot, None, user, false)?)
+}
+
+impl Run for Init {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        let slot = context.slot()?;
+        let given_policy = self.token.given_policy()?;
+        if let Some(output) = self.handle_existing_token(context)? {
+            return Ok(output);
+        }
+        if let (None, ResetPolicy::Quorum { threshold }) = (given_policy, slot.reset_policy) {
+            return Err(Failure::new(format!(
+                "With reset policy quorum, {threshold} officers must be created before the first user."
+            ))
+            .next("`strongroom cluster activate`, then `strongroom user create NAME --role CO`."));
+        }
+        let (officer, user) = (&slot.default_officer, &slot.default_user);
+        let new = self.token.read_passwords(context)?;
+        let reset_policy = new.reset_policy;
+        if new.user_password.is_none() {
+            let output = activate_without_user(context, &new.label, reset_policy, &new.officer_password)?;
+            return Ok(match given_policy {
+                Some(_) => output,
+                None => output.append_line(format!(
+                    "The user {user} was not created: with reset policy quorum, the officers must be created first."
+                )),
+            });
+        }
+        new.create(context, |_| Ok(()))?;
+        let token = context.require_ready_token()?;
         let sentence = format!(
             "The token {} is ready: {user} owns and uses keys, the officer {officer} manages users.\n{}\nNext:\n{}",
-            self.label,
+            new.label,
             wording::format_seal_advice(&slot.seal),
             NEXT_STEPS.lines().map(|line| format!("  {line}\n")).collect::<String>()
         );
         let next: Vec<_> = NEXT_STEPS.lines().collect();
         let data = json!({
-            "label": self.label, "officer": officer, "user": user, "serial": token.info()?.serial, "next": next,
+            "label": new.label, "officer": officer, "user": user, "serial": token.info()?.serial, "next": next,
             "reset_policy": wording::describe_reset_policy(reset_policy)
         });
         Ok(Output::message(sentence, data))

@@ -279,7 +279,7 @@ fn format_slot_section(slot: &RemoteSlot, keeps_default_slot: bool) -> String {
 }
 
 /// Encodes text with the encoding and line endings of a file's existing content.
-pub(super) fn encode_like_file(content: &[u8], text: &str) -> Vec<u8> {
+pub(crate) fn encode_like_file(content: &[u8], text: &str) -> Vec<u8> {
     let text = if content.contains(&b'\r') { text.replace('\n', "\r\n") } else { text.to_owned() };
     match content {
         [0xff, 0xfe, ..] | [(1..), 0, ..] => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
@@ -298,7 +298,7 @@ pub(super) fn write_identity_file(path: &Path, identity: &ClientIdentity) -> io:
 }
 
 /// Replaces a file that other accounts read, and keeps their access.
-pub(super) fn replace_content(path: &Path, content: &[u8]) -> io::Result<()> {
+pub(crate) fn replace_content(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut draft = PendingFile::new(path)?;
     #[cfg(unix)]
     if let PendingFile::Temporary(temporary, target) = &draft {

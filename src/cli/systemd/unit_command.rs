@@ -97,6 +97,7 @@ impl UnitCommand {
             password_fd,
             officer_password_file,
             officer_password_fd,
+            read_ahead: _,
         } = identity;
         for (descriptor, name) in [(password_fd, "password"), (officer_password_fd, "officer-password")] {
             if descriptor.is_some() {

@@ -1,0 +1,56 @@
+//! Checks a host's name, port and published address before anything is changed.
+
+use crate::members::map_invalid_name_error;
+use crate::output::{Failure, queue_notice};
+use std::io::ErrorKind;
+use std::net::{SocketAddr, ToSocketAddrs};
+use strongroom_model::config::Address;
+use strongroom_server::directory::default_address;
+use strongroom_token::PendingJoin;
+
+pub(super) fn parse_advertised_address(text: &str) -> Result<Address, String> {
+    let is_wildcard = text.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified());
+    Address::tls(text).filter(|_| !is_wildcard).ok_or_else(|| {
+        "expected the name or IP address at which other machines reach this host, and a port, such as \
+         hsm-a.example.com:9466 or 192.0.2.1:9466"
+            .into()
+    })
+}
+
+pub(super) fn build_port_error(listen: SocketAddr, error: &std::io::Error) -> Failure {
+    let next = match error.kind() {
+        ErrorKind::AddrInUse => "stop the program that uses this port, or choose another port with --listen.",
+        ErrorKind::PermissionDenied => "choose a port above 1023 with --listen.",
+        _ => {
+            "choose an address of this machine with --listen. Behind NAT, pass the outer address as --advertise."
+        }
+    };
+    Failure::new(format!("The service cannot listen on {listen}: {error}; nothing was changed.")).next(next)
+}
+
+/// Returns the address that the host will publish. Warns if other machines probably cannot use it.
+pub(super) fn check(name: &str, listen: SocketAddr, advertise: Option<&Address>) -> Result<Address, Failure> {
+    PendingJoin::new(name).map_err(map_invalid_name_error)?;
+    let option = format!("--advertise ADDRESS:{}", listen.port());
+    let is_by_name = advertise.is_none() && listen.ip().is_unspecified();
+    let is_localhost = name.split('.').next().is_some_and(|label| label.eq_ignore_ascii_case("localhost"));
+    let address = advertise.cloned().or_else(|| default_address(listen, name));
+    let address = address.filter(|_| !(is_by_name && is_localhost)).ok_or_else(|| {
+        Failure::new(format!(
+            "Other machines cannot reach this host by the name {name}; nothing was changed."
+        ))
+        .next(format!("add {option}, with this host's IP address or DNS name."))
+    })?;
+    let resolved: Vec<_> = address.to_string().to_socket_addrs().into_iter().flatten().collect();
+    let is_loopback = resolved.iter().all(|address| address.ip().is_loopback());
+    if resolved.is_empty() || is_loopback && is_by_name {
+        let found = if resolved.is_empty() { "does not resolve" } else { "is a loopback address" };
+        queue_notice(format!(
+            "Warning: other hosts and clients will connect to {address}, which {found} on this machine. If they cannot \
+             resolve it, run this command again with {option}."
+        ));
+    } else if is_loopback {
+        queue_notice(format!("Only hosts and clients on this machine can connect to {address}."));
+    }
+    Ok(address)
+}

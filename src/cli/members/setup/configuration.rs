@@ -1,0 +1,262 @@
+//! Finds a host's configuration file, decides what it must say, and writes it.
+
+use super::account::Account;
+use super::document::{self, Changes};
+use super::{HostOptions, check_writable};
+use crate::context::Context;
+use crate::enroll::files::{encode_like_file, replace_content};
+use crate::output::Failure;
+use rustix::process::geteuid;
+use std::fs::{DirBuilder, Permissions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use strongroom_base::path::parent_directory;
+use strongroom_model::config::{Config, SlotConfig, base_directory, read_small, text, variable};
+
+pub(super) const SYSTEM_CONFIG: &str = "/etc/strongroom/config.toml";
+/// Where the packaged units expect their tokens.
+pub(super) const SYSTEM_TOKEN_DIRECTORY: &str = "/var/lib/strongroom";
+const DEFAULT_LISTEN: &str = "0.0.0.0:9466";
+const BYTE_ORDER_MARKS: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
+
+/// A configuration file as it was read, and the text that it is to get.
+pub(super) struct ConfigFile {
+    /// An absolute path.
+    pub(super) path: PathBuf,
+    /// `None` if the file does not exist.
+    bytes: Option<Vec<u8>>,
+    /// The decoded text, with LF line endings.
+    text: String,
+    new_text: String,
+    pub(super) before: Config,
+    /// The account that can change the file.
+    owner: Account,
+}
+
+/// Returns the file that the library reads, or else the one to create. An ordinary user gets a file of their own if the
+/// system's has no slots, as the packaged one.
+fn choose_path(context: &Context) -> PathBuf {
+    let path = context.options.config.clone().unwrap_or_else(crate::system::default_config_path);
+    let is_named = context.options.config.is_some() || variable("STRONGROOM_CONFIG").is_some();
+    let is_unused = !is_named
+        && !geteuid().is_root()
+        && path == Path::new(SYSTEM_CONFIG)
+        && Config::read(&path).is_ok_and(|config| config.has_default_slot);
+    let own = base_directory("XDG_CONFIG_HOME", ".config").filter(|_| is_unused);
+    let path = own.map_or(path, |directory| directory.join("strongroom/config.toml"));
+    std::path::absolute(&path).unwrap_or(path)
+}
+
+fn read_if_present(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    match read_small(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+/// Returns a path as an absolute one for the configuration.
+fn format_path(path: &Path) -> Result<String, Failure> {
+    let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    absolute.into_os_string().into_string().map_err(|_| {
+        Failure::new(format!("The path {} is not UTF-8, which a configuration cannot hold.", path.display()))
+            .next("rename the file or directory, or use a symbolic link to it.")
+    })
+}
+
+impl ConfigFile {
+    pub(super) fn read(context: &Context) -> Result<ConfigFile, Failure> {
+        let path = choose_path(context);
+        let unusable = |reason: String| {
+            Failure::new(format!("The configuration {} cannot be used; nothing was changed.", path.display()))
+                .because(reason)
+                .next("correct the configuration, or specify another with --config.")
+        };
+        let owner = Account::for_path(&path);
+        owner.assume()?;
+        let bytes = read_if_present(&path);
+        owner.release()?;
+        let bytes = bytes.map_err(|error| unusable(error.to_string()))?;
+        let text = text(bytes.as_deref().unwrap_or_default());
+        let text =
+            text.map_err(|line| unusable(format!("line {line} is not valid UTF-8")))?.replace("\r\n", "\n");
+        let before = Config::parse(&text, &path).map_err(unusable)?;
+        Ok(ConfigFile { path, bytes, new_text: text.clone(), text, before, owner })
+    }
+
+    /// Returns the account that the service of this slot runs as. A configuration names paths and a program, so one that
+    /// another account can change is used only with that account's rights.
+    pub(super) fn find_account(&self, id: u64) -> Account {
+        if self.owner.is_assumed { self.owner.clone() } else { Account::for_path(&self.token_path(id).0) }
+    }
+
+    pub(super) fn is_for_all_accounts(&self) -> bool {
+        self.path == Path::new(SYSTEM_CONFIG)
+    }
+
+    pub(super) fn has_changes(&self) -> bool {
+        self.new_text != self.text
+    }
+
+    pub(super) fn slot_before(&self, id: u64) -> Option<&SlotConfig> {
+        self.before.slots.iter().find(|slot| slot.id == id)
+    }
+
+    /// Returns the path of the slot's token, and whether it must be written into the file.
+    ///
+    /// A slot without `path` means another file for each account. It must mean one if root sets up the service
+    /// for another account.
+    pub(super) fn token_path(&self, id: u64) -> (PathBuf, bool) {
+        let name = format!("token-{id}.db");
+        let own = self.slot_before(id).map(|slot| slot.path.clone());
+        let own = own.unwrap_or_else(|| Config::default_token_path().with_file_name(&name));
+        let shared = match self.owner.uid {
+            _ if document::has_token_path(&self.text, id) => return (own, false),
+            0 if self.is_for_all_accounts() => Path::new(SYSTEM_TOKEN_DIRECTORY).join(name),
+            _ if self.owner.is_assumed => self.path.with_file_name(name),
+            _ => return (own, false),
+        };
+        let exists = |path: &Path| path.symlink_metadata().is_ok();
+        (if exists(&own) && !exists(&shared) { own } else { shared }, true)
+    }
+
+    /// Returns whether the service can use the default socket, which only root and systemd can create.
+    fn keeps_default_socket(&self, token: &Path, account: &Account) -> bool {
+        let is_owned = |path: &Path| path.symlink_metadata().is_ok_and(|found| found.uid() == account.uid);
+        let is_set_up = self.before.slots.iter().any(|slot| slot.managed_etcd().is_some());
+        let is_by_root = account.is_assumed || account.uid == 0;
+        let socket = &self.before.service.socket;
+        is_by_root && (self.is_for_all_accounts() || is_set_up)
+            || token.exists() && (is_owned(socket) || account.uid != 0 && is_owned(parent_directory(socket)))
+    }
+
+    /// Decides on the file's new text, and returns the configuration that it describes.
+    pub(super) fn plan(
+        &mut self,
+        id: u64,
+        options: &HostOptions,
+        account: &Account,
+    ) -> Result<Config, Failure> {
+        if self.before.remote.iter().any(|slot| slot.id == id) {
+            return Err(Failure::new(format!(
+                "In {}, slot {id} is a client of a service, and cannot hold a token; nothing was changed.",
+                self.path.display()
+            ))
+            .next("choose an unused slot number with --slot, or another configuration with --config."));
+        }
+        let ((token, is_new_path), service) =
+            (account.as_invoker(|| self.token_path(id))?, &self.before.service);
+        let needs_socket = !document::has_socket(&self.text) && !self.keeps_default_socket(&token, account);
+        let listen =
+            options.listen.filter(|listen| Some(*listen) != service.listen).map(|listen| listen.to_string());
+        let changes = Changes {
+            slot: id,
+            keeps_default_slot: id != 0
+                && self.before.has_default_slot
+                && account.as_invoker(|| self.token_path(0).0.symlink_metadata().is_ok())?,
+            path: is_new_path.then(|| format_path(&token)).transpose()?,
+            socket: needs_socket.then(|| format_path(&token.with_extension("socket"))).transpose()?,
+            listen: listen.or_else(|| service.listen.is_none().then(|| DEFAULT_LISTEN.to_owned())),
+            advertise: options.advertise.as_ref().map(ToString::to_string),
+            etcd: options.etcd.as_deref().map(format_path).transpose()?,
+            prefix: None,
+            allows_unconfined_etcd: options.allow_unconfined_etcd,
+        };
+        self.apply(&changes)
+    }
+
+    pub(super) fn set_prefix(&mut self, slot: u64, prefix: &str) -> Result<(), Failure> {
+        self.apply(&Changes { slot, prefix: Some(prefix.to_owned()), ..Changes::default() }).map(drop)
+    }
+
+    fn apply(&mut self, changes: &Changes) -> Result<Config, Failure> {
+        let id = changes.slot;
+        let refused = |reason: String| {
+            Failure::new(format!(
+                "Slot {id} cannot be added to {}; nothing was changed.",
+                self.path.display()
+            ))
+            .because(reason)
+            .next("write the slot as a [[slot]] table with a `path`, or choose another --slot or --config.")
+        };
+        let new_text = document::apply(&self.new_text, changes);
+        let new_text = new_text.ok_or_else(|| refused("its slots are a list of inline tables".into()))?;
+        let config = Config::parse(&new_text, &self.path).map_err(refused)?;
+        self.new_text = new_text;
+        Ok(config)
+    }
+
+    /// Runs `work` as root if root has started the command, unless the service's account could redirect the path.
+    fn as_writer<T>(&self, account: &Account, work: impl FnOnce() -> io::Result<T>) -> Result<T, Failure> {
+        let is_controlled = account.as_invoker(|| account.controls(&self.path))?;
+        let result = if is_controlled { work() } else { account.as_invoker(work)? };
+        result.map_err(|error| {
+            let added = self.new_text.lines().filter(|line| !self.text.lines().any(|old| old == *line));
+            let added: Vec<_> = added.filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
+            let next = match (account.is_assumed, account.uid) {
+                (true, _) if is_controlled => {
+                    format!(
+                        "let {} write the file, or move it to a directory that only root can write",
+                        account.name
+                    )
+                }
+                (true, _) | (_, 0) => "make it writable, or specify another file with --config".to_owned(),
+                _ => "run this command as root, or specify your own file with --config".to_owned(),
+            };
+            Failure::new(format!("{} cannot be written: {error}.", self.path.display()))
+                .because(format!("It needs these lines:\n{}", added.join("\n")))
+                .next(format!("{next}."))
+        })
+    }
+
+    /// Checks that the file can be written if it has to be, and that the service can read it.
+    pub(super) fn check_access(&self, account: &Account) -> Result<(), Failure> {
+        if self.has_changes() {
+            self.as_writer(account, || check_writable(&self.path))?;
+        }
+        read_if_present(&self.path).map(drop).map_err(|error| {
+            Failure::new(format!(
+                "The service runs as {}, which cannot read {}: {error}; nothing was changed.",
+                account.name,
+                self.path.display()
+            ))
+            .next(
+                "let that account read the file and enter its directories, or specify another with --config.",
+            )
+        })
+    }
+
+    /// Writes the new text atomically, in the file's own encoding.
+    pub(super) fn write(&self, account: &Account) -> Result<(), Failure> {
+        if !self.has_changes() {
+            return Ok(());
+        }
+        self.as_writer(account, || {
+            if read_if_present(&self.path)? != self.bytes {
+                return Err(io::Error::other("another program has just changed it; run this command again"));
+            }
+            let Some(bytes) = &self.bytes else { return create(&self.path, &self.new_text) };
+            let mark = BYTE_ORDER_MARKS.into_iter().find(|mark| bytes.starts_with(mark)).unwrap_or_default();
+            replace_content(&self.path, &[mark, &encode_like_file(bytes, &self.new_text)].concat())
+        })
+    }
+}
+
+/// Creates a configuration that the service's account can read, whatever root's umask is. It holds no secret.
+fn create(path: &Path, text: &str) -> io::Result<()> {
+    // The path may be a symbolic link to a file that does not exist yet.
+    let path = path.read_link().map_or(path.to_owned(), |target| parent_directory(path).join(target));
+    let missing: Vec<_> = path.ancestors().skip(1).take_while(|directory| !directory.exists()).collect();
+    for directory in missing.into_iter().rev() {
+        DirBuilder::new().mode(0o755).create(directory)?;
+        if geteuid().is_root() {
+            std::fs::set_permissions(directory, Permissions::from_mode(0o755))?;
+        }
+    }
+    let mut file = tempfile::Builder::new().prefix(".strongroom-").tempfile_in(parent_directory(&path))?;
+    file.write_all(text.as_bytes())?;
+    file.as_file().set_permissions(Permissions::from_mode(0o644))?;
+    file.as_file().sync_all()?;
+    file.persist_noclobber(&path)?;
+    std::fs::File::open(parent_directory(&path))?.sync_all()
+}

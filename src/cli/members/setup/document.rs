@@ -1,0 +1,189 @@
+//! Adds a managed cluster to the text of a configuration file. It keeps comments and all other settings, and leaves a
+//! text that needs no change as it is.
+
+use toml_edit::{DocumentMut, InlineTable, Item, Table, TableLike, Value};
+
+/// The options of an etcd that the operator runs, which `managed = true` excludes.
+const EXTERNAL_OPTIONS: [&str; 6] = ["endpoints", "ca", "certificate", "key", "user", "password_file"];
+
+/// The values to set. `None` leaves an option as it is.
+#[derive(Default)]
+pub(super) struct Changes {
+    pub(super) slot: u64,
+    /// Whether slot 0, which a file without slots implies, must be written out before another slot is added.
+    pub(super) keeps_default_slot: bool,
+    pub(super) path: Option<String>,
+    pub(super) socket: Option<String>,
+    pub(super) listen: Option<String>,
+    pub(super) advertise: Option<String>,
+    pub(super) etcd: Option<String>,
+    pub(super) prefix: Option<String>,
+    pub(super) allows_unconfined_etcd: bool,
+}
+
+/// Returns the index and the table of the slot with this ID.
+fn find_slot(document: &DocumentMut, id: u64) -> Option<(usize, &Item)> {
+    let slots = document.get("slot")?;
+    (0..).map_while(|index| Some((index, slots.get(index)?))).find(|(index, slot)| {
+        slot.get("id").and_then(Item::as_integer).map_or(*index as u64, i64::cast_unsigned) == id
+    })
+}
+
+pub(super) fn has_token_path(text: &str, slot: u64) -> bool {
+    text.parse()
+        .is_ok_and(|document| find_slot(&document, slot).is_some_and(|(_, slot)| slot.get("path").is_some()))
+}
+
+pub(super) fn has_socket(text: &str) -> bool {
+    let has_socket =
+        |document: DocumentMut| document.get("service").is_some_and(|table| table.get("socket").is_some());
+    text.parse().is_ok_and(has_socket)
+}
+
+/// Applies the changes to a valid configuration whose lines end in LF. Returns `None` if a slot must be added to a list
+/// of inline tables.
+pub(super) fn apply(text: &str, changes: &Changes) -> Option<String> {
+    let mut document: DocumentMut = append_missing_tables(text, changes)?.parse().ok()?;
+    let before = document.to_string();
+    let service = document.get_mut("service")?.as_table_like_mut()?;
+    for (key, value) in
+        [("listen", &changes.listen), ("advertise", &changes.advertise), ("socket", &changes.socket)]
+    {
+        value.iter().for_each(|value| set(service, key, value.into()));
+    }
+    let index = find_slot(&document, changes.slot)?.0;
+    let slot = document.get_mut("slot")?.get_mut(index)?;
+    let empty =
+        if slot.is_table() { Item::Table(Table::new()) } else { Item::Value(InlineTable::new().into()) };
+    let slot = slot.as_table_like_mut()?;
+    changes.path.iter().for_each(|path| set(slot, "path", path.into()));
+    let cluster = slot.entry("cluster").or_insert(empty);
+    make_managed(cluster)?;
+    let cluster = cluster.as_table_like_mut()?;
+    changes.etcd.iter().for_each(|program| set(cluster, "etcd", program.into()));
+    changes.prefix.iter().for_each(|prefix| set(cluster, "prefix", prefix.into()));
+    if changes.allows_unconfined_etcd {
+        set(cluster, "confine_etcd", false.into());
+    }
+    // A new table always gets a value, so an unchanged document means an unchanged text.
+    Some(Some(document.to_string()).filter(|after| *after != before).unwrap_or_else(|| text.to_owned()))
+}
+
+/// Appends the headers of missing tables as text. The editor would put them before the comments at the end of the file,
+/// and an option that is commented out there would end up in another table.
+fn append_missing_tables(text: &str, changes: &Changes) -> Option<String> {
+    let document: DocumentMut = text.parse().ok()?;
+    let mut headers = Vec::new();
+    match find_slot(&document, changes.slot) {
+        None => {
+            let keeps = changes.keeps_default_slot.then(|| "[[slot]]\nid = 0".to_owned());
+            headers.extend(keeps.into_iter().chain([format!("[[slot]]\nid = {}", changes.slot)]));
+            headers.push("[slot.cluster]".into());
+        }
+        Some((index, slot)) => {
+            let is_last = document.get("slot")?.get(index + 1).is_none();
+            if is_last && slot.is_table() && slot.get("cluster").is_none() {
+                headers.push("[slot.cluster]".into());
+            }
+        }
+    }
+    if document.get("service").is_none_or(|service| {
+        service.as_table().is_some_and(|table| table.is_implicit() && !table.is_dotted())
+    }) {
+        headers.push("[service]".into());
+    }
+    Some(headers.iter().fold(text.to_owned(), |text, header| match &*text {
+        "" => format!("{header}\n"),
+        _ => format!("{}\n\n{header}\n", text.trim_end_matches('\n')),
+    }))
+}
+
+/// Sets an option, and keeps the comments around it.
+fn set(table: &mut dyn TableLike, key: &str, mut value: Value) {
+    let Some(present) = table.get_mut(key).and_then(Item::as_value_mut) else {
+        table.insert(key, Item::Value(value));
+        return;
+    };
+    if (present.as_str(), present.as_bool()) != (value.as_str(), value.as_bool()) {
+        value.decor_mut().clone_from(present.decor());
+        *present = value;
+    }
+}
+
+/// Sets `managed = true`. The options of an external etcd become comments above it, if it has a line of its own.
+fn make_managed(cluster: &mut Item) -> Option<()> {
+    let has_lines = cluster.as_table().is_some_and(|table| !table.is_dotted());
+    let cluster = cluster.as_table_like_mut()?;
+    let mut comments = String::new();
+    for name in EXTERNAL_OPTIONS {
+        let above = cluster.key(name).and_then(|key| key.leaf_decor().prefix()?.as_str()).map(str::to_owned);
+        if let Some(value) = cluster.remove(name) {
+            comments += &above.unwrap_or_default();
+            comments += &format!("# {name} ={}\n", value.to_string().replace('\n', "\n# "));
+        }
+    }
+    set(cluster, "managed", true.into());
+    if has_lines && !comments.is_empty() {
+        let mut key = cluster.key_mut("managed")?;
+        comments += key.leaf_decor().prefix().and_then(|prefix| prefix.as_str()).unwrap_or_default();
+        key.leaf_decor_mut().set_prefix(comments);
+    }
+    Some(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::Path;
+    use strongroom_model::config::Config;
+
+    fn changes(slot: u64) -> Changes {
+        Changes { slot, listen: Some("0.0.0.0:9466".into()), ..Changes::default() }
+    }
+
+    #[test]
+    fn every_spelling_gets_the_cluster_and_keeps_the_rest() {
+        let external = "endpoints = [\n  'https://a:1', # first\n]\n# The CA\nca = 'c' # old\ncertificate = 'c'\nkey = 'k'\n";
+        for (slot, text) in [
+            (0, ""),
+            (0, "# only\n# comments"),
+            (0, "log = 'stderr'\n[[slot]] # mine\npath = 'a.db'\n[slot.kdf]\npasses = 1\n# memory_kib = 1\n"),
+            (0, "[[slot]]\npath = 'a.db'\n[slot.seal]\npassphrase_file = 'p'\n[[slot]]\npath = 'b.db'\n"),
+            (0, "[[slot]]\nid = 4\npath = 'a.db'\n[service]\nlisten = '[::]:1' # port\n[[slot]]\nid = 0\n"),
+            (7, "[[slot]]\nservice = 'unix:/s'\n[[service.client]]\naccount = 'www'\n"),
+            (1, "slot = [{ path = 'a.db' }, { path = 'b.db' }]\nservice = { connections = 5 }\n"),
+            (0, "service.connections = 5\n[[slot]]\ncluster.managed = true\n"),
+            (0, &format!("[[slot]]\n[slot.cluster]\n{external}prefix = 'p/'\n[[slot]]\n")),
+            (
+                0,
+                "[[slot]]\ncluster = { endpoints = ['https://a:1'], ca = 'c', certificate = 'c', key = 'k' }\n",
+            ),
+        ] {
+            let edited = apply(text, &changes(slot)).unwrap();
+            let [before, after] =
+                [text, &edited].map(|text| Config::parse(text, Path::new("/c/c.toml")).expect(text));
+            assert!(
+                after.slots.iter().all(|one| one.managed_etcd().is_some() == (one.id == slot)),
+                "{edited}"
+            );
+            assert!(after.slots.iter().any(|one| one.id == slot), "{edited}");
+            assert_eq!(after.service.listen, "0.0.0.0:9466".parse().ok(), "{edited}");
+            assert_eq!((&after.remote, &after.service.clients), (&before.remote, &before.service.clients));
+            for old in &before.slots {
+                let new = after.slots.iter().find(|new| new.id == old.id).unwrap();
+                assert_eq!((&new.path, &new.seal, new.kdf), (&old.path, &old.seal, old.kdf), "{edited}");
+            }
+            for (_, comment) in text.lines().filter_map(|line| line.split_once('#')) {
+                assert!(edited.contains(&format!("#{comment}")), "{edited}");
+            }
+            assert_eq!(apply(&edited, &changes(slot)).unwrap(), edited);
+        }
+    }
+
+    #[test]
+    fn new_tables_follow_the_last_comment() {
+        let expected = "# log = 'stderr'\n\n[[slot]]\nid = 0\n\n[slot.cluster]\nmanaged = true\n\n[service]\n\
+                        listen = \"0.0.0.0:9466\"\n";
+        assert_eq!(apply("# log = 'stderr'\n", &changes(0)).unwrap(), expected);
+    }
+}

@@ -1,0 +1,349 @@
+//! Turns this machine into a host of a managed cluster: the steps that `cluster create`, `join` and `migrate` share.
+//!
+//! [`HostSetup::prepare`] checks everything and changes nothing. Each later step can be repeated, so a command that was
+//! interrupted is simply run again.
+
+mod account;
+mod address;
+mod configuration;
+mod document;
+mod packaged_unit;
+mod process;
+mod service;
+
+use crate::context::Context;
+use crate::output::{Failure, queue_notice};
+use account::Account;
+use configuration::ConfigFile;
+use packaged_unit::PackagedUnit;
+use process::{BackgroundService, Listener};
+use rustix::fs::{Access, access};
+use std::cell::RefCell;
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use strongroom_base::error::Error;
+use strongroom_managed::control::{ControlClient, ControlError};
+use strongroom_managed::etcd::{self, EtcdVersion};
+use strongroom_managed::layout::EtcdLayout;
+use strongroom_model::Id;
+use strongroom_model::config::{
+    Address, ClusterConfig, PassphraseSource, SealConfig, ServiceConfig, SlotConfig, parse_listen_address,
+};
+use strongroom_token::store::sync_lock;
+use strongroom_token::{Member, Token};
+
+#[derive(clap::Args, Clone)]
+pub(crate) struct HostOptions {
+    /// Where other hosts and clients connect [default: as the configuration says, or 0.0.0.0:9466].
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
+    listen: Option<SocketAddr>,
+    /// The address at which they reach this host [default: the address of --listen, or this host's name with its port].
+    #[arg(long, value_name = "HOST:PORT", value_parser = address::parse_advertised_address)]
+    advertise: Option<Address>,
+    /// The etcd program to run [default: the one that is installed with Strongroom].
+    #[arg(long, value_name = "PATH")]
+    etcd: Option<PathBuf>,
+    /// Run etcd without Landlock, on a kernel that lacks it. etcd can then read the token and its seal key.
+    #[arg(long)]
+    allow_unconfined_etcd: bool,
+    /// Set the host up, but do not start its service.
+    #[arg(long)]
+    no_start: bool,
+    /// End by becoming the service, as a container's entry point. On a host that is set up, do only that.
+    #[arg(long, conflicts_with = "no_start")]
+    pub(super) foreground: bool,
+}
+
+impl HostOptions {
+    pub(crate) fn is_given(&self) -> bool {
+        let HostOptions { listen, advertise, etcd, allow_unconfined_etcd, no_start, foreground } = self;
+        listen.is_some()
+            || advertise.is_some()
+            || etcd.is_some()
+            || *allow_unconfined_etcd
+            || *no_start
+            || *foreground
+    }
+}
+
+/// A host whose setup has been checked.
+pub(crate) struct HostSetup {
+    /// The slot as it will be configured.
+    pub(crate) slot: SlotConfig,
+    pub(crate) listen: SocketAddr,
+    pub(crate) etcd_version: EtcdVersion,
+    service: ServiceConfig,
+    options: HostOptions,
+    file: ConfigFile,
+    account: Account,
+    unit: Option<PackagedUnit>,
+    listener: Listener,
+    /// Reserves the port until the service starts.
+    port: Option<TcpListener>,
+    background: RefCell<Option<BackgroundService>>,
+}
+
+/// Checks that this process may write a file, or create it in its nearest existing directory.
+fn check_writable(path: &Path) -> io::Result<()> {
+    let mut checks = path.ancestors().map(|path| access(path, Access::WRITE_OK).map_err(io::Error::from));
+    checks
+        .find(|check| !check.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound))
+        .unwrap_or(Ok(()))
+}
+
+/// Returns this host's member, or `None` if the token is in no cluster. Fails if it was removed from its cluster.
+pub(crate) fn find_own_member(token: &Token) -> Result<Option<Member>, Failure> {
+    let Some(id) = token.member_id()? else { return Ok(None) };
+    let own = token.members()?.into_iter().find(|member| member.id == id);
+    match own {
+        Some(own) if !token.was_removed_from_cluster()? => Ok(Some(own)),
+        _ => Err(Failure::new(format!("The token {} was removed from its cluster; nothing was changed.", token.path().display()))
+            .next(
+                "set another `path` for the slot. To start a cluster with this token's keys, restore a backup of it \
+                 there with `backup restore --new-cluster`.",
+            )),
+    }
+}
+
+impl HostSetup {
+    /// Runs all local checks, and gives `context` the configuration that the host will have. If root has started the
+    /// command, the process acts as the service's account from here on.
+    pub(crate) fn prepare(context: &mut Context, options: &HostOptions) -> Result<HostSetup, Failure> {
+        if context.interactive {
+            return Err(Failure::usage("This command starts a service, which interactive mode cannot do.")
+                .next("run it from the shell."));
+        }
+        let (id, mut file) = (context.slot_id(), ConfigFile::read(context)?);
+        let account = file.find_account(id);
+        let mut unit =
+            (!options.no_start && !options.foreground).then(|| PackagedUnit::find(&file)).flatten();
+        context.options.identity.read_password_files_now()?;
+        account.assume()?;
+        let config = file.plan(id, options, &account)?;
+        let service = config.service.clone();
+        context.set_config(config.clone());
+        let slot = context.slot()?;
+        unit.iter_mut().try_for_each(|unit| unit.adapt(&config, &slot, &account))?;
+        file.check_access(&account)?;
+        let managed = slot.managed_etcd().ok_or(Error::GeneralError)?;
+        let etcd_version =
+            etcd::check_program(&etcd::find_program(managed.program.as_deref())?, managed.confine)?;
+        let listen = service.listen.filter(|listen| listen.port() != 0).ok_or_else(|| {
+            Failure::usage("A cluster's host needs a fixed port.")
+                .next("use --listen with a port such as 9466.")
+        })?;
+        let (options, listener, background) = (options.clone(), Listener::Nobody, RefCell::default());
+        let mut host = HostSetup {
+            slot,
+            listen,
+            etcd_version,
+            service,
+            options,
+            file,
+            account,
+            unit,
+            listener,
+            port: None,
+            background,
+        };
+        host.check_files()?;
+        host.check_running_service()?;
+        host.reserve_port()?;
+        Ok(host)
+    }
+
+    /// Checks that the service's account can use the files that the service needs.
+    fn check_files(&self) -> Result<(), Failure> {
+        let refused = |action: &str, path: &Path, error: io::Error| {
+            let (name, path) = (&self.account.name, path.display());
+            Failure::new(format!(
+                "The service runs as {name}, which cannot {action} {path}: {error}; nothing was changed."
+            ))
+        };
+        let (token, socket) = (&self.slot.path, &self.service.socket);
+        [token.clone(), process::log_path(token), process::pid_path(token)].iter().try_for_each(|path| {
+            check_writable(path).map_err(|error| {
+                refused("write", path, error)
+                    .next("give that account the token's directory, or set another `path` in the slot.")
+            })
+        })?;
+        if let SealConfig::Passphrase(PassphraseSource::File(path)) = &self.slot.seal {
+            access(path, Access::READ_OK).map_err(|error| {
+                refused("read", path, error.into())
+                    .next("put the seal passphrase into that file, and let the account read it.")
+            })?;
+        }
+        if let SealConfig::KeyFile(path) = &self.slot.seal {
+            let usable = if path.exists() {
+                access(path, Access::READ_OK).map_err(io::Error::from)
+            } else {
+                check_writable(path)
+            };
+            usable.map_err(|error| {
+                refused("use", path, error)
+                    .next("let that account read the seal key, or name another key_file in [slot.seal].")
+            })?;
+        }
+        if let Ok(program) = std::env::current_exe() {
+            access(&program, Access::EXEC_OK).map_err(|error| {
+                refused("run", &program, error.into())
+                    .next("install Strongroom where that account can reach it.")
+            })?;
+        }
+        std::os::unix::net::SocketAddr::from_pathname(socket).map(drop).map_err(|error| {
+            refused("listen on", socket, error)
+                .next("set `socket` in [service] to a path of at most 107 bytes.")
+        })
+    }
+
+    /// Finds the service that is already running, and fails if it is in the way.
+    fn check_running_service(&mut self) -> Result<(), Failure> {
+        let (socket, daemon) = (&self.service.socket, service::find_daemon(&self.slot.path));
+        if self.unit.as_ref().is_some_and(|unit| unit.is_active) {
+            return Ok(());
+        }
+        self.listener = process::find_listener(socket, daemon, &self.file.path);
+        let needs_restart = !self.is_service_current();
+        let next = match self.listener {
+            _ if self.options.no_start => return Ok(()),
+            Listener::Service(_) | Listener::Other if self.options.foreground => {
+                "stop it first, or omit --foreground."
+            }
+            Listener::Other if needs_restart && self.unit.is_none() => {
+                "if it serves this token, add --no-start, and then print its units again and restart it. Otherwise set \
+                 another `socket` in [service]."
+            }
+            _ => return Ok(()),
+        };
+        Err(Failure::new(format!(
+            "A service is already listening on {}; nothing was changed.",
+            socket.display()
+        ))
+        .next(next))
+    }
+
+    fn reserve_port(&mut self) -> Result<(), Failure> {
+        let bind = || TcpListener::bind(self.listen);
+        // systemd lets the service bind a port below 1024.
+        let is_by_systemd = self.unit.is_some() || self.options.no_start;
+        let bound = if is_by_systemd { self.account.as_invoker(bind)? } else { bind() };
+        let is_running =
+            self.listener != Listener::Nobody || self.unit.as_ref().is_some_and(|unit| unit.is_active);
+        let is_own =
+            is_running && self.file.before.service.listen.is_some_and(|old| old.port() == self.listen.port());
+        match bound {
+            Ok(port) => self.port = Some(port),
+            Err(error) if error.kind() == ErrorKind::AddrInUse && is_own => {}
+            Err(error) => return Err(address::build_port_error(self.listen, &error)),
+        }
+        Ok(())
+    }
+
+    /// Returns the cluster's settings as they are in the file.
+    pub(crate) fn cluster_before(&self) -> Option<&ClusterConfig> {
+        self.file.slot_before(self.slot.id)?.cluster.as_ref()
+    }
+
+    fn was_external(&self) -> bool {
+        self.cluster_before().is_some_and(|cluster| cluster.external().is_some())
+    }
+
+    /// Fails if the slot is configured for an etcd of the operator's own.
+    pub(crate) fn refuse_external_etcd(&self) -> Result<(), Failure> {
+        if !self.was_external() {
+            return Ok(());
+        }
+        Err(Failure::new(format!("{} names an etcd of your own for this slot; nothing was changed.", self.file.path.display()))
+            .next(
+                "if this host is a member of that cluster, `strongroom cluster migrate` moves it to the managed etcd. \
+                 Otherwise delete [slot.cluster], and run this command again.",
+            ))
+    }
+
+    /// Validates the host's name, and returns the address that it will publish.
+    pub(crate) fn check_address(&self, name: &str) -> Result<Address, Failure> {
+        address::check(name, self.listen, self.service.advertise.as_ref())
+    }
+
+    /// Returns whether the configuration sets the published address.
+    pub(crate) fn advertises(&self) -> bool {
+        self.service.advertise.is_some()
+    }
+
+    /// Hands over the bound port. Returns `None` if this host's service has it.
+    pub(crate) fn take_listener(&mut self) -> Option<TcpListener> {
+        self.port.take()
+    }
+
+    pub(crate) fn config_path(&self) -> &Path {
+        &self.file.path
+    }
+
+    /// Sets the prefix of the cluster's keys in etcd. It must be called before the configuration is written.
+    pub(crate) fn set_prefix(&mut self, prefix: &str) -> Result<(), Failure> {
+        let Some(cluster) = self.slot.cluster.as_mut().filter(|cluster| cluster.prefix != prefix) else {
+            return Ok(());
+        };
+        prefix.clone_into(&mut cluster.prefix);
+        self.file.set_prefix(self.slot.id, prefix)
+    }
+
+    pub(crate) fn write_configuration(&self) -> Result<(), Failure> {
+        if self.was_external() {
+            self.discard_etcd_state()?;
+        }
+        self.file.write(&self.account)
+    }
+
+    /// Deletes what is left of a migration that was undone. Its generation could supersede the new one.
+    fn discard_etcd_state(&self) -> Result<(), Failure> {
+        let layout = EtcdLayout::of_token(&self.slot.path);
+        let removed = [std::fs::remove_file(layout.state_file()), std::fs::remove_dir_all(layout.work())];
+        match removed.into_iter().filter_map(Result::err).find(|error| error.kind() != ErrorKind::NotFound) {
+            None => Ok(()),
+            Some(error) => Err(Failure::new(format!(
+                "{} cannot be emptied: {error}.",
+                layout.directory().display()
+            ))
+            .next("delete that directory, which belongs to an earlier cluster, and run this command again.")),
+        }
+    }
+
+    /// Returns whether this host has founded a generation of etcd, or has learned of one.
+    pub(crate) fn has_generation(&self, own: Id) -> Result<bool, Failure> {
+        Ok(etcd::read_generation(&EtcdLayout::of_token(&self.slot.path), own)?.is_some())
+    }
+
+    /// Makes this host the only member of a new, empty etcd, to which it then sends all records.
+    pub(crate) fn found(&self, own: Id) -> Result<(), Failure> {
+        sync_lock::request_resync(&self.slot.path)?;
+        match ControlClient::of_token(&self.slot.path).found() {
+            Ok(_) => Ok(()),
+            Err(ControlError::NotRunning) => {
+                Ok(etcd::found_offline(&EtcdLayout::of_token(&self.slot.path), own).map(drop)?)
+            }
+            Err(error) => Err(Failure::new("The service could not start a new etcd.")
+                .because(error)
+                .next("stop the service, and run this command again.")),
+        }
+    }
+
+    /// Stops the agent that has replicated the token through an external etcd.
+    pub(crate) fn stop_agent(&self) -> Result<(), Failure> {
+        if self.unit.is_some() {
+            self.account.as_invoker(|| PackagedUnit::disable_agent(&self.file, self.slot.id))??;
+        }
+        // An agent with --standby takes over from the one that was stopped.
+        while service::find_daemon(&self.slot.path).is_none()
+            && let Some(pid) =
+                sync_lock::agent_pid(&self.slot.path).filter(|pid| self.listener != Listener::Service(*pid))
+        {
+            process::stop(pid, "agent")?;
+            queue_notice(format!(
+                "Stopped the agent (process {pid}). If a unit or a script starts it, disable that."
+            ));
+        }
+        Ok(())
+    }
+}

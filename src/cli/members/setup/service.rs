@@ -1,0 +1,242 @@
+//! Starts a host's service in the way that suits the machine, and waits until the host is in sync.
+
+use super::HostSetup;
+use super::account::find_clients_group;
+use super::process::{self, BackgroundService, Listener};
+use crate::context::Context;
+use crate::output::{Failure, print_stderr, reasons};
+use crate::progress::Progress;
+use serde_json::{Value, json};
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use strongroom_base::path::parent_directory;
+use strongroom_managed::control::ControlClient;
+use strongroom_managed::layout::EtcdLayout;
+use strongroom_model::config::ServiceConfig;
+use strongroom_token::store::sync_lock;
+use strongroom_token::store::sync_time::boot_clock;
+
+/// How long a command waits while the reason for waiting does not change.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How the service runs.
+pub(crate) enum Started {
+    Unit,
+    Background {
+        pid: u32,
+        log: PathBuf,
+        pid_file: PathBuf,
+    },
+    /// It was running already, and something else has started it.
+    Running,
+    /// `--no-start` was given.
+    No,
+}
+
+impl Started {
+    pub(crate) fn is_running(&self) -> bool {
+        !matches!(self, Started::No)
+    }
+
+    pub(crate) fn describe(&self) -> String {
+        let units = "`strongroom serve --print-unit service` and `strongroom serve --print-unit socket`";
+        match self {
+            Started::Unit => {
+                "The service runs as the systemd unit strongroom-serve, and starts at boot.".into()
+            }
+            Started::Running => "The service is running.".into(),
+            Started::Background { pid, log, .. } => format!(
+                "The service runs in the background as process {pid}, and logs to {}.\nIt does not start at boot. To \
+                 make it permanent, stop it with `kill {pid}`, and install the systemd units that {units} print.",
+                log.display()
+            ),
+            Started::No => format!(
+                "The service was not started. Run or restart `strongroom serve`, or install the systemd units that \
+                 {units} print."
+            ),
+        }
+    }
+
+    pub(crate) fn to_json(&self) -> Value {
+        match self {
+            Started::Unit => json!({ "mode": "systemd", "unit": "strongroom-serve.service" }),
+            Started::Running => json!({ "mode": "running" }),
+            Started::Background { pid, log, pid_file } => json!({
+                "mode": "background", "pid": pid, "log": log.to_string_lossy(), "pid_file": pid_file.to_string_lossy()
+            }),
+            Started::No => json!({ "mode": "not_started" }),
+        }
+    }
+}
+
+/// Returns the process ID of the service that runs this token's etcd.
+pub(super) fn find_daemon(token: &Path) -> Option<u32> {
+    ControlClient::of_token(token).view().ok().map(|view| view.pid)
+}
+
+fn build_start_error(error: std::io::Error) -> Failure {
+    Failure::new(format!("The service could not be started: {error}."))
+        .next("correct that, and run this command again; it continues where it stopped.")
+}
+
+impl HostSetup {
+    /// Starts or restarts the service, and waits until the host is in sync. With `--foreground`, this process becomes
+    /// the service instead.
+    pub(crate) fn start(&mut self, context: &mut Context) -> Result<Started, Failure> {
+        let started = self.launch(context)?;
+        if started.is_running() {
+            self.wait_until_fresh(context)?;
+        }
+        Ok(started)
+    }
+
+    /// Starts the service, and waits only until it replicates the token.
+    pub(crate) fn launch(&mut self, context: &mut Context) -> Result<Started, Failure> {
+        self.port = None;
+        if self.options.no_start {
+            return Ok(Started::No);
+        }
+        let token = self.slot.path.clone();
+        let is_current = self.is_service_current();
+        if let Some(unit) = &self.unit {
+            // A service that was started by hand has the port.
+            if let Listener::Service(pid) = self.listener {
+                process::stop(pid, "service")?;
+            }
+            self.account.as_invoker(|| unit.start(!is_current))??;
+        } else if !is_current {
+            self.spawn(context)?;
+        }
+        let mut pid = 0;
+        self.wait_until("the service does not respond", || {
+            pid = find_daemon(&token).ok_or("it has not opened its control socket")?;
+            let is_replicating = sync_lock::holder_pid(&token) == Some(pid);
+            is_replicating
+                .then_some(())
+                .ok_or_else(|| "another process is still replicating the token".into())
+        })?;
+        let (log, pid_file) = (process::log_path(&token), process::pid_path(&token));
+        let is_ours = std::fs::read_to_string(&pid_file).is_ok_and(|text| text.trim() == pid.to_string());
+        Ok(match &self.unit {
+            Some(_) => Started::Unit,
+            None if is_ours => Started::Background { pid, log, pid_file },
+            None => Started::Running,
+        })
+    }
+
+    /// Returns whether the service runs the token's etcd, and has started since the configuration last changed.
+    pub(super) fn is_service_current(&self) -> bool {
+        let modified = |path: &Path| path.metadata().and_then(|found| found.modified()).ok();
+        let started = modified(&EtcdLayout::of_token(&self.slot.path).control_socket());
+        !self.file.has_changes()
+            && started >= modified(&self.file.path)
+            && find_daemon(&self.slot.path).is_some()
+    }
+
+    fn spawn(&mut self, context: &mut Context) -> Result<(), Failure> {
+        if let Listener::Service(pid) = self.listener {
+            print_stderr(format_args!("Restarting the service (process {pid}).\n"));
+            process::stop(pid, "service")?;
+        }
+        self.create_socket_directory()?;
+        let mut command =
+            process::build_serve_command(&self.file.path, &self.account).map_err(build_start_error)?;
+        if self.options.foreground {
+            context.close();
+            reasons().iter().for_each(|notice| print_stderr(format_args!("strongroom: {notice}\n")));
+            return Err(build_start_error(command.exec()));
+        }
+        let service = BackgroundService::spawn(command, &self.slot.path).map_err(build_start_error)?;
+        self.background.replace(Some(service));
+        Ok(())
+    }
+
+    /// Creates the directory of the default socket, where only root may, and gives it to the service's account.
+    fn create_socket_directory(&self) -> Result<(), Failure> {
+        let (account, directory) = (&self.account, parent_directory(&self.service.socket));
+        if !account.is_assumed || self.service.socket != ServiceConfig::default().socket || directory.exists()
+        {
+            return Ok(());
+        }
+        let create = || {
+            std::fs::create_dir(directory)?;
+            // The socket inherits the group, as it gets it from the packaged socket unit.
+            let group = find_clients_group().unwrap_or(account.gid);
+            std::os::unix::fs::lchown(directory, Some(account.uid), Some(group))?;
+            std::fs::set_permissions(directory, Permissions::from_mode(0o2755))
+        };
+        account.as_invoker(create)?.map_err(build_start_error)
+    }
+
+    pub(crate) fn wait_until_fresh(&self, context: &mut Context) -> Result<(), Failure> {
+        let (token, began) = (context.require_ready_token()?, boot_clock());
+        let mut progress = Progress::new("records");
+        // A host stays fresh for seconds after its former service or agent has stopped.
+        let is_new = !matches!(self.listener, Listener::Nobody) || self.was_external() || self.unit.is_some();
+        let waited = self.wait_until("this host is not in sync with its cluster", || {
+            let freshness = token.freshness();
+            let status = sync_lock::read_status(token.path()).unwrap_or_default();
+            if let Some((done, all)) = status.reading {
+                progress.update(done, all);
+                return Err(format!("it has read {done} of {all} records"));
+            }
+            let is_confirmed = status.connected && (!is_new || freshness.synced_at >= Some(began));
+            match freshness.stale_reason {
+                None if is_confirmed => Ok(()),
+                None => Err("etcd has not confirmed its state yet".into()),
+                Some(reason) => Err(reason.to_string()),
+            }
+        });
+        progress.finish();
+        waited
+    }
+
+    /// Polls `check` until it succeeds. Fails if the service exits, or if `check` gives no new reason for a minute.
+    /// `what` describes that failure.
+    pub(crate) fn wait_until(
+        &self,
+        what: &str,
+        mut check: impl FnMut() -> Result<(), String>,
+    ) -> Result<(), Failure> {
+        /// Reasons may alternate while nothing advances, so only one that is new counts as progress.
+        const REMEMBERED_REASONS: usize = 64;
+        let (mut seen, mut deadline) = (std::collections::VecDeque::new(), Instant::now());
+        loop {
+            let Err(reason) = check() else { return Ok(()) };
+            let exited = self.background.borrow_mut().as_mut().and_then(BackgroundService::exit_reason);
+            if let Some(last_words) = exited {
+                return Err(Failure::new("The service has exited.")
+                    .because(last_words)
+                    .next("correct that, and run this command again; it continues where it stopped."));
+            }
+            // Numbers in an error may change with each attempt; only a count of records shows progress.
+            let kind: String =
+                reason.chars().filter(|c| reason.ends_with("records") || !c.is_ascii_digit()).collect();
+            if !seen.contains(&kind) {
+                seen.truncate(REMEMBERED_REASONS);
+                seen.push_front(kind);
+                deadline = Instant::now() + WAIT_TIMEOUT;
+            } else if Instant::now() >= deadline {
+                return Err(self.build_timeout_error(what, &reason));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    fn build_timeout_error(&self, what: &str, reason: &str) -> Failure {
+        let log = match self.unit {
+            Some(_) => "`journalctl -u strongroom-serve`".to_owned(),
+            None => process::log_path(&self.slot.path).display().to_string(),
+        };
+        let view = ControlClient::of_token(&self.slot.path).view().ok();
+        let failure = Failure::new(format!("The service was started, but {what}.")).because(reason);
+        view.and_then(|view| view.this_host.report?.problem).into_iter().fold(failure, Failure::because).next(format!(
+            "{log} and `strongroom cluster status` show more. The service keeps trying; run this command again to \
+             wait for it."
+        ))
+    }
+}
