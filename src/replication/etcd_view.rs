@@ -7,7 +7,7 @@ use super::wire::ValueRejection;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_token::store::{ReplicationPosition, Store};
+use strongroom_token::store::{RecordHeader, RecordKind, ReplicationPosition, Store};
 
 pub(crate) struct EtcdView {
     /// The etcd revision up to which this host has read all changes. The copy saved in the token file may lag behind.
@@ -26,6 +26,8 @@ pub(crate) struct EtcdView {
     /// The records whose values in etcd were rejected because a removed host has signed them. The members sign them
     /// again when they re-encrypt them for the next epoch.
     pub(crate) signed_by_removed: HashSet<Id>,
+    /// The revision at which etcd has the tombstone of each removed member.
+    removal_revisions: HashMap<Id, i64>,
     /// Whether a value from an unknown signer was skipped. If so, a full resync is done when a new member appears,
     /// because that member may be the signer.
     pub(crate) saw_unknown_signer: bool,
@@ -53,6 +55,7 @@ impl EtcdView {
             member_record_signers: BTreeMap::new(),
             unsendable: HashSet::new(),
             signed_by_removed: HashSet::new(),
+            removal_revisions: HashMap::new(),
             saw_unknown_signer: false,
             saw_unknown_epoch: false,
             has_skipped_values: false,
@@ -69,6 +72,19 @@ impl EtcdView {
         if self.newest.as_ref().is_none_or(|newest| newest.revision < revision) {
             self.newest = Some(EtcdWitness::new(key, value, revision));
         }
+    }
+
+    /// Notes that etcd has this record at this revision.
+    pub(crate) fn record_stored(&mut self, header: &RecordHeader, revision: i64) {
+        self.record_revisions.insert(header.id, revision);
+        if header.is_tombstone_of(RecordKind::Member) {
+            self.removal_revisions.insert(header.id, revision);
+        }
+    }
+
+    /// Returns whether a value at this revision was written before etcd had the removal of its signer.
+    pub(crate) fn predates_removal(&self, signer: Id, revision: i64) -> bool {
+        self.removal_revisions.get(&signer).is_none_or(|removal| revision < *removal)
     }
 
     /// Notes the reason why an etcd value was rejected, if that reason may go away, so that the value is read again

@@ -48,7 +48,8 @@ impl Replica<'_> {
             let Some(id) = id else {
                 // Report a value under an unrecognised etcd key, but not the deletion of such a key.
                 if value.is_some() {
-                    self.report_rejection(&key, &ValueRejection::Invalid("not a Strongroom key name"), None);
+                    let rejection = ValueRejection::Invalid("not a Strongroom key name");
+                    self.report_rejection(&key, revision, &rejection, None);
                 }
                 continue;
             };
@@ -71,7 +72,7 @@ impl Replica<'_> {
                 _ => self.etcd.signed_by_removed.remove(&id),
             };
             if let Err(rejection) = &record {
-                self.report_rejection(&key, rejection, value.get(..16));
+                self.report_rejection(&key, revision, rejection, value.get(..16));
             } else if let Ok(RecordRow { record: taken, .. }) = &record
                 && taken.header.kind == RecordKind::Member
             {
@@ -124,9 +125,9 @@ impl Replica<'_> {
         for id in discarded {
             log::warn!("cluster: a local change to {id} lost a conflict with another member's change");
         }
-        self.etcd
-            .record_revisions
-            .extend(incoming.iter().filter(|one| one.record.is_ok()).map(|one| (one.id, one.revision)));
+        for one in &incoming {
+            one.record.iter().for_each(|row| self.etcd.record_stored(&row.record.header, one.revision));
+        }
         if let Some(IncomingRecord { id, record: Ok(last), .. }) = incoming.last() {
             match last.record.header.kind {
                 RecordKind::Epoch => self.load_epoch_secrets()?,
@@ -144,7 +145,9 @@ impl Replica<'_> {
         if let Some(existing) = existing {
             match self.member.unpack_record(key, &existing.value) {
                 Ok(_) => return,
-                Err(rejection) => self.report_rejection(key, &rejection, existing.value.get(..16)),
+                Err(rejection) => {
+                    self.report_rejection(key, existing.mod_revision, &rejection, existing.value.get(..16))
+                }
             }
             revision = existing.mod_revision;
         }
@@ -161,7 +164,18 @@ impl Replica<'_> {
     }
 
     /// Counts and logs a rejected value. `signer` is the member id that the value claims as its signer.
-    pub(crate) fn report_rejection(&mut self, key: &[u8], rejection: &ValueRejection, signer: Option<&[u8]>) {
+    pub(crate) fn report_rejection(
+        &mut self,
+        key: &[u8],
+        revision: i64,
+        rejection: &ValueRejection,
+        signer: Option<&[u8]>,
+    ) {
+        // Every removal leaves such values behind, until the members have signed them again. They are no alarm.
+        if matches!(rejection, ValueRejection::RemovedSigner(id) if self.etcd.predates_removal(*id, revision))
+        {
+            return;
+        }
         self.report.condition.refused += 1;
         self.report.metrics.refused += 1;
         self.etcd.record_rejection(rejection);

@@ -148,7 +148,7 @@ impl Replica<'_> {
         let members =
             records.iter().map(|row| row.record.header).filter(|header| header.kind == RecordKind::Member);
         self.etcd.member_record_signers.extend(members.map(|header| (header.id, self.member.signer.id)));
-        self.etcd.record_revisions.extend(records.iter().map(|row| (row.record.header.id, revision)));
+        records.iter().for_each(|row| self.etcd.record_stored(&row.record.header, revision));
         self.report.metrics.sent += records.len() as u64;
         self.report.metrics.newest_revision = self.report.metrics.newest_revision.max(revision);
         if records.iter().any(|row| row.record.header.kind == RecordKind::Gone) {
@@ -271,12 +271,12 @@ impl Replica<'_> {
             }
             // The value in etcd was not written by a current member, so let the next attempt overwrite it.
             Err(refusal @ (ValueRejection::Invalid(_) | ValueRejection::RemovedSigner(_))) => {
-                self.report_rejection(key, &refusal, stored.value.get(..16));
+                self.report_rejection(key, stored.mod_revision, &refusal, stored.value.get(..16));
                 self.etcd.record_revisions.insert(id, stored.mod_revision);
                 Ok(false)
             }
             Err(refusal) => {
-                self.report_rejection(key, &refusal, stored.value.get(..16));
+                self.report_rejection(key, stored.mod_revision, &refusal, stored.value.get(..16));
                 self.etcd.unsendable.insert(id);
                 Ok(true)
             }

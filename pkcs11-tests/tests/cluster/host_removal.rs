@@ -57,6 +57,31 @@ fn removed_host_is_locked_out_and_others_reencrypt() {
     check_concurrent_cluster_key_rotations(&mut hosts);
 }
 
+#[test]
+fn only_values_that_a_host_writes_after_its_removal_count_as_refused() {
+    let mut hosts = TestCluster::with_first_host(&[]);
+    hosts.join(B, "b");
+    hosts.start_agent(B);
+    hosts.strongroom(B, &["key", "create", "by-b"], "");
+    poll_until_some("A has the key", || {
+        hosts.strongroom(A, &["key", "list"], "").contains("by-b").then_some(())
+    });
+    let before = capture_values(&hosts, &format!("{}r/", hosts.etcd_prefix()));
+    let id_of_b = hosts.status(B)["peer"].as_str().expect("an id").replace('-', "");
+    let signer = |value: &[u8]| value[..16].iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let (key, value) = before.iter().find(|(_, value)| signer(value) == id_of_b).expect("a value of B");
+
+    // A new agent meets each of B's values when it overwrites it.
+    hosts.kill_agent(A);
+    hosts.strongroom(A, &["cluster", "remove", "b"], "");
+    hosts.start_agent(A);
+    wait_for_earlier_epochs_to_end(&hosts, A, 2);
+    assert_eq!(hosts.status(A)["refused"], 0);
+
+    hosts.etcd.put(key, value);
+    poll_until_some("A refuses the replay", || (hosts.status(A)["refused"] != 0).then_some(()));
+}
+
 fn remove_host_b(hosts: &mut TestCluster) {
     let refused = hosts.run_expecting_failure(A, &["cluster", "remove", "nobody"]);
     assert!(refused.contains("No member is called nobody"), "{refused}");
