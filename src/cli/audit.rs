@@ -152,7 +152,7 @@ fn read_audit_public_key(token: &Token) -> Result<[u8; 32], Failure> {
     let key = token.audit_key().map_err(|error| build_unusable_token_error(token, error))?;
     key.ok_or_else(|| {
         Failure::new("This host joined a cluster, but has not received the token's audit key yet.")
-            .next("start this host's agent, and wait until `strongroom cluster status` shows that the host is in sync.")
+            .next("start this host's service or agent, and wait until `strongroom cluster status` shows that the host is in sync.")
     })
 }
 

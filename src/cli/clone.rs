@@ -5,7 +5,7 @@ use crate::backup::build_unusable_backup_error;
 use crate::backup::secrets::BackupSecretOptions;
 use crate::context::Context;
 use crate::members::{
-    await_approval, build_replication_error, etcd_config, map_invalid_name_error, name_or_hostname,
+    await_approval, build_replication_error, external_etcd_config, map_invalid_name_error, name_or_hostname,
     require_unused_prefix,
 };
 use crate::output::{CommandResult, Failure, Output};
@@ -52,7 +52,15 @@ pub(crate) struct Clone {
 
 impl Run for Clone {
     fn run(&self, context: &mut Context) -> CommandResult {
-        let (slot, etcd) = (context.slot()?, etcd_config(context)?);
+        let (slot, etcd) = (
+            context.slot()?,
+            external_etcd_config(
+                context,
+                "cluster clone",
+                "restore a backup of the source with `strongroom backup restore FILE --new-cluster`, and then run \
+                 `strongroom cluster create`.",
+            )?,
+        );
         if context.token()?.path().exists() {
             return Err(Failure::new(format!("A token already exists at {}.", slot.path.display()))
                 .next("set a different `path` for the clone's slot."));
@@ -149,7 +157,14 @@ impl Clone {
             None => context.config()?.slots.clone(),
         };
         let slot = slots.into_iter().find(|slot| slot.id == number);
-        slot.and_then(|slot| slot.cluster).ok_or_else(|| {
+        let source = slot.and_then(|slot| slot.cluster);
+        if source.as_ref().is_some_and(|source| source.managed().is_some()) {
+            return Err(Failure::new(
+                "The source cluster has a managed etcd, which only its members can reach.",
+            )
+            .next("run `strongroom backup create` on one of its members, and clone with --from-backup."));
+        }
+        source.ok_or_else(|| {
             Failure::new(format!("Slot {number} has no etcd configured to clone from.")).next(
                 "specify the source cluster's configuration with --from-config, and the slot that has its \
                  [slot.cluster] section with --from-slot.",

@@ -141,7 +141,7 @@ impl Replica<'_> {
         Ok(())
     }
 
-    fn apply_page(&mut self, page: Vec<KeyValue>, seen: &mut HashSet<Id>) -> Result<()> {
+    pub(crate) fn apply_page(&mut self, page: Vec<KeyValue>, seen: &mut HashSet<Id>) -> Result<()> {
         seen.extend(page.iter().filter_map(|kv| self.member.etcd_keys.parse_record_id(&kv.key)));
         let page = page.into_iter();
         let page = page.map(|kv| KeyChange { key: kv.key, value: Some(kv.value), revision: kv.mod_revision });

@@ -32,7 +32,7 @@ impl std::fmt::Display for ReplicationError {
             ReplicationError::NotRecognised(names) => write!(
                 f,
                 "this host is not known as a member by {names}, so its writes are rejected there; to fix this, \
-                 run the agent on a member that knows this host"
+                 start the service or the agent of a member that knows this host"
             ),
             ReplicationError::WrongEpoch(cluster_epoch, local_epoch) => write!(
                 f,

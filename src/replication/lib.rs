@@ -21,6 +21,7 @@
 //! | `restore_detection` | detects that etcd was restored from an older snapshot |
 //! | `join`, `epochs` | admit new hosts; rotate the cluster's keys, which locks out a removed host |
 //! | `directory` | signs the member lists that remote clients follow; a removed host's last signature |
+//! | `member_records` | member records and removals that hosts with a managed etcd send each other directly |
 //! | `compaction`, `quota_monitor` | discard old values from etcd; warn before etcd is full |
 //! | `status`, `host_status`, `peer_monitor` | publish, read and evaluate each member's status |
 //! | `confirmation` | finds the members that have not applied a revocation yet |
@@ -28,6 +29,7 @@
 //! | `recognition` | checks that the other members accept this host |
 //! | `report` | log messages and metrics |
 //! | `compare` | compares every record with etcd; does a full resync on request |
+//! | `salvage` | copies changes from single members of a managed etcd, without a quorum |
 //! | `etcd_client` | the etcd client, built on `etcd_messages`, `etcd_errors`, `connection` and `name_lookup` |
 //! | `etcd_layout`, `etcd_sockets`, `etcd_admin` | a managed etcd: its paths, the choice of a socket, and the calls that administer it |
 //! | `commit_watch` | detects commits by programs on this host |
@@ -59,6 +61,7 @@ pub mod fuzzing;
 mod host_status;
 mod in_process;
 pub mod join;
+pub mod member_records;
 mod membership;
 mod name_lookup;
 mod pages;
@@ -70,6 +73,7 @@ mod replica;
 mod report;
 mod restore_detection;
 mod run;
+pub mod salvage;
 mod send;
 pub mod status;
 mod sync_tracker;

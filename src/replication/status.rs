@@ -32,6 +32,8 @@ pub struct MemberOverview {
 pub struct ClusterOverview {
     /// The state of this host's replicating process. `None` if there is none.
     pub agent: Option<ReplicationStatus>,
+    /// Whether the service runs etcd and replicates, instead of an agent.
+    pub is_managed: bool,
     /// Why this host is stale, or `None` if it is fresh.
     pub stale_reason: Option<StaleReason>,
     /// This host's current status.
@@ -191,6 +193,7 @@ impl<'a> ClusterObserver<'a> {
         let engine = found.map(|(all, endpoint)| (all.header.unwrap_or_default().revision, endpoint));
         Ok(ClusterOverview {
             agent,
+            is_managed: self.config.managed().is_some(),
             stale_reason: self.token.freshness().stale_reason,
             local,
             is_older_copy,

@@ -40,7 +40,7 @@ pub(crate) struct Restore {
     /// and destroyed ones stay destroyed unless --only-user or --only-key names them.
     #[arg(long, conflicts_with = "new_cluster")]
     merge: bool,
-    /// Restore as a standalone token. `cluster init` can then start a new cluster from it, with another etcd or prefix.
+    /// Restore as a standalone token. `cluster create` can then start a new cluster from it.
     #[arg(long)]
     new_cluster: bool,
     /// With --new-cluster, after all hosts were lost: keep the backup's enrolled clients, and print the line that makes

@@ -1,10 +1,15 @@
 //! Checks the last status recorded by this host's replication process: cluster connectivity and etcd capacity. `doctor`
-//! opens no connection itself; `strongroom cluster status` does.
+//! connects only to this host's service; `strongroom cluster status` also reads etcd.
 
 use super::Finding;
 use crate::certificate::expiry;
+use crate::members::etcd_report::{describe_tolerance, list_etcd_problems};
+use crate::members::managed_etcd::START_SERVICE_ADVICE;
 use crate::members::versions::OUTDATED_MEMBER_ADVICE;
+use crate::output::Failure;
 use std::time::SystemTime;
+use strongroom_managed::control::ControlClient;
+use strongroom_managed::etcd::{check_program, find_program};
 use strongroom_replication::versions;
 use strongroom_token::Token;
 use strongroom_token::store::sync_lock;
@@ -15,7 +20,40 @@ pub(crate) fn check_replication(check: String, token: &Token) -> Vec<Finding> {
     let outdated = check_outdated_members(format!("{check} versions"), token);
     let certificates = check_etcd_certificates(format!("{check} certificates"), token);
     let clock = check_clock(format!("{check} clock"), token);
-    [check_cluster_connection(check, token), outdated, certificates, clock].into_iter().flatten().collect()
+    let program = check_etcd_program(format!("{check} etcd"), token);
+    let tolerance = check_tolerance(format!("{check} voters"), token);
+    let connection = check_cluster_connection(check, token);
+    [connection, program, tolerance, outdated, certificates, clock].into_iter().flatten().collect()
+}
+
+/// Checks that the service would be able to start the managed etcd.
+fn check_etcd_program(check: String, token: &Token) -> Option<Finding> {
+    let managed = token.config().managed_etcd()?;
+    let found = find_program(managed.program.as_deref()).and_then(|program| {
+        Ok(format!("{} {}", program.display(), check_program(&program, managed.confine)?))
+    });
+    Some(match found {
+        Ok(found) if managed.confine => Finding::ok(check, format!("{found}, confined")),
+        Ok(found) => Finding::warning(
+            check,
+            format!("{found} is not confined, and can read the token's files"),
+            "Remove `confine_etcd = false` from [slot.cluster] once the kernel has Landlock.",
+        ),
+        Err(problem) => {
+            let (found, next) = Failure::from(problem).message_and_advice();
+            Finding::error(check, found, next)
+        }
+    })
+}
+
+fn check_tolerance(check: String, token: &Token) -> Option<Finding> {
+    token.config().managed_etcd().filter(|_| token.was_removed_from_cluster() == Ok(false))?;
+    let view = ControlClient::of_token(token.path()).view().ok()?;
+    let problems = list_etcd_problems(&view);
+    Some(match problems.is_empty() {
+        true => Finding::ok(check, describe_tolerance(&view)),
+        false => Finding::warning(check, problems.join("; "), describe_tolerance(&view)),
+    })
 }
 
 fn check_etcd_certificates(check: String, token: &Token) -> Option<Finding> {
@@ -42,12 +80,13 @@ fn check_outdated_members(check: String, token: &Token) -> Option<Finding> {
 
 fn check_cluster_connection(check: String, token: &Token) -> Option<Finding> {
     token.member_id().ok().flatten()?;
+    let is_managed = token.config().managed_etcd().is_some();
     let status = "Run `strongroom cluster status` to see the state of all members.";
     Some(match sync_lock::read_status(token.path()) {
         _ if token.was_removed_from_cluster().unwrap_or(false) => Finding::warning(
             check,
             "this host was removed from its cluster, and continues to serve as a standalone host",
-            "Disable this host's agent.",
+            if is_managed { "Stop and disable this host's service." } else { "Disable this host's agent." },
         ),
         Some(now) if now.connected => match token.freshness().stale_reason {
             None => Finding::ok(check, format!("connected to the cluster through {}", now.endpoint)),
@@ -60,6 +99,11 @@ fn check_cluster_connection(check: String, token: &Token) -> Option<Finding> {
         ),
         Some(now) if now.reading.is_some() => Finding::warning(check, "catching up with the cluster", status),
         Some(_) => Finding::warning(check, "connecting to the cluster", status),
+        None if is_managed => Finding::warning(
+            check,
+            "the service is not running, so this host neither replicates nor votes",
+            format!("To rejoin the others, {START_SERVICE_ADVICE}."),
+        ),
         None => Finding::warning(
             check,
             "no process is currently replicating this host's token",

@@ -4,11 +4,17 @@ use crate::output::Failure;
 use crate::serve::hosts::{build_trust_line, format_trust_command};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 use strongroom_client::cluster::directory::{Directory, MemberList, SignedMemberList};
 use strongroom_client::cluster::trust::TrustedHosts;
+use strongroom_managed::control::ClusterView;
 use strongroom_model::config::ServiceConfig;
 use strongroom_token::Token;
 use strongroom_token::records::host::HostIdentity;
+
+/// How long a command that has changed the members waits for their signatures of the new list.
+const SIGNING_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the number of the newest list from which a client cannot get to `present`, if there is one.
 fn find_newest_dead_end(lists: &[SignedMemberList], present: &MemberList) -> Option<u64> {
@@ -41,6 +47,26 @@ fn find_clients_of_other_chains(
     let mut names: Vec<_> = clients.into_iter().map(|client| client.name).collect();
     names.sort();
     names
+}
+
+/// After a removal, waits until the hosts that respond have signed the new member list. If clients cannot follow it,
+/// returns the lines that say what to do, and the argument for `enroll --trust`.
+pub(super) fn describe_steps_for_clients(token: &Token, view: &ClusterView) -> (String, Value) {
+    // The service is running, so this host's address is the one that it has published.
+    let (start, service) = (Instant::now(), &ServiceConfig::default());
+    loop {
+        // The members have changed by now, so a damaged record must not fail the command.
+        let (lines, mut data) = describe_member_list(token, service).unwrap_or_default();
+        let is_awaited = |name: &Value| view.hosts().any(|host| host.responds && *name == *host.name);
+        let is_signed = !data["not_signed_by"].as_array().into_iter().flatten().any(is_awaited);
+        match data["line"].take() {
+            Value::Null => return (String::new(), Value::Null),
+            line if is_signed || start.elapsed() >= SIGNING_TIMEOUT => {
+                return (format!("\n{}", lines.join("\n")), line);
+            }
+            _ => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
 }
 
 /// Describes the present member list, as lines of text and as JSON.

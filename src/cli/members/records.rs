@@ -149,7 +149,7 @@ impl Run for Resync {
             }
             ResyncError::Stop(stop) => build_replication_error("The resync did not read all records.", stop),
             ResyncError::Postponed(why) => {
-                Failure::new("The agent will resync when etcd is reachable again.").because(why).next(
+                Failure::new("This host will resync when etcd is reachable again.").because(why).next(
                     "no action is needed; `strongroom cluster status` shows when etcd is reachable again.",
                 )
             }

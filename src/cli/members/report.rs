@@ -82,11 +82,13 @@ pub(crate) enum AlertLevel {
     Critical = 2,
 }
 
-pub(crate) fn build_cluster_report(overview: &ClusterOverview) -> ClusterReport {
+/// `etcd_problems` are the warnings about a managed etcd.
+pub(crate) fn build_cluster_report(overview: &ClusterOverview, etcd_problems: Vec<String>) -> ClusterReport {
     let now = seconds_now();
     let rows: Vec<MemberJson> =
         overview.members.iter().map(|row| build_member_json(overview, row, now)).collect();
-    let problems = find_persistent_problems(overview, now);
+    let mut problems = find_persistent_problems(overview, now);
+    problems.extend(etcd_problems.into_iter().map(|what| (AlertLevel::Warning, what)));
     let level = match problems.iter().map(|(level, _)| *level).max() {
         None => "ok",
         Some(AlertLevel::Warning) => "warning",
@@ -193,6 +195,9 @@ fn build_member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64)
     let last_error = match (&overview.agent, row.this_host) {
         (_, false) => published.last_error.clone(),
         (Some(agent), true) => agent.last_error.clone(),
+        (None, true) if overview.is_managed => {
+            "replication is not running on this host: start the service".into()
+        }
         (None, true) => "replication is not running on this host: start `strongroom agent`".into(),
     };
     // This host's running replication process may be an older release than this command. Report the version that the
@@ -267,7 +272,7 @@ pub(super) fn describe_member_state(overview: &ClusterOverview, row: &MemberOver
 
 fn stale_file_warning(overview: &ClusterOverview) -> Option<String> {
     let what = "this host's file is an older copy: its audit log lacks entries that this host had reported to other members; \
-     the agent is catching up from that point";
+     replication is catching up from that point";
     overview.is_older_copy.then(|| what.to_owned())
 }
 
@@ -445,8 +450,8 @@ fn describe_agent(agent: &ReplicationStatus) -> String {
     let mut words = words.split(|byte| *byte == 0).map(|word| String::from_utf8_lossy(word).into_owned());
     let program = words.next().unwrap_or_default();
     let name = program.rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or("a process");
-    let is_agent = name == "strongroom" && words.any(|word| word == "agent");
-    format!("{name}{}, pid {}", if is_agent { " agent" } else { "" }, agent.pid)
+    let command = words.find(|word| name == "strongroom" && ["agent", "serve"].contains(&word.as_str()));
+    format!("{name}{}, pid {}", command.map(|word| format!(" {word}")).unwrap_or_default(), agent.pid)
 }
 
 fn seconds_now() -> u64 {
@@ -485,16 +490,20 @@ mod tests {
             standing: Some(MemberSyncState::InStep),
             seen: None,
         };
-        let report = build_cluster_report(&ClusterOverview {
-            agent: Some(ReplicationStatus { connected: true, ..<_>::default() }),
-            stale_reason: None,
-            local: <_>::default(),
-            is_older_copy: false,
-            unreachable: None,
-            newest: 0,
-            etcd_revision: None,
-            members: vec![row("old", 0), row("new", FEATURE_LEVEL)],
-        });
+        let report = build_cluster_report(
+            &ClusterOverview {
+                agent: Some(ReplicationStatus { connected: true, ..<_>::default() }),
+                is_managed: false,
+                stale_reason: None,
+                local: <_>::default(),
+                is_older_copy: false,
+                unreachable: None,
+                newest: 0,
+                etcd_revision: None,
+                members: vec![row("old", 0), row("new", FEATURE_LEVEL)],
+            },
+            Vec::new(),
+        );
         assert!(
             report.level().is_none() && report.line().contains("restrictions: old |"),
             "{}",
@@ -510,6 +519,7 @@ mod tests {
                 ReplicationStatus { last_error: last_error.into(), reading: Some((0, 5)), ..<_>::default() };
             let overview = ClusterOverview {
                 agent: Some(agent),
+                is_managed: false,
                 stale_reason: None,
                 local: <_>::default(),
                 is_older_copy: false,

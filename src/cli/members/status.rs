@@ -1,9 +1,10 @@
 //! `strongroom cluster status`: shows each member's replication state and lag, once or repeatedly. For monitoring, it
 //! prints one line and sets the exit code.
 
+use super::etcd_report::{describe_etcd, list_etcd_problems};
 use super::member_list::describe_member_list;
 use super::namesakes::describe_namesakes;
-use super::report::build_cluster_report;
+use super::report::{ClusterReport, build_cluster_report};
 use super::{etcd_config, map_not_a_member_error};
 use crate::Run;
 use crate::context::Context;
@@ -12,6 +13,8 @@ use serde_json::Value;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
+use strongroom_managed::control::ControlClient;
+use strongroom_model::config::ClusterConfig;
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
 use strongroom_token::store::sync_lock::MemberSyncState;
 
@@ -26,8 +29,8 @@ pub(crate) struct Status {
         value_parser = clap::value_parser!(u32).range(1..=86_400))]
     watch: Option<u32>,
     /// Print one line for monitoring, and exit with a Nagios code: 0 if all is well; 1 if a member is silent, or behind
-    /// for a minute, or this host is catching up; 2 if this host is partitioned or stale, replication is not running, or
-    /// digests differ; 3 if the state is unknown.
+    /// for a minute, or its managed etcd is down, or this host is catching up; 2 if this host is partitioned or stale,
+    /// replication is not running, or digests differ; 3 if the state is unknown.
     #[arg(long, conflicts_with = "watch")]
     check: bool,
 }
@@ -41,20 +44,20 @@ impl Run for Status {
         let token = context.require_ready_token()?;
         let mut observer = ClusterObserver::new(token, &etcd)?;
         let service = context.config()?.service.clone();
-        let build_report = |overview: Result<ClusterOverview, Error>| {
-            let report = build_cluster_report(&overview.map_err(map_not_a_member_error)?);
+        let build_report = |overview: &mut dyn FnMut() -> Result<ClusterOverview, Error>| {
+            let report = observe_cluster(&etcd, overview)?;
             // A damaged record must not hide the state of replication.
             let member_list = describe_member_list(token, &service).unwrap_or_default();
             Ok::<_, Failure>(report.with_section("member_list", member_list))
         };
         let Some(seconds) = self.watch else {
-            let report = build_report(wait_for_settled_overview(&mut observer))?;
+            let report = build_report(&mut || wait_for_settled_overview(&mut observer))?;
             describe_namesakes(token, &etcd).into_iter().for_each(output::queue_notice);
             return Ok(report.into_output());
         };
         let (mut last, pause) = (Value::Null, Duration::from_secs(seconds.into()));
         loop {
-            let report = build_report(observer.overview())?;
+            let report = build_report(&mut || observer.overview())?;
             let is_written = if context.options.json {
                 let now = report.json_without_volatile_fields();
                 std::mem::replace(&mut last, now) == last || output::print_json_line(&report.data)
@@ -67,6 +70,25 @@ impl Run for Status {
             std::thread::sleep(pause);
         }
     }
+}
+
+/// Builds the report from the overview, and from the service's view of a managed etcd. It gets both at once, because
+/// without a quorum each takes seconds.
+fn observe_cluster(
+    etcd: &ClusterConfig,
+    overview: impl FnOnce() -> Result<ClusterOverview, Error>,
+) -> Result<ClusterReport, Failure> {
+    let (overview, view) = std::thread::scope(|scope| {
+        let view =
+            etcd.managed().map(|managed| scope.spawn(|| ControlClient::of_token(&managed.token).view()));
+        (overview(), view.and_then(|view| view.join().ok()))
+    });
+    let problems = view.iter().flatten().flat_map(list_etcd_problems).collect();
+    let report = build_cluster_report(&overview.map_err(map_not_a_member_error)?, problems);
+    Ok(match view {
+        Some(view) => report.with_section("managed_etcd", describe_etcd(&view)),
+        None => report,
+    })
 }
 
 fn wait_for_settled_overview(observer: &mut ClusterObserver<'_>) -> Result<ClusterOverview, Error> {
@@ -99,9 +121,8 @@ fn run_monitoring_check(context: &mut Context) -> CommandResult {
     };
     let etcd = etcd_config(context).map_err(unknown)?;
     let token = context.require_ready_token().map_err(unknown)?;
-    let overview =
-        ClusterObserver::new(token, &etcd).and_then(|mut observer| wait_for_settled_overview(&mut observer));
-    let report = build_cluster_report(&overview.map_err(|error| unknown(map_not_a_member_error(error)))?);
+    let overview = || wait_for_settled_overview(&mut ClusterObserver::new(token, &etcd)?);
+    let report = observe_cluster(&etcd, overview).map_err(unknown)?;
     let (line, level) = (report.line(), report.level());
     let output = Output::message(line.clone(), report.data);
     match level {
