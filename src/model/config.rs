@@ -266,8 +266,12 @@ impl Config {
         };
         let bytes = read_small(path).map_err(|e| wrong(&e))?;
         let text = text(&bytes).map_err(|line| wrong(&format!("line {line} is not valid UTF-8")))?;
-        let directory = path.parent().unwrap_or(Path::new("."));
-        File::parse(&text).and_then(|file| Config::from_file(file, directory)).map_err(|e| wrong(&e))
+        Config::parse(&text, path).map_err(|e| wrong(&e))
+    }
+
+    /// Parses the text that the configuration file at `path` has, or is about to get.
+    pub fn parse(text: &str, path: &Path) -> ConfigResult<Config> {
+        Config::from_file(File::parse(text)?, path.parent().unwrap_or(Path::new(".")))
     }
 
     /// Returns the path of the token file that is used when there is no configuration.
