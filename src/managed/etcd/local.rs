@@ -181,6 +181,9 @@ impl LocalMember {
         }
         version.check_supported()?;
         if let Some(generation) = self.state.generation.filter(|_| self.state.is_founding) {
+            // An etcd that was killed during its first start may leave a log without members, and would never elect a
+            // leader. No other host has used it yet, and this host sends its records again.
+            state::delete_data(self.layout())?;
             return self.start(&Bootstrap::Found(generation));
         }
         if self.state.etcd_member.is_some() && state::has_data(self.layout())? {
