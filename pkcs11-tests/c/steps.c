@@ -4,7 +4,12 @@
  *
  * A step is a call that changes a file or folder, or syncs it. The process under test calls steps_arm
  * before and steps_disarm after the work that counts; each step then has a line in STEPS_LOG. A program that does
- * not know of this is armed from its start by STEPS_MODE and STEPS_AT. */
+ * not know of this is armed from its start by STEPS_MODE and STEPS_AT.
+ *
+ * A test can also kill a program that already runs. While the file STEPS_COUNTDOWN is not empty, each step shortens it
+ * by one byte, and the step that empties it kills the process. Here, opening a connection is a step too, and a run of
+ * writes to one file is one step, because the tests of storage kill at each of them. This applies only to programs
+ * that have the argument STEPS_ARGUMENT, because children inherit the environment. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -14,6 +19,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/types.h>
 #include <unistd.h>
@@ -21,6 +27,7 @@
 static enum { COUNT, KILL, TORN, FULL, WHILE } mode;
 static long wanted, done;
 static int armed, log_file = -1;
+static const char *countdown;
 
 void steps_arm(const char *how, long step) {
     const char *log = getenv("STEPS_LOG");
@@ -40,9 +47,24 @@ long steps_disarm(void) {
 }
 
 /* A process that cannot call it: armed from its start by STEPS_MODE and STEPS_AT. */
-__attribute__((constructor)) static void steps_from_start(void) {
+__attribute__((constructor)) static void steps_from_start(int count, char **arguments) {
     const char *how = getenv("STEPS_MODE"), *at = getenv("STEPS_AT");
     if (how && at) steps_arm(how, atol(at));
+    for (int i = 1; i < count && getenv("STEPS_ARGUMENT"); i++) {
+        if (strcmp(arguments[i], getenv("STEPS_ARGUMENT"))) continue;
+        countdown = getenv("STEPS_COUNTDOWN");
+        armed = 1;
+    }
+}
+
+/* `written` is the path of the file if the step is a write, and empty otherwise. */
+static void count_down(const char *written) {
+    static __thread char previous[4096];
+    struct stat file;
+    if (!countdown || (*written && !strcmp(written, previous))) return;
+    snprintf(previous, sizeof previous, "%s", written);
+    if (stat(countdown, &file) || file.st_size == 0) return;
+    if (!truncate(countdown, file.st_size - 1) && file.st_size == 1) kill(getpid(), SIGKILL);
 }
 
 static int ours(const char *path) {
@@ -56,6 +78,7 @@ static int ours(const char *path) {
 static int step(const char *what, const char *path, int room) {
     if (!armed || !ours(path)) return 0;
     done++;
+    count_down(room == 1 ? path : "");
     if (log_file >= 0) {
         static ssize_t (*raw)(int, const void *, size_t);
         char line[400];
@@ -125,6 +148,14 @@ SIMPLE(int, unlink, (const char *path), step("remove", path, 0), (path))
 SIMPLE(int, mkdir, (const char *path, mode_t bits), step("folder", path, 2), (path, bits))
 SIMPLE(int, chmod, (const char *path, mode_t bits), step("chmod", path, 0), (path, bits))
 SIMPLE(int, fchmod, (int file, mode_t bits), step_of("chmod", file, 0), (file, bits))
+
+int connect(int socket, const struct sockaddr *address, socklen_t length) {
+    REAL(connect);
+    int result = real(socket, address, length), error = errno;
+    if (result == 0 || error == EINPROGRESS) count_down("");
+    errno = error;
+    return result;
+}
 
 #define OPEN(name)                                                                                  \
     int name(const char *path, int flags, ...) {                                                    \

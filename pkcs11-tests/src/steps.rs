@@ -57,6 +57,44 @@ pub fn environment(library: &Path, directory: &Path, mode: &str, step: usize) ->
     ]
 }
 
+/// Kills a process at a chosen step, counted from a moment that the test chooses. Besides file operations, each new
+/// connection is a step.
+pub struct Countdown {
+    file: tempfile::NamedTempFile,
+}
+
+impl Default for Countdown {
+    fn default() -> Countdown {
+        Countdown { file: tempfile::NamedTempFile::new().expect("a temporary file") }
+    }
+}
+
+impl Countdown {
+    /// Returns the environment variables that subject a program to this countdown, if it has this command-line argument.
+    pub fn environment(&self, library: &Path, directory: &Path, argument: &str) -> Vec<(String, String)> {
+        let paths =
+            [("LD_PRELOAD", library), ("STEPS_FOLDER", directory), ("STEPS_COUNTDOWN", self.file.path())];
+        let variables = paths.map(|(name, path)| (name, path.to_str().expect("path")));
+        let variables = variables.into_iter().chain([("STEPS_ARGUMENT", argument)]);
+        variables.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    }
+
+    /// Starts the countdown. With `step` 1, the process is killed before its next step.
+    pub fn start(&self, step: usize) {
+        std::fs::write(self.file.path(), vec![0; step]).expect("write the countdown");
+    }
+
+    /// Stops the countdown. Returns the number of steps that were left, which is 0 if the process was killed.
+    pub fn stop(&self) -> usize {
+        // Moves the file away first, so that the process cannot shorten it after it was measured.
+        let stopped = self.file.path().with_extension("stopped");
+        std::fs::rename(self.file.path(), &stopped).expect("a running countdown");
+        let left = std::fs::read(&stopped).expect("read the countdown").len();
+        std::fs::remove_file(stopped).expect("delete the countdown");
+        left
+    }
+}
+
 /// Looks up a function of the preloaded library by name.
 fn lookup_function<T: Copy>(name: &str) -> T {
     let name = CString::new(name).expect("name");

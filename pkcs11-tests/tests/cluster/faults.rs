@@ -2,7 +2,6 @@
 //! slow, rolled back, misconfigured or malicious. After each fault the hosts must converge, with all acknowledged
 //! changes present and no destroyed record resurrected.
 
-mod concurrent_writers;
 mod conflicts;
 mod crashes;
 mod invalid_input;

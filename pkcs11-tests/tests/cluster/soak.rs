@@ -4,50 +4,11 @@
 
 mod remote_clients;
 
-use crate::support::{A, B, C, Pkcs11Client, TestCluster};
-use cryptoki_sys::*;
+use crate::support::TestCluster;
+use crate::support::storm::run_storm;
 use pkcs11_tests::fault_proxy::Direction;
-use pkcs11_tests::keys::bytes;
-use pkcs11_tests::seeded_rng::{SeededRng, env_setting};
-use pkcs11_tests::wait::poll_until_some;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-
-/// The keys whose creation or destruction was acknowledged to the applications.
-#[derive(Default)]
-struct Acknowledged {
-    made: Mutex<Vec<String>>,
-    destroyed: Mutex<Vec<String>>,
-}
-
-/// Runs one host's workload until `stop` is set. It generates key pairs and destroys every third one. It also modifies
-/// and signs with three keys that all hosts use.
-fn run_workload(
-    programs: &Pkcs11Client,
-    host: usize,
-    user: CK_SESSION_HANDLE,
-    acknowledged: &Acknowledged,
-    stop: &AtomicBool,
-) {
-    for round in 0.. {
-        if stop.load(Ordering::Relaxed) {
-            return;
-        }
-        let label = format!("storm-{host}-{round}");
-        for key in programs.find(user, &format!("common-{}", round % 3)) {
-            programs.set_attributes(user, key, &[bytes(CKA_ID, label.as_bytes())]);
-            assert_eq!(programs.sign(user, key), CKR_OK, "{label}");
-        }
-        if programs.try_generate_pair(user, &label).is_err() {
-            std::thread::sleep(Duration::from_millis(20));
-        } else if round % 3 < 2 {
-            acknowledged.made.lock().expect("list").push(label);
-        } else if programs.destroy(user, programs.find(user, &label)[0]) == CKR_OK {
-            acknowledged.destroyed.lock().expect("list").push(label);
-        }
-    }
-}
+use pkcs11_tests::seeded_rng::SeededRng;
+use std::time::Duration;
 
 /// Injects one random fault, waits for a while, and repairs it. No other thread may start or stop replication agents or
 /// etcd members meanwhile.
@@ -77,45 +38,5 @@ fn inject_random_fault(hosts: &mut TestCluster, rng: &mut SeededRng) {
 
 #[test]
 fn a_storm() {
-    let (seconds, seed) = (env_setting("SOAK_SECONDS", 10), env_setting("SOAK_SEED", 1));
-    println!("SOAK_SEED={seed}");
-    let mut hosts = TestCluster::new();
-    let user = hosts.user(A);
-    (0..3).for_each(|number| hosts.generate_pair(user, &format!("common-{number}")));
-    hosts.assert_all_converged();
-    let users = [A, B, C].map(|host| hosts.user(host));
-    let (acknowledged, stop, end) =
-        (Acknowledged::default(), AtomicBool::new(false), Instant::now() + Duration::from_secs(seconds));
-    let mut rng = SeededRng(seed);
-    let mut faults = 0;
-    let programs = Pkcs11Client::load();
-    std::thread::scope(|scope| {
-        let (programs, acknowledged, stop) = (&programs, &acknowledged, &stop);
-        let workers = [A, B, C]
-            .map(|host| scope.spawn(move || run_workload(programs, host, users[host], acknowledged, stop)));
-        while Instant::now() < end {
-            inject_random_fault(&mut hosts, &mut rng);
-            faults += 1;
-            if workers.iter().any(std::thread::ScopedJoinHandle::is_finished) {
-                break;
-            }
-        }
-        stop.store(true, Ordering::Relaxed);
-        workers.into_iter().for_each(|worker| worker.join().expect("a program"));
-    });
-    [A, B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
-    hosts.assert_all_converged();
-    let (made, destroyed) =
-        (acknowledged.made.into_inner().expect("list"), acknowledged.destroyed.into_inner().expect("list"));
-    println!("{faults} faults; {} keys made and confirmed, {} destroyed", made.len(), destroyed.len());
-    assert!(!made.is_empty() && !destroyed.is_empty());
-    for host in [A, B, C] {
-        let user = hosts.user(host);
-        let count_keys = |label: &String| hosts.find(user, label).len();
-        let lost: Vec<_> = made.iter().filter(|label| count_keys(label) != 1).collect();
-        assert!(lost.is_empty(), "SOAK_SEED={seed}: acknowledged keys are lost on {host}: {lost:?}");
-        let back: Vec<_> = destroyed.iter().filter(|label| count_keys(label) != 0).collect();
-        assert!(back.is_empty(), "SOAK_SEED={seed}: destroyed keys reappeared on {host}: {back:?}");
-        poll_until_some("it works on", || hosts.try_generate_pair(user, "after-the-storm").ok());
-    }
+    run_storm(&mut TestCluster::new(), inject_random_fault);
 }

@@ -2,9 +2,13 @@
 //! replication agent (`strongroom agent`).
 
 mod client;
+pub mod concurrent_writers;
 mod contents;
+pub mod managed_cluster;
+pub mod managed_network;
 pub mod served;
 pub mod shared;
+pub mod storm;
 
 pub use client::Pkcs11Client;
 use cryptoki_sys::*;
@@ -33,6 +37,26 @@ pub fn in_parallel<T: Send>(hosts: &[usize], f: impl Fn(usize) -> T + Sync) -> V
         let threads: Vec<_> = hosts.iter().map(|host| scope.spawn(move || f(*host))).collect();
         threads.into_iter().map(|one| one.join().expect("a worker thread panicked")).collect()
     })
+}
+
+/// What the fault tests need from a cluster of the hosts A, B and C, whichever kind of etcd it has.
+pub trait ThreeHosts {
+    /// Logs the default user in on a host, and returns the session.
+    fn user_session(&self, host: usize) -> CK_SESSION_HANDLE;
+
+    /// Waits until all hosts replicate again, and asserts that their records are the same and valid.
+    fn assert_recovered(&self);
+}
+
+impl ThreeHosts for TestCluster {
+    fn user_session(&self, host: usize) -> CK_SESSION_HANDLE {
+        self.user(host)
+    }
+
+    fn assert_recovered(&self) {
+        [A, B, C].iter().for_each(|host| self.wait_until_connected(*host));
+        self.assert_all_converged();
+    }
 }
 
 pub struct TestCluster {

@@ -1,8 +1,8 @@
 //! Faults among the etcd members: links are cut, one-way or flapping; members are killed at each message of a write, or
 //! run out of disk space.
 
-use super::concurrent_writers::with_concurrent_writers;
 use super::partitions::assert_keys_on_all_hosts;
+use crate::support::concurrent_writers::with_concurrent_writers;
 use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::links::MEMBER_COUNT;

@@ -1,6 +1,6 @@
 //! Network faults between a host and etcd: one-way partitions, flapping connections and latency.
 
-use super::concurrent_writers::with_concurrent_writers;
+use crate::support::concurrent_writers::with_concurrent_writers;
 use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::fault_proxy::Direction;

@@ -1,6 +1,6 @@
 //! Runs writers in the background while a fault is injected into the cluster.
 
-use crate::support::{A, B, C, Pkcs11Client, TestCluster};
+use crate::support::{C, Pkcs11Client, ThreeHosts};
 use cryptoki_sys::*;
 use pkcs11_tests::wait::poll_until_some;
 use std::sync::Mutex;
@@ -12,7 +12,7 @@ use std::time::Duration;
 const ALLOWED_ERRORS: [CK_RV; 3] = [CKR_PENDING, CKR_TOKEN_WRITE_PROTECTED, CKR_FUNCTION_FAILED];
 
 /// Stops the writers on drop, even if the test fails.
-struct StopOnDrop<'a>(&'a AtomicBool);
+pub(super) struct StopOnDrop<'a>(pub(super) &'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
@@ -24,6 +24,10 @@ impl Drop for StopOnDrop<'_> {
 pub struct AcknowledgedKeys<'a>(&'a Mutex<Vec<String>>);
 
 impl AcknowledgedKeys<'_> {
+    pub fn labels(&self) -> Vec<String> {
+        self.0.lock().expect("list").clone()
+    }
+
     /// Waits until each of these hosts has acknowledged a write that started after this call.
     pub fn wait_for_new_write(&self, on: &[usize]) {
         let of = |host: usize| {
@@ -41,14 +45,14 @@ impl AcknowledgedKeys<'_> {
 
 /// Generates keys continuously on these hosts while `meanwhile` injects a fault. Then checks that the hosts converge
 /// and that no acknowledged key is lost.
-pub fn with_concurrent_writers(
-    hosts: &mut TestCluster,
+pub fn with_concurrent_writers<Cluster: ThreeHosts>(
+    hosts: &mut Cluster,
     name: &str,
     on: &[usize],
-    meanwhile: impl FnOnce(&mut TestCluster, &AcknowledgedKeys<'_>),
+    meanwhile: impl FnOnce(&mut Cluster, &AcknowledgedKeys<'_>),
 ) {
     let (stop, acknowledged) = (AtomicBool::new(false), Mutex::new(Vec::new()));
-    let sessions: Vec<_> = on.iter().map(|host| (*host, hosts.user(*host))).collect();
+    let sessions: Vec<_> = on.iter().map(|host| (*host, hosts.user_session(*host))).collect();
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
         for (host, session) in sessions {
@@ -57,11 +61,12 @@ pub fn with_concurrent_writers(
         }
         meanwhile(hosts, &AcknowledgedKeys(&acknowledged));
     });
-    [A, B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
-    hosts.assert_all_converged();
-    let (session_c, acknowledged) = (hosts.user(C), acknowledged.into_inner().expect("list"));
+    hosts.assert_recovered();
+    let programs = Pkcs11Client::load();
+    let (session_c, acknowledged) = (hosts.user_session(C), acknowledged.into_inner().expect("list"));
     println!("  {name}: {} keys were confirmed meanwhile", acknowledged.len());
-    let lost: Vec<_> = acknowledged.iter().filter(|label| hosts.find(session_c, label).len() != 1).collect();
+    let lost: Vec<_> =
+        acknowledged.iter().filter(|label| programs.find(session_c, label).len() != 1).collect();
     assert!(lost.is_empty(), "acknowledged keys were lost: {lost:?}");
 }
 
