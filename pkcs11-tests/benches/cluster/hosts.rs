@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::ptr::null_mut;
 use std::time::{Duration, Instant};
-use strongroom_model::config::ClusterConfig;
+use strongroom_model::config::{ClusterConfig, EtcdConfig, ExternalEtcd};
 
 pub const A: usize = 0;
 pub const B: usize = 1;
@@ -44,6 +44,8 @@ pub struct Hosts {
 
 fn configuration(endpoints: &[String], durability: &str) -> String {
     let slot = |host| {
+        // Each host prefers its own member of etcd.
+        let endpoints = [&endpoints[host..], &endpoints[..host]].concat();
         format!(
             "[[slot]]\nid = {host}\npath = \"host-{host}/token.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n\
              [slot.cluster]\nendpoints = {endpoints:?}\nca = \"ca.pem\"\ncertificate = \"host.pem\"\nkey = \"host.key\"\n\
@@ -54,24 +56,24 @@ fn configuration(endpoints: &[String], durability: &str) -> String {
 }
 
 impl Hosts {
-    pub fn new(library: &Path) -> Hosts {
+    pub fn new(library: &Path, start_etcd: fn(&Path) -> Etcd) -> Hosts {
         let directory = tempfile::tempdir().expect("temporary directory");
-        let etcd = Etcd::start(directory.path());
+        let etcd = start_etcd(directory.path());
         for durability in ["quorum", "local"] {
             let file = directory.path().join(format!("{durability}.toml"));
             std::fs::write(file, configuration(&etcd.endpoints(), durability)).expect("configuration");
         }
         let file = |name: &str| directory.path().join(name);
         let baseline = EtcdBaseline::connect(&ClusterConfig {
-            endpoints: etcd.endpoints(),
-            ca: file("ca.pem"),
-            certificate: file("host.pem"),
-            key: file("host.key"),
-            user: Some((USER.into(), file("engine.pw"))),
+            etcd: EtcdConfig::External(ExternalEtcd {
+                endpoints: etcd.endpoints(),
+                ca: file("ca.pem"),
+                certificate: file("host.pem"),
+                key: file("host.key"),
+                user: Some((USER.into(), file("engine.pw"))),
+            }),
             ..ClusterConfig::for_test()
         });
-        // SAFETY: no other thread of this process reads the environment yet.
-        unsafe { std::env::set_var("STRONGROOM_MODULE", library) };
         let module = Module::load();
         let (tool, agents) = (library.with_file_name("strongroom"), [const { None }; 3]);
         let mut hosts = Hosts { module, baseline, tool, temp_dir: directory, agents, _etcd: etcd };
@@ -83,6 +85,14 @@ impl Hosts {
         hosts.start_agent(B);
         hosts.module.initialize(&hosts.configuration("quorum")).expect("C_Initialize");
         hosts
+    }
+
+    /// Joins host C and starts its agent. All sessions are closed.
+    pub fn add_third_host(&mut self) {
+        check(call!(self.module, C_Finalize, null_mut())).expect("C_Finalize");
+        self.join(C);
+        self.start_agent(C);
+        self.module.initialize(&self.configuration("quorum")).expect("C_Initialize");
     }
 
     fn configuration(&self, durability: &str) -> PathBuf {
@@ -233,6 +243,7 @@ impl Hosts {
 
 impl Drop for Hosts {
     fn drop(&mut self) {
+        call!(self.module, C_Finalize, null_mut());
         for agent in self.agents.iter_mut().flatten() {
             let _ = (agent.kill(), agent.wait());
         }

@@ -1,14 +1,17 @@
 //! The cluster benchmark (`ci/bench cluster`). Runs three hosts and three etcd members on this machine. The baseline is
 //! a bare etcd client, built from `src/replication/etcd_client.rs`, whose runs alternate with Strongroom's. Prints the
-//! ratios, and exits with 1 if a performance target is missed.
+//! ratios, and exits with 1 if a performance target is missed. A cluster with a managed etcd is compared with one that
+//! has an external etcd.
 //!
 //! Usage: `cluster MODULE.so [RECORDS]`. The `strongroom` executable must be in the same directory as the module.
 
 mod bare;
 mod hosts;
+mod managed;
 mod work;
 
 use hosts::Hosts;
+use pkcs11_tests::etcd::Etcd;
 use pkcs11_tests::targets::PerformanceTargets;
 use std::process::ExitCode;
 
@@ -21,7 +24,12 @@ fn main() -> ExitCode {
     let is_selected = |name: &str| only.is_empty() || only.split(',').any(|one| one == name);
     let mut targets = PerformanceTargets::default();
     println!("Three hosts and three etcd members run on this machine.");
-    let mut hosts = Hosts::new(module.as_ref());
+    // SAFETY: this process has no other thread yet.
+    unsafe { std::env::set_var("STRONGROOM_MODULE", &module) };
+    if is_selected("managed") {
+        managed::measure_setup_and_latency(module.as_ref(), &mut targets);
+    }
+    let mut hosts = Hosts::new(module.as_ref(), Etcd::start);
     if is_selected("latency") {
         work::measure_latency(&mut hosts, &mut targets);
     }

@@ -1,0 +1,95 @@
+//! Measures a cluster with a managed etcd: how long it takes to set up, and its write latency beside that of a cluster
+//! with an external etcd. Both run the same etcd program.
+
+use crate::hosts::{A, B, C, Hosts, wait_for};
+use cryptoki_sys::*;
+use pkcs11_tests::etcd::{Etcd, etcd_program};
+use pkcs11_tests::keys::{bytes, number, yes};
+use pkcs11_tests::managed::{ManagedHost, form_cluster, host_name};
+use pkcs11_tests::network::load_client_module;
+use pkcs11_tests::params::mechanism;
+use pkcs11_tests::statistics::interleave;
+use pkcs11_tests::targets::Target::AtMost;
+use pkcs11_tests::targets::{PerformanceTargets, milliseconds};
+use pkcs11_tests::{Module, call};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// In each round, each of the three hosts of each cluster creates one key.
+const ROUND_COUNT: usize = 200;
+
+pub fn measure_setup_and_latency(library: &Path, targets: &mut PerformanceTargets) {
+    println!("\nA managed etcd, which runs {}:", etcd_program().display());
+    let managed = measure_setup(targets);
+    compare_latency(library, &managed, targets);
+}
+
+/// Measures the time from three empty hosts to a remote client's first signature, with the default password cost.
+fn measure_setup(targets: &mut PerformanceTargets) -> [ManagedHost; 3] {
+    let hosts = [A, B, C].map(|index| ManagedHost::new(&host_name(index)));
+    for host in &hosts {
+        std::fs::write(&host.config, "[[slot]]\npath = \"token.db\"\n").expect("write the configuration");
+    }
+    let begun = Instant::now();
+    form_cluster(&hosts);
+    println!("  three hosts run after {:.1} s", begun.elapsed().as_secs_f64());
+    let client = hosts[A].enroll_client("web1");
+    pkcs11_tests::cli::run_for_json(&client, &["key", "create", "site"]);
+    sign_with_only_key(&load_client_module(&client));
+    let seconds = begun.elapsed().as_secs_f64();
+    targets.check("From nothing to a signature by a client of three hosts, s", seconds, AtMost(30.0));
+    hosts
+}
+
+fn sign_with_only_key(client: &Module) {
+    let session = client.user();
+    let find = || client.find(session, &[number(CKA_CLASS, CKO_PRIVATE_KEY)]).expect("find").pop();
+    let key = wait_for("the key is on the client's host", Duration::from_millis(5), find);
+    assert_eq!(call!(client, C_SignInit, session, &mut mechanism(CKM_ECDSA), key), CKR_OK);
+    let (mut hash, mut signature, mut length) = ([1; 32], [0; 64], 64);
+    assert_eq!(
+        call!(client, C_Sign, session, hash.as_mut_ptr(), 32, signature.as_mut_ptr(), &mut length),
+        CKR_OK
+    );
+    assert_eq!(call!(client, C_Finalize, std::ptr::null_mut()), CKR_OK);
+}
+
+/// Compares the time to create a key with durability `quorum`. The hosts take turns, because a write is faster on the
+/// host whose etcd is the leader.
+fn compare_latency(library: &Path, managed: &[ManagedHost; 3], targets: &mut PerformanceTargets) {
+    let mut external = Hosts::new(library, Etcd::start_without_links);
+    external.add_third_host();
+    let modules = managed.each_ref().map(|host| load_client_module(&host.config));
+    let clusters = [
+        modules.each_ref().map(|module| (module, module.user())),
+        [A, B, C].map(|host| (&external.module, external.open_user_session(host))),
+    ];
+    let mut key_count = 0;
+    let [managed_ms, external_ms] = interleave(ROUND_COUNT, |cluster| {
+        let times = clusters[cluster].map(|(module, session)| {
+            key_count += 1;
+            time_key_creation(module, session, &format!("key-{key_count}"))
+        });
+        times.iter().sum::<f64>() / times.len() as f64
+    });
+    let (managed, external) = (managed_ms.median(), external_ms.median());
+    println!("  creating a key: median {managed:.2} ms, and {external:.2} ms with an external etcd");
+    let ratio = managed_ms.ratio_to(&external_ms);
+    targets.check(
+        "Time to create a key with a managed etcd, relative to an external one",
+        ratio,
+        AtMost(1.3),
+    );
+    for module in &modules {
+        assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
+    }
+}
+
+/// Returns the time in milliseconds.
+fn time_key_creation(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> f64 {
+    let template =
+        [yes(CKA_TOKEN), number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT), bytes(CKA_LABEL, label.as_bytes())];
+    let begun = Instant::now();
+    module.generate(session, CKM_AES_KEY_GEN, &template).expect("a key");
+    milliseconds(begun.elapsed())
+}
