@@ -40,10 +40,14 @@ pub fn apply_member_record(token: &Token, key: &[u8; 32], value: &[u8]) -> Resul
 }
 
 /// Removes `member`, which may be this host, if `value` is its tombstone and a present member has signed it. Fails with
-/// `SignatureInvalid` otherwise. Does nothing if it is not a member.
+/// `SignatureInvalid` otherwise. Does nothing if it is not a member, or this host was already removed.
 pub fn apply_removal_notice(token: &Token, member: Id, value: &[u8]) -> Result<()> {
+    if token.was_removed_from_cluster()? {
+        return Ok(());
+    }
     let mut host = Replica::new(token, KEY_PREFIX)?;
-    if !host.member.signers.contains_key(&member) {
+    // The replication loop logs the removal, when it drops the member from its own signers.
+    if host.member.signers.remove(&member).is_none() {
         return Ok(());
     }
     host.apply_member_value(member, value, |header| header.is_tombstone_of(RecordKind::Member))?;

@@ -1,7 +1,7 @@
 //! Tests of the connections between hosts with a managed etcd. The relay's unit tests cover its rules in detail.
 
 use pkcs11_tests::cli::assert_contains;
-use pkcs11_tests::managed::{ManagedHost, start_cluster, wait_until_converged};
+use pkcs11_tests::managed::{ManagedHost, poll_slowly, start_cluster, wait_until_converged};
 use pkcs11_tests::wait::{WAIT_TIMEOUT, wait_until};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;
@@ -132,5 +132,8 @@ fn host_returns_after_all_others_were_replaced_and_again_after_its_removal() {
     }
     away.start();
     wait_until("the host erases its key", || away.log().contains("erased the key"));
-    assert_contains(&away.run_expecting_failure(&["key", "create", "too-late"]), "removed");
+    poll_slowly("the host refuses changes because of its removal", || {
+        let refusal = away.run_expecting_failure(&["key", "create", "too-late"]);
+        if refusal.contains("removed") { Ok(()) } else { Err(refusal) }
+    });
 }

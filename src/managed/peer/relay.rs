@@ -111,7 +111,7 @@ impl Relay {
         work: impl FnOnce(&Token) -> Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let token = self.token;
-        let work = move || without_error_logging(|| work(token)).map_err(|error| error.cause().to_owned());
+        let work = move || without_error_logging(|| work(token)).map_err(|error| error.name());
         self.runtime.spawn_blocking(work).await?.map_err(io::Error::other)
     }
 
