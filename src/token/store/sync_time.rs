@@ -17,6 +17,8 @@ use strongroom_model::Id;
 
 /// How often a reader tries to get a record that is not being overwritten.
 const MAX_READ_ATTEMPTS: usize = 3;
+/// How long after its time a record may have been written. It is shorter than any reboot.
+const MAX_WRITE_DELAY: Duration = Duration::from_secs(5);
 
 /// Returns the time since boot. This clock is unaffected by changes to the system time, and is the same for all
 /// processes.
@@ -51,7 +53,16 @@ pub(crate) fn read_sync_time(token: &Path) -> Option<Duration> {
     // A sandbox may hide the boot id from either process.
     let own_boot = boot_id().unwrap_or_default();
     let is_this_boot = boot == own_boot || [boot, own_boot].contains(&[0; 16]);
-    (is_this_boot && time <= boot_clock()).then_some(time)
+    let age = boot_clock().checked_sub(time)?;
+    (is_this_boot || was_modified_ago(token, age)).then_some(time)
+}
+
+/// Returns whether the system time confirms a record's age, which shows that it is of this boot. Boot ids cannot show
+/// that in a container that has its own: a service in systemd's sandbox there sees the kernel's instead.
+fn was_modified_ago(token: &Path, age: Duration) -> bool {
+    let modified = std::fs::metadata(sync_time_path(token)).and_then(|metadata| metadata.modified());
+    let elapsed = modified.ok().and_then(|modified| modified.elapsed().ok());
+    elapsed.is_some_and(|elapsed| elapsed.abs_diff(age) < MAX_WRITE_DELAY)
 }
 
 /// Returns whether a time was ever recorded for this token, also before the last boot.
@@ -91,5 +102,19 @@ mod tests {
             std::fs::write(sync_time_path(&token), &record).unwrap();
             assert_eq!(read_sync_time(&token), None, "{record:?}");
         }
+    }
+
+    #[test]
+    fn another_boot_id_counts_if_the_system_time_confirms_the_age() {
+        let directory = tempfile::tempdir().unwrap();
+        let token = directory.path().join("token.db");
+        let mut file = std::fs::File::create(sync_time_path(&token)).unwrap();
+        let (time, now) = (boot_clock(), std::time::SystemTime::now());
+        file.write_all(&encode([1; 16], time)).unwrap();
+        file.set_modified(now).unwrap();
+        assert!(read_sync_time(&token).is_some());
+        // The same reading of the boot clock, in the previous boot.
+        file.set_modified(now - time - MAX_WRITE_DELAY).unwrap();
+        assert_eq!(read_sync_time(&token), None);
     }
 }
