@@ -52,18 +52,15 @@ impl Leader {
         // A new leader may not have applied its predecessor's last change yet.
         let members = confirmed_members(client).await?;
         let Some(step) = self.assess(cluster, &members).next_step() else { return Ok(true) };
-        let (done, host) = match step {
-            Step::AddLearner(host) => {
-                client.add_learner(host).await.map(|()| ("added a learner", Some(host)))
-            }
-            Step::Promote(id) => {
-                client.promote_member(id).await.map(|()| ("promoted the learner", host_of(&members, id)))
-            }
+        let (result, host, outcome) = match step {
+            Step::AddLearner(host) => (client.add_learner(host).await, Some(host), "is now a learner"),
+            Step::Promote(id) => (client.promote_member(id).await, host_of(&members, id), "is now a voter"),
             Step::Remove(id) => {
-                client.remove_member(id).await.map(|()| ("removed the member", host_of(&members, id)))
+                (client.remove_member(id).await, host_of(&members, id), "is no longer a member")
             }
-        }?;
-        log::info!("cluster: {done} of etcd for {}", host_name(cluster.token, host));
+        };
+        result?;
+        log::info!("cluster: {} {outcome} of etcd", host_name(cluster.token, host));
         Ok(true)
     }
 
@@ -109,6 +106,5 @@ fn host_of(members: &[EtcdMember], id: u64) -> Option<Id> {
 
 fn host_name(token: &Token, host: Option<Id>) -> String {
     let member = token.members().into_iter().flatten().find(|member| Some(member.id) == host);
-    member
-        .map_or("a host that is not a member".into(), |member| strongroom_base::text::printable(&member.name))
+    member.map_or("a removed or unknown host".into(), |member| strongroom_base::text::printable(&member.name))
 }

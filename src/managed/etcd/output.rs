@@ -10,8 +10,14 @@ const MAX_MESSAGE_CHARS: usize = 240;
 const MAX_MESSAGES_PER_WINDOW: usize = 10;
 const RATE_LIMIT_WINDOW: Duration = Duration::from_secs(60);
 
-/// Warnings that are a consequence of how Strongroom runs and stops etcd.
-const EXPECTED_WARNINGS: [&str; 7] = [
+/// Warnings that are a consequence of how Strongroom runs and stops etcd, or that repeat the relay's own messages.
+const EXPECTED_WARNINGS: [&str; 13] = [
+    "TCP streaming connection",
+    "peer became inactive",
+    "prober detected unhealthy status",
+    "failed to reach the peer URL",
+    "failed to get version",
+    "raft: stopped",
     "simple token is not cryptographically signed",
     "Running http and grpc server on single port",
     "file descriptor usage",

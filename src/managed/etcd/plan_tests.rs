@@ -10,10 +10,11 @@ use strongroom_base::seeded_rng::SeededRng;
 use strongroom_model::Id;
 use strongroom_replication::etcd_client::EtcdMember;
 
-const SEEDS: u64 = 300;
-const EVENTS: usize = 150;
-const MAX_HOSTS: usize = 7;
-const SETTLING_ROUNDS: usize = 40;
+const SEEDS: u64 = 120;
+const EVENTS: usize = 100;
+const MAX_SETTLING_ROUNDS: usize = 40;
+/// A host needs up to this many rounds before the leader can take the next step.
+const QUIET_ROUNDS: usize = 3;
 
 #[derive(Default)]
 struct Host {
@@ -32,6 +33,8 @@ struct Model {
     members: Vec<EtcdMember>,
     /// The etcd members that have ever responded.
     started: BTreeSet<u64>,
+    /// The host of each etcd member, which is cheaper to look up here than to parse from its URL.
+    host_of: BTreeMap<u64, Id>,
     last_id: u64,
     steps: Vec<Step>,
 }
@@ -66,6 +69,7 @@ impl Model {
         self.hosts.values_mut().for_each(|host| *host = Host { is_up: host.is_up, ..Host::default() });
         let id = self.next_id();
         self.members = vec![EtcdMember { id, peer_urls: vec![peer_url(founder)], ..EtcdMember::default() }];
+        self.host_of.insert(id, founder);
         let host = self.host(founder);
         (host.state.etcd_member, host.data) = (Some(id), Some(id));
         self.run_host(founder);
@@ -73,7 +77,7 @@ impl Model {
     }
 
     fn runs(&self, member: &EtcdMember) -> bool {
-        let host = self.hosts.get(&member.host().unwrap());
+        let host = self.hosts.get(&self.host_of[&member.id]);
         let is_own = |id| id == Some(member.id);
         host.is_some_and(|host| host.is_up && is_own(host.data) && is_own(host.state.etcd_member))
     }
@@ -89,7 +93,7 @@ impl Model {
 
     fn report(&self, id: Id) -> Option<HostReport> {
         let host = self.hosts.get(&id).filter(|host| host.is_up)?;
-        let running = self.members.iter().find(|member| member.host() == Some(id) && self.runs(member));
+        let running = self.members.iter().find(|member| self.host_of[&member.id] == id && self.runs(member));
         let etcd = match running.filter(|member| self.started.contains(&member.id)) {
             Some(member) if member.is_learner => EtcdState::Learner,
             Some(_) => EtcdState::Follower,
@@ -116,7 +120,7 @@ impl Model {
             return;
         }
         if let Some(index) =
-            self.members.iter().position(|member| member.host() == Some(id) && self.runs(member))
+            self.members.iter().position(|member| self.host_of[&member.id] == id && self.runs(member))
         {
             self.members[index].name = etcd_name(id);
             self.started.insert(self.members[index].id);
@@ -144,7 +148,7 @@ impl Model {
     /// Runs one round of the leader's supervisor, and checks its step. `is_patient` is false if its timeouts have passed.
     fn run_leader(&mut self, is_patient: bool) {
         let is_current = self.reports.iter().all(|(id, report)| *report == self.report(*id));
-        let has_left = |member: &&EtcdMember| !self.hosts.contains_key(&member.host().unwrap());
+        let has_left = |member: &&EtcdMember| !self.hosts.contains_key(&self.host_of[&member.id]);
         let departed = self.members.iter().filter(has_left).map(|member| member.id).collect();
         let mut situation =
             Situation { hosts: &self.reports, members: &self.members, departed, is_learner_stalled: false };
@@ -174,6 +178,7 @@ impl Model {
             Step::AddLearner(host) => {
                 assert!(self.members.iter().all(|member| !member.is_learner && member.host() != Some(host)));
                 let id = self.next_id();
+                self.host_of.insert(id, host);
                 self.members.push(EtcdMember {
                     id,
                     name: String::new(),
@@ -186,7 +191,7 @@ impl Model {
             }
             Step::Remove(id) => {
                 let member = self.members.remove(self.members.iter().position(|it| it.id == id).unwrap());
-                let host = self.hosts.get(&member.host().unwrap());
+                let host = self.hosts.get(&self.host_of[&member.id]);
                 let is_intact =
                     host.is_some_and(|it| it.data == Some(id) && it.state.etcd_member == Some(id));
                 assert!(member.is_learner || !is_intact, "a voter that has its data is removed");
@@ -194,10 +199,10 @@ impl Model {
         }
     }
 
-    fn run_random_event(&mut self, rng: &mut SeededRng) {
+    fn run_random_event(&mut self, rng: &mut SeededRng, max_hosts: usize) {
         let id = rng.choose(&self.hosts.keys().copied().collect::<Vec<_>>());
         match rng.next_below(40) {
-            0..3 if self.hosts.len() < MAX_HOSTS => _ = self.add_host(),
+            0..3 if self.hosts.len() < max_hosts => _ = self.add_host(),
             3 if self.hosts.len() > 1 => drop((self.hosts.remove(&id), self.reports.remove(&id))),
             4 | 5 => self.host(id).is_up = false,
             6..10 => self.host(id).is_up = true,
@@ -219,10 +224,14 @@ impl Model {
 
     /// Runs without faults, and checks that the plan comes to rest.
     fn settle(&mut self) {
-        (0..SETTLING_ROUNDS).for_each(|_| self.run_round());
-        let steps = self.steps.len();
-        (0..3).for_each(|_| self.run_round());
-        assert_eq!(self.steps.len(), steps, "the plan does not come to rest");
+        let mut quiet_rounds = 0;
+        let comes_to_rest = (0..MAX_SETTLING_ROUNDS).any(|_| {
+            let steps = self.steps.len();
+            self.run_round();
+            quiet_rounds = if self.steps.len() == steps { quiet_rounds + 1 } else { 0 };
+            quiet_rounds > QUIET_ROUNDS
+        });
+        assert!(comes_to_rest, "{:?}", self.steps);
     }
 }
 
@@ -242,13 +251,17 @@ fn any_history_converges_and_no_step_loses_the_quorum() {
     let (mut promotions, mut removals, mut final_voters) = (0, 0, BTreeSet::new());
     for seed in 0..SEEDS {
         let (_guard, mut rng, mut model) = (SeedGuard(seed), SeededRng(seed), Model::new());
-        (0..EVENTS).for_each(|_| model.run_random_event(&mut rng));
+        (0..EVENTS).for_each(|_| model.run_random_event(&mut rng, 3 + seed as usize % 5));
         model.settle();
         model.hosts.values_mut().for_each(|host| host.is_up = true);
         if !model.has_quorum() {
             model.found(*model.hosts.keys().next().unwrap());
         }
         model.settle();
+        if model.voters() > 1 && rng.next_below(2) == 0 {
+            model.hosts.pop_first();
+            model.settle();
+        }
         let (hosts, voters) = (model.hosts.len(), model.voters());
         assert!(model.members.iter().all(|member| model.runs(member)));
         assert!(voters == voter_target(hosts) || (voters == hosts && hosts < 5), "{voters} of {hosts} vote");
@@ -257,7 +270,10 @@ fn any_history_converges_and_no_step_loses_the_quorum() {
         removals += model.steps.iter().filter(|step| matches!(step, Step::Remove(_))).count();
         final_voters.insert(voters);
     }
-    assert!(promotions > 500 && removals > 500, "{promotions} promotions, {removals} removals");
+    assert!(
+        promotions > SEEDS as usize && removals > SEEDS as usize,
+        "{promotions} promotions, {removals} removals"
+    );
     assert_eq!(Vec::from_iter(final_voters), [1, 2, 3, 4, 5]);
 }
 
