@@ -40,7 +40,8 @@ impl Run for Migrate {
     fn run(&self, context: &mut Context) -> CommandResult {
         let mut host = HostSetup::prepare(context, &self.host)?;
         let before = host.cluster_before().cloned().ok_or_else(|| {
-            Failure::new("No etcd is configured for this slot, so there is nothing to move.").next(
+            let (slot, path) = (host.slot.id, host.config_path().display());
+            Failure::new(format!("Slot {slot} in {path} has no etcd, so there is nothing to move.")).next(
                 "`strongroom cluster create` starts a new cluster. For another slot, use --slot or --config.",
             )
         })?;

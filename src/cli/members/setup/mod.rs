@@ -126,13 +126,14 @@ impl HostSetup {
         let slot = context.slot()?;
         unit.iter_mut().try_for_each(|unit| unit.adapt(&config, &slot, &account))?;
         file.check_access(&account)?;
+        let listen = service.listen.filter(|listen| listen.port() != 0).ok_or_else(|| {
+            let path = file.path.display();
+            Failure::usage(format!("The cluster of slot {id} in {path} needs a fixed port, not port 0."))
+                .next("use --listen with a port such as 9466.")
+        })?;
         let managed = slot.managed_etcd().ok_or(Error::GeneralError)?;
         let etcd_version =
             etcd::check_program(&etcd::find_program(managed.program.as_deref())?, managed.confine)?;
-        let listen = service.listen.filter(|listen| listen.port() != 0).ok_or_else(|| {
-            Failure::usage("A cluster's host needs a fixed port.")
-                .next("use --listen with a port such as 9466.")
-        })?;
         let (options, listener, background) = (options.clone(), Listener::Nobody, RefCell::default());
         let mut host = HostSetup {
             slot,
