@@ -3,7 +3,7 @@
 
 use super::etcd_client::{EtcdClient, EtcdError, Result};
 use super::etcd_layout::{member_of_peer_url, peer_url};
-use super::etcd_messages::{AckResponse, EmptyRequest, StatusResponse};
+use super::etcd_messages::{AckResponse, EmptyRequest, STATUS_PATH, StatusResponse};
 use prost::Message;
 use std::time::Duration;
 use strongroom_model::Id;
@@ -57,7 +57,7 @@ impl EtcdAlarm {
 impl EtcdClient {
     /// Returns the state of the connected member. It needs no quorum, and a learner responds too.
     pub async fn member_status(&mut self) -> Result<StatusResponse> {
-        self.call("/etcdserverpb.Maintenance/Status", EmptyRequest {}).await
+        self.call(STATUS_PATH, EmptyRequest {}).await
     }
 
     /// Returns etcd's members as the connected voter knows them. It needs no quorum, so the list may be outdated.

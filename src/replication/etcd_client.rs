@@ -50,6 +50,8 @@ pub struct EtcdClient {
     token: Option<MetadataValue<Ascii>>,
     /// Whether reads are serializable instead of linearizable.
     reads_locally: bool,
+    /// The socket and the Raft term with which the connection was opened, if a leader change ends waiting requests.
+    pub(crate) watched_term: Option<(PathBuf, u64)>,
 }
 
 /// A change to a key in etcd. `value` is `None` if the key was deleted.
@@ -156,7 +158,15 @@ impl EtcdClient {
         let channel = channel.map_err(silent)?.map_err(|error| connection_error(endpoint, &error))?;
         let grpc = Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_SIZE);
         let endpoint = endpoint.to_owned();
-        Ok(EtcdClient { endpoint, traffic, grpc, user: None, token: None, reads_locally: false })
+        Ok(EtcdClient {
+            endpoint,
+            traffic,
+            grpc,
+            user: None,
+            token: None,
+            reads_locally: false,
+            watched_term: None,
+        })
     }
 
     /// Fails if etcd has no quorum, or if this host lacks read permission.
@@ -236,7 +246,12 @@ impl EtcdClient {
         Q: prost::Message + Send + Sync + 'static,
         A: prost::Message + Default + Send + Sync + 'static,
     {
-        with_idle_timeout(&Arc::clone(&self.traffic), self.unary(path, message)).await
+        let (traffic, leader_change) = (Arc::clone(&self.traffic), self.wait_for_leader_change());
+        tokio::select! {
+            biased;
+            response = with_idle_timeout(&traffic, self.unary(path, message)) => response,
+            () = leader_change => Err(EtcdError::Unavailable("its leader has changed".into())),
+        }
     }
 
     /// Like `call_once`, but without a timeout.
@@ -365,7 +380,7 @@ impl EtcdClient {
     /// Returns the size and quota of the etcd member's database. Returns `None` if etcd restricts this query to
     /// administrators, as do versions 3.4.42 and later, 3.5.28 to 3.5.31, and 3.6 before 3.6.12.
     pub async fn status(&mut self) -> Result<Option<StatusResponse>> {
-        match self.call("/etcdserverpb.Maintenance/Status", EmptyRequest {}).await {
+        match self.call(STATUS_PATH, EmptyRequest {}).await {
             Err(EtcdError::Refused(_)) => Ok(None),
             response => response.map(Some),
         }

@@ -231,6 +231,8 @@ pub(crate) struct AuthenticateResponse {
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct EmptyRequest {}
 
+pub(crate) const STATUS_PATH: &str = "/etcdserverpb.Maintenance/Status";
+
 /// The state of an etcd member.
 #[derive(Clone, PartialEq, Message)]
 pub struct StatusResponse {
@@ -246,6 +248,8 @@ pub struct StatusResponse {
     pub leader: u64,
     #[prost(uint64, tag = "5")]
     pub raft_index: u64,
+    #[prost(uint64, tag = "6")]
+    pub(crate) raft_term: u64,
     #[prost(uint64, tag = "7")]
     pub raft_applied_index: u64,
     /// The active alarms, and other errors.

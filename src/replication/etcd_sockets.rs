@@ -3,8 +3,9 @@
 
 use super::etcd_client::{EtcdClient, EtcdError, Result};
 use super::etcd_layout::{EtcdLayout, connect_socket};
+use super::etcd_messages::{EmptyRequest, STATUS_PATH, StatusResponse};
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use strongroom_model::config::ManagedEtcd;
 use tokio::task::JoinSet;
@@ -16,6 +17,8 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(500);
 /// fail at once after a connection attempt has failed.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a request that has no response yet checks whether the leader has changed.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The error is `None` if nothing listens on the socket.
 type Attempt = std::result::Result<EtcdClient, Option<EtcdError>>;
@@ -35,6 +38,38 @@ impl EtcdClient {
             }
             sleep(RETRY_INTERVAL).await;
         }
+    }
+
+    /// Completes when the member has lost the leader that it had when the connection was opened. It sends nothing unless
+    /// it is polled for `LEADER_CHECK_INTERVAL`, and never completes with an external etcd.
+    ///
+    /// A leader that hands over or dies drops the writes that were forwarded to it, and etcd reports that only after
+    /// 7 s. That is longer than a writer waits for the majority.
+    pub(crate) fn wait_for_leader_change(&self) -> impl Future<Output = ()> + use<> {
+        let watched = self.watched_term.clone();
+        async move {
+            // The future is boxed, because it would otherwise enlarge every request on the stack of a program's thread.
+            if let Some((socket, term)) = watched
+                && Box::pin(poll_until_leader_changes(&socket, term)).await.is_some()
+            {
+                return;
+            }
+            std::future::pending().await
+        }
+    }
+}
+
+/// Uses a connection of its own, because responses on the waiting one would suspend its idle timeout. Returns `None` if
+/// the member cannot be asked.
+async fn poll_until_leader_changes(socket: &Path, term: u64) -> Option<()> {
+    sleep(LEADER_CHECK_INTERVAL).await;
+    let mut client = EtcdClient::connect_socket(socket).await.ok()?;
+    loop {
+        let status: StatusResponse = client.unary(STATUS_PATH, EmptyRequest {}).await.ok()?.ok()?;
+        if status.leader == 0 || status.raft_term != term {
+            return Some(());
+        }
+        sleep(LEADER_CHECK_INTERVAL).await;
     }
 }
 
@@ -62,7 +97,12 @@ async fn connect_to_any_voter(layout: &EtcdLayout, prefix: &str) -> Attempt {
 
 async fn connect_to_voter(socket: PathBuf, prefix: String) -> Attempt {
     let client = EtcdClient::connect_socket(&socket).await.map_err(|_| None)?;
-    client.check_quorum(&prefix).await.map_err(|error| match error {
+    let checked = async {
+        let mut client = client.check_quorum(&prefix).await?;
+        client.watched_term = Some((socket, client.member_status().await?.raft_term));
+        Ok(client)
+    };
+    checked.await.map_err(|error| match error {
         EtcdError::Unavailable(reason) => {
             Some(EtcdError::Unavailable(format!("no voter with a quorum responds ({reason})")))
         }
