@@ -114,10 +114,14 @@ impl Applicant {
     }
 }
 
+/// Runs `work` on a thread of its own. The stack of a listener's blocking thread is too small for the etcd client.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
 ) -> Result<T, Refusal> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Refusal::Failed(error.to_string()))?
+    let (sender, result) = tokio::sync::oneshot::channel();
+    let thread = std::thread::Builder::new().name("join".into()).spawn(move || drop(sender.send(work())));
+    thread.map_err(|error| Refusal::Failed(error.to_string()))?;
+    result.await.map_err(|error| Refusal::Failed(error.to_string()))?
 }
 
 fn check_etcd_version(token: &Token, version: EtcdVersion) -> Result<(), Refusal> {
