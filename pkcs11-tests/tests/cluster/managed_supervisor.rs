@@ -117,6 +117,7 @@ fn run_probing_etcd(host: &ManagedHost) -> Vec<String> {
     results.lines().map(String::from).collect()
 }
 
+/// Threat model, "etcd and cluster members": runs code in a host's etcd
 #[test]
 fn confined_program_reaches_no_secret() {
     let host = host_with_replaceable_etcd("hsm-a");
@@ -221,10 +222,12 @@ fn host_that_loses_etcd_data_is_added_again() {
 }
 
 #[test]
-fn every_voter_defragments() {
+fn voters_defragment_and_drop_a_member_of_no_host() {
     let hosts: [_; 3] = start_cluster();
     let size = |host| fs::metadata(database(host)).unwrap().len();
     wait_for_voters(&hosts[0], 3, &[]);
+    let url = "--peer-urls=unix://m11111111-1111-1111-1111-111111111111:0";
+    etcdctl(&hosts[0], &["member", "add", "stray", "--learner", url]).expect_success();
     assert!((0..20).all(|_| write_filler(&hosts[0])));
     wait_until("all databases have grown", || hosts.iter().all(|host| size(host) > 20 * MIB));
     let deleted: Value =
@@ -234,7 +237,12 @@ fn every_voter_defragments() {
         // etcd counts pages as free only after later writes, of which an idle cluster has few.
         etcdctl(&hosts[0], &["put", "filler", ""]).run();
         let sizes = hosts.each_ref().map(size);
-        sizes.iter().all(|size| *size < 4 * MIB).then_some(()).ok_or(format!("{sizes:?}"))
+        // etcd 3.5 allocates 16 MiB in advance.
+        sizes.iter().all(|size| *size < 18 * MIB).then_some(()).ok_or(format!("{sizes:?}"))
+    });
+    poll_slowly("etcd has dropped the stray member", || {
+        let members = etcdctl(&hosts[0], &["member", "list"]).expect_success();
+        (members.lines().count() == 3).then_some(()).ok_or(members)
     });
     hosts[1].create_key("afterwards");
 }
