@@ -47,6 +47,10 @@ pub(crate) fn prepare_majority_write<'a>(
     loop {
         match majority::quorum_reachability(token.path()) {
             QuorumReachability::Reachable => return Ok(Box::new(DelegatedWrite { token, cluster })),
+            // A service with a managed etcd keeps the agent lock after the removal has ended its replication.
+            _ if token.was_removed_from_cluster()? => {
+                return Err(build_no_quorum_error(&ReplicationError::Removed.to_string()));
+            }
             QuorumReachability::Unreachable(reason) => return Err(build_no_quorum_error(&reason)),
             QuorumReachability::Connecting => {}
             QuorumReachability::NoAgent

@@ -1,7 +1,7 @@
 //! Tests of the connections between hosts with a managed etcd. The relay's unit tests cover its rules in detail.
 
 use pkcs11_tests::cli::assert_contains;
-use pkcs11_tests::managed::{ManagedHost, poll_slowly, start_cluster, wait_until_converged};
+use pkcs11_tests::managed::{ManagedHost, start_cluster, wait_until_converged};
 use pkcs11_tests::wait::{WAIT_TIMEOUT, wait_until};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;
@@ -89,6 +89,7 @@ fn wait_until_signed(host: &ManagedHost, by_all_but: &[&str]) {
     host.wait_for_status(what, |status| status["member_list"]["not_signed_by"] == json!(by_all_but));
 }
 
+/// Threat model, "etcd and cluster members": has the network between the hosts
 #[test]
 fn client_certificate_gets_no_tunnel() {
     let [host] = start_cluster();
@@ -99,6 +100,7 @@ fn client_certificate_gets_no_tunnel() {
     }
 }
 
+/// Threat model, "etcd and cluster members": has a removed host
 #[test]
 fn host_returns_after_all_others_were_replaced_and_again_after_its_removal() {
     let [a, b, away] = start_cluster();
@@ -132,8 +134,5 @@ fn host_returns_after_all_others_were_replaced_and_again_after_its_removal() {
     }
     away.start();
     wait_until("the host erases its key", || away.log().contains("erased the key"));
-    poll_slowly("the host refuses changes because of its removal", || {
-        let refusal = away.run_expecting_failure(&["key", "create", "too-late"]);
-        if refusal.contains("removed") { Ok(()) } else { Err(refusal) }
-    });
+    assert_contains(&away.run_expecting_failure(&["key", "create", "too-late"]), "removed");
 }
