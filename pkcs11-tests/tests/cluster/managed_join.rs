@@ -67,6 +67,7 @@ fn run_together(commands: [Command; 2]) -> [Output; 2] {
     children.map(|child| child.wait_with_output().unwrap())
 }
 
+/// Threat model, "etcd and cluster members": a used or expired line
 #[test]
 fn bad_lines_are_refused_and_a_wrapped_line_is_repaired() {
     let [a] = start_cluster();
@@ -120,6 +121,8 @@ fn bad_lines_are_refused_and_a_wrapped_line_is_repaired() {
     assert!(!(audit + &a.log() + &b.log()).contains(&line[code_start..code_start + 32]));
 }
 
+/// Threat model, "etcd and cluster members": an unused line, and a network path to and from the inviting host
+/// Threat model, "etcd and cluster members": the network during a join
 #[test]
 fn unsuitable_hosts_are_refused_and_the_line_stays_valid() {
     let [a] = start_cluster();
@@ -152,6 +155,12 @@ fn unsuitable_hosts_are_refused_and_the_line_stays_valid() {
     a.stop();
     assert_refused(&b, &mut b.join_command(&line), "does not respond", "service is running");
     assert_contains(&a.run_expecting_failure(&["cluster", "invite", "hsm-c"]), "start the service");
+    // A host of another cluster takes the inviter's address.
+    let impostor = ManagedHost::at("hsm-a", &a.address, None);
+    impostor.create();
+    impostor.invite("hsm-b");
+    assert_refused(&b, &mut b.join_command(&line), "does not know this line", "cluster invite hsm-b");
+    drop(impostor);
     a.start();
     a.wait_until_connected();
     assert_eq!(member_names(&a), ["hsm-a"]);
