@@ -28,6 +28,8 @@ pub(crate) struct EtcdView {
     pub(crate) signed_by_removed: HashSet<Id>,
     /// The revision at which etcd has the tombstone of each removed member.
     removal_revisions: HashMap<Id, i64>,
+    /// The revision of the epoch record that was read or written last.
+    epoch_revision: i64,
     /// Whether a value from an unknown signer was skipped. If so, a full resync is done when a new member appears,
     /// because that member may be the signer.
     pub(crate) saw_unknown_signer: bool,
@@ -56,6 +58,7 @@ impl EtcdView {
             unsendable: HashSet::new(),
             signed_by_removed: HashSet::new(),
             removal_revisions: HashMap::new(),
+            epoch_revision: 0,
             saw_unknown_signer: false,
             saw_unknown_epoch: false,
             has_skipped_values: false,
@@ -79,12 +82,15 @@ impl EtcdView {
         self.record_revisions.insert(header.id, revision);
         if header.is_tombstone_of(RecordKind::Member) {
             self.removal_revisions.insert(header.id, revision);
+        } else if header.kind == RecordKind::Epoch {
+            self.epoch_revision = revision;
         }
     }
 
-    /// Returns whether a value at this revision was written before etcd had the removal of its signer.
+    /// Returns whether a value at this revision was written before etcd had the removal of its signer, or no epoch has
+    /// followed that removal yet.
     pub(crate) fn predates_removal(&self, signer: Id, revision: i64) -> bool {
-        self.removal_revisions.get(&signer).is_none_or(|removal| revision < *removal)
+        self.removal_revisions.get(&signer).is_none_or(|removal| revision.min(self.epoch_revision) < *removal)
     }
 
     /// Notes the reason why an etcd value was rejected, if that reason may go away, so that the value is read again

@@ -171,8 +171,10 @@ impl Replica<'_> {
         rejection: &ValueRejection,
         signer: Option<&[u8]>,
     ) {
-        // Every removal leaves such values behind, until the members have signed them again. They are no alarm.
-        if matches!(rejection, ValueRejection::RemovedSigner(id) if self.etcd.predates_removal(*id, revision))
+        // Every removal leaves such values behind, and the host may write a few more before it learns of its removal.
+        // They are no alarm until the members have re-encrypted everything.
+        if let ValueRejection::RemovedSigner(id) = rejection
+            && (self.etcd.predates_removal(*id, revision) || self.member.store.ring().epochs.len() > 1)
         {
             return;
         }

@@ -58,7 +58,7 @@ fn removed_host_is_locked_out_and_others_reencrypt() {
 }
 
 #[test]
-fn only_values_that_a_host_writes_after_its_removal_count_as_refused() {
+fn values_of_a_removed_host_count_as_refused_only_after_the_reencryption() {
     let mut hosts = TestCluster::with_first_host(&[]);
     hosts.join(B, "b");
     hosts.start_agent(B);
