@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 use strongroom_managed::control::{ClusterView, ControlClient, ControlError, HostView};
 use strongroom_managed::etcd::voter_target;
 use strongroom_managed::layout::EtcdLayout;
+use strongroom_managed::report::EtcdState;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
 use strongroom_replication::compare::{ResyncError, resync};
+use strongroom_replication::etcd_client::EtcdClient;
 use strongroom_replication::salvage::salvage_changes;
 use strongroom_replication::{ReplicationError, epochs};
 use strongroom_token::{Access, Token};
@@ -18,6 +20,7 @@ use strongroom_token::{Access, Token};
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// How long etcd may take to elect a leader and to change its members.
 const RECONFIGURATION_TIMEOUT: Duration = Duration::from_secs(30);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -88,6 +91,23 @@ impl<'a> ManagedCluster<'a> {
         let sockets: Vec<_> = std::iter::once(layout.client_socket()).chain(voters).collect();
         let complete = salvage_changes(self.token, self.config, &sockets, time_limit);
         Ok(complete.map_err(map_not_a_member_error)? > 0)
+    }
+
+    /// If this member's etcd leads, asks it to hand over to another voter. That spares the others an election, during
+    /// which writes stall. It is not an error if the member does not comply.
+    pub(super) fn move_leadership_from(&self, view: &ClusterView, member: Id) {
+        let report = view.host(member).and_then(HostView::current_report);
+        let Some(leader) = report.filter(|report| report.etcd == EtcdState::Leader) else { return };
+        let Some(successor) = view.live_voters().find(|voter| Some(voter.etcd_id) != leader.etcd_member)
+        else {
+            return;
+        };
+        let socket = EtcdLayout::of_token(self.token.path()).voter_socket(member);
+        let handover =
+            async { EtcdClient::connect_socket(&socket).await?.move_leader(successor.etcd_id).await };
+        if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            let _ = runtime.block_on(async { tokio::time::timeout(HANDOVER_TIMEOUT, handover).await });
+        }
     }
 
     /// Tells all hosts that respond about the removals in this host's token.
@@ -242,7 +262,7 @@ fn build_control_error(error: ControlError) -> Failure {
 pub(super) mod tests {
     use super::*;
     use strongroom_managed::control::EtcdMemberView;
-    use strongroom_managed::report::{EtcdState, HostReport};
+    use strongroom_managed::report::HostReport;
 
     /// Builds a view with one letter for each host, beginning with this one: `v` is a voter and `l` a learner. A capital
     /// letter means that the host responds.

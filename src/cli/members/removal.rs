@@ -143,7 +143,10 @@ fn remove_from_managed_etcd(
 ) -> RemovalResult {
     // Catch up first, because the member's changes are rejected from the removal on.
     let had_quorum = match cluster.view() {
-        Ok(view) => cluster.salvage(&view, STATUS_TIMEOUT)? && view.has_quorum,
+        Ok(view) => {
+            cluster.move_leadership_from(&view, member);
+            cluster.salvage(&view, STATUS_TIMEOUT)? && view.has_quorum
+        }
         Err(_) => false,
     };
     token.remove_member(access, member).map_err(map_not_a_member_error)?;
