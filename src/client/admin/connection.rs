@@ -1,9 +1,11 @@
 //! The client's connection for the administration protocol. It carries one session, which `failover` may move between
 //! the hosts of a cluster.
 
+use super::administration::{Outcome, Sink, Ticket};
 use super::calls::Request;
-use super::failover::{Placement, RemoteSession};
+use super::failover::{Interruption, Placement, RemoteSession};
 use super::opening::ConnectError;
+use super::requests::Effect;
 use crate::cluster::notice::Availability;
 use crate::cluster::{Affinity, HostSelector};
 use std::cell::RefCell;
@@ -46,6 +48,11 @@ impl Connection {
 
     pub fn address(&self) -> Address {
         self.0.borrow().host.link.address.clone()
+    }
+
+    /// The key that the host has proved in the TLS handshake. `None` at a Unix socket.
+    pub fn host_key(&self) -> Option<crate::transport::tls::PublicKey> {
+        self.0.borrow().host.link.stream.host_key().copied()
     }
 
     /// The host's state according to its latest response. `None` if the host does not report one.
@@ -139,6 +146,21 @@ impl Connection {
     pub(super) fn receive<T: Field>(&self, request: &Request) -> Result<T> {
         let response = self.0.borrow_mut().receive()?;
         response.ok_or_else(|| self.build_unknown_call_error(request.name))
+    }
+
+    /// Sends an administrative request, and returns its encoded report.
+    pub(super) fn exchange(
+        &self,
+        request: Request,
+        effect: Effect,
+        sink: Sink<'_>,
+    ) -> std::result::Result<Vec<u8>, Interruption> {
+        self.check_length(&request)?;
+        self.0.borrow_mut().exchange(request, effect, sink)
+    }
+
+    pub(super) fn recover_outcome(&self, ticket: Ticket) -> Outcome {
+        self.0.borrow().recover_outcome(ticket)
     }
 
     fn build_unknown_call_error(&self, name: &str) -> Error {

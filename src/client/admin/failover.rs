@@ -4,6 +4,10 @@
 //! the same at all hosts, so the caller does not notice. A session cannot move once its current task has started an
 //! operation or made a change. If it must leave its host then, it is closed.
 
+mod streaming;
+
+pub(super) use streaming::Interruption;
+
 use super::calls::Request;
 use super::link::{self, Reply, take_value};
 use super::opening::{ACCEPTED_WHEN_OPENING, ConnectError, OpenHost};

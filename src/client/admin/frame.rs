@@ -5,7 +5,7 @@
 pub(crate) const MAX_MESSAGE_LENGTH: usize = u32::MAX as usize;
 
 /// The size of the length prefix, in bytes.
-const PREFIX_LENGTH: usize = 4;
+pub(super) const PREFIX_LENGTH: usize = 4;
 
 /// Starts a frame: returns a buffer with a placeholder for the length prefix.
 pub fn begin() -> Vec<u8> {
@@ -21,6 +21,10 @@ pub fn end(mut message: Vec<u8>) -> Option<Vec<u8>> {
 
 /// Returns whether `bytes` begin with a whole frame.
 pub fn is_complete(bytes: &[u8]) -> bool {
-    let frame = bytes.split_first_chunk::<PREFIX_LENGTH>();
-    frame.is_some_and(|(prefix, message)| message.len() >= u32::from_le_bytes(*prefix) as usize)
+    announced_length(bytes).is_some_and(|length| bytes.len() - PREFIX_LENGTH >= length)
+}
+
+/// Returns the length of the message whose frame begins with `bytes`.
+pub(super) fn announced_length(bytes: &[u8]) -> Option<usize> {
+    bytes.first_chunk().map(|prefix| u32::from_le_bytes(*prefix) as usize)
 }

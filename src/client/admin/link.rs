@@ -123,6 +123,20 @@ impl Link {
         Ok(reply.unwrap_or_else(Reply::NotUnderstood))
     }
 
+    /// Like [`Link::read`], but fails as soon as a response announces more than `max_length` bytes.
+    pub(super) fn read_at_most<T>(
+        &mut self,
+        max_length: usize,
+        take: impl Fn(&mut Fields<'_>) -> DecodeResult<T>,
+    ) -> io::Result<Reply<T>> {
+        self.start_time_limit()?;
+        self.incoming.fill_to(&mut self.stream, frame::PREFIX_LENGTH)?;
+        if frame::announced_length(self.incoming.buffered()).is_some_and(|length| length > max_length) {
+            return Err(io::Error::new(ErrorKind::InvalidData, "the host's response is too long"));
+        }
+        self.read(take)
+    }
+
     /// Reads the response to a request that a host declines only if it refuses everybody.
     pub(crate) fn read_result<T>(&mut self, take: impl Fn(&mut Fields<'_>) -> DecodeResult<T>) -> Result<T> {
         match self.read(take) {

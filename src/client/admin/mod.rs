@@ -10,18 +10,28 @@
 //! On a `strongroom/2` connection each response also carries the host's notice, and a host that is not fresh may decline
 //! a request. docs/protocol.md specifies both.
 
+mod administration;
 mod attributes;
+pub mod backup_listing;
 mod calls;
+pub mod confirmation;
 mod connection;
 mod failover;
 pub mod frame;
 mod key_stores;
 pub(crate) mod link;
 mod opening;
+pub mod outdated;
 mod pipeline;
+pub mod report;
+pub mod requests;
 mod rotation;
 mod session;
+pub mod wording;
 
+pub use administration::{
+    ADMINISTER_CALL, ADMINISTRATIVE_CALLS, CHECK_CALL, MAX_CHUNK_LENGTH, OUTCOME_CALL, Outcome, Sink, Ticket,
+};
 pub use attributes::key_id_as_text;
 pub(crate) use calls::Request;
 pub use calls::{Calls, dispatch, read_default_user_record};

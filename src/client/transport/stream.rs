@@ -215,6 +215,19 @@ impl Stream {
         self.set_deadline(time.map(|time| Instant::now() + time))
     }
 
+    /// Writes to a peer that may stop reading for as long as `timeout`, such as a command whose output goes to a pager.
+    #[cfg(unix)]
+    pub fn write_to_slow_reader(&mut self, bytes: &[u8], timeout: Duration) -> Result<()> {
+        let is_tcp = self.tls.is_some();
+        // Linux also applies the user timeout to a peer whose receive window stays closed.
+        if is_tcp {
+            self.socket().set_tcp_user_timeout(Some(timeout))?;
+        }
+        self.set_time_limit(Some(timeout))?;
+        self.write_all(bytes)?;
+        self.set_time_limit(None)
+    }
+
     /// Like [`Stream::set_time_limit`], but with an absolute deadline.
     pub(crate) fn set_deadline(&mut self, deadline: Option<Instant>) -> Result<()> {
         self.wire.deadline = deadline;

@@ -1,12 +1,12 @@
 //! Reports how far a command that revokes access has got in a cluster: whether it has reached the configured
 //! durability, and which members have not confirmed it.
 
-use crate::output::{CommandResult, Failure, Output};
+use super::report::{CommandResult, Failure, Output};
 use serde_json::{Value, json};
 use strongroom_base::error::{Error, printable};
 
 /// The state of a change that is in effect on the host that made it.
-pub(crate) struct Confirmation {
+pub struct Confirmation {
     /// Whether the configured durability has not been reached.
     is_pending: bool,
     /// The members that have not confirmed. `None` for a standalone token, and if the host could not be asked.
@@ -16,7 +16,7 @@ pub(crate) struct Confirmation {
 impl Confirmation {
     /// Takes the result of a change. If it took effect, calls `unconfirmed_members`, which waits briefly for the other
     /// members. Otherwise returns the change's error.
-    pub(crate) fn wait<T>(
+    pub fn wait<T>(
         changed: &Result<T, Error>,
         unconfirmed_members: impl FnOnce() -> Result<Option<Vec<String>>, Error>,
     ) -> Result<Confirmation, Error> {
@@ -29,19 +29,17 @@ impl Confirmation {
     }
 
     /// Returns whether the change is in effect on every host.
-    #[cfg(unix)]
-    pub(crate) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         !self.is_pending && self.unconfirmed.as_ref().is_none_or(Vec::is_empty)
     }
 
-    #[cfg(unix)]
-    pub(crate) fn is_standalone(&self) -> bool {
+    pub fn is_standalone(&self) -> bool {
         !self.is_pending && self.unconfirmed.is_none()
     }
 
     /// Like [`Output::message`], but names the unconfirmed members at the end of the first line, and in the JSON field
     /// `unconfirmed_members`.
-    pub(crate) fn message(&self, mut text: String, data: Value) -> Output {
+    pub fn message(&self, mut text: String, data: Value) -> Output {
         let Some(names) = &self.unconfirmed else { return Output::message(text, data) };
         if !names.is_empty() {
             let remark = format!(" Not yet confirmed by: {}.", printable(&names.join(", ")));
@@ -51,7 +49,7 @@ impl Confirmation {
     }
 
     /// Returns the command's result. While the change is pending, that is an error which shows `output` too.
-    pub(crate) fn finish(self, output: Output) -> CommandResult {
+    pub fn finish(self, output: Output) -> CommandResult {
         if !self.is_pending {
             return Ok(output);
         }
