@@ -4,6 +4,8 @@
 #[cfg(test)]
 mod tests;
 
+use crate::Server;
+use crate::administration::{ChunkWriter, ServiceConnection};
 use crate::callers::Caller;
 use crate::counters::ConnectionCounters;
 use crate::gate::{RequestGate, RequestKind, Verdict};
@@ -11,11 +13,12 @@ use crate::quota::AccountQuota;
 use crate::reasons::is_caused_by_caller_input;
 use cryptoki_sys::{CKR_ARGUMENTS_BAD, CKR_OK};
 use std::io::{self, ErrorKind, Write};
+use std::time::Duration;
 use strongroom_base::codec::{
     DecodeError, DecodeLimits, DecodeResult as Outcome, Field, Fields, Reader, Writer,
 };
 use strongroom_base::error::{Error, Result, with_reasons};
-use strongroom_client::admin::{ADMIN_PROTOCOL_BYTE, RESUME_MESSAGE_NAME, frame};
+use strongroom_client::admin::{ADMIN_PROTOCOL_BYTE, ADMINISTRATIVE_CALLS, RESUME_MESSAGE_NAME, frame};
 use strongroom_client::cluster::notice::{Availability, HostNotice};
 use strongroom_client::transport::receive_buffer::ReceiveBuffer;
 use strongroom_client::transport::stream::Stream;
@@ -34,10 +37,13 @@ const RESPONSE_BYTES_PER_OBJECT: usize = 1024;
 /// The responses to pipelined requests are collected, and sent when they reach this length.
 const MAX_COLLECTED_RESPONSE_BYTES: usize = 16 << 10;
 
+/// How long a client may take to accept one chunk.
+const CHUNK_WRITE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+
 /// Serves one connection, whose first byte has already been read, until the client disconnects. `max_length` limits a
-/// request, in bytes.
+/// request, in bytes. `server` executes the administrative requests.
 pub(crate) fn serve(
-    host: &ApplicationHost,
+    (host, server): (&ApplicationHost, Option<&'static Server>),
     stream: &mut Stream,
     (caller, counts, quota): (&Caller, &ConnectionCounters, &AccountQuota),
     gate: &RequestGate,
@@ -51,6 +57,8 @@ pub(crate) fn serve(
         let library = Library::current().map_err(to_io_error)?;
         gate.set_library(library);
         let mut connection = Connection {
+            server,
+            caller,
             library,
             gate,
             counts,
@@ -61,9 +69,21 @@ pub(crate) fn serve(
         };
         let (mut incoming, mut responses) = (ReceiveBuffer::new(heap::check_allocation), Vec::new());
         while let Some(message) = incoming.read_message(&mut *stream, max_length)? {
-            let permit = quota.acquire_call_permit();
-            let response = connection.build_response(message);
+            let mut permit = Some(quota.acquire_call_permit());
+            let mut chunk_error = None;
+            let response = connection.build_response(message, &mut |chunk| {
+                // A stream lasts as long as its reader likes, so it must not hold up the client's other calls.
+                permit = None;
+                if chunk_error.is_none() {
+                    chunk_error = write_chunk(stream, std::mem::take(&mut responses), chunk).err();
+                }
+                chunk_error.as_ref().map_or(Ok(()), |error: &io::Error| Err(error.kind().into()))
+            });
             drop(permit);
+            if let Some(error) = chunk_error {
+                // A client ends a stream by disconnecting.
+                return if error.kind() == ErrorKind::TimedOut { Err(error) } else { Ok(()) };
+            }
             incoming.wipe_consumed();
             let response = match response {
                 Ok(response) => response,
@@ -75,6 +95,9 @@ pub(crate) fn serve(
             } else {
                 responses.extend_from_slice(&response);
             }
+            if gate.activity().is_closing() {
+                return stream.write_all(&responses);
+            }
             if responses.len() >= MAX_COLLECTED_RESPONSE_BYTES || !frame::is_complete(incoming.buffered()) {
                 stream.write_all(&std::mem::take(&mut responses))?;
             }
@@ -83,8 +106,18 @@ pub(crate) fn serve(
     })
 }
 
+/// Sends a chunk, after the responses to earlier requests.
+fn write_chunk(stream: &mut Stream, mut responses: Vec<u8>, chunk: &[u8]) -> io::Result<()> {
+    let mut message = Writer::with_prefix(frame::begin());
+    message.fields(&[("chunk", &chunk.to_vec())]);
+    responses.append(&mut frame::end(message.finish()).ok_or(ErrorKind::OutOfMemory)?);
+    stream.write_to_slow_reader(&responses, CHUNK_WRITE_TIMEOUT)
+}
+
 /// The state of one connection.
 struct Connection<'a> {
+    server: Option<&'static Server>,
+    caller: &'a Caller,
     library: &'static Library,
     gate: &'a RequestGate,
     counts: &'a ConnectionCounters,
@@ -111,8 +144,8 @@ impl Connection<'_> {
     /// Executes an admin request and returns the frame of its response, which is empty if it has none. `message` is `Err`
     /// if the request was too long, which produces an error response. Fails only for a malformed request, after which
     /// the connection is closed.
-    fn build_response(&mut self, message: Result<&[u8]>) -> io::Result<Vec<u8>> {
-        let (reply, reasons) = with_reasons(|| self.handle_request(message));
+    fn build_response(&mut self, message: Result<&[u8]>, chunks: ChunkWriter<'_>) -> io::Result<Vec<u8>> {
+        let (reply, reasons) = with_reasons(|| self.handle_request(message, chunks));
         let (mut response, notice) = (Writer::with_prefix(frame::begin()), self.notice.take());
         let notice = notice.map(|notice| notice.encode());
         let mut write = |fields: &[(&str, &dyn Field)]| match &notice {
@@ -143,7 +176,7 @@ impl Connection<'_> {
         Ok(frame::end(response.finish()).ok_or(ErrorKind::OutOfMemory)?)
     }
 
-    fn handle_request(&mut self, message: Result<&[u8]>) -> Outcome<Reply> {
+    fn handle_request(&mut self, message: Result<&[u8]>, chunks: ChunkWriter<'_>) -> Outcome<Reply> {
         let limits = DecodeLimits::new(MAX_REQUEST_ITEMS, heap::check_allocation);
         let mut reader = Reader::new(message.map_err(|_| DecodeError::TooLarge)?, &limits);
         let mut arguments = Fields::read(&mut reader)?;
@@ -164,6 +197,15 @@ impl Connection<'_> {
         let (verdict, notice) = gate.check(kind, accepted);
         self.notice = notice;
         match verdict {
+            Verdict::Execute(running) if ADMINISTRATIVE_CALLS.contains(&&*name) => {
+                // A drain does not wait for a stream, which may be the drain's own.
+                let mut running = Some(running);
+                let mut chunks = |chunk: &[u8]| {
+                    drop(running.take());
+                    chunks(chunk)
+                };
+                self.administer(&name, &mut arguments, &mut chunks).map(Reply::Executed)
+            }
             Verdict::Execute(_running) => self.execute(&name, &mut arguments).map(Reply::Executed),
             Verdict::Decline => {
                 self.accepted = None;
@@ -171,6 +213,35 @@ impl Connection<'_> {
             }
             Verdict::SendAway => Ok(Reply::SentAway),
         }
+    }
+
+    fn administer(
+        &self,
+        name: &str,
+        arguments: &mut Fields<'_>,
+        chunks: ChunkWriter<'_>,
+    ) -> Outcome<Result<Box<dyn Field>>> {
+        let session = self.session.as_ref().ok_or(DecodeError::Malformed)?;
+        let hook = self.server.and_then(|server| Some((server, server.administration.get()?)));
+        let (server, administration) = hook.ok_or_else(|| DecodeError::Unknown(name.to_owned()))?;
+        if !heap::has_reserve() {
+            return Err(DecodeError::TooLarge);
+        }
+        let token = match session.token() {
+            Ok(token) => token,
+            Err(error) => return Ok(Err(error)),
+        };
+        let connection = ServiceConnection {
+            server,
+            caller: self.caller,
+            library: self.library,
+            token,
+            session,
+            activity: self.gate.activity(),
+        };
+        let result = administration.serve(&connection, name, arguments, chunks);
+        self.counts.record_call("", if result.is_ok() { CKR_OK } else { CKR_ARGUMENTS_BAD });
+        Ok(Ok(Box::new(result?)))
     }
 
     fn execute(&mut self, name: &str, arguments: &mut Fields<'_>) -> Outcome<Result<Box<dyn Field>>> {

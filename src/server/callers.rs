@@ -17,7 +17,7 @@ pub enum Account {
 
 impl Account {
     /// Returns whether this account could write the token files directly: root, or the service's own account.
-    pub(crate) fn is_privileged(&self) -> bool {
+    pub fn is_privileged(&self) -> bool {
         matches!(self, Account::Unix(uid) if *uid == 0 || *uid == rustix::process::geteuid().as_raw())
     }
 }
@@ -32,7 +32,7 @@ impl std::fmt::Display for Account {
 }
 
 #[derive(Clone)]
-pub(crate) struct Caller {
+pub struct Caller {
     pub account: Account,
     pub process: AuditProcess,
     /// The token users that this caller may log in as. An empty list allows any user.
@@ -43,7 +43,7 @@ pub(crate) struct Caller {
 
 /// A remote client that has authenticated with its certificate, and the one slot that it may access.
 #[derive(Clone)]
-pub(crate) struct EnrolledClient {
+pub struct EnrolledClient {
     pub slot: u64,
     pub client: Client,
 }
@@ -66,6 +66,7 @@ impl Caller {
         let mut application = host.create_application()?;
         if let Some(enrolled) = &self.enrolled {
             application.restrict_to_slot(enrolled.slot);
+            application.bind_to_client(enrolled.client.id);
         }
         application.restrict_to_users(&self.users);
         if self.account.is_privileged() {

@@ -4,6 +4,7 @@
 pub mod account;
 mod activation;
 mod admin;
+pub mod administration;
 mod callers;
 mod certificates;
 mod clients;
@@ -36,9 +37,9 @@ pub mod supervision;
 pub mod undumpable;
 
 pub(crate) use activation::take_systemd_listeners;
-pub use callers::Account;
-pub(crate) use callers::EnrolledClient;
+pub use callers::{Account, Caller, EnrolledClient};
 pub(crate) use counters::{UsageGroup, UsageTotals};
 pub use quota::usable_memory;
 pub(crate) use quota::{MemoryCharge, max_client_threads};
+pub use reasons::is_caused_by_caller_input;
 pub use server::Server;

@@ -5,7 +5,7 @@ use strongroom_base::error::{Error, Reasons};
 
 /// Returns whether this error is caused by the caller's input, so that its details may be sent to the caller. Other
 /// errors may reveal details of the host, such as file paths.
-pub(crate) fn is_caused_by_caller_input(error: Error) -> bool {
+pub fn is_caused_by_caller_input(error: Error) -> bool {
     !matches!(
         error,
         Error::DeviceError

@@ -1,6 +1,7 @@
 //! The server's connection handling: one thread per connection, for local programs on a Unix socket and for remote
 //! clients that have completed the TLS handshake.
 
+use super::administration::Administration;
 use super::callers::{Account, Caller, EnrolledClient};
 use super::clients::{AdmittedClient, ClientRegistry};
 use super::control::CONTROL_REQUEST_BYTE;
@@ -21,7 +22,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown};
 use std::os::unix::net::UnixStream;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use strongroom_base::error::Result;
 use strongroom_client::admin::ADMIN_PROTOCOL_BYTE;
@@ -47,6 +48,7 @@ pub struct Server {
     /// One for each token.
     host_states: Vec<HostState>,
     pub(crate) directories: DirectoryCache,
+    pub(crate) administration: OnceLock<Box<dyn Administration>>,
 }
 
 /// Adapts a client's application, quota and counters to the p11-kit protocol handler.
@@ -86,7 +88,9 @@ impl Server {
         quota::limit_memory(config.service.memory_mib.unwrap_or_else(quota::half_of_memory_mib));
         let max_login_age = clients.max_login_age();
         let (config, directories) = (config.service, DirectoryCache::default());
-        let server = Server { host, applications, config, clients, drain, host_states, directories };
+        let administration = OnceLock::new();
+        let server =
+            Server { host, applications, config, clients, drain, host_states, directories, administration };
         let server: &'static Server = Box::leak(Box::new(server));
         if let Some(listen) = server.config.listen {
             std::thread::spawn(move || server.watch_directories(listen, server.config.advertise.as_ref()));
@@ -96,6 +100,11 @@ impl Server {
             std::thread::spawn(move || server.expire_logins(max_login_age));
         }
         Ok(server)
+    }
+
+    /// Installs the executor of administrative requests. Without one, the service does not know them.
+    pub fn set_administration(&self, administration: impl Administration + 'static) {
+        self.administration.get_or_init(|| Box::new(administration));
     }
 
     pub fn tokens(&self) -> &[Token] {
@@ -119,6 +128,11 @@ impl Server {
     /// Returns the clients' usage metrics since startup.
     pub fn usage(&self) -> BTreeMap<UsageGroup, UsageTotals> {
         self.clients.usage()
+    }
+
+    /// Returns the response to a status request: one line for each connection.
+    pub fn format_client_list(&self) -> String {
+        self.clients.format_client_list()
     }
 
     /// Serves a local client on a Unix socket until it disconnects.
@@ -220,7 +234,13 @@ impl Server {
             ),
             ADMIN_PROTOCOL_BYTE => {
                 let client = (admitted.caller(), admitted.counts(), admitted.quota());
-                admin::serve(self.host, stream, client, &gate, max_length + REQUEST_OVERHEAD_BYTES)
+                admin::serve(
+                    (self.host, Some(self)),
+                    stream,
+                    client,
+                    &gate,
+                    max_length + REQUEST_OVERHEAD_BYTES,
+                )
             }
             _ => self.serve_p11_kit(admitted, stream.socket(), max_length),
         })
@@ -239,14 +259,21 @@ impl Server {
         application.run(|| p11_kit::serve(socket, &adapter, max_length))
     }
 
+    /// Ends a user's logins to one slot, on all hosts. Returns how many of them were at this service.
+    pub fn log_out_of_slot(&self, slot: u64, name: &str) -> Result<usize> {
+        self.host.log_out(Some(slot), name)
+    }
+
     /// Reads a user name from `stream`, ends all logins of that user, and responds with the number of logins ended.
     fn log_out(&self, stream: &mut Stream) -> io::Result<()> {
         /// The maximum number of bytes read for the user name. Every valid name is shorter.
         const MAX_NAME_BYTES: u64 = 1024;
         let mut name = String::new();
         stream.take(MAX_NAME_BYTES).read_to_string(&mut name)?;
-        let response =
-            self.host.log_out(&name).map_or_else(|error| error.name().to_owned(), |count| count.to_string());
+        let response = self
+            .host
+            .log_out(None, &name)
+            .map_or_else(|error| error.name().to_owned(), |count| count.to_string());
         stream.set_time_limit(Some(FIRST_BYTE_TIMEOUT))?;
         stream.write_all(response.as_bytes())
     }
@@ -273,7 +300,7 @@ impl Server {
         // A host removed from its cluster no longer receives revocations, so it must drop all clients.
         let (is_removed, mut current) = (token.was_removed_from_cluster()?, CurrentClients::new(token));
         let mut names = BTreeMap::new();
-        for (caller, socket) in connected {
+        for (caller, socket, activity) in connected {
             let Some(EnrolledClient { client, .. }) = &caller.enrolled else { continue };
             if !names.contains_key(&client.users) {
                 // Ignore an error from reading the client's allowed users, so that the revocation check below still
@@ -289,7 +316,7 @@ impl Server {
             } else {
                 continue;
             };
-            if socket.shutdown(Shutdown::Both).is_ok() {
+            if !activity.is_closing() && socket.shutdown(Shutdown::Both).is_ok() {
                 log::warn!("{} was disconnected: {reason}", caller.process);
             }
         }
@@ -302,7 +329,7 @@ impl Server {
     /// Runs forever, ending logins that exceed the configured maximum age.
     fn expire_logins(&self, max_age: Duration) -> ! {
         loop {
-            self.host.end_logins(&|login| login.age() >= max_age);
+            self.host.end_logins(None, &|login| login.age() >= max_age);
             std::thread::sleep(LOGIN_EXPIRY_INTERVAL);
         }
     }

@@ -36,7 +36,7 @@ impl LocalSession {
         LocalSession { library, slot, session: OnceCell::new(), page_size }
     }
 
-    fn token(&self) -> Result<&'static Token> {
+    pub fn token(&self) -> Result<&'static Token> {
         self.library.token(self.slot)
     }
 
@@ -88,6 +88,11 @@ impl LocalSession {
     }
 
     fn default_user(&self, role: Role) -> Result<Option<String>> {
+        if role == Role::Auditor {
+            // The configuration names no default auditor, so there is one only if there is no choice.
+            let mut auditors = self.permitted_users()?.into_iter().filter(|user| user.role == role);
+            return Ok(auditors.next().filter(|_| auditors.next().is_none()).map(|user| user.name));
+        }
         let config = self.token()?.config();
         let default = if role == Role::Officer { &config.default_officer } else { &config.default_user };
         if self.user(default)?.is_some() {
@@ -169,8 +174,11 @@ pub fn describe_hosts(token: &Token) -> Result<HostsInfo> {
         (None, QuorumReachability::Unreachable(reason)) => Some(reason),
         (None, _) => None,
     };
+    let name: String = this.into_iter().map(|member| member.name).collect();
+    let names = [&name].into_iter().chain(others.iter().map(|member| &member.name)).cloned().collect();
     Ok(HostsInfo {
-        name: this.into_iter().map(|member| member.name).collect(),
+        name,
+        names: Some(names),
         is_partitioned: stale_reason.is_some(),
         stale_reason,
         keys: [own.public].into_iter().chain(others.iter().map(|member| member.signing_key)).collect(),

@@ -141,7 +141,7 @@ fn with_service_session(users: &[&str], f: impl FnOnce(&Session, &Path)) {
             std::io::Read::read_exact(&mut &client, &mut [0]).unwrap();
             let caller = Caller::local(Default::default(), u32::MAX, users);
             serve(
-                &host,
+                (&host, None),
                 &mut strongroom_client::transport::stream::Stream::plain(client),
                 (&caller, &counts, &AccountQuota::privileged()),
                 &RequestGate::default(),
