@@ -1,14 +1,18 @@
 //! The state shared by commands: global options, configuration, the library, sessions and the logged-in user.
 
+mod administer;
 #[cfg(unix)]
 mod between_commands;
 #[cfg(unix)]
 mod local;
+mod members;
 #[cfg(windows)]
 mod windows;
 
+pub(crate) use administer::accept_report;
 #[cfg(unix)]
 pub(crate) use local::{LocalLogin, build_unusable_token_error};
+pub(crate) use members::MemberHost;
 #[cfg(windows)]
 use windows as local;
 
@@ -19,6 +23,7 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::rc::Rc;
 use strongroom_base::error::Error;
+use strongroom_client::admin::requests::RequestKind;
 use strongroom_client::admin::{ConnectError, Session};
 use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_crypto::Secret;
@@ -42,6 +47,10 @@ pub(crate) struct Options {
     /// (`quorum`) [default: as the configuration says].
     #[arg(long, global = true, value_name = "WHERE", value_parser = ["local", "quorum"], hide_short_help = true)]
     pub(crate) durability: Option<String>,
+    /// On a client, use only the host with this name or address, even if it is draining or out of sync [default: the
+    /// best host].
+    #[arg(long = "member", global = true, value_name = "HOST", hide_short_help = true)]
+    pub(crate) at_member: Option<String>,
     #[command(flatten)]
     pub(crate) identity: IdentityOptions,
 }
@@ -56,17 +65,26 @@ pub(crate) struct Context {
     /// in interactive mode.
     durability: Option<String>,
     local_state: local::LocalState,
-    /// The open sessions by slot ID. Each has a separate login.
-    sessions: Vec<(u64, Rc<Session>)>,
+    /// The open sessions. Each has a separate login.
+    sessions: Vec<(SessionKey, Rc<Session>)>,
+    /// The login that the current command's administrative requests use.
+    administrator: Option<LoggedIn>,
     /// The user who is logged in on each remote slot between the commands of interactive mode.
     #[cfg(unix)]
     remote_logins: std::collections::BTreeMap<u64, String>,
+    /// The slots and names of the users who have changed their own password in interactive mode.
+    #[cfg(unix)]
+    changed_passwords: std::collections::BTreeSet<(u64, String)>,
     /// The login password supplied for the current command. Always `None` in interactive mode, which does not retain
     /// passwords.
     pub(crate) password: Option<Secret>,
 }
 
+/// A slot ID, and the host that `--member` names.
+type SessionKey = (u64, Option<String>);
+
 /// A logged-in user on a local or remote slot.
+#[derive(Clone)]
 pub(crate) struct LoggedIn {
     pub(crate) session: Rc<Session>,
     pub(crate) user: User,
@@ -84,8 +102,11 @@ impl Context {
             config: None,
             local_state: local::LocalState::default(),
             sessions: Vec::new(),
+            administrator: None,
             #[cfg(unix)]
             remote_logins: Default::default(),
+            #[cfg(unix)]
+            changed_passwords: Default::default(),
             password: None,
         }
     }
@@ -120,8 +141,16 @@ impl Context {
         self.config = Some(config);
     }
 
+    /// Discards the command's password, and queues a warning for each global option that had no effect.
+    pub(crate) fn end_command(&mut self) {
+        self.administrator = None;
+        let is_used = self.sessions.iter().any(|(key, _)| *key == self.session_key());
+        ignored::warn_unless_used(is_used, "--member", "this command has not asked a single host");
+        self.check_durability();
+    }
+
     /// Queues a warning if the user passed `--durability` but it had no effect on the command.
-    pub(crate) fn check_durability(&self) {
+    fn check_durability(&self) {
         let (Some(wanted), Some(config)) = (&self.options.durability, &self.config) else { return };
         let is_clustered =
             config.slots.iter().any(|slot| slot.id == self.slot_id() && slot.cluster.is_some());
@@ -148,8 +177,14 @@ impl Context {
         Ok(self.config()?.remote.iter().find(|slot| slot.id == id).cloned())
     }
 
+    /// Returns whether the configuration has been read, and the slot is remote.
+    pub(crate) fn has_loaded_remote_slot(&self) -> bool {
+        self.config.iter().flat_map(|config| &config.remote).any(|slot| slot.id == self.slot_id())
+    }
+
     /// Finalizes the library, which first flushes aggregated login events to the audit log.
     pub(crate) fn close(&mut self) {
+        self.administrator = None;
         self.sessions.clear();
         self.password = None;
         self.local_state.close();
@@ -157,7 +192,7 @@ impl Context {
 
     /// Returns a read-write session on the slot, whether local or remote.
     pub(crate) fn session(&mut self) -> Result<Rc<Session>, Failure> {
-        let (id, remote) = (self.slot_id(), self.remote_slot()?);
+        let remote = self.remote_slot()?;
         // For a local slot, call `open_local_session` even if a session is cached, because it checks that the token is
         // still usable. The call does not open a PKCS#11 session.
         let local_session = remote.is_none().then(|| self.open_local_session()).transpose()?;
@@ -170,44 +205,50 @@ impl Context {
                 return Err(Failure::usage("--durability applies only to a local token.")
                     .next("omit --durability: the service's configuration determines durability."));
             }
-            Some(remote) => {
-                Session::connect(&remote).map_err(|cause| build_connection_error(&remote, &cause))?
-            }
-            None => local_session.ok_or(Error::GeneralError)?,
+            Some(remote) => match &self.options.at_member {
+                Some(member) => members::connect_to_member(&remote, member)?,
+                None => {
+                    Session::connect(&remote).map_err(|cause| build_connection_error(&remote, &cause))?.into()
+                }
+            },
+            None => local_session.ok_or(Error::GeneralError)?.into(),
         };
-        let session = Rc::new(session);
-        self.sessions.push((id, Rc::clone(&session)));
+        self.sessions.push((self.session_key(), Rc::clone(&session)));
         Ok(session)
+    }
+
+    fn session_key(&self) -> SessionKey {
+        (self.slot_id(), self.options.at_member.clone())
     }
 
     /// Returns the slot's session if it is open already.
     pub(crate) fn open_session(&self) -> Option<Rc<Session>> {
         let open =
-            self.sessions.iter().find(|(slot, session)| *slot == self.slot_id() && !session.is_closed());
+            self.sessions.iter().find(|(key, session)| *key == self.session_key() && !session.is_closed());
         open.map(|(_, session)| Rc::clone(session))
     }
 
     /// Returns the user who is already logged in, from an earlier command in interactive mode.
-    #[cfg(unix)]
     pub(crate) fn logged_in_user(&mut self) -> Result<Option<User>, Failure> {
         Ok(self.open_session().map(|session| session.current_user()).transpose()?.flatten())
     }
 
     /// Logs in the user named by the command-line options. If `needed` is set, the user must have that role.
     pub(crate) fn log_in(&mut self, needed: Option<Role>) -> Result<LoggedIn, Failure> {
-        self.log_in_and_check_options(needed, false)
+        self.log_in_and_check_options(needed, false, None)
     }
 
     /// Logs in, and queues a warning for each login option that had no effect.
     ///
     /// Set `new_password` if the command assigns a password to another user. `--password-file` and `--password-fd` then
-    /// supply that new password, not the login password.
+    /// supply that new password, not the login password. `request` is the administrative request that the login is for.
     fn log_in_and_check_options(
         &mut self,
         needed: Option<Role>,
         new_password: bool,
+        request: Option<&RequestKind>,
     ) -> Result<LoggedIn, Failure> {
-        let login = identity::log_in(self, needed, new_password)?;
+        let login = identity::log_in(self, needed, new_password, request)?;
         let User { name, role } = &login.user;
         // Check the parsed global `--role` here. `user create` has a different option with the same name, so the raw
         // command line does not show which of the two was passed.
@@ -261,19 +302,22 @@ impl Context {
     }
 }
 
+const ENROL_AGAIN_ADVICE: &str =
+    "enrol this client again: ask an officer to run `serve enroll`, on their own client or on a host.";
+
 /// Builds the CLI error for a failed connection to the `strongroom serve` process of a remote slot.
 pub(crate) fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
     let (id, address) = (slot.id, slot.display_addresses());
     match cause {
         _ if cause.tls_auth_error() == Some(TlsAuthError::Revoked) => {
             Failure::new(format!("This client was revoked, and may no longer use the token of slot {id}."))
-                .next("enrol this client again: run `serve enroll` on one of the hosts.")
+                .next(ENROL_AGAIN_ADVICE)
         }
         ConnectError::TooStale => Failure::new(format!(
             "The token of slot {id} cannot be used at {address}: a host refuses calls once it has been out of sync with \
              its cluster for longer than its max_staleness."
         ))
-        .next("run `cluster status` on the hosts to see the cause."),
+        .next("run `cluster status` on each host to see the cause."),
         ConnectError::NoService(error) if slot.uses_tls() => {
             // In the advice below, commands to run on the server omit the word `strongroom`. The error printer adds
             // this client's `--config` and `--slot` to every command that starts with that word.
@@ -284,8 +328,8 @@ pub(crate) fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) ->
                      `strongroom enroll --update`; otherwise check which machine has this address."
                 }
                 (Some(TlsAuthError::NoToken), _) => "correct `service` and `service_slot` in the configuration.",
-                (Some(TlsAuthError::Expired), _) => "run `serve renew NAME --for TIME` on one of the hosts.",
-                (Some(_), _) => "enrol this client again: run `serve enroll` on one of the hosts.",
+                (Some(TlsAuthError::Expired), _) => "ask an officer to run `serve renew NAME --for TIME`, on their own client or on a host.",
+                (Some(_), _) => ENROL_AGAIN_ADVICE,
                 (None, ErrorKind::InvalidInput) => "give this account read access to the client identity file, or enrol this machine again.",
                 (None, _) => "check the network connection, and that the host runs `serve` with `listen` in [service].",
             };

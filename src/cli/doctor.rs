@@ -22,6 +22,8 @@ mod services;
 
 use crate::Run;
 use crate::context::Context;
+#[cfg(windows)]
+use crate::output::FailureText;
 use crate::output::{self, CommandResult, Failure, Output};
 use serde::Serialize;
 use serde_json::json;

@@ -6,7 +6,7 @@ use crate::certificate::expiry::{
     self, ExpiringItem, ExpiringKind, Lifetime, attribute_bytes_at, unix_seconds,
 };
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, format_timestamp, queue_notice};
+use crate::output::{CommandResult, Failure, FailureText, Output, format_timestamp, queue_notice};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
@@ -93,7 +93,7 @@ impl Run for Expiring {
         Err(Failure::new(format!("{count} within {within}."))
             .next(
                 "renew a certificate with `strongroom certificate request KEY`, extend a key with `strongroom key \
-                 set-validity`, extend a client with `serve renew` on a host, and replace an expiring file for etcd.",
+                 set-validity`, extend a client with `serve renew`, and replace an expiring file for etcd.",
             )
             .code(EXIT_EXPIRING)
             .with_output(output))

@@ -2,7 +2,7 @@
 //! list is current.
 
 use crate::context::build_connection_error;
-use crate::output::{CommandResult, Failure, Output, queue_notice};
+use crate::output::{CommandResult, Failure, FailureText, Output, queue_notice};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -49,6 +49,20 @@ pub(crate) struct ClusterReport {
 
 pub(crate) fn key_set<'a>(keys: impl IntoIterator<Item = &'a PublicKey>) -> BTreeSet<PublicKey> {
     keys.into_iter().copied().collect()
+}
+
+/// Follows the cluster's member lists, and then calls `visit` for the place of each host, all in parallel.
+pub(crate) fn visit_all<T: Send>(selector: &HostSelector, visit: impl Fn(usize) -> T + Sync) -> Vec<T> {
+    if selector.slot().uses_tls() {
+        selector.survey_all();
+    }
+    let (places, visit) = (selector.places(), &visit);
+    std::thread::scope(|scope| {
+        let places = (0..MAX_PLACES).filter(|place| places & 1 << place != 0);
+        let threads: Vec<_> = places.map(|place| scope.spawn(move || visit(place))).collect();
+        let results = threads.into_iter().map(|thread| thread.join());
+        results.map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+    })
 }
 
 impl HostHealth {
@@ -110,18 +124,10 @@ impl ClusterReport {
     pub(crate) fn probe_with(selector: HostSelector) -> ClusterReport {
         let selector = &Arc::new(selector);
         let slot = selector.slot();
-        selector.survey_all();
-        let probe = |place: usize| HostReport {
+        let hosts = visit_all(selector, |place| HostReport {
             address: selector.address(place),
             is_configured: place < slot.service.len(),
             health: HostHealth::measure(selector, place),
-        };
-        let (places, probe) = (selector.places(), &probe);
-        let hosts = std::thread::scope(|scope| {
-            let places = (0..MAX_PLACES).filter(|place| places & 1 << place != 0);
-            let threads: Vec<_> = places.map(|place| scope.spawn(move || probe(place))).collect();
-            let reports = threads.into_iter().map(|thread| thread.join());
-            reports.map(|report| report.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
         });
         ClusterReport { slot: slot.clone(), hosts, membership: selector.membership() }
     }
@@ -139,7 +145,7 @@ impl ClusterReport {
                     "The host is cut off from its cluster{}: its keys still work, but it receives no changes.",
                     reason.unwrap_or_default()
                 ))
-                .next("run `cluster status` on that host to see the cause.")
+                .next("an officer sees the cause with `cluster status`, on that host or with --member.")
             }),
             Err(_) if self.is_obsolete(host) => Some(
                 Failure::new("No member of the cluster responds at this address, and all respond at others.")

@@ -13,30 +13,26 @@
 //!
 //! Otherwise the password comes from `strongroom login` or a prompt. The user's name determines the role.
 
+mod login;
 mod user_lookup;
 
 #[cfg(unix)]
 use crate::context::LocalLogin;
-use crate::context::{Context, LoggedIn};
-#[cfg(unix)]
-use crate::output::print_stderr;
-use crate::output::{Failure, queue_notice};
-use cryptoki_sys::CKF_WRITE_PROTECTED;
-#[cfg(unix)]
+use crate::output::{Failure, print_stderr, queue_notice};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use strongroom_base::error::Error;
 use strongroom_base::text::read_small;
-use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_model::config;
 #[cfg(unix)]
 use strongroom_model::config::SlotConfig;
-use strongroom_model::token::{APPLIANCE_NAME, Role, User};
+use strongroom_model::token::Role;
 #[cfg(unix)]
 use strongroom_token::MAX_PIN_LENGTH;
-use user_lookup::UserLookup;
+
+pub(crate) use login::log_in;
+pub(crate) use strongroom_client::admin::wording::role_description;
 
 #[derive(clap::Args, Clone, Default)]
 #[command(next_help_heading = "Who acts")]
@@ -45,7 +41,7 @@ pub(crate) struct IdentityOptions {
     #[arg(long, alias = "officer", global = true, value_name = "NAME")]
     pub(crate) user: Option<String>,
     /// The role of the user who runs the command. Must precede the subcommand; not needed with --user.
-    #[arg(long, value_enum, value_name = "CU|CO")]
+    #[arg(long, value_enum, value_name = "CU|CO|AUD")]
     pub(crate) role: Option<RoleName>,
     /// A file with the password of the user who runs the command, or with the new password when an officer assigns one.
     #[arg(long, global = true, value_name = "FILE")]
@@ -73,6 +69,9 @@ pub(crate) enum RoleName {
     /// Crypto officer: manages users, uses no key.
     #[value(name = "CO", aliases = ["co", "so", "officer", "admin"])]
     Co,
+    /// Auditor: reads and verifies the audit log and the token's state, and changes nothing.
+    #[value(name = "AUD", aliases = ["aud", "auditor"])]
+    Auditor,
 }
 
 impl From<RoleName> for Role {
@@ -80,6 +79,7 @@ impl From<RoleName> for Role {
         match name {
             RoleName::Cu => Role::User,
             RoleName::Co => Role::Officer,
+            RoleName::Auditor => Role::Auditor,
         }
     }
 }
@@ -90,13 +90,10 @@ pub(crate) struct TerminalLogin {
     pub(crate) password: Secret,
 }
 
-/// Returns a role's name for use in messages.
-pub(crate) fn role_description(role: Role) -> &'static str {
-    match role {
-        Role::User => "a crypto user (CU)",
-        Role::Officer => "an officer (CO)",
-        Role::Appliance => "this host (AU)",
-    }
+/// Returns whether a user with this role may run a command that needs the role `needed`. An officer may do everything
+/// that an auditor may.
+fn has_needed_role(role: Role, needed: Option<Role>) -> bool {
+    needed.is_none_or(|needed| needed == role || (needed, role) == (Role::Auditor, Role::Officer))
 }
 
 pub(crate) fn secret_from_env(name: &str) -> Option<Secret> {
@@ -127,7 +124,7 @@ fn role_of_environment() -> Result<Option<Role>, Failure> {
     let role = value.to_str().and_then(|value| <RoleName as clap::ValueEnum>::from_str(value, true).ok());
     role.map(|role| Some(role.into())).ok_or_else(|| {
         Failure::usage(format!("STRONGROOM_ROLE is {value:?}, which is not a role."))
-            .next("set STRONGROOM_ROLE to CU or CO.")
+            .next("set STRONGROOM_ROLE to CU, CO or AUD.")
     })
 }
 
@@ -198,7 +195,6 @@ pub(crate) fn prompt_password(prompt: &str, alternatives: &str) -> Result<Secret
 
 /// Prompts for a new password with a length in `lengths` bytes, and for its confirmation. Retries after a mistake.
 /// `alternatives` names the non-interactive alternatives.
-#[cfg(unix)]
 pub(crate) fn prompt_new_password(
     prompt: &str,
     alternatives: &str,
@@ -314,6 +310,11 @@ impl IdentityOptions {
         let users = secret_from_env("STRONGROOM_PASSWORD").is_some();
         let of_role = match needed {
             Some(Role::Officer) => officers,
+            // A command for auditors runs as the default officer unless it names somebody.
+            Some(Role::Auditor) if self.user.is_none() && !matches!(self.role, Some(RoleName::Auditor)) => {
+                officers
+            }
+            Some(Role::Auditor) => officers || users,
             Some(_) => users,
             None => officers || users,
         };
@@ -384,10 +385,10 @@ impl IdentityOptions {
 
     /// Reads a new password. Set `own` when users change their own password. In that case `--password-file`,
     /// `--password-fd` and `STRONGROOM_PASSWORD` hold the current password, so they are not used for the new one.
-    #[cfg(unix)]
+    /// `lengths` returns the token's limits, and is called only before a prompt.
     pub(crate) fn new_password(
         &self,
-        slot: &SlotConfig,
+        lengths: impl FnOnce() -> Result<RangeInclusive<usize>, Failure>,
         file: Option<&Path>,
         name: &str,
         own: bool,
@@ -405,188 +406,7 @@ impl IdentityOptions {
         };
         let of_variable = secret_from_env("STRONGROOM_NEW_PASSWORD").or_else(present);
         let alternatives = "STRONGROOM_NEW_PASSWORD, or use --new-password-file";
-        of_variable.map_or_else(
-            || {
-                prompt_new_password(
-                    &format!("New password for {name}"),
-                    alternatives,
-                    password_length_range(slot),
-                )
-            },
-            Ok,
-        )
+        let prompt = || prompt_new_password(&format!("New password for {name}"), alternatives, lengths()?);
+        of_variable.map_or_else(prompt, Ok)
     }
-}
-
-/// The user who runs the command.
-struct Actor {
-    name: String,
-    role: Role,
-    /// The password, if it came from `STRONGROOM_PIN` or was stored by `strongroom login`.
-    password: Option<Secret>,
-}
-
-/// Determines which user runs the command, from the options, the environment or the login stored by `strongroom login`.
-/// `needed` is the role that the command requires, if any.
-fn resolve_actor(
-    identity: &IdentityOptions,
-    session: &Session,
-    needed: Option<Role>,
-    terminal_login: Option<&TerminalLogin>,
-) -> Result<Actor, Failure> {
-    let requested_role = match identity.role {
-        Some(role) => Some(Role::from(role)),
-        None => role_of_environment()?,
-    };
-    let mut users = UserLookup::new(session);
-    // Ignore `STRONGROOM_PIN` if its user has the wrong role for this command, because the variable may have been set
-    // for other commands.
-    let fits = |role: Role| needed.is_none_or(|needed| needed == role);
-    let (mut name, mut password, mut wrong_role_user) = (identity.user.clone(), None, None);
-    let of_terminal = || {
-        terminal_login
-            .map(|terminal_login| (Some(terminal_login.name.clone()), terminal_login.password.clone()))
-    };
-    if let Some((pin_name, pin_password)) = read_default_pin_variable().or_else(of_terminal) {
-        let pin_name = match pin_name {
-            Some(name) => name,
-            None => users.default_name(requested_role.or(needed).unwrap_or(Role::User))?,
-        };
-        let role = users.find(&pin_name)?.map(|user| user.role);
-        if name.as_ref().is_none_or(|name| *name == pin_name) && role.is_none_or(fits) {
-            (name, password) = (Some(pin_name), Some(pin_password));
-        } else {
-            wrong_role_user = role.map(|role| (pin_name, role));
-        }
-    }
-    let name = match name {
-        Some(name) => name,
-        None => users.default_name(needed.or(requested_role).unwrap_or(Role::User))?,
-    };
-    if name == APPLIANCE_NAME {
-        return Err(Failure::new("appliance is this host's own account (AU): nobody can log in as it.")
-            .next("specify the user with --user NAME."));
-    }
-    let wrong_role = |name: &str, role, needed| {
-        Failure::new(format!(
-            "{name} is {}, but this command needs {}.",
-            role_description(role),
-            role_description(needed)
-        ))
-        .next("specify the user with --user NAME.")
-    };
-    let user = users.find(&name)?.ok_or_else(|| match (wrong_role_user, needed) {
-        (Some((pin_name, role)), Some(needed)) if role != needed => wrong_role(&pin_name, role, needed),
-        _ => Failure::new(format!("There is no user {name}."))
-            .next("run `strongroom user list` to see the users, and specify one with --user NAME."),
-    })?;
-    if let Some(needed) = needed.or(identity.role.map(Role::from)).filter(|needed| *needed != user.role) {
-        return Err(wrong_role(&name, user.role, needed));
-    }
-    Ok(Actor { name, role: user.role, password })
-}
-
-/// Logs in the acting user. In interactive mode, an existing login is reused.
-pub(crate) fn log_in(
-    context: &mut Context,
-    needed: Option<Role>,
-    new_password: bool,
-) -> Result<LoggedIn, Failure> {
-    let session = context.session()?;
-    if let Some(user) = session.current_user()? {
-        let named = &context.options.identity.user;
-        let fits = needed.is_none_or(|needed| needed == user.role)
-            && named.as_ref().is_none_or(|name| *name == user.name);
-        return match fits {
-            true => Ok(LoggedIn { session, user, password: context.password.clone() }),
-            false => Err(Failure::new(format!(
-                "You are logged in as {} ({}).",
-                user.name,
-                user.role.abbreviation()
-            ))
-            .next("`logout`, then `login NAME` as a user who may do this.")),
-        };
-    }
-    let identity = context.options.identity.clone();
-    let terminal_login = if identity.has_password(needed, new_password) { None } else { context.terminal() };
-    let Actor { name, role, password } =
-        resolve_actor(&identity, &session, needed, terminal_login.as_deref())?;
-    let is_terminal_login = terminal_login.is_some() && password.is_some();
-    let source = match password {
-        Some(_) => Some("STRONGROOM_PIN"),
-        None => identity.password_variable_name(role, new_password),
-    };
-    let password = match password {
-        Some(password) => password,
-        None => identity.password(role, &name, new_password)?,
-    };
-    if password.is_empty() {
-        return Err(Failure::new(format!("The password of {name} is empty, so it was not tried.")));
-    }
-    session.login(role, &*name, password.clone()).map_err(|error| match error {
-        Error::PinIncorrect if is_terminal_login => {
-            // The password stored by `strongroom login` is out of date. Discard it, so that later commands do not add
-            // more failed attempts.
-            context.end_terminal_login();
-            Failure::new(format!("The password of {name} has changed since `strongroom login`. This terminal is logged out."))
-                .next("run `strongroom login` with the new password.")
-        }
-        Error::PinIncorrect => {
-            let is_named = identity.explicit_user_name().is_some();
-            build_wrong_password_error(&session, (&name, role), (is_named, source)).unwrap_or_else(Failure::from)
-        }
-        Error::PinLocked if role == Role::Officer => build_locked_officer_error(&session, &name),
-        Error::PinLocked => Failure::new(format!("{name} is locked, by too many wrong passwords or by an officer."))
-            .next(format!("an officer can unlock the user: `strongroom user unlock {name}`; or set a new password: `strongroom \
-             user set-password {name}`.")),
-        other => other.into(),
-    })?;
-    let password = Some(password).filter(|_| !is_terminal_login);
-    if !context.interactive {
-        context.password = password.clone();
-    }
-    Ok(LoggedIn { session, user: User { name, role }, password })
-}
-
-/// Builds the failure for a locked officer, with a recovery procedure that needs no other officer.
-fn build_locked_officer_error(session: &Session, name: &str) -> Failure {
-    let limit = session.rules().map_or(1, |rules| rules.max_failures + 1);
-    Failure::new(format!(
-        "{name} is locked, by too many wrong passwords or by an officer. If you connect through a service, wrong \
-         passwords may have locked out only this client or account."
-    ))
-    .next(format!(
-        "on the host, an officer can clear either lockout: `strongroom user unlock {name} --user OFFICER`. If \
-         wrong passwords have locked every officer, set max_failures = {limit} in the host's [[slot]], run that \
-         command with the right password, and restore the setting."
-    ))
-}
-
-/// Builds the error for a wrong password. `source` is the environment variable that supplied the password, if any.
-///
-/// `is_named` is false if the default user was assumed. The error then suggests `--user`, because the password may be
-/// another user's, and retrying could lock out the default user.
-fn build_wrong_password_error(
-    session: &Session,
-    (name, role): (&str, Role),
-    (is_named, source): (bool, Option<&str>),
-) -> Result<Failure, Error> {
-    if session.info().is_ok_and(|info| info.flags & CKF_WRITE_PROTECTED != 0) {
-        let reason = "the attempt was not counted, because the token's file cannot be written";
-        return Ok(Failure::new(format!("The password of {name} is wrong; {reason}.")).next("try again."));
-    }
-    let max_failures = session.rules()?.max_failures;
-    let is_named = is_named || !session.has_other_users(name, role).unwrap_or(false);
-    Ok(Failure::new(format!("The password of {name} is wrong; the attempt was counted."))
-        .next(match (is_named, source) {
-            (true, Some(source)) => format!(
-                "the password came from {source}: unset that variable to be prompted; after {max_failures} \
-                 different wrong passwords the user is locked."
-            ),
-            (true, None) => format!("try again; after {max_failures} different wrong passwords the user is locked."),
-            (false, _) => format!(
-                "if this is another user's password, specify that user with --user NAME; after {max_failures} \
-                 different wrong passwords {name} is locked."
-            ),
-        }))
 }

@@ -174,7 +174,7 @@ fn run_line(context: &mut Context, base: &Options, words: Option<Vec<String>>) -
     match Arguments::parse_args(&mut Arguments::command(), ["strongroom".to_owned()].iter().chain(&words)) {
         Ok(arguments) => {
             context.options = merge_options(base, arguments.options.clone());
-            output::set_token_options(context.options.config.as_deref(), context.options.slot);
+            output::set_token_options(&context.options);
             Some(output::print_command_result(
                 &execute_command(&arguments, context, base),
                 context.options.json,
@@ -198,6 +198,7 @@ fn execute_command(arguments: &Arguments, context: &mut Context, base: &Options)
 fn merge_options(base: &Options, mut line: Options) -> Options {
     line.config = line.config.or_else(|| base.config.clone());
     line.slot = line.slot.or(base.slot);
+    line.at_member = line.at_member.or_else(|| base.at_member.clone());
     line.json |= base.json;
     let (own, initial) = (&mut line.identity, base.identity.clone());
     own.user = own.user.take().or(initial.user);

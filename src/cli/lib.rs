@@ -10,9 +10,7 @@
 
 #[cfg(unix)]
 mod agent;
-#[cfg(unix)]
 mod audit;
-#[cfg(unix)]
 mod backup;
 #[cfg(unix)]
 mod bench;
@@ -21,9 +19,9 @@ mod certificate;
 mod clone;
 #[cfg(unix)]
 mod cluster;
+mod cluster_admin;
 #[cfg(unix)]
 mod completion;
-mod confirmation;
 mod context;
 mod crypto;
 mod doctor;
@@ -58,12 +56,12 @@ mod progress;
 mod prompt;
 #[cfg(unix)]
 mod replicate;
-#[cfg(unix)]
 mod reset;
 #[cfg(unix)]
 mod seal;
 #[cfg(unix)]
 mod serve;
+mod serve_admin;
 #[cfg(unix)]
 mod signals;
 mod slot;
@@ -75,8 +73,8 @@ mod system;
 mod systemd;
 #[cfg(unix)]
 mod token;
-#[cfg(unix)]
 mod user;
+mod verify;
 #[cfg(windows)]
 mod windows;
 mod wording;
@@ -89,6 +87,7 @@ use std::ffi::OsString;
 use std::mem::ManuallyDrop;
 use std::process::ExitCode;
 use std::sync::{LazyLock, OnceLock};
+use strongroom_client::admin::confirmation;
 #[cfg(windows)]
 use windows::{serve, system};
 
@@ -118,7 +117,7 @@ fn long_version() -> &'static str {
 #[command(version, long_version = long_version(), name = "strongroom", arg_required_else_help = true)]
 #[cfg_attr(
     windows,
-    command(bin_name = "strongroom", about = "Use keys of a Strongroom token on other hosts.")
+    command(bin_name = "strongroom", about = "Use and administer a Strongroom token on other hosts.")
 )]
 struct Arguments {
     #[command(flatten)]
@@ -153,14 +152,12 @@ impl Arguments {
     /// Runs the command, then warns about options that had no effect and about outdated cluster members.
     fn execute(&self, context: &mut Context) -> CommandResult {
         ignored::begin_command(&self.line);
+        context.check_member_option()?;
         let outcome = self.command.run(context);
-        context.check_durability();
+        output::set_slot_is_remote(context.has_loaded_remote_slot());
+        context.end_command();
         ignored::print_pending_warnings();
-        #[cfg(unix)]
-        let outcome = outcome.map(|answer| {
-            members::versions::warn_about_outdated_members(&self.line.command, context, answer)
-        });
-        outcome
+        outcome.map(|output| cluster_admin::outdated::warn_after_command(&self.line.command, context, output))
     }
 }
 
@@ -190,15 +187,18 @@ commands! {
     /// Show the token's identity and status.
     Status(status::Status),
     /// Check every record of the token's file.
-    Verify(token::Verify) if unix,
+    Verify(verify::Verify),
     /// Replicate a token across several hosts.
     #[command(subcommand)]
     Cluster(cluster::Command) if unix,
+    /// Show the token's cluster, and invite and remove hosts.
+    #[command(subcommand)]
+    Cluster(cluster_admin::Command) if windows,
     /// Synchronise this host's token with the cluster's other members.
     Agent(agent::Agent) if unix,
     /// Run the service that isolates keys from programs, which connect over a socket or from other machines.
     Serve(serve::Serve) if unix,
-    /// Show the status of the hosts that serve the token.
+    /// Show and administer the token's hosts and clients.
     #[command(subcommand)]
     Serve(serve::Command) if windows,
     /// Make this machine a client of a token on other hosts.
@@ -208,7 +208,7 @@ commands! {
     Kms(kms::Command) if unix,
     /// Manage users and officers, their passwords and locks.
     #[command(subcommand)]
-    User(user::Command) if unix,
+    User(user::Command),
     /// Create, import, share, rotate and delete keys.
     #[command(subcommand)]
     Key(key::Command),
@@ -217,7 +217,7 @@ commands! {
     Certificate(certificate::Command),
     /// Reset a user's password with the approval of several officers (reset policy `quorum`).
     #[command(subcommand)]
-    Reset(reset::Command) if unix,
+    Reset(reset::Command),
     /// Manage the key files, credentials and passphrases that unlock the token's file.
     #[command(subcommand)]
     Seal(seal::Command) if unix,
@@ -230,10 +230,10 @@ commands! {
     Crypto(crypto::Command),
     /// Read, export and verify the audit log.
     #[command(subcommand)]
-    Audit(audit::Command) if unix,
+    Audit(audit::Command),
     /// Create encrypted backups of the token, and restore them.
     #[command(subcommand)]
-    Backup(backup::Command) if unix,
+    Backup(backup::Command),
     /// List, rename and share the configured tokens.
     #[command(subcommand)]
     Slot(slot::Command) if unix,
@@ -279,7 +279,7 @@ pub fn run(build: BuildInfo) -> ExitCode {
     let mut description = ManuallyDrop::new(Arguments::command());
     match Arguments::parse_args(&mut description, std::env::args_os()) {
         Ok(arguments) => {
-            output::set_token_options(arguments.options.config.as_deref(), arguments.options.slot);
+            output::set_token_options(&arguments.options);
             let mut context = Context::new(arguments.options.clone());
             let outcome = arguments.execute(&mut context);
             context.close();

@@ -1,326 +1,62 @@
-//! Command results and how they are printed. The default is a table or a sentence. With `--json` it is
+//! Prints the results of commands. The default is a table or a sentence. With `--json` it is
 //! `{"error_code":0,"data":…}`, or `{"error_code":1,"data":"a sentence"}`. The exit code is 0 for success, 1 for a
 //! failure, and 2 for a usage error.
 
+mod advice;
+mod host_commands;
 #[cfg(unix)]
 pub(crate) mod service_log;
 
+pub(crate) use advice::set_token_options;
+pub(crate) use host_commands::set_slot_is_remote;
 #[cfg(unix)]
 pub(crate) use service_log::{log_line, start_service_log, start_service_log_with};
 pub(crate) use strongroom_base::path::quoted;
+pub(crate) use strongroom_client::admin::report::{CommandResult, Failure, Output};
+pub(crate) use strongroom_client::admin::wording::format_timestamp;
 
 use crate::suggestions;
-use serde::Serialize;
+use advice::add_token_options;
 use serde_json::{Value, json};
 use std::fmt::Display;
 use std::io::{ErrorKind, IsTerminal, Write};
-use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, UNIX_EPOCH};
-use strongroom_base::error::{Error, printable};
-use strongroom_base::format::clamp_to_printable_time;
 use strongroom_base::lock::locked;
 use strongroom_base::problem::Problem;
-use strongroom_base::text::{escape_json, needs_escape, printable_lines};
-use unicode_width::UnicodeWidthStr;
+use strongroom_base::text::{escape_json, needs_escape, printable, printable_lines};
 
-pub(crate) type CommandResult = Result<Output, Failure>;
-
-/// The output of a successful command: JSON data, and its human-readable layout.
-pub(crate) struct Output {
-    data: Value,
-    layout: Layout,
-}
-
-enum Layout {
-    /// Prints one line for each field.
-    Record,
-    /// A table of the rows in this JSON field, with their field names as headings.
-    Rows(String),
-    Text(String),
-    Bytes(Vec<u8>),
-    /// Prints nothing, even with --json.
-    Silent,
-}
-
-/// Formats a Unix timestamp in seconds as RFC 3339, UTC.
-pub(crate) fn format_timestamp(seconds: u64) -> String {
-    let at = UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).unwrap_or(UNIX_EPOCH);
-    humantime::format_rfc3339_seconds(clamp_to_printable_time(at)).to_string()
-}
-
-fn to_json_value(value: impl Serialize) -> Value {
-    // Serialisation fails only for maps with non-string keys, and no command's output has such a map.
-    serde_json::to_value(value).unwrap_or_default()
-}
-
-impl Output {
-    /// Shows a single value, with one field per line.
-    pub(crate) fn record(value: impl Serialize) -> Output {
-        Output { data: to_json_value(value), layout: Layout::Record }
-    }
-
-    /// Shows a list as a table headed by the field names. In JSON it is an array called `name`.
-    pub(crate) fn rows<T: Serialize>(name: &str, rows: Vec<T>) -> Output {
-        // Build the map by hand, because `json!` would copy the rows.
-        let named = serde_json::Map::from_iter([(name.to_owned(), to_json_value(rows))]);
-        Output { data: Value::Object(named), layout: Layout::Rows(name.into()) }
-    }
-
-    /// Like `rows`, but the table shows different rows from the JSON.
-    pub(crate) fn rows_with_table<T: Serialize, P: Serialize>(
-        name: &str,
-        rows: Vec<T>,
-        table_rows: Vec<P>,
-    ) -> Output {
-        let shown = Output::rows(name, table_rows).render_text();
-        Output { layout: Layout::Bytes(shown), ..Output::rows(name, rows) }
-    }
-
-    /// Shows a message, or `value` with --json.
-    pub(crate) fn message(sentence: impl Into<String>, value: impl Serialize) -> Output {
-        Output { data: to_json_value(value), layout: Layout::Text(add_token_options(sentence.into())) }
-    }
-
-    /// Appends a line to the human-readable message.
-    pub(crate) fn append_line(mut self, sentence: impl Into<String>) -> Output {
-        if let Layout::Text(text) = &mut self.layout {
-            *text += &format!("\n{}", add_token_options(sentence.into()));
-        }
-        self
-    }
-
-    /// Puts text in front of the human-readable output.
-    #[cfg(unix)]
-    pub(crate) fn prepend(self, text: &str) -> Output {
-        Output { layout: Layout::Bytes([text.as_bytes(), &self.render_text()].concat()), ..self }
-    }
-
-    /// Adds a field to the JSON output.
-    pub(crate) fn with(mut self, field: &str, value: Value) -> Output {
-        if let Value::Object(fields) = &mut self.data {
-            fields.insert(field.to_owned(), value);
-        }
-        self
-    }
-
-    /// Creates an output that prints `text` unchanged.
-    pub(crate) fn text(text: impl Into<String>) -> Output {
-        let text = text.into();
-        Output { data: Value::from(text.as_str()), layout: Layout::Text(text) }
-    }
-
-    /// Writes raw bytes, or `value` with --json.
-    pub(crate) fn bytes(bytes: Vec<u8>, value: impl Serialize) -> Output {
-        Output { data: to_json_value(value), layout: Layout::Bytes(bytes) }
-    }
-
-    /// Creates an empty output, for a command that has already printed everything itself.
-    pub(crate) fn silent() -> Output {
-        Output { data: Value::Null, layout: Layout::Silent }
-    }
-
-    /// Renders the output in its human-readable form.
-    pub(crate) fn render_text(&self) -> Vec<u8> {
-        let text = match &self.layout {
-            Layout::Record => record(&self.data),
-            Layout::Rows(name) => match self.data[name].as_array() {
-                Some(rows) if !rows.is_empty() => render_table(rows),
-                _ => format!("No {}.", name.replace('_', " ")),
-            },
-            Layout::Text(text) => text.trim_end().into(),
-            Layout::Bytes(bytes) => return bytes.clone(),
-            Layout::Silent => return Vec::new(),
-        };
-        format!("{}\n", printable_lines(&text)).into_bytes()
-    }
-}
-
-fn format_cell(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::Bool(yes) => (if *yes { "yes" } else { "no" }).into(),
-        // A label may contain any character, including terminal control sequences.
-        Value::String(text) => printable(text),
-        Value::Array(items) => items.iter().map(format_cell).collect::<Vec<_>>().join(", "),
-        other => other.to_string(),
-    }
-}
-
-fn format_heading(field: &str) -> String {
-    field.replace('_', " ")
-}
-
-/// The maximum column width. A label may have thousands of characters, and would otherwise widen every line.
-const MAX_COLUMN_WIDTH: usize = 80;
-
-/// Aligns cells in columns two spaces apart. A cell wider than [`MAX_COLUMN_WIDTH`] shifts only the rest of its own
-/// line. Cells contain no line breaks ([`printable`]).
-fn align_columns(rows: &[Vec<String>]) -> String {
-    let mut widths = vec![0; rows.iter().map(Vec::len).max().unwrap_or_default()];
-    for row in rows {
-        let cells = row.iter().map(|cell| cell.width());
-        widths
-            .iter_mut()
-            .zip(cells)
-            .filter(|(_, cell)| *cell <= MAX_COLUMN_WIDTH)
-            .for_each(|(width, cell)| *width = cell.max(*width));
-    }
-    let mut text = String::new();
-    for row in rows {
-        for (width, cell) in widths.iter().zip(row) {
-            text.push_str(cell);
-            text.extend(std::iter::repeat_n(' ', width.saturating_sub(cell.width()) + 2));
-        }
-        text.truncate(text.trim_end_matches(' ').len());
-        text.push('\n');
-    }
-    text.truncate(text.len().saturating_sub(1));
-    text
-}
-
-fn record(value: &Value) -> String {
-    let fields = value.as_object().into_iter().flatten();
-    align_columns(
-        &fields.map(|(field, value)| vec![format_heading(field), format_cell(value)]).collect::<Vec<_>>(),
-    )
-}
-
-fn render_table(rows: &[Value]) -> String {
-    let first = rows.first().and_then(Value::as_object).into_iter();
-    let head = first.map(|first| first.keys().map(|field| format_heading(field).to_uppercase()).collect());
-    let cells =
-        |row: &Value| row.as_object().into_iter().flatten().map(|(_, value)| format_cell(value)).collect();
-    align_columns(&head.chain(rows.iter().map(cells)).collect::<Vec<_>>())
-}
-
-/// The `--config` and `--slot` options of this invocation. They are inserted into the commands that messages suggest,
-/// so that those commands act on the same token.
-static TOKEN_OPTIONS: Mutex<Vec<(&str, String)>> = Mutex::new(Vec::new());
-
-/// Subcommands that messages suggest without adding this invocation's `--config` and `--slot`, because they must be run
-/// for another slot or host.
-const OTHER_TOKEN_COMMANDS: [&str; 2] = ["cluster join", "cluster clone"];
-
-/// Sets the configuration and slot that suggested commands refer to from now on.
-pub(crate) fn set_token_options(config: Option<&Path>, slot: Option<u64>) {
-    let config = config.map(|path| ("--config", quoted(path)));
-    let slot = slot.map(|slot| ("--slot", slot.to_string()));
-    *locked(&TOKEN_OPTIONS) = [config, slot].into_iter().flatten().collect();
-}
-
-/// Inserts this invocation's `--config` and `--slot` into each `strongroom` command that `text` suggests, whether in
-/// backticks or on an indented line.
-fn add_token_options(text: String) -> String {
-    let options = locked(&TOKEN_OPTIONS);
-    let begins = ["`strongroom", "\n  strongroom"];
-    begins.iter().fold(text, |text, begins| {
-        let command = format!("{begins} ");
-        let mut parts = text.split(&command);
-        let first = parts.next().unwrap_or_default().to_owned();
-        parts.fold(first, |text, part| {
-            let is_other = OTHER_TOKEN_COMMANDS.iter().any(|other| part.starts_with(other));
-            let arguments = part.split(['`', '\n']).next().unwrap_or_default();
-            let is_missing = |name: &str| !is_other && !arguments.split([' ', '=']).any(|word| word == name);
-            let missing = options.iter().filter(|(name, _)| is_missing(name));
-            let added = missing.fold(String::new(), |added, (name, value)| format!("{added} {name} {value}"));
-            format!("{text}{begins}{added} {part}")
-        })
-    })
-}
-
-/// The error of a failed command: what happened, and what to do next.
-pub(crate) struct Failure {
-    problem: Problem,
-    /// Output to show along with the failure.
-    shown: Option<Box<Output>>,
-    /// Whether `shown` is printed instead of the error message. Has no effect with --json.
-    replaces_message: bool,
-}
-
-impl Failure {
-    pub(crate) fn new(what: impl Into<String>) -> Failure {
-        Problem::new(what).into()
-    }
-
-    /// Creates a usage error, for an invalid command line.
-    pub(crate) fn usage(what: impl Into<String>) -> Failure {
-        Problem::usage(what).into()
-    }
-
-    /// Creates a failure with an exit code but no message, for a command that has already printed its errors.
-    pub(crate) fn reported() -> Failure {
-        Failure::new("")
-    }
-
-    /// Overrides the exit code, for example for monitoring systems.
-    pub(crate) fn code(self, code: u8) -> Failure {
-        Failure { problem: Problem { exit_code: code, ..self.problem }, ..self }
-    }
-
-    /// Adds a cause, which is printed on a separate line.
-    pub(crate) fn because(self, reason: impl ToString) -> Failure {
-        Failure { problem: self.problem.because(reason), ..self }
-    }
-
-    /// Sets the advice on what to do next.
-    pub(crate) fn next(self, next: impl Into<String>) -> Failure {
-        Failure { problem: self.problem.next(add_token_options(next.into())), ..self }
-    }
-
-    /// Adds output that is printed before the error message.
-    pub(crate) fn with_output(mut self, output: Output) -> Failure {
-        self.shown = Some(Box::new(output));
-        self
-    }
-
-    /// Prints this output, which describes the failure, instead of the error message.
-    #[cfg(unix)]
-    pub(crate) fn replace_message_with(self, output: Output) -> Failure {
-        Failure { replaces_message: true, ..self.with_output(output) }
-    }
-
-    /// Adds the name of the affected file to the failure.
-    pub(crate) fn about(self, file: &str) -> Failure {
-        Failure { problem: self.problem.about(file), ..self }
-    }
-
+/// The forms in which a command shows a failure that does not end it.
+pub(crate) trait FailureText {
     /// Returns the message without its full stop, and the advice.
-    pub(crate) fn message_and_advice(&self) -> (String, String) {
-        (
-            self.problem.message.trim_end_matches('.').to_owned(),
-            self.problem.advice.clone().unwrap_or_default(),
-        )
-    }
+    fn message_and_advice(&self) -> (String, String);
 
     /// Formats the failure as one line, for a command that continues with other files. Drains the messages that the
     /// library logged since the last call, and includes them as causes.
-    pub(crate) fn to_single_line(&self) -> String {
-        self.problem.to_line(&reasons())
+    fn to_single_line(&self) -> String;
+
+    fn render_json(&self, reasons: &[String]) -> Value;
+}
+
+impl FailureText for Failure {
+    fn message_and_advice(&self) -> (String, String) {
+        let problem = localize(self);
+        (problem.message.trim_end_matches('.').to_owned(), problem.advice.unwrap_or_default())
     }
 
-    fn render_text(&self, reasons: &[String]) -> String {
-        let mut text = format!("strongroom: {}\n", self.problem.message);
-        for reason in self.problem.causes.iter().chain(reasons) {
-            text += &format!("  {}\n", reason.trim_end().replace('\n', "\n  "));
-        }
-        if let Some(next) = &self.problem.advice {
-            text += &format!("What to do: {next}\n");
-        }
-        // User-supplied text must not inject terminal control sequences.
-        text.lines().map(|line| printable(line) + "\n").collect()
+    fn to_single_line(&self) -> String {
+        localize(self).to_line(&reasons())
     }
 
-    pub(crate) fn render_json(&self, reasons: &[String]) -> Value {
-        let mut object = json!({ "error_code": 1, "data": self.problem.to_line(reasons) });
-        if let Some(shown) = &self.shown {
-            object["shown"] = shown.data.clone();
+    fn render_json(&self, reasons: &[String]) -> Value {
+        let mut object = json!({ "error_code": 1, "data": localize(self).to_line(reasons) });
+        if let Some(shown) = self.output() {
+            object["shown"] = shown.data().clone();
         }
         // Messages logged by the library begin with the name of the PKCS#11 error, followed by a colon.
         let mut named = reasons.iter().filter_map(|reason| reason.split_once(':')).map(|(name, _)| name);
-        let name = self.problem.pkcs11_error.or_else(|| named.rfind(|name| name.starts_with("CKR_")));
+        let name = self.problem().pkcs11_error.or_else(|| named.rfind(|name| name.starts_with("CKR_")));
         if let Some(name) = name {
             object["pkcs11_error"] = name.into();
         }
@@ -328,23 +64,32 @@ impl Failure {
     }
 }
 
-impl From<Problem> for Failure {
-    fn from(mut problem: Problem) -> Failure {
-        problem.advice = problem.advice.map(add_token_options);
-        Failure { problem, shown: None, replaces_message: false }
-    }
+/// Returns a failure's problem, with advice that works for this invocation.
+fn localize(failure: &Failure) -> Problem {
+    let problem = failure.problem();
+    let (message, causes) = (
+        problem.message.clone(),
+        problem.causes.iter().map(|cause| host_commands::mark_host_commands(cause)).collect(),
+    );
+    Problem { message, causes, advice: problem.advice.clone().map(add_token_options), ..*problem }
 }
 
-impl From<Failure> for Problem {
-    fn from(failure: Failure) -> Problem {
-        failure.problem
+fn render_failure(failure: &Failure, reasons: &[String]) -> String {
+    let problem = localize(failure);
+    let mut text = format!("strongroom: {}\n", problem.message);
+    for reason in problem.causes.iter().chain(reasons) {
+        text += &format!("  {}\n", reason.trim_end().replace('\n', "\n  "));
     }
+    if let Some(next) = &problem.advice {
+        text += &format!("What to do: {next}\n");
+    }
+    // User-supplied text must not inject terminal control sequences.
+    text.lines().map(|line| printable(line) + "\n").collect()
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
-        Problem::from(error).into()
-    }
+/// Renders an output as text, with its suggested commands adapted to this invocation.
+pub(crate) fn render_for_terminal(output: &Output) -> Vec<u8> {
+    output.render_text_with(add_token_options)
 }
 
 /// Shows the outcome of a command, and returns the exit code.
@@ -354,27 +99,26 @@ pub(crate) fn print_command_result(outcome: &CommandResult, json: bool) -> ExitC
     let reasons = reasons();
     match outcome {
         Ok(output) => {
-            let silent = matches!(output.layout, Layout::Silent);
-            match json && !silent {
-                true => print_json_line(format_args!("{{\"error_code\":0,\"data\":{}}}", output.data)),
-                false => print(&output.render_text()),
+            match json && !output.is_silent() {
+                true => print_json_line(format_args!("{{\"error_code\":0,\"data\":{}}}", output.data())),
+                false => print(&render_for_terminal(output)),
             };
             for reason in reasons {
                 print_stderr(format_args!("strongroom: {reason}\n"));
             }
             exit_code(0)
         }
-        Err(failure) if failure.problem.message.is_empty() => exit_code(failure.problem.exit_code),
+        Err(failure) if failure.problem().message.is_empty() => exit_code(failure.problem().exit_code),
         Err(failure) => {
-            let is_printed = match (json, &failure.shown) {
+            let is_printed = match (json, failure.output()) {
                 (true, _) => print_json_line(failure.render_json(&reasons)),
-                (false, shown) => shown.as_ref().is_none_or(|output| print(&output.render_text())),
+                (false, shown) => shown.is_none_or(|output| print(&render_for_terminal(output))),
             };
-            let is_on_stdout = json || failure.replaces_message;
+            let is_on_stdout = json || failure.replaces_message();
             if !is_on_stdout || (!is_printed && locked(&WRITE_ERROR).is_some()) {
-                print_stderr(failure.render_text(&reasons));
+                print_stderr(render_failure(failure, &reasons));
             }
-            exit_code(failure.problem.exit_code)
+            exit_code(failure.problem().exit_code)
         }
     }
 }
@@ -469,7 +213,7 @@ pub(crate) fn queue_notice(text: String) {
 pub(crate) fn reasons() -> Vec<String> {
     let mut reasons = std::mem::take(&mut *locked(&LOGGED_MESSAGES));
     reasons.dedup();
-    reasons
+    reasons.iter().map(|reason| host_commands::mark_host_commands(reason)).collect()
 }
 
 struct CollectingLogger;
@@ -481,8 +225,9 @@ impl log::Log for CollectingLogger {
     fn log(&self, record: &log::Record<'_>) {
         // Collect only Strongroom's own log messages, not those of dependencies such as rustyline.
         if record.target().starts_with("strongroom") {
+            // A request's messages belong in its report. A service logs them too.
             #[cfg(unix)]
-            if service_log::write(record) {
+            if strongroom_admin::add_to_report(record) | service_log::write(record) {
                 return;
             }
             locked(&LOGGED_MESSAGES).push(record.args().to_string());

@@ -7,27 +7,13 @@ use crate::output::Failure;
 #[cfg(unix)]
 use strongroom_base::error::Error;
 #[cfg(unix)]
-use strongroom_model::config::{ResetPolicy, SealConfig};
+use strongroom_model::config::SealConfig;
 
-/// Formats a count with its noun, such as "1 user" or "2 entries".
-pub(crate) fn format_count(count: impl std::fmt::Display, noun: &str) -> String {
-    let count = count.to_string();
-    match noun.strip_suffix('y').filter(|stem| !stem.ends_with(['a', 'e', 'o', 'u'])) {
-        _ if count == "1" => format!("1 {noun}"),
-        Some(stem) => format!("{count} {stem}ies"),
-        None => format!("{count} {noun}s"),
-    }
-}
-
-/// Returns the short name of a password reset policy, such as `keeps` or `quorum of 2`.
 #[cfg(unix)]
-pub(crate) fn describe_reset_policy(policy: ResetPolicy) -> String {
-    match policy {
-        ResetPolicy::Keeps => "keeps".into(),
-        ResetPolicy::Quorum { threshold } => format!("quorum of {threshold}"),
-        ResetPolicy::Destroys => "destroys".into(),
-    }
-}
+pub(crate) use strongroom_admin::wording::build_password_length_error;
+#[cfg(unix)]
+pub(crate) use strongroom_client::admin::wording::describe_reset_policy;
+pub(crate) use strongroom_client::admin::wording::format_count;
 
 /// Describes the secret that unlocks the token's file: a key file, a systemd credential or a passphrase.
 #[cfg(unix)]
@@ -52,37 +38,6 @@ pub(crate) fn format_seal_advice(config: &SealConfig) -> String {
 /// was not deleted".
 #[cfg(unix)]
 pub(crate) fn map_user_change_error(context: &mut Context, error: Error, unchanged: &str) -> Failure {
-    match error {
-        Error::PinLenRange => {
-            build_password_length_error(context.slot().map_or(4, |slot| slot.min_pin_length))
-        }
-        Error::ArgumentsBad | Error::ActionProhibited => {
-            Failure::new(format!("{unchanged}; nothing was changed."))
-        }
-        other => other.into(),
-    }
-}
-
-/// Builds the error for a password that is too short or too long.
-#[cfg(unix)]
-pub(crate) fn build_password_length_error(min_length: usize) -> Failure {
-    Failure::new(format!(
-        "A password must have {min_length} to {} bytes; nothing was changed.",
-        strongroom_token::MAX_PIN_LENGTH
-    ))
-    .next("choose another password.")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::format_count;
-
-    #[test]
-    fn nouns_agree_with_their_count() {
-        let counts = [(1, "entry"), (2, "entry"), (0, "day"), (11, "checkpoint")];
-        assert_eq!(
-            counts.map(|(count, noun)| format_count(count, noun)),
-            ["1 entry", "2 entries", "0 days", "11 checkpoints"]
-        );
-    }
+    let min_length = context.slot().map_or(4, |slot| slot.min_pin_length);
+    strongroom_admin::wording::map_change_error(error, unchanged, min_length)
 }

@@ -16,11 +16,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Mutex;
 
-/// The global options, which every command accepts. [`CaseChecker::check_global_options`] tests them.
-const GLOBAL_OPTIONS: [&str; 10] = [
+/// The global options, which every command accepts. [`CaseChecker::check_global_options`] tests them, except for
+/// `--member`, which needs a client and is tested in `service/admin_transport.rs`.
+const GLOBAL_OPTIONS: [&str; 11] = [
     "--config",
     "--durability",
     "--json",
+    "--member",
     "--officer-password-fd",
     "--officer-password-file",
     "--password-fd",

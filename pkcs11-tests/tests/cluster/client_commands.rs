@@ -118,6 +118,8 @@ fn commands_leave_a_host_that_is_draining_or_stale() {
     assert_eq!([A, B].map(|host| cluster.count_private_keys(host, "made elsewhere")), [0, 1]);
     wait_for_conditions(&client, &["stale", "fresh"]);
     assert_eq!(column(&status(&client), "state"), json!(["cut off", "answers"]));
+    let keys_at = |member| strongroom(&client, &["key", "list", "--member", member]).expect_success();
+    assert_eq!(["a", "b"].map(|member| keys_at(member).contains("made elsewhere")), [false, true]);
     assert_eq!(run_for_json(&client, &["key", "suspend", "old"])["unconfirmed_members"], json!(["a"]));
 
     assert_contains(

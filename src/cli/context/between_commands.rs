@@ -9,6 +9,9 @@ impl Context {
     /// Checks the session's host. Interactive mode keeps no password, so a session that has to leave its host logs its user
     /// in again.
     pub(crate) fn begin_interactive_command(&mut self) -> Result<(), Failure> {
+        if self.options.at_member.is_some() {
+            return Ok(());
+        }
         let user = self.remote_logins.remove(&self.slot_id());
         let Some(session) = self.open_session() else { return Ok(()) };
         let Some(connection) = session.connection().filter(|host| host.address().host().is_some()) else {
@@ -17,12 +20,21 @@ impl Context {
         // The response carries the host's current state.
         let checked = without_error_logging(|| session.rules().and_then(|_| connection.begin_task()));
         let Some(user) = user.filter(|_| checked.is_err() && session.is_closed()) else { return Ok(()) };
+        let has_changed = self.changed_passwords.contains(&(self.slot_id(), user.clone()));
+        if has_changed && self.options.identity.has_password(None, false) {
+            return Err(Failure::new(format!(
+                "The session has left {}, and {user} is logged out. The password from this program's options or \
+                 environment was not tried, because {user} has changed it.",
+                connection.address()
+            ))
+            .next("start interactive mode again with the new password."));
+        }
         print_stderr(format_args!(
             "The session has left {}, so {user} logs in again.\n",
             connection.address()
         ));
         let named = self.options.identity.user.replace(user);
-        let login = crate::identity::log_in(self, None, false);
+        let login = crate::identity::log_in(self, None, false, None);
         self.options.identity.user = named;
         login.map(drop)
     }
@@ -30,10 +42,13 @@ impl Context {
     pub(crate) fn end_interactive_command(&mut self) {
         let Some(session) = self.open_session() else { return };
         let Some(connection) = session.connection() else { return };
+        connection.forget_password();
+        if self.options.at_member.is_some() {
+            return;
+        }
         if let Ok(Some(user)) = without_error_logging(|| session.current_user()) {
             self.remote_logins.insert(self.slot_id(), user.name);
         }
-        connection.forget_password();
         // A batch has changed these settings.
         connection.set_placement(Placement::Best { preferred: None });
         connection.set_response_timeout(None);

@@ -4,15 +4,19 @@
 use super::{Context, LoggedIn};
 use crate::identity::TerminalLogin;
 use crate::login::terminal;
-use crate::output::Failure;
+use crate::output::{Failure, Output};
 use crate::permission_denied;
 use std::rc::Rc;
 use std::sync::Arc;
+use strongroom_admin::Host;
+use strongroom_base::codec::Field;
 use strongroom_base::error::Error;
-use strongroom_client::admin::Session;
+use strongroom_client::admin::report::Report;
+use strongroom_client::admin::requests::{self, RequestKind};
+use strongroom_client::admin::{Session, Sink};
 use strongroom_crypto::Secret;
 use strongroom_model::config::SlotConfig;
-use strongroom_model::token::Role;
+use strongroom_model::token::{Role, User};
 use strongroom_token::session::Library;
 use strongroom_token::store::real_path;
 use strongroom_token::{Access, Login, Token};
@@ -80,8 +84,8 @@ impl Context {
         if let Some(remote) = self.remote_slot()? {
             let addresses = remote.display_addresses();
             return Err(Failure::new(format!("The token of slot {id} is managed by the service {addresses}.")).next(
-                "run this command as the service's account with the service's configuration. Programs can use the \
-                 slot from here, and so can `strongroom key`, `certificate`, `crypto` and `status`.",
+                "this command needs the token's file: run it on a host, as the service's account and with the \
+                 service's configuration.",
             ));
         }
         let config = self.config()?;
@@ -148,7 +152,7 @@ impl Context {
     /// Logs in to an in-process token.
     fn log_in_locally(&mut self, needed: Option<Role>, new_password: bool) -> Result<LocalLogin, Failure> {
         let id = self.slot()?.id;
-        let LoggedIn { session, password, .. } = self.log_in_and_check_options(needed, new_password)?;
+        let LoggedIn { session, password, .. } = self.log_in_and_check_options(needed, new_password, None)?;
         let login = self.library()?.current_login(id)?.ok_or(Error::UserNotLoggedIn)?;
         Ok(LocalLogin { login, session: session.handle()?, password })
     }
@@ -174,6 +178,37 @@ impl Context {
         let _ = self.token_name().map(|token| terminal::end(&token));
     }
 
+    /// Executes an administrative request in this process. Its report takes the same form as through a service.
+    pub(super) fn administer_locally<T: Field>(
+        &mut self,
+        kind: &'static RequestKind,
+        arguments: &[u8],
+        session: Option<&Session>,
+        sink: Sink<'_>,
+    ) -> Result<Report<T>, Failure> {
+        let path = self.require_existing_token()?.path();
+        if let Some((found, next)) = permission_denied::diagnose_unreadable_token(path) {
+            return Err(Failure::new(format!("{found}.")).next(next));
+        }
+        let (slot, session) = ((self.library()?, self.slot_id()), session.map(Session::handle).transpose()?);
+        let report =
+            Host::local(kind, slot, self.config()?, session, &mut |chunk| sink(chunk))?.run(arguments);
+        let report = report.and_then(|report| requests::decode(&report, usize::MAX));
+        report.map_err(|fault| Error::GeneralError.because(format_args!("{}: {fault:?}", kind.name)).into())
+    }
+
+    /// Stops using the former password of a user who has changed it, and says so in `output`.
+    pub(crate) fn retire_stored_password(&mut self, user: &User, _new: &Secret, output: Output) -> Output {
+        self.changed_passwords.insert((self.slot_id(), user.name.clone()));
+        // Interactive mode does not use the terminal's login, but the commands after it do.
+        let cached = self.token_name().ok().and_then(|token| terminal::fetch_cached_login(&token));
+        if cached.is_none_or(|cached| cached.name != user.name) {
+            return output;
+        }
+        self.end_terminal_login();
+        output.append_line("This terminal is logged out: run `strongroom login` with the new password.")
+    }
+
     /// Creates a session on the slot's local token. Fails if the token cannot be used.
     pub(super) fn open_local_session(&mut self) -> Result<Session, Failure> {
         self.require_ready_token()?;
@@ -190,9 +225,5 @@ pub(crate) fn build_unusable_token_error(token: &Token, error: Error) -> Failure
     if let Some((found, next)) = permission_denied::diagnose_unreadable_token(token.path()) {
         return Failure::new(format!("{found}.")).next(next);
     }
-    let next = match error {
-        Error::DeviceError => error.remedy(),
-        _ => "run `strongroom doctor` to check the token's file and seal key.",
-    };
-    Failure::new(format!("The token {} cannot be used.", token.path().display())).next(next)
+    strongroom_admin::wording::build_unusable_token_error(token, error)
 }

@@ -2,9 +2,13 @@
 
 use super::Context;
 use crate::identity::TerminalLogin;
-use crate::output::Failure;
+use crate::output::{Failure, Output};
 use std::rc::Rc;
-use strongroom_client::admin::Session;
+use strongroom_client::admin::report::Report;
+use strongroom_client::admin::requests::RequestKind;
+use strongroom_client::admin::{Session, Sink};
+use strongroom_crypto::Secret;
+use strongroom_model::token::{Role, User};
 
 #[derive(Default)]
 pub(super) struct LocalState {}
@@ -20,16 +24,35 @@ impl Context {
 
     pub(crate) fn end_terminal_login(&mut self) {}
 
+    /// Stops using the former password of a user who has changed it. Notices say what became of the stored passwords.
+    pub(crate) fn retire_stored_password(&mut self, user: &User, new: &Secret, output: Output) -> Output {
+        if user.role == Role::User {
+            crate::windows::follow_password_change(self, &user.name, new);
+        }
+        output
+    }
+
     pub(super) fn open_local_session(&mut self) -> Result<Session, Failure> {
+        Err(self.not_enrolled())
+    }
+
+    pub(super) fn administer_locally<T>(
+        &mut self,
+        _: &RequestKind,
+        _: &[u8],
+        _: Option<&Session>,
+        _: Sink<'_>,
+    ) -> Result<Report<T>, Failure> {
         Err(self.not_enrolled())
     }
 
     /// Returns the error for a slot that has no remote hosts configured.
     pub(crate) fn not_enrolled(&mut self) -> Failure {
         if self.config().is_ok_and(|config| config.remote.is_empty()) {
-            return Failure::new("This machine is not enrolled as a client of any token yet.")
-                .next("run `serve enroll` on one of the token's hosts; it prints the `strongroom enroll` command to run \
-                 here.");
+            return Failure::new("This machine is not enrolled as a client of any token yet.").next(
+                "ask an officer to run `serve enroll`; it prints the `strongroom enroll` command to run \
+                 here.",
+            );
         }
         Failure::new(format!("No hosts are configured for slot {}.", self.slot_id()))
             .next("select a slot with --slot; `strongroom slot list` shows the configured slots.")

@@ -5,6 +5,7 @@ use super::Finding;
 use crate::certificate::expiry;
 use crate::context::build_connection_error;
 use crate::hosts::{ClusterReport, HostHealth, HostReport};
+use crate::output::FailureText;
 use std::time::SystemTime;
 use strongroom_client::admin::{ConnectError, Session};
 use strongroom_model::config::RemoteSlot;

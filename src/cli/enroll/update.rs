@@ -5,7 +5,7 @@ use super::files::{lock_configuration, read_client_identity, write_identity_file
 use super::{HostChanges, enrolled_slot};
 use crate::context::Context;
 use crate::hosts::{ClusterReport, HostReport, TRUST_ADVICE, key_set};
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, FailureText, Output};
 use serde_json::{Value, json};
 use std::io::ErrorKind;
 use std::path::Path;

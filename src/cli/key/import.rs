@@ -16,7 +16,7 @@ use super::method::{OaepHashes, WrapMethod};
 use crate::Run;
 use crate::context::Context;
 use crate::key::import::options::{Encoding, KeyPassword};
-use crate::output::{CommandResult, Failure, Output, queue_notice};
+use crate::output::{CommandResult, Failure, FailureText, Output, queue_notice};
 use crate::progress::Progress;
 use cryptoki_sys::*;
 use plan::{ImportError, ImportOptions, ImportResult};

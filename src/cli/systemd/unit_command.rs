@@ -73,7 +73,10 @@ impl UnitCommand {
     /// Starts a command line with the program's path and the options that select the token.
     fn for_token(context: &mut Context) -> Result<Self, Failure> {
         // --json is not copied: it only selects how the unit itself is printed.
-        let Options { config, slot, durability, json: _, identity: _ } = context.options.clone();
+        let Options { config, slot, durability, at_member, json: _, identity: _ } = context.options.clone();
+        if at_member.is_some() {
+            return Err(Failure::usage("--member cannot be used in a unit.").next("omit --member."));
+        }
         let mut line = UnitCommand(Vec::new());
         if let Some(directory) = find_token_data_home(context) {
             reject_control_characters(&directory)?;

@@ -5,6 +5,7 @@ use super::access::EffectiveAccess;
 use super::{CREDENTIAL_TARGET, PROVIDER_DLL, machine, win32};
 use crate::context::build_connection_error;
 use crate::doctor::Finding;
+use crate::output::FailureText;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
@@ -138,7 +139,7 @@ fn check_password(slot: &RemoteSlot, file: &Path) -> Finding {
         Err(Error::PinLocked) => Finding::error(
             PASSWORD_CHECK,
             format!("the user in {path} is locked"),
-            "Ask an officer to run `user unlock NAME` on a host.",
+            "Ask an officer to run `user unlock NAME`.",
         ),
         Err(error) => Finding::warning(
             PASSWORD_CHECK,

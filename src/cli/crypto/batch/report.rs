@@ -5,7 +5,7 @@ use super::input::{FAILED, Inputs, Subject};
 use super::queue::{Next, Outcome};
 use crate::context::Context;
 use crate::crypto::signature::{self, Format};
-use crate::output::{self, CommandResult, Failure, Output};
+use crate::output::{self, CommandResult, Failure, FailureText, Output};
 use crate::output_file::{FileSensitivity, PendingFile, build_write_error};
 use crate::progress::Progress;
 use crate::wording::format_count;

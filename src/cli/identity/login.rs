@@ -1,0 +1,214 @@
+//! Determines which user runs a command, and logs that user in.
+
+use super::user_lookup::UserLookup;
+use super::{
+    IdentityOptions, TerminalLogin, has_needed_role, read_default_pin_variable, role_description,
+    role_of_environment,
+};
+use crate::context::{Context, LoggedIn, accept_report};
+use crate::output::Failure;
+use cryptoki_sys::CKF_WRITE_PROTECTED;
+use strongroom_base::error::Error;
+use strongroom_client::admin::Session;
+use strongroom_client::admin::requests::RequestKind;
+use strongroom_crypto::Secret;
+use strongroom_model::token::{APPLIANCE_NAME, Role, User};
+
+/// The user who runs the command.
+struct Actor {
+    name: String,
+    role: Role,
+    /// The password, if it came from `STRONGROOM_PIN` or was stored by `strongroom login`.
+    password: Option<Secret>,
+}
+
+/// Determines which user runs the command, from the options, the environment or the login stored by `strongroom login`.
+/// `needed` is the role that the command requires, if any.
+fn resolve_actor(
+    identity: &IdentityOptions,
+    session: &Session,
+    needed: Option<Role>,
+    terminal_login: Option<&TerminalLogin>,
+) -> Result<Actor, Failure> {
+    let requested_role = match identity.role {
+        Some(role) => Some(Role::from(role)),
+        None => role_of_environment()?,
+    };
+    let mut users = UserLookup::new(session);
+    // Ignore `STRONGROOM_PIN` if its user has the wrong role for this command, because the variable may have been set
+    // for other commands.
+    let fits = |role: Role| has_needed_role(role, needed);
+    let (mut name, mut password, mut wrong_role_user) = (identity.user.clone(), None, None);
+    let of_terminal = || {
+        terminal_login
+            .map(|terminal_login| (Some(terminal_login.name.clone()), terminal_login.password.clone()))
+    };
+    if let Some((pin_name, pin_password)) = read_default_pin_variable().or_else(of_terminal) {
+        let pin_name = match pin_name {
+            Some(name) => name,
+            None => {
+                users.default_name_for(requested_role.or(needed).unwrap_or(Role::User), requested_role)?
+            }
+        };
+        let role = users.find(&pin_name)?.map(|user| user.role);
+        if name.as_ref().is_none_or(|name| *name == pin_name) && role.is_none_or(fits) {
+            (name, password) = (Some(pin_name), Some(pin_password));
+        } else {
+            wrong_role_user = role.map(|role| (pin_name, role));
+        }
+    }
+    let name = match name {
+        Some(name) => name,
+        None => users.default_name_for(needed.or(requested_role).unwrap_or(Role::User), requested_role)?,
+    };
+    if name == APPLIANCE_NAME {
+        return Err(Failure::new("appliance is this host's own account (AU): nobody can log in as it.")
+            .next("specify the user with --user NAME."));
+    }
+    let wrong_role = |name: &str, role, wanted| {
+        let or_officer = if needed == Some(Role::Auditor) { "an officer (CO) or " } else { "" };
+        Failure::new(format!(
+            "{name} is {}, but this command needs {or_officer}{}.",
+            role_description(role),
+            role_description(wanted)
+        ))
+        .next("specify the user with --user NAME.")
+    };
+    let user = users.find(&name)?.ok_or_else(|| match (wrong_role_user, needed) {
+        (Some((pin_name, role)), Some(needed)) if !fits(role) => wrong_role(&pin_name, role, needed),
+        _ => Failure::new(format!("There is no user {name}."))
+            .next("run `strongroom user list` to see the users, and specify one with --user NAME."),
+    })?;
+    let unmet = match needed {
+        Some(_) => needed.filter(|_| !fits(user.role)),
+        None => identity.role.map(Role::from).filter(|role| *role != user.role),
+    };
+    if let Some(wanted) = unmet {
+        return Err(wrong_role(&name, user.role, wanted));
+    }
+    Ok(Actor { name, role: user.role, password })
+}
+
+/// Asks a service whether this client may send `request` for the actor, before any password is read. It also asks if there
+/// is no such actor, so that the service records the refusal.
+fn check_right(
+    identity: &IdentityOptions,
+    session: &Session,
+    request: &RequestKind,
+    actor: Result<Actor, Failure>,
+) -> Result<Actor, Failure> {
+    let Some(connection) = session.connection().filter(|connection| !connection.is_closed()) else {
+        return actor;
+    };
+    let name =
+        actor.as_ref().map_or_else(|_| identity.explicit_user_name(), |actor| Some(actor.name.clone()));
+    accept_report(connection.check_right(request, name)).and(actor)
+}
+
+/// Logs in the acting user, for the administrative `request` if there is one. In interactive mode, an existing login is reused.
+pub(crate) fn log_in(
+    context: &mut Context,
+    needed: Option<Role>,
+    new_password: bool,
+    request: Option<&RequestKind>,
+) -> Result<LoggedIn, Failure> {
+    let session = context.session()?;
+    if let Some(user) = session.current_user()? {
+        let named = &context.options.identity.user;
+        let fits = has_needed_role(user.role, needed) && named.as_ref().is_none_or(|name| *name == user.name);
+        return match fits {
+            true => Ok(LoggedIn { session, user, password: context.password.clone() }),
+            false => Err(Failure::new(format!(
+                "You are logged in as {} ({}).",
+                user.name,
+                user.role.abbreviation()
+            ))
+            .next("`logout`, then `login NAME` as a user who may do this.")),
+        };
+    }
+    let identity = context.options.identity.clone();
+    let terminal_login = if identity.has_password(needed, new_password) { None } else { context.terminal() };
+    let mut actor = resolve_actor(&identity, &session, needed, terminal_login.as_deref());
+    if let Some(request) = request {
+        actor = check_right(&identity, &session, request, actor);
+    }
+    let Actor { name, role, password } = actor?;
+    let is_terminal_login = terminal_login.is_some() && password.is_some();
+    let source = match password {
+        Some(_) => Some("STRONGROOM_PIN"),
+        None => identity.password_variable_name(role, new_password),
+    };
+    let password = match password {
+        Some(password) => password,
+        None => identity.password(role, &name, new_password)?,
+    };
+    if password.is_empty() {
+        return Err(Failure::new(format!("The password of {name} is empty, so it was not tried.")));
+    }
+    session.login(role, &*name, password.clone()).map_err(|error| match error {
+        Error::PinIncorrect if is_terminal_login => {
+            // The password stored by `strongroom login` is out of date. Discard it, so that later commands do not add
+            // more failed attempts.
+            context.end_terminal_login();
+            Failure::new(format!("The password of {name} has changed since `strongroom login`. This terminal is logged out."))
+                .next("run `strongroom login` with the new password.")
+        }
+        Error::PinIncorrect => {
+            let is_named = identity.explicit_user_name().is_some();
+            build_wrong_password_error(&session, (&name, role), (is_named, source)).unwrap_or_else(Failure::from)
+        }
+        Error::PinLocked if role == Role::Officer => build_locked_officer_error(&session, &name),
+        Error::PinLocked => Failure::new(format!("{name} is locked, by too many wrong passwords or by an officer."))
+            .next(format!("an officer can unlock the user: `strongroom user unlock {name}`; or set a new password: `strongroom \
+             user set-password {name}`.")),
+        other => other.into(),
+    })?;
+    let password = Some(password).filter(|_| !is_terminal_login);
+    if !context.interactive {
+        context.password = password.clone();
+    }
+    Ok(LoggedIn { session, user: User { name, role }, password })
+}
+
+/// Builds the failure for a locked officer, with a recovery procedure that needs no other officer.
+fn build_locked_officer_error(session: &Session, name: &str) -> Failure {
+    let limit = session.rules().map_or(1, |rules| rules.max_failures + 1);
+    Failure::new(format!(
+        "{name} is locked, by too many wrong passwords or by an officer. If you connect through a service, wrong \
+         passwords may have locked out only this client or account."
+    ))
+    .next(format!(
+        "another officer can clear either lockout: `strongroom user unlock {name} --user OFFICER`. If wrong \
+         passwords have locked every officer, set max_failures = {limit} in the host's [[slot]], run that command \
+         on the host with the right password, and restore the setting."
+    ))
+}
+
+/// Builds the error for a wrong password. `source` is the environment variable that supplied the password, if any.
+///
+/// `is_named` is false if the default user was assumed. The error then suggests `--user`, because the password may be
+/// another user's, and retrying could lock out the default user.
+fn build_wrong_password_error(
+    session: &Session,
+    (name, role): (&str, Role),
+    (is_named, source): (bool, Option<&str>),
+) -> Result<Failure, Error> {
+    if session.info().is_ok_and(|info| info.flags & CKF_WRITE_PROTECTED != 0) {
+        let reason = "the attempt was not counted, because the token's file cannot be written";
+        return Ok(Failure::new(format!("The password of {name} is wrong; {reason}.")).next("try again."));
+    }
+    let max_failures = session.rules()?.max_failures;
+    let is_named = is_named || !session.has_other_users(name, role).unwrap_or(false);
+    Ok(Failure::new(format!("The password of {name} is wrong; the attempt was counted."))
+        .next(match (is_named, source) {
+            (true, Some(source)) => format!(
+                "the password came from {source}: unset that variable to be prompted; after {max_failures} \
+                 different wrong passwords the user is locked."
+            ),
+            (true, None) => format!("try again; after {max_failures} different wrong passwords the user is locked."),
+            (false, _) => format!(
+                "if this is another user's password, specify that user with --user NAME; after {max_failures} \
+                 different wrong passwords {name} is locked."
+            ),
+        }))
+}
