@@ -1,6 +1,18 @@
-//! Helpers for file paths: finding the parent directory, and quoting for a shell.
+//! Helpers for file paths: finding the parent directory, reporting I/O errors, and quoting for a shell.
 
+use crate::error::Error;
+use std::io::ErrorKind;
 use std::path::Path;
+
+/// Converts an I/O error to a PKCS#11 error, and logs the reason.
+pub fn file_error(path: &Path, error: &std::io::Error) -> Error {
+    let mapped = match error.kind() {
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => Error::DeviceMemory,
+        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => Error::TokenWriteProtected,
+        _ => Error::DeviceError,
+    };
+    mapped.because(format_args!("{}: {error}", path.display()))
+}
 
 /// The directory that contains a file: `.` for a bare file name.
 pub fn parent_directory(path: &Path) -> &Path {

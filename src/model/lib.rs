@@ -3,12 +3,16 @@
 //!
 //! * [`mechanism`]: one file for each family, and one table row for each mechanism.
 //! * [`object`]: attributes, templates, attribute rules and search terms.
+//! * [`audit`]: audit events, entries, and the verification of their hash chain.
+//! * [`backup`]: the recipients, header and checksum of a backup file.
 //! * [`config`]: the configuration file and the environment.
 //! * [`token`], [`key_rule`]: what a token reports to its clients.
 // Some constants that have 32 bits in `cryptoki-sys` have 64 bits on Windows.
 #![cfg_attr(windows, allow(clippy::unnecessary_cast))]
 #![forbid(unsafe_code)]
 
+pub mod audit;
+pub mod backup;
 pub mod config;
 mod id;
 pub mod key_rule;

@@ -1,5 +1,6 @@
 //! The encoding of the model's types in the administration protocol. The quoted names are the wire format and never change.
 
+use crate::backup::{BackupOrigin, BackupSource};
 use crate::mechanism::params::Iv;
 use crate::mechanism::{Mechanism, Params, all};
 use crate::object::Value;
@@ -25,8 +26,9 @@ macro_rules! records {
 
 records! {
     User { name as "name", role as "role" }
-    HostsInfo { name as "name", is_partitioned as "is_cut_off", keys as "keys", stale_reason as "stale_reason" }
+    HostsInfo { name as "name", is_partitioned as "is_cut_off", keys as "keys", stale_reason as "stale_reason", names as "names" }
     Enrolment { valid_until as "valid_until", renewal_period as "renewal_period" }
+    BackupSource { token as "token", host as "host", sequence as "sequence", hash as "hash" }
     SlotSettings { max_failures as "max_failures", token_ivs as "token_ivs" }
     TokenDetails { label as "label", serial as "serial", flags as "flags", min_pin_length as "min_pin_length", max_pin_length as "max_pin_length" }
     RotatedKey { key as "key", public as "public", version as "version" }
@@ -69,6 +71,13 @@ variants! {
     Role {
         "officer" = Officer {}
         "user" = User {}
+        "auditor" = Auditor {}
+    }
+    BackupOrigin {
+        "own" = Own {}
+        "ancestor" = Ancestor {}
+        "clone" = Clone {}
+        "other_token" = OtherToken {}
     }
     Purpose {
         "encrypt" = Encrypt {}

@@ -10,11 +10,11 @@ use rusqlite::ffi::SQLITE_IOERR_SHMSIZE;
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension};
 use std::cell::Cell;
 use std::fmt::Display;
-use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Rank, RwLock};
+pub(crate) use strongroom_base::path::file_error as io_error;
 
 /// Prevents `fork()` while a SQLite connection is in use, because a child must not inherit SQLite's locks and memory
 /// mappings. Users of a connection take the read lock, and the fork handler takes the write lock.
@@ -86,16 +86,6 @@ pub(crate) fn is_wal_unavailable(error: &rusqlite::Error) -> bool {
     let code = error.sqlite_error_code();
     matches!(code, Some(ErrorCode::CannotOpen | ErrorCode::ReadOnly | ErrorCode::DiskFull))
         || error.sqlite_error().is_some_and(|error| WAL_INDEX_ERRORS.contains(&error.extended_code))
-}
-
-/// Converts an I/O error to a PKCS#11 error, and logs the reason.
-pub(crate) fn io_error(path: &Path, error: &std::io::Error) -> Error {
-    let mapped = match error.kind() {
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => Error::DeviceMemory,
-        ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => Error::TokenWriteProtected,
-        _ => Error::DeviceError,
-    };
-    mapped.because(format_args!("{}: {error}", path.display()))
 }
 
 /// Opens a database for writing through the custom `vfs`. Temporary tables stay in memory, so that no data leaks into

@@ -12,6 +12,7 @@
 
 mod account_generation;
 mod audit_table;
+mod auditor_records;
 mod bulk_read;
 mod busy;
 mod change;
@@ -54,6 +55,7 @@ mod vfs;
 mod tests;
 
 pub(crate) use audit_table::AuditLine;
+pub(crate) use auditor_records::AUDITOR_OWNER;
 pub(crate) use bulk_read::skip_if_tampered;
 pub use busy::{other_processes_using, with_short_busy_timeout};
 pub(crate) use change::WriteEffects;
@@ -80,7 +82,7 @@ pub(crate) use seals::{SealInfo, SealRotation};
 pub(crate) use search::RowId;
 use strongroom_base::path::parent_directory;
 use strongroom_model::Id;
-pub(crate) use temp_file::sync_parent_directory;
+pub(crate) use temp_file::{create_anonymous_file, sync_parent_directory};
 pub use unlinked_wal::is_sole_user_of_unlinked_wal;
 #[cfg(test)]
 pub(crate) use vfs::work_counter::WorkCounter;
@@ -335,9 +337,17 @@ impl Store {
         self.verify_with_progress(&mut |_, _| {})
     }
 
-    /// Like [`Store::verify`], calling `progress` with the number of records verified and the total.
+    /// Like [`Store::verify`], calling `progress` with the number of records verified and the total. It uses a separate
+    /// connection, so that the other threads of a service can read meanwhile.
     pub(crate) fn verify_with_progress(&self, progress: &mut dyn FnMut(u64, u64)) -> Result<IntegrityReport> {
-        self.read(|connection| verify::verify(connection, &self.keys, progress))
+        let _gate = FORK_LOCK.read();
+        for _ in 0..MAX_READ_ATTEMPTS {
+            let reader = self.connector.reader()?;
+            if let Some(report) = reader.read(|connection| verify::verify(connection, &self.keys, progress)) {
+                return report;
+            }
+        }
+        Err(self.connector.build_too_many_retries_error())
     }
 
     /// Closes the SQLite connections so that a forked child inherits none. They are reopened on next use. The caller

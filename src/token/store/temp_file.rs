@@ -4,6 +4,7 @@
 use super::parent_directory;
 use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -68,6 +69,13 @@ pub(crate) fn temp_path_for(path: &Path) -> PathBuf {
     let temp_path = path.with_extension(format!("draft-{}-{number}", std::process::id()));
     let _ = fs::remove_file(&temp_path);
     temp_path
+}
+
+/// Creates a file for reading and writing next to `path`, and removes its name, so that it ends with its descriptor.
+pub(crate) fn create_anonymous_file(path: &Path) -> std::io::Result<fs::File> {
+    let temp_path = temp_path_for(path);
+    let file = fs::File::options().read(true).write(true).create_new(true).mode(0o600).open(&temp_path)?;
+    fs::remove_file(&temp_path).map(|()| file)
 }
 
 /// Syncs the directory that contains `path`, making its entries durable.

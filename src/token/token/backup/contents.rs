@@ -2,8 +2,7 @@
 //! hash chain and signatures.
 
 use super::compare::LogComparator;
-use super::header::{BackupFile, BackupHeader};
-use super::recipients::BackupSecret;
+use super::key_slots::unlock;
 use super::rows;
 use crate::audit::AuditTip;
 use crate::audit::chain::{AuditChainReport, ChainVerifier};
@@ -22,6 +21,7 @@ use strongroom_base::format::hex;
 use strongroom_crypto::Hash;
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::Id;
+use strongroom_model::backup::{BackupFile, BackupHeader, BackupSecret};
 use strongroom_model::object::Object;
 use strongroom_model::token::Role;
 
@@ -30,6 +30,7 @@ use strongroom_model::token::Role;
 pub struct BackupCounts {
     pub officers: u64,
     pub users: u64,
+    pub auditors: u64,
     pub private_keys: u64,
     pub public_keys: u64,
     pub secret_keys: u64,
@@ -95,9 +96,19 @@ impl BackupContents {
         self.audit_key.map(|key| format!("SHA256:{}", hex(&Hash::Sha256.digest(&key))))
     }
 
+    /// Finds an account by name. As in a token, an auditor comes after another user of the same name.
     pub(super) fn user_by_name(&self, name: &str) -> Option<&User> {
-        self.accounts.values().find(|user| user.name == name)
+        self.accounts.values().filter(|user| user.name == name).min_by_key(|user| user.role == Role::Auditor)
     }
+}
+
+/// Verifies a backup without a token to compare it with. See [`Token::verify_backup`].
+pub fn verify_backup_file(
+    path: &Path,
+    secrets: &BackupSecret,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<BackupContents> {
+    read_and_verify_backup(path, secrets, progress, &mut |_, _| Ok(()))
 }
 
 /// Reads and verifies an entire backup.
@@ -113,7 +124,7 @@ pub(super) fn read_and_verify_backup(
     progress: &mut dyn FnMut(u64, u64),
     on_row: &mut dyn FnMut(&BackupReadState, &ExportedRow) -> Result<()>,
 ) -> Result<BackupContents> {
-    let (header, mut stream) = BackupFile::open(path)?.unlock(secrets)?;
+    let (header, mut stream) = unlock(BackupFile::open(path)?, secrets)?;
     let invalid =
         |reason: &str| Error::EncryptedDataInvalid.because(format_args!("{}: {reason}", path.display()));
     let Some(ExportedRow::TokenIdentity(identity)) = rows::read_row(&mut stream)? else {
@@ -179,7 +190,7 @@ impl BackupReadState {
     }
 
     fn tally_record(&mut self, identity: &TokenIdentity, row: &RecordRow) -> Result<()> {
-        match row.record.header.kind {
+        match row.record.header.content_kind() {
             RecordKind::Object if restrictions::is_restrictions_record(row.record.header.id) => {}
             RecordKind::Object if client::is_client_record(&row.record.header) => {
                 self.logout_counters.extend(client::parse_logout_counter(&row.record.header));
@@ -187,8 +198,11 @@ impl BackupReadState {
             RecordKind::Object => self.counts.count_object(&self.check, row),
             RecordKind::User => {
                 let user = User::decode(row.record.header, &self.check.decrypt_body(&row.record)?)?;
-                let officer = user.role == Role::Officer;
-                *if officer { &mut self.counts.officers } else { &mut self.counts.users } += 1;
+                *match user.role {
+                    Role::Officer => &mut self.counts.officers,
+                    Role::Auditor => &mut self.counts.auditors,
+                    Role::User | Role::Appliance => &mut self.counts.users,
+                } += 1;
                 self.accounts.insert(user.header.id, user);
             }
             RecordKind::Token => {

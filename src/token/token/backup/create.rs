@@ -1,16 +1,17 @@
 //! Creates online backups: the token stays usable while the file is written.
+//!
+//! A backup reads one snapshot of the token file, and SQLite's WAL grows for as long as that snapshot is open. A backup
+//! for a client is therefore written to an anonymous file first, so that the client's speed has no effect on the token.
 
-use super::header::{self, BACKUP_EXTENSION, BackupHeader};
-use super::recipients::{
-    MAX_RECIPIENTS, Recipient, RecipientSlot, RecoveryKey, build_too_many_recipients_error,
-};
+use super::key_slots::wrap_backup_key;
+use super::last::LastBackup;
 use super::rows;
 use super::schedule::BackupSchedule;
 use super::stream::{HashingFile, StreamEncryptor};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{
-    ExportVerifier, ExportedRow, ReadRecords, Store, TokenIdentity, create_directory, create_file,
-    file_error, sync_parent_directory,
+    ExportVerifier, ExportedRow, ReadRecords, Store, TokenIdentity, create_anonymous_file, create_directory,
+    create_file, file_error, sync_parent_directory,
 };
 use crate::token::policy::{self, Operation};
 use crate::token::records::host;
@@ -20,14 +21,18 @@ use crate::token::records::user::ReadUsers;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token};
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_base::format::hex;
 use strongroom_base::path::parent_directory;
 use strongroom_crypto::Secret;
+use strongroom_model::backup::{
+    BACKUP_EXTENSION, BackupHeader, MAX_RECIPIENTS, Recipient, RecoveryKey, build_too_many_recipients_error,
+    find_unused_path, format_timestamp,
+};
 use strongroom_model::token::Role;
 
 /// Where a backup is written.
@@ -44,6 +49,36 @@ pub struct CreatedBackup {
     pub bytes: u64,
     pub records: u64,
 }
+
+/// A backup for a client, in a file that has no name. Only [`Token::release_backup`] gives access to its contents.
+pub struct StagedBackup {
+    file: fs::File,
+    audit_entry: PendingAuditEntry,
+    pub bytes: u64,
+    pub records: u64,
+}
+
+/// A backup that has been written and synced, but is not in the audit log yet.
+struct WrittenBackup {
+    header: BackupHeader,
+    bytes: u64,
+    records: u64,
+}
+
+impl WrittenBackup {
+    /// Completes an audit entry that already names the backup's destination.
+    fn describe(&self, audit_entry: PendingAuditEntry, recipients: &[Recipient]) -> PendingAuditEntry {
+        let recipient_names: Vec<_> = recipients.iter().map(Recipient::audit_name).collect();
+        audit_entry
+            .detail("sequence", self.header.sequence)
+            .detail("hash", &self.header.hash)
+            .detail("records", self.records)
+            .detail("recipients", recipient_names.join(", "))
+    }
+}
+
+/// The disk space in bytes that staged backups leave free for changes to the token.
+const STAGING_FREE_SPACE_MARGIN: u64 = 16 << 20;
 
 /// A temporary file unmodified for this long is assumed to be left over from a crashed process.
 const STALE_TEMP_FILE_AGE: Duration = Duration::from_secs(600);
@@ -102,15 +137,6 @@ fn remove_stale_temp_files(path: &Path, own: &Path) {
     }
 }
 
-/// Returns `path`, with a numeric suffix if another backup from the same second already uses it.
-fn find_unused_path(path: &Path) -> PathBuf {
-    let stem = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-    let numbered = (2..).map(|number| path.with_file_name(format!("{stem}-{number}.{BACKUP_EXTENSION}")));
-    let taken =
-        |path: &PathBuf| path.exists() || path.with_extension(format!("{BACKUP_EXTENSION}.draft")).exists();
-    std::iter::once(path.to_owned()).chain(numbered).find(|path| !taken(path)).unwrap_or_default()
-}
-
 fn check_path_does_not_exist(path: &Path) -> Result<()> {
     match fs::symlink_metadata(path) {
         Ok(_) => Err(Error::ArgumentsBad.because(format_args!("{} already exists", path.display()))),
@@ -152,6 +178,46 @@ impl Token {
     ) -> Result<CreatedBackup> {
         self.authorize_backup(access, recipients, None)?;
         self.write_backup(access, destination, recipients, now, progress)
+    }
+
+    /// Creates a backup for a client, in an anonymous file beside the token file. Requires an officer.
+    ///
+    /// Errors are those of [`Token::back_up`].
+    pub fn stage_backup(
+        &self,
+        access: Access<'_>,
+        recipients: &[Recipient],
+        now: SystemTime,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<StagedBackup> {
+        self.authorize_backup(access, recipients, None)?;
+        check_recipient_count(recipients)?;
+        let store = self.store()?;
+        self.recheck_officer(&store, access)?;
+        let directory = parent_directory(self.path());
+        let failed = |e| file_error(directory, &e);
+        let mut file = create_anonymous_file(self.path()).map_err(failed)?;
+        let out = HashingFile::new(file.try_clone().map_err(failed)?, directory)
+            .leaving_free(STAGING_FREE_SPACE_MARGIN);
+        let written = self.encrypt_token(&store, out, recipients, now, progress)?;
+        file.rewind().map_err(failed)?;
+        let audit_entry = PendingAuditEntry::of(Event::Backup).detail("destination", "client");
+        let audit_entry = written.describe(audit_entry, recipients);
+        Ok(StagedBackup { file, audit_entry, bytes: written.bytes, records: written.records })
+    }
+
+    /// Writes the audit entry of a staged backup, and returns its file, positioned at the start. Requires an officer.
+    ///
+    /// The entry precedes the transfer, because even a backup's first bytes hold the token's secrets. So this fails with
+    /// `TokenWriteProtected` if the token is read-only.
+    pub fn release_backup(&self, access: Access<'_>, staged: StagedBackup) -> Result<fs::File> {
+        policy::may_manage(access, Operation::Backup)?;
+        let store = self.store()?;
+        if store.read_only() {
+            return Err(Error::TokenWriteProtected
+                .because("the token is read-only, so the audit log cannot record a backup for a client"));
+        }
+        self.audit_backup_event(&store, access, staged.audit_entry).map(|()| staged.file)
     }
 
     /// Creates the scheduled backup. Requires no login. Fails with `ArgumentsBad` if there is no schedule.
@@ -214,66 +280,72 @@ impl Token {
         now: SystemTime,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<CreatedBackup> {
-        if recipients.is_empty() {
-            return Err(Error::ArgumentsBad.because("a backup needs a passphrase or a recovery key"));
-        }
-        if recipients.len() > MAX_RECIPIENTS {
-            return Err(build_too_many_recipients_error());
-        }
+        check_recipient_count(recipients)?;
         let store = self.store()?;
-        let label = store.label()?;
         let path = match destination {
             BackupDestination::File(path) => path.clone(),
             BackupDestination::Directory(directory) => {
                 create_directory(directory, Some(&self.config.path))?;
-                find_unused_path(&directory.join(BackupHeader::file_name(&label, now)))
+                find_unused_path(&directory.join(BackupHeader::file_name(&store.label()?, now)))
             }
         };
         check_path_does_not_exist(&path)?;
         self.recheck_officer(&store, access)?;
         let (temp_file, file) = TempBackupFile::new(&path)?;
+        let written = self.encrypt_token(&store, HashingFile::new(file, &path), recipients, now, progress)?;
+        // Write the audit entry before the temporary file gets its final name, so that no backup exists without an
+        // audit entry.
+        let audit_entry = PendingAuditEntry::of(Event::Backup).detail("file", path.display());
+        self.audit_backup_event(&store, access, written.describe(audit_entry, recipients))?;
+        temp_file.persist(&path)?;
+        // The backup exists even if its time cannot be recorded, as with a read-only token file or a full disk.
+        let _ = without_error_logging(|| self.record_last_backup(&store, &LastBackup::on_host(now, &path)));
+        let WrittenBackup { header, bytes, records } = written;
+        Ok(CreatedBackup { path, header, bytes, records })
+    }
+
+    /// Writes an encrypted snapshot of the token to the empty file `out`.
+    fn encrypt_token(
+        &self,
+        store: &Store,
+        mut out: HashingFile,
+        recipients: &[Recipient],
+        now: SystemTime,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<WrittenBackup> {
         // Wrap the backup key before starting to read the token, because deriving a key from a passphrase is slow.
         let backup_key = Secret::random(32)?;
-        let slot = |recipient: &Recipient| {
-            RecipientSlot::new(recipient, self.config.kdf, store.token_id(), &backup_key)
-        };
+        let slot = |recipient| wrap_backup_key(recipient, self.config.kdf, store.token_id(), &backup_key);
         let slots = recipients.iter().map(slot).collect::<Result<Vec<_>>>()?;
-        let host = host::load_host_identity(&store).ok().flatten();
+        let (label, host) = (store.label()?, host::load_host_identity(store).ok().flatten());
         let begin = |identity: &TokenIdentity| {
             let tip = ExportVerifier::new(identity)?.expected_audit_tip();
             let header = BackupHeader {
                 token: identity.token.to_string(),
                 label,
-                made: header::format_timestamp(now),
+                made: format_timestamp(now),
                 sequence: tip.sequence,
                 hash: hex(&tip.hash),
                 host: host.map(|host| host.id.to_string()),
                 recipients: slots,
             };
-            let mut out = HashingFile::new(file, &path);
             out.write(&header.encode()?)?;
             Ok((header, StreamEncryptor::new(out, &backup_key)?))
         };
-        let written = export_rows(&store, begin, progress);
+        let written = export_rows(store, begin, progress);
         // Purge SQLite's write-ahead log, which still contains any data that was deleted while the backup was reading
         // the file.
         store.purge_wal();
         let (header, stream, records) = written?;
-        let bytes = stream.finish()?;
-        let audit_entry = PendingAuditEntry::of(Event::Backup)
-            .detail("file", path.display())
-            .detail("sequence", header.sequence);
-        let recipient_names: Vec<_> = recipients.iter().map(Recipient::audit_name).collect();
-        let audit_entry = audit_entry.detail("hash", &header.hash).detail("records", records);
-        // Write the audit entry before the temporary file gets its final name, so that no backup exists without an
-        // audit entry.
-        self.audit_backup_event(
-            &store,
-            access,
-            audit_entry.detail("recipients", recipient_names.join(", ")),
-        )?;
-        temp_file.persist(&path)?;
-        Ok(CreatedBackup { path, header, bytes, records })
+        Ok(WrittenBackup { header, bytes: stream.finish()?, records })
+    }
+}
+
+fn check_recipient_count(recipients: &[Recipient]) -> Result<()> {
+    match recipients.len() {
+        0 => Err(Error::ArgumentsBad.because("a backup needs a passphrase or a recovery key")),
+        1..=MAX_RECIPIENTS => Ok(()),
+        _ => Err(build_too_many_recipients_error()),
     }
 }
 

@@ -4,8 +4,7 @@
 //! decrypts, so the layers inside the encryption are untrusted too.
 #![allow(clippy::unwrap_used)]
 
-use super::header::{BackupFile, BackupHeader};
-use super::recipients::{BackupSecret, Recipient, RecipientSlot, RecoveryKey};
+use super::key_slots::{unlock, wrap_backup_key};
 use super::stream::{HashingFile, StreamEncryptor};
 use super::{BackupDestination, contents, rows};
 use crate::audit::chain::ChainVerifier;
@@ -20,6 +19,7 @@ use std::sync::LazyLock;
 use std::time::SystemTime;
 use strongroom_base::format::hex;
 use strongroom_crypto::Secret;
+use strongroom_model::backup::{BackupFile, BackupHeader, BackupSecret, Recipient, RecoveryKey};
 use strongroom_model::config::KdfCost;
 use strongroom_model::object::Object;
 use strongroom_model::object::restrictions::Restrictions;
@@ -73,7 +73,7 @@ pub fn seeds(token: &Token, officer: Access<'_>, path: &Path) -> Vec<Vec<u8>> {
     let (destination, recipients) = (BackupDestination::File(path.to_owned()), [RECOVERY_KEY.0.clone()]);
     token.back_up(officer, &destination, &recipients, SystemTime::now(), &mut |_, _| {}).unwrap();
     let mut seeds = vec![[vec![INPUT_KIND_FILE], fs::read(path).unwrap()].concat()];
-    let open = || BackupFile::open(path).unwrap().unlock(&RECOVERY_KEY.1).unwrap().1;
+    let open = || unlock(BackupFile::open(path).unwrap(), &RECOVERY_KEY.1).unwrap().1;
     let (mut stream, mut verifier, mut log) = (open(), None, vec![INPUT_KIND_AUDIT_LOG]);
     while let Some(row) = rows::read_row(&mut stream).unwrap() {
         match (row, &mut verifier) {
@@ -132,7 +132,7 @@ fn write_backup(path: &Path, rows: &[u8]) {
         sequence: tip.sequence,
         hash: hex(&tip.hash),
         host: None,
-        recipients: vec![RecipientSlot::new(&RECOVERY_KEY.0, unused_cost, token, &key).unwrap()],
+        recipients: vec![wrap_backup_key(&RECOVERY_KEY.0, unused_cost, token, &key).unwrap()],
     };
     let mut file = HashingFile::new(File::create(path).unwrap(), path);
     file.write(&header.encode().unwrap()).unwrap();

@@ -10,7 +10,6 @@
 
 use super::contents::{BackupContents, BackupReadState, read_and_verify_backup};
 use super::partial::is_awaiting_quorum;
-use super::recipients::BackupSecret;
 use super::restore::{MergeCounts, RestoreOutcome, build_restore_audit_entry};
 use super::revocations::raise_logout_counters;
 use crate::audit::hash_line;
@@ -29,6 +28,7 @@ use std::path::Path;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_model::backup::BackupSecret;
 use strongroom_model::token::Role;
 
 /// How many records one transaction stores.
@@ -109,9 +109,9 @@ impl<'a> MergePlan<'a> {
     /// Returns whether this record may be restored. The rules are stricter for records that were not written by a
     /// member of this cluster.
     fn may_restore(&self, read_state: &BackupReadState, row: &RecordRow) -> Result<bool> {
-        let RecordHeader { kind, id, author, .. } = row.record.header;
+        let RecordHeader { id, author, .. } = row.record.header;
         let written_by_member = self.members.contains(&author);
-        match kind {
+        match row.record.header.content_kind() {
             RecordKind::User => {
                 let Some(user) = read_state.accounts.get(&id) else { return Ok(false) };
                 Ok(match self.store.user(id)? {
@@ -120,7 +120,7 @@ impl<'a> MergePlan<'a> {
                     Some(present) => written_by_member || present.public == user.public,
                     // An officer who is missing from the cluster is not restored. Either the account was deleted on
                     // purpose, or another officer can recreate it.
-                    None => user.role == Role::User,
+                    None => user.role != Role::Officer,
                 })
             }
             // Restore the token's metadata record only if a member of this cluster wrote it. Another cluster's record
@@ -246,7 +246,7 @@ impl MergeWriter<'_> {
         row: &RecordRow,
         restored: &mut RestoreOutcome,
     ) -> Result<bool> {
-        let RecordHeader { kind, id, .. } = row.record.header;
+        let (kind, id) = (row.record.header.content_kind(), row.record.header.id);
         if kind == RecordKind::Object && restrictions::is_restrictions_record(id) {
             return restrictions::merge(change, row);
         }

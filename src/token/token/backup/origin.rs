@@ -6,7 +6,6 @@
 //! host; for their backups the audit log decides. When in doubt, a backup is attributed to another host, and so is not
 //! pruned.
 
-use super::header::BackupHeader;
 use crate::audit::{AuditEntry, Event, hash_line};
 use crate::store::{ReadRecords, RecordKind, Store};
 use crate::token::Token;
@@ -17,26 +16,17 @@ use std::collections::BTreeSet;
 use strongroom_base::error::Result;
 use strongroom_base::format::hex;
 use strongroom_model::Id;
+use strongroom_model::backup::{BackupOrigin, BackupSource};
 
-/// The origin of a backup, relative to this token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BackupOrigin {
-    /// The backup was created by this host, or by another member of its cluster.
-    Own,
-    /// The backup was created by another host, but is a past state of this token: this token was restored from that
-    /// backup or a later one. Also used for backups from older Strongroom versions whose host cannot be determined.
-    Ancestor,
-    /// The backup was created by a clone (an independent copy with the same token id) that has since diverged from this
-    /// token.
-    Clone,
-    /// The backup belongs to a different token.
-    OtherToken,
-}
-
-impl BackupOrigin {
-    /// Returns whether the backup is a past state of this token.
-    pub(crate) fn is_of_this_token(self) -> bool {
-        matches!(self, BackupOrigin::Own | BackupOrigin::Ancestor)
+impl Token {
+    /// Returns the origin of each backup. If this host has no token, all belong to another one.
+    pub fn classify_backups(&self, sources: &[BackupSource]) -> Result<Vec<BackupOrigin>> {
+        if !self.file_exists() {
+            return Ok(vec![BackupOrigin::OtherToken; sources.len()]);
+        }
+        let store = self.store()?;
+        let classifier = BackupOriginClassifier::new(self, &store)?;
+        sources.iter().map(|source| classifier.classify(source)).collect()
     }
 }
 
@@ -63,20 +53,20 @@ impl<'a> BackupOriginClassifier<'a> {
         Ok(BackupOriginClassifier { store, own, hosts, is_member, identity_start: OnceCell::new() })
     }
 
-    pub(crate) fn classify(&self, header: &BackupHeader) -> Result<BackupOrigin> {
-        if !header.is_for_token(self.store.token_id()) {
+    pub(crate) fn classify(&self, source: &BackupSource) -> Result<BackupOrigin> {
+        if source.token != self.store.token_id().to_string() {
             return Ok(BackupOrigin::OtherToken);
         }
-        if let Some(host) = &header.host
+        if let Some(host) = &source.host
             && self.hosts.contains(host)
         {
             return Ok(BackupOrigin::Own);
         }
         // Whether the local log contains the backup's last entry. `None` if it has no entry with that sequence number.
-        let line = self.store.audit_lines(header.sequence, 1)?.pop().filter(|(at, _)| *at == header.sequence);
-        let same = line.map(|(_, line)| line.is_some_and(|line| hex(&hash_line(&line)) == header.hash));
-        Ok(match (&header.host, same) {
-            (None, Some(true)) if self.host_creation_sequence()?.is_some_and(|at| at <= header.sequence) => {
+        let line = self.store.audit_lines(source.sequence, 1)?.pop().filter(|(at, _)| *at == source.sequence);
+        let same = line.map(|(_, line)| line.is_some_and(|line| hex(&hash_line(&line)) == source.hash));
+        Ok(match (&source.host, same) {
+            (None, Some(true)) if self.host_creation_sequence()?.is_some_and(|at| at <= source.sequence) => {
                 BackupOrigin::Own
             }
             (_, Some(true)) => BackupOrigin::Ancestor,

@@ -3,7 +3,6 @@
 use super::active_versions::{ActiveVersions, RotationLog};
 use super::clients::{keep_clients, read_clients_to_keep};
 use super::contents::{self, BackupContents};
-use super::recipients::BackupSecret;
 use super::restore::{
     RestoreOptions, RestoreOutcome, RestoreScope, build_audit_key_mismatch_error, build_restore_audit_entry,
     check_cluster_mode, drop_pending_password_reset_requests, restore_all_records,
@@ -32,6 +31,7 @@ use std::path::Path;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_model::backup::BackupSecret;
 use strongroom_model::token::Role;
 
 fn build_no_such_user_error(name: &str) -> Error {
@@ -70,7 +70,9 @@ impl Token {
                 let id = row.record.header.id;
                 let reseal =
                     || store.reencrypt_for_current_epoch(row, |record| read_state.check.decrypt_body(record));
-                match row.record.header.kind {
+                match row.record.header.content_kind() {
+                    // Auditors come after the other accounts, and lose a name that they share with one of them.
+                    RecordKind::User if row.record.header.is_auditor() && user.is_some() => {}
                     RecordKind::User
                         if read_state.accounts.get(&id).is_some_and(|user| user.name == name) =>
                     {
@@ -121,7 +123,7 @@ impl Token {
         let written = self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             let id = user.header.id;
-            if user.role != Role::User {
+            if user.role == Role::Officer {
                 return Err(Error::ActionProhibited.because(format_args!(
                     "{name} is an officer and cannot be restored individually: officers own no objects, and their \
                      password-reset shares in the backup are out of date; create the officer again"
@@ -284,7 +286,7 @@ fn restore_selection(
             ExportedRow::Record(row) => row,
         };
         let id = row.record.header.id;
-        match row.record.header.kind {
+        match row.record.header.content_kind() {
             RecordKind::Token => change.import_record(row),
             RecordKind::Object if restrictions::is_restrictions_record(id) => change.import_record(row),
             RecordKind::User if accounts.contains(&id) => {

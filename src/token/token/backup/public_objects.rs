@@ -8,7 +8,6 @@
 use super::active_versions::ChangedKey;
 use super::contents::{self, BackupContents};
 use super::notices::RestoreNotices;
-use super::recipients::BackupSecret;
 use crate::store::{
     BodyKey, ExportedRow, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction,
 };
@@ -18,6 +17,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
+use strongroom_model::backup::BackupSecret;
 use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED};
 use strongroom_model::object::{Object, Value, search, version};
 

@@ -9,10 +9,8 @@ use super::clients::{find_revoked_without_mark, keep_clients, read_clients_to_ke
 use super::compare::LogComparator;
 use super::contents::{self, BackupContents};
 use super::details::RestoreDetails;
-use super::header::BackupHeader;
 use super::notices::{self, RestoreNotices};
 use super::public_objects;
-use super::recipients::BackupSecret;
 use super::revocations::{
     DistrustedObjects, UsersLockedSinceBackup, list_locked_users, raise_logout_counters, relock_users,
 };
@@ -31,6 +29,7 @@ use std::path::Path;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
 use strongroom_model::Id;
+use strongroom_model::backup::{BackupHeader, BackupSecret};
 
 /// What to restore.
 #[derive(Clone, Copy, Debug)]
@@ -419,6 +418,6 @@ pub(super) fn restore_all_records(
     }
     drop_pending_password_reset_requests(change)?;
     let counts = &contents.counts;
-    let (users, objects) = (counts.officers + counts.users, counts.objects());
+    let (users, objects) = (counts.officers + counts.users + counts.auditors, counts.objects());
     Ok(RestoreOutcome { users, objects, ..RestoreOutcome::default() })
 }

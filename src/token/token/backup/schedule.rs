@@ -1,9 +1,7 @@
 //! Scheduled backups and retention: stores the schedule in the token record, lists the backups in a directory, and
 //! prunes old ones.
 
-use super::header::{BACKUP_EXTENSION, BackupFile, BackupHeader};
-use super::origin::{BackupOrigin, BackupOriginClassifier};
-use super::recipients::{MAX_RECIPIENTS, RecoveryKey, build_too_many_recipients_error};
+use super::origin::BackupOriginClassifier;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::file_error;
 use crate::token::policy::{self, Operation};
@@ -16,6 +14,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
+use strongroom_model::backup::{
+    BackupFile, BackupOrigin, ListedBackup, MAX_RECIPIENTS, RecoveryKey, assign_origins,
+    build_too_many_recipients_error, collect_sources, is_future_dated, list_backup_files, list_backups,
+};
 use strongroom_model::object::Value;
 
 /// The field of the token record that holds the schedule as JSON. See `records/token.rs` for the other fields.
@@ -23,9 +25,6 @@ const BACKUP_SCHEDULE_FIELD_TAG: u64 = 30;
 /// The allowed retention period in days: 7 to 379, as in AWS CloudHSM.
 pub const KEEP_DAYS_RANGE: std::ops::RangeInclusive<u32> = 7..=379;
 pub const DEFAULT_KEEP_DAYS: u32 = 90;
-/// A backup dated further in the future than this is attributed to a wrong clock. The tolerance is large because the
-/// clocks of cluster hosts differ, and some are set to local time.
-const MAX_CLOCK_SKEW: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of file names listed in one audit entry.
 const MAX_AUDITED_FILE_NAMES: usize = 10;
 
@@ -78,35 +77,6 @@ pub struct NewestBackups {
     pub future_dated: Option<BackupFile>,
 }
 
-/// One file in a backup directory.
-pub struct ListedBackup {
-    pub path: PathBuf,
-    pub bytes: u64,
-    /// `None` if the file is not a backup, or its header is damaged.
-    pub header: Option<BackupHeader>,
-    /// Whether the file matches its checksum. This does not prove that it decrypts; only verifying it with the
-    /// passphrase or a recovery key does.
-    pub intact: bool,
-    /// The backup's origin. `None` if the file has no header, or this host has no token.
-    pub origin: Option<BackupOrigin>,
-}
-
-impl ListedBackup {
-    /// Returns the creation time in the backup's header, or `None` if the file has no header.
-    fn created_at(&self) -> Option<SystemTime> {
-        self.header.as_ref().and_then(BackupHeader::created_at)
-    }
-
-    /// Returns whether the backup is dated in the future, which means that a clock was or is wrong.
-    pub fn is_future_dated(&self, now: SystemTime) -> bool {
-        self.created_at().is_some_and(|created_at| is_future_dated(created_at, now))
-    }
-}
-
-fn is_future_dated(created_at: SystemTime, now: SystemTime) -> bool {
-    created_at.duration_since(now).is_ok_and(|ahead| ahead > MAX_CLOCK_SKEW)
-}
-
 impl Token {
     /// Returns the backup schedule, or `None` if none is set. Requires no login.
     pub fn backup_schedule(&self) -> Result<Option<BackupSchedule>> {
@@ -117,6 +87,12 @@ impl Token {
         serde_json::from_slice(&text)
             .map(Some)
             .map_err(|_| Error::DeviceError.because("the backup schedule cannot be decoded"))
+    }
+
+    /// Returns this host's backup directory: the schedule's, or else `backups` beside the token file.
+    pub fn backup_directory(&self) -> PathBuf {
+        let schedule = self.backup_schedule().ok().flatten();
+        schedule.map_or_else(|| self.path().with_file_name("backups"), |schedule| schedule.folder)
     }
 
     /// Sets the backup schedule, or removes it if `schedule` is `None`. Requires an officer.
@@ -148,32 +124,15 @@ impl Token {
         })
     }
 
-    /// Lists the files with the backup extension in a directory, newest first. Reads each one completely to verify its
-    /// checksum.
+    /// Lists the backups in a directory, newest first, with their origins. See [`list_backups`].
     pub fn list_backups(
         &self,
         directory: &Path,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Vec<ListedBackup>> {
-        let store = if self.file_exists() { Some(self.store()?) } else { None };
-        let classifier = store.as_ref().map(|store| BackupOriginClassifier::new(self, store)).transpose()?;
-        let paths = list_backup_files(directory)?;
-        let all = paths.len() as u64;
-        let mut found = Vec::new();
-        for (done, path) in paths.into_iter().enumerate() {
-            progress(done as u64, all);
-            let bytes = fs::metadata(&path).map_or(0, |file| file.len());
-            // A damaged file is listed rather than treated as an error.
-            let file = BackupFile::open(&path).ok();
-            let header = file.as_ref().map(|file| file.header.clone());
-            let origin = header
-                .as_ref()
-                .zip(classifier.as_ref())
-                .map(|(header, classifier)| classifier.classify(header));
-            let (origin, intact) = (origin.transpose()?, file.is_some_and(BackupFile::is_intact));
-            found.push(ListedBackup { path, bytes, header, intact, origin });
-        }
-        found.sort_by(|a, b| b.created_at().cmp(&a.created_at()).then_with(|| a.path.cmp(&b.path)));
+        let mut found = list_backups(directory, progress)?;
+        let origins = self.classify_backups(&collect_sources(&found))?;
+        assign_origins(&mut found, origins);
         Ok(found)
     }
 
@@ -190,7 +149,7 @@ impl Token {
                 false => &mut found.file,
             };
             let is_newer = newest.as_ref().is_none_or(|newest| created_at >= newest.header.created_at());
-            if is_newer && classifier.classify(&file.header)?.is_of_this_token() {
+            if is_newer && classifier.classify(&file.header.source())?.is_of_this_token() {
                 *newest = Some(file);
             }
         }
@@ -285,20 +244,4 @@ fn select_expired_backups(
         }
     }
     if last_good.is_some() { expired } else { Vec::new() }
-}
-
-fn list_backup_files(directory: &Path) -> Result<Vec<PathBuf>> {
-    let entries = match fs::read_dir(directory) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(file_error(directory, &error)),
-    };
-    let mut paths = Vec::new();
-    for entry in entries {
-        let path = entry.map_err(|e| file_error(directory, &e))?.path();
-        if path.extension().is_some_and(|extension| extension == BACKUP_EXTENSION) {
-            paths.push(path);
-        }
-    }
-    Ok(paths)
 }

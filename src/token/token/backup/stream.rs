@@ -6,7 +6,7 @@
 //!
 //! The last chunk is followed by the SHA-256 of everything before it, which can be checked without the key.
 
-use crate::store::file_error;
+use crate::store::{file_error, free_disk_space};
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -14,11 +14,10 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::aes::GcmKey;
 use strongroom_crypto::hash::Context;
 use strongroom_crypto::{Hash, Secret, derive};
+use strongroom_model::backup::EncryptedStream;
 
 const CHUNK_SIZE: usize = 64 * 1024;
 const GCM_TAG_LENGTH: usize = 16;
-/// The length in bytes of the SHA-256 checksum at the end of the file.
-pub(crate) const CHECKSUM_LENGTH: u64 = 32;
 /// Bytes written between syncs. Many small syncs delay other writers to the disk less than one large sync.
 const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 
@@ -40,17 +39,40 @@ pub(crate) struct HashingFile {
     path: PathBuf,
     hash: Context,
     unsynced: usize,
+    /// The number of bytes that must stay free on the file system of `path`.
+    free_space_margin: Option<u64>,
     pub written: u64,
 }
 
 impl HashingFile {
     /// Wraps `file`, so that everything written to it is hashed. `path` is used only in error messages.
     pub(crate) fn new(file: File, path: &Path) -> HashingFile {
-        HashingFile { file, path: path.to_owned(), hash: Context::new(Hash::Sha256), unsynced: 0, written: 0 }
+        HashingFile {
+            file,
+            path: path.to_owned(),
+            hash: Context::new(Hash::Sha256),
+            unsynced: 0,
+            free_space_margin: None,
+            written: 0,
+        }
+    }
+
+    /// Makes writes fail once fewer than `margin` bytes are free on the file system of `path`, which must exist.
+    pub(crate) fn leaving_free(self, margin: u64) -> HashingFile {
+        HashingFile { free_space_margin: Some(margin), ..self }
     }
 
     /// Writes and hashes `bytes`. Fails with `DeviceMemory` if the disk is full.
     pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<()> {
+        if let Some(margin) = self.free_space_margin
+            && free_disk_space(&self.path).is_some_and(|free| free < margin)
+        {
+            return Err(Error::DeviceMemory.because(format_args!(
+                "{}: less than {} MiB of disk space is left",
+                self.path.display(),
+                margin >> 20
+            )));
+        }
         let failed = |e| file_error(&self.path, &e);
         self.file.write_all(bytes).map_err(failed)?;
         self.hash.update(bytes);
@@ -152,15 +174,9 @@ pub(crate) struct StreamDecryptor {
 }
 
 impl StreamDecryptor {
-    /// Creates a decryptor for `file`, whose header has just been read. `hash` must already cover that header.
-    /// `remaining` is the number of ciphertext bytes before the final checksum.
-    pub(crate) fn new(
-        file: File,
-        path: &Path,
-        backup_key: &Secret,
-        hash: Context,
-        remaining: u64,
-    ) -> Result<StreamDecryptor> {
+    /// Creates a decryptor. `path` is used only in error messages.
+    pub(crate) fn new(stream: EncryptedStream, path: &Path, backup_key: &Secret) -> Result<StreamDecryptor> {
+        let EncryptedStream { file, hash, length: remaining } = stream;
         let mut header = [0; 32];
         hash.clone().finish(&mut header);
         Ok(StreamDecryptor {
@@ -254,5 +270,20 @@ impl StreamDecryptor {
     /// Returns the number of ciphertext bytes read so far.
     pub(crate) fn bytes_read(&self) -> u64 {
         self.total - self.remaining
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_leaves_its_margin_of_disk_space_free() {
+        let directory = tempfile::tempdir().unwrap();
+        let write = |margin| {
+            let file = tempfile::tempfile_in(directory.path()).unwrap();
+            HashingFile::new(file, directory.path()).leaving_free(margin).write(b"chunk")
+        };
+        assert_eq!((write(1), write(u64::MAX)), (Ok(()), Err(Error::DeviceMemory)));
     }
 }

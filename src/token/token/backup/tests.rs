@@ -1,5 +1,6 @@
 //! In-process tests of creating and restoring backups, and the fixture that the submodules share.
 
+mod auditors;
 mod creation;
 mod damage;
 mod keys;
@@ -25,6 +26,9 @@ use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
+use strongroom_model::backup::{
+    BACKUP_EXTENSION, BackupFile, BackupOrigin, BackupSecret, Recipient, RecoveryKey, generate_recovery_key,
+};
 use strongroom_model::config::SlotConfig;
 use strongroom_model::token::Role;
 

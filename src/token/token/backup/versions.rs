@@ -6,7 +6,6 @@ use super::contents::BackupContents;
 use super::details::RestoreDetails;
 use super::partial::is_awaiting_quorum;
 use super::public_objects;
-use super::recipients::BackupSecret;
 use super::restore::{RestoreOutcome, RestoreScope, build_restore_audit_entry};
 use super::revocations::{DistrustedObjects, raise_logout_counters};
 use crate::store::{
@@ -26,6 +25,7 @@ use std::path::Path;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_model::backup::BackupSecret;
 
 fn build_prohibited_error(reason: impl std::fmt::Display) -> Error {
     Error::ActionProhibited.because(reason)
@@ -69,7 +69,7 @@ impl ObjectLookup {
     /// Processes the backup's next row.
     pub(crate) fn process_row(&mut self, row: &ExportedRow) {
         let ExportedRow::Record(row) = row else { return };
-        if row.record.header.kind == RecordKind::Object {
+        if row.record.header.content_kind() == RecordKind::Object {
             self.object_ids.push(row.record.header.id);
             if row.record.header.id == self.id {
                 self.row = Some(row.clone());

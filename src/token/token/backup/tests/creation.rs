@@ -1,4 +1,4 @@
-//! Tests of backup creation: authorisation, leftover temporary files, and the recipient limit.
+//! Tests of backup creation: authorisation, the record of the last backup, leftover temporary files, and the recipient limit.
 
 use super::*;
 use std::time::Duration;
@@ -30,6 +30,50 @@ fn deleted_officer_cannot_create_or_prune_backups() {
         std::fs::read_dir(fixture.directory.path()).unwrap().map(|entry| entry.unwrap().path()).collect();
     left.sort();
     assert_eq!(left, [file, newer]);
+}
+
+#[test]
+fn staged_backup_is_released_only_to_a_current_officer() {
+    let fixture = BackupFixture::new();
+    let token = fixture.token_fixture.open_token();
+    let admin = log_in_officer(&token);
+    token.create_user(read_write_access(&admin), "carol", Role::Officer, b"pw-carol").unwrap();
+    let carol = token.log_in(Role::Officer, Some("carol"), b"pw-carol").unwrap();
+    let recipients = [Recipient::Recovery(fixture.public)];
+    let stage = |access| token.stage_backup(access, &recipients, SystemTime::now(), &mut ignore_progress());
+    assert_eq!(stage(ANONYMOUS_ACCESS).err(), Some(Error::UserNotLoggedIn));
+    let staged = stage(read_write_access(&carol)).unwrap();
+    token.delete_user(read_write_access(&admin), "carol", true).unwrap();
+    assert_eq!(token.release_backup(read_write_access(&carol), staged).err(), Some(Error::UserNotLoggedIn));
+}
+
+#[test]
+fn confirmation_moves_the_last_backup_neither_back_nor_into_the_future() {
+    let fixture = BackupFixture::new();
+    let token = fixture.token_fixture.open_token();
+    let admin = log_in_officer(&token);
+    let confirm = |made, now| {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(now);
+        token.confirm_backup_on_client(read_write_access(&admin), made, now).unwrap();
+        token.last_backup().unwrap().unwrap().made
+    };
+    assert_eq!(token.last_backup(), Ok(None));
+    assert_eq!([confirm(100, 200), confirm(50, 200), confirm(u64::MAX, 300)], [100, 100, 300]);
+    assert_eq!(confirm(20, 30), 20, "after the clock was set back");
+}
+
+#[test]
+fn verification_does_not_block_other_readers() {
+    let fixture = BackupFixture::new();
+    let token = Arc::new(fixture.token_fixture.open_token());
+    let mut reads = Vec::new();
+    let report = token.verify(&mut |_, _| {
+        let (token, (sender, receiver)) = (Arc::clone(&token), std::sync::mpsc::channel());
+        std::thread::spawn(move || sender.send(token.last_backup()));
+        reads.push(receiver.recv_timeout(Duration::from_secs(30)));
+    });
+    assert!(report.unwrap().faults.is_empty());
+    assert!(!reads.is_empty() && reads.iter().all(|read| *read == Ok(Ok(None))), "{reads:?}");
 }
 
 #[test]

@@ -6,24 +6,27 @@
 //! The age format was not suitable: it has no plaintext metadata, and does not allow a passphrase alongside other
 //! recipients.
 
-use super::recipients::{BackupSecret, MAX_RECIPIENTS, RecipientSlot};
-use super::stream::{CHECKSUM_LENGTH, StreamDecryptor};
+use super::recipients::{MAX_RECIPIENTS, RecipientSlot};
+use crate::Id;
 use crate::audit::AuditTip;
-use crate::store::file_error;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
-use std::io::Read;
+use std::io::{Read, Seek};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
+use strongroom_base::path::file_error;
 use strongroom_crypto::Hash;
 use strongroom_crypto::hash::Context;
-use strongroom_model::Id;
 
 const BACKUP_FILE_MAGIC: &[u8] = b"strongroom backup ";
 const FORMAT_VERSION: &[u8] = b"1\n";
 const MAX_HEADER_LENGTH: usize = 1 << 20;
-pub(crate) const BACKUP_EXTENSION: &str = "strongroom-backup";
+/// The length in bytes of the SHA-256 checksum at the end of the file.
+const CHECKSUM_LENGTH: u64 = 32;
+/// The length of CK_TOKEN_INFO.label.
+const MAX_LABEL_LENGTH: usize = 32;
+pub const BACKUP_EXTENSION: &str = "strongroom-backup";
 
 /// The plaintext header of a backup, readable without a secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +46,7 @@ pub struct BackupHeader {
 }
 
 /// Formats a time as it appears in backup headers.
-pub(crate) fn format_timestamp(at: SystemTime) -> String {
+pub fn format_timestamp(at: SystemTime) -> String {
     humantime::format_rfc3339_seconds(strongroom_base::format::clamp_to_printable_time(at)).to_string()
 }
 
@@ -52,11 +55,11 @@ impl BackupHeader {
         humantime::parse_rfc3339(&self.made).ok()
     }
 
-    pub(crate) fn is_for_token(&self, token: Id) -> bool {
+    pub fn is_for_token(&self, token: Id) -> bool {
         self.token == token.to_string()
     }
 
-    pub(crate) fn matches_tip(&self, tip: AuditTip) -> bool {
+    pub fn matches_tip(&self, tip: AuditTip) -> bool {
         self.sequence == tip.sequence && self.hash == strongroom_base::format::hex(&tip.hash)
     }
 
@@ -67,10 +70,10 @@ impl BackupHeader {
         Ok([BACKUP_FILE_MAGIC, FORMAT_VERSION, &length.to_le_bytes(), &json].concat())
     }
 
-    /// Builds a file name from the token's label and the time.
+    /// Builds a file name from the token's label and the time. The name is safe to use even if the label is untrusted.
     pub fn file_name(label: &str, at: SystemTime) -> String {
         let plain = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
-        let label: String = label.trim().chars().map(plain).collect();
+        let label: String = label.trim().chars().take(MAX_LABEL_LENGTH).map(plain).collect();
         let label = if label.is_empty() || label.starts_with('.') { format!("token{label}") } else { label };
         let time: String = format_timestamp(at).chars().filter(|c| !matches!(c, '-' | ':')).collect();
         format!("{label}-{time}.{BACKUP_EXTENSION}")
@@ -82,17 +85,24 @@ pub struct BackupFile {
     pub header: BackupHeader,
     pub path: PathBuf,
     pub bytes: u64,
-    file: File,
-    hash: Context,
-    /// Length of the encrypted stream in bytes.
-    remaining: u64,
+    pub stream: EncryptedStream,
+}
+
+/// The rest of a backup file, after its header.
+pub struct EncryptedStream {
+    /// The file, positioned at the first chunk.
+    pub file: File,
+    /// The hash of everything before the first chunk.
+    pub hash: Context,
+    /// The length of the chunks in bytes. The checksum follows them.
+    pub length: u64,
 }
 
 fn build_unsupported_file_error(path: &Path, reason: &str) -> Error {
     Error::ArgumentsBad.because(format_args!("{}: {reason}", path.display()))
 }
 
-fn build_damaged_file_error(path: &Path, reason: &str) -> Error {
+pub fn build_damaged_file_error(path: &Path, reason: &str) -> Error {
     Error::EncryptedDataInvalid.because(format_args!("{}: {reason}", path.display()))
 }
 
@@ -100,8 +110,13 @@ impl BackupFile {
     /// Opens a backup and reads its header. Fails with `ArgumentsBad` if the file is not a backup or has a newer
     /// format, and with `EncryptedDataInvalid` if it is damaged or truncated.
     pub fn open(path: &Path) -> Result<BackupFile> {
+        BackupFile::from_file(File::open(path).map_err(|e| file_error(path, &e))?, path)
+    }
+
+    /// Like [`BackupFile::open`], for a file that is open already. `path` is its name in messages.
+    pub fn from_file(mut file: File, path: &Path) -> Result<BackupFile> {
         let failed = |e: std::io::Error| file_error(path, &e);
-        let mut file = File::open(path).map_err(failed)?;
+        file.rewind().map_err(failed)?;
         let bytes = file.metadata().map_err(failed)?.len();
         let mut start = [0; BACKUP_FILE_MAGIC.len() + FORMAT_VERSION.len() + 4];
         let bytes_read = read_up_to(&mut file, &mut start).map_err(failed)?;
@@ -132,13 +147,14 @@ impl BackupFile {
         let mut hash = Context::new(Hash::Sha256);
         hash.update(&start);
         hash.update(&json);
-        Ok(BackupFile { header, path: path.to_owned(), bytes, file, hash, remaining: rest - CHECKSUM_LENGTH })
+        let stream = EncryptedStream { file, hash, length: rest - CHECKSUM_LENGTH };
+        Ok(BackupFile { header, path: path.to_owned(), bytes, stream })
     }
 
     /// Returns whether the backup file matches its checksum. Nothing more can be checked without the passphrase or a
     /// recovery key.
     pub fn is_intact(self) -> bool {
-        let (mut hash, mut file, mut remaining) = (self.hash, self.file, self.remaining);
+        let EncryptedStream { mut file, mut hash, length: mut remaining } = self.stream;
         let mut piece = vec![0; 1 << 16];
         while remaining > 0 {
             let part = piece.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
@@ -151,28 +167,6 @@ impl BackupFile {
         let (mut computed, mut stored) = ([0; 32], [0; 32]);
         hash.finish(&mut computed);
         file.read_exact(&mut stored).is_ok() && computed == stored
-    }
-
-    /// Opens the encrypted stream. Fails with `PinIncorrect` if the file is intact but `secrets` opens none of its key
-    /// slots, and with `EncryptedDataInvalid` if it is damaged.
-    pub(crate) fn unlock(self, secrets: &BackupSecret) -> Result<(BackupHeader, StreamDecryptor)> {
-        let token = parse_id(&self.header.token)
-            .ok_or_else(|| build_damaged_file_error(&self.path, "the backup's header is damaged"))?;
-        let opened = self.header.recipients.iter().map(|slot| slot.unwrap_backup_key(secrets, token));
-        let Some(key) = opened.filter_map(Result::transpose).next().transpose()? else {
-            let path = self.path.clone();
-            let what = match (self.is_intact(), secrets) {
-                (false, _) => {
-                    return Err(build_damaged_file_error(&path, "the backup is damaged or truncated"));
-                }
-                (true, BackupSecret::Passphrase(_)) => "passphrase",
-                (true, BackupSecret::Recovery(_)) => "recovery key",
-            };
-            let reason = format_args!("{}: the {what} does not open this backup", path.display());
-            return Err(Error::PinIncorrect.because(reason));
-        };
-        let opener = StreamDecryptor::new(self.file, &self.path, &key, self.hash, self.remaining)?;
-        Ok((self.header, opener))
     }
 }
 
@@ -206,6 +200,10 @@ mod tests {
             "My_vault_1-20261128T061500Z.strongroom-backup"
         );
         assert_eq!(BackupHeader::file_name("..", at), "token..-20261128T061500Z.strongroom-backup");
+        assert_eq!(
+            BackupHeader::file_name(&"C:\\x/../\u{1b}".repeat(1000), at),
+            format!("{}C__x_-20261128T061500Z.strongroom-backup", "C__x_..__".repeat(3))
+        );
     }
 
     #[test]
