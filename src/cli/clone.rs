@@ -4,19 +4,17 @@ use crate::Run;
 use crate::backup::build_unusable_backup_error;
 use crate::backup::secrets::BackupSecretOptions;
 use crate::context::Context;
-use crate::members::{
-    await_approval, build_replication_error, external_etcd_config, map_invalid_name_error, name_or_hostname,
-    require_unused_prefix,
-};
+use crate::members::{await_approval, external_etcd_config, map_invalid_name_error, require_unused_prefix};
 use crate::output::{CommandResult, Failure, Output};
 use crate::progress::Progress;
 use serde_json::json;
 use std::path::{Path, PathBuf};
+use strongroom_admin::cluster::{build_replication_error, name_or_hostname};
 use strongroom_base::error::Error;
 use strongroom_keyfile::pem;
+use strongroom_model::backup::{BackupFile, parse_id};
 use strongroom_model::config::{ClusterConfig, Config, SlotConfig};
 use strongroom_replication::join;
-use strongroom_token::backup::{BackupFile, parse_id};
 use strongroom_token::{PendingJoin, Token};
 
 /// Create a copy of a cluster, with this host as its first member.

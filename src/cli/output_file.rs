@@ -1,5 +1,9 @@
-//! Safe writing of output files. [`create_new`] never overwrites. A [`PendingFile`] replaces a file atomically, so the
-//! previous contents survive a full disk.
+//! Safe writing of output files. [`create_new`] never overwrites. A [`NewFile`] does not either, and gets its name only
+//! when it is complete. A [`PendingFile`] replaces a file atomically, so the previous contents survive a full disk.
+
+mod new_file;
+
+pub(crate) use new_file::NewFile;
 
 use crate::context::Context;
 use crate::output::Failure;

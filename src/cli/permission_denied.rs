@@ -1,14 +1,15 @@
 //! Diagnoses a token file that this account cannot read, typically a shared token named in the system-wide
 //! configuration.
 
-use std::fs::File;
-use std::io::ErrorKind;
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::io::Errno;
 use std::path::Path;
 use strongroom_model::config::Config;
 
 /// Returns a description and a remedy if this account lacks permission to open the token's file, and `None` otherwise.
 pub(crate) fn diagnose_unreadable_token(token: &Path) -> Option<(String, String)> {
-    if File::open(token).err()?.kind() != ErrorKind::PermissionDenied {
+    // Opening and closing the file instead would release the locks that SQLite holds on it in this process.
+    if accessat(CWD, token, Access::READ_OK, AtFlags::EACCESS) != Err(Errno::ACCESS) {
         return None;
     }
     let found = format!("This account may not read the token {}", token.display());

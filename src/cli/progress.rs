@@ -1,9 +1,13 @@
 //! A progress bar for long operations. It appears only if standard error is a terminal.
 
+use crate::context::Context;
+use crate::output::Failure;
 use indicatif::{HumanDuration, ProgressBar, ProgressState, ProgressStyle};
 use std::borrow::Cow;
 use std::fmt::Write;
 use std::time::Duration;
+use strongroom_client::admin::requests::AdminRequest;
+use strongroom_client::admin::requests::backup::Chunk;
 
 pub(crate) struct Progress {
     bar: ProgressBar,
@@ -33,6 +37,23 @@ impl Progress {
         let style = ProgressStyle::with_template("{spinner} {pos} {msg} in {elapsed}");
         let style = style.unwrap_or_else(|_| ProgressStyle::default_spinner());
         Progress { bar: ProgressBar::no_length().with_message(what).with_style(style) }
+    }
+
+    /// Sends a request about the files of one host, which may be damaged, and shows the progress in its [`Chunk`]s.
+    pub(crate) fn follow_host_request<R: AdminRequest>(
+        context: &mut Context,
+        request: R,
+        what: &'static str,
+    ) -> Result<R::Reply, Failure> {
+        let mut progress = Progress::new(what);
+        let mut on_chunk =
+            |chunk: &[u8]| Chunk::decode(chunk).map(|chunk| progress.update(chunk.done, chunk.total));
+        let reply = context.administer_damaged(request, &mut on_chunk);
+        progress.finish();
+        if context.open_session().is_some() {
+            context.name_answering_host()?;
+        }
+        reply
     }
 
     /// Sets the number of items that are done.

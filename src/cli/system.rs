@@ -3,11 +3,13 @@
 pub(crate) use std::os::unix::fs::FileExt;
 pub(crate) use strongroom_token::store::real_path;
 
+use rustix::fs::{AtFlags, CWD, OFlags, linkat};
 use std::fs::{File, Metadata, OpenOptions, Permissions};
 use std::io;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
+use strongroom_base::path::parent_directory;
 use strongroom_model::config::{Config, base_directory};
 use tempfile::NamedTempFile;
 
@@ -42,6 +44,35 @@ pub(crate) fn inherit(temporary: &File, before: &Metadata) -> io::Result<bool> {
 /// Renames a temporary file to `path`, replacing any existing file.
 pub(crate) fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
     temporary.persist(path).map(drop).map_err(|error| error.error)
+}
+
+/// Creates a file without a name in `directory`. Returns `None` if that fails, or if it could not be named later.
+pub(crate) fn create_anonymous_file(directory: &Path, mut options: OpenOptions) -> Option<File> {
+    let file = options.custom_flags(OFlags::TMPFILE.bits().cast_signed()).open(directory).ok()?;
+    descriptor_path(&file).exists().then_some(file)
+}
+
+/// Gives a file from [`create_anonymous_file`] a name, which must not exist yet.
+pub(crate) fn name_anonymous_file(file: &File, path: &Path) -> io::Result<()> {
+    Ok(linkat(CWD, descriptor_path(file), CWD, path, AtFlags::SYMLINK_FOLLOW)?)
+}
+
+fn descriptor_path(file: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+/// Makes the name `path`, which `file` has just got, survive a power failure.
+pub(crate) fn sync_name(file: &File, path: &Path) -> io::Result<()> {
+    file.sync_all()?;
+    match File::open(parent_directory(path)).and_then(|directory| directory.sync_all()) {
+        // A directory may be writable but not readable, and some file systems cannot sync one.
+        Err(error)
+            if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput) =>
+        {
+            Ok(())
+        }
+        synced => synced,
+    }
 }
 
 pub(crate) fn others_can_write(file: &Metadata) -> bool {

@@ -1,16 +1,11 @@
-//! `strongroom status` and `strongroom verify` for a token whose file is on this machine.
+//! `strongroom status` for a token whose file is on this machine.
 
 use crate::context::{Context, build_unusable_token_error};
-use crate::output::{CommandResult, Failure, Output};
-use crate::progress::Progress;
-use crate::{Run, backup, wording};
+use crate::output::{CommandResult, Output};
+use crate::{backup, wording};
 use serde::Serialize;
-use serde_json::json;
 use strongroom_model::config::Defaults;
 use strongroom_model::token::Role;
-
-#[derive(clap::Args)]
-pub(crate) struct Verify {}
 
 #[derive(Serialize)]
 struct LocalTokenStatus {
@@ -26,6 +21,8 @@ struct LocalTokenStatus {
     appliance: String,
     officers: usize,
     users: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    auditors: Option<usize>,
     locked: usize,
     reset_policy: String,
     /// The enabled `[slot.allow]` settings, each of which relaxes a key protection rule.
@@ -50,7 +47,7 @@ pub(crate) fn show_local_status(context: &mut Context) -> CommandResult {
     let policy = if initialized { Some(token.reset_policy().map_err(unusable)?) } else { None };
     let host = if initialized { token.host_identity().map_err(unusable)? } else { None };
     let backups =
-        if initialized { backup::format_status_line(token).map_err(unusable)? } else { String::new() };
+        if initialized { backup::last::format_status_line(token).map_err(unusable)? } else { String::new() };
     let count = |role| accounts.iter().filter(|user| user.role == role).count();
     let description = LocalTokenStatus {
         slot: slot.id,
@@ -64,6 +61,7 @@ pub(crate) fn show_local_status(context: &mut Context) -> CommandResult {
         appliance: host.map(|host| host.fingerprint()).unwrap_or_default(),
         officers: count(Role::Officer),
         users: count(Role::User),
+        auditors: Some(count(Role::Auditor)).filter(|count| *count > 0),
         locked: accounts.iter().filter(|user| user.locked).count(),
         reset_policy: policy.map(wording::describe_reset_policy).unwrap_or_default(),
         loosened: slot.allow.names(),
@@ -81,28 +79,4 @@ pub(crate) fn show_local_status(context: &mut Context) -> CommandResult {
         return Ok(Output::message(sentence, description));
     }
     Ok(Output::record(description))
-}
-
-impl Run for Verify {
-    fn run(&self, context: &mut Context) -> CommandResult {
-        let token = context.require_existing_token()?;
-        let mut progress = Progress::new("records");
-        let report = token
-            .verify(&mut |done, all| progress.update(done, all))
-            .map_err(|error| build_unusable_token_error(token, error))?;
-        progress.finish();
-        let (records, entries, faults) = (report.records, report.audit_entries, report.faults.len());
-        let sentence = format!("{records} records, {entries} entries in the audit log, {faults} faults");
-        if faults == 0 {
-            return Ok(Output::message(
-                sentence,
-                json!({ "records": records, "entries": entries, "faults": report.faults }),
-            ));
-        }
-        let failure = Failure::new(format!("The token's file was altered or damaged: {sentence}.")).next(
-            "restore the token from a backup; the items listed above are unavailable, everything else still \
-             works.",
-        );
-        Err(report.faults.iter().fold(failure, |failure, fault| failure.because(format!("FAULT  {fault}"))))
-    }
 }

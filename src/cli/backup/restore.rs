@@ -1,7 +1,8 @@
 //! `strongroom backup restore`: restores a whole token, one user or one key, or merges a backup into a cluster.
 
+use super::build_unusable_backup_error;
+use super::local::{ANONYMOUS_ACCESS, resolve_backup_path};
 use super::secrets::BackupSecretOptions;
-use super::{ANONYMOUS_ACCESS, build_unusable_backup_error, resolve_backup_path};
 use super::{clients, notices};
 use crate::Run;
 use crate::context::Context;
@@ -12,10 +13,10 @@ use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
 use strongroom_keyfile::pem;
+use strongroom_model::backup::{BackupFile, parse_id};
 use strongroom_token::Token;
 use strongroom_token::backup::{
-    BackupFile, ClusterRestoreMode, MergeCounts, RestoreOptions, RestoreOutcome, RestoreScope,
-    RestoredObject, parse_id,
+    ClusterRestoreMode, MergeCounts, RestoreOptions, RestoreOutcome, RestoreScope, RestoredObject,
 };
 
 #[derive(clap::Args)]

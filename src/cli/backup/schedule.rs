@@ -1,7 +1,7 @@
 //! `strongroom backup schedule` and `backup prune`: periodic backups through systemd or cron, and their retention.
 
+use super::local::{backup_directory, format_pruned_message};
 use super::secrets::parse_recovery_keys;
-use super::{backup_directory, format_pruned_message};
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};

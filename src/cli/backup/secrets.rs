@@ -3,17 +3,19 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::identity::{password_from_file, prompt_new_password, prompt_password, secret_from_env};
+#[cfg(unix)]
+use crate::identity::prompt_password;
+use crate::identity::{password_from_file, prompt_new_password, secret_from_env};
 use crate::output::{CommandResult, Failure, Output};
 use crate::output_file::{FileSensitivity, write_new};
 use serde_json::json;
 use std::path::PathBuf;
+#[cfg(unix)]
 use strongroom_base::text::read_small;
 use strongroom_crypto::Secret;
-use strongroom_model::config::parse_password_file;
-use strongroom_token::backup::{
-    BackupSecret, MIN_PASSPHRASE_LENGTH, Recipient, RecoveryKey, generate_recovery_key,
-};
+use strongroom_model::backup::{MIN_PASSPHRASE_LENGTH, Recipient, RecoveryKey, generate_recovery_key};
+#[cfg(unix)]
+use strongroom_model::{backup::BackupSecret, config::parse_password_file};
 
 const PASSPHRASE_VARIABLE: &str = "STRONGROOM_BACKUP_PASSPHRASE";
 const PASSPHRASE_PROMPT: &str = "Passphrase of the backup";
@@ -76,6 +78,7 @@ pub(crate) fn parse_recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, 
 }
 
 /// The secret that decrypts a backup.
+#[cfg(unix)]
 #[derive(clap::Args)]
 pub(crate) struct BackupSecretOptions {
     /// A file with the passphrase [default: STRONGROOM_BACKUP_PASSPHRASE, or it is asked for].
@@ -86,6 +89,7 @@ pub(crate) struct BackupSecretOptions {
     recovery_key: Option<PathBuf>,
 }
 
+#[cfg(unix)]
 impl BackupSecretOptions {
     pub(crate) fn read(&self) -> Result<BackupSecret, Failure> {
         match (&self.recovery_key, &self.passphrase_file) {

@@ -8,11 +8,11 @@ use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID, CKO_CERTIFICATE};
 use serde_json::json;
 use strongroom_base::error::printable;
 use strongroom_model::Id;
+use strongroom_model::backup::parse_id;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
 use strongroom_model::token::{Handle, Role};
 use strongroom_token::ImportOutcome;
-use strongroom_token::backup::parse_id;
 use strongroom_token::cluster::replicate::{RelatedObject, RelatedObjectOutcome};
 
 /// The destination of a key, and which of its versions to copy.

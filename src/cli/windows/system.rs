@@ -42,6 +42,20 @@ pub(crate) fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
     })
 }
 
+/// Always `None`: every file has a name.
+pub(crate) fn create_anonymous_file(_: &Path, _: OpenOptions) -> Option<File> {
+    None
+}
+
+pub(crate) fn name_anonymous_file(_: &File, _: &Path) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
+/// Flushes the file, which on NTFS also commits its rename.
+pub(crate) fn sync_name(file: &File, _: &Path) -> io::Result<()> {
+    file.sync_all()
+}
+
 /// Always false: ACLs are not inspected.
 pub(crate) fn others_can_write(_: &Metadata) -> bool {
     false

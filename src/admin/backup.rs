@@ -1,0 +1,98 @@
+//! The requests of `strongroom backup`.
+
+use crate::{CommandResult, Execute, Failure, Host};
+use std::fs::File;
+use std::io::Read;
+use std::time::SystemTime;
+use strongroom_base::error::Error;
+use strongroom_client::admin::backup_listing::{
+    describe_backups, describe_missing_directory, read_backup_directory,
+};
+use strongroom_client::admin::requests::backup::{
+    Chunk, ClassifyBackups, ConfirmBackup, CreateBackup, ListBackups,
+};
+use strongroom_client::admin::requests::encode;
+use strongroom_model::backup::{BackupOrigin, Recipient, assign_origins, collect_sources};
+use strongroom_token::Access;
+
+/// The number of a backup's bytes in one chunk.
+const CHUNK_DATA_LENGTH: u64 = 128 << 10;
+
+impl Execute<CreateBackup> for Host<'_> {
+    fn execute(&mut self, request: CreateBackup) -> Result<u64, Failure> {
+        let keys = request.recovery_keys.iter().map(|text| text.parse().map(Recipient::Recovery));
+        let mut recipients = keys.collect::<Result<Vec<_>, Error>>().map_err(build_staging_error)?;
+        recipients.extend(request.passphrase.map(Recipient::Passphrase));
+        let (token, officer, session) = (self.token, self.acting()?, self.session);
+        let access = Access { login: Some(&officer), write: true, session };
+        let staged = self
+            .with_progress(|progress| token.stage_backup(access, &recipients, SystemTime::now(), progress))?;
+        let staged = staged.map_err(build_staging_error)?;
+        let (bytes, records) = (staged.bytes, staged.records);
+        let file = token.release_backup(access, staged).map_err(build_staging_error)?;
+        send_file(self, &file, bytes).map(|()| records)
+    }
+}
+
+fn send_file(host: &mut Host<'_>, mut file: &File, total: u64) -> Result<(), Failure> {
+    for done in (0..total).step_by(CHUNK_DATA_LENGTH as usize) {
+        let mut data = vec![0; CHUNK_DATA_LENGTH.min(total - done) as usize];
+        file.read_exact(&mut data).map_err(|error| {
+            Failure::new(format!("The host cannot read the backup that it has written: {error}."))
+                .next("check the host's disk.")
+        })?;
+        host.send(&encode(&Chunk { done, total, data: Some(data) }))?;
+    }
+    Ok(())
+}
+
+fn build_staging_error(error: Error) -> Failure {
+    let failure = build_backup_creation_error(error);
+    match error {
+        Error::DeviceMemory => {
+            failure.next("free some disk space on the host: it keeps the backup beside the token's file while it sends it.")
+        }
+        _ => failure,
+    }
+}
+
+/// Explains why the token did not write a backup. The token logs the underlying cause separately.
+pub fn build_backup_creation_error(error: Error) -> Failure {
+    let next = match error {
+        Error::DeviceMemory => "free some disk space, or choose another directory with --folder.",
+        Error::DeviceError => {
+            "run `strongroom verify` to find out what is wrong with the token; no backup file was left behind."
+        }
+        Error::UserNotLoggedIn => {
+            "specify the user with --user NAME; scheduled backups must be encrypted for a recovery key."
+        }
+        _ => "fix the error above; no file was left behind.",
+    };
+    Failure::new("No backup was created.").next(next)
+}
+
+impl Execute<ConfirmBackup> for Host<'_> {
+    fn execute(&mut self, request: ConfirmBackup) -> Result<(), Failure> {
+        Ok(self.token.confirm_backup_on_client(self.access(), request.made, SystemTime::now())?)
+    }
+}
+
+impl Execute<ListBackups> for Host<'_> {
+    fn execute(&mut self, _: ListBackups) -> CommandResult {
+        let directory = self.token.backup_directory();
+        if !directory.is_dir() && !self.token.backup_schedule().is_ok_and(|schedule| schedule.is_some()) {
+            return Ok(describe_missing_directory(&directory));
+        }
+        let mut backups = self.with_progress(|progress| read_backup_directory(&directory, progress))??;
+        let origins = self.execute(ClassifyBackups { sources: collect_sources(&backups) })?;
+        assign_origins(&mut backups, origins);
+        Ok(describe_backups(backups))
+    }
+}
+
+impl Execute<ClassifyBackups> for Host<'_> {
+    fn execute(&mut self, request: ClassifyBackups) -> Result<Vec<BackupOrigin>, Failure> {
+        let origins = self.token.classify_backups(&request.sources);
+        origins.map_err(|error| crate::wording::build_unusable_token_error(self.token, error))
+    }
+}

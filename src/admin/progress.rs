@@ -1,0 +1,49 @@
+//! Reports the progress of work that holds a snapshot of the token file, without making that work wait for the reader.
+
+use crate::{Failure, Host, notices};
+use parking_lot::Mutex;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
+use strongroom_base::error::Error;
+use strongroom_client::admin::requests::backup::Chunk;
+use strongroom_client::admin::requests::encode;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Host<'_> {
+    /// Runs `work` on another thread, and meanwhile sends the progress that it reports as [`Chunk`]s.
+    ///
+    /// `work` must write no audit entry, because only the request's own thread attributes entries to the client. It runs to
+    /// its end even if the reader has gone.
+    pub(crate) fn with_progress<T: Send>(
+        &mut self,
+        work: impl FnOnce(&mut dyn FnMut(u64, u64)) -> T + Send,
+    ) -> Result<T, Failure> {
+        let progress = &Mutex::new((0, 0));
+        let (sender, receiver) = mpsc::channel();
+        let run = move || {
+            let _ =
+                sender.send(notices::collect(|| work(&mut |done, total| *progress.lock() = (done, total))));
+        };
+        std::thread::scope(|scope| {
+            std::thread::Builder::new()
+                .spawn_scoped(scope, run)
+                .map_err(|error| Error::HostMemory.because(error))?;
+            loop {
+                match receiver.recv_timeout(PROGRESS_INTERVAL) {
+                    Ok((result, logged)) => {
+                        for notice in logged {
+                            notices::add(notice);
+                        }
+                        return Ok(result);
+                    }
+                    Err(RecvTimeoutError::Timeout) => {
+                        let (done, total) = *progress.lock();
+                        self.send(&encode(&Chunk { done, total, data: None }))?;
+                    }
+                    Err(RecvTimeoutError::Disconnected) => return Err(Error::GeneralError.into()),
+                }
+            }
+        })
+    }
+}

@@ -1,0 +1,32 @@
+//! The request of `strongroom verify`.
+
+use crate::wording::build_unusable_token_error;
+use crate::{CommandResult, Execute, Failure, Host, Output};
+use serde_json::json;
+use strongroom_client::admin::requests::backup::VerifyToken;
+
+/// The maximum number of faults that are listed, so that the report fits in one message.
+const MAX_LISTED_FAULTS: usize = 10_000;
+
+impl Execute<VerifyToken> for Host<'_> {
+    fn execute(&mut self, _: VerifyToken) -> CommandResult {
+        let token = self.token;
+        let report = self.with_progress(|progress| token.verify(progress))?;
+        let report = report.map_err(|error| build_unusable_token_error(token, error))?;
+        let (records, entries, faults) = (report.records, report.audit_entries, report.faults.len());
+        let sentence = format!("{records} records, {entries} entries in the audit log, {faults} faults");
+        if faults == 0 {
+            return Ok(Output::message(
+                sentence,
+                json!({ "records": records, "entries": entries, "faults": report.faults }),
+            ));
+        }
+        let failure = Failure::new(format!("The token's file was altered or damaged: {sentence}.")).next(
+            "restore the token from a backup; the items listed above are unavailable, everything else still \
+             works.",
+        );
+        let listed = report.faults.iter().take(MAX_LISTED_FAULTS).map(|fault| format!("FAULT  {fault}"));
+        let rest = (faults > MAX_LISTED_FAULTS).then(|| format!("and {} more", faults - MAX_LISTED_FAULTS));
+        Err(listed.chain(rest).fold(failure, Failure::because))
+    }
+}

@@ -1,0 +1,58 @@
+//! `strongroom backup create`: writes a backup to a file of the machine where the command is typed.
+
+use super::download::download_backup;
+use super::secrets::RecipientOptions;
+use crate::Run;
+use crate::context::Context;
+use crate::output::{CommandResult, Output};
+use serde_json::json;
+use std::path::{Path, PathBuf};
+use strongroom_model::backup::BackupHeader;
+
+#[derive(clap::Args)]
+pub(crate) struct Create {
+    #[command(flatten)]
+    recipients: RecipientOptions,
+    /// The file to create [default: a file in the destination directory, named after the token's label and the time].
+    #[arg(long, value_name = "FILE", conflicts_with = "folder")]
+    out: Option<PathBuf>,
+    /// The destination directory [default: `backups` beside the token's file; on a client, the current directory].
+    #[arg(long)]
+    folder: Option<PathBuf>,
+    /// Make the scheduled backup, and remove old ones. Needs no login.
+    #[cfg(unix)]
+    #[arg(long, conflicts_with_all = ["out", "folder", "recipient", "passphrase_file"])]
+    scheduled: bool,
+}
+
+impl Run for Create {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        #[cfg(unix)]
+        if self.scheduled {
+            return super::local::create_scheduled_backup(context);
+        }
+        let (recipients, out, folder) =
+            (self.recipients.read()?, self.out.as_deref(), self.folder.as_deref());
+        #[cfg(unix)]
+        if context.remote_slot()?.is_none() {
+            return super::local::create_backup(context, &recipients, out, folder);
+        }
+        download_backup(context, recipients, out, folder)
+    }
+}
+
+/// Describes a new backup.
+pub(super) fn describe_new_backup(path: &Path, header: &BackupHeader, bytes: u64, records: u64) -> Output {
+    let recipients: Vec<_> = header.recipients.iter().map(|slot| slot.display_name()).collect();
+    let sentence = format!(
+        "{}\n{records} records and {} audit entries, encrypted for: {}.",
+        path.display(),
+        header.sequence,
+        recipients.join(", "),
+    );
+    let data = json!({
+        "file": path.to_string_lossy(), "bytes": bytes, "records": records, "entries": header.sequence,
+        "made": header.made, "recipients": recipients, "removed": [],
+    });
+    Output::message(sentence, data)
+}

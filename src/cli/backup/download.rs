@@ -1,0 +1,107 @@
+//! Receives a backup from a host. The paths are this machine's, and are never sent; the host has no say in them.
+
+use super::create::describe_new_backup;
+use crate::context::Context;
+use crate::output::{CommandResult, Failure, FailureText, queue_notice};
+use crate::output_file::{FileSensitivity, NewFile, build_write_error};
+use crate::progress::Progress;
+use std::io::Write;
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+use strongroom_client::admin::requests::backup::{Chunk, ConfirmBackup, CreateBackup};
+use strongroom_model::backup::{BackupFile, BackupHeader, Recipient, find_unused_path};
+
+const NEXT_STEP: &str = match cfg!(windows) {
+    true => "Next: on a Linux machine, run `strongroom backup verify` with the passphrase or recovery key.",
+    false => "Next: run `strongroom backup verify` with the passphrase or recovery key.",
+};
+
+/// Stores a new backup as `out`, or else under a generated name in `folder` or the current directory.
+pub(super) fn download_backup(
+    context: &mut Context,
+    recipients: Vec<Recipient>,
+    out: Option<&Path>,
+    folder: Option<&Path>,
+) -> CommandResult {
+    context.authorize::<CreateBackup>(false)?;
+    let folder = folder.unwrap_or(Path::new(""));
+    let name_in_folder =
+        |label: &str, made| find_unused_path(&folder.join(BackupHeader::file_name(label, made)));
+    create_folder(folder)?;
+    // A generated name needs the backup's header. Until that has arrived, messages use this one.
+    let provisional = out.map_or_else(|| name_in_folder("", SystemTime::now()), Path::to_owned);
+    let mut file = NewFile::create(&provisional, FileSensitivity::Secret)?;
+    let records = receive(context, build_request(recipients), &mut file, &provisional)?;
+
+    let received =
+        BackupFile::from_file(file.read_back()?, &provisional).map_err(|_| build_damaged_error())?;
+    let (header, bytes) = (received.header.clone(), received.bytes);
+    let made = header.created_at().filter(|_| received.is_intact()).ok_or_else(build_damaged_error)?;
+    let path = out.map_or_else(|| name_in_folder(&header.label, made), Path::to_owned);
+    file.commit_as(&path)?;
+
+    let made = made.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    if let Err(failure) = context.administer(ConfirmBackup { made }) {
+        let (reason, _) = failure.message_and_advice();
+        queue_notice(format!(
+            "The backup is complete, but the host may not have recorded it as its last one: {reason}."
+        ));
+    }
+    context.name_answering_host()?;
+    Ok(describe_new_backup(&path, &header, bytes, records).append_line(NEXT_STEP))
+}
+
+fn create_folder(folder: &Path) -> Result<(), Failure> {
+    let mut builder = std::fs::DirBuilder::new();
+    #[cfg(unix)]
+    std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+    builder.recursive(true).create(folder).map_err(|error| {
+        Failure::new(format!("The directory {} cannot be created: {error}.", folder.display()))
+            .next("choose another directory with --folder.")
+    })
+}
+
+fn build_request(recipients: Vec<Recipient>) -> CreateBackup {
+    let mut request = CreateBackup { recovery_keys: Vec::new(), passphrase: None };
+    for recipient in recipients {
+        match recipient {
+            Recipient::Recovery(key) => request.recovery_keys.push(key.to_string()),
+            Recipient::Passphrase(passphrase) => request.passphrase = Some(passphrase),
+        }
+    }
+    request
+}
+
+/// Writes the host's chunks to `file`, and returns the number of records. `path` is used only in error messages.
+fn receive(
+    context: &mut Context,
+    request: CreateBackup,
+    file: &mut NewFile,
+    path: &Path,
+) -> Result<u64, Failure> {
+    // The host first counts the rows that it encrypts, and then the bytes that it sends.
+    let (mut progress, mut length) = (Progress::new("rows"), 0);
+    let records = context.administer_streaming(request, &mut |chunk: &[u8]| {
+        let Chunk { done, total, data } = Chunk::decode(chunk)?;
+        if let Some(data) = data {
+            if done != length || length + data.len() as u64 > total {
+                return Err(build_damaged_error());
+            }
+            if length == 0 {
+                std::mem::replace(&mut progress, Progress::new("bytes")).finish();
+            }
+            file.write_all(&data).map_err(|error| build_write_error(path, &error))?;
+            length += data.len() as u64;
+        }
+        progress.update(done, total);
+        Ok(())
+    });
+    progress.finish();
+    records
+        .map_err(|failure| if length > 0 { failure.because("No backup file was created.") } else { failure })
+}
+
+fn build_damaged_error() -> Failure {
+    Failure::new("The backup from the host is incomplete or damaged, and was not kept.")
+        .next("run the command again.")
+}

@@ -1,0 +1,79 @@
+//! `strongroom backup list`: lists the host's backup directory, or a directory of this machine.
+
+use crate::Run;
+use crate::context::Context;
+use crate::output::{CommandResult, Failure, FailureText, queue_notice};
+use crate::progress::Progress;
+use std::path::{Path, PathBuf};
+use strongroom_client::admin::backup_listing::{describe_backups, read_backup_directory};
+use strongroom_client::admin::requests::backup::{ClassifyBackups, ListBackups};
+use strongroom_model::backup::{BackupOrigin, BackupSource, assign_origins, collect_sources};
+
+/// The number of backups that one request asks about, so that it fits in a message.
+const BACKUPS_PER_REQUEST: usize = 2000;
+
+#[derive(clap::Args)]
+pub(crate) struct List {
+    /// A folder of this machine [default: the host's, which is the schedule's, or `backups` beside the token's file].
+    #[arg(long)]
+    folder: Option<PathBuf>,
+    /// The same as --folder.
+    #[arg(hide = true, conflicts_with = "folder")]
+    place: Option<PathBuf>,
+}
+
+impl Run for List {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        if let Some(folder) = self.folder.as_deref().or(self.place.as_deref()) {
+            return list_own_directory(context, folder);
+        }
+        #[cfg(unix)]
+        if is_token_missing(context)? {
+            let folder = context.token()?.backup_directory();
+            return match folder.is_dir() {
+                true => list_own_directory(context, &folder),
+                false => Ok(strongroom_client::admin::backup_listing::describe_missing_directory(&folder)),
+            };
+        }
+        Progress::follow_host_request(context, ListBackups {}, "backups")
+    }
+}
+
+/// Returns whether the slot is local and has no token yet, as on a new host before a restore.
+#[cfg(unix)]
+fn is_token_missing(context: &mut Context) -> Result<bool, Failure> {
+    Ok(context.remote_slot()?.is_none() && !context.token()?.file_exists())
+}
+
+fn list_own_directory(context: &mut Context, directory: &Path) -> CommandResult {
+    let mut progress = Progress::new("backups");
+    let backups = read_backup_directory(directory, &mut |done, all| progress.update(done, all));
+    progress.finish();
+    let mut backups = backups?;
+    let origins = find_origins(context, &collect_sources(&backups))?;
+    assign_origins(&mut backups, origins);
+    Ok(describe_backups(backups))
+}
+
+/// Asks the token whose the backups are. Returns no origins if no host answers: that is when backups are needed.
+fn find_origins(context: &mut Context, sources: &[BackupSource]) -> Result<Vec<BackupOrigin>, Failure> {
+    #[cfg(unix)]
+    if is_token_missing(context)? {
+        return Ok(vec![BackupOrigin::OtherToken; sources.len()]);
+    }
+    let mut origins = Vec::new();
+    for sources in sources.chunks(BACKUPS_PER_REQUEST) {
+        if context.remote_slot()?.is_some()
+            && let Err(failure) = context.session()
+        {
+            let (reason, _) = failure.message_and_advice();
+            queue_notice(format!("{reason}. So it is unknown whether the intact backups are of this token."));
+            break;
+        }
+        origins.extend(
+            context
+                .administer_damaged(ClassifyBackups { sources: sources.to_vec() }, &mut |_: &[u8]| Ok(()))?,
+        );
+    }
+    Ok(origins)
+}

@@ -1,0 +1,101 @@
+//! `strongroom backup verify`: decrypts and checks a backup file of this machine. It contacts no host.
+
+use super::local::resolve_backup_path;
+use super::secrets::BackupSecretOptions;
+use crate::Run;
+use crate::context::Context;
+use crate::output::{CommandResult, Failure, Output};
+use crate::progress::Progress;
+use serde_json::json;
+use std::path::{Path, PathBuf};
+use strongroom_base::error::Error;
+use strongroom_model::backup::BackupFile;
+use strongroom_token::backup::{BackupContents, verify_backup_file};
+
+#[derive(clap::Args)]
+pub(crate) struct Verify {
+    /// The backup's file; on a host also its name in `backup list`.
+    file: PathBuf,
+    #[command(flatten)]
+    secret: BackupSecretOptions,
+}
+
+impl Run for Verify {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        let token = context.remote_slot()?.is_none().then(|| context.token()).transpose()?;
+        let file = &token.map_or_else(|| self.file.clone(), |token| resolve_backup_path(token, &self.file));
+        if token.is_none() && !file.exists() {
+            return Err(Failure::new(format!("There is no backup {} on this machine.", file.display()))
+                .next("specify a file of this machine. A backup in a host's directory can be verified only on that host."));
+        }
+        // Reject a file that is not a backup before prompting for a secret.
+        let failed = |error| build_unusable_backup_error(file, error, "the backup failed verification.");
+        BackupFile::open(file).map_err(failed)?;
+        let secret = self.secret.read()?;
+        let mut progress = Progress::new("bytes");
+        let on_progress = &mut |done, all| progress.update(done, all);
+        let described = match token {
+            Some(token) => token.verify_backup(file, &secret, on_progress).map(|verified| {
+                let over = match verified.restorable_over_current {
+                    None => "there is none".to_owned(),
+                    Some(Ok(())) => "would be accepted".to_owned(),
+                    Some(Err(reason)) => format!("refused: {reason}"),
+                };
+                describe_contents(&verified.contents, &over)
+            }),
+            None => verify_backup_file(file, &secret, on_progress)
+                .map(|contents| describe_contents(&contents, "not checked: only a host can compare the two")),
+        };
+        progress.finish();
+        described.map_err(failed)
+    }
+}
+
+/// `over` says whether the backup could be restored over the present token.
+fn describe_contents(contents: &BackupContents, over: &str) -> Output {
+    let (header, counts) = (&contents.header, &contents.counts);
+    let record = json!({
+        "token": header.label, "made": header.made, "opens": true,
+        "officers": counts.officers, "users": counts.users,
+        "private_keys": counts.private_keys, "public_keys": counts.public_keys,
+        "secret_keys": counts.secret_keys, "certificates": counts.certificates,
+        "other_objects": counts.other_objects, "shares": counts.shares,
+        "members": counts.members, "audit_entries": counts.entries, "audit_key": contents.fingerprint(), "over_the_present_token": over,
+    });
+    match counts.auditors {
+        0 => Output::record(record),
+        auditors => Output::record(record).with("auditors", auditors.into()),
+    }
+}
+
+/// Builds the CLI error for a backup file that cannot be used. `consequence` completes the message, for example "no
+/// clone was created." The underlying cause is logged separately.
+pub(crate) fn build_unusable_backup_error(file: &Path, error: Error, consequence: &str) -> Failure {
+    if !file.exists() {
+        return Failure::new(format!("There is no backup {}.", file.display()))
+            .next("run `strongroom backup list` to see the backups of this token.");
+    }
+    let next = match error {
+        Error::PinIncorrect => {
+            let next = "use the passphrase that the backup was created with, or one of its recovery keys: `strongroom backup \
+             list` shows its recipients.";
+            return Failure::new(format!(
+                "{}: the backup is intact, but this passphrase or recovery key does not decrypt it.",
+                file.display()
+            ))
+            .next(next);
+        }
+        Error::EncryptedDataInvalid | Error::DeviceError => {
+            "use another backup: `strongroom backup list` shows which are intact."
+        }
+        Error::ArgumentsBad => {
+            "run `strongroom backup list --folder FOLDER` to see which files are backups, and of which token."
+        }
+        Error::ActionProhibited => {
+            "see the reason above; if the token has newer data than the backup, use --force to overwrite that data."
+        }
+        Error::DeviceMemory => "free some disk space, and try again.",
+        other => other.remedy(),
+    };
+    Failure::new(format!("{}: {consequence}", file.display())).next(next)
+}
