@@ -14,16 +14,20 @@ pub enum Role {
     Officer,
     /// A crypto user (CU), which is CKU_USER in PKCS#11.
     User,
+    /// An auditor (AUD), who reads and verifies the audit log and the token's state. PKCS#11 has no such user type.
+    Auditor,
     /// The appliance user (AU), which represents the host itself. Nobody can log in with this role through PKCS#11.
     Appliance,
 }
 
 impl Role {
-    /// Returns the role's abbreviation: `CO` (crypto officer), `CU` (crypto user) or `AU` (appliance user).
+    /// Returns the role's abbreviation: `CO` (crypto officer), `CU` (crypto user), `AUD` (auditor) or `AU` (appliance
+    /// user).
     pub fn abbreviation(self) -> &'static str {
         match self {
             Role::Officer => "CO",
             Role::User => "CU",
+            Role::Auditor => "AUD",
             Role::Appliance => "AU",
         }
     }
@@ -106,4 +110,11 @@ pub struct HostsInfo {
     pub stale_reason: Option<String>,
     /// The public signing keys of all hosts that serve the token, starting with this host's.
     pub keys: Vec<[u8; 32]>,
+    /// The names of the members, in the order of `keys`. Build 02bb76b does not say.
+    pub names: Option<Vec<String>>,
+}
+
+/// Returns the id of the host that has this public signing key.
+pub fn member_id_of_key(key: &[u8; 32]) -> Id {
+    Id(strongroom_crypto::Hash::Sha256.digest(key).first_chunk().copied().unwrap_or_default())
 }

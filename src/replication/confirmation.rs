@@ -26,7 +26,7 @@ pub(crate) const MIN_CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100
 
 /// Returns whether this record may revoke access, so that its author may be waiting for this host's confirmation.
 pub(crate) fn may_revoke_access(header: &RecordHeader) -> bool {
-    matches!(header.kind, RecordKind::Gone | RecordKind::User)
+    matches!(header.content_kind(), RecordKind::Gone | RecordKind::User)
         || is_client_record(header)
         || is_restrictions_record(header.id)
 }

@@ -21,10 +21,28 @@ impl UserLookup<'_> {
         if let Some(user) = &self.last_found {
             return Ok(user.name.clone());
         }
+        if role == Role::Auditor {
+            return Err(Failure::new("There is no auditor who may log in here, or there are several.")
+                .next("specify the auditor with --user NAME."));
+        }
         self.session.default_user(role)?.ok_or_else(|| {
             Failure::new(format!("The service does not let this account log in as {}.", role_description(role)))
                 .next("the service's [[service.client]] entry lists the allowed users; specify one with --user NAME.")
         })
+    }
+
+    /// Returns the name of the default user for a command that needs this role. A command for auditors runs as the
+    /// default officer, unless the caller asks for an auditor or may log in as no officer.
+    pub(super) fn default_name_for(
+        &mut self,
+        needed: Role,
+        requested: Option<Role>,
+    ) -> Result<String, Failure> {
+        if needed != Role::Auditor || requested == Some(Role::Auditor) {
+            return self.default_name(needed);
+        }
+        self.default_name(Role::Officer)
+            .or_else(|failure| self.default_name(Role::Auditor).map_err(|_| failure))
     }
 
     pub(super) fn find(&mut self, name: &str) -> Result<Option<User>, Failure> {

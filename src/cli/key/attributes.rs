@@ -234,7 +234,7 @@ impl Run for SetAttribute {
         let classes = match (self.class, user.role) {
             (Some(class), _) => vec![class],
             (None, Role::Officer) => vec![CKO_PUBLIC_KEY, CKO_SECRET_KEY],
-            (None, Role::User | Role::Appliance) => vec![CKO_PRIVATE_KEY, CKO_SECRET_KEY],
+            (None, Role::User | Role::Auditor | Role::Appliance) => vec![CKO_PRIVATE_KEY, CKO_SECRET_KEY],
         };
         let key = find_unique_key(&session, &self.key, &classes)?;
         let for_all =

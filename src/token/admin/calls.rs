@@ -3,7 +3,6 @@
 
 use super::{LocalSession, describe_hosts};
 use crate::session::{KeyToWrap, NewKeyRequest};
-use cryptoki_sys::{CKU_SO, CKU_USER};
 use strongroom_base::error::{Error, Result};
 use strongroom_client::admin::{Backend, Calls, decide_and_rotate, read_default_user_record};
 use strongroom_crypto::Secret;
@@ -65,8 +64,7 @@ impl Calls for LocalSession {
     }
 
     fn login(&self, role: Role, name: String, password: Secret) -> Result<()> {
-        let kind = if role == Role::Officer { CKU_SO } else { CKU_USER };
-        self.library.login(self.session()?, kind, Some(&name), &password)
+        self.library.login_with_role(self.session()?, role, &name, &password)
     }
 
     fn confirm(&self, password: Secret) -> Result<()> {

@@ -52,6 +52,20 @@ impl Library {
         result
     }
 
+    /// Logs in the named user for the administration API. Unlike C_Login, it also accepts an auditor.
+    pub(crate) fn login_with_role(
+        &self,
+        session: u64,
+        role: Role,
+        name: &str,
+        password: &[u8],
+    ) -> Result<()> {
+        let session = self.session(session)?;
+        self.authenticate_and_set_login(session, role, || {
+            session.slot.token.log_in(role, Some(name), password)
+        })
+    }
+
     /// Calls `authenticate`, and makes its result the slot's login. No lock is held during `authenticate`, because
     /// password hashing is slow. The slot's login and sessions are therefore checked again afterwards.
     fn authenticate_and_set_login(
@@ -128,9 +142,10 @@ impl Library {
         })
     }
 
-    /// Ends the logins that match the predicate, and returns how many were ended.
-    pub(super) fn end_logins(&self, should_end: &dyn Fn(&Login) -> bool) -> usize {
-        let slots = self.slots.read().clone();
+    /// Ends the logins that match the predicate, in one slot or in all, and returns how many were ended.
+    pub(super) fn end_logins(&self, only_slot: Option<u64>, should_end: &dyn Fn(&Login) -> bool) -> usize {
+        let mut slots = self.slots.read().clone();
+        slots.retain(|slot| only_slot.is_none_or(|id| id == slot.id));
         let ended = slots.iter().filter(|slot| {
             let login = slot.login.read().clone().filter(|login| !login.has_ended() && should_end(login));
             login.is_some_and(|login| {

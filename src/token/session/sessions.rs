@@ -125,9 +125,8 @@ impl Library {
         let state = match (session.write, role) {
             (false, Some(Role::User)) => CKS_RO_USER_FUNCTIONS,
             (false, _) => CKS_RO_PUBLIC_SESSION,
-            // `Role::Appliance` is the host's internal identity and never logs in through a session, so treat it as not
-            // logged in.
-            (true, None | Some(Role::Appliance)) => CKS_RW_PUBLIC_SESSION,
+            // PKCS#11 has no session state for these two roles, and they have no right to any private object.
+            (true, None | Some(Role::Auditor | Role::Appliance)) => CKS_RW_PUBLIC_SESSION,
             (true, Some(Role::User)) => CKS_RW_USER_FUNCTIONS,
             (true, Some(Role::Officer)) => CKS_RW_SO_FUNCTIONS,
         };

@@ -201,7 +201,8 @@ impl WriteTransaction<'_> {
     pub(super) fn mark_modified(&mut self, kind: RecordKind, id: Id) -> Result<Option<RecordHeader>> {
         self.check_state()?;
         let stored = self.load_with_digest_element(kind, id)?;
-        self.account_generation.1 |= kind != RecordKind::Object;
+        let is_auditor = stored.as_ref().is_some_and(|(record, _)| record.header.is_auditor());
+        self.account_generation.1 |= kind != RecordKind::Object || is_auditor;
         if self.modified_ids.insert((kind, id)) {
             let old = stored
                 .as_ref()

@@ -94,10 +94,11 @@ impl CachedRing {
 }
 
 /// Returns whether this record's encryption is unaffected by cluster key rotation. This holds for membership and
-/// rotation records, which every host must be able to read even if it lacks the newest keys.
+/// rotation records, which every host must be able to read even if it lacks the newest keys, and for auditors
+/// (`auditor_records.rs`).
 fn is_epoch_independent(header: &RecordHeader) -> bool {
     let kind = if header.kind == RecordKind::Gone { header.flags } else { header.kind as u32 };
-    kind == RecordKind::Member as u32 || kind == RecordKind::Epoch as u32
+    kind == RecordKind::Member as u32 || kind == RecordKind::Epoch as u32 || header.is_auditor()
 }
 
 /// Returns whether a record's body is encrypted under the key of an epoch (generation of cluster keys). Private objects

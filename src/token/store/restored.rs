@@ -122,7 +122,7 @@ impl WriteTransaction<'_> {
                 old_header.id
             )));
         }
-        let private = old_header.kind == RecordKind::Object && old_header.owner != Id::NONE;
+        let private = old_header.content_kind() == RecordKind::Object && old_header.owner != Id::NONE;
         let double_encrypted_flag = if private { DOUBLE_ENCRYPTED_FLAG } else { 0 };
         let flags = restore_count << RESTORE_COUNT_SHIFT | double_encrypted_flag | old_header.strictness();
         let epoch = self.keys.epoch_for_write(&old_header);

@@ -32,12 +32,15 @@ pub(crate) enum Principal {
     /// A crypto user acting on a public object that another user owns.
     OtherUser,
     Officer,
+    Auditor,
     /// The host itself, acting without a login (the appliance user).
     Appliance,
 }
 
+const PRINCIPAL_COUNT: usize = Principal::Appliance as usize + 1;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub enum Operation {
     /// Find the object and read its attributes.
     See,
     /// Sign, decrypt, unwrap, derive with a private or secret key.
@@ -68,8 +71,13 @@ pub(crate) enum Operation {
     ManageUsers,
     /// Create a cluster and admit hosts to it.
     ManageMembers,
-    /// Read the audit log. As in AWS CloudHSM, crypto users may not.
+    /// End other programs' logins and drain a host, through a service.
+    ControlService,
+    /// Read, export and verify the audit log. As in AWS CloudHSM, crypto users may not.
     ReadLog,
+    /// Through a service: list users, clients, members and backups, read the cluster's status, and have the host verify
+    /// the token. Whoever can read the token file needs no login for these.
+    ReadStatus,
     /// Create, schedule and prune backups, and restore over the existing token.
     Backup,
     /// Remove old entries of the audit log that were exported.
@@ -101,13 +109,13 @@ struct PolicyRow {
     targets: &'static [PolicyTarget],
     /// One verdict per kind of caller, in the order of [`Principal`]. The table's heading calls `Anonymous` "nobody",
     /// `Grantee` "sharer" and `OtherUser` "stranger".
-    verdicts: [Verdict; 6],
+    verdicts: [Verdict; PRINCIPAL_COUNT],
 }
 
 const fn row(
     operations: &'static [Operation],
     targets: &'static [PolicyTarget],
-    verdicts: [Verdict; 6],
+    verdicts: [Verdict; PRINCIPAL_COUNT],
 ) -> PolicyRow {
     PolicyRow { operations, targets, verdicts }
 }
@@ -130,48 +138,63 @@ const PRIVATE: &[PolicyTarget] = &[SessionPrivate, TokenPrivate];
 /// as `Copy` (`session/derive.rs`).
 #[rustfmt::skip]
 const POLICY_TABLE: &[PolicyRow] = &[
-    //                                                  nobody  user  sharer     stranger   officer  appliance
-    row(&[See],                            PUBLIC,     [YES,    YES,  YES,       YES,       YES,     YES]),
-    row(&[UsePublic],                      PUBLIC,     [YES,    YES,  YES,       YES,       YES,     NO_USE]),
-    row(&[UseSecret],                      PUBLIC,     [YES,    YES,  YES,       YES,       NO_USE,  NO_USE]),
-    row(&[Reveal],                         PUBLIC,     [YES,    YES,  NO_READ,    YES,       NO_READ,  NO_READ]),
-    row(&[Export],                         PUBLIC,     [YES,    YES,  NO_WRAP,      YES,       NO_WRAP,    NO_WRAP]),
-    row(&[Copy],                           PUBLIC,     [YES,    YES,  FORBIDDEN, YES,       YES,     FORBIDDEN]),
+    //                         nobody     user       sharer     stranger   officer    auditor    appliance
+    row(&[See], PUBLIC,       [YES,       YES,       YES,       YES,       YES,       YES,       YES]),
+    row(&[UsePublic], PUBLIC, [YES,       YES,       YES,       YES,       YES,       NO_USE,    NO_USE]),
+    row(&[UseSecret], PUBLIC, [YES,       YES,       YES,       YES,       NO_USE,    NO_USE,    NO_USE]),
+    row(&[Reveal], PUBLIC,    [YES,       YES,       NO_READ,   YES,       NO_READ,   NO_READ,   NO_READ]),
+    row(&[Export], PUBLIC,    [YES,       YES,       NO_WRAP,   YES,       NO_WRAP,   NO_WRAP,   NO_WRAP]),
+    row(&[Copy], PUBLIC,      [YES,       YES,       FORBIDDEN, YES,       YES,       FORBIDDEN, FORBIDDEN]),
     row(&[Make, Change, Destroy, Suspend], &[SessionPublic],
-                                                       [YES,    YES,  FORBIDDEN, FORBIDDEN, YES,     FORBIDDEN]),
-    row(&[Make, Change, Destroy],  &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, YES,     FORBIDDEN]),
-    row(&[See, UsePublic, UseSecret],      PRIVATE,    [HIDDEN,   YES,  YES,       HIDDEN,      HIDDEN,    HIDDEN]),
-    row(&[Reveal],                         PRIVATE,    [HIDDEN,   YES,  NO_READ,    HIDDEN,      HIDDEN,    HIDDEN]),
-    row(&[Export],                         PRIVATE,    [HIDDEN,   YES,  NO_WRAP,      HIDDEN,      HIDDEN,    HIDDEN]),
-    row(&[Copy, Change, Destroy, Suspend], PRIVATE,    [HIDDEN,   YES,  FORBIDDEN, HIDDEN,      HIDDEN,    HIDDEN]),
-    row(&[Make],                           PRIVATE,    [LOGIN,  YES,  YES,       YES,       LOGIN,   FORBIDDEN]),
-    row(&[Suspend],                &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
-    row(&[Rotate],                 &[TokenPrivate],    [HIDDEN,   YES,  FORBIDDEN, HIDDEN,      HIDDEN,    HIDDEN]),
-    row(&[Rotate],                 &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+                              [YES,       YES,       FORBIDDEN, FORBIDDEN, YES,       FORBIDDEN, FORBIDDEN]),
+    row(&[Make, Change, Destroy], &[TokenPublic],
+                              [LOGIN,     YES,       FORBIDDEN, FORBIDDEN, YES,       FORBIDDEN, FORBIDDEN]),
+    row(&[See, UsePublic, UseSecret], PRIVATE,
+                              [HIDDEN,    YES,       YES,       HIDDEN,    HIDDEN,    HIDDEN,    HIDDEN]),
+    row(&[Reveal], PRIVATE,   [HIDDEN,    YES,       NO_READ,   HIDDEN,    HIDDEN,    HIDDEN,    HIDDEN]),
+    row(&[Export], PRIVATE,   [HIDDEN,    YES,       NO_WRAP,   HIDDEN,    HIDDEN,    HIDDEN,    HIDDEN]),
+    row(&[Copy, Change, Destroy, Suspend], PRIVATE,
+                              [HIDDEN,    YES,       FORBIDDEN, HIDDEN,    HIDDEN,    HIDDEN,    HIDDEN]),
+    row(&[Make], PRIVATE,     [LOGIN,     YES,       YES,       YES,       LOGIN,     FORBIDDEN, FORBIDDEN]),
+    row(&[Suspend], &[TokenPublic],
+                              [LOGIN,     YES,       FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    row(&[Rotate], &[TokenPrivate],
+                              [HIDDEN,    YES,       FORBIDDEN, HIDDEN,    HIDDEN,    HIDDEN,    HIDDEN]),
+    row(&[Rotate], &[TokenPublic],
+                              [LOGIN,     YES,       FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
     // Session keys end with their session, so they are regenerated rather than rotated.
-    row(&[Rotate],  &[SessionPublic, SessionPrivate],
-                                            [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
-    row(&[Share],                  &[TokenPrivate],    [HIDDEN,   YES,  FORBIDDEN, HIDDEN,      HIDDEN,    HIDDEN]),
+    row(&[Rotate], &[SessionPublic, SessionPrivate],
+                              [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    row(&[Share], &[TokenPrivate],
+                              [HIDDEN,    YES,       FORBIDDEN, HIDDEN,    HIDDEN,    HIDDEN,    HIDDEN]),
     // Public objects are visible to everyone, and session objects end with their session, so neither can be shared.
-    row(&[Share],  &[SessionPublic, SessionPrivate, TokenPublic],
-                                            [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
-    row(&[Transfer],               &[TokenPrivate],    [HIDDEN,   YES,  FORBIDDEN, HIDDEN,      HIDDEN,    HIDDEN]),
-    row(&[Transfer],               &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
-    row(&[Transfer],  &[SessionPublic, SessionPrivate],
-                                            [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    row(&[Share], &[SessionPublic, SessionPrivate, TokenPublic],
+                              [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    row(&[Transfer], &[TokenPrivate],
+                              [HIDDEN,    YES,       FORBIDDEN, HIDDEN,    HIDDEN,    HIDDEN,    HIDDEN]),
+    row(&[Transfer], &[TokenPublic],
+                              [LOGIN,     YES,       FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    row(&[Transfer], &[SessionPublic, SessionPrivate],
+                              [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
     // Objects stay encrypted during replication. An officer may therefore replicate a private object by its id,
     // although the officer cannot see it.
-    row(&[Replicate],              &[TokenPrivate],    [HIDDEN,   YES,  FORBIDDEN, HIDDEN,      YES,     HIDDEN]),
-    row(&[Replicate],              &[TokenPublic],     [LOGIN,  YES,  FORBIDDEN, FORBIDDEN, YES,     FORBIDDEN]),
-    row(&[Replicate],  &[SessionPublic, SessionPrivate],
-                                            [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
-    row(&[Trust],                  &[TokenPrivate],    [LOGIN,  LOGIN, LOGIN,    LOGIN,     YES,     FORBIDDEN]),
+    row(&[Replicate], &[TokenPrivate],
+                              [HIDDEN,    YES,       FORBIDDEN, HIDDEN,    YES,       HIDDEN,    HIDDEN]),
+    row(&[Replicate], &[TokenPublic],
+                              [LOGIN,     YES,       FORBIDDEN, FORBIDDEN, YES,       FORBIDDEN, FORBIDDEN]),
+    row(&[Replicate], &[SessionPublic, SessionPrivate],
+                              [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    row(&[Trust], &[TokenPrivate],
+                              [LOGIN,     LOGIN,     LOGIN,     LOGIN,     YES,       FORBIDDEN, FORBIDDEN]),
     // Officers can see public objects, so they set CKA_TRUSTED on them directly and do not need `Trust`.
-    row(&[Trust],  &[SessionPublic, SessionPrivate, TokenPublic],
-                                            [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
-    row(&[ManageUsers, ManageMembers, ReadLog, PruneLog, ManageSeal, Backup], &[Token],
-                                            [LOGIN,  LOGIN, LOGIN,    LOGIN,     YES,     FORBIDDEN]),
-    row(&[CheckState],             &[Token],           [LOGIN,  YES,  YES,       YES,       YES,     YES]),
+    row(&[Trust], &[SessionPublic, SessionPrivate, TokenPublic],
+                              [FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN, FORBIDDEN]),
+    row(&[ManageUsers, ManageMembers, ControlService, PruneLog, ManageSeal, Backup], &[Token],
+                              [LOGIN,     LOGIN,     LOGIN,     LOGIN,     YES,       FORBIDDEN, FORBIDDEN]),
+    row(&[ReadLog, ReadStatus], &[Token],
+                              [LOGIN,     LOGIN,     LOGIN,     LOGIN,     YES,       YES,       FORBIDDEN]),
+    row(&[CheckState], &[Token],
+                              [LOGIN,     YES,       YES,       YES,       YES,       YES,       YES]),
 ];
 
 impl Operation {
@@ -210,8 +233,9 @@ impl PolicyTarget {
 
 /// [`POLICY_TABLE`], expanded at compile time into an array indexed by operation and target. Lookups must be fast,
 /// because every use of a key needs several.
-static VERDICTS: [[[Verdict; 6]; Token as usize + 1]; ManageSeal as usize + 1] = {
-    let mut verdicts = [[[Err(Error::GeneralError); 6]; Token as usize + 1]; ManageSeal as usize + 1];
+static VERDICTS: [[[Verdict; PRINCIPAL_COUNT]; Token as usize + 1]; ManageSeal as usize + 1] = {
+    let mut verdicts =
+        [[[Err(Error::GeneralError); PRINCIPAL_COUNT]; Token as usize + 1]; ManageSeal as usize + 1];
     let mut rest = POLICY_TABLE;
     while let [row, after @ ..] = rest {
         let mut operations = row.operations;
@@ -234,10 +258,15 @@ fn look_up_verdict(who: Principal, operation: Operation, target: PolicyTarget) -
 
 /// Returns the caller's role, regardless of any object.
 fn principal_for_login(login: Option<&Arc<Login>>) -> Principal {
-    match login.filter(|login| !login.has_ended()).map(|login| login.role) {
+    principal_for_role(login.filter(|login| !login.has_ended()).map(|login| login.role))
+}
+
+fn principal_for_role(role: Option<Role>) -> Principal {
+    match role {
         None => Principal::Anonymous,
         Some(Role::User) => Principal::User,
         Some(Role::Officer) => Principal::Officer,
+        Some(Role::Auditor) => Principal::Auditor,
         Some(Role::Appliance) => Principal::Appliance,
     }
 }
@@ -256,9 +285,9 @@ fn role_for_object(login: Option<&Arc<Login>>, found: &DecryptedObject) -> Princ
 
 pub(crate) fn caller_role(login: Option<&Arc<Login>>) -> CallerRole {
     match principal_for_login(login) {
-        Principal::Anonymous | Principal::Appliance => CallerRole::Public,
+        Principal::Anonymous | Principal::Auditor | Principal::Appliance => CallerRole::Public,
         Principal::Officer => CallerRole::Officer,
-        _ => CallerRole::User,
+        Principal::User | Principal::Grantee | Principal::OtherUser => CallerRole::User,
     }
 }
 
@@ -313,6 +342,11 @@ pub(crate) fn may_manage(access: Access<'_>, operation: Operation) -> Result<()>
     check_session_writable(access, operation, Token)
 }
 
+/// Returns whether somebody with this role may perform a management operation once they are logged in.
+pub(crate) fn may_role_manage(role: Role, operation: Operation) -> bool {
+    look_up_verdict(principal_for_role(Some(role)), operation, Token).is_ok()
+}
+
 /// Returns whether the caller may see objects of this kind at all. Ownership and sharing are checked separately.
 pub(crate) fn may_see(login: Option<&Arc<Login>>, token: bool, private: bool) -> bool {
     look_up_verdict(principal_for_login(login), See, PolicyTarget::of(token, private)).is_ok()
@@ -336,13 +370,35 @@ mod tests {
         ];
         let cells = all.iter().flat_map(|operation| objects.map(|target| (*operation, target)));
         for (operation, target) in cells.chain(
-            [ManageUsers, ManageMembers, ReadLog, PruneLog, ManageSeal, CheckState, Backup]
-                .map(|operation| (operation, Token)),
+            [
+                ManageUsers,
+                ManageMembers,
+                ControlService,
+                ReadLog,
+                ReadStatus,
+                PruneLog,
+                ManageSeal,
+                CheckState,
+                Backup,
+            ]
+            .map(|operation| (operation, Token)),
         ) {
             let rows = POLICY_TABLE.iter();
             let rows =
                 rows.filter(|row| row.operations.contains(&operation) && row.targets.contains(&target));
             assert_eq!(rows.count(), 1, "{operation:?} {target:?}");
+        }
+    }
+
+    #[test]
+    fn an_auditor_only_reads() {
+        for row in POLICY_TABLE.iter().filter(|row| row.verdicts[Principal::Auditor as usize].is_ok()) {
+            let reads_token =
+                row.operations.iter().all(|one| [ReadLog, ReadStatus, CheckState].contains(one));
+            assert!(reads_token || (row.operations, row.targets) == (&[See], PUBLIC), "{:?}", row.operations);
+        }
+        for operation in [ReadLog, ReadStatus, CheckState] {
+            assert_eq!(look_up_verdict(Principal::Auditor, operation, Token), YES);
         }
     }
 

@@ -146,7 +146,7 @@ impl<'a> RecordImporter<'a> {
             return Ok(known);
         }
         let is_restored = self.from_backup && (by_name || local.is_none());
-        match row.record.header.kind {
+        match row.record.header.content_kind() {
             RecordKind::Object => self.import_object(change, row, (by_name, is_restored)),
             RecordKind::User => self.import_user(change, row, local.as_ref(), (by_name, is_restored)),
             _ => change.apply_remote(row).map(|()| ImportOutcome::Imported),

@@ -1,7 +1,6 @@
 //! User deletion: an officer deletes a user and their objects, and every process ends that user's logins.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::RecordKind;
 use crate::token::objects::sharing::remove_user_objects;
 use crate::token::policy::Operation;
 use crate::token::records::client;
@@ -49,7 +48,7 @@ impl Token {
             // The user's logout counter (incrementing it invalidates all of their logins) is kept after the deletion,
             // so that old logins stay invalid if the user is later restored from a backup.
             client::increment_logout_counter(change, id)?;
-            change.remove(RecordKind::User, id)?;
+            change.remove(user.header.kind, id)?;
             change.audit(access.login, audit_entry)?;
             Ok(count)
         })?;

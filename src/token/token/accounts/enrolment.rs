@@ -196,10 +196,16 @@ impl Token {
     }
 
     /// Returns the names of the users that a client may log in as. A deleted user is listed as `deleted:<id>`, which
-    /// cannot match a real user name.
+    /// cannot match a real user name. An auditor whose name an older release gave to somebody else is listed by id, so
+    /// that the client cannot log in as that other user.
     pub fn allowed_user_names(&self, client: &Client) -> Result<Vec<String>> {
         let store = self.store()?;
-        let name = |id: &Id| Ok(store.user(*id)?.map_or_else(|| format!("deleted:{id}"), |user| user.name));
+        let name = |id: &Id| {
+            let Some(user) = store.user(*id)? else { return Ok(format!("deleted:{id}")) };
+            let has_lost_name = user.header.is_auditor()
+                && store.user_named(&user.name)?.is_some_and(|named| named.header.id != *id);
+            Ok(if has_lost_name { id.to_string() } else { user.name })
+        };
         client.users.iter().map(name).collect()
     }
 }

@@ -54,6 +54,8 @@ pub(crate) fn renew_keys_on_password_change(
     let renews = is_temporary || end_logins;
     let keys = if renews { UserKeys::random()? } else { login.keys.clone() };
     let is_escrowed = match (policy, user.role) {
+        // An auditor's keys protect nothing, so they are never escrowed.
+        (_, Role::Auditor) => true,
         (ResetPolicy::Keeps, _) if renews => escrow_new_user_keys(change, user, login, &keys)?,
         // This user has no escrowed keys: the account was restored from a backup, and that backup's reset key (the
         // escrow key for password resets) no longer exists. Escrow the keys now.

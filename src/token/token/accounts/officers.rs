@@ -69,6 +69,8 @@ impl NewPassword {
         user.set_password(self.kdf_params, &self.kek, keys)?;
         user.has_temporary_password = true;
         match (self.policy, user.role) {
+            // An auditor's keys protect nothing, so a reset needs no escrow.
+            (_, Role::Auditor | Role::Appliance) | (ResetPolicy::Destroys, _) => Ok(()),
             (ResetPolicy::Keeps, role) => {
                 let reset = self.reset.as_ref().ok_or(Error::GeneralError)?;
                 if role == Role::Officer {
@@ -84,7 +86,6 @@ impl NewPassword {
                 user.shareholder_status = ShareholderStatus::TemporaryPassword;
                 Ok(())
             }
-            (ResetPolicy::Quorum { .. }, Role::Appliance) | (ResetPolicy::Destroys, _) => Ok(()),
         }
     }
 
@@ -148,8 +149,8 @@ impl NewPassword {
             (ResetPolicy::Quorum { threshold }, Role::User, _) => {
                 approvals::recover_user_keys(officer, user, threshold)
             }
-            // Officers own no objects that need preserving.
-            (_, Role::Officer | Role::Appliance, _) | (ResetPolicy::Destroys, ..) => {
+            // Officers and auditors own no objects that need preserving.
+            (_, Role::Officer | Role::Auditor | Role::Appliance, _) | (ResetPolicy::Destroys, ..) => {
                 return Ok((UserKeys::random()?, remove_user_objects(change, user.header.id)?));
             }
         };
@@ -277,7 +278,8 @@ impl Token {
     }
 
     /// Like `reset_password`; with `end_logins` the user is also logged out everywhere. Returns whether the user's
-    /// logins ended. They always end for an officer, for a user locked by an officer, and under policy `destroys`.
+    /// logins ended. They always end for an officer or auditor, for a user locked by an officer, and under policy
+    /// `destroys`.
     pub fn reset_password_with_logout(
         &self,
         access: Access<'_>,

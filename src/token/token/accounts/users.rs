@@ -117,6 +117,9 @@ impl Token {
         for row in store.load_all(RecordKind::User)? {
             users.push(self.user_info(policy, store.decrypt_user(&row.record)?));
         }
+        for id in store.auditor_ids()? {
+            users.extend(store.user(id)?.map(|auditor| self.user_info(policy, auditor)));
+        }
         users.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(users)
     }

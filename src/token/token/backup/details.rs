@@ -88,8 +88,8 @@ impl RestoreDetails {
         policy: ResetPolicy,
     ) -> Result<()> {
         let user = change.user(id)?;
-        self.without_reset |=
-            policy == ResetPolicy::Keeps && user.is_some_and(|user| user.escrowed_keys.is_empty());
+        self.without_reset |= policy == ResetPolicy::Keeps
+            && user.is_some_and(|user| !user.header.is_auditor() && user.escrowed_keys.is_empty());
         Ok(())
     }
 }

@@ -41,7 +41,9 @@ pub struct RestoredKeyNotice {
 pub(super) fn list_object_ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
     let mut headers = records.list(RecordKind::Object)?;
     headers.retain(|header| {
-        !restrictions::is_restrictions_record(header.id) && !client::is_client_record(header)
+        !restrictions::is_restrictions_record(header.id)
+            && !client::is_client_record(header)
+            && !header.is_auditor()
     });
     headers.sort_by_key(|header| header.owner == Id::NONE);
     Ok(headers.into_iter().map(|header| header.id).collect())

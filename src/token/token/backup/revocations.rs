@@ -86,8 +86,8 @@ impl DistrustedObjects {
 
 /// Returns the users whom an officer has locked. Skips damaged records, which the restore will replace.
 pub(super) fn list_locked_users(records: &impl ReadRecords) -> Result<Vec<User>> {
-    let users =
-        records.list(RecordKind::User)?.into_iter().filter_map(|user| records.user(user.id).ok().flatten());
+    let ids = records.list(RecordKind::User)?.into_iter().map(|user| user.id).chain(records.auditor_ids()?);
+    let users = ids.filter_map(|id| records.user(id).ok().flatten());
     Ok(users.filter(User::is_locked_by_officer).collect())
 }
 
@@ -118,9 +118,9 @@ pub(super) fn relock_users(change: &mut WriteTransaction<'_>, locked: &[User]) -
     }
 }
 
-/// The crypto users whom an officer locked after the backup was made, and never explicitly unlocked. A restore brings
-/// back the password that the officer wanted to block. So these users must be locked again, even if a password reset or
-/// a deletion has ended the lock since.
+/// The crypto users and auditors whom an officer locked after the backup was made, and never explicitly unlocked. A
+/// restore brings back the password that the officer wanted to block. So these users must be locked again, even if a
+/// password reset or a deletion has ended the lock since.
 pub(super) struct UsersLockedSinceBackup(BTreeSet<Id>);
 
 impl UsersLockedSinceBackup {
@@ -149,7 +149,7 @@ impl UsersLockedSinceBackup {
     ) -> Result<()> {
         for id in self.0.iter().copied().filter(|id| is_restored(*id)) {
             if let Some(mut user) =
-                change.user(id)?.filter(|user| user.role == Role::User && !user.is_locked_by_officer())
+                change.user(id)?.filter(|user| user.role != Role::Officer && !user.is_locked_by_officer())
             {
                 user.lock_by_officer();
                 user.save(change)?;

@@ -98,7 +98,7 @@ pub(super) fn load_members(records: &impl ReadRecords) -> Result<Vec<Member>> {
 /// Returns whether replication can read what it must of this record: a member's keys, and any body that is encrypted
 /// under the token's keys, which it re-encrypts for each epoch. Another record would stop replication for good.
 pub fn is_replicable(records: &impl ReadRecords, record: &Record) -> bool {
-    match record.header.kind {
+    match record.header.content_kind() {
         RecordKind::Member => Member::from_record(records, record).is_some(),
         RecordKind::Object if record.header.owner != Id::NONE => true,
         _ => without_error_logging(|| records.decrypt_body(record, BodyKey::Seal)).is_ok(),

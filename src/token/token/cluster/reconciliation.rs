@@ -13,7 +13,7 @@
 //! All repairs can be repeated, on any host. A failed repair never blocks a login, and is retried at the next one.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{BodyKey, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
+use crate::store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
 use crate::token::accounts::key_renewal::{ReencryptionCounts, reencrypt_object};
 use crate::token::objects::restrictions;
 use crate::token::records::earlier_keys::UnlinkedKeys;
@@ -48,7 +48,7 @@ impl Login {
 
 impl User {
     /// Returns the user's encrypted keys, to be preserved when this version of the user record loses a replication
-    /// conflict. Returns `None` for officers, who own no objects.
+    /// conflict. Returns `None` for officers and auditors, who own no objects.
     pub(in crate::token) fn keys_to_preserve(&self) -> Option<UnlinkedKeys> {
         (self.role == Role::User).then(|| UnlinkedKeys {
             public: self.public,
@@ -101,7 +101,7 @@ impl User {
 /// Returns whether a record version that lost a replication conflict may hold data that no other version has: a user's
 /// keys, or a key's restrictions.
 pub fn may_hold_unique_data(discarded: &RecordRow) -> bool {
-    let RecordHeader { kind, id, .. } = discarded.record.header;
+    let (kind, id) = (discarded.record.header.content_kind(), discarded.record.header.id);
     matches!(kind, RecordKind::User | RecordKind::Token)
         || kind == RecordKind::Object && restrictions::is_restrictions_record(id)
 }
@@ -113,7 +113,7 @@ pub fn merge_discarded_version(change: &mut WriteTransaction<'_>, discarded: &Re
     if !may_hold_unique_data(discarded) {
         return Ok(());
     }
-    if other.kind == RecordKind::Object {
+    if other.content_kind() == RecordKind::Object {
         return if restrictions::merge(change, discarded)? { change.add_to_outbox(other.id) } else { Ok(()) };
     }
     let Ok(body) = change.decrypt_body(&discarded.record, BodyKey::Seal) else {
@@ -150,7 +150,7 @@ impl Token {
             _ if store.read_only() => Ok(()),
             Role::Officer => self.repair_key_escrow(store, login),
             Role::User => self.reencrypt_for_current_keys(store, login),
-            Role::Appliance => Ok(()),
+            Role::Auditor | Role::Appliance => Ok(()),
         };
         if let Err(error) = repaired {
             log::warn!(

@@ -103,7 +103,7 @@ impl Token {
     pub fn list_key_version_ids(&self, access: Access<'_>, id: Id) -> Result<Vec<Id>> {
         policy::may_access_record(access, Operation::Replicate, Id::NONE, true)?;
         let store = self.store()?;
-        let row = store.full_record(id)?.filter(|row| row.record.header.kind == RecordKind::Object);
+        let row = store.full_record(id)?.filter(|row| row.record.header.content_kind() == RecordKind::Object);
         let row = row.ok_or_else(|| build_no_such_object_error(id))?;
         let owner = row.record.header.owner;
         let is_first = |first: &Id| store.row_has_term(&row, owner, &series_term(*first));
@@ -185,7 +185,11 @@ impl Token {
         destination: Access<'_>,
         id: Id,
     ) -> Result<PreparedCopy> {
-        let row = transfer.from.0.full_record(id)?.filter(|row| row.record.header.kind == RecordKind::Object);
+        let row = transfer
+            .from
+            .0
+            .full_record(id)?
+            .filter(|row| row.record.header.content_kind() == RecordKind::Object);
         let row = row.ok_or_else(|| build_no_such_object_error(id))?;
         let owner = record_owner(&row.record, |record| transfer.from.0.decrypt_body(record, BodyKey::Seal))?;
         let mut row = transfer.reencrypt_for_destination(&row)?;

@@ -94,8 +94,10 @@ impl Token {
         };
         let all = changes.reset || seen == u64::MAX;
         let is_changed = |user| {
+            // An auditor's record has the kind `Object`.
+            let counter = client::flip_user_and_counter_id(user);
             let records =
-                [(RecordKind::User, user), (RecordKind::Object, client::flip_user_and_counter_id(user))];
+                [(RecordKind::User, user), (RecordKind::Object, user), (RecordKind::Object, counter)];
             all || records.iter().any(|record| changes.records.contains(record))
         };
         self.end_invalid_logins(store, is_changed)?;

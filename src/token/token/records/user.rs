@@ -1,8 +1,11 @@
-//! The user record. Its fields have numeric tags, and are encoded like an object's attributes.
+//! The user record. Its fields have numeric tags, and are encoded like an object's attributes. An auditor's record has
+//! the same fields, but a header that hides it from older releases (`store/auditor_records.rs`).
 //!
 //! User records and the token record share one range of field tags. Tags 19, 21, 29, and 33 and above are unused.
 
-use crate::store::{BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction};
+use crate::store::{
+    AUDITOR_OWNER, BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction,
+};
 use crate::token::records::earlier_keys::EarlierKeys;
 use crate::token::records::host;
 use crate::token::records::resets::{
@@ -17,7 +20,7 @@ use strongroom_model::object::{Object, Value};
 use strongroom_model::token::Role;
 
 const NAME_FIELD: u64 = 1;
-/// The role: 0 for an officer, 1 for a user.
+/// The role: 0 for an officer, 1 for a user, 2 for an auditor.
 const ROLE_FIELD: u64 = 2;
 /// The password's Argon2id salt.
 const KDF_SALT_FIELD: u64 = 3;
@@ -32,7 +35,7 @@ const WRAPPED_KEYS_FIELD: u64 = 6;
 const PUBLIC_KEY_FIELD: u64 = 7;
 /// The user keys, escrowed for password resets under the token's reset key. They are encrypted either like
 /// [`WRAPPED_KEYS_FIELD`] with the associated data "user keys for reset" (92 bytes), or with HPKE (112 bytes). The
-/// field is empty for officers, and under reset policy `destroys`.
+/// field is empty for officers and auditors, and under reset policy `destroys`.
 const ESCROWED_KEYS_FIELD: u64 = 8;
 /// An officer's copy of the token's reset key (the escrow key for password resets under policy `keeps`), encrypted to
 /// the officer with HPKE.
@@ -130,15 +133,12 @@ pub(crate) fn unlinked_keys_term() -> IndexTerm {
 
 impl User {
     pub fn new(name: &str, role: Role, author: Id, kdf_params: KdfParams) -> Result<User> {
-        let header = RecordHeader {
-            kind: RecordKind::User,
-            id: Id::random()?,
-            version: 0,
-            epoch: 1,
-            author,
-            owner: Id::NONE,
-            flags: 0,
+        let (kind, owner) = match role {
+            Role::Officer | Role::User => (RecordKind::User, Id::NONE),
+            Role::Auditor => (RecordKind::Object, AUDITOR_OWNER),
+            Role::Appliance => return Err(build_no_such_user_error(host::NAME)),
         };
+        let header = RecordHeader { kind, id: Id::random()?, version: 0, epoch: 1, author, owner, flags: 0 };
         Ok(User {
             header,
             name: name.to_owned(),
@@ -170,7 +170,12 @@ impl User {
         Ok(User {
             header,
             name: String::from_utf8(fields.bytes(NAME_FIELD).to_vec()).map_err(|_| damaged())?,
-            role: if number(ROLE_FIELD)? == 0 { Role::Officer } else { Role::User },
+            role: match (number(ROLE_FIELD)?, header.is_auditor()) {
+                (0, false) => Role::Officer,
+                (1, false) => Role::User,
+                (2, true) => Role::Auditor,
+                _ => return Err(damaged()),
+            },
             kdf_params: KdfParams {
                 salt: fields.bytes(KDF_SALT_FIELD).try_into().map_err(|_| damaged())?,
                 memory_kib: small(KDF_MEMORY_KIB_FIELD)?,
@@ -207,9 +212,15 @@ impl User {
     pub fn save(&mut self, change: &mut WriteTransaction<'_>) -> Result<()> {
         self.header.version += 1;
         let bytes = |bytes: &[u8]| Value::Bytes(bytes.to_vec());
+        let role = match self.role {
+            Role::Officer => 0,
+            Role::User => 1,
+            Role::Auditor => 2,
+            Role::Appliance => return Err(Error::GeneralError),
+        };
         let mut fields = Object::new(vec![
             (NAME_FIELD, bytes(self.name.as_bytes())),
-            (ROLE_FIELD, Value::Ulong(u64::from(self.role == Role::User))),
+            (ROLE_FIELD, Value::Ulong(role)),
             (KDF_SALT_FIELD, bytes(&self.kdf_params.salt)),
             (KDF_MEMORY_KIB_FIELD, Value::Ulong(self.kdf_params.memory_kib.into())),
             (KDF_PASSES_FIELD, Value::Ulong(self.kdf_params.passes.into())),
@@ -333,7 +344,16 @@ impl User {
 /// Reads user records, either from the store or within a write transaction.
 pub(in crate::token) trait ReadUsers: ReadRecords {
     fn user(&self, id: Id) -> Result<Option<User>> {
-        self.load(RecordKind::User, id)?.map(|record| self.decrypt_user(&record)).transpose()
+        let record = match self.load(RecordKind::User, id)? {
+            None => self.load(RecordKind::Object, id)?.filter(|record| record.header.is_auditor()),
+            found => found,
+        };
+        record.map(|record| self.decrypt_user(&record)).transpose()
+    }
+
+    /// Returns the ids of all auditors, whom a listing of [`RecordKind::User`] leaves out.
+    fn auditor_ids(&self) -> Result<Vec<Id>> {
+        Ok(self.find(RecordKind::Object, &[AUDITOR_OWNER], &[])?.iter().map(|header| header.id).collect())
     }
 
     fn decrypt_user(&self, record: &Record) -> Result<User> {
@@ -341,11 +361,14 @@ pub(in crate::token) trait ReadUsers: ReadRecords {
     }
 
     /// Finds a user by name, or by id in its printed form. Partitioned hosts may have created two users with the same
-    /// name; the one with the lower id is then returned.
+    /// name; the one with the lower id is then returned. An older release may give an auditor's name to a new user. The
+    /// name then means that user, as it does in that release.
     fn user_named(&self, name: &str) -> Result<Option<User>> {
-        for header in self.find(RecordKind::User, &[Id::NONE], &[name_index_term(name)])? {
-            if let Some(user) = self.user(header.id)?.filter(|user| user.name == name) {
-                return Ok(Some(user));
+        for (kind, scope) in [(RecordKind::User, Id::NONE), (RecordKind::Object, AUDITOR_OWNER)] {
+            for header in self.find(kind, &[scope], &[name_index_term(name)])? {
+                if let Some(user) = self.user(header.id)?.filter(|user| user.name == name) {
+                    return Ok(Some(user));
+                }
             }
         }
         Id::parse(name.as_bytes()).map_or(Ok(None), |id| self.user(id))

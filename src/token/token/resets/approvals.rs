@@ -128,7 +128,12 @@ impl Token {
             let request = ResetRequest::new(officer.user, nonce);
             user.request = Some(match user.role {
                 Role::Officer => shareholders::request_shareholder_status(change, officer, user, request)?,
-                _ => request,
+                Role::User => request,
+                Role::Auditor | Role::Appliance => {
+                    let reason =
+                        "has no keys to protect, so one officer can set a new password without approval";
+                    return Err(build_prohibited_error(name, reason));
+                }
             });
             Ok(())
         })
@@ -201,7 +206,7 @@ impl Token {
 
     /// Returns the password reset requests that await approval. Requires an officer.
     pub fn pending_resets(&self, access: Access<'_>) -> Result<Vec<PendingReset>> {
-        policy::may_manage(Access { write: true, ..access }, Operation::ManageUsers)?;
+        policy::may_manage(Access { write: true, ..access }, Operation::ReadStatus)?;
         let store = self.store()?;
         let ResetPolicy::Quorum { threshold: needed } = store.reset_policy()? else {
             return Ok(Vec::new());
