@@ -44,6 +44,8 @@ pub mod compare;
 mod confirmation;
 mod connection;
 #[cfg(test)]
+mod auditor_tests;
+#[cfg(test)]
 mod convergence_tests;
 mod direct_write;
 mod directory;

@@ -2,8 +2,8 @@
 //! their command lines.
 
 use super::model::{
-    Day, Key, Model, SECRET_KEY_NAME, SIGNING_KEY_NAME, Slot, Token, TokenRelation, USERS, User, Version,
-    VersionId, VersionState,
+    AUDITOR, Day, Key, Model, SECRET_KEY_NAME, SIGNING_KEY_NAME, Slot, Token, TokenRelation, USERS, User,
+    Version, VersionId, VersionState,
 };
 use crate::seeded_rng::SeededRng;
 
@@ -73,6 +73,14 @@ impl Command {
                 | Command::SetValidity(..)
                 | Command::Delete(_)
         )
+    }
+
+    /// Returns the key that the command shares with the auditor or transfers to them. Such a command must be refused.
+    pub fn key_for_auditor(&self) -> Option<Key> {
+        match self {
+            Command::Share(named, AUDITOR) | Command::Transfer(named, AUDITOR) => Some(named.key),
+            _ => None,
+        }
     }
 
     /// Returns whether the test must accept a rejection of this command as well as success. There are two such cases:
@@ -243,6 +251,10 @@ fn possible_commands(model: &Model, slot: Slot) -> Vec<Vec<Command>> {
         }),
         of(&|one, version| {
             others(version.owner).filter(|_| whole(one)).map(|user| Command::Transfer(one, user)).collect()
+        }),
+        of(&|one, _| {
+            let commands = [Command::Share(one, AUDITOR), Command::Transfer(one, AUDITOR)];
+            commands.into_iter().filter(|_| whole(one)).collect()
         }),
         of(&|one, _| vec![Command::Delete(one)]),
         vec![Command::BackUp],

@@ -3,7 +3,7 @@
 
 use super::commands::{ArgumentNames, Step};
 use super::environment::{self, PASSWORD_VARIABLES, TestEnvironment};
-use super::model::{AccessFact, Day, KeyUse, Model, Slot, USERS, User, VersionId};
+use super::model::{AUDITOR, AccessFact, Day, Key, KeyUse, Model, Slot, USERS, User, VersionId};
 use super::rules::Rule;
 use crate::cli::{self, RunCommand};
 use crate::role::Role;
@@ -23,6 +23,8 @@ pub enum ModelMismatch {
     MissingAccess(Slot, AccessFact),
     /// A command that should succeed failed with this message.
     CommandFailed(String),
+    /// The auditor was given a key, or finds one.
+    AuditorHasKey,
     /// A user found a key with this label that was never created.
     UnknownKey(User, String),
 }
@@ -36,6 +38,7 @@ impl std::fmt::Display for ModelMismatch {
                 write!(f, "it must be so, and is not: {fact}{}", at(slot))
             }
             ModelMismatch::CommandFailed(words) => write!(f, "the last command is refused: {words}"),
+            ModelMismatch::AuditorHasKey => write!(f, "the auditor {AUDITOR} gets a key, and must not"),
             ModelMismatch::UnknownKey(user, label) => {
                 write!(f, "{user} finds a key {label} that nobody made")
             }
@@ -92,10 +95,12 @@ impl<S: TestEnvironment> ModelDriver<S> {
     /// Applies a command to both the tokens and the model, then checks every user's access against the model.
     pub fn step(&mut self, step: Step, model: &mut Model) -> Result<(), ModelMismatch> {
         let (slot, command) = step;
-        match self.run(step, model) {
-            Ok(()) => model.apply(slot, &command),
-            Err(_) if command.may_be_rejected(&model.tokens[slot]) => {}
-            Err(words) => return Err(ModelMismatch::CommandFailed(words)),
+        match (self.run(step, model), command.key_for_auditor()) {
+            (Ok(()), Some(_)) => return Err(ModelMismatch::AuditorHasKey),
+            (Err(_), Some(key)) => self.check_auditor_finds_no_key(slot, key, model)?,
+            (Ok(()), None) => model.apply(slot, &command),
+            (Err(_), None) if command.may_be_rejected(&model.tokens[slot]) => {}
+            (Err(words), None) => return Err(ModelMismatch::CommandFailed(words)),
         }
         self.site.settle(model.relation);
         std::thread::sleep(PROPAGATION_DELAY);
@@ -122,19 +127,32 @@ impl<S: TestEnvironment> ModelDriver<S> {
             command.acting_user(token).map_or(Vec::new(), |user| vec!["--user".to_owned(), user.to_owned()]);
         let options = [environment::slot_options(slot), by].concat();
         let script = [&["strongroom".to_owned()], &options[..], &script].concat();
+        self.known.script.push(script.join(" "));
+        let done = self.shell(model).args(options).args(words).run();
+        if done.status.success() {
+            Ok(())
+        } else {
+            Err(String::from_utf8_lossy(&done.stderr).trim().to_owned())
+        }
+    }
+
+    fn shell(&self, model: &Model) -> std::process::Command {
         let mut shell = cli::program();
         shell
             .current_dir(self.site.directory())
             .envs(PASSWORD_VARIABLES)
             .envs(self.site.environment(model.today));
         shell.env("STRONGROOM_CONFIG", "config.toml");
-        self.known.script.push(script.join(" "));
-        let done = shell.args(options).args(words).run();
-        if done.status.success() {
-            Ok(())
-        } else {
-            Err(String::from_utf8_lossy(&done.stderr).trim().to_owned())
-        }
+        shell
+    }
+
+    /// Searches for a key with a command that accepts any role, because the auditor has no PKCS#11 login.
+    fn check_auditor_finds_no_key(&self, slot: Slot, key: Key, model: &Model) -> Result<(), ModelMismatch> {
+        let mut shell = self.shell(model);
+        shell.args(environment::slot_options(slot)).args(["--user", AUDITOR]);
+        let done = shell.args(["key", "set-attribute", key, "--name", "label", "--value", key]).run();
+        let is_hidden = cli::combined_output(&done).contains("that you can see");
+        if is_hidden { Ok(()) } else { Err(ModelMismatch::AuditorHasKey) }
     }
 
     /// Probes what each user can do with the token in `slot`. `data` holds the ciphertexts created before the last

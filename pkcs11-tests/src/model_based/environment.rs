@@ -1,7 +1,7 @@
 //! Test environments for the model-based test: where the tokens are stored, and which clock they use.
 
 use super::commands::Command;
-use super::model::{Day, Slot, TokenRelation, USERS};
+use super::model::{AUDITOR, Day, Slot, TokenRelation, USERS};
 use crate::cli::{self, RunCommand};
 use crate::service::Service;
 use crate::{cheap_config, clock};
@@ -42,8 +42,8 @@ pub trait TestEnvironment {
     fn setup(&self, has_dates: bool) -> Vec<String>;
 }
 
-/// Prepared tokens with the users alice, bob and eve. Each test sequence runs on a fresh copy of them. The second
-/// token, if any, is restored from a backup of the first.
+/// Prepared tokens with the users alice, bob and eve, and an auditor. Each test sequence runs on a fresh copy of them.
+/// The second token, if any, is restored from a backup of the first.
 pub struct TemplateTokens {
     directory: tempfile::TempDir,
     tokens: usize,
@@ -102,6 +102,7 @@ impl TemplateTokens {
         std::fs::write(&config, text).expect("configuration");
         let mut commands = vec!["cluster activate".to_owned()];
         commands.extend(USERS.map(|user| format!("user create {user}")));
+        commands.push(format!("user create {AUDITOR} --role auditor"));
         commands.extend_from_slice(extra);
         if tokens > 1 {
             commands

@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub type User = &'static str;
 pub const USERS: [User; 3] = ["alice", "bob", "eve"];
+/// An account with the role auditor. It never has access to a key, so no [`AccessFact`] names it.
+pub const AUDITOR: User = "audrey";
 
 /// A key's name, which resolves to its active version.
 pub type Key = &'static str;
@@ -151,6 +153,7 @@ impl Model {
     /// Applies a command's effect to the model.
     pub fn apply(&mut self, slot: Slot, command: &Command) {
         match *command {
+            _ if command.key_for_auditor().is_some() && self.is_enabled(Rule::AuditorsGetNoKeys) => {}
             Command::Create(key) => {
                 let (owner, users) = (USERS[0], BTreeSet::new());
                 let version =

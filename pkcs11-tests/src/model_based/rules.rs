@@ -2,7 +2,7 @@
 //! shortest command sequence that exposes that bug.
 
 use super::commands::{Command, Command::*, KeyTarget, Step, VersionSelector};
-use super::model::{Key, SECRET_KEY_NAME, SIGNING_KEY_NAME};
+use super::model::{AUDITOR, Key, SECRET_KEY_NAME, SIGNING_KEY_NAME};
 
 /// A rule that the token must follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +35,8 @@ pub enum Rule {
     /// Restoring a key version from a backup does not restore access that was revoked after the backup.
     RestoreKeepsUnshared,
     RestoreKeepsSuspension,
+    /// A key can be neither shared with an auditor nor transferred to one.
+    AuditorsGetNoKeys,
     /// `key replicate` copies all versions of a key to the cloned token.
     ClonesGetAllVersions,
     /// Restrictions set on a key in the cloned token are not overwritten by `key replicate`.
@@ -57,7 +59,7 @@ const FIRST_ORDERS_VERSION: KeyTarget = single_version(SECRET_KEY_NAME, 1);
 
 impl Rule {
     /// The rules for a single token, each with a sequence whose last step exposes a violation.
-    pub const TOKEN_RULES: [(Rule, &[Command]); 17] = [
+    pub const TOKEN_RULES: [(Rule, &[Command]); 18] = [
         (Rule::OperationsEnd, &[Create(SECRET_KEY_NAME), Share(ORDERS, "bob"), Unshare(ORDERS, "bob")]),
         (Rule::AllAreShared, &[Create(SECRET_KEY_NAME), RetireNow(SECRET_KEY_NAME), Share(ORDERS, "bob")]),
         (
@@ -86,6 +88,10 @@ impl Rule {
         (
             Rule::AllAreTransferred,
             &[Create(SECRET_KEY_NAME), RetireNow(SECRET_KEY_NAME), Transfer(ORDERS, "bob")],
+        ),
+        (
+            Rule::AuditorsGetNoKeys,
+            &[Create(SECRET_KEY_NAME), Share(ORDERS, AUDITOR), Transfer(ORDERS, AUDITOR)],
         ),
         (Rule::AllAreDeleted, &[Create(SECRET_KEY_NAME), RetireNow(SECRET_KEY_NAME), Delete(ORDERS)]),
         (

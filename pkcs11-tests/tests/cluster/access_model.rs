@@ -10,7 +10,7 @@ use pkcs11_tests::model_based::environment::{
     EnvironmentVariables, PASSWORD_VARIABLES, TestEnvironment, format_date,
 };
 use pkcs11_tests::model_based::invariants::program::{self, Program};
-use pkcs11_tests::model_based::model::{Day, Model, TokenRelation, USERS};
+use pkcs11_tests::model_based::model::{AUDITOR, Day, Model, TokenRelation, USERS};
 use pkcs11_tests::model_based::rules::Rule;
 use pkcs11_tests::model_based::search::{self, search};
 use pkcs11_tests::model_based::user;
@@ -50,6 +50,7 @@ impl HostPair {
         USERS
             .iter()
             .for_each(|user| drop(hosts.strongroom(A, &["user", "create", user], PASSWORD_VARIABLES[1].1)));
+        hosts.strongroom(A, &["user", "create", AUDITOR, "--role", "auditor"], PASSWORD_VARIABLES[1].1);
         let pair = HostPair { hosts, first_day: SystemTime::now() };
         std::fs::create_dir(pair.directory()).expect("create the directory");
         let slots = [A, C].into_iter().enumerate().map(|(slot, host)| pair.configuration(slot, host));
@@ -152,7 +153,7 @@ impl TestEnvironment for HostPair {
     fn setup(&self, _has_dates: bool) -> Vec<String> {
         let lines = [
             "# Slots 0 and 1 are two hosts of one cluster; slot 1 has durability = \"local\".",
-            "# docs/cluster.md sets up such hosts. Users: alice, bob and eve.",
+            "# docs/cluster.md sets up such hosts. Users: alice, bob and eve. Auditor: audrey.",
         ];
         lines.map(str::to_owned).into()
     }

@@ -4,6 +4,7 @@ mod access_model;
 mod approved_only;
 mod attacks;
 mod audit_log;
+mod auditor;
 mod concurrent_logins;
 mod core_dumps;
 mod incident_response;

@@ -1,6 +1,8 @@
 //! Tests of accounts and object access, and the shared fixture. Several `Token` values on one file simulate several
 //! processes.
 
+pub(in crate::token) mod auditors;
+mod administrators;
 mod deletion;
 mod directory;
 mod end_logins;
