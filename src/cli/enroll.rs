@@ -18,12 +18,13 @@ use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
 use strongroom_client::admin::ConnectError;
+use strongroom_client::admin::requests::service::check_host_list;
 use strongroom_client::cluster::Membership;
 use strongroom_client::transport::enrolment::checksum::ChecksumVerdict;
 use strongroom_client::transport::enrolment::line_parser::{self, EnrolmentLine};
 use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_client::transport::tls::TlsAuthError;
-use strongroom_model::config::{Address, Config, MAX_HOSTS, RemoteSlot};
+use strongroom_model::config::{Address, Config, RemoteSlot};
 
 /// Make this machine a client of a token on other hosts.
 ///
@@ -35,7 +36,7 @@ use strongroom_model::config::{Address, Config, MAX_HOSTS, RemoteSlot};
 #[group(skip)]
 #[command(group = clap::ArgGroup::new("what").required(true).args(["line", "update", "trust"]))]
 pub(crate) struct Enroll {
-    /// The line that `strongroom serve enroll` printed on one of the hosts, or - to read it from standard input. It may be
+    /// The line that `strongroom serve enroll` printed, or - to read it from standard input. It may be
     /// wrapped, quoted, or surrounded by other text.
     line: Vec<String>,
     /// Reach the hosts at these addresses instead of those in the line, such as behind NAT.
@@ -89,17 +90,6 @@ fn machine_configuration() -> Result<PathBuf, Failure> {
 
 pub(crate) fn parse_host_address(text: &str) -> Result<Address, &'static str> {
     Address::tls(text.strip_prefix("tls:").unwrap_or(text)).ok_or("expected HOST:PORT, such as hsm-a:9466")
-}
-
-/// Checks that a host list has no duplicates and no more than `MAX_HOSTS` entries.
-pub(crate) fn check_host_list(hosts: &[Address]) -> Result<(), Failure> {
-    if hosts.len() > MAX_HOSTS || (1..hosts.len()).any(|index| hosts[..index].contains(&hosts[index])) {
-        return Err(Failure::usage(format!(
-            "A client can have at most {MAX_HOSTS} hosts, with no duplicates."
-        ))
-        .next("specify the hosts with --hosts."));
-    }
-    Ok(())
 }
 
 const HOST_LIST_ADVICE: &str = "copy the whole enrolment line again, or specify the addresses with --hosts. The invitation is still valid.";
@@ -207,7 +197,7 @@ fn count_unconfirmed_hosts(line: &EnrolmentLine) -> Result<usize, Failure> {
 
 /// Redeems the single-use invitation at one of the hosts, and returns this client's new TLS identity.
 fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientIdentity, Failure> {
-    let another = "get a new enrolment line: run `strongroom serve enroll` on one of the hosts.";
+    let another = "get a new enrolment line: ask an officer to run `serve enroll`.";
     let or_typo = if line.verdict == ChecksumVerdict::Unchecked {
         " The enrolment line may also have a typo."
     } else {

@@ -1,32 +1,23 @@
-//! `strongroom cluster init|join|approve|list`: manages the hosts that replicate a token. The other commands are in
-//! `members/`: `remove` (`removal`), `recover`, `rotate` (`epochs`), `status` (with `report`), `verify` and `resync` (`records`).
+//! The subcommands of `strongroom cluster` that set up a host, and therefore run on it. `init`, `approve`, and `join` with an
+//! external etcd are here, and the others in `members/`.
 
 mod confirmation_code;
 mod create;
-mod epochs;
-pub(crate) mod etcd_report;
-mod invite;
 mod join_command;
 mod join_refusals;
-pub(crate) mod managed_etcd;
-mod member_list;
 mod migrate;
-mod namesakes;
-mod records;
-mod recover;
-mod removal;
-mod report;
+mod resync;
 mod setup;
-mod status;
-pub(crate) mod versions;
 
-use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, print_stderr, queue_notice};
+use crate::output::{CommandResult, Failure, FailureText, Output, print_stderr, queue_notice};
 use crate::progress::Progress;
-use serde::Serialize;
+use crate::{Run, cluster_admin};
 use serde_json::json;
 use std::time::Duration;
+use strongroom_admin::cluster::{
+    build_replication_error, map_not_a_member_error, name_or_hostname, namesakes, removal,
+};
 use strongroom_base::error::Error;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
@@ -45,7 +36,6 @@ pub(crate) enum Command {
         #[arg(long)]
         name: Option<String>,
     },
-    Invite(invite::Invite),
     Join(join_command::Join),
     /// Approve a host's request to join a cluster with an etcd of your own. Needs an officer.
     ///
@@ -61,31 +51,11 @@ pub(crate) enum Command {
         #[arg(long, conflicts_with = "as_clone")]
         replace: bool,
     },
-    /// Remove a host from the cluster. Needs an officer, on a member that stays.
-    ///
-    /// Its writes are rejected from then on, and a new epoch begins: its keys cannot decrypt anything written later. It
-    /// keeps its copy of the existing data, and continues to serve alone. A managed etcd drops the host too.
-    Remove {
-        /// Its name or id, as `cluster list` shows it.
-        #[arg(value_name = "MEMBER")]
-        member: String,
-    },
-    Recover(recover::Recover),
     Migrate(migrate::Migrate),
-    /// Begin a new epoch (key generation): replace the keys that encrypt replicated data. Needs an officer.
-    Rotate,
-    /// List the members, and the hosts that ask to join. Needs no login.
-    List,
-    /// Show each member's replication state and lag. Needs no login.
-    ///
-    /// REVISION: the etcd revision up to which the member has all changes. LAG: how many revisions it is behind, and
-    /// how long ago it was in sync. DIGEST: whether its records are the same as this host's. OUTBOX: records that etcd
-    /// does not have yet. EPOCH increases when a host is removed. REFUSED: values in etcd that the member rejected.
-    Status(status::Status),
-    /// Compare this host's records with etcd's, one by one, and its digest with each member's. Needs no login.
-    Verify(records::Verify),
+    #[command(flatten)]
+    Admin(cluster_admin::Command),
     /// Read all records from etcd again, and send the records that etcd lacks. Needs no login.
-    Resync(records::Resync),
+    Resync(resync::Resync),
 }
 
 impl Run for Command {
@@ -94,17 +64,11 @@ impl Run for Command {
             Command::Create(create) => create.run(context),
             Command::Migrate(migrate) => migrate.run(context),
             Command::Init { name } => init_cluster(context, name.clone()),
-            Command::Invite(invite) => invite.run(context),
             Command::Join(join) => join.run(context),
             Command::Approve { fingerprint, as_clone, replace } => {
                 approve_join_request(context, fingerprint, *as_clone, *replace)
             }
-            Command::Remove { member } => removal::remove_member(context, member),
-            Command::Recover(recover) => recover.run(context),
-            Command::Rotate => epochs::rotate_epoch(context),
-            Command::List => list_members(context),
-            Command::Status(status) => status.run(context),
-            Command::Verify(verify) => verify.run(context),
+            Command::Admin(command) => command.run(context),
             Command::Resync(resync) => resync.run(context),
         }
     }
@@ -112,12 +76,7 @@ impl Run for Command {
 
 /// Returns the etcd settings of this slot.
 pub(crate) fn etcd_config(context: &mut Context) -> Result<ClusterConfig, Failure> {
-    context.slot()?.cluster.ok_or_else(|| {
-        Failure::new("No etcd is configured for this slot.").next(
-            "run `strongroom cluster create`, or join a cluster with the line that `cluster invite` prints there. For an \
-             etcd of your own, add a [slot.cluster] section as docs/external-etcd.md describes.",
-        )
-    })
+    strongroom_admin::cluster::etcd_config(&context.slot()?).cloned()
 }
 
 /// Returns the etcd settings for a command that works only with an external etcd. On a slot with a managed etcd, it
@@ -133,37 +92,6 @@ pub(crate) fn external_etcd_config(
         ))
         .next(instead)
     })
-}
-
-/// Converts a replication error into a CLI error. `what` is the main message, and the replication error is shown as its
-/// cause.
-pub(crate) fn build_replication_error(what: &str, stop: ReplicationError) -> Failure {
-    match stop {
-        ReplicationError::Local(error) => Failure::new(what).because(error.cause()).next(error.remedy()),
-        ReplicationError::Etcd(fault) => Failure::new(what)
-            .because(fault)
-            .next("`strongroom cluster status` shows the state of etcd. With an etcd of your own, also check [slot.cluster] in the configuration."),
-        ReplicationError::Removed
-        | ReplicationError::NotRecognised(_)
-        | ReplicationError::WrongEpoch(..)
-        | ReplicationError::WrongCluster(_) => Failure::new(what).because(stop),
-    }
-}
-
-fn map_not_a_member_error(error: Error) -> Failure {
-    match error {
-        Error::ActionProhibited => Failure::new(
-            "This token is not a member of a cluster, or was removed from its cluster.",
-        )
-        .next("`strongroom cluster create` starts a cluster with a token that was never in one (`cluster init` does with an \
-             etcd of your own). A removed host must join again, with a slot that has no token."),
-        other => other.into(),
-    }
-}
-
-pub(crate) fn name_or_hostname(name: Option<String>) -> String {
-    let of_host = || std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    name.unwrap_or_else(|| of_host().trim().to_owned())
 }
 
 pub(crate) fn map_invalid_name_error(error: Error) -> Failure {
@@ -400,7 +328,7 @@ fn approve_join_request(
         namesakes::find_namesakes(&members, &request.member).filter(|_| !as_clone).collect();
     if replace {
         let ids: Vec<Id> = namesakes.iter().map(|member| member.id).collect();
-        removal::replace_members(token, officer.access(), &request.member.name, &ids)?;
+        removal::replace_members(token, officer.access(), &request.member.name, &ids, queue_notice)?;
     }
     let welcome = join::approve_join_request(token, &etcd_config, officer.access(), (&request, as_clone))
         .map_err(failed)?;
@@ -419,42 +347,4 @@ fn approve_join_request(
     let data =
         json!({ "name": request.member.name, "code": welcome.confirmation_code, "replaced": replaced });
     Ok(Output::message(sentence, data))
-}
-
-#[derive(Serialize)]
-struct MemberRow {
-    name: String,
-    state: &'static str,
-    fingerprint: String,
-    #[serde(rename = "peer")]
-    id: String,
-}
-
-fn list_members(context: &mut Context) -> CommandResult {
-    let etcd_config = etcd_config(context)?;
-    let token = context.require_ready_token()?;
-    let members = token.members()?;
-    let known: Vec<_> = members.iter().map(|member| member.id).collect();
-    let mut rows: Vec<MemberRow> = members
-        .into_iter()
-        .map(|member| MemberRow {
-            state: "member",
-            id: member.id.to_string(),
-            name: member.name,
-            fingerprint: String::new(),
-        })
-        .collect();
-    // A managed etcd has no join requests, so its members can be listed without a quorum.
-    let join_requests =
-        etcd_config.external().map_or(Ok(Vec::new()), |_| join::list_pending_join_requests(&etcd_config));
-    let join_requests = join_requests
-        .map_err(|stop| build_replication_error("The join requests could not be read.", stop))?;
-    rows.extend(join_requests.into_iter().map(|request: JoinRequest| MemberRow {
-        state: if known.contains(&request.member.id) { "asks again" } else { "asks to join" },
-        fingerprint: request.fingerprint(),
-        id: request.member.id.to_string(),
-        name: request.member.name,
-    }));
-    namesakes::describe_namesakes(token, &etcd_config).into_iter().for_each(queue_notice);
-    Ok(Output::rows("members", rows))
 }

@@ -1,18 +1,16 @@
 //! `strongroom serve`: the service that isolates keys from the programs that use them.
 
-mod clients;
-mod drain;
+pub(crate) mod control;
 mod host_key;
-pub(crate) mod hosts;
 mod managed;
 pub(crate) mod status;
 mod unit;
 
-use crate::Run;
 use crate::context::Context;
 use crate::output::{self, CommandResult, Failure, Output};
 use crate::systemd::metrics::Options;
 use crate::systemd::{RawOptions, UnitCommand, mark_as_config_error};
+use crate::{Run, serve_admin};
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixListener;
@@ -61,37 +59,17 @@ enum Subcommand {
     /// Show who is connected and logged in, and whether the host is in sync. For root, and the account that the service
     /// runs as. On a client: show which hosts respond, and their latency.
     Status(status::Status),
-    /// Send clients to other hosts, and wait until running operations have ended. For root, and the account that the
-    /// service runs as.
-    Drain(drain::Drain),
-    /// Log a user out of all programs, which must then enter the PIN again. For root, and the account that the service
-    /// runs as.
-    Logout(status::Logout),
-    /// Print the line that enrols another machine as a client of the token. It is valid for an hour, and works once.
-    Enroll(clients::Enroll),
-    /// List the machines that are clients of the token, or invited to be.
-    Clients,
+    #[command(flatten)]
+    Admin(serve_admin::Command),
     /// Print the command that makes clients trust this host's key. With --renew, generate a new key first.
     HostKey(host_key::HostKey),
-    /// Extend a client's access. Its certificate and its programs' logins stay valid.
-    Renew(clients::Renew),
-    /// Revoke a client on all hosts. Its connections are closed.
-    Revoke {
-        /// The client's name.
-        name: String,
-    },
 }
 
 impl Run for Serve {
     fn run(&self, context: &mut Context) -> CommandResult {
         match &self.command {
             Some(Subcommand::Status(status)) => return status.run(context),
-            Some(Subcommand::Drain(drain)) => return drain.run(context),
-            Some(Subcommand::Logout(logout)) => return logout.run(context),
-            Some(Subcommand::Enroll(enroll)) => return enroll.run(context),
-            Some(Subcommand::Clients) => return clients::list_clients(context),
-            Some(Subcommand::Renew(renew)) => return renew.run(context),
-            Some(Subcommand::Revoke { name }) => return clients::revoke_client(context, name),
+            Some(Subcommand::Admin(command)) => return command.run(context),
             Some(Subcommand::HostKey(key)) => return key.run(context),
             None => {}
         }
@@ -147,7 +125,8 @@ impl Serve {
         }
         let monitor = config.service.metrics;
         let admission = listeners::ConnectionAdmission::new(&mut config.service);
-        let server = Server::new(config, &accounts)?;
+        let server = Server::new(config.clone(), &accounts)?;
+        server.set_administration(strongroom_admin::ServiceHook::new(config));
         let (failed, failure) = mpsc::channel(1);
         let daemons =
             start_daemons(server, monitor, &failed).inspect_err(|_| socket::reject_clients(inherited))?;

@@ -176,13 +176,19 @@ impl ClientRegistry {
         all
     }
 
-    /// Returns the caller and socket of each remote client that is connected to `slot`.
-    pub(crate) fn enrolled_connections_for_slot(&self, slot: u64) -> Vec<(Arc<Caller>, Arc<Socket>)> {
+    /// Returns the caller, socket and activity of each remote client that is connected to `slot`.
+    pub(crate) fn enrolled_connections_for_slot(
+        &self,
+        slot: u64,
+    ) -> Vec<(Arc<Caller>, Arc<Socket>, Arc<ConnectionActivity>)> {
         let state = self.state.lock();
         let is_at_slot = |enrolled: &EnrolledClient| enrolled.slot == slot;
         let all =
             state.clients.values().filter(|client| client.caller.enrolled.as_ref().is_some_and(is_at_slot));
-        all.map(|client| (Arc::clone(&client.caller), Arc::clone(&client.socket))).collect()
+        all.map(|client| {
+            (Arc::clone(&client.caller), Arc::clone(&client.socket), Arc::clone(&client.activity))
+        })
+        .collect()
     }
 
     /// Returns the caller and the activity of each connection.

@@ -101,20 +101,22 @@ impl Server {
     ) -> io::Result<()> {
         let mut command = [0];
         stream.read_exact(&mut command)?;
-        match ControlCommand::from_byte(command[0]) {
-            None => return Ok(()),
-            Some(ControlCommand::Drain) if self.drain.set(true) => log::warn!("{process} began a drain"),
-            Some(ControlCommand::UndoDrain) if self.drain.set(false) => {
-                log::warn!("{process} ended the drain")
-            }
-            Some(_) => {}
+        let Some(command) = ControlCommand::from_byte(command[0]) else { return Ok(()) };
+        stream.write_all(&serde_json::to_vec(&self.control(command, process))?)
+    }
+
+    /// Executes a command for `process`, whose right to it has been checked, and returns the state afterwards.
+    pub fn control(&self, command: ControlCommand, process: &AuditProcess) -> ServiceState {
+        match command {
+            ControlCommand::Drain if self.drain.set(true) => log::warn!("{process} began a drain"),
+            ControlCommand::UndoDrain if self.drain.set(false) => log::warn!("{process} ended the drain"),
+            _ => {}
         }
-        let state = ServiceState {
+        ServiceState {
             draining: self.drain.since().is_some(),
             slots: self.host_states().iter().map(SlotState::of).collect(),
             running: self.find_running_work(Duration::ZERO),
-        };
-        stream.write_all(&serde_json::to_vec(&state)?)
+        }
     }
 
     /// Sends clients to other hosts, and waits for a limited time until their operations have ended.

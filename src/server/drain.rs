@@ -2,7 +2,8 @@
 //! `gate` applies the switch to requests. All times are on the boot clock.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 use strongroom_token::session::Library;
 use strongroom_token::store::sync_time::boot_clock;
@@ -52,6 +53,8 @@ pub(crate) struct ConnectionActivity {
     library: OnceLock<&'static Library>,
     last_call: SharedTime,
     running_call: SharedTime,
+    /// Whether the connection closes itself after the response to its current request.
+    is_closing: AtomicBool,
 }
 
 /// Marks a call as running until it is dropped.
@@ -70,6 +73,7 @@ impl Default for ConnectionActivity {
             library: OnceLock::new(),
             last_call: SharedTime::default(),
             running_call: SharedTime::default(),
+            is_closing: AtomicBool::new(false),
         }
     }
 }
@@ -85,6 +89,14 @@ impl ConnectionActivity {
 
     pub(crate) fn set_library(&self, library: &'static Library) {
         self.library.get_or_init(|| library);
+    }
+
+    pub(crate) fn close_after_response(&self) {
+        self.is_closing.store(true, SeqCst);
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.is_closing.load(SeqCst)
     }
 
     pub(crate) fn begin_call(&self, now: Duration) -> RunningCall<'_> {

@@ -123,6 +123,10 @@ impl RequestGate {
         Some(client.host.notice(boot_clock()))
     }
 
+    pub(crate) fn activity(&self) -> &ConnectionActivity {
+        &self.activity
+    }
+
     /// Explains [`Verdict::SendAway`] for a request that is not a [`RequestKind::RepeatableStart`].
     pub(crate) fn refusal(&self) -> String {
         self.remote.as_ref().map(|client| client.host.refusal()).unwrap_or_default()

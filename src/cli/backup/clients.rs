@@ -1,9 +1,9 @@
 //! The part of the output of `backup restore --with-clients` that lists the clients, and says how to reconnect them.
 
 use crate::output::{CommandResult, Output, format_timestamp};
-use crate::serve::hosts::{build_trust_line, format_trust_command};
 use serde::Serialize;
 use serde_json::json;
+use strongroom_admin::clients::hosts::{build_trust_line, format_trust_command};
 use strongroom_base::error::Error;
 use strongroom_model::config::ServiceConfig;
 use strongroom_token::{Client, Token};

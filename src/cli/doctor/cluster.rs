@@ -3,11 +3,11 @@
 
 use super::Finding;
 use crate::certificate::expiry;
-use crate::members::etcd_report::{describe_tolerance, list_etcd_problems};
-use crate::members::managed_etcd::START_SERVICE_ADVICE;
-use crate::members::versions::OUTDATED_MEMBER_ADVICE;
-use crate::output::Failure;
+use crate::output::{Failure, FailureText};
 use std::time::SystemTime;
+use strongroom_admin::cluster::etcd_report::{describe_tolerance, list_etcd_problems};
+use strongroom_admin::cluster::managed_etcd::START_SERVICE_ADVICE;
+use strongroom_client::admin::outdated::OUTDATED_MEMBER_ADVICE;
 use strongroom_managed::control::ControlClient;
 use strongroom_managed::etcd::{check_program, find_program};
 use strongroom_replication::versions;

@@ -3,13 +3,14 @@
 //! The steps are the configuration, the token, its first user, its membership, etcd's first generation, and the service.
 //! Each is skipped if it is done, so the command can be interrupted and run again.
 
+use super::map_invalid_name_error;
 use super::setup::{HostOptions, HostSetup};
-use super::{map_invalid_name_error, name_or_hostname};
 use crate::context::{Context, LocalLogin};
 use crate::init::{self, NewToken, TokenOptions};
 use crate::output::{CommandResult, Failure, Output};
 use crate::{Run, ignored, wording};
 use serde_json::json;
+use strongroom_admin::cluster::name_or_hostname;
 use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
 use strongroom_managed::layout::EtcdLayout;

@@ -6,7 +6,7 @@ use super::setup::{HostOptions, HostSetup, find_own_member};
 use crate::Run;
 use crate::context::Context;
 use crate::enroll::{decode_pasted_bytes, read_pasted_text};
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, FailureText, Output};
 use crate::output_file::{PendingFile, build_write_error};
 use serde_json::json;
 use std::io::{ErrorKind, Write};

@@ -4,12 +4,12 @@
 //! lacks, so the new etcd has every record once the last host has moved.
 
 use super::setup::{HostOptions, HostSetup, find_own_member};
-use super::{build_replication_error, map_not_a_member_error};
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
 use crate::progress::Progress;
 use serde_json::json;
+use strongroom_admin::cluster::{build_replication_error, map_not_a_member_error};
 use strongroom_base::error::Error;
 use strongroom_managed::control::ControlClient;
 use strongroom_managed::peer;

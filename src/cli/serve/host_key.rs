@@ -1,9 +1,9 @@
 //! `strongroom serve host-key`: shows or renews this host's TLS key, which remote clients pin.
 
-use super::hosts::{build_trust_line, format_trust_command};
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
+use strongroom_admin::clients::hosts::{build_trust_line, format_trust_command};
 use strongroom_base::error::Error;
 
 #[derive(clap::Args)]

@@ -1,17 +1,24 @@
-//! `strongroom serve` on Windows. It cannot run a service, and only reports the status of remote hosts.
+//! `strongroom serve` on Windows. It cannot run a service, but can show and administer remote hosts.
 
 use crate::context::Context;
 use crate::output::CommandResult;
-use crate::{Run, hosts};
+use crate::{Run, hosts, serve_admin};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
     /// Show which hosts are reachable, and their latency.
     Status,
+    #[command(flatten)]
+    Admin(serve_admin::Command),
 }
 
 impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
-        hosts::show_hosts_status(&context.remote_slot()?.ok_or_else(|| context.not_enrolled())?)
+        match self {
+            Command::Status => {
+                hosts::show_hosts_status(&context.remote_slot()?.ok_or_else(|| context.not_enrolled())?)
+            }
+            Command::Admin(command) => command.run(context),
+        }
     }
 }

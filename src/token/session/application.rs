@@ -11,6 +11,7 @@ use crate::token::{Login, Token};
 use std::sync::atomic::{AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
+use strongroom_model::Id;
 use strongroom_model::config::SlotConfig;
 
 /// Owns the service's tokens, and creates one PKCS#11 application (a separate set of sessions and logins) for each
@@ -47,19 +48,19 @@ impl ApplicationHost {
         Ok(ApplicationHost { tokens, all: none(), free: none() })
     }
 
-    /// Ends every client's logins that match `should_end`, and returns how many were ended.
-    pub fn end_logins(&self, should_end: &dyn Fn(&Login) -> bool) -> usize {
+    /// Ends every client's logins that match `should_end`, in one slot or in all, and returns how many were ended.
+    pub fn end_logins(&self, only_slot: Option<u64>, should_end: &dyn Fn(&Login) -> bool) -> usize {
         let all = self.all.lock().clone();
-        all.into_iter().map(|library| library.end_logins(should_end)).sum()
+        all.into_iter().map(|library| library.end_logins(only_slot, should_end)).sum()
     }
 
-    /// Ends a user's logins in all programs and on all hosts. Returns how many logins were ended in this server
-    /// process.
-    pub fn log_out(&self, name: &str) -> Result<usize> {
+    /// Ends a user's logins in all programs and on all hosts, in one slot or in all. Returns how many logins were ended
+    /// in this server process.
+    pub fn log_out(&self, only_slot: Option<u64>, name: &str) -> Result<usize> {
         // End the in-memory logins before storing the logout. Otherwise a client could save its login in between and
         // resume it later.
-        let ended = self.end_logins(&|login| login.name == name);
-        for token in &self.tokens {
+        let ended = self.end_logins(only_slot, &|login| login.name == name);
+        for token in self.tokens.iter().filter(|token| only_slot.is_none_or(|id| id == token.config().id)) {
             let Ok(Some(user)) = token.user(name) else { continue };
             match token.log_out_everywhere(user.id) {
                 // If the logout cannot be stored but the token has no enrolled remote clients, only warn. Such a token
@@ -119,6 +120,11 @@ impl Application<'_> {
     /// Restricts this application to logging in as these users. An empty list allows any user.
     pub fn restrict_to_users(&self, users: &[String]) {
         self.library.slots.read().iter().for_each(|slot| slot.token.set_allowed_users(users));
+    }
+
+    /// Binds this application to an enrolled client, whose record then decides who may administer through it.
+    pub fn bind_to_client(&self, client: Id) {
+        self.library.slots.read().iter().for_each(|slot| slot.token.set_enrolled_client(Some(client)));
     }
 
     /// Marks this client as privileged, meaning that it also has direct write access to the token files.

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_base::format::hex;
+use strongroom_client::admin::requests::cluster::MAX_INVITATION_LIFETIME;
 use strongroom_client::cluster::directory::MAX_MEMBERS;
 use strongroom_client::transport::enrolment::join_line::{InvitationId, JoinLine};
 use strongroom_crypto::Secret;
@@ -28,7 +29,6 @@ const INVITATIONS_ROW_NAME: &str = "invitations";
 /// The row with the id of the invitation with which this host has joined.
 pub(super) const JOINED_WITH_ROW_NAME: &str = "joined-with";
 
-pub const MAX_INVITATION_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 /// How many invitations a host remembers. Used and expired ones are kept to explain a refusal, and to answer a host
 /// whose join was interrupted.
 const MAX_INVITATIONS: usize = 64;

@@ -43,9 +43,7 @@ impl HostIdentity {
 
     /// The identity with this public key.
     pub fn from_public_key(public: [u8; 32]) -> HostIdentity {
-        let mut id = Id::NONE;
-        id.0.copy_from_slice(&Hash::Sha256.digest(&public)[..16]);
-        HostIdentity { id, public }
+        HostIdentity { id: strongroom_model::token::member_id_of_key(&public), public }
     }
 
     /// Returns the SHA-256 of the public key, formatted for manual comparison.

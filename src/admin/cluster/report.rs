@@ -1,11 +1,12 @@
 //! Builds the report of `cluster status`: a row for each member, as a table and as JSON, and a list of problems.
 
-use super::versions::OUTDATED_MEMBER_ADVICE;
-use crate::output::{Output, format_timestamp};
+use crate::Output;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::printable;
+use strongroom_client::admin::outdated::OUTDATED_MEMBER_ADVICE;
+use strongroom_client::admin::wording::format_timestamp;
 use strongroom_replication::status::{ClusterOverview, MemberOverview};
 use strongroom_replication::versions::FEATURE_LEVEL;
 use strongroom_token::cluster::freshness::StaleReason;
@@ -126,19 +127,6 @@ impl ClusterReport {
     /// Returns the alert level of the most serious problem, or `None` if there are no problems.
     pub(crate) fn level(&self) -> Option<AlertLevel> {
         self.problems.iter().map(|(level, _)| *level).max()
-    }
-
-    /// Returns the JSON data without the fields that change constantly, such as timestamps, so that `--watch --json`
-    /// prints only real changes.
-    pub(crate) fn json_without_volatile_fields(&self) -> Value {
-        let mut data = self.data.clone();
-        for row in data["members"].as_array_mut().into_iter().flatten() {
-            row["last_seen"].take();
-            row["lag_seconds"].take();
-            row["audit_entries"].take();
-        }
-        data["etcd_revision"].take();
-        data
     }
 
     /// Returns one line for monitoring: the state, the reason, and performance data.

@@ -1,27 +1,13 @@
-//! `strongroom cluster verify` and `cluster resync`: compare this host with etcd, record by record.
+//! `strongroom cluster verify`: compares this host with etcd, record by record.
 
 use super::{build_replication_error, etcd_config, map_not_a_member_error};
-use crate::Run;
-use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
-use crate::progress::Progress;
+use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde::Serialize;
 use serde_json::json;
-use strongroom_base::error::Error;
-use strongroom_replication::ReplicationError;
-use strongroom_replication::compare::{
-    ComparisonFinding, RecordDifference, ResyncError, compare_with_etcd, resync,
-};
+use strongroom_client::admin::requests::cluster::VerifyCluster;
+use strongroom_replication::compare::{ComparisonFinding, RecordDifference, compare_with_etcd};
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
 use strongroom_token::store::sync_lock::MemberSyncState;
-
-/// Compare this host's records with etcd's, and the digests.
-#[derive(clap::Args)]
-pub(crate) struct Verify {}
-
-/// Read all records from etcd again, and send the records that etcd lacks.
-#[derive(clap::Args)]
-pub(crate) struct Resync {}
 
 #[derive(Serialize)]
 struct FindingRow {
@@ -81,17 +67,14 @@ fn compare_member_digests(overview: &ClusterOverview) -> Vec<MemberDigest> {
     overview.members.iter().map(row).collect()
 }
 
-impl Run for Verify {
-    fn run(&self, context: &mut Context) -> CommandResult {
-        let etcd = etcd_config(context)?;
-        let token = context.require_ready_token()?;
-        let mut progress = Progress::new("records");
-        let compared = compare_with_etcd(token, &etcd, &mut |done, all| progress.update(done, all));
-        progress.finish();
+impl Execute<VerifyCluster> for Host<'_> {
+    fn execute(&mut self, _: VerifyCluster) -> CommandResult {
+        let (token, etcd) = (self.token, etcd_config(self.token.config())?);
+        let compared = self.with_progress(|progress| compare_with_etcd(token, etcd, progress))?;
         let compared = compared.map_err(map_not_a_member_error)?;
         let compared =
             compared.map_err(|stop| build_replication_error("The records could not be compared.", stop))?;
-        let overview = ClusterObserver::new(token, &etcd)?.overview().map_err(map_not_a_member_error)?;
+        let overview = ClusterObserver::new(token, etcd)?.overview().map_err(map_not_a_member_error)?;
         let digests = compare_member_digests(&overview);
         let (records, revision) = (compared.compared, compared.revision);
         let findings: Vec<FindingRow> = compared.findings.into_iter().map(build_finding_row).collect();
@@ -134,40 +117,4 @@ impl Run for Verify {
 
 fn join_names_or_none(names: &[String]) -> String {
     if names.is_empty() { "none".into() } else { names.join(", ") }
-}
-
-impl Run for Resync {
-    fn run(&self, context: &mut Context) -> CommandResult {
-        let etcd = etcd_config(context)?;
-        let token = context.require_ready_token()?;
-        let mut progress = Progress::new("records");
-        let done = resync(token, &etcd, &mut |done, all| progress.update(done, all));
-        progress.finish();
-        let done = done.map_err(|unread| match unread {
-            ResyncError::Stop(ReplicationError::Local(error @ Error::ActionProhibited)) => {
-                map_not_a_member_error(error)
-            }
-            ResyncError::Stop(stop) => build_replication_error("The resync did not read all records.", stop),
-            ResyncError::Postponed(why) => {
-                Failure::new("This host will resync when etcd is reachable again.").because(why).next(
-                    "no action is needed; `strongroom cluster status` shows when etcd is reachable again.",
-                )
-            }
-        })?;
-        let by = if done.by_agent { "this host's replication process" } else { "this command" };
-        let mut sentence = format!("All records were read again by {by}.");
-        if let (Some(taken), Some(sent)) = (done.received, done.sent) {
-            sentence += &format!(" Taken: {taken} records. Sent: {sent}.");
-        }
-        let data = json!({
-            "by_agent": done.by_agent, "taken": done.received, "sent": done.sent, "pending": done.pending
-        });
-        if done.pending > 0 {
-            sentence += &format!(" etcd still lacks {} records.", done.pending);
-            return Err(Failure::new(sentence)
-                .next("run `strongroom cluster status`, and read this host's last error.")
-                .with_output(Output::bytes(Vec::new(), data)));
-        }
-        Ok(Output::message(sentence, data))
-    }
 }

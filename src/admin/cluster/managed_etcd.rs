@@ -2,7 +2,7 @@
 //! functions ask it through its control socket, and wait for the result. Each step can be repeated.
 
 use super::{build_replication_error, map_not_a_member_error};
-use crate::output::Failure;
+use crate::Failure;
 use std::time::{Duration, Instant};
 use strongroom_managed::control::{ClusterView, ControlClient, ControlError, HostView};
 use strongroom_managed::etcd::voter_target;
@@ -24,7 +24,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) const START_SERVICE_ADVICE: &str =
+pub const START_SERVICE_ADVICE: &str =
     "start this host's service (`systemctl start strongroom-serve`, or `strongroom serve`)";
 
 /// The managed etcd of a token.
@@ -219,7 +219,7 @@ pub(super) fn list_silent_hosts(view: &ClusterView, except: Option<Id>) -> Vec<&
 }
 
 /// Formats the `cluster recover` command that gives up the hosts that do not respond.
-pub(crate) fn format_recover_command(view: &ClusterView) -> String {
+pub(super) fn format_recover_command(view: &ClusterView) -> String {
     let is_unique = |host: &HostView| view.hosts().filter(|other| other.name == host.name).count() == 1;
     let silent = list_silent_hosts(view, None).into_iter();
     let names: Vec<&str> = silent.map(|host| if is_unique(host) { &*host.name } else { &*host.id }).collect();
@@ -266,7 +266,7 @@ pub(super) mod tests {
 
     /// Builds a view with one letter for each host, beginning with this one: `v` is a voter and `l` a learner. A capital
     /// letter means that the host responds.
-    pub(in crate::members) fn build_view(hosts: &str) -> ClusterView {
+    pub(in crate::cluster) fn build_view(hosts: &str) -> ClusterView {
         let (mut views, mut members) = (Vec::new(), Vec::new());
         for (index, letter) in hosts.chars().enumerate() {
             let (id, etcd_id) = (Id([index as u8; 16]).to_string(), index as u64);

@@ -1,7 +1,7 @@
 //! The hosts' addresses and keys, as they appear in the lines for `strongroom enroll`.
 
-use crate::members::name_or_hostname;
-use crate::output::Failure;
+use crate::Failure;
+use crate::cluster::name_or_hostname;
 use std::net::{SocketAddr, ToSocketAddrs};
 use strongroom_client::cluster::trust::TrustedHosts;
 use strongroom_client::transport::enrolment::trust_line::TrustLine;
@@ -95,7 +95,7 @@ pub(super) fn default_hosts(token: &Token, service: &ServiceConfig) -> Result<Ve
 
 /// Builds the public line that makes a client trust exactly the present hosts. It has the addresses that hosts have
 /// published, and this host's from the configuration: after a restore, its service has not run yet.
-pub(crate) fn build_trust_line(token: &Token, service: &ServiceConfig) -> Result<TrustLine, Failure> {
+pub fn build_trust_line(token: &Token, service: &ServiceConfig) -> Result<TrustLine, Failure> {
     let (list, own_id, published) = (token.member_list()?, token.member_id()?, token.published_addresses()?);
     let own = token.members()?.into_iter().find(|member| Some(member.id) == own_id);
     let own_key = own.as_ref().map(|own| own.signing_key);
@@ -115,7 +115,7 @@ pub(crate) fn build_trust_line(token: &Token, service: &ServiceConfig) -> Result
 }
 
 /// Formats the command that an operator runs on each client.
-pub(crate) fn format_trust_command(line: &TrustLine) -> String {
+pub fn format_trust_command(line: &TrustLine) -> String {
     let line = line.to_string();
     // A shell would take the brackets of an IPv6 address for a pattern.
     let quote = if line.contains('[') { "'" } else { "" };

@@ -2,10 +2,10 @@
 //! hosts exchange this directly, so it is also known while etcd has no quorum.
 
 use super::managed_etcd::{START_SERVICE_ADVICE, format_recover_command};
-use crate::output::Output;
-use crate::wording::format_count;
+use crate::Output;
 use serde::Serialize;
 use serde_json::{Value, json};
+use strongroom_client::admin::wording::format_count;
 use strongroom_managed::control::{ClusterView, ControlError, HostView};
 use strongroom_managed::report::EtcdState;
 
@@ -104,7 +104,7 @@ fn build_host_json<'a>(view: &ClusterView, host: &'a HostView) -> HostJson<'a> {
 }
 
 /// Says how many more hosts can fail before the cluster stops accepting changes, and why.
-pub(crate) fn describe_tolerance(view: &ClusterView) -> String {
+pub fn describe_tolerance(view: &ClusterView) -> String {
     let (voters, live) = (view.voters().count(), view.live_voters().count());
     let votes = format!("{live} of {voters} voters are up, and changes need {}", voters / 2 + 1);
     match (view.tolerated_failures(), view.hosts().count()) {
@@ -133,7 +133,7 @@ pub(crate) fn describe_tolerance(view: &ClusterView) -> String {
 }
 
 /// Returns what an operator has to repair, as clauses.
-pub(crate) fn list_etcd_problems(view: &ClusterView) -> Vec<String> {
+pub fn list_etcd_problems(view: &ClusterView) -> Vec<String> {
     let describe = |host| match build_host_json(view, host) {
         HostJson { name, responds: false, .. } => Some(format!("{name} does not respond")),
         HostJson { name, problem: Some(problem), .. } => Some(format!("etcd on {name}: {problem}")),
@@ -147,7 +147,7 @@ pub(crate) fn list_etcd_problems(view: &ClusterView) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::members::managed_etcd::tests::build_view;
+    use crate::cluster::managed_etcd::tests::build_view;
 
     #[test]
     fn tolerance_counts_live_voters() {

@@ -10,7 +10,7 @@ use strongroom_token::{Member, Token};
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the other members that have this one's name.
-pub(super) fn find_namesakes<'a>(members: &'a [Member], of: &'a Member) -> impl Iterator<Item = &'a Member> {
+pub fn find_namesakes<'a>(members: &'a [Member], of: &'a Member) -> impl Iterator<Item = &'a Member> {
     members.iter().filter(|other| other.name == of.name && other.id != of.id)
 }
 

@@ -6,12 +6,13 @@ use super::etcd_report::describe_tolerance;
 use super::managed_etcd::{ManagedCluster, require_removable};
 use super::member_list::describe_steps_for_clients;
 use super::{etcd_config, map_not_a_member_error};
-use crate::confirmation::Confirmation;
-use crate::context::Context;
-use crate::output::{CommandResult, Failure, format_timestamp, queue_notice};
+use crate::{CommandResult, Execute, Failure, Host};
 use serde_json::{Value, json};
 use std::time::Duration;
 use strongroom_base::error::Error;
+use strongroom_client::admin::confirmation::Confirmation;
+use strongroom_client::admin::requests::cluster::RemoveMember;
+use strongroom_client::admin::wording::format_timestamp;
 use strongroom_managed::control::ClusterView;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
@@ -37,26 +38,28 @@ struct CompletedRemoval {
 /// The inner error means that the member is removed on this host, but the new epoch has not begun.
 type RemovalResult = Result<Result<CompletedRemoval, Failure>, Failure>;
 
-pub(crate) fn remove_member(context: &mut Context, name: &str) -> CommandResult {
-    etcd_config(context)?;
-    let officer = context.log_in_officer(false)?;
-    remove_member_as(context.require_ready_token()?, officer.access(), name)
+impl Execute<RemoveMember> for Host<'_> {
+    fn execute(&mut self, request: RemoveMember) -> CommandResult {
+        etcd_config(self.token.config())?;
+        remove_member_as(self.token, self.access(), &request.member)
+    }
 }
 
 /// Removes the members with this name for `--replace`, and returns their ids. With a managed etcd, it refuses to remove
 /// a host that responds.
-pub(super) fn replace_member(token: &Token, access: Access<'_>, name: &str) -> Result<Vec<Id>, Failure> {
-    let namesakes = token.members()?.into_iter().filter(|member| member.name == name);
+pub(super) fn replace_member(host: &Host<'_>, name: &str) -> Result<Vec<Id>, Failure> {
+    let namesakes = host.token.members()?.into_iter().filter(|member| member.name == name);
     let ids: Vec<Id> = namesakes.map(|member| member.id).collect();
-    replace_members(token, access, name, &ids).map(|()| ids)
+    replace_members(host.token, host.access(), name, &ids, |text| host.notice(text)).map(|()| ids)
 }
 
-/// Like [`replace_member`], for some of the members with this name.
-pub(super) fn replace_members(
+/// Removes some of the members with this name for `--replace`, and passes the text of each removal to `notice`.
+pub fn replace_members(
     token: &Token,
     access: Access<'_>,
     name: &str,
     ids: &[Id],
+    notice: impl Fn(String),
 ) -> Result<(), Failure> {
     let etcd = cluster_config(token)?;
     if token.member_id()?.is_some_and(|own| ids.contains(&own)) {
@@ -81,7 +84,7 @@ pub(super) fn replace_members(
     }
     for id in ids {
         let removed = remove_member_as(token, access, &id.to_string())?;
-        queue_notice(String::from_utf8_lossy(&removed.render_text()).trim_end().to_owned());
+        notice(String::from_utf8_lossy(&removed.render_text()).trim_end().to_owned());
     }
     Ok(())
 }

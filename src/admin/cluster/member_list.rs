@@ -1,7 +1,7 @@
 //! The part of `cluster status` that says whether remote clients can follow the present member list.
 
-use crate::output::Failure;
-use crate::serve::hosts::{build_trust_line, format_trust_command};
+use crate::Failure;
+use crate::clients::hosts::{build_trust_line, format_trust_command};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,0 +1,186 @@
+//! `strongroom serve enroll`, `clients`, `renew` and `revoke`: the machines that may use the token over the network.
+
+pub mod hosts;
+
+use crate::{CommandResult, Execute, Failure, Host, Output};
+use hosts::default_hosts;
+use serde::Serialize;
+use serde_json::json;
+use std::time::Duration;
+use strongroom_base::error::Error;
+use strongroom_client::admin::requests::service::{
+    InviteClient, ListClients, MAX_CLIENT_PERIOD, RenewClient, RevokeClient, check_host_list,
+};
+use strongroom_client::admin::wording::format_timestamp;
+use strongroom_client::transport::enrolment::Invitation;
+use strongroom_client::transport::enrolment::checksum;
+use strongroom_crypto::random;
+use strongroom_model::config::Address;
+use strongroom_token::{Client, ClientLifetime};
+
+fn read_period(seconds: Option<u64>) -> Result<Option<Duration>, Failure> {
+    match seconds.map(Duration::from_secs) {
+        Some(period) if period > MAX_CLIENT_PERIOD => Err(Failure::usage("The time for --for is too long.")),
+        period => Ok(period),
+    }
+}
+
+fn read_address(text: &str) -> Result<Address, Failure> {
+    Address::tls(text).ok_or_else(|| Failure::usage("Each of --hosts must have the form HOST:PORT."))
+}
+
+impl Execute<InviteClient> for Host<'_> {
+    fn execute(&mut self, request: InviteClient) -> CommandResult {
+        let (token, name, period) = (self.token, &request.name, read_period(request.seconds)?);
+        let hosts = match &request.hosts[..] {
+            [] => default_hosts(token, &self.config.service)?,
+            explicit => explicit.iter().map(|text| read_address(text)).collect::<Result<_, _>>()?,
+        };
+        check_host_list(&hosts)?;
+        let host = token.host_identity()?.ok_or(Error::TokenNotRecognized)?.public;
+        let mut invitation = Invitation { hosts, slot: token.config().id, code: Default::default(), host };
+        random::fill(&mut invitation.code)?;
+        checksum::embed_checksums(&mut invitation);
+        let lifetime = period.map(|period| ClientLifetime { period, renews: request.renews });
+        token.invite_client(self.access(), name, &request.users, lifetime, &invitation.code).map_err(
+            |error| match error {
+                Error::ActionProhibited => Failure::new(format!("A client named {name} already exists."))
+                    .next(format!("to extend its access, run `strongroom serve renew {name} --for TIME`; with --renew, it then renews \
+                         itself. For another machine, choose another name, or run `strongroom serve revoke {name}` first.")),
+                Error::ArgumentsBad => {
+                    Failure::usage(format!("The invitation for {name} could not be created."))
+                        .next("correct the name or --users.")
+                }
+                other => other.into(),
+            },
+        )?;
+        if request.users.is_empty() {
+            self.notice(format!(
+                "Warning: {name} may try the password of any user, and so lock any crypto user. To limit it, run this command \
+                 again with --users."
+            ));
+        }
+        let line = invitation.to_string();
+        let quoted = if line.contains('[') { format!("'{line}'") } else { line.clone() };
+        period.into_iter().for_each(|period| self.notice(describe_lifetime(name, period, request.renews)));
+        let sentence = format!(
+            "Run this on {name} within an hour, while this host's service is running. It works once, for anyone \
+             who has it:\nstrongroom enroll {quoted}"
+        );
+        Ok(Output::message(sentence, json!({ "client": name, "line": line })))
+    }
+}
+
+impl Execute<RenewClient> for Host<'_> {
+    fn execute(&mut self, request: RenewClient) -> CommandResult {
+        let (token, name, period) = (self.token, &request.name, read_period(request.seconds)?);
+        let client =
+            token.renew_client(self.access(), name, period, request.renews).map_err(|error| match error {
+                Error::ArgumentsBad => Failure::new(format!("There is no enrolled client {name}."))
+                    .next("run `strongroom serve clients` to list the clients."),
+                Error::ActionProhibited => {
+                    Failure::new(format!("Several clients are called {name}.")).next(format!(
+                        "run `strongroom serve revoke {name}`, and enrol each of them under its own name."
+                    ))
+                }
+                Error::TemplateIncomplete => Failure::usage(format!("No period is stored for {name}."))
+                    .next("specify how long it has access with --for."),
+                other => other.into(),
+            })?;
+        let until = format_timestamp(client.valid_until.unwrap_or_default());
+        let lifetime =
+            describe_lifetime(name, Duration::from_secs(client.period.unwrap_or_default()), client.renews);
+        let data = json!({ "client": name, "until": until, "renews": client.renews });
+        Ok(Output::message(format!("Renewed client {name} until {until}.\n{lifetime}"), data))
+    }
+}
+
+/// Says when the access of a client that has just been invited or renewed ends, and how to extend it.
+fn describe_lifetime(name: &str, period: Duration, renews: bool) -> String {
+    const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
+    // `humantime` would write 90 days as months, days and hours.
+    let period = match (period.as_secs() / SECONDS_PER_DAY, period.as_secs() % SECONDS_PER_DAY) {
+        (days @ 1.., 0) => format!("{days}d"),
+        _ => humantime::format_duration(period).to_string(),
+    };
+    match renews {
+        true => format!("{name} renews itself while it is in use, each time for {period}."),
+        false => format!(
+            "The access of {name} ends in {period}. `strongroom serve renew {name}` extends it; with --renew, the \
+             client renews itself while it is in use."
+        ),
+    }
+}
+
+#[derive(Clone, Serialize)]
+struct ClientRow {
+    name: String,
+    state: &'static str,
+    /// The users that the client may log in as. Empty means any user.
+    users: String,
+    /// When the client's invitation or access ends. Empty if it never does.
+    until: String,
+    /// Whether the client renews itself. `None` if no client does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    renews: Option<bool>,
+}
+
+impl Execute<ListClients> for Host<'_> {
+    fn execute(&mut self, _: ListClients) -> CommandResult {
+        let token = self.token;
+        let clients = token.clients()?;
+        let any_renews = clients.iter().any(|client| client.renews);
+        let row = |client: Client| {
+            let state = match (client.invited_until, client.has_expired()) {
+                (_, true) => "expired",
+                (Some(_), false) => "invited",
+                (None, false) => "enrolled",
+            };
+            let (users, until) =
+                (token.allowed_user_names(&client)?.join(" "), client.invited_until.or(client.valid_until));
+            Ok(ClientRow {
+                name: client.name,
+                state,
+                users,
+                until: until.map(format_timestamp).unwrap_or_default(),
+                renews: any_renews.then_some(client.renews),
+            })
+        };
+        let mut rows = clients.into_iter().map(row).collect::<Result<Vec<_>, Error>>()?;
+        rows.sort_by(|one, other| one.name.cmp(&other.name));
+        let for_people = |row: &ClientRow| match row.users.is_empty() {
+            true => ClientRow { users: "anybody".into(), ..row.clone() },
+            false => row.clone(),
+        };
+        let shown = rows.iter().map(for_people).collect();
+        Ok(Output::rows_with_table("clients", rows, shown))
+    }
+}
+
+impl Execute<RevokeClient> for Host<'_> {
+    fn execute(&mut self, request: RevokeClient) -> CommandResult {
+        let name = &request.name;
+        let own_connection =
+            self.connection.filter(|connection| connection.caller.process.client.as_ref() == Some(name));
+        own_connection.inspect(|connection| connection.close_after_response());
+        let revoked = self.token.revoke_client(self.access(), name);
+        let confirmation = self.confirm(&revoked).map_err(|error| match error {
+            Error::ArgumentsBad => Failure::new(format!("There is no client {name}."))
+                .next("run `strongroom serve clients` to list the clients."),
+            other => other.into(),
+        })?;
+        let remark = match confirmation.is_standalone() {
+            true => " Each host closes its connections as soon as the revocation reaches it.",
+            false => "",
+        };
+        let output =
+            confirmation.message(format!("Revoked client {name}.{remark}"), json!({ "client": name }));
+        if own_connection.is_some() {
+            self.notice(format!(
+            "{name} is this machine, so it can no longer use the token. An officer at another client, or on a host, can \
+             enrol it again."
+        ));
+        }
+        confirmation.finish(output).map(|output| self.warn_about_outdated_members(output))
+    }
+}

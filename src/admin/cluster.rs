@@ -1,0 +1,130 @@
+//! The requests of `strongroom cluster`, and the parts of them that the commands of a host share.
+
+mod epochs;
+pub mod etcd_report;
+mod invite;
+pub mod managed_etcd;
+mod member_list;
+pub mod namesakes;
+mod recover;
+pub mod removal;
+mod report;
+mod status;
+mod verify;
+
+use crate::{CommandResult, Execute, Failure, Host, Output};
+use serde::Serialize;
+use strongroom_base::error::{Error, without_error_logging};
+use strongroom_client::admin::outdated::{OutdatedMembers, Risk};
+use strongroom_client::admin::requests::cluster::{ListMembers, ListOutdatedMembers};
+use strongroom_model::config::{ClusterConfig, SlotConfig};
+use strongroom_replication::{ReplicationError, join, versions};
+use strongroom_token::{JoinRequest, Token};
+
+/// Returns the etcd settings of this slot.
+pub fn etcd_config(slot: &SlotConfig) -> Result<&ClusterConfig, Failure> {
+    slot.cluster.as_ref().ok_or_else(|| {
+        Failure::new("No etcd is configured for this slot.").next(
+            "on the host, run `strongroom cluster create`, or join a cluster with the line that `cluster invite` prints there. For an \
+             etcd of your own, add a [slot.cluster] section as docs/external-etcd.md describes.",
+        )
+    })
+}
+
+/// Converts a replication error into a CLI error. `what` is the main message, and the replication error is shown as its
+/// cause.
+pub fn build_replication_error(what: &str, stop: ReplicationError) -> Failure {
+    match stop {
+        ReplicationError::Local(error) => Failure::new(what).because(error.cause()).next(error.remedy()),
+        ReplicationError::Etcd(fault) => Failure::new(what)
+            .because(fault)
+            .next("`strongroom cluster status` shows the state of etcd. With an etcd of your own, also check [slot.cluster] in the configuration."),
+        ReplicationError::Removed
+        | ReplicationError::NotRecognised(_)
+        | ReplicationError::WrongEpoch(..)
+        | ReplicationError::WrongCluster(_) => Failure::new(what).because(stop),
+    }
+}
+
+pub fn map_not_a_member_error(error: Error) -> Failure {
+    match error {
+        Error::ActionProhibited => Failure::new(
+            "This token is not a member of a cluster, or was removed from its cluster.",
+        )
+        .next("`strongroom cluster create` starts a cluster with a token that was never in one (`cluster init` does with an \
+             etcd of your own). A removed host must join again, with a slot that has no token."),
+        other => other.into(),
+    }
+}
+
+pub fn name_or_hostname(name: Option<String>) -> String {
+    let of_host = || std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    name.unwrap_or_else(|| of_host().trim().to_owned())
+}
+
+/// Returns the members that run an outdated release, as this host saw them last. It never waits for etcd.
+fn find_outdated_members(token: &Token) -> OutdatedMembers {
+    let found = token
+        .config()
+        .cluster
+        .as_ref()
+        .and_then(|_| without_error_logging(|| versions::outdated(token)).ok());
+    let versions::OutdatedMembers { older, unknown } = found.unwrap_or_default();
+    OutdatedMembers { older, unknown }
+}
+
+impl Host<'_> {
+    /// Adds a warning to the output of a request that ends logins, if some members may not end them.
+    pub(crate) fn warn_about_outdated_members(&self, output: Output) -> Output {
+        find_outdated_members(self.token).warn(Risk::ActiveLogins, output, |text| self.notice(text))
+    }
+}
+
+impl Execute<ListOutdatedMembers> for Host<'_> {
+    fn execute(&mut self, _: ListOutdatedMembers) -> Result<OutdatedMembers, Failure> {
+        Ok(find_outdated_members(self.token))
+    }
+}
+
+impl Execute<ListMembers> for Host<'_> {
+    fn execute(&mut self, _: ListMembers) -> CommandResult {
+        list_members(self)
+    }
+}
+
+#[derive(Serialize)]
+struct MemberRow {
+    name: String,
+    state: &'static str,
+    fingerprint: String,
+    #[serde(rename = "peer")]
+    id: String,
+}
+
+fn list_members(host: &Host<'_>) -> CommandResult {
+    let (token, etcd_config) = (host.token, etcd_config(host.token.config())?);
+    let members = token.members()?;
+    let known: Vec<_> = members.iter().map(|member| member.id).collect();
+    let mut rows: Vec<MemberRow> = members
+        .into_iter()
+        .map(|member| MemberRow {
+            state: "member",
+            id: member.id.to_string(),
+            name: member.name,
+            fingerprint: String::new(),
+        })
+        .collect();
+    // A managed etcd has no join requests, so its members can be listed without a quorum.
+    let join_requests =
+        etcd_config.external().map_or(Ok(Vec::new()), |_| join::list_pending_join_requests(etcd_config));
+    let join_requests = join_requests
+        .map_err(|stop| build_replication_error("The join requests could not be read.", stop))?;
+    rows.extend(join_requests.into_iter().map(|request: JoinRequest| MemberRow {
+        state: if known.contains(&request.member.id) { "asks again" } else { "asks to join" },
+        fingerprint: request.fingerprint(),
+        id: request.member.id.to_string(),
+        name: request.member.name,
+    }));
+    namesakes::describe_namesakes(token, etcd_config).into_iter().for_each(|text| host.notice(text));
+    Ok(Output::rows("members", rows))
+}

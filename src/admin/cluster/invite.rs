@@ -1,0 +1,82 @@
+//! `strongroom cluster invite`: prints the line with which a new host joins a cluster with a managed etcd.
+
+use super::{map_not_a_member_error, removal};
+use crate::{CommandResult, Execute, Failure, Host, Output};
+use serde_json::json;
+use std::time::Duration;
+use strongroom_base::error::Error;
+use strongroom_client::admin::requests::cluster::{InviteMember, MAX_INVITATION_LIFETIME};
+use strongroom_client::transport::enrolment::join_line::JoinLine;
+use strongroom_managed::control::ControlClient;
+use strongroom_model::Id;
+use strongroom_model::config::Address;
+use strongroom_token::Token;
+
+impl Execute<InviteMember> for Host<'_> {
+    fn execute(&mut self, request: InviteMember) -> CommandResult {
+        let (name, lifetime) = (&request.name, Duration::from_secs(request.seconds));
+        let (line, replaced) = invite(self, name, lifetime, request.replace)?;
+        self.notice(format!(
+            "Next: on {name}, run `strongroom cluster join LINE` with this line within {}. It works once, and \
+             whoever has it receives the whole token.",
+            humantime::format_duration(lifetime)
+        ));
+        let replaced: Vec<_> = replaced.iter().map(Id::to_string).collect();
+        let data = json!({ "name": name, "line": line.to_string(), "seconds": request.seconds, "replaced": replaced });
+        Ok(Output::message(line.to_string(), data))
+    }
+}
+
+/// Invites a host in the name of an officer. Returns the line, and the members that were removed to free the name.
+fn invite(
+    host: &Host<'_>,
+    name: &str,
+    lifetime: Duration,
+    replace: bool,
+) -> Result<(JoinLine, Vec<Id>), Failure> {
+    // The token checks this too, but only after the removal.
+    if !JoinLine::is_valid_name(name) || lifetime > MAX_INVITATION_LIFETIME {
+        return Err(Failure::usage(
+            "The name or the lifetime of the invitation is invalid; nothing was changed.",
+        ));
+    }
+    let token = host.token;
+    let address = find_service_address(token)?;
+    let replaced = if replace { removal::replace_member(host, name)? } else { Vec::new() };
+    if token.members()?.iter().any(|member| member.name == name) {
+        return Err(Failure::new(format!("A member is already called {name}; nothing was changed.")).next(format!(
+            "choose another name. If that host is gone for good, run `strongroom cluster invite {name} --replace`."
+        )));
+    }
+    Ok((token.invite_member(host.access(), address, name, lifetime)?, replaced))
+}
+
+/// Returns the address at which this host's service accepts new hosts. Fails unless the service is running.
+fn find_service_address(token: &Token) -> Result<Address, Failure> {
+    match &token.config().cluster {
+        Some(cluster) if cluster.managed().is_some() => {}
+        Some(_) => {
+            return Err(Failure::new("This cluster has an etcd of its own, so it takes no invitations.").next(
+                "run `strongroom cluster join --name NAME` on the new host, and approve it here. Or move to the \
+                 managed etcd with `strongroom cluster migrate`.",
+            ));
+        }
+        None => {
+            return Err(Failure::new("This token is not a member of a cluster.")
+                .next("on the host, run `strongroom cluster create` to create a cluster with this token."));
+        }
+    }
+    if token.member_id()?.is_none() || token.was_removed_from_cluster()? {
+        return Err(map_not_a_member_error(Error::ActionProhibited));
+    }
+    let unavailable = || {
+        Failure::new("A new host cannot reach this host's service; nothing was changed.")
+            .next("start the service, or invite the host on another member.")
+    };
+    ControlClient::of_token(token.path()).view().map_err(|error| unavailable().because(error))?;
+    let own = token.host_identity()?.map(|own| own.public);
+    let published = token.published_addresses()?.into_iter().find(|address| Some(address.signed.host) == own);
+    published
+        .and_then(|address| address.signed.verified())
+        .ok_or_else(|| unavailable().because("the service has not published its address"))
+}

@@ -1,0 +1,64 @@
+//! Keeps a request that removes hosts away from those hosts. A host cannot remove itself, and one that was stolen must not
+//! see the officer's password.
+//!
+//! A member's id follows from the key that it has proved in the TLS handshake. Its name is only what hosts say before the
+//! login, so a host is avoided if any of them gives it that name, or if its address has it.
+
+use crate::context::Context;
+use crate::output::{CommandResult, Failure, Output};
+use strongroom_client::admin::requests::AdminRequest;
+use strongroom_client::transport::tls::PublicKey;
+use strongroom_model::config::Address;
+use strongroom_model::token::member_id_of_key;
+
+/// Executes a request at the best host that is none of the members with these names or ids.
+pub(super) fn administer_elsewhere(
+    context: &mut Context,
+    removed: &[String],
+    request: impl AdminRequest<Reply = Output>,
+) -> CommandResult {
+    if removed.is_empty() || !context.remote_slot()?.is_some_and(|slot| slot.uses_tls()) {
+        return context.administer(request);
+    }
+    if context.options.at_member.is_some() {
+        check_named_host(context, removed)?;
+        return context.administer(request);
+    }
+    let members = context.members()?;
+    let remaining = members
+        .iter()
+        .filter(|host| !is_among(removed, host.key.as_ref(), &host.address, &host.claimed_names));
+    let Some(host) = remaining.min_by_key(|host| (host.key.is_none(), host.availability)) else {
+        return Err(Failure::new(format!(
+            "This client knows no host other than {}, and a host cannot remove itself; nothing was changed.",
+            removed.join(", ")
+        ))
+        .next("`strongroom serve status` lists the hosts. If one gives false names, select another with --member ADDRESS."));
+    };
+    // Interactive mode has logged in at the host of its own session.
+    let user = context.open_session().and_then(|session| session.current_user().ok()?);
+    context.at_member(host, |context| {
+        let named = &mut context.options.identity.user;
+        *named = named.take().or(user.map(|user| user.name));
+        context.administer(request)
+    })
+}
+
+/// Fails if `--member` has selected a host that is to be removed.
+fn check_named_host(context: &mut Context, removed: &[String]) -> Result<(), Failure> {
+    let session = context.session()?;
+    let Some(host) = session.connection() else { return Ok(()) };
+    if is_among(removed, host.host_key().as_ref(), &host.address(), &[session.hosts()?.name]) {
+        return Err(Failure::new(
+            "A host cannot remove itself; no password was sent, and nothing was changed.",
+        )
+        .next("omit --member, or name a host that stays."));
+    }
+    Ok(())
+}
+
+fn is_among(wanted: &[String], key: Option<&PublicKey>, address: &Address, names: &[String]) -> bool {
+    let id = key.map(|key| member_id_of_key(key).to_string());
+    let host_name = address.host().and_then(|host| Some(host.rsplit_once(':')?.0));
+    wanted.iter().any(|one| names.contains(one) || id.as_ref() == Some(one) || host_name == Some(one))
+}

@@ -1,0 +1,57 @@
+//! The warning that some cluster members run a release too old to enforce a revocation, such as `key suspend` or `user lock`.
+
+use super::report::Output;
+use serde_json::json;
+use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
+
+/// The advice shown when a cluster member runs an outdated release.
+pub const OUTDATED_MEMBER_ADVICE: &str =
+    "Update Strongroom on those members, and restart their agents, services and programs.";
+
+/// What may still work on a member that runs an older release.
+#[derive(Clone, Copy)]
+pub enum Risk {
+    RetiredVersions,
+    ActiveLogins,
+}
+
+/// The names of the other members that may be too old.
+#[derive(Default)]
+pub struct OutdatedMembers {
+    /// Those whose last status had a lower feature level than the host's.
+    pub older: Vec<String>,
+    /// Those whose status the host has never seen.
+    pub unknown: Vec<String>,
+}
+
+impl OutdatedMembers {
+    /// Passes each warning to `notice`, and lists the older members in the JSON field `outdated_members`.
+    pub fn warn(&self, risk: Risk, mut output: Output, notice: impl Fn(String)) -> Output {
+        let risk = match risk {
+            Risk::RetiredVersions => "a key's retired versions may stay usable on those members",
+            Risk::ActiveLogins => "programs that are logged in on those members may stay logged in",
+        };
+        if !self.older.is_empty() {
+            let names = self.older.join(", ");
+            notice(format!("Members too old to enforce this: {names}; {risk}. {OUTDATED_MEMBER_ADVICE}"));
+            output = output.with("outdated_members", json!(self.older));
+        }
+        if !self.unknown.is_empty() {
+            notice(format!(
+                "Members whose version this host has not seen yet: {}. `strongroom cluster status` shows whether they are too old to enforce this.",
+                self.unknown.join(", ")
+            ));
+        }
+        output
+    }
+}
+
+impl Field for OutdatedMembers {
+    fn write(&self, to: &mut Writer) {
+        to.fields(&[("older", &self.older), ("unknown", &self.unknown)]);
+    }
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
+        let mut fields = Fields::read(from)?;
+        Ok(OutdatedMembers { older: fields.take("older")?, unknown: fields.take("unknown")? })
+    }
+}
