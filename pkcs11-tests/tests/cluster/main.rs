@@ -1,13 +1,16 @@
 //! Tests of replication between hosts, with real etcd servers.
 
 mod access_model;
+mod admin_hosts;
 mod agent_shutdown;
+mod audit_members;
 mod availability;
 mod backup;
 mod client_commands;
 mod declining;
 mod etcd_maintenance;
 mod faults;
+mod first_week;
 mod host_removal;
 mod host_selection;
 mod in_process_replication;

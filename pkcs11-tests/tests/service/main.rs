@@ -1,6 +1,12 @@
 //! Tests of `strongroom serve` and its local and remote clients.
 
 mod account_check;
+mod admin_audit;
+mod admin_users;
+mod admin_gate;
+mod admin_backup;
+mod admin_hosts;
+mod admin_transport;
 mod batches;
 mod client_lifetime;
 mod compromised_service;

@@ -1,0 +1,108 @@
+//! Tests `serve enroll`, `clients`, `renew`, `revoke`, `logout` and `drain` on an officer's machine.
+
+use cryptoki_sys::*;
+use pkcs11_tests::cli::{RunCommand, assert_contains};
+use pkcs11_tests::network::load_client_module;
+use pkcs11_tests::officer::{AdministeredToken, Machine};
+use pkcs11_tests::params::mechanism;
+use pkcs11_tests::{Module, call, check};
+use serde_json::{Value, json};
+
+/// Returns a command's exit code and its whole JSON output.
+fn outcome(machine: &Machine, line: &str) -> (Option<i32>, Value) {
+    let output = machine.command(&Vec::from_iter(line.split(' '))).arg("--json").run();
+    (output.status.code(), serde_json::from_slice(&output.stdout).expect("JSON"))
+}
+
+fn is_logged_in(module: &Module, session: CK_SESSION_HANDLE) -> bool {
+    let mut info = CK_SESSION_INFO::default();
+    check(call!(module, C_GetSessionInfo, session, &mut info)).expect("C_GetSessionInfo");
+    info.state == CKS_RW_USER_FUNCTIONS
+}
+
+#[test]
+fn officer_enrols_renews_and_revokes_a_client() {
+    let token = AdministeredToken::start();
+    let (desk, web) = (&token.desk, Machine::at(&token.local.path("web").join("config.toml")));
+    // Without --hosts, the line has the address on which the service really listens.
+    let invited = desk.run_for_json(&["serve", "enroll", "web", "--users", "user", "--for", "2d"]);
+    let line = invited["line"].as_str().expect("a line");
+    assert!(line.starts_with(&token.host.address), "{line}");
+    pkcs11_tests::cli::run_for_json(&web.config, &["enroll", line]);
+    web.run(&["key", "list"]);
+    assert_eq!(desk.run_for_json(&["serve", "renew", "web", "--renew"])["renews"], true);
+    assert_eq!(desk.run(&["serve", "clients"]), token.local.run(&["serve", "clients"]));
+
+    for (line, code) in [
+        ("serve clients", 0),
+        ("serve enroll web --hosts 127.0.0.1:1", 1),
+        ("serve enroll a/b --hosts 127.0.0.1:1", 2),
+        ("serve enroll new --hosts 127.0.0.1:1,127.0.0.1:1", 2),
+        ("serve renew desk", 2),
+        ("serve revoke absent", 1),
+        ("cluster status --check", 3),
+    ] {
+        let [mut remote, mut local] = [desk, &token.local].map(|machine| outcome(machine, line));
+        if code != 0 {
+            // The advice names each machine's own configuration.
+            (remote.1["data"], local.1["data"]) = (Value::Null, Value::Null);
+        }
+        assert_eq!((remote.0, &remote), (Some(code), &local), "{line}");
+    }
+
+    assert_eq!(desk.run_for_json(&["serve", "revoke", "web"]), json!({ "client": "web" }));
+    assert_contains(&web.run_expecting_failure(&["key", "list"]), "revoked");
+    let entry = &token.local.audit_events("client-revoked")[0];
+    assert_eq!((&entry["actor"]["name"], &entry["process"]["client"]), (&json!("so"), &json!("desk")));
+}
+
+#[test]
+fn officer_drains_a_host_and_ends_the_drain() {
+    let token = AdministeredToken::start();
+    let is_draining = || token.host.run_serve_command(&["status"])["draining"] == true;
+    // The drain would time out if it waited for its own request.
+    let drained = token.desk.run_for_json(&["serve", "drain", "--timeout", "5"]);
+    assert_eq!(drained, json!({ "draining": true, "running": [] }));
+    assert!(is_draining());
+    assert_eq!(token.desk.run_for_json(&["serve", "drain", "--undo"])["draining"], false);
+    assert!(!is_draining());
+
+    let module = load_client_module(&token.socket_client().config);
+    let (session, mut part) = (module.user(), vec![7; 80 << 10]);
+    check(call!(module, C_DigestInit, session, &mut mechanism(CKM_SHA256))).expect("C_DigestInit");
+    check(call!(module, C_DigestUpdate, session, part.as_mut_ptr(), part.len() as CK_ULONG))
+        .expect("C_DigestUpdate");
+    let output = token.desk.run_expecting_failure(&["serve", "drain", "--timeout", "1"]);
+    assert_contains(&output, "Waiting for ");
+    assert_contains(&output, "1 multi-part operation");
+    assert!(is_draining());
+    assert_eq!(token.local.audit_events("drain").len(), 3);
+}
+
+#[test]
+fn officer_acts_only_on_their_own_token_of_a_shared_service() {
+    let mut token = AdministeredToken::start();
+    let second = "\n[[slot]]\nid = 1\npath = \"second.db\"\n[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
+    let config = std::fs::read_to_string(&token.local.config).expect("the configuration");
+    std::fs::write(&token.local.config, config + second).expect("add a slot");
+    token.local.run(&["init", "--slot", "1"]);
+    token.host.restart(&[]);
+    let enroll = ["serve", "enroll", "other", "--slot", "1", "--hosts", &token.host.address];
+    let other = token.local.path("other").join("config.toml");
+    pkcs11_tests::cli::run_for_json(
+        &other,
+        &["enroll", token.local.run_for_json(&enroll)["line"].as_str().expect("a line")],
+    );
+    let modules = [&token.enroll("web", &["user"]).config, &other].map(|config| load_client_module(config));
+    let sessions = modules.each_ref().map(Module::user);
+
+    assert_eq!(
+        token.desk.run_for_json(&["serve", "logout", "user"]),
+        json!({ "username": "user", "logins": 1 })
+    );
+    assert_eq!([0, 1].map(|index| is_logged_in(&modules[index], sessions[index])), [false, true]);
+    assert_contains(&token.desk.run(&["serve", "logout", "absent"]), "There is no user absent");
+
+    assert_contains(&token.desk.run_expecting_failure(&["serve", "drain"]), "several tokens");
+    assert_eq!(token.host.run_serve_command(&["status"])["draining"], false);
+}
