@@ -170,7 +170,7 @@ pub(crate) fn read_user_password(context: &mut Context) -> Result<Secret, Failur
             "The crypto user \"{user}\" owns and uses keys. Programs give this password as their PIN.\n"
         ));
     }
-    check_length(&slot, identity.new_password(&slot, None, user, false)?)
+    check_length(&slot, identity.new_password(|| Ok(password_length_range(&slot)), None, user, false)?)
 }
 
 impl Run for Init {

@@ -12,6 +12,7 @@ pub(crate) mod system;
 pub(crate) mod win32;
 
 pub(crate) use doctor::findings;
+pub(crate) use password::follow_password_change;
 
 use crate::Run;
 use crate::context::Context;

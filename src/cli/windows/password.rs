@@ -10,8 +10,9 @@ use crate::output_file::PendingFile;
 use crate::{Run, ignored};
 use serde_json::json;
 use std::io::{ErrorKind, Write};
+use strongroom_base::error::without_error_logging;
 use strongroom_base::path::parent_directory;
-use strongroom_model::config::windows as windows_config;
+use strongroom_model::config::{Config, windows as windows_config};
 use strongroom_model::token::Role;
 use zeroize::Zeroizing;
 
@@ -48,6 +49,43 @@ impl Run for Password {
             (None, true) => remove_for_machine(),
         }
     }
+}
+
+/// Updates this account's stored password after `name` has changed it. Only points to the machine's password file,
+/// because writing that needs an administrator.
+pub(crate) fn follow_password_change(context: &mut Context, name: &str, password: &[u8]) {
+    if win32::credential_user(CREDENTIAL_TARGET).as_deref() == Some(name) && is_provider_slot(context) {
+        let stored =
+            str::from_utf8(password).map(|text| win32::write_credential(CREDENTIAL_TARGET, name, text));
+        queue_notice(match stored {
+            Ok(Ok(())) => {
+                "This account's stored password was updated. Restart the programs that use it.".into()
+            }
+            _ => format!(
+                "This account still stores the former password: run `strongroom windows password {name}`."
+            ),
+        });
+    }
+    let Ok(configuration) = machine::config_path() else { return };
+    let may_be_stored = match windows_config::read_pin(&windows_config::password_file(&configuration)) {
+        Ok(pin) => pin.is_some_and(|pin| pin.split_once(':').is_none_or(|(stored, _)| stored == name)),
+        Err(error) => windows_config::is_access_denied(&error),
+    };
+    if may_be_stored {
+        // Without the word `strongroom`, the printer adds no --config, which --machine refuses.
+        queue_notice(format!(
+            "If this machine's services log in as {name}, run `windows password --machine {name}` as an \
+             administrator, and restart them."
+        ));
+    }
+}
+
+/// Returns whether this account's programs reach the command's token through the provider. Another token may have a user
+/// of the same name.
+fn is_provider_slot(context: &mut Context) -> bool {
+    let config = windows_config::find().and_then(|file| without_error_logging(|| Config::read(&file)).ok());
+    let own = context.remote_slot().ok().flatten();
+    own.is_some() && config.as_ref().and_then(machine::provider_slot) == own.as_ref()
 }
 
 /// Logs in as `name`, and returns the password that the token accepted.

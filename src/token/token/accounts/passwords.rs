@@ -101,8 +101,9 @@ impl Token {
         }
         let found = self.decrypt_unlinked_keys(&store, &user, former);
         if found.is_empty() {
-            return Err(Error::PinIncorrect
-                .because("this former password does not decrypt any data that needs to be recovered"));
+            // A wrong guess does not count towards lockout, but must leave a trace.
+            let reason = "this former password does not decrypt any data that needs to be recovered";
+            return self.reject_login(&store, &user, Error::PinIncorrect.because(reason));
         }
         self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, login)?;
@@ -110,7 +111,11 @@ impl Token {
             found.iter().try_for_each(|keys| {
                 user.earlier_keys.link_recovered_keys(login.user, &login.keys.public, keys)
             })?;
-            user.save(change)
+            user.save(change)?;
+            change.audit(
+                Some(login),
+                PendingAuditEntry::of(Event::FormerPasswordUsed).user(user.audit_principal()),
+            )
         })?;
         self.end_invalid_logins(&store, |changed| changed == login.user)?;
         self.repair_after_login(&store, login);
@@ -502,7 +507,7 @@ fn build_lockout_error(counter: &FailureCounter) -> Error {
     }
     Error::PinLocked.because(format_args!(
         "too many wrong passwords for {0} came from this client or account. {0} is not locked. To allow further \
-         attempts, run `strongroom user unlock {0}` on the host",
+         attempts, an officer runs `strongroom user unlock {0}` from elsewhere",
         counter.user.name
     ))
 }

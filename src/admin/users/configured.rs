@@ -1,8 +1,7 @@
-//! Finds references to a user in the configuration. The configuration refers to users by name, not by id. After a
+//! Finds references to a user in the host's configuration, which refers to users by name, not by id. After a
 //! rename or deletion, a reference therefore matches nobody, or the next user who gets that name.
 
-use crate::context::Context;
-use crate::output::Failure;
+use crate::Host;
 use strongroom_model::config::Config;
 use strongroom_token::UserInfo;
 
@@ -31,22 +30,19 @@ fn references(config: &Config, slot: u64, name: &str) -> Vec<String> {
 
 /// Returns the configuration settings that still mention a renamed or deleted user, and a warning to print. The warning
 /// is empty if there are no such settings.
-pub(crate) fn find_stale_references(
-    context: &mut Context,
-    former: Option<UserInfo>,
-) -> Result<(Vec<String>, String), Failure> {
-    let (slot, name) = (context.slot_id(), former.map_or_else(String::new, |user| user.name));
-    let references = references(context.config()?, slot, &name);
+pub(super) fn find_stale_references(host: &Host<'_>, former: Option<UserInfo>) -> (Vec<String>, String) {
+    let name = former.map_or_else(String::new, |user| user.name);
+    let references = references(host.config, host.token.config().id, &name);
     let is_default = references.iter().any(|reference| reference.starts_with("default_"));
     let until_then =
         if is_default { " Until then, logins with a PIN that has no user name fail." } else { "" };
     let sentence = match references[..] {
         [] => String::new(),
         _ => format!(
-            "\nThe configuration still refers to {name}, and would admit a new user of that name: {}. Correct \
-             these settings, and restart the programs that read them.{until_then}",
+            "\nThe host's configuration still refers to {name}, and would admit a new user of that name: {}. \
+             Correct these settings, and restart the programs that read them.{until_then}",
             references.join("; ")
         ),
     };
-    Ok((references, sentence))
+    (references, sentence)
 }
