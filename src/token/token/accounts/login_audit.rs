@@ -102,7 +102,7 @@ fn has_recent_duplicate_entry(store: &Store, audit_entry: &PendingAuditEntry) ->
     let content = |entry: AuditEntry| {
         (entry.event, entry.user, entry.objects, entry.details, entry.process.program, entry.process.account)
     };
-    let new = content(AuditEntry::new(audit_entry.clone(), AuditTip::default(), SystemTime::now()));
+    let new = content(audit_entry.clone().into_entry(AuditTip::default(), SystemTime::now()));
     let lines = store.audit_lines(
         (store.audit_log_end()?.tip.sequence + 1).saturating_sub(DUPLICATE_SEARCH_DEPTH),
         DUPLICATE_SEARCH_DEPTH as usize,
@@ -222,7 +222,7 @@ impl Token {
         Err(error)
     }
 
-    fn record_rejection(&self, store: &Store, subject: String, audit_entry: PendingAuditEntry) -> Result<()> {
+    pub(super) fn record_rejection(&self, store: &Store, subject: String, audit_entry: PendingAuditEntry) -> Result<()> {
         self.throttle_audit_entry(subject, audit_entry)?
             .map_or(Ok(()), |audit_entry| self.try_write_audit_entry(store, audit_entry).map(drop))
     }

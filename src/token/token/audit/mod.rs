@@ -4,7 +4,7 @@
 //! that performs it. Always write through [`Token::write`], never directly to the store: `Token::write` adds this
 //! process's aggregated login events, and forwards the entries to syslog after the commit.
 
-use crate::audit::{self, AuditEntry, Event, PendingAuditEntry, chain};
+use crate::audit::{self, Event, PendingAuditEntry};
 use crate::store::{ReadRecords, WriteTransaction};
 use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::AUDIT_KEY_FIELD;
@@ -22,11 +22,14 @@ mod entries;
 mod login_counts;
 mod prune;
 mod read;
+mod requests;
 mod rule_changes;
+mod service_acts;
 
 pub(in crate::token) use entries::for_each_entry;
 pub(in crate::token) use login_counts::PendingLoginCounts;
 pub use read::{AuditFilter, AuditUserFilter};
+pub use requests::RequestTrace;
 
 /// A signed checkpoint is written at every sequence number that is a multiple of this interval.
 const CHECKPOINT_INTERVAL: u64 = 256;
@@ -55,14 +58,14 @@ impl WriteTransaction<'_> {
     }
 
     fn append_without_checkpoint(&mut self, entry: PendingAuditEntry) -> Result<()> {
-        let line = AuditEntry::new(entry, self.audit_tip(), SystemTime::now()).to_json_line()?;
+        let line = entry.into_entry(self.audit_tip(), SystemTime::now()).to_json_line()?;
         self.append_audit_line(line)
     }
 
     /// Appends a checkpoint, which signs all entries so far.
     pub(in crate::token) fn append_checkpoint(&mut self, actor: Option<&Arc<Login>>) -> Result<()> {
         let seed = audit_key_seed(&self.token_record()?.1)?;
-        let entry = chain::create_signed_checkpoint(&seed, &self.token_id().to_string(), &self.audit_tip())?;
+        let entry = PendingAuditEntry::checkpoint(&seed, &self.token_id().to_string(), &self.audit_tip())?;
         self.append_without_checkpoint(entry.with_actor(actor.map(|login| login.audit_principal())))
     }
 }

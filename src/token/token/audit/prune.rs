@@ -1,14 +1,13 @@
 //! Pruning of old audit entries, which is allowed only once they have been exported.
 
-use crate::audit::chain::verify_exported_audit_log;
 use crate::audit::{AuditEntry, AuditTip, Event, PendingAuditEntry, hash_line};
 use crate::store::{Store, WriteTransaction};
-use crate::token::audit::read::load_audit_public_key;
+use crate::token::audit::entries::for_each_line;
 use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token, policy};
-use std::io::BufRead;
 use strongroom_base::error::{Error, Result};
+use strongroom_model::audit::{ExportProof, build_prune_error};
 
 /// The result of pruning the audit log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -18,31 +17,19 @@ pub struct AuditPruneResult {
     pub first: u64,
 }
 
-fn build_prune_error(reason: impl std::fmt::Display) -> Error {
-    Error::ActionProhibited.because(format_args!("nothing was removed: {reason}"))
-}
-
 impl Token {
     /// Prunes the entries before the last checkpoint that is older than `before` (RFC 3339, UTC). Requires an officer.
-    /// Fails with `ActionProhibited` unless `export` contains all of those entries, is signed by this token, and ends
+    /// Fails with `ActionProhibited` unless `export` proves an export that contains all of those entries, and ends
     /// with an entry of this log. The pruning is itself audited, so that `verify_audit_log` knows where the log may start.
     pub fn prune_audit_log(
         &self,
         access: Access<'_>,
         before: &str,
-        export: impl BufRead,
+        export: &ExportProof,
     ) -> Result<AuditPruneResult> {
         policy::may_manage(access, policy::Operation::PruneLog)?;
         let store = self.store()?;
-        let key = load_audit_public_key(&store)?
-            .ok_or_else(|| build_prune_error("this host has not received the token's metadata record yet"))?;
-        let found = verify_exported_audit_log(export, key);
-        let found =
-            found.map_err(|error| build_prune_error(format_args!("the export cannot be read: {error}")))?;
-        if let Some(fault) = found.faults.first() {
-            return Err(build_prune_error(format_args!("the export failed verification: {fault}")));
-        }
-        let verified = self.verify_audit_log(Some(found.tip))?;
+        let verified = self.verify_audit_log(Some(export.tip))?;
         if let Some(fault) = verified.chain_report.faults.first() {
             return Err(build_prune_error(format_args!("the audit log failed verification: {fault}")));
         }
@@ -50,15 +37,18 @@ impl Token {
             return Err(build_prune_error("the export's last entry is not in this audit log"));
         }
         let log_start = verified.chain_report.first;
-        if found.first == 0 || found.first > log_start {
+        if export.first == 0 || export.first > log_start {
             return Err(build_prune_error(format_args!(
                 "the export is incomplete: it begins after entry {log_start}, the first entry of the audit log"
             )));
         }
+        if digest_lines(&store, export.tip.sequence)? != export.digest {
+            return Err(build_prune_error("the export does not contain the entries of this audit log"));
+        }
         let checkpoint = |exported| -> Result<Option<AuditTip>> {
             Ok(find_checkpoint_before(&store, before, exported)?.filter(|first| first.sequence > log_start))
         };
-        let Some(first) = checkpoint(found.tip.sequence)? else {
+        let Some(first) = checkpoint(export.tip.sequence)? else {
             return Err(build_prune_error(match checkpoint(u64::MAX)? {
                 Some(_) => "the export ends too early; export the log again",
                 None => {
@@ -67,7 +57,7 @@ impl Token {
                 }
             }));
         };
-        self.remove_exported_entries(access, &store, before, first, found.tip)
+        self.remove_exported_entries(access, &store, before, first, export.tip)
     }
 
     /// Deletes all audit entries before the checkpoint `first`. `exported` identifies the last exported entry. Returns
@@ -97,6 +87,18 @@ impl Token {
     }
 }
 
+/// Computes [`ExportProof::digest`] for an export that ends with entry `last`.
+fn digest_lines(store: &Store, last: u64) -> Result<[u8; 32]> {
+    let mut digest = [0; 32];
+    for_each_line(store, 1, |sequence, line| {
+        if sequence <= last {
+            digest = ExportProof::extend_digest(&digest, line.unwrap_or_default());
+        }
+        Ok(sequence < last)
+    })?;
+    Ok(digest)
+}
+
 /// Returns whether the log still contains the checkpoint `first` and the last exported entry. If so, the hash chain
 /// guarantees that all earlier entries are also unchanged since they were verified.
 fn is_log_unchanged(change: &WriteTransaction<'_>, first: AuditTip, exported: AuditTip) -> Result<bool> {
@@ -117,25 +119,18 @@ fn is_log_unchanged(change: &WriteTransaction<'_>, first: AuditTip, exported: Au
 /// Returns the last signed checkpoint in the audit log that is older than `before` and whose preceding entries have all
 /// been exported. `exported` is the last exported sequence number. The log must already have been verified.
 fn find_checkpoint_before(store: &Store, before: &str, exported: u64) -> Result<Option<AuditTip>> {
-    let (mut next, mut last) = (1, None);
-    loop {
-        let lines = store.audit_lines(next, super::read::ENTRIES_PER_READ)?;
-        if lines.is_empty() {
-            return Ok(last);
+    let mut last = None;
+    for_each_line(store, 1, |sequence, line| {
+        let entry = line.and_then(|line| Some((AuditEntry::parse(line)?, line)));
+        let (entry, line) =
+            entry.ok_or_else(|| build_prune_error(format_args!("audit log entry {sequence} was altered")))?;
+        let is_prunable = *entry.time < *before && sequence - 1 <= exported;
+        if is_prunable && entry.event == Event::Checkpoint.name() {
+            last = Some(AuditTip { sequence, hash: hash_line(line) });
         }
-        for (sequence, line) in lines {
-            let entry = line.as_deref().and_then(|line| Some((AuditEntry::parse(line)?, line)));
-            let (entry, line) = entry
-                .ok_or_else(|| build_prune_error(format_args!("audit log entry {sequence} was altered")))?;
-            if *entry.time >= *before || sequence - 1 > exported {
-                return Ok(last);
-            }
-            if entry.event == Event::Checkpoint.name() {
-                last = Some(AuditTip { sequence, hash: hash_line(line) });
-            }
-            next = sequence + 1;
-        }
-    }
+        Ok(is_prunable)
+    })?;
+    Ok(last)
 }
 
 /// Returns whether `remembered`, a previously saved tip (last sequence number and hash) of the audit log, identifies

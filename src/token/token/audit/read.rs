@@ -1,20 +1,20 @@
-//! Reading and verifying the audit log. Only officers may read entries, but anyone who can open the token file may
+//! Reading and verifying the audit log. Only officers and auditors may read entries, but anyone who can open the token file may
 //! verify it.
 
 use crate::audit::chain::{AuditChainReport, ChainVerifier};
+use crate::audit::request::REQUEST_ID_DETAIL;
 use crate::audit::{AuditEntry, AuditPrincipal, AuditTip, Event};
 use crate::store::{BodyKey, ReadRecords, RecordKind, Store};
 use crate::token::audit::audit_key_seed;
+use crate::token::audit::entries::for_each_line;
 use crate::token::audit::prune::matches_saved_log_tip;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token, policy};
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::object::Object;
-
-/// Number of entries read at once, to bound memory use and avoid blocking other readers.
-pub(in crate::token) const ENTRIES_PER_READ: usize = 1000;
 
 /// Criteria for selecting audit entries. A field that is `None` matches everything.
 #[derive(Clone, Debug, Default)]
@@ -27,6 +27,8 @@ pub struct AuditFilter {
     pub user: Option<AuditUserFilter>,
     /// Selects only entries that mention the object with this id.
     pub object: Option<String>,
+    /// Selects only the entries of the administrative request with this id.
+    pub request: Option<String>,
 }
 
 /// The users that a name or id refers to. Users can be renamed, so entries are matched by id.
@@ -49,6 +51,7 @@ impl AuditFilter {
         self.since.as_ref().is_none_or(|since| entry.time >= *since)
             && self.event.as_ref().is_none_or(|event| entry.event == *event)
             && self.user.as_ref().is_none_or(|user| entry.principals().any(|person| user.matches(person)))
+            && self.request.as_ref().is_none_or(|id| entry.details.get(REQUEST_ID_DETAIL) == Some(id))
             && self.object.as_ref().is_none_or(|id| {
                 entry.objects.contains(id) || entry.details.values().any(|detail| detail == id)
             })
@@ -66,7 +69,7 @@ pub struct AuditVerification {
 
 impl Token {
     /// Passes the entries starting at sequence number `from` to `visit`, in order, until it returns false. Returns the
-    /// sequence number to continue from. Fails with `UserNotLoggedIn` unless the caller is an officer, or `DeviceError`
+    /// sequence number to continue from. Fails with `UserNotLoggedIn` unless the caller may read the log, or `DeviceError`
     /// if an entry cannot be decrypted.
     pub fn read_audit_log(
         &self,
@@ -75,24 +78,23 @@ impl Token {
         mut visit: impl FnMut(AuditEntry, &[u8]) -> bool,
     ) -> Result<u64> {
         policy::may_manage(access, policy::Operation::ReadLog)?;
-        let (store, mut next) = (self.store()?, from.max(1));
-        loop {
-            let lines = store.audit_lines(next, ENTRIES_PER_READ)?;
-            let full = lines.len() == ENTRIES_PER_READ;
-            for (sequence, line) in lines {
-                let entry = line.as_deref().and_then(|line| Some((AuditEntry::parse(line)?, line)));
-                let (entry, line) = entry.ok_or_else(|| {
-                    Error::DeviceError.because(format_args!("entry {sequence} of the audit log was altered"))
-                })?;
-                next = sequence + 1;
-                if !visit(entry, line) {
-                    return Ok(next);
-                }
-            }
-            if !full {
-                return Ok(next);
-            }
-        }
+        let mut next = from.max(1);
+        for_each_line(&*self.store()?, next, |sequence, line| {
+            let entry = line.and_then(|line| Some((AuditEntry::parse(line)?, line)));
+            let (entry, line) = entry.ok_or_else(|| {
+                Error::DeviceError.because(format_args!("entry {sequence} of the audit log was altered"))
+            })?;
+            next = sequence + 1;
+            Ok(visit(entry, line))
+        })?;
+        Ok(next)
+    }
+
+    /// Returns the sequence numbers of the log's first and last entries. The range is empty if the log is.
+    pub fn audit_log_range(&self) -> Result<RangeInclusive<u64>> {
+        let store = self.store()?;
+        let first = store.audit_lines(1, 1)?.first().map_or(1, |(sequence, _)| *sequence);
+        Ok(first..=store.audit_log_end()?.last)
     }
 
     /// Resolves a user name or id to a filter for the audit log. If a user currently has the name, the filter matches
@@ -116,11 +118,13 @@ impl Token {
         Ok(named)
     }
 
-    /// Appends a signed checkpoint that covers all audit entries so far. Requires an officer.
-    pub fn create_audit_checkpoint(&self, access: Access<'_>) -> Result<()> {
+    /// Appends a signed checkpoint that covers all audit entries so far, and returns its sequence number. Requires
+    /// an officer or an auditor.
+    pub fn create_audit_checkpoint(&self, access: Access<'_>) -> Result<u64> {
         policy::may_manage(access, policy::Operation::ReadLog)?;
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
-            change.append_checkpoint(access.login)
+            change.append_checkpoint(access.login)?;
+            Ok(change.audit_tip().sequence)
         })
     }
 
@@ -137,36 +141,26 @@ impl Token {
         let log = store.audit_log_end()?;
         let mut chain =
             ChainVerifier::for_complete_log(store.token_id().to_string(), load_audit_public_key(&store)?);
-        let (mut next, mut contains_remembered) = (1, remembered.map(|tip| tip == AuditTip::default()));
+        let mut contains_remembered = remembered.map(|tip| tip == AuditTip::default());
         // Entries that are appended while this verification runs are not checked.
         let end = log.tip.sequence.max(log.last);
-        loop {
-            let lines = store
-                .audit_lines(next, ENTRIES_PER_READ)?
-                .into_iter()
-                .take_while(|(sequence, _)| *sequence <= end);
-            let before = next;
-            for (sequence, line) in lines {
-                next = sequence + 1;
-                match line {
-                    Some(line) => {
-                        chain.verify_line(&line);
-                        contains_remembered = contains_remembered.map(|contains_remembered| {
-                            contains_remembered || matches_saved_log_tip(sequence, &line, remembered)
-                        });
-                    }
-                    None => chain.record_unreadable(sequence),
+        for_each_line(&store, 1, |sequence, line| {
+            match line {
+                _ if sequence > end => return Ok(false),
+                Some(line) => {
+                    chain.verify_line(line);
+                    contains_remembered = contains_remembered
+                        .map(|is_found| is_found || matches_saved_log_tip(sequence, line, remembered));
                 }
+                None => chain.record_unreadable(sequence),
             }
-            if next == before {
-                break;
-            }
-        }
+            Ok(true)
+        })?;
         Ok(AuditVerification { chain_report: chain.finish(Some(log.tip)), contains_remembered })
     }
 }
 
-pub(in crate::token) fn load_audit_public_key(store: &Store) -> Result<Option<[u8; 32]>> {
+fn load_audit_public_key(store: &Store) -> Result<Option<[u8; 32]>> {
     let Some(record) = store.load(RecordKind::Token, store.token_id())? else { return Ok(None) };
     let seed = audit_key_seed(&Object::decode(&store.decrypt_body(&record, BodyKey::Seal)?)?)?;
     Ok(Some(PrivateKey::new(&seed)?.public()))

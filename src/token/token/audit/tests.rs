@@ -4,7 +4,7 @@ use super::super::tests::{
     OFFICER_PIN, TokenFixture, insert_object, label_template, make_aes_key, read_write_access,
 };
 use super::*;
-use crate::audit::{AuditTip, hash_line};
+use crate::audit::{AuditEntry, AuditTip, hash_line};
 use std::os::unix::net::UnixDatagram;
 use strongroom_base::error::Error;
 use strongroom_base::format::hex;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::token::audit::prune::AuditPruneResult;
+use strongroom_model::audit::ExportProof;
 use strongroom_model::token::Role;
 
 /// Threat model, "The audit log": an officer's password
@@ -22,8 +23,11 @@ fn exported_entries_can_be_pruned() {
         token.read_audit_log(read_write_access(&officer), from, visit).unwrap();
         lines
     };
+    let key = token.audit_key().unwrap().unwrap();
+    let prove =
+        |export: &[u8]| ExportProof::from_export(export, key, *token.audit_log_range().unwrap().start());
     let prune = |login: &Arc<Login>, before: &str, export: &[u8]| {
-        token.prune_audit_log(read_write_access(login), before, export)
+        token.prune_audit_log(read_write_access(login), before, &prove(export)?)
     };
     let (late, early) = ("2999-01-01T00:00:00Z", "2000-01-01T00:00:00Z");
     let refused = Some(Error::ActionProhibited);
@@ -55,6 +59,11 @@ fn exported_entries_can_be_pruned() {
     for wrong in [&b""[..], &lines[1..].concat(), &altered, &foreign, &holed] {
         assert_eq!(prune(&officer, late, wrong).err(), refused);
     }
+    // The proof comes from a client. One that has seen only the end of the log cannot claim to have all of it.
+    for seen in [1, lines.len() - 1] {
+        let claimed = ExportProof { first: 1, ..prove(&lines[seen..].concat()).unwrap() };
+        assert_eq!(token.prune_audit_log(read_write_access(&officer), late, &claimed).err(), refused);
+    }
     assert!(fixture.find_integrity_faults().is_empty());
     assert_eq!(fixture.audit_entries()[0].sequence, 1, "nothing went");
     // Pruning removes all audit entries before the exported checkpoint entry. The checkpoint itself stays, and a new
@@ -69,17 +78,16 @@ fn exported_entries_can_be_pruned() {
     assert!(fixture.find_integrity_faults().is_empty());
     // The pruned audit log can still be matched against the export, even if the export ends just before the first
     // remaining entry.
-    let key = token.audit_key().unwrap().unwrap();
     let holds = |export: &[u8]| {
         let end = crate::audit::chain::verify_exported_audit_log(export, key).unwrap().tip;
         token.verify_audit_log(Some(end)).unwrap().contains_remembered
     };
     assert_eq!((holds(&first), holds(&foreign)), (Some(true), Some(false)));
     assert_eq!(holds(&lines[..lines.len() - 1].concat()), Some(true));
-    // Prune again, with an export that starts at the log's new first entry.
+    // Prune again, with an export that still has the pruned entries.
     record_wrap_events(&token, &officer, 10);
     assert_eq!(prune(&officer, late, &first).err(), refused, "nothing more is in it");
-    let second = export(tip);
+    let second = [&lines[..lines.len() - 1].concat()[..], &export(tip)].concat();
     let again = prune(&officer, late, &second).unwrap();
     assert!(again.first > pruned.first && fixture.find_integrity_faults().is_empty());
     // Deleting further entries is detected, even if the log then starts with a checkpoint.

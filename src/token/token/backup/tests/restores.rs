@@ -315,7 +315,9 @@ fn pruned_audit_log_is_backed_up_and_compared() {
         })
         .unwrap();
     let later = crate::audit::format_audit_timestamp(SystemTime::now() + std::time::Duration::from_secs(60));
-    let pruned = token.prune_audit_log(read_write_access(&admin), &later, &export[..]).unwrap();
+    let key = token.audit_key().unwrap().unwrap();
+    let proof = strongroom_model::audit::ExportProof::from_export(&export[..], key, 1).unwrap();
+    let pruned = token.prune_audit_log(read_write_access(&admin), &later, &proof).unwrap();
     assert!(pruned.first > 200, "{pruned:?}");
     let file = fixture.back_up(&token);
     let contents = fixture.read(&file).unwrap();

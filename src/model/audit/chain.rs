@@ -5,33 +5,31 @@
 //! entries. A pruned log starts with a checkpoint, and a later entry records the pruning. An export can be verified
 //! with only the public key, without the token.
 
-use super::{AuditEntry, AuditTip, Event, PendingAuditEntry, from_hex, hash_line, hex};
+use super::{AuditEntry, AuditTip, Event, hash_line};
+use std::collections::BTreeMap;
 use std::io::BufRead;
 use strongroom_base::error::Result;
+use strongroom_base::format::{from_hex, hex};
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey};
 
 /// The maximum number of problems that one audit log verification reports.
 const MAX_REPORTED_FAULTS: usize = 100;
-/// The maximum length of a line in an exported audit log, in bytes. A file with longer lines is not a valid export.
-const MAX_LINE_LENGTH: u64 = 1 << 20;
+/// The maximum length of a line from an export or from a host, in bytes. The longest entries list a deleted user's
+/// objects, with about 40 bytes for each.
+pub const MAX_LINE_LENGTH: usize = 16 << 20;
 
 /// Returns the text that a checkpoint signs to attest the log up to `tip`. It has four newline-terminated lines: the
 /// purpose, the token id, the last sequence number, and the last line's hash in hex.
-pub(crate) fn format_checkpoint_statement(token: &str, tip: &AuditTip) -> String {
+fn format_checkpoint_statement(token: &str, tip: &AuditTip) -> String {
     format!("strongroom audit checkpoint 1\n{token}\n{}\n{}\n", tip.sequence, hex(&tip.hash))
 }
 
-/// Creates a signed checkpoint that covers the log up to `tip`.
-pub(crate) fn create_signed_checkpoint(
-    seed: &[u8],
-    token: &str,
-    tip: &AuditTip,
-) -> Result<PendingAuditEntry> {
+/// Signs the log up to `tip`, and returns the details of the checkpoint entry.
+pub fn sign_checkpoint(seed: &[u8], token: &str, tip: &AuditTip) -> Result<BTreeMap<String, String>> {
     let (key, mut signature) = (PrivateKey::new(seed)?, [0; 64]);
     key.sign(format_checkpoint_statement(token, tip).as_bytes(), &mut signature)?;
-    let entry =
-        PendingAuditEntry::of(Event::Checkpoint).detail("token", token).detail("key", hex(&key.public()));
-    Ok(entry.detail("signature", hex(&signature)))
+    let details = [("token", token.to_owned()), ("key", hex(&key.public())), ("signature", hex(&signature))];
+    Ok(details.into_iter().map(|(name, value)| (name.to_owned(), value)).collect())
 }
 
 /// The result of verifying an audit log.
@@ -51,7 +49,7 @@ pub struct AuditChainReport {
 }
 
 /// Verifies audit lines in order, each against its predecessor.
-pub(crate) struct ChainVerifier {
+pub struct ChainVerifier {
     key: Option<[u8; 32]>,
     /// The token ID that every checkpoint signature must cover. `None` until the first checkpoint of a log excerpt
     /// supplies it.
@@ -70,7 +68,7 @@ pub(crate) struct ChainVerifier {
 impl ChainVerifier {
     /// Creates a verifier for a whole audit log. `token` is the token ID, and `key` is the Ed25519 public key that
     /// verifies checkpoints, if known.
-    pub(crate) fn for_complete_log(token: String, key: Option<[u8; 32]>) -> ChainVerifier {
+    pub fn for_complete_log(token: String, key: Option<[u8; 32]>) -> ChainVerifier {
         let report = AuditChainReport { first: 1, ..AuditChainReport::default() };
         ChainVerifier {
             key,
@@ -83,7 +81,7 @@ impl ChainVerifier {
     }
 
     /// Creates a verifier for an excerpt that may start anywhere in a log.
-    pub(crate) fn for_excerpt(key: [u8; 32]) -> ChainVerifier {
+    fn for_excerpt(key: [u8; 32]) -> ChainVerifier {
         let report = AuditChainReport::default();
         ChainVerifier {
             key: Some(key),
@@ -103,11 +101,11 @@ impl ChainVerifier {
 
     /// Returns the expected next sequence number, or `None` if any is acceptable.
     fn expected_sequence(&self) -> Option<u64> {
-        (self.report.first > 0).then_some(self.report.tip.sequence + 1)
+        (self.report.first > 0).then_some(self.report.tip.sequence.saturating_add(1))
     }
 
     /// Verifies the next line and returns its entry, or `None` if it cannot be parsed.
-    pub(crate) fn verify_line(&mut self, line: &[u8]) -> Option<AuditEntry> {
+    pub fn verify_line(&mut self, line: &[u8]) -> Option<AuditEntry> {
         let previous_unreadable = std::mem::take(&mut self.previous_unreadable);
         let Some(entry) = AuditEntry::parse(line) else {
             let position = self
@@ -159,7 +157,7 @@ impl ChainVerifier {
     }
 
     /// Records that the entry with this sequence number exists but cannot be read.
-    pub(crate) fn record_unreadable(&mut self, sequence: u64) {
+    pub fn record_unreadable(&mut self, sequence: u64) {
         self.report_fault(format!("entry {sequence} was altered"));
         self.report.tip = AuditTip { sequence, hash: [0; 32] };
         self.previous_unreadable = true;
@@ -189,7 +187,7 @@ impl ChainVerifier {
 
     /// Finishes the verification and returns the report. `end` is the expected sequence number and hash of the last
     /// entry, if known.
-    pub(crate) fn finish(mut self, end: Option<AuditTip>) -> AuditChainReport {
+    pub fn finish(mut self, end: Option<AuditTip>) -> AuditChainReport {
         let missing = self.report.first.saturating_sub(1);
         if self.is_complete_log && missing > self.pruned {
             self.report_fault(format!("entries {} to {missing} are missing", self.pruned + 1));
@@ -227,21 +225,29 @@ impl ChainVerifier {
 }
 
 /// Checks an exported log, line by line, with the token's public key. Fails only if the file cannot be read.
-pub fn verify_exported_audit_log(
+pub fn verify_exported_audit_log(export: impl BufRead, key: [u8; 32]) -> std::io::Result<AuditChainReport> {
+    verify_and_visit(export, key, |_, _| {})
+}
+
+/// Like [`verify_exported_audit_log`], and passes each entry's sequence number and line to `visit`.
+pub(super) fn verify_and_visit(
     mut export: impl BufRead,
     key: [u8; 32],
+    mut visit: impl FnMut(u64, &[u8]),
 ) -> std::io::Result<AuditChainReport> {
     let mut chain = ChainVerifier::for_excerpt(key);
     let mut line = Vec::new();
     while {
         line.clear();
-        std::io::Read::take(&mut export, MAX_LINE_LENGTH).read_until(b'\n', &mut line)? > 0
+        std::io::Read::take(&mut export, MAX_LINE_LENGTH as u64).read_until(b'\n', &mut line)? > 0
     } {
         // Tolerate a byte-order mark, CRLF line endings and empty lines, which editors or file transfers may add to an
         // exported log.
-        let entry = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line).trim_ascii();
-        if !entry.is_empty() {
-            chain.verify_line(entry);
+        let line = line.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&line).trim_ascii();
+        if !line.is_empty()
+            && let Some(entry) = chain.verify_line(line)
+        {
+            visit(entry.sequence, line);
         }
     }
     Ok(chain.finish(None))
@@ -250,7 +256,6 @@ pub fn verify_exported_audit_log(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::SystemTime;
 
     const SIGNING_KEY_SEED: [u8; 32] = [7; 32];
     const TOKEN_ID: &str = "a token";
@@ -263,11 +268,16 @@ mod tests {
     fn build_signed_log(seed: &[u8; 32], object: &str) -> Vec<Vec<u8>> {
         let (mut lines, mut tip) = (Vec::new(), AuditTip::default());
         for number in 1..=10 {
-            let entry = match number {
-                5 | 10 => create_signed_checkpoint(seed, TOKEN_ID, &tip).unwrap(),
-                _ => PendingAuditEntry::of(Event::Wrap).object(object),
-            };
-            let line = AuditEntry::new(entry, tip, SystemTime::now()).to_json_line().unwrap();
+            let mut entry =
+                AuditEntry { sequence: number, previous: hex(&tip.hash), ..AuditEntry::default() };
+            if number % 5 == 0 {
+                entry.event = Event::Checkpoint.name().into();
+                entry.details = sign_checkpoint(seed, TOKEN_ID, &tip).unwrap();
+            } else {
+                entry.event = Event::Wrap.name().into();
+                entry.objects.push(object.into());
+            }
+            let line = entry.to_json_line().unwrap();
             tip = tip.advance(&line);
             lines.push(line);
         }
