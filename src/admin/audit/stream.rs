@@ -1,0 +1,175 @@
+//! Sends audit entries in chunks, in constant memory: for `audit list`, `follow` and `export`.
+
+use crate::{Execute, Failure, Host};
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
+use std::time::{Duration, Instant};
+use strongroom_base::error::Error;
+use strongroom_client::admin::requests::audit::{
+    AuditSelection, ExportAuditLog, ExportedEntries, FollowAuditLog, ListAuditEntries,
+};
+use strongroom_model::audit::AuditEntry;
+use strongroom_token::{Access, AuditFilter, AuditUserFilter};
+
+const CHUNK_LENGTH: usize = 64 << 10;
+/// How often `audit follow` looks for new entries.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The longest time without a chunk. Only sending finds out that the reader has gone or has lost its right.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Execute<ListAuditEntries> for Host<'_> {
+    fn execute(&mut self, request: ListAuditEntries) -> Result<(), Failure> {
+        let filter = build_filter(self, request.selection)?;
+        let (mut stream, mut namesakes) = (EntryStream::new(self), BTreeSet::new());
+        let mut newest = VecDeque::new();
+        let read = stream.send_selected(1..=u64::MAX, |entry| {
+            namesakes.extend(filter.user.as_ref().and_then(|named| find_namesake(named, entry)));
+            let is_match = filter.matches(entry);
+            let Some(last) = request.last.filter(|_| is_match) else { return is_match };
+            // Only the numbers are kept, and the entries are read again afterwards.
+            newest.push_back(entry.sequence);
+            if newest.len() > last {
+                newest.pop_front();
+            }
+            false
+        });
+        if let (Some(first), Some(last)) = (newest.front(), newest.back()) {
+            stream.send_selected(*first..=*last, |entry| filter.matches(entry))?;
+        }
+        read?;
+        let name = filter.user.map(|named| named.name).unwrap_or_default();
+        for id in namesakes {
+            self.notice(format!(
+                "Another user was previously named {name}: `strongroom audit list --about {id}` shows that user's entries."
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl Execute<FollowAuditLog> for Host<'_> {
+    fn execute(&mut self, request: FollowAuditLog) -> Result<(), Failure> {
+        let end = *self.token.audit_log_range().map_err(build_read_error)?.end();
+        let filter = build_filter(self, request.selection)?;
+        let mut next = if filter.since.is_some() { 1 } else { end + 1 };
+        let mut stream = EntryStream::new(self);
+        // The first chunk tells the service that this request will not end by itself.
+        stream.flush()?;
+        loop {
+            next = stream.send_selected(next..=u64::MAX, |entry| filter.matches(entry))?;
+            stream.keep_alive()?;
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+impl Execute<ExportAuditLog> for Host<'_> {
+    fn execute(&mut self, request: ExportAuditLog) -> Result<ExportedEntries, Failure> {
+        // The export ends at its checkpoint, because entries that are recorded meanwhile are not signed.
+        let (end, token) = (sign_log(self)?, self.token);
+        let (mut sent, mut was_pruned) = (ExportedEntries::default(), false);
+        EntryStream::new(self).send_selected(request.from..=end, |entry| {
+            if sent.entries == 0 {
+                sent.first = entry.sequence;
+            } else if entry.sequence != sent.last + 1 {
+                // Any other gap is tampering, and the export is evidence of it.
+                was_pruned |= token.audit_log_range().is_ok_and(|log| *log.start() > sent.last);
+            }
+            (sent.entries, sent.last) = (sent.entries + 1, entry.sequence);
+            true
+        })?;
+        if was_pruned {
+            return Err(Failure::new("The audit log was pruned meanwhile; the export is not complete.")
+                .next("run the command again."));
+        }
+        Ok(sent)
+    }
+}
+
+/// Appends a checkpoint if the token's file can be written. Returns the sequence number of the last entry.
+fn sign_log(host: &Host<'_>) -> Result<u64, Failure> {
+    match host.token.create_audit_checkpoint(host.access()) {
+        Ok(checkpoint) => Ok(checkpoint),
+        Err(Error::TokenWriteProtected) => {
+            host.notice("the token's file cannot be written: the end of this export is not signed".into());
+            Ok(*host.token.audit_log_range().map_err(build_read_error)?.end())
+        }
+        Err(error) => {
+            Err(Failure::new(format!("The audit log cannot be signed ({error}); nothing was exported."))
+                .next(error.remedy()))
+        }
+    }
+}
+
+fn build_filter(host: &Host<'_>, selection: AuditSelection) -> Result<AuditFilter, Failure> {
+    let AuditSelection { since, event, about, object, request } = selection;
+    let user = about.map(|name| host.token.resolve_audit_user(host.access(), &name)).transpose();
+    Ok(AuditFilter { since, event, user: user.map_err(build_read_error)?, object, request })
+}
+
+/// Returns the id of another account in this entry that has the same name as the user in the filter.
+fn find_namesake(named: &AuditUserFilter, entry: &AuditEntry) -> Option<String> {
+    let namesake = entry.principals().find(|person| person.name == named.name && !named.matches(person));
+    namesake.map(|person| person.id.clone())
+}
+
+fn build_read_error(error: Error) -> Failure {
+    Failure::new(format!("The rest of the audit log cannot be read ({error})."))
+        .next("run `strongroom audit verify` to find out what is wrong with the audit log.")
+}
+
+/// Collects lines into chunks.
+struct EntryStream<'a, 'host> {
+    host: &'a mut Host<'host>,
+    pending: Vec<u8>,
+    last_sent: Instant,
+}
+
+impl<'a, 'host> EntryStream<'a, 'host> {
+    fn new(host: &'a mut Host<'host>) -> Self {
+        EntryStream { host, pending: Vec::new(), last_sent: Instant::now() }
+    }
+
+    /// Sends the entries in `range` that `select` accepts. Returns the number after the last entry that was read. If an
+    /// entry is damaged, those before it are still sent.
+    fn send_selected(
+        &mut self,
+        range: RangeInclusive<u64>,
+        mut select: impl FnMut(&AuditEntry) -> bool,
+    ) -> Result<u64, Failure> {
+        if range.is_empty() {
+            return Ok(*range.start());
+        }
+        let (token, login, mut sent) = (self.host.token, self.host.login.clone(), Ok(()));
+        let access = Access { login: login.as_ref(), write: true, session: self.host.session };
+        let read = token.read_audit_log(access, *range.start(), |entry, line| {
+            if entry.sequence <= *range.end() && select(&entry) {
+                self.pending.extend_from_slice(line);
+                self.pending.push(b'\n');
+            }
+            sent = if self.pending.len() >= CHUNK_LENGTH { self.flush() } else { self.keep_alive() };
+            sent.is_ok() && entry.sequence < *range.end()
+        });
+        sent?;
+        if !self.pending.is_empty() {
+            self.flush()?;
+        }
+        read.map_err(build_read_error)
+    }
+
+    fn keep_alive(&mut self) -> Result<(), Failure> {
+        if self.last_sent.elapsed() >= KEEPALIVE_INTERVAL { self.flush() } else { Ok(()) }
+    }
+
+    /// Sends the pending lines, or else an empty chunk.
+    fn flush(&mut self) -> Result<(), Failure> {
+        if self.pending.is_empty() {
+            self.host.send(&[])?;
+        }
+        // One line can be longer than the longest chunk.
+        self.pending.chunks(2 * CHUNK_LENGTH).try_for_each(|chunk| self.host.send(chunk))?;
+        self.pending.clear();
+        self.last_sent = Instant::now();
+        Ok(())
+    }
+}
