@@ -72,6 +72,12 @@ pub(crate) fn issue_client_certificate(token: &Token, client: &Client, key: &Pub
     HostKey::load(token)?.issue_certificate(&client.name, key, client.valid_until.filter(|_| !client.renews))
 }
 
+/// Returns the client's name in a certificate from [`issue_client_certificate`].
+pub(crate) fn read_client_name(certificate: &[u8]) -> Option<String> {
+    let subject = x509_cert::Certificate::from_der(certificate).ok()?.tbs_certificate().subject().to_string();
+    subject.strip_prefix("CN=").map(str::to_owned)
+}
+
 impl std::fmt::Debug for HostKey {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         to.write_str("HostKey")

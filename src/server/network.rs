@@ -22,7 +22,7 @@ use strongroom_client::transport::health::STATUS_REQUEST_BYTE;
 use strongroom_client::transport::stream::Stream;
 use strongroom_client::transport::tls::{self, PublicKey};
 use strongroom_token::audit::AuditProcess;
-use strongroom_token::{Client, Token};
+use strongroom_token::{Client, Refusal, Token};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::LazyConfigAcceptor;
@@ -135,7 +135,7 @@ async fn identify_client(
     pending: &PendingConnection,
     from: IpAddr,
 ) -> io::Result<Option<Caller>> {
-    match pending.within(HANDSHAKE_TIMEOUT, handshake(server, wire)).await.transpose()? {
+    match pending.within(HANDSHAKE_TIMEOUT, handshake(server, wire, from)).await.transpose()? {
         Some(HandshakeOutcome::Caller(caller)) => Ok(Some(caller)),
         Some(HandshakeOutcome::Enrolment(token, code, key, mut tls)) => {
             // Enrol on a blocking thread, because enrolment waits for the disk and etcd. No timeout or eviction applies
@@ -151,6 +151,7 @@ async fn identify_client(
 async fn handshake<'a>(
     server: &'static Server,
     wire: &'a mut LimitedTcpStream,
+    from: IpAddr,
 ) -> io::Result<HandshakeOutcome<'a>> {
     let mut first = [0];
     if wire.stream.peek(&mut first).await? == 0 || first == [STATUS_REQUEST_BYTE] {
@@ -165,7 +166,7 @@ async fn handshake<'a>(
     let token = server.tokens().iter().find(|token| slot.is_none_or(|slot| slot == token.config().id));
     let has_alpn =
         hello.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == ALPN_PROTOCOL));
-    let verifier = Arc::new(HandshakeVerifier { token, has_alpn, client: OnceLock::new() });
+    let verifier = Arc::new(HandshakeVerifier { token, has_alpn, from, client: OnceLock::new() });
     let mut tls = match hello.into_stream(Arc::new(Arc::clone(&verifier).config()?)).await {
         // A client that surveys its hosts does not wait for the slowest ones.
         Err(error) if has_alpn && is_disconnect(&error) => return Ok(HandshakeOutcome::Finished),
@@ -263,6 +264,7 @@ struct HandshakeVerifier {
     token: Option<&'static Token>,
     /// Whether the client has offered [`ALPN_PROTOCOL`].
     has_alpn: bool,
+    from: IpAddr,
     /// The client that the presented certificate belongs to. The peer has not proved that it holds the private key
     /// until the handshake completes.
     client: OnceLock<Client>,
@@ -288,11 +290,24 @@ impl HandshakeVerifier {
 
     /// Returns the error for a certificate of no enrolled client. Older clients do not know the alert for a revocation.
     fn build_rejection(&self, certificate: &[u8]) -> CertificateError {
-        let is_revoked = |token: &Token| token.is_certificate_revoked(certificate).unwrap_or(false);
-        match self.has_alpn && self.token.is_some_and(is_revoked) {
-            true => CertificateError::Revoked,
-            false => CertificateError::UnknownIssuer,
+        if !self.token.is_some_and(|token| token.is_certificate_revoked(certificate).unwrap_or(false)) {
+            return CertificateError::UnknownIssuer;
         }
+        self.record_refusal(certificate, Refusal::Revoked);
+        if self.has_alpn { CertificateError::Revoked } else { CertificateError::UnknownIssuer }
+    }
+
+    /// Audits an attempt with a certificate that this token issued. The write runs on a blocking thread, so that other
+    /// handshakes do not wait for the disk.
+    fn record_refusal(&self, certificate: &[u8], refusal: Refusal) {
+        let (Some(token), Some(name)) = (self.token, certificates::read_client_name(certificate)) else {
+            return;
+        };
+        let machine =
+            AuditProcess { pid: 0, program: self.from.to_string(), account: None, client: Some(name) };
+        tokio::task::spawn_blocking(move || {
+            AuditProcess::on_behalf_of(machine, || token.record_refused_connection(refusal));
+        });
     }
 
     /// Returns this host's TLS key and certificate. Fails if the host was removed from its cluster: such a host no
@@ -331,6 +346,7 @@ impl ClientCertVerifier for HandshakeVerifier {
         let client = client.map_err(|error| rustls::Error::General(error.name().into()))?;
         let client = client.ok_or_else(|| self.build_rejection(certificate))?;
         if client.has_expired() {
+            self.record_refusal(certificate, Refusal::Expired);
             return Err(CertificateError::Expired.into());
         }
         self.client.get_or_init(|| client);

@@ -21,7 +21,9 @@ mod transaction;
 pub mod write_tokens;
 
 pub use crate::store::sync_time::boot_id;
+pub use accounts::administrators::{Admission, Refusal, Requirement};
 pub use accounts::enrolment::ClientLifetime;
+pub use audit::RequestTrace;
 pub use audit::{AuditFilter, AuditUserFilter};
 pub use cluster::members::{ApprovedJoin, JoinApproval, JoinRequest, Member, PendingJoin};
 pub use objects::idempotency;
@@ -109,6 +111,8 @@ pub struct Token {
     pending_login_counts: RwLock<PendingLoginCounts>,
     /// The users that this application may log in as. Empty means any user.
     allowed_users: RwLock<Vec<String>>,
+    /// The enrolled client that this application belongs to.
+    enrolled_client: RwLock<Option<Id>>,
     /// Whether this application is a service client that may not initialise the token.
     unprivileged_client: AtomicBool,
     info: Arc<RwLock<Option<CachedTokenInfo>>>,
@@ -172,6 +176,7 @@ impl Token {
             is_application: false,
             pending_login_counts: RwLock::new(Rank::Login, PendingLoginCounts::default()),
             allowed_users: RwLock::new(Rank::Leaf, Vec::new()),
+            enrolled_client: RwLock::new(Rank::Leaf, None),
             unprivileged_client: AtomicBool::new(false),
             info: Arc::new(RwLock::new(Rank::Login, None)),
             last_poll_ms: AtomicU64::new(0),
@@ -200,6 +205,7 @@ impl Token {
             is_application: true,
             pending_login_counts: RwLock::new(Rank::Login, PendingLoginCounts::default()),
             allowed_users: RwLock::new(Rank::Leaf, Vec::new()),
+            enrolled_client: RwLock::new(Rank::Leaf, None),
             unprivileged_client: AtomicBool::new(true),
             info: Arc::clone(&self.info),
             last_poll_ms: AtomicU64::new(0),
@@ -213,6 +219,7 @@ impl Token {
     pub(crate) fn reset_application_state(&self) {
         self.flush_login_counts();
         self.set_allowed_users(&[]);
+        self.set_enrolled_client(None);
         self.unprivileged_client.store(true, Ordering::Relaxed);
         let mut index = self.lock_handles_for_change();
         *index = HandleTable::with_stable_handles(index.last_sequential_handle());

@@ -8,6 +8,7 @@ use crate::token::accounts::failures::FailureSource;
 use crate::token::records::user::{ReadUsers, User};
 use std::sync::atomic::Ordering;
 use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
 use strongroom_model::token::Role;
 
 impl Token {
@@ -15,6 +16,10 @@ impl Token {
     /// users. An empty list allows any user.
     pub(crate) fn set_allowed_users(&self, users: &[String]) {
         *self.allowed_users.write() = users.to_vec();
+    }
+
+    pub(crate) fn set_enrolled_client(&self, client: Option<Id>) {
+        *self.enrolled_client.write() = client;
     }
 
     /// Returns whether the caller is a client of the service that has no access rights to the token file. Such a client
@@ -38,10 +43,10 @@ impl Token {
     /// Returns the caller to which failed logins for this user are charged, or `None` if they count against the user's
     /// account.
     ///
-    /// Failures for an officer are charged to the calling service client, unless that officer is on the client's
-    /// allowlist. Otherwise a client could lock out the officer who is about to revoke it.
+    /// Failures for an officer or auditor are charged to the calling service client, unless that person is on the
+    /// client's allowlist. Otherwise a client could lock out those who are about to detect and revoke it.
     pub(in crate::token) fn failure_source(&self, user: &User) -> Option<FailureSource> {
-        if user.role == Role::Officer { self.officer_failure_source(&user.name) } else { None }
+        if user.role == Role::User { None } else { self.officer_failure_source(&user.name) }
     }
 
     pub(in crate::token) fn officer_failure_source(&self, name: &str) -> Option<FailureSource> {

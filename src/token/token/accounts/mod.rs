@@ -1,6 +1,7 @@
 //! Accounts and authentication: passwords and logins of users and officers, user management, client enrolment, and key
 //! renewal when a user replaces a temporary password.
 
+pub(crate) mod administrators;
 mod clients;
 mod deletion;
 pub(crate) mod enrolment;
