@@ -119,7 +119,7 @@ codes! {
         "Use a mechanism that hashes or pads, or a larger key.";
     DeviceError = CKR_DEVICE_ERROR:
         "The token's file is damaged, was altered, or cannot be read.",
-        "Run `strongroom verify` to find out what is damaged, and restore it from a backup.";
+        "Run `strongroom verify` to find out what is damaged, and restore it from a backup on its host.";
     DeviceMemory = CKR_DEVICE_MEMORY:
         "The disk or the memory is full. Nothing was changed.",
         "Free some space on the token's disk, then try again.";
@@ -238,7 +238,7 @@ codes! {
         "Choose a PIN without control characters.";
     PinLenRange = CKR_PIN_LEN_RANGE:
         "The password is too short or too long.",
-        "`strongroom cluster info` shows the allowed lengths; min_pin_length in the configuration sets the \
+        "`strongroom status` shows the allowed lengths; min_pin_length in the configuration sets the \
          minimum.";
     PinLocked = CKR_PIN_LOCKED:
         "The user is locked, after too many wrong passwords or by an officer. The lock applies to every process \
@@ -313,7 +313,7 @@ codes! {
     TokenNotRecognized = CKR_TOKEN_NOT_RECOGNIZED:
         "There is no token yet, or its file cannot be opened: the seal key is missing, unreadable or belongs to \
          another token.",
-        "For a new token, run `strongroom cluster activate`. Otherwise `strongroom doctor` says what is wrong \
+        "For a new token, run `strongroom cluster activate` on its host. Otherwise `strongroom doctor` says what is wrong \
          with the file and the seal key.";
     TokenWriteProtected = CKR_TOKEN_WRITE_PROTECTED:
         "The token's file or directory cannot be written by this user, or this host is cut off from its cluster.",

@@ -106,7 +106,7 @@ impl Grant {
                 "{} must keep its access: TLS and these commands need it.",
                 account.name
             ))
-            .next("to revoke the whole machine's access, run `serve revoke` on a host."));
+            .next("to revoke the whole machine's access, ask an officer to run `serve revoke`."));
         }
         Ok(account)
     }
