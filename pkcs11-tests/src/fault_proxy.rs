@@ -234,6 +234,9 @@ impl Connection {
             while link.held[direction as usize].load(Ordering::Acquire) && !link.cut.load(Ordering::Acquire) {
                 std::thread::sleep(Duration::from_millis(1));
             }
+            if link.cut.load(Ordering::Acquire) {
+                break;
+            }
             let pace = link.bytes_per_second.load(Ordering::Acquire);
             if pace > 0 {
                 std::thread::sleep(Duration::from_secs_f64(bytes.len() as f64 / pace as f64));
