@@ -28,6 +28,7 @@ pub mod markdown_table;
 pub mod model_based;
 pub mod native;
 pub mod network;
+pub mod officer;
 pub mod p11_kit;
 pub mod params;
 pub mod relay;

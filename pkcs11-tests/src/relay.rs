@@ -17,13 +17,22 @@ pub struct Relay {
 impl Relay {
     /// Starts a relay to a TCP address. The TCP handshake is counted and delayed as one round trip.
     pub fn tcp(server: &str) -> Relay {
+        Relay::tcp_over(Arc::default(), server)
+    }
+
+    /// Starts a relay to another TCP address over the same link, so that the two are counted together.
+    pub fn to_another_server(&self, server: &str) -> Relay {
+        Relay::tcp_over(Arc::clone(&self.link), server)
+    }
+
+    fn tcp_over(link: Arc<FaultyLink>, server: &str) -> Relay {
         // Nagle's algorithm would add delays that the endpoints have turned off.
         fn without_delay(stream: TcpStream) -> std::io::Result<Socket> {
             stream.set_nodelay(true).map(|()| Socket::Tcp(stream))
         }
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("the listener's address").to_string();
-        let relay = Relay { address, link: Arc::default() };
+        let relay = Relay { address, link };
         let (link, server) = (Arc::clone(&relay.link), server.to_owned());
         std::thread::spawn(move || {
             for client in listener.incoming().flatten().flat_map(without_delay) {
