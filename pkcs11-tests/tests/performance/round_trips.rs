@@ -1,6 +1,7 @@
 //! Ceilings for the network round trips of a remote client. They are counted by a relay, so they do not depend on the
 //! speed of the machine. If you remove round trips, lower the ceiling. If you raise one, say why in the commit.
 
+mod administration;
 mod command;
 mod operations;
 mod relay;
