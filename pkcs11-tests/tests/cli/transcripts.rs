@@ -9,6 +9,7 @@
 //! keep working. `released/differences.txt` lists each exception with its reason.
 
 mod released_scripts;
+mod remote;
 
 use pkcs11_tests::{module_path, tool_path};
 use snapbox::{Assert, Data, Redactions};
@@ -153,6 +154,10 @@ fn transcript_pages(directory: &Path) -> Vec<PathBuf> {
     transcript_pages
 }
 
+fn current_pages() -> Vec<PathBuf> {
+    transcript_pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/transcripts"))
+}
+
 /// Returns the redactions that replace values which vary between runs, such as ids and times, with placeholders.
 fn redactions() -> Redactions {
     let mut redactions = Redactions::new();
@@ -183,8 +188,7 @@ fn redactions() -> Redactions {
 #[test]
 fn transcripts_match_the_current_output() {
     let assert = Assert::new().action_env("SNAPSHOTS").redact_with(redactions()).normalize_paths(false);
-    for path in transcript_pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/transcripts"))
-    {
+    for path in current_pages() {
         let page = Data::read_from(&path, None);
         let text = page.render().expect("text");
         let output = replay_page(&text);

@@ -255,7 +255,7 @@ fn service_errors_are_explained() {
     let output =
         |words: &[&str]| normalize_output(&build_remote_command(&vault, words).output().expect("strongroom"));
     assert!(output(&["key", "replicate", "x", "--to-slot", "1"]).contains("is managed by the service"));
-    assert!(output(&["user", "list"]).contains("run this command as the service's account"));
+    assert!(output(&["seal", "status"]).contains("run it on a host, as the service's account"));
     let wrong = build_remote_command(&vault, &["key", "list"]).env("STRONGROOM_PASSWORD", "wrong-one").run();
     assert!(
         normalize_output(&wrong).contains("The password of user is wrong; the attempt was counted."),

@@ -289,12 +289,12 @@ fn doctor_has_colours_only_at_a_terminal() {
 }
 
 #[test]
-fn change_password_on_a_client_refers_to_the_host() {
+fn a_command_that_needs_the_token_file_refers_to_the_host() {
     let home = create_empty_home();
     std::fs::write(home.path().join("c.toml"), "[[slot]]\nservice = \"unix:/nosuch/socket\"\n")
         .expect("file");
-    let output = expect_failure(home.path(), 1, "strongroom --config c.toml user change-password");
-    assert!(output.contains("on a host that has the token"), "{output}");
+    let output = expect_failure(home.path(), 1, "strongroom --config c.toml seal status");
+    assert!(output.contains("run it on a host"), "{output}");
 }
 
 fn encode_utf16le(text: &str) -> Vec<u8> {
