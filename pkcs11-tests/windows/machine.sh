@@ -56,10 +56,18 @@ step "grant adds an entry to read, which files inherit" \
     saying 'Permissions = 0x1200a9grfAccessMode = 1grfInheritance = 0x3.*SetNamedSecurityInfoW L[^ ]*Strongroom" .*"S-1-5-20"' \
     traced exe windows grant 'NT AUTHORITY\NETWORK SERVICE' --json
 
-# An account without access
+# A new password, while the machine's file has the old one
 
 "$strongroom" key create machine-key >/dev/null
 openssl dgst -sha256 -binary -out document.sha256 exe.data
+step "the account stores its password" exe windows password user
+STRONGROOM_NEW_PASSWORD=a-new-password step "user change-password updates it" saying "stored password was updated" exe user change-password
+step "and the provider signs with it" replay service
+step "the account forgets it" exe windows password --forget
+STRONGROOM_PASSWORD=a-new-password STRONGROOM_NEW_PASSWORD=$pin "$strongroom" user change-password >/dev/null
+
+# An account without access
+
 chmod 000 "$own_folder"
 step "a service that is denied its own profile signs with the machine's setup" replay service
 chmod 700 "$own_folder"
