@@ -10,6 +10,7 @@ const HOST_COMMANDS: &[&str] = &[
     "backup prune",
     "backup restore",
     "backup schedule",
+    "bench",
     "cluster activate",
     "cluster approve",
     "cluster info",
