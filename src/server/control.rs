@@ -21,6 +21,9 @@ const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// An orderly stop does not wait for a program that has made no call for this long. It may never finish its operation.
 const ABANDONED_OPERATION_AGE: Duration = Duration::from_secs(5);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a stopping service declines requests before it disconnects programs that were active. They leave in this time.
+/// Otherwise a request could cross the disconnection, and its client could not tell whether it was executed.
+const STOP_NOTICE_PERIOD: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -121,6 +124,10 @@ impl Server {
     pub(crate) fn drain_before_stop(&self) {
         self.drain.set(true);
         let deadline = Instant::now() + STOP_DRAIN_TIMEOUT;
+        let recently = boot_clock().saturating_sub(ABANDONED_OPERATION_AGE);
+        if self.clients.activities().iter().any(|(_, activity)| activity.is_active_since(recently)) {
+            std::thread::sleep(STOP_NOTICE_PERIOD);
+        }
         loop {
             let running = self.find_running_work(boot_clock().saturating_sub(ABANDONED_OPERATION_AGE));
             if running.is_empty() || Instant::now() >= deadline {
