@@ -184,7 +184,9 @@ fn bad_input_changes_nothing() {
     let host = ManagedHost::new("hsm-a");
     let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let taken = taken.local_addr().expect("its address").to_string();
-    let port = host.address.rsplit(':').next().expect("a port");
+    // Other tests use the host's port on other loopback addresses, so the wildcard address needs one that is free on all.
+    let free = std::net::TcpListener::bind("0.0.0.0:0").and_then(|listener| listener.local_addr());
+    let port = free.expect("a port").port();
     let (everywhere, etcd) = (format!("0.0.0.0:{port}"), host.etcd.to_str().expect("text"));
     let (listen, before) = (&*host.address, snapshot(host.directory()));
     for (arguments, password, expected) in [
