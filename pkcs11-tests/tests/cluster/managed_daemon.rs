@@ -2,15 +2,17 @@
 
 use crate::support::served::generate_key_pair;
 use cryptoki_sys::*;
-use pkcs11_tests::cli::assert_contains;
+use pkcs11_tests::cli::{assert_contains, run_for_json};
 use pkcs11_tests::keys::sign;
 use pkcs11_tests::managed::{ManagedHost, form_cluster, host_name, poll_slowly, wait_until_converged};
 use pkcs11_tests::network::{address, load_client_module};
+use pkcs11_tests::relay::Relay;
 use pkcs11_tests::wait::{poll_until_some, wait_until};
 use pkcs11_tests::{Module, RW};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
@@ -140,6 +142,19 @@ impl Workload {
     }
 }
 
+/// Enrols a client whose requests are mostly in transit, so that they cross the disconnection of a host that stops.
+fn enroll_distant_client(hosts: &[ManagedHost; 3]) -> PathBuf {
+    let relays = hosts.each_ref().map(|host| Relay::tcp(&host.address));
+    relays.iter().for_each(|relay| relay.set_round_trip_time(Duration::from_millis(60)));
+    let addresses = relays.map(|relay| relay.address).join(",");
+    let line = hosts[0].run_for_json(&["serve", "enroll", "web1", "--hosts", &addresses]);
+    let config = hosts[0].directory().join("web1/config.toml");
+    run_for_json(&config, &["enroll", line["line"].as_str().expect("a line")]);
+    let text = std::fs::read_to_string(&config).expect("read the configuration");
+    std::fs::write(&config, text + "service_discovery = false\n").expect("write the configuration");
+    config
+}
+
 #[test]
 fn graceful_restarts_cost_a_client_no_failure_and_show_in_the_metrics() {
     let hosts: [ManagedHost; 3] = std::array::from_fn(|index| ManagedHost::new(&host_name(index)));
@@ -148,7 +163,7 @@ fn graceful_restarts_cost_a_client_no_failure_and_show_in_the_metrics() {
         edit_config(host, |text| text.replace("[service]\n", &format!("[service]\nmetrics = '{metrics}'\n")));
     }
     form_cluster(&hosts);
-    let client = hosts[0].enroll_client("web1");
+    let client = enroll_distant_client(&hosts);
     let wait_until_healthy = || {
         let samples =
             ["connected 1", "fresh 1", "etcd_voters 3", "etcd_live_voters 3", "tolerated_failures 1"];
