@@ -205,6 +205,11 @@ fn host_that_loses_etcd_data_is_added_again() {
         wait_until_added_again(&a, &old);
     }
 
+    // etcd syncs its commit index only with the next entry. Without this write, the two intact members could forget the
+    // promotion when they are killed, and would then need the damaged one for a quorum.
+    b.create_key("after-the-promotion");
+    wait_until_converged(&[&a, &b, &c]);
+
     // Damaged data stays until a majority has removed its member.
     let old = read_state(&c);
     [&a, &b, &c].into_iter().for_each(ManagedHost::kill);
