@@ -271,10 +271,16 @@ fn delegate_resync(
     token: &Token,
     progress: &mut dyn FnMut(u64, u64),
 ) -> std::result::Result<ResyncSummary, ResyncError> {
-    let request = sync_lock::request_resync(token.path())?;
+    let mut replicator = sync_lock::read_status(token.path()).map(|status| status.pid);
+    let mut request = sync_lock::request_resync(token.path())?;
     let mut disconnected_since = None::<Instant>;
     loop {
         let now = sync_lock::read_status(token.path());
+        // A process that has died may have taken the request with it.
+        if let Some(now) = now.as_ref().filter(|now| replicator != Some(now.pid) && now.resynced != request) {
+            replicator = Some(now.pid);
+            request = sync_lock::request_resync(token.path())?;
+        }
         match &now {
             Some(now) if now.resynced == request => break,
             Some(now) if now.connected || now.reading.is_some() => {
