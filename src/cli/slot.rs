@@ -3,7 +3,7 @@
 #[cfg(unix)]
 mod local;
 #[cfg(unix)]
-mod share;
+pub(crate) mod share;
 
 use crate::Run;
 use crate::context::Context;

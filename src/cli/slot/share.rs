@@ -14,7 +14,7 @@ use std::process::Command;
 use strongroom_token::store::real_path;
 
 /// Returns the GID of the Unix group with this name or number, or `None` if there is no such group.
-fn lookup_group_id(group: &str) -> Option<u32> {
+pub(crate) fn lookup_group_id(group: &str) -> Option<u32> {
     let found = Command::new("getent").args(["group", group]).output().ok()?;
     String::from_utf8(found.stdout).ok()?.split(':').nth(2)?.trim().parse().ok()
 }

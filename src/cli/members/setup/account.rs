@@ -6,6 +6,7 @@
 #![allow(unsafe_code)]
 
 use crate::output::Failure;
+use crate::slot::share::lookup_group_id;
 use rustix::process::{getegid, geteuid};
 use std::ffi::OsString;
 use std::fs::Metadata;
@@ -124,8 +125,7 @@ impl Account {
 
 /// Returns the group that the packages create for programs that connect to the service.
 pub(super) fn find_clients_group() -> Option<u32> {
-    let found = Command::new("getent").args(["group", "strongroom-clients"]).output().ok()?;
-    String::from_utf8(found.stdout).ok()?.split(':').nth(2)?.parse().ok()
+    lookup_group_id("strongroom-clients")
 }
 
 /// Sets the real and effective IDs of all threads, in a process whose saved UID is 0.
