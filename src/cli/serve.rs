@@ -111,7 +111,7 @@ impl Run for Serve {
 }
 
 impl Serve {
-    /// Runs the service until it is told to stop.
+    /// Runs the service until it receives a termination signal.
     fn start(&self, context: &mut Context) -> CommandResult {
         undumpable::protect_memory()?;
         // Take over the sockets from systemd's socket activation before starting any child process, which would inherit

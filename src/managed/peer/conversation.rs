@@ -63,7 +63,7 @@ impl Conversation {
             return Ok(Standing::Member);
         }
         let id = self.id;
-        let was_removed = self.relay.for_stranger(move |token| token.store()?.has_tombstone(id)).await?;
+        let was_removed = self.relay.for_non_member(move |token| token.store()?.has_tombstone(id)).await?;
         Ok(if was_removed { Standing::Removed } else { Standing::Unknown })
     }
 
@@ -78,7 +78,7 @@ impl Conversation {
             return Ok(update);
         }
         if let Some(last) = self.last.as_ref().filter(|last| last.standing == Standing::Unknown) {
-            let record = self.relay.for_stranger(member_records::encode_own_record).await?;
+            let record = self.relay.for_non_member(member_records::encode_own_record).await?;
             update.introduction =
                 Some(Introduction { lists: select_lists(&roster, last.list_number), record });
         } else if standing == Standing::Member {
@@ -93,7 +93,7 @@ impl Conversation {
         }
         if standing == Standing::Removed {
             let id = self.id;
-            update.removals = self.relay.for_stranger(move |token| encode_removals(token, &[id])).await?;
+            update.removals = self.relay.for_non_member(move |token| encode_removals(token, &[id])).await?;
             update.has_leaving_signature = self.has_leaving_signature;
         }
         Ok(update)
@@ -126,7 +126,7 @@ impl Conversation {
             return Ok(());
         }
         lists.retain(|signed| signed.list.token == roster.directory.token);
-        let is_proved = self.relay.for_stranger(move |token| {
+        let is_proved = self.relay.for_non_member(move |token| {
             let list = relay.newest_list().follow([&Directory { lists, ..Directory::default() }]);
             let is_proved = list.keys.contains(&key);
             *relay.proved_list.lock() = Some(list);
@@ -177,7 +177,7 @@ impl Conversation {
             |signed: &SignedMemberList| matches!(signed.signatures[..], [(key, _)] if key == self.key);
         if let Some(signed) = update.leaving.clone().filter(is_own).filter(|_| !self.has_leaving_signature) {
             let store = move |token: &Token| store_leaving_signature(token, &signed);
-            self.has_leaving_signature = self.relay.for_stranger(store).await?;
+            self.has_leaving_signature = self.relay.for_non_member(store).await?;
         }
         let is_mutual = update.standing == Standing::Removed && !update.removals.is_empty();
         let Some(link) = self.relay.link(self.id).filter(|_| is_mutual || update.leaving.is_some()) else {

@@ -1,4 +1,4 @@
-//! The state that all connections of one token share, and the task that keeps it in step with the token.
+//! The state that all connections of one token share, and the task that keeps it in sync with the token.
 
 use super::link::Link;
 use super::message::MAX_UPDATE_ENTRIES;
@@ -46,7 +46,7 @@ pub(super) struct Relay {
     /// Held while removals are applied or the roster is loaded.
     membership_lock: tokio::sync::Mutex<()>,
     /// Limits the work for hosts that are not members to one thread.
-    stranger_permit: Arc<Semaphore>,
+    non_member_permit: Arc<Semaphore>,
 }
 
 impl Relay {
@@ -63,7 +63,7 @@ impl Relay {
             changes: watch::Sender::new(()),
             settled: watch::Sender::new(()),
             membership_lock: tokio::sync::Mutex::new(()),
-            stranger_permit: Arc::new(Semaphore::new(1)),
+            non_member_permit: Arc::new(Semaphore::new(1)),
         });
         relay.update_links();
         Ok(relay)
@@ -116,12 +116,12 @@ impl Relay {
     }
 
     /// Like [`Relay::with_token`], for work that anybody on the network may be able to cause.
-    pub(super) async fn for_stranger<T: Send + 'static>(
+    pub(super) async fn for_non_member<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Token) -> Result<T> + Send + 'static,
     ) -> io::Result<T> {
         // The work holds the permit, because it continues when its connection is evicted.
-        let permit = Arc::clone(&self.stranger_permit).acquire_owned().await.map_err(io::Error::other)?;
+        let permit = Arc::clone(&self.non_member_permit).acquire_owned().await.map_err(io::Error::other)?;
         self.with_token(move |token| (work(token), permit).0).await
     }
 

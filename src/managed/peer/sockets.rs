@@ -37,7 +37,7 @@ fn is_voter(report: &HostReport) -> bool {
     matches!(report.etcd, EtcdState::Follower | EtcdState::Leader)
 }
 
-/// Keeps the sockets in step with the members and their reports. Never returns.
+/// Keeps the sockets in sync with the members and their reports. Never returns.
 pub(super) async fn maintain(relay: Arc<Relay>) {
     for stale in std::fs::read_dir(relay.layout.voters()).into_iter().flatten().flatten() {
         let _ = std::fs::remove_file(stale.path());

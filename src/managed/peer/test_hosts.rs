@@ -197,7 +197,7 @@ impl Host {
         self.token.members().unwrap().iter().any(|member| member.id == other.id)
     }
 
-    pub(super) fn hears(&self, other: &Host) -> bool {
+    pub(super) fn is_connected_to(&self, other: &Host) -> bool {
         self.peers().list().iter().any(|peer| peer.id == other.id && peer.responds)
     }
 

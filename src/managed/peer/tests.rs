@@ -62,19 +62,19 @@ async fn tunnels_carry_bytes_between_hosts_of_one_generation() {
 async fn unknown_key_and_removed_member_get_no_tunnel() {
     let [a, b, c] = create_hosts().await;
     a.start().await;
-    let (member, stranger) = (b.identity(), Host::found().await.identity());
+    let (member, unknown) = (b.identity(), Host::found().await.identity());
     let mut tunnel = a.request_tunnel(&member, EtcdSocket::Client, GENERATION).await.unwrap();
     assert!(echoes(&mut tunnel).await);
     a.remove(&b);
     a.peers().refresh().await;
     assert!(!echoes(&mut tunnel).await);
-    for identity in [&member, &stranger] {
+    for identity in [&member, &unknown] {
         for socket in [EtcdSocket::Peer, EtcdSocket::Client] {
             let refusal = a.request_tunnel(identity, socket, GENERATION).await.unwrap_err();
             assert!(refusal.contains("only members"), "{refusal}");
         }
     }
-    let response = exchange(&a, &stranger, Update::default()).await;
+    let response = exchange(&a, &unknown, Update::default()).await;
     assert_eq!(response, Update { list_number: response.list_number, ..Update::default() });
 
     // The removed host still holds c for a member, and itself too.
@@ -133,7 +133,7 @@ async fn silent_partition_closes_the_tunnels_and_healing_opens_new_ones() {
     wait_until_closed(&mut tunnel).await;
     let is_released = async || inbound.inbound_tunnels.permits.available_permits() == MAX_INBOUND_TUNNELS;
     wait_until("the other end has closed the tunnel too", is_released).await;
-    wait_until("neither host responds", async || !a.hears(&b) && !b.hears(&a)).await;
+    wait_until("neither host responds", async || !a.is_connected_to(&b) && !b.is_connected_to(&a)).await;
     assert!(!echoes(&mut connect_socket(&a.layout.peer_socket(b.id)).await.unwrap()).await);
     a.is_reachable.send_replace(true);
     b.is_reachable.send_replace(true);
@@ -143,7 +143,7 @@ async fn silent_partition_closes_the_tunnels_and_healing_opens_new_ones() {
 #[tokio::test]
 async fn removal_reaches_all_hosts_without_etcd() {
     let [a, b, c] = start_hosts().await;
-    wait_until("the hosts are connected", async || a.hears(&b) && a.hears(&c)).await;
+    wait_until("the hosts are connected", async || a.is_connected_to(&b) && a.is_connected_to(&c)).await;
     let mut tunnel = open_tunnel(&c.layout.peer_socket(b.id)).await;
     open_tunnel(&a.layout.peer_socket(b.id)).await;
     open_tunnel(&a.layout.peer_socket(c.id)).await;
