@@ -104,6 +104,10 @@ fn reset_destroys_objects_only_with_consent() {
         .env_remove("STRONGROOM_PASSWORD")
         .expect_failure();
     assert_contains(&refused, "loses all private objects");
+    // On the host it also comes before the officer's login.
+    let refused = command(&token.local, "user set-password user").officer_password(b"wrong").expect_failure();
+    assert_contains(&refused, "loses all private objects");
+    assert_eq!(account(&token, "so")["failures"], 0);
     assert_contains(&token.local.run(&["key", "list"]), "hers");
 
     command(&token.desk, "user set-password user --destroy-objects").expect_success();

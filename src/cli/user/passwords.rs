@@ -41,12 +41,17 @@ impl Change {
     fn set_as_officer(&self, context: &mut Context, name: &str) -> CommandResult {
         let Change { destroy_objects, end_logins, .. } = *self;
         let file = self.new_password_file.as_deref();
-        let officer = context.authorize::<SetPassword>(file.is_none())?;
+        // On the token's file, the refusal to destroy objects comes before any password is read. A service answers only
+        // after a login, which must not take the new password for the officer's.
+        if context.remote_slot()?.is_some() {
+            context.authorize::<SetPassword>(file.is_none())?;
+        }
         ignored::warn_unless_used(
             context.administer(PreviewSetPassword { user: name.to_owned(), destroy_objects })?,
             "--destroy-objects",
             "only the reset policy \"destroys\" removes a crypto user's objects",
         );
+        let officer = context.authorize::<SetPassword>(file.is_none())?;
         let password = read_new_password(context, &officer, file, name, false)?;
         context.administer(SetPassword { user: name.to_owned(), password, destroy_objects, end_logins })
     }

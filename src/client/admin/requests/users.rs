@@ -36,7 +36,7 @@ requests! {
     PreviewSetPassword as "preview_set_password" {
         user as "user": String,
         destroy_objects as "destroy_objects": bool,
-    } -> bool, "user set-password", ManageUsers, Reads;
+    } -> bool, "user set-password", ManageUsers, Reads, NoLoginOnHost;
 
     /// Gives a user a temporary password.
     SetPassword as "set_password" {
