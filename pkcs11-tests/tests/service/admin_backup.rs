@@ -76,10 +76,8 @@ fn backup_arrives_on_the_client_and_restores() {
     let (_directory, config) = cheap_config();
     let new_host = Machine::at(&config);
     fs::copy(desk.path(name), new_host.path(name)).expect("a copy");
-    new_host
-        .command(&["backup", "restore", name, "--recovery-key"])
-        .arg(desk.path("recovery.key"))
-        .expect_success();
+    fs::copy(desk.path("recovery.key"), new_host.path("recovery.key")).expect("a copy");
+    new_host.run(&["backup", "restore", name, "--recovery-key", "recovery.key"]);
     new_host.run(&["verify"]);
     assert_contains(&new_host.run(&["key", "list"]), "orders");
 }
@@ -110,11 +108,13 @@ fn paths_are_the_clients_and_never_reach_the_host() {
 }
 
 #[test]
-fn host_knows_its_last_backup_wherever_it_went() {
+fn host_counts_a_backup_that_a_client_has_stored() {
     let mut token = AdministeredToken::start();
     let recipient = generate_recovery_key(&token.desk);
     let create = ["backup", "create", "--recipient", &recipient, "--folder", "safe"];
 
+    // As in earlier releases, the host does not count a file of its own outside its backup directory.
+    token.local.run(&["backup", "create", "--recipient", &recipient, "--out", "usb"]);
     // A client that cannot store the backup keeps no part of it, and the host does not count it.
     let command = token.desk.command(&create);
     let mut limited = Command::new("sh");
@@ -130,16 +130,11 @@ fn host_knows_its_last_backup_wherever_it_went() {
     assert_eq!(backup_status(&token), format!("not scheduled; {last}"));
     assert_eq!(backup_finding(&token), format!("slot 0: backups ok not scheduled, {last}"));
 
-    token.local.run(&["backup", "create", "--recipient", &recipient, "--out", "usb"]);
-    assert_contains(&backup_status(&token), "written to /");
-    assert_contains(&backup_finding(&token), "backups ok");
-    fs::remove_file(token.local.path("usb")).expect("the backup");
-    assert_contains(&backup_finding(&token), "look last backup");
-
     // A backup by hand does not hide that the timer is missing.
-    token.local.run(&["backup", "create", "--recipient", &recipient, "--out", "usb"]);
     token.local.run(&["backup", "schedule", "--recipient", &recipient]);
-    assert_contains(&backup_finding(&token), "look last backup");
+    assert_contains(&backup_finding(&token), "look none in");
+    let made = token.local.run_for_json(&["backup", "create", "--scheduled"])["made"].take();
+    assert_eq!(backup_status(&token), format!("every 24 hours; last backup {}", text(&made)));
 }
 
 #[test]
@@ -213,6 +208,6 @@ fn officers_and_auditors_verify_the_hosts_token() {
     assert!(!found.is_empty());
     assert_eq!(found, faults(&token.local));
     let create = ["backup", "create", "--recipient", &recipient, "--folder", "safe"];
-    assert_contains(&token.desk.run_expecting_failure(&create), "strongroom verify");
+    assert_contains(&token.desk.run_expecting_failure(&create), "verify` to find out");
     assert_eq!(count_files(&token.desk.path("safe")), 0);
 }

@@ -2,15 +2,13 @@
 
 use super::Finding;
 use super::certificates::abridge_names;
-use crate::backup::last;
-use crate::output::format_timestamp;
+use crate::backup::last::describe_later_client_backup;
 use crate::progress::Progress;
 use cryptoki_sys::*;
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::Error;
 use strongroom_model::object::Value;
 use strongroom_token::audit::format_audit_timestamp;
-use strongroom_token::backup::LastBackup;
 use strongroom_token::{Access, Token};
 
 /// Checks the integrity of every record in the token's file, as `strongroom verify` does.
@@ -88,8 +86,8 @@ pub(crate) fn check_keys_hidden_from_java(check: String, token: &Token) -> Optio
     (!ids.is_empty()).then(|| Finding::warning(check, found, next))
 }
 
-/// Checks that the newest backup is intact and as recent as the schedule requires. A backup outside the backup directory
-/// counts, but does not stand in for a scheduled one.
+/// Checks that the newest backup is intact and as recent as the schedule requires. A backup on a client counts,
+/// but does not stand in for a scheduled one.
 pub(crate) fn check_backups(check: String, token: &Token, now: SystemTime) -> Finding {
     let folder = token.backup_directory();
     let (schedule, newest) = match (token.backup_schedule(), token.find_newest_backups(&folder, now)) {
@@ -98,25 +96,19 @@ pub(crate) fn check_backups(check: String, token: &Token, now: SystemTime) -> Fi
             return report_unreadable_directory(check, &folder.display().to_string(), error);
         }
     };
-    let later = last::find_later_backup(token, newest.file.as_ref(), now);
+    let on_client = describe_later_client_backup(token, newest.file.as_ref(), now);
     let ahead = newest.future_dated.map(|file| file.path.display().to_string());
     let Some(newest) = newest.file else {
-        return match ahead {
-            Some(ahead) => Finding::warning(
+        if let Some(ahead) = ahead {
+            return Finding::warning(
                 check,
-                format!("all backups in the directory are dated in the future, such as {ahead}"),
+                format!("all backups are dated in the future, such as {ahead}"),
                 WRONG_CLOCK_ADVICE,
-            ),
-            None => report_empty_directory(check, &folder.display().to_string(), schedule.is_some(), later),
-        };
-    };
-    let made = match &later {
-        Some(later) => {
-            format!("{}; in {}, last backup {}", last::describe(later), folder.display(), newest.header.made)
+            );
         }
-        None => format!("last backup {}", newest.header.made),
+        return report_empty_directory(check, &folder.display().to_string(), schedule.is_some(), on_client);
     };
-    let latest = later.map_or_else(|| newest.header.made.clone(), |later| format_timestamp(later.made));
+    let made = format!("last backup {}", newest.header.made);
     let age = newest.header.created_at().and_then(|made| now.duration_since(made).ok()).unwrap_or_default();
     if !newest.is_intact() {
         return Finding::error(
@@ -136,7 +128,8 @@ pub(crate) fn check_backups(check: String, token: &Token, now: SystemTime) -> Fi
         ),
         schedule => {
             let every = schedule.map(|schedule| format!("every {} hours", schedule.every_hours));
-            let found = format!("{}, last backup {latest}", every.as_deref().unwrap_or("not scheduled"));
+            let found =
+                format!("{}, {}", every.as_deref().unwrap_or("not scheduled"), on_client.unwrap_or(made));
             match ahead {
                 Some(ahead) => Finding::warning(
                     check,
@@ -149,32 +142,25 @@ pub(crate) fn check_backups(check: String, token: &Token, now: SystemTime) -> Fi
     }
 }
 
-/// Reports on a host whose backup directory has no backup of its token. `elsewhere` is the one that it recorded last.
+/// Reports on a host whose backup directory has no backup of its token. `on_client` describes the last one on a client.
 fn report_empty_directory(
     check: String,
     folder: &str,
     is_scheduled: bool,
-    elsewhere: Option<LastBackup>,
+    on_client: Option<String>,
 ) -> Finding {
-    let found = match elsewhere {
-        None => format!("none in {folder}"),
-        Some(backup) if is_scheduled => {
-            format!("{}; the schedule has made none in {folder}", last::describe(&backup))
-        }
-        Some(backup) if last::is_missing(&backup) => last::describe(&backup),
-        Some(backup) => return Finding::ok(check, format!("not scheduled, {}", last::describe(&backup))),
-    };
-    let next = match is_scheduled {
-        true => {
-            "Create the first backup with `strongroom backup create --scheduled`, and install a timer that runs this \
-             command."
-        }
-        false => {
+    let next = match (is_scheduled, on_client) {
+        (false, Some(on_client)) => return Finding::ok(check, format!("not scheduled, {on_client}")),
+        (false, None) => {
             "Create a backup with `strongroom backup create`, or schedule regular backups with `strongroom backup \
              schedule`."
         }
+        (true, _) => {
+            "Create the first backup with `strongroom backup create --scheduled`, and install a timer that runs this \
+             command."
+        }
     };
-    Finding::warning(check, found, next)
+    Finding::warning(check, format!("none in {folder}"), next)
 }
 
 /// The remedy for a backup dated in the future.

@@ -4,7 +4,6 @@
 //! for a client is therefore written to an anonymous file first, so that the client's speed has no effect on the token.
 
 use super::key_slots::wrap_backup_key;
-use super::last::LastBackup;
 use super::rows;
 use super::schedule::BackupSchedule;
 use super::stream::{HashingFile, StreamEncryptor};
@@ -25,7 +24,7 @@ use std::io::{ErrorKind, Seek};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
 use strongroom_base::path::parent_directory;
 use strongroom_crypto::Secret;
@@ -298,8 +297,6 @@ impl Token {
         let audit_entry = PendingAuditEntry::of(Event::Backup).detail("file", path.display());
         self.audit_backup_event(&store, access, written.describe(audit_entry, recipients))?;
         temp_file.persist(&path)?;
-        // The backup exists even if its time cannot be recorded, as with a read-only token file or a full disk.
-        let _ = without_error_logging(|| self.record_last_backup(&store, &LastBackup::on_host(now, &path)));
         let WrittenBackup { header, bytes, records } = written;
         Ok(CreatedBackup { path, header, bytes, records })
     }

@@ -55,9 +55,9 @@ fn confirmation_moves_the_last_backup_neither_back_nor_into_the_future() {
     let confirm = |made, now| {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(now);
         token.confirm_backup_on_client(read_write_access(&admin), made, now).unwrap();
-        token.last_backup().unwrap().unwrap().made
+        token.last_client_backup().unwrap().unwrap().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs()
     };
-    assert_eq!(token.last_backup(), Ok(None));
+    assert_eq!(token.last_client_backup(), Ok(None));
     assert_eq!([confirm(100, 200), confirm(50, 200), confirm(u64::MAX, 300)], [100, 100, 300]);
     assert_eq!(confirm(20, 30), 20, "after the clock was set back");
 }
@@ -69,7 +69,7 @@ fn verification_does_not_block_other_readers() {
     let mut reads = Vec::new();
     let report = token.verify(&mut |_, _| {
         let (token, (sender, receiver)) = (Arc::clone(&token), std::sync::mpsc::channel());
-        std::thread::spawn(move || sender.send(token.last_backup()));
+        std::thread::spawn(move || sender.send(token.last_client_backup()));
         reads.push(receiver.recv_timeout(Duration::from_secs(30)));
     });
     assert!(report.unwrap().faults.is_empty());
