@@ -13,7 +13,7 @@ use strongroom_model::config::Config;
 use strongroom_token::Token;
 use strongroom_token::audit::{Event, PendingAuditEntry};
 
-/// The variable that sets the length of the long log in [`export_takes_constant_memory_on_both_sides`].
+/// The variable that sets the number of entries in [`export_takes_constant_memory_on_both_sides`]. `ci/bench audit` sets it.
 const ENTRIES_VARIABLE: &str = "AUDIT_EXPORT_ENTRIES";
 
 /// Writes entries into the token's file. A program would wait for the disk after each.
@@ -141,10 +141,18 @@ fn export_ends_at_its_checkpoint_or_fails_if_the_log_changes_meanwhile() {
     assert_eq!(export_around(&|| append_wraps(&token, 5)), (Some(0), String::new()));
     token.local.run(&["audit", "verify", "slow.jsonl"]);
 
-    let prune = || drop(token.local.run(&["audit", "prune", "--before", "now", "--exported", "slow.jsonl"]));
-    let (code, message) = export_around(&prune);
-    assert_eq!(code, Some(1));
-    assert_contains(&message, "pruned meanwhile");
+    let prune = |export| drop(token.local.run(&["audit", "prune", "--before", "now", "--exported", export]));
+    let prune_past_the_end = || {
+        append_wraps(&token, 5);
+        token.local.run(&["audit", "export", "--out", "newer.jsonl"]);
+        prune("newer.jsonl");
+    };
+    for meanwhile in [&(|| prune("slow.jsonl")) as &dyn Fn(), &prune_past_the_end] {
+        let (code, message) = export_around(meanwhile);
+        assert_eq!(code, Some(1));
+        assert_contains(&message, "pruned meanwhile");
+        append_wraps(&token, 2500);
+    }
 }
 
 #[test]
@@ -241,52 +249,59 @@ fn all_members_needs_a_client_but_no_cluster() {
     assert_eq!(failed[0]["shown"]["failed"][0]["state"], "unreachable");
 }
 
-/// The memory that one export took, in MiB.
+/// The length of one export and the memory that it took, in MiB.
 #[derive(Debug)]
 struct ExportMemory {
     length: f64,
+    /// The peak of the command.
     client: f64,
-    host: f64,
-    /// What the host needed on top of its page cache.
+    /// How far the service's peak rose above its memory before the export.
     host_growth: f64,
 }
 
+/// Exports the log to the client's file `export.jsonl`.
 fn measure_export(token: &AdministeredToken) -> ExportMemory {
-    let peak = |pid| resource_usage_of(pid).map_or(0.0, |usage| usage.memory);
-    // This reads the whole log, and so fills SQLite's page cache.
-    let entries = token.desk.run_for_json(&["audit", "verify"])["entries"].as_u64().expect("a count");
+    let peak = |pid| resource_usage_of(pid).map(|usage| usage.memory);
     let service = token.host.service().pid();
     fs::write(format!("/proc/{service}/clear_refs"), "5").expect("reset the peak");
-    let before = peak(service);
+    let before = peak(service).expect("the service");
 
     // The command cannot end before its output is read, so its peak is measured along the way.
     let mut export = spawn(&token.desk, &["audit", "export"]);
-    let mut file = fs::File::create(token.desk.path("long.jsonl")).expect("a file");
-    let (mut buffer, mut length, mut client) = (vec![0; 1 << 16], 0, 0.0_f64);
+    let mut file = fs::File::create(token.desk.path("export.jsonl")).expect("a file");
+    let (mut buffer, mut length, mut client) = (vec![0; 1 << 16], 0, None);
     while let count @ 1.. = export.stdout.as_mut().expect("a pipe").read(&mut buffer).expect("the export") {
-        (length, client) = (length + count, client.max(peak(export.id())));
+        (length, client) = (length + count, peak(export.id()).or(client));
         file.write_all(&buffer[..count]).expect("a write");
     }
     assert!(export.wait().expect("the command ends").success());
-    let host = peak(service);
-    assert!(token.desk.run_for_json(&["audit", "verify", "long.jsonl"])["entries"].as_u64() > Some(entries));
-    ExportMemory { length: length as f64 / f64::from(1 << 20), client, host, host_growth: host - before }
+    ExportMemory {
+        length: length as f64 / f64::from(1 << 20),
+        client: client.expect("a measurement of the command"),
+        host_growth: peak(service).expect("the service") - before,
+    }
 }
 
 #[test]
 fn export_takes_constant_memory_on_both_sides() {
-    const SHORT: usize = 2000;
-    const TOLERANCE_MIB: f64 = 4.0;
-    const PAGE_CACHE_MIB: f64 = 18.0;
-    let entries = std::env::var(ENTRIES_VARIABLE).map_or(40_000, |count| count.parse().expect("a number"));
+    const SHORT: usize = 1000;
+    const MAX_CLIENT_GROWTH_MIB: f64 = 4.0;
+    /// SQLite's page cache takes 16 MiB of this.
+    const MAX_HOST_GROWTH_MIB: f64 = 26.0;
+    const MIN_LENGTH_MIB: usize = 40;
+    let entries = std::env::var(ENTRIES_VARIABLE).map_or(20_000, |count| count.parse().expect("a number"));
+    // Fewer entries are padded, so that the log cannot fit in the memory that the host may use.
+    let width = (MIN_LENGTH_MIB << 20) / entries;
+    let build_entry = |number: usize| PendingAuditEntry::of(Event::Wrap).object(format!("{number:0width$}"));
     let token = AdministeredToken::start();
-    append_wraps(&token, SHORT);
+    append_entries(&token, (0..SHORT).map(build_entry));
     let short = measure_export(&token);
-    append_wraps(&token, entries - SHORT);
+    append_entries(&token, (SHORT..entries).map(build_entry));
     let long = measure_export(&token);
     println!("{SHORT} entries: {short:.1?}\n{entries} entries: {long:.1?}");
-    assert!(short.client > 0.0 && long.length > short.length + 2.0 * TOLERANCE_MIB);
-    assert!(long.client < short.client + TOLERANCE_MIB);
-    assert!(long.host_growth < short.host_growth + TOLERANCE_MIB);
-    assert!(long.host < short.host + PAGE_CACHE_MIB + TOLERANCE_MIB);
+    assert!(long.length > MIN_LENGTH_MIB as f64);
+    assert!(long.client < short.client + MAX_CLIENT_GROWTH_MIB);
+    assert!(long.host_growth < MAX_HOST_GROWTH_MIB);
+    let verified = token.desk.run_for_json(&["audit", "verify", "export.jsonl"]);
+    assert!(verified["entries"].as_u64() > Some(entries as u64));
 }

@@ -67,18 +67,18 @@ impl Execute<ExportAuditLog> for Host<'_> {
     fn execute(&mut self, request: ExportAuditLog) -> Result<ExportedEntries, Failure> {
         // The export ends at its checkpoint, because entries that are recorded meanwhile are not signed.
         let (end, token) = (sign_log(self)?, self.token);
-        let (mut sent, mut was_pruned) = (ExportedEntries::default(), false);
+        let find_start = || token.audit_log_range().map(|log| *log.start()).map_err(build_read_error);
+        let (start, mut sent) = (find_start()?, ExportedEntries::default());
         EntryStream::new(self).send_selected(request.from..=end, |entry| {
             if sent.entries == 0 {
                 sent.first = entry.sequence;
-            } else if entry.sequence != sent.last + 1 {
-                // Any other gap is tampering, and the export is evidence of it.
-                was_pruned |= token.audit_log_range().is_ok_and(|log| *log.start() > sent.last);
             }
             (sent.entries, sent.last) = (sent.entries + 1, entry.sequence);
             true
         })?;
-        if was_pruned {
+        // Any other cause of missing entries is tampering, and the export is evidence of it.
+        let expected = end.saturating_add(1).saturating_sub(request.from.max(start));
+        if sent.entries < expected && find_start()? > start {
             return Err(Failure::new("The audit log was pruned meanwhile; the export is not complete.")
                 .next("run the command again."));
         }
