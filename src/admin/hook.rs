@@ -6,6 +6,7 @@ use strongroom_base::codec::{DecodeError, DecodeResult, Fields};
 use strongroom_client::admin::report::Report;
 use strongroom_client::admin::requests::{self, Effect, RequestKind};
 use strongroom_client::admin::{ADMINISTER_CALL, CHECK_CALL, OUTCOME_CALL, Outcome, Ticket};
+use strongroom_crypto::stack::with_enough_stack;
 use strongroom_model::config::Config;
 use strongroom_server::administration::{Administration, ChunkWriter, ServiceConnection};
 
@@ -28,7 +29,8 @@ impl Administration for ServiceHook {
                 let (kind, arguments) = (take_kind(fields)?, fields.take::<Vec<u8>>("arguments")?);
                 let ticket = fields.take::<Option<_>>("ticket")?.map(Ticket);
                 fields.check_fully_consumed()?;
-                self.administer(connection, (kind, &arguments), ticket, chunks)
+                // A connection's thread has a small stack, and some requests talk to etcd.
+                with_enough_stack(|| self.administer(connection, (kind, &arguments), ticket, chunks))
             }
             CHECK_CALL => {
                 let (kind, user) = (take_kind(fields)?, fields.take::<Option<String>>("user")?);
