@@ -38,13 +38,13 @@ fn list_users(host: &Host<'_>, explains: bool) -> CommandResult {
     let token = host.token;
     let quorum = matches!(token.reset_policy()?, ResetPolicy::Quorum { .. });
     let all = token.users()?;
-    // If two users have the same name, the name resolves to the user with the lower id.
-    let mut first: HashMap<&str, Id> = HashMap::new();
-    for user in &all {
-        let id = first.entry(&user.name).or_insert(user.id);
-        *id = user.id.min(*id);
+    // The users are sorted by name. The token decides whom a duplicate name means.
+    let mut resolved: HashMap<&str, Id> = HashMap::new();
+    for namesakes in all.chunk_by(|a, b| a.name == b.name).filter(|namesakes| namesakes.len() > 1) {
+        let name = namesakes[0].name.as_str();
+        resolved.extend(token.user(name)?.map(|user| (name, user.id)));
     }
-    let is_shadowed = |name: &str, id: Id| first.get(name).is_some_and(|first| *first < id);
+    let is_shadowed = |name: &str, id: Id| resolved.get(name).is_some_and(|resolved| *resolved != id);
     let any = all.iter().any(|user| is_shadowed(&user.name, user.id));
     let note = |name: &str, id: Id| {
         let note =
