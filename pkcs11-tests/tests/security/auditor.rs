@@ -45,10 +45,11 @@ fn an_auditor_reads_and_verifies_and_changes_only_their_password() {
         let export = as_auditor(machine, "audit export").expect_success();
         assert_contains(&export, r#""role":"AUD""#);
         std::fs::write(machine.path("log.jsonl"), export).unwrap();
-        for arguments in ["audit verify", "audit key", "verify", "user list", "serve clients"] {
+        for arguments in ["audit verify", "audit key", "verify", "user list", "reset list", "serve clients"] {
             as_auditor(machine, arguments).expect_success();
         }
         for arguments in [
+            "audit prune --before now --exported log.jsonl",
             "user create eve",
             "user unlock audrey",
             "user set-password user",
@@ -89,5 +90,5 @@ fn an_auditor_cannot_log_in_through_pkcs11() {
         assert_eq!(module.login(session, user_type, pin.as_bytes()), Err(CKR_PIN_INCORRECT));
     }
     assert_eq!(module.set_pin(session, pin.as_bytes(), b"another"), Err(CKR_PIN_INCORRECT));
-    as_auditor(&host, "audit verify").expect_success();
+    as_auditor(&host, "audit list").expect_success();
 }
