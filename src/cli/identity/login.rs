@@ -154,6 +154,10 @@ pub(crate) fn log_in(
                 .next("run `strongroom login` with the new password.")
         }
         Error::PinIncorrect => {
+            if session.connection().is_some() {
+                // A service gives no reasons before a login. Log the usual one, which also names the error in JSON.
+                let _ = error.because(format_args!("user {name}"));
+            }
             let is_named = identity.explicit_user_name().is_some();
             build_wrong_password_error(&session, (&name, role), (is_named, source)).unwrap_or_else(Failure::from)
         }

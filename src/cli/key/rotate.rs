@@ -48,6 +48,11 @@ impl Rotate {
     fn request_rotation(&self, session: &Session, handle: Handle, mode: RotationMode) -> CommandResult {
         let (key, key_argument) = (&self.key, argument(&self.key));
         let outcome = session.rotate_key(handle, mode).map_err(|error| self.explain_error(error))?;
+        if matches!(outcome, RotationOutcome::KeyIsRetired) && !self.finish && session.connection().is_some()
+        {
+            // A service sends the token's reason only with an error, and this refusal arrives as an outcome.
+            let _ = Error::ActionProhibited.because("a newer version has replaced this one");
+        }
         let (reason, advice) = match outcome {
             RotationOutcome::Rotated(report) => return Ok(format_rotation_report(&report)),
             RotationOutcome::NeedsPublicKeyUse => {
