@@ -11,14 +11,6 @@ pub(crate) struct Verify {}
 
 impl Run for Verify {
     fn run(&self, context: &mut Context) -> CommandResult {
-        let result = Progress::follow_host_request(context, VerifyToken {}, "records");
-        #[cfg(unix)]
-        if result.is_err()
-            && let Ok(slot) = context.slot()
-            && let Some((found, next)) = crate::permission_denied::diagnose_unreadable_token(&slot.path)
-        {
-            return Err(crate::output::Failure::new(format!("{found}.")).next(next));
-        }
-        result
+        Progress::follow_host_request(context, VerifyToken {}, "records")
     }
 }

@@ -187,14 +187,19 @@ impl Context {
         sink: Sink<'_>,
     ) -> Result<Report<T>, Failure> {
         let path = self.require_existing_token()?.path();
-        if let Some((found, next)) = permission_denied::diagnose_unreadable_token(path) {
-            return Err(Failure::new(format!("{found}.")).next(next));
-        }
         let (slot, session) = ((self.library()?, self.slot_id()), session.map(Session::handle).transpose()?);
         let report =
             Host::local(kind, slot, self.config()?, session, &mut |chunk| sink(chunk))?.run(arguments);
         let report = report.and_then(|report| requests::decode(&report, usize::MAX));
-        report.map_err(|fault| Error::GeneralError.because(format_args!("{}: {fault:?}", kind.name)).into())
+        let mut report: Report<T> =
+            report.map_err(|fault| Error::GeneralError.because(format_args!("{}: {fault:?}", kind.name)))?;
+        // The request runs first, because the token logs why it cannot open its file.
+        if report.result.is_err()
+            && let Some((found, next)) = permission_denied::diagnose_unreadable_token(path)
+        {
+            report.result = Err(Failure::new(format!("{found}.")).next(next));
+        }
+        Ok(report)
     }
 
     /// Stops using the former password of a user who has changed it, and says so in `output`.
