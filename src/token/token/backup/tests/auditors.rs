@@ -51,17 +51,15 @@ fn in_a_cluster_a_deleted_auditor_returns_only_by_name() {
     token.create_cluster(access, "one").unwrap();
     let id = create_auditor(&token);
     let file = fixture.back_up(&token);
-    let merge = |token: &Token| {
+    let merge = |scope| {
         let options = RestoreOptions { cluster: ClusterRestoreMode::Merge, ..RestoreOptions::default() };
-        let scope = RestoreScope::Whole;
         token.restore_backup(access, &file, &fixture.secrets, scope, options, &mut ignore_progress()).unwrap()
     };
     token.delete_user(access, AUDITOR, false).unwrap();
-    assert_eq!(merge(&token).merged.destroyed, 1);
+    assert_eq!(merge(RestoreScope::Whole).merged.destroyed, 1);
     assert_eq!(log_in_auditor(&token), Err(Error::PinIncorrect));
 
-    let restored = fixture.restore_with_details(&token, &file, RestoreScope::User(AUDITOR), false).unwrap();
-    assert!(!restored.details.without_reset);
+    assert!(!merge(RestoreScope::User(AUDITOR)).details.without_reset);
     log_in_auditor(&token).unwrap();
     assert_hidden_from_older_releases(&token, id);
     assert_intact(&token);
