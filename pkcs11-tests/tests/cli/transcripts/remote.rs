@@ -151,6 +151,18 @@ struct Comparison {
 }
 
 impl Comparison {
+    fn of(page: &Path, needs_host: &Regex) -> Comparison {
+        let mut comparison = Comparison::default();
+        comparison.play(page, needs_host);
+        comparison
+    }
+
+    fn add(&mut self, other: Comparison) {
+        self.remote_lines += other.remote_lines;
+        self.replaced.extend(other.replaced);
+        self.differences.extend(other.differences);
+    }
+
     fn play(&mut self, path: &Path, needs_host: &Regex) {
         let text = std::fs::read_to_string(path).expect("a page");
         let name = path.file_name().and_then(|name| name.to_str()).expect("a name");
@@ -200,7 +212,14 @@ fn transcripts_give_the_same_results_through_a_tls_client() {
     let needs_host =
         Regex::new(&format!(r"strongroom (--json |--user \w+ )*({host_commands})\b|{HOST_RESOURCES}"));
     let (needs_host, mut comparison) = (needs_host.expect("a pattern"), Comparison::default());
-    current_pages().iter().for_each(|page| comparison.play(page, &needs_host));
+    let pages = current_pages();
+    // The pages mostly wait, for the disk and for their services.
+    std::thread::scope(|scope| {
+        let needs_host = &needs_host;
+        let threads =
+            Vec::from_iter(pages.iter().map(|page| scope.spawn(move || Comparison::of(page, needs_host))));
+        threads.into_iter().for_each(|thread| comparison.add(thread.join().expect("a page")));
+    });
 
     assert!(comparison.differences.is_empty(), "{}", comparison.differences.join("\n"));
     assert!(comparison.remote_lines > 150, "only {} lines reached the service", comparison.remote_lines);
