@@ -2,7 +2,7 @@
 
 use super::assert_round_trips;
 use pkcs11_tests::PIN;
-use pkcs11_tests::cli::RunCommand;
+use pkcs11_tests::cli::{RunCommand, run_for_json};
 use pkcs11_tests::remote_token::{KEY_PAIR_COUNT, RemoteToken};
 use std::process::Command;
 
@@ -27,6 +27,22 @@ fn commands_do_not_take_a_round_trip_for_each_row_or_attribute() {
     run("expiring", 10);
     run("key info key-7", 9);
     run("key versions key-7", 8);
+}
+
+/// A client of a cluster takes one more, to ask for members that are too old to enforce the restriction.
+#[test]
+fn restricting_a_standalone_key_does_not_ask_for_outdated_members() {
+    let token = RemoteToken::with_one_key_pair();
+    for line in ["user create bob", "key create site", "key share site bob"] {
+        run_for_json(&token.host.config, &Vec::from_iter(line.split(' ')));
+    }
+    for (line, ceiling) in [
+        ("key set-validity site --until 2999-01-01", 12),
+        ("key unshare site bob", 10),
+        ("key suspend site", 11),
+    ] {
+        run_within(&token, line, token.strongroom(&Vec::from_iter(line.split(' '))), ceiling);
+    }
 }
 
 #[test]
