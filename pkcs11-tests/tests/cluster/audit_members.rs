@@ -2,9 +2,10 @@
 
 use crate::support::served::ServedCluster;
 use crate::support::{A, B, C};
-use pkcs11_tests::cli::{RunCommand, assert_contains};
-use pkcs11_tests::network::enroll;
-use pkcs11_tests::officer::Machine;
+use pkcs11_tests::cli::{RunCommand, assert_contains, run_for_json};
+use pkcs11_tests::network::{create_enrolment_string, enroll};
+use pkcs11_tests::officer::{MAX_ROUND_TRIPS, Machine};
+use pkcs11_tests::relay::Relay;
 use pkcs11_tests::wait::wait_until;
 use serde_json::{Value, json};
 use std::fs;
@@ -29,6 +30,7 @@ fn one_client_lists_exports_and_verifies_every_members_log() {
     wait_until("all members know the client", || ask_all(&desk, &["verify"]).0 == 0);
     lists_are_merged_by_time(&desk);
     each_member_gets_its_own_export(&desk);
+    each_member_takes_at_most_ten_round_trips(&cluster);
     wrong_password_is_sent_once(&desk);
     cluster.services[B].kill();
     unreachable_member_is_named(&desk);
@@ -75,6 +77,26 @@ fn each_member_gets_its_own_export(desk: &Machine) {
     let prune = ["audit", "prune", "--before", "2999-01-01", "--exported", "logs/a.jsonl", "--member"];
     assert_contains(&desk.run_expecting_failure(&[&prune[..], &["b"]].concat()), "not in this audit log");
     desk.run(&[&prune[..], &["a"]].concat());
+}
+
+fn each_member_takes_at_most_ten_round_trips(cluster: &ServedCluster) {
+    let relays = [A, B, C].map(|host| Relay::tcp(&cluster.services[host].address));
+    let (host, addresses) = (&cluster.services[A].config, relays.each_ref().map(|relay| &*relay.address));
+    let line = create_enrolment_string(host, "far", &addresses, &["--users", "so"]);
+    let far = Machine::at(&host.with_file_name("far").join("config.toml"));
+    run_for_json(&far.config, &["enroll", &line]);
+    wait_until("all members know the client", || ask_all(&far, &["verify"]).0 == 0);
+    for arguments in [&["list"][..], &["export", "--out", "logs"], &["verify", "--against", "logs"]] {
+        let before = relays.each_ref().map(|relay| relay.traffic());
+        assert_eq!(ask_all(&far, arguments).0, 0, "{arguments:?}");
+        let counts = [A, B, C].map(|host| (relays[host].traffic() - before[host]).round_trips);
+        println!("{arguments:?}: {counts:?} round trips");
+        // Fewer than the handshakes and a request would mean that the command bypassed the relay.
+        assert!(
+            counts.iter().all(|count| (4..=MAX_ROUND_TRIPS).contains(count)),
+            "{arguments:?}: {counts:?}"
+        );
+    }
 }
 
 fn wrong_password_is_sent_once(desk: &Machine) {

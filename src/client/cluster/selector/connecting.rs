@@ -1,4 +1,4 @@
-//! Opens connections to trusted hosts, and reuses the one that a survey has left.
+//! Opens connections to trusted hosts, and reuses those that a survey has left.
 
 use super::HostSelector;
 use crate::transport::dial::{AddressChoice, ConnectionTimeouts, Dialer};
@@ -19,8 +19,8 @@ const SURVEY_RESULT_LIFETIME: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct SurveyResults {
     pub(super) ended: Option<Instant>,
-    /// The chosen place, and the connection to it.
-    pub(super) connection: Option<(usize, Stream)>,
+    /// The places that the caller will use, each with its connection.
+    pub(super) connections: Vec<(usize, Stream)>,
     /// The places that a TCP connection did not reach, so that the caller does not wait for them again.
     pub(super) unreachable: Vec<(usize, io::Error)>,
 }
@@ -30,10 +30,9 @@ impl SurveyResults {
         if self.ended.is_some_and(|ended| ended.elapsed() > SURVEY_RESULT_LIFETIME) {
             *self = SurveyResults::default();
         }
-        let is_usable =
-            |(kept, stream): &mut (usize, Stream)| *kept == place && !stream.has_lost_descriptor();
-        if let Some((_, stream)) = self.connection.take_if(is_usable) {
-            return Some(Ok(stream));
+        let is_usable = |(kept, stream): &(usize, Stream)| *kept == place && !stream.has_lost_descriptor();
+        if let Some(index) = self.connections.iter().position(is_usable) {
+            return Some(Ok(self.connections.swap_remove(index).1));
         }
         let index = self.unreachable.iter().position(|(failed, _)| *failed == place)?;
         Some(Err(self.unreachable.swap_remove(index).1))
@@ -42,8 +41,7 @@ impl SurveyResults {
 
 impl Drop for SurveyResults {
     fn drop(&mut self) {
-        if let Some((_, stream)) = self.connection.as_ref().filter(|(_, stream)| stream.has_lost_descriptor())
-        {
+        for (_, stream) in self.connections.iter().filter(|(_, stream)| stream.has_lost_descriptor()) {
             // Leak a reference to the socket, so that we never close a descriptor that is no longer ours.
             std::mem::forget(Arc::clone(stream.socket()));
         }

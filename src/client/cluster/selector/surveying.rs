@@ -65,7 +65,7 @@ enum Purpose {
 }
 
 impl HostSelector {
-    /// Asks every host, and waits for all of them.
+    /// Asks every host, and waits for all of them. The next connection to each host reuses that of the survey.
     pub fn survey_all(&self) -> SurveyReport {
         let _surveying = locked(&self.surveying);
         self.survey(Purpose::Report)
@@ -292,7 +292,7 @@ impl HostSelector {
         (after != before, directories().any(|directory| directory.lists.len() == MAX_LISTS_PER_RESPONSE))
     }
 
-    /// Records each host's result. If a connection follows, leaves the results for it instead of returning them.
+    /// Records each host's result, and leaves the connections that the caller will use. `Purpose::Connect` returns no reports.
     fn conclude(&self, mut survey: Survey<'_>, purpose: Purpose, elapsed: Duration) -> Vec<HostReport> {
         let (reports, kept) = self.update(|table, now| {
             let is_revocation = |failure: &Failure| {
@@ -325,26 +325,33 @@ impl HostSelector {
                 }
             }
             let kept = match purpose {
-                Purpose::Connect { required: 0 } => table.pick(HostSet::MAX, 0, self.affinity, |_| 0, now),
-                Purpose::Connect { required } => places_in(required).next(),
-                _ => None,
+                Purpose::Connect { required: 0 } => {
+                    set_of(table.pick(HostSet::MAX, 0, self.affinity, |_| 0, now))
+                }
+                Purpose::Connect { required } => set_of(places_in(required).take(1)),
+                Purpose::Report => HostSet::MAX,
+                Purpose::ReadDirectories(_) | Purpose::Confirm => 0,
             };
             (reports, kept)
         });
         let mut results = SurveyResults::default();
+        results.ended = Some(Instant::now());
         for (place, name) in self.names(HostSet::MAX) {
             let Some(index) = self.update(|table, _| best_answer(table, &survey, place)) else { continue };
             let answer = survey.answers.swap_remove(index);
             dns_cache::promote_address(&name, answer.address);
             let monitor = HealthMonitor::for_host(&name, answer.address, SURVEY_TIMEOUT);
-            if kept == Some(place)
+            if kept & 1 << place != 0
                 && let Ok(mut stream) = answer.into_stream()
                 && stream.monitor(monitor).is_ok()
             {
-                results.connection = Some((place, stream));
+                results.connections.push((place, stream));
             }
         }
         if !matches!(purpose, Purpose::Connect { .. }) {
+            if purpose == Purpose::Report {
+                *locked(&self.survey_results) = results;
+            }
             return reports;
         }
         // Any other failure is quick to repeat, and a host that is merely slow deserves the caller's longer timeouts.
@@ -354,7 +361,6 @@ impl HostSelector {
         };
         let errors = reports.into_iter().filter_map(|one| Some((one.place, one.outcome.err()?)));
         results.unreachable = errors.filter(is_unreachable).collect();
-        results.ended = Some(Instant::now());
         *locked(&self.survey_results) = results;
         Vec::new()
     }
