@@ -173,7 +173,7 @@ async fn handshake<'a>(
         tls => tls?,
     };
     let token = token.ok_or(ErrorKind::NotFound)?;
-    if let Some(client) = verifier.client.get() {
+    if let Some(Ok(client)) = verifier.client.get() {
         let enrolled = EnrolledClient { slot: token.config().id, client: client.clone() };
         return Ok(HandshakeOutcome::Caller(Caller::Client(enrolled, Box::new(tls.into_inner().1))));
     }
@@ -265,9 +265,9 @@ struct HandshakeVerifier {
     /// Whether the client has offered [`ALPN_PROTOCOL`].
     has_alpn: bool,
     from: IpAddr,
-    /// The client that the presented certificate belongs to. The peer has not proved that it holds the private key
-    /// until the handshake completes.
-    client: OnceLock<Client>,
+    /// The client that the presented certificate belongs to, or why it no longer has access. The peer has not proved
+    /// that it holds the private key until the handshake completes.
+    client: OnceLock<std::result::Result<Client, Refusal>>,
 }
 
 impl std::fmt::Debug for HandshakeVerifier {
@@ -288,13 +288,8 @@ impl HandshakeVerifier {
         Ok(config)
     }
 
-    /// Returns the error for a certificate of no enrolled client. Older clients do not know the alert for a revocation.
-    fn build_rejection(&self, certificate: &[u8]) -> CertificateError {
-        if !self.token.is_some_and(|token| token.is_certificate_revoked(certificate).unwrap_or(false)) {
-            return CertificateError::UnknownIssuer;
-        }
-        self.record_refusal(certificate, Refusal::Revoked);
-        if self.has_alpn { CertificateError::Revoked } else { CertificateError::UnknownIssuer }
+    fn is_revoked(&self, certificate: &[u8]) -> bool {
+        self.token.is_some_and(|token| token.is_certificate_revoked(certificate).unwrap_or(false))
     }
 
     /// Audits an attempt with a certificate that this token issued. The write runs on a blocking thread, so that other
@@ -344,11 +339,14 @@ impl ClientCertVerifier for HandshakeVerifier {
     ) -> std::result::Result<ClientCertVerified, rustls::Error> {
         let client = self.token.map_or(Ok(None), |token| token.client_by_certificate(certificate));
         let client = client.map_err(|error| rustls::Error::General(error.name().into()))?;
-        let client = client.ok_or_else(|| self.build_rejection(certificate))?;
-        if client.has_expired() {
-            self.record_refusal(certificate, Refusal::Expired);
-            return Err(CertificateError::Expired.into());
-        }
+        // A former client is refused after it has proved its key, so that its certificate alone cannot cause an audit
+        // entry in its name.
+        let client = match client {
+            Some(client) if client.has_expired() => Err(Refusal::Expired),
+            Some(client) => Ok(client),
+            None if self.is_revoked(certificate) => Err(Refusal::Revoked),
+            None => return Err(CertificateError::UnknownIssuer.into()),
+        };
         self.client.get_or_init(|| client);
         Ok(ClientCertVerified::assertion())
     }
@@ -368,7 +366,15 @@ impl ClientCertVerifier for HandshakeVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        tls::verify_handshake_signature(message, certificate, signature)
+        let valid = tls::verify_handshake_signature(message, certificate, signature)?;
+        let Some(&Err(refusal)) = self.client.get() else { return Ok(valid) };
+        self.record_refusal(certificate, refusal);
+        Err(rustls::Error::from(match refusal {
+            Refusal::Expired => CertificateError::Expired,
+            _ if self.has_alpn => CertificateError::Revoked,
+            // Older clients do not know the alert for a revocation.
+            _ => CertificateError::UnknownIssuer,
+        }))
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
