@@ -4,9 +4,9 @@ use super::Connection;
 use super::calls::Request;
 use super::failover::Interruption;
 use super::report::{Failure, Report};
-use super::requests::{self, Effect, RequestKind};
-use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Reader, Writer};
-use strongroom_base::error::Error;
+use super::requests::{self, Effect, RequestKind, Right};
+use std::time::{Duration, SystemTime};
+use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::path::quoted;
 use strongroom_crypto::Hash;
 use strongroom_model::Id;
@@ -25,6 +25,8 @@ pub const MAX_CHUNK_LENGTH: usize = 1 << 20;
 pub(super) const MAX_REPORT_LENGTH: usize = 32 << 20;
 /// The maximum total number of list items and fields in a report.
 const MAX_REPORT_ITEMS: usize = 1_000_000;
+/// For how long after a change a host's denial counts. A host looks back for an hour; the rest allows for clock steps.
+const MAX_DENIABLE_AGE: Duration = Duration::from_secs(30 * 60);
 
 /// Receives the chunks that a request sends before its report.
 pub type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
@@ -51,6 +53,13 @@ pub enum Outcome {
     Executed,
     NotExecuted,
     Unknown,
+}
+
+impl Outcome {
+    /// Discounts a denial of a change that was sent too long ago, for example before this machine was suspended.
+    fn considering_age(self, age: Duration) -> Outcome {
+        if self == Outcome::NotExecuted && age > MAX_DENIABLE_AGE { Outcome::Unknown } else { self }
+    }
 }
 
 impl Field for Outcome {
@@ -94,11 +103,15 @@ impl Connection {
             ADMINISTER_CALL,
             &[("request", &name), ("arguments", &arguments), ("ticket", &ticket)],
         );
+        // Unlike `Instant`, this clock also runs while the machine is suspended.
+        let sent_at = SystemTime::now();
         match (self.exchange(request, kind.effect, sink), ticket.map(Ticket)) {
-            (Err(Interruption::Lost(cause)), Some(ticket)) => match self.recover_outcome(ticket) {
-                Outcome::Reported(report) => self.finish(kind, Ok(report)),
-                outcome => Err(self.describe_outcome(kind, ticket, &outcome).because(cause)).into(),
-            },
+            (Err(Interruption::Lost(cause)), Some(ticket)) => {
+                match self.recover_outcome(ticket).considering_age(sent_at.elapsed().unwrap_or_default()) {
+                    Outcome::Reported(report) => self.finish(kind, Ok(report)),
+                    outcome => Err(self.describe_outcome(kind, ticket, &outcome).because(cause)).into(),
+                }
+            }
             (response, _) => self.finish(kind, response),
         }
     }
@@ -107,7 +120,6 @@ impl Connection {
         let (address, command) = (self.address(), kind.command);
         let failure = match response.map(|report| requests::decode(&report, MAX_REPORT_ITEMS)) {
             Ok(Ok(report)) => return report,
-            Ok(Err(DecodeError::TooLarge)) => Error::HostMemory.into(),
             Ok(Err(_)) => {
                 Failure::new(format!("The service at {address} has answered `{command}`, but its report cannot be read."))
                     .next("check whether the command has taken effect, and install the same version here and on the hosts.")
@@ -132,17 +144,37 @@ impl Connection {
         let (address, command) = (self.address(), kind.command);
         let member =
             address.host().map(|host| format!(" --member {}", quoted(host.as_ref()))).unwrap_or_default();
-        let look_up = format!("`strongroom audit list --request {}{member}`", ticket.request_id());
+        let reader = if kind.right == Right::OwnAccount { ", as an officer or auditor," } else { "" };
+        let look_up = format!("`strongroom audit list --request {}{member}`{reader}", ticket.request_id());
+        let has_steps = matches!(command, "cluster remove" | "cluster recover" | "cluster invite");
+        let repeat = if has_steps { " If it did only some of its steps, run it again." } else { "" };
         let lost = format!("The connection to the service at {address} was lost");
         match outcome {
-            Outcome::NotExecuted => Failure::new(format!("{lost}. `{command}` was not executed; nothing was changed."))
-                .next("run the command again."),
+            Outcome::NotExecuted => {
+                Failure::new(format!("{lost}. `{command}` was not executed; nothing was changed."))
+                    .next("run the command again.")
+            }
             Outcome::Executed | Outcome::Reported(_) => {
                 Failure::new(format!("{lost}. `{command}` was executed, but its report is gone."))
-                    .next(format!("{look_up} shows what it did. If `cluster remove`, `recover` or `invite --replace` did only some of its steps, run it again."))
+                    .next(format!("{look_up} shows what it did.{repeat}"))
             }
             Outcome::Unknown => Failure::new(format!("{lost}, and the outcome of `{command}` is unknown."))
-                .next(format!("when that host is back, run {look_up}: it lists an entry if the command was executed.")),
+                .next(format!(
+                    "when that host is back, {look_up} lists an entry if the command was executed."
+                )),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_denial_is_not_believed() {
+        let (soon, late) = (Duration::from_secs(60), Duration::from_secs(60 * 60));
+        assert_eq!(Outcome::NotExecuted.considering_age(soon), Outcome::NotExecuted);
+        assert_eq!(Outcome::NotExecuted.considering_age(late), Outcome::Unknown);
+        assert_eq!(Outcome::Executed.considering_age(late), Outcome::Executed);
     }
 }
