@@ -5,11 +5,12 @@ use pkcs11_tests::cli::{assert_contains, combined_output};
 use pkcs11_tests::officer::{AdministeredToken, Machine};
 use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::process::Output;
+use std::process::{Command, Output, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use strongroom_base::codec::{DecodeLimits, DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::seeded_rng::SeededRng;
+use strongroom_model::audit::{AuditEntry, AuditPrincipal, AuditProcess};
 use strongroom_model::token::{Role, User};
 
 /// Sets the window title, clears the screen by a C1 control, overwrites the line, and reverses the text.
@@ -68,6 +69,24 @@ type Script<'a> = &'a (dyn Fn(&str) -> Option<Vec<u8>> + Sync);
 
 /// Runs a command against a scripted service, and returns its output with the calls that the service received.
 fn run_against(script: Script<'_>, arguments: &[&str]) -> (Output, Vec<String>) {
+    run_with(script, arguments, Command::output)
+}
+
+/// Runs a command in a terminal of its own, and returns what that shows as standard output.
+fn output_in_terminal(command: &mut Command) -> std::io::Result<Output> {
+    let words: Vec<_> = std::iter::once(command.get_program()).chain(command.get_args()).collect();
+    let mut terminal = Command::new("script");
+    terminal.arg("-qec").arg(words.join(" ".as_ref())).arg("/dev/null").stdin(Stdio::null());
+    terminal.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let output = terminal.env("SHELL", "/bin/sh").output()?;
+    Ok(Output { stdout: String::from_utf8_lossy(&output.stdout).replace("\r\n", "\n").into(), ..output })
+}
+
+fn run_with(
+    script: Script<'_>,
+    arguments: &[&str],
+    run: fn(&mut Command) -> std::io::Result<Output>,
+) -> (Output, Vec<String>) {
     let directory = tempfile::tempdir().expect("a directory");
     let (socket, config) = (directory.path().join("socket"), directory.path().join("config.toml"));
     std::fs::write(&config, format!("[[slot]]\nid = 0\nservice = \"unix:{}\"\n", socket.display()))
@@ -81,7 +100,7 @@ fn run_against(script: Script<'_>, arguments: &[&str]) -> (Output, Vec<String>) 
                 let _ = serve(client.expect("a connection"), script, &calls);
             }
         });
-        let output = Machine::at(&config).command(arguments).output();
+        let output = run(&mut Machine::at(&config).command(arguments));
         has_ended.store(true, Ordering::SeqCst);
         UnixStream::connect(&socket).expect("a last connection");
         output.expect("the command")
@@ -153,7 +172,8 @@ fn report_cannot_steer_the_terminal() {
     let table = serde_json::json!({ CONTROLS: [row] }).to_string();
     let layouts = ["record", "rows", "message", "text", "formatted"];
     let reports = layouts.map(|layout| build_report(layout, CONTROLS, &table));
-    for report in reports.iter().chain([&build_report("rows", CONTROLS, "{}"), &build_failure(CONTROLS, 1)]) {
+    let without_rows = build_report("rows", CONTROLS, &serde_json::json!({ "text": CONTROLS }).to_string());
+    for report in reports.iter().chain([&without_rows, &build_failure(CONTROLS, 1)]) {
         for command in [&["user", "list"][..], &["user", "list", "--json"]] {
             let output = run_with_response(&respond(report), command);
             assert_is_inert(&output);
@@ -164,14 +184,30 @@ fn report_cannot_steer_the_terminal() {
 
 #[test]
 fn chunks_cannot_steer_the_terminal() {
-    let entry = serde_json::json!({ "seq": 1, "time": CONTROLS, "event": CONTROLS, CONTROLS: CONTROLS });
+    let text = || CONTROLS.to_owned();
+    let entry = AuditEntry {
+        sequence: 1,
+        time: text(),
+        event: text(),
+        actor: Some(AuditPrincipal { name: text(), ..AuditPrincipal::default() }),
+        user: None,
+        objects: vec![text()],
+        details: [(text(), text())].into(),
+        process: AuditProcess { pid: 0, program: text(), account: None, client: Some(text()) },
+        previous: text(),
+    };
     let end = respond(&encode(&[("reply", &()), ("notices", &Vec::<String>::new())]));
-    for line in [entry.to_string(), CONTROLS.to_owned()] {
+    for (line, is_entry) in [(serde_json::to_string(&entry).expect("JSON"), true), (text(), false)] {
         let response = [frame(&[("chunk", &format!("{line}\n").into_bytes())]), end.clone()].concat();
-        for command in
-            [&["audit", "list"][..], &["audit", "list", "--json"], &["audit", "follow"], &["audit", "export"]]
-        {
-            assert_is_inert(&run_with_response(&response, command));
+        let script = |call: &str| (call == "administer").then(|| response.clone());
+        // An export to a file or a pipe keeps its bytes, because they are signed.
+        let exported = run_with(&script, &["audit", "export"], output_in_terminal).0;
+        let commands = [&["audit", "list"][..], &["audit", "list", "--json"], &["audit", "follow"]];
+        for output in commands.map(|command| run_against(&script, command).0).iter().chain([&exported]) {
+            assert_is_inert(output);
+            if is_entry {
+                assert_contains(&String::from_utf8_lossy(&output.stdout), "]0;title");
+            }
         }
     }
 }

@@ -17,7 +17,8 @@ use strongroom_client::admin::ADMINISTER_CALL;
 use strongroom_client::admin::requests::users::CreateUser;
 use strongroom_model::token::Role;
 
-/// A proxy for the service's socket. It hands a connection over to the test when the client sends `create_user`.
+/// A proxy for the service's socket. It hands a connection over to the test when the client sends `create_user`. It
+/// forwards one response to each request, so it cannot carry a stream.
 struct Interceptor {
     client: Machine,
     intercepted: Receiver<Exchange>,
@@ -112,7 +113,7 @@ fn suggested_command_finds_the_act(machine: &Machine, message: &str) -> bool {
 #[test]
 fn command_says_whether_its_change_was_made() {
     const NOT_DONE: (bool, &str, usize) = (false, "was not executed", 0);
-    const REPORTED: (bool, &str, usize) = (true, "Created", 1);
+    const REPORTED: (bool, &str, usize) = (true, "can log in now", 1);
     const DONE: (bool, &str, usize) = (false, "was executed", 1);
     type Fault = fn(&mut Exchange, &mut AdministeredToken);
     let faults: [(&str, Fault, _); 6] = [
@@ -151,7 +152,7 @@ fn command_says_whether_its_change_was_made() {
         assert_eq!((succeeded, count_creations(&token, name)), (succeeds, creations), "{name}: {output}");
         assert_contains(&output, text);
         if text == DONE.1 {
-            assert!(suggested_command_finds_the_act(&interceptor.client, &output), "{output}");
+            assert!(suggested_command_finds_the_act(&token.socket_client(), &output), "{output}");
         }
     }
 }
@@ -208,7 +209,7 @@ fn unknown_outcome_comes_with_a_command_that_tells_it_later() {
     token.host.restart(&[]);
     for ((succeeded, output), is_done) in outputs.into_iter().zip([true, false]) {
         assert!(!succeeded && output.contains("is unknown"), "{output}");
-        assert_eq!(suggested_command_finds_the_act(&interceptor.client, &output), is_done, "{output}");
+        assert_eq!(suggested_command_finds_the_act(&token.socket_client(), &output), is_done, "{output}");
     }
 }
 

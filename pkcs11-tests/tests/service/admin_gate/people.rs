@@ -72,6 +72,7 @@ fn each_change_is_recorded_with_officer_machine_and_request() {
     let token = AdministeredToken::start();
     std::fs::write(token.desk.path("secret"), SO_PIN).expect("a file");
     std::fs::write(token.desk.path("passphrase"), "a passphrase of some length").expect("a file");
+    token.enroll("web2", &["user"]);
     token.desk.run(&["audit", "export", "--out", "export.jsonl"]);
     let lines = [
         "audit prune --before 2999-01-01T00:00:00Z --exported export.jsonl",
@@ -82,8 +83,8 @@ fn each_change_is_recorded_with_officer_machine_and_request() {
         "user rename web www",
         "serve logout www",
         "serve enroll web1 --for 1d",
-        "serve renew web1 --for 2d",
-        "serve revoke web1",
+        "serve renew web2 --for 2d",
+        "serve revoke web2",
         "user delete www",
         "user change-password --user so --new-password-file secret",
         "serve drain",

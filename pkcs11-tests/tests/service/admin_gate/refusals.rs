@@ -10,6 +10,7 @@ use pkcs11_tests::{PIN, SO_PIN, cheap_config};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
+use strongroom_base::error::with_reasons;
 use strongroom_client::admin::requests::{self, RequestKind, users::LockUser};
 use strongroom_model::token::Role;
 
@@ -133,7 +134,9 @@ fn each_command_is_refused_before_it_sends_a_password() {
             }
             let output = machine.command(&command_line(kind)).args(["--user", person]).run();
             let text = combined_output(&output);
-            assert_eq!(output.status.code(), Some(1), "{name}: {}: {text}", kind.command);
+            // For a monitoring system, 3 means that the state is unknown.
+            let code = if kind.command.ends_with("--check") { 3 } else { 1 };
+            assert_eq!(output.status.code(), Some(code), "{name}: {}: {text}", kind.command);
             assert_contains(&text, if name == "anybody" { "does not name so" } else { "needs an officer" });
             expected.push((name, person));
         }
@@ -163,8 +166,10 @@ fn revoked_client_is_refused_and_recorded() {
     token.local.run(&["serve", "revoke", "desk"]);
     token.local.run(&["user", "create", "afterwards"]);
     for (client, kind) in connected.iter().zip(requests::all()) {
-        // Either the gate refuses the request, or the service has closed the connection first.
-        let message = failure_message(client.send_encoded(kind, b"\xa0".to_vec()));
+        // The gate refuses the request, the service has closed the connection, or this process knows of the revocation.
+        let (message, reasons) =
+            with_reasons(|| failure_message(client.send_encoded(kind, b"\xa0".to_vec())));
+        let message = format!("{message} {reasons:?}");
         assert!(
             ["revoked", "was lost"].iter().any(|text| message.contains(text)),
             "{}: {message}",
@@ -181,6 +186,43 @@ fn revoked_client_is_refused_and_recorded() {
     });
     let log = read_log(&token.local);
     assert!(log.iter().all(|entry| entry["details"]["request"].is_null()), "a change was executed");
+}
+
+#[test]
+fn revoked_certificate_without_its_key_is_not_recorded() {
+    let token = AdministeredToken::start();
+    let (web, other) = (token.enroll("web", &["user"]), token.enroll("other", &["user"]));
+    for name in ["web", "desk"] {
+        token.local.run(&["serve", "revoke", name]);
+    }
+    let split_identity = |machine: &Machine| {
+        let mut key = std::fs::read_to_string(machine.path("client-0.pem")).expect("an identity");
+        let certificate = key.split_off(key.find("-----BEGIN CERTIFICATE").expect("a certificate"));
+        (key, certificate)
+    };
+    let mixed = split_identity(&other).0 + &split_identity(&web).1;
+    std::fs::write(other.path("client-0.pem"), mixed).expect("a file");
+    assert!(!other.run_expecting_failure(&["status"]).contains("revoked"));
+
+    assert_contains(&token.desk.run_expecting_failure(&["status"]), "revoked");
+    wait_until("the later attempt is recorded", || refusals_of(&read_log(&token.local), "desk").count() > 0);
+    assert_eq!(refusals_of(&read_log(&token.local), "web").count(), 0);
+}
+
+/// The gate checks a stream before each chunk, also where the service does not close the connection.
+#[test]
+fn lock_ends_a_stream() {
+    let token = start_with_auditor();
+    let mut follower = token.enroll("laptop", &["carol"]).command(&["audit", "follow", "--since", "1h"]);
+    follower.args(["--user", "carol"]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut follower = follower.spawn().expect("a command");
+    let mut followed = BufReader::new(follower.stdout.take().expect("its output")).lines();
+    followed.next().expect("the stream has begun").expect("a line");
+    token.local.run(&["user", "lock", "carol"]);
+    token.local.run(&["user", "create", "afterwards"]);
+    wait_until("the stream ends", || follower.try_wait().expect("its state").is_some());
+    assert!(followed.map_while(Result::ok).all(|line| !line.contains("afterwards")));
+    assert_eq!(follower.wait().expect("its end").code(), Some(1));
 }
 
 #[test]

@@ -222,7 +222,12 @@ impl Token {
         Err(error)
     }
 
-    pub(super) fn record_rejection(&self, store: &Store, subject: String, audit_entry: PendingAuditEntry) -> Result<()> {
+    pub(super) fn record_rejection(
+        &self,
+        store: &Store,
+        subject: String,
+        audit_entry: PendingAuditEntry,
+    ) -> Result<()> {
         self.throttle_audit_entry(subject, audit_entry)?
             .map_or(Ok(()), |audit_entry| self.try_write_audit_entry(store, audit_entry).map(drop))
     }
