@@ -34,7 +34,7 @@ impl Host {
         host
     }
 
-    fn socket(&self) -> PathBuf {
+    pub fn socket(&self) -> PathBuf {
         self.config.with_file_name(&self.address)
     }
 

@@ -55,9 +55,7 @@ fn enroll(local: &Machine, relay: &Relay, name: &str, users: &[&str]) -> Machine
     let users = users.join(",");
     let options = if users.is_empty() { vec![] } else { vec!["--users", &users] };
     let line = create_enrolment_string(&local.config, name, &[&relay.address], &options);
-    let client = Machine::at(&local.path(name).join("config.toml"));
-    cli::run_for_json(&client.config, &["enroll", &line]);
-    client
+    Machine::enroll(&local.path(name).join("config.toml"), &line)
 }
 
 /// A place where commands are typed: a configuration file, and its directory as the working directory.
@@ -68,6 +66,15 @@ pub struct Machine {
 impl Machine {
     pub fn at(config: &Path) -> Machine {
         Machine { config: config.to_owned() }
+    }
+
+    /// Enrols a new client with this line. Its `[service]` socket is the file `socket` in its working directory, so that
+    /// `serve logout` and `serve drain` never find a real service at the default path.
+    pub fn enroll(config: &Path, line: &str) -> Machine {
+        cli::run_for_json(config, &["enroll", line]);
+        let slots = std::fs::read_to_string(config).expect("the configuration");
+        std::fs::write(config, format!("service.socket = \"socket\"\n{slots}")).expect("set the socket");
+        Machine::at(config)
     }
 
     /// Returns the path of a file in the working directory.

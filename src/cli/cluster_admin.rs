@@ -8,7 +8,7 @@ use crate::Run;
 use crate::context::Context;
 use crate::output::CommandResult;
 use crate::progress::Progress;
-use other_host::administer_elsewhere;
+use other_host::{administer_elsewhere, check_remote_recovery};
 use std::time::Duration;
 use strongroom_client::admin::requests::cluster::{
     InviteMember, ListMembers, MAX_INVITATION_LIFETIME, RecoverCluster, RemoveMember, RotateEpoch,
@@ -99,11 +99,14 @@ impl Run for Command {
                 std::slice::from_ref(member),
                 RemoveMember { member: member.clone() },
             ),
-            Command::Recover(Recover { remove, force }) => administer_elsewhere(
-                context,
-                remove,
-                RecoverCluster { remove: remove.clone(), force: *force },
-            ),
+            Command::Recover(Recover { remove, force }) => {
+                check_remote_recovery(context, remove)?;
+                administer_elsewhere(
+                    context,
+                    remove,
+                    RecoverCluster { remove: remove.clone(), force: *force },
+                )
+            }
             Command::Rotate => context.administer(RotateEpoch {}),
             Command::List => context.administer(ListMembers {}),
             Command::Status(status) => status.run(context),

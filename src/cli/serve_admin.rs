@@ -134,8 +134,10 @@ impl Run for Enroll {
 impl Run for Logout {
     fn run(&self, context: &mut Context) -> CommandResult {
         #[cfg(unix)]
-        if let Some(socket) = self.socket.select(context)? {
-            return socket.log_out(context, &self.name);
+        if let Some(result) =
+            self.socket.select(context)?.and_then(|socket| socket.log_out(context, &self.name))
+        {
+            return result;
         }
         context.administer(LogOutUser { name: self.name.clone() })
     }
@@ -151,10 +153,13 @@ impl Run for Drain {
             }
         };
         #[cfg(unix)]
-        if let Some(socket) = self.socket.select(context)? {
-            return socket.drain(self.undo, timeout_seconds, &show_progress);
+        if let Some(socket) = self.socket.select(context)?
+            && let Some(result) = socket.drain(self.undo, timeout_seconds, &show_progress)
+        {
+            return result;
         }
-        require_named_host(context)?;
+        // The command could drain any host, and would never choose the draining one for `--undo`.
+        require_named_host(context, "a drain")?;
         if self.undo {
             return context.administer(UndoDrain {});
         }
@@ -165,9 +170,8 @@ impl Run for Drain {
     }
 }
 
-/// Fails if the command would choose among several hosts. It could drain any of them, and would never choose the draining
-/// one for `--undo`.
-fn require_named_host(context: &mut Context) -> Result<(), Failure> {
+/// Fails if the command would choose among several hosts for this act.
+pub(crate) fn require_named_host(context: &mut Context, act: &str) -> Result<(), Failure> {
     if context.options.at_member.is_some() {
         return Ok(());
     }
@@ -176,7 +180,7 @@ fn require_named_host(context: &mut Context) -> Result<(), Failure> {
     };
     let trusted_keys = selector.membership().map_or(0, |membership| membership.trusted.keys.len());
     if trusted_keys > 1 || selector.slot().service.len() > 1 {
-        return Err(Failure::usage("This client has several hosts, and a drain applies to one.")
+        return Err(Failure::usage(format!("This client has several hosts, and {act} applies to one."))
             .next("name it with --member NAME; `strongroom serve status` lists the hosts."));
     }
     Ok(())

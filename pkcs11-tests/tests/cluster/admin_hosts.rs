@@ -2,7 +2,7 @@
 
 use crate::support::served::ServedCluster;
 use crate::support::{A, B, C};
-use pkcs11_tests::cli::{self, RunCommand, assert_contains, combined_output};
+use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output};
 use pkcs11_tests::managed::{ManagedHost, poll_slowly, start_cluster, wait_until_converged};
 use pkcs11_tests::network::enroll;
 use pkcs11_tests::officer::Machine;
@@ -12,9 +12,10 @@ use serde_json::{Value, json};
 fn enroll_officer(hosts: &[ManagedHost], name: &str) -> Machine {
     let addresses = Vec::from_iter(hosts.iter().map(|host| &*host.address)).join(",");
     let invited = hosts[0].run_for_json(&["serve", "enroll", name, "--users", "so", "--hosts", &addresses]);
-    let machine = Machine::at(&hosts[0].directory().join(name).join("config.toml"));
-    cli::run_for_json(&machine.config, &["enroll", invited["line"].as_str().expect("a line")]);
-    machine
+    Machine::enroll(
+        &hosts[0].directory().join(name).join("config.toml"),
+        invited["line"].as_str().expect("a line"),
+    )
 }
 
 /// Polls `cluster status --check` until it has this exit code and begins with this word.
@@ -91,10 +92,13 @@ fn cluster_recovers_without_a_quorum(hosts: &[ManagedHost], laptop: &Machine) {
     let status = hosts[0].status();
     let mut rows = status["managed_etcd"]["hosts"].as_array().expect("hosts").iter();
     let voter = rows.find(|row| row["role"] == "voter").expect("a voter")["name"].as_str().expect("a name");
+    let survivor = hosts.iter().find(|host| host.name != voter).expect("a host");
+    let recover = ["cluster", "recover", "--remove", voter, "--member", &survivor.name];
+    assert_contains(&laptop.run_expecting_failure(&recover), "answers this client");
     hosts.iter().find(|host| host.name == voter).expect("the host").kill();
     wait_for_check(laptop, 2, "CRITICAL - ");
-    assert_eq!(laptop.run_for_json(&["cluster", "recover", "--remove", voter])["removed"], json!([voter]));
-    let survivor = hosts.iter().find(|host| host.name != voter).expect("a host");
+    assert_contains(&laptop.run_expecting_failure(&recover[..4]), "name it with --member");
+    assert_eq!(laptop.run_for_json(&recover)["removed"], json!([voter]));
     survivor.create_key("after-the-recovery");
     let entries = Machine::at(&survivor.config).audit_events("cluster-recovered");
     assert_eq!(entries[0]["process"]["client"], "laptop");

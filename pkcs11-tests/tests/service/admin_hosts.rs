@@ -7,6 +7,9 @@ use pkcs11_tests::officer::{AdministeredToken, Machine};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Module, call, check};
 use serde_json::{Value, json};
+use std::io::{Read, Write};
+use std::os::unix::net::UnixListener;
+use strongroom_client::protocol::LOGOUT_REQUEST_BYTE;
 
 /// Returns a command's exit code and its whole JSON output.
 fn outcome(machine: &Machine, line: &str) -> (Option<i32>, Value) {
@@ -77,6 +80,49 @@ fn officer_drains_a_host_and_ends_the_drain() {
     assert_contains(&output, "1 multi-part operation");
     assert!(is_draining());
     assert_eq!(token.local.audit_events("drain").len(), 3);
+}
+
+#[test]
+fn service_on_the_same_machine_comes_before_the_hosts_of_a_slot() {
+    let (remote, own) = (AdministeredToken::start(), AdministeredToken::start());
+    let desk = &remote.desk;
+    std::os::unix::fs::symlink(own.host.socket(), desk.path("socket")).expect("give desk a service");
+    let module = load_client_module(&own.socket_client().config);
+    let session = module.user();
+    let draining =
+        || [&own, &remote].map(|token| token.host.run_serve_command(&["status"])["draining"] == true);
+
+    // Earlier releases ignored --slot here.
+    for options in [&[][..], &["--slot", "0"]] {
+        let run = |words: &[&str]| desk.run_for_json(&[&["serve"], words, options].concat());
+        assert_eq!(run(&["logout", "user"])["logins"], u8::from(options.is_empty()));
+        assert!(!is_logged_in(&module, session));
+        run(&["drain"]);
+        assert_eq!(draining(), [true, false]);
+        run(&["drain", "--undo"]);
+    }
+    assert!(remote.local.audit_events("login").iter().all(|entry| entry["process"]["client"] != "desk"));
+
+    desk.run(&["serve", "drain", "--member", &remote.relay.address]);
+    assert_eq!(draining(), [false, true]);
+}
+
+/// A released service knows `serve logout`, but closes the connection at any other request of this command.
+#[test]
+fn logout_needs_no_login_at_the_socket_of_a_released_service() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (config, socket) = (directory.path().join("config.toml"), directory.path().join("socket"));
+    let slot = format!("[[slot]]\nid = 0\nservice = \"unix:{}\"\n", socket.display());
+    std::fs::write(&config, slot).expect("a configuration");
+    let listener = UnixListener::bind(socket).expect("a socket");
+    std::thread::spawn(move || {
+        let (mut stream, mut request) = (listener.accept().expect("a connection").0, Vec::new());
+        stream.read_to_end(&mut request).expect("a request");
+        if request.split_first() == Some((&LOGOUT_REQUEST_BYTE, b"user")) {
+            stream.write_all(b"2").expect("respond");
+        }
+    });
+    assert_eq!(Machine::at(&config).run_for_json(&["serve", "logout", "user"])["logins"], 2);
 }
 
 #[test]

@@ -235,14 +235,20 @@ fn as_root_other_accounts_cannot_drain_the_service() {
     let (directory, config, service) = start_service("");
     let tool = directory.path().join("strongroom");
     pkcs11_tests::copy_tool(&tool);
-    let drain = |account| {
+    let serve = |account, words: &[&str]| {
         let mut command = std::process::Command::new(&tool);
-        command.uid(account).args(["serve", "drain", "--config"]).arg(&service.client);
+        command.uid(account).arg("serve").args(words).arg("--config").arg(&service.client);
         cli::combined_output(&command.output().expect("the command"))
     };
-    cli::assert_contains(&drain(LIGHT_CLIENT_UID), "did not accept the drain request");
+    let socket = socket(&config).display().to_string();
+    for words in [&["drain"][..], &["logout", "user"]] {
+        let refusal = serve(LIGHT_CLIENT_UID, &[words, &["--socket", &socket]].concat());
+        cli::assert_contains(&refusal, &format!("did not accept the {} request", words[0]));
+        // Without --socket, the command tries to log in an officer.
+        cli::assert_contains(&serve(LIGHT_CLIENT_UID, words), "does not name so");
+    }
     assert!(!serve_status_output(&config).contains("draining"));
-    cli::assert_contains(&drain(0), "is drained");
+    cli::assert_contains(&serve(0, &["drain"]), "is drained");
     cli::assert_contains(&serve_status_output(&config), "draining");
 }
 

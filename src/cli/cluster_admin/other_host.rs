@@ -6,6 +6,7 @@
 
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
+use crate::serve_admin::require_named_host;
 use strongroom_client::admin::requests::AdminRequest;
 use strongroom_client::transport::tls::PublicKey;
 use strongroom_model::config::Address;
@@ -42,6 +43,25 @@ pub(super) fn administer_elsewhere(
         *named = named.take().or(user.map(|user| user.name));
         context.administer(request)
     })
+}
+
+/// Keeps a client from splitting the cluster with `cluster recover`. A repeated command must reach the same host as the
+/// first one, and a host that answers this client is only partitioned from the others.
+pub(super) fn check_remote_recovery(context: &mut Context, lost: &[String]) -> Result<(), Failure> {
+    if !context.remote_slot()?.is_some_and(|slot| slot.uses_tls()) {
+        return Ok(());
+    }
+    require_named_host(context, "a recovery")?;
+    let members = if lost.is_empty() { Vec::new() } else { context.members()? };
+    let mut answering = members.iter().filter(|host| host.key.is_some());
+    match answering.find(|host| is_among(lost, host.key.as_ref(), &host.address, &host.claimed_names)) {
+        None => Ok(()),
+        Some(host) => Err(Failure::new(format!(
+            "{} answers this client, so it is not lost; nothing was changed.",
+            host.label()
+        ))
+        .next("repair the network between the hosts, or turn that host off and repeat this command.")),
+    }
 }
 
 /// Fails if `--member` has selected a host that is to be removed.

@@ -5,6 +5,7 @@ use super::status::{build_no_response_error, send_control_request, socket_path};
 use crate::cluster_admin::outdated::warn_about_outdated_members;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use strongroom_admin::connections::send_request;
 use strongroom_admin::service::drain::{DrainedService, drain, undo_drain};
@@ -22,43 +23,65 @@ pub(crate) struct SocketOption {
 }
 
 /// The socket of a service on this machine.
-pub(crate) struct ControlSocket(PathBuf);
+pub(crate) struct ControlSocket {
+    path: PathBuf,
+    /// Whether an officer can log in at the slot's Unix socket if the service refuses this account.
+    allows_officer: bool,
+}
 
 impl SocketOption {
-    /// Returns the socket that gets the command, or `None` if an officer has to log in at the slot's service instead.
+    /// Returns the socket that gets the command, or `None` if an officer has to log in at the slot's service instead. A
+    /// service on this machine comes first, even if the slot is elsewhere: scripts for earlier releases rely on that.
     pub(crate) fn select(&self, context: &mut Context) -> Result<Option<ControlSocket>, Failure> {
         let path = socket_path(&self.socket, context)?;
-        let is_slot_chosen = context.options.slot.is_some() || context.options.at_member.is_some();
-        let needs_officer = match context.remote_slot()?.filter(|_| self.socket.is_none()) {
-            None => false,
-            // A configuration with local tokens is that of a service, which may also be a client of another token.
-            Some(slot) if slot.uses_tls() => is_slot_chosen || context.config()?.slots.is_empty(),
-            Some(_) => matches!(send_control_request(&path, ControlCommand::Show), Ok(None)),
-        };
-        Ok((!needs_officer).then_some(ControlSocket(path)))
+        let names_host = context.options.at_member.is_some();
+        // A configuration with local tokens is that of a service, which may also be a client of another token.
+        let means_slot = names_host || context.options.slot.is_some() || context.config()?.slots.is_empty();
+        let slot = context.remote_slot()?.filter(|_| means_slot && self.socket.is_none());
+        if slot.is_some() && (names_host || matches!(path.try_exists(), Ok(false))) {
+            return Ok(None);
+        }
+        Ok(Some(ControlSocket { path, allows_officer: slot.is_some_and(|slot| !slot.uses_tls()) }))
     }
 }
 
 impl ControlSocket {
-    pub(crate) fn log_out(&self, context: &mut Context, name: &str) -> CommandResult {
-        let request = [&[LOGOUT_REQUEST_BYTE], name.as_bytes()].concat();
-        let response =
-            send_request(&self.0, &request).map_err(|error| build_no_response_error(&self.0, error))?;
-        let count: u64 = response.parse().map_err(|_| match &*response {
-            "" => build_refusal("logout"),
-            code => build_unstored_logout_error(code),
-        })?;
-        if count == 0 && is_unknown_user(context, name) {
-            return Ok(report_unknown_user(name));
+    /// Returns `None` if the service has refused this account, and an officer can log in instead.
+    pub(crate) fn log_out(&self, context: &mut Context, name: &str) -> Option<CommandResult> {
+        let response = match send_request(&self.path, &[&[LOGOUT_REQUEST_BYTE], name.as_bytes()].concat()) {
+            Ok(response) => response,
+            // The service closed the connection without reading the name.
+            Err(error) if error.kind() == ErrorKind::ConnectionReset => String::new(),
+            Err(error) => return Some(Err(build_no_response_error(&self.path, error))),
+        };
+        match response.parse() {
+            Ok(count) => Some(describe_logout(context, name, count)),
+            Err(_) if response.is_empty() => (!self.allows_officer).then(|| Err(build_refusal("logout"))),
+            Err(_) => Some(Err(build_unstored_logout_error(&response))),
         }
-        let output = report_logout(name, count, || find_unconfirmed_members(context, name))?;
-        Ok(warn_about_outdated_members(context, Risk::ActiveLogins, output))
     }
 
-    pub(crate) fn drain(&self, undo: bool, timeout: Option<u32>, progress: &dyn Fn(&str)) -> CommandResult {
-        let service = &mut ServiceAtSocket { socket: &self.0, progress };
-        if undo { undo_drain(service) } else { drain(service, timeout) }
+    /// Returns `None` in the same case as [`ControlSocket::log_out`].
+    pub(crate) fn drain(
+        &self,
+        undo: bool,
+        timeout: Option<u32>,
+        progress: &dyn Fn(&str),
+    ) -> Option<CommandResult> {
+        if self.allows_officer && matches!(send_control_request(&self.path, ControlCommand::Show), Ok(None)) {
+            return None;
+        }
+        let service = &mut ServiceAtSocket { socket: &self.path, progress };
+        Some(if undo { undo_drain(service) } else { drain(service, timeout) })
     }
+}
+
+fn describe_logout(context: &mut Context, name: &str, count: u64) -> CommandResult {
+    if count == 0 && is_unknown_user(context, name) {
+        return Ok(report_unknown_user(name));
+    }
+    let output = report_logout(name, count, || find_unconfirmed_members(context, name))?;
+    Ok(warn_about_outdated_members(context, Risk::ActiveLogins, output))
 }
 
 struct ServiceAtSocket<'a> {
@@ -82,7 +105,8 @@ impl DrainedService for ServiceAtSocket<'_> {
 
 fn build_refusal(request: &str) -> Failure {
     Failure::new(format!("This service did not accept the {request} request."))
-        .next("run this as root or the service's account; if the service was updated, restart it.")
+        .next("run this as root or the service's account; if the service was updated, restart it. To reach a host of a \
+               remote slot instead, pass --member.")
 }
 
 /// Returns the members that have not confirmed a logout, for all tokens of the configuration that are in a cluster and
