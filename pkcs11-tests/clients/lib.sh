@@ -175,14 +175,18 @@ wait_for_port() { # wait_for_port PORT: somebody listens on loopback
     wait_for bash -c ': <>"/dev/tcp/127.0.0.1/$0"' "$1"
 }
 
-# With passwords that cost little to check, as in the black-box tests: a client's test logs in hundreds of times, and
-# would spend half its time on Argon2id.
-token() { # token LABEL [RUNNER…]: a token with the officer `so` ($so_pin) and the user `user` ($pin), made through RUNNER
+# Passwords that cost little to check, as in the black-box tests: a client's test logs in hundreds of times, and
+# would spend half its time on Argon2id. The cost is stored with a password, so only the command that sets it needs this.
+cheaply() { # cheaply COMMAND…
     local config=${STRONGROOM_CONFIG:-$XDG_CONFIG_HOME/strongroom/config.toml}
+    { cat "$config" 2>/dev/null || echo "[[slot]]"; printf '[slot.kdf]\nmemory_kib = 8192\npasses = 1\n'; } >"$work/token.toml"
+    STRONGROOM_CONFIG=$work/token.toml "$@"
+}
+
+token() { # token LABEL [RUNNER…]: a token with the officer `so` ($so_pin) and the user `user` ($pin), made through RUNNER
     local tool=("${@:2}" env STRONGROOM_CONFIG="$work/token.toml" pkcs11-tool --module "$module")
     needs opensc
-    { cat "$config" 2>/dev/null || echo "[[slot]]"; printf '[slot.kdf]\nmemory_kib = 8192\npasses = 1\n'; } >"$work/token.toml"
-    "${tool[@]}" --init-token --label "$1" --so-pin "$so_pin" >"$work/output" 2>&1 &&
+    cheaply "${tool[@]}" --init-token --label "$1" --so-pin "$so_pin" >"$work/output" 2>&1 &&
         "${tool[@]}" --init-pin --login --login-type so --so-pin "$so_pin" --pin "$pin" >>"$work/output" 2>&1 ||
         failed "make a token"
 }

@@ -42,7 +42,7 @@ locked_user() { # locked_user: five wrong PINs, and the officer's help
     fails "a locked user, the right PIN" "$say_locked" "${words[@]}"
     signing ""
     says "a locked user is asked no more than once" "^asked [01] times$" "$at_prompt" "$pin" "${words[@]}"
-    unlock
+    cheaply unlock
     signing ";pin-value=$pin"
     step "the user signs again" "${words[@]}"
 }

@@ -5,10 +5,10 @@ says "jarsigner: a wrong PIN" "load failed" jarsigner "${token[@]}" -storepass "
 program Refusals wrong-pin strongroom.cfg "$pin"
 
 officer=(env STRONGROOM_OFFICER_PASSWORD="$so_pin" "$strongroom")
-step "a second user" env STRONGROOM_PASSWORD=bobs-password "${officer[@]}" user create bob --role cu
+step "a second user" cheaply env STRONGROOM_PASSWORD=bobs-password "${officer[@]}" user create bob --role cu
 program Refusals lock strongroom.cfg bob:bobs-password
 program Refusals locked strongroom.cfg bob:bobs-password
-step "the officer ends the lock" env STRONGROOM_PASSWORD=new-password "${officer[@]}" user set-password bob
+step "the officer ends the lock" cheaply env STRONGROOM_PASSWORD=new-password "${officer[@]}" user set-password bob
 says "Bob is back, and sees no key of the first user" "contains 0 entries" \
     keytool "${token[@]}" -storepass bob:new-password -list
 

@@ -41,10 +41,10 @@ keys() {
     printf 'nss token:%s\n' newpin99 >new-pins
     printf '%s\n' "$pin" >pin
     echo newpin99 >new-pin
-    step "modutil changes the PIN" modutil -force -dbdir "$db" -changepw "nss token" -pwfile pin -newpwfile new-pin
+    step "modutil changes the PIN" cheaply modutil -force -dbdir "$db" -changepw "nss token" -pwfile pin -newpwfile new-pin
     says "the new PIN opens the keys" "nss token:rsa" certutil -d "$db" -f new-pins -K -h "nss token"
-    step "and back again" modutil -force -dbdir "$db" -changepw "nss token" -pwfile new-pin -newpwfile pin
-    step "a crypto user is made" env STRONGROOM_OFFICER_PASSWORD="$so_pin" STRONGROOM_PASSWORD=alices-own \
+    step "and back again" cheaply modutil -force -dbdir "$db" -changepw "nss token" -pwfile new-pin -newpwfile pin
+    step "a crypto user is made" cheaply env STRONGROOM_OFFICER_PASSWORD="$so_pin" STRONGROOM_PASSWORD=alices-own \
         "$strongroom" user create alice --role cu
     echo "nss token:alice:alices-own" >alices-pins
     says "who logs in by name sees no key of another user" "no keys found" certutil -d "$db" -f alices-pins -K -h "nss token"

@@ -18,6 +18,6 @@ mistakes() {
     fails "a locked user is told so" SEC_ERROR_LOCKED_PASSWORD "${list[@]}"
     fails "by cmsutil too" SEC_ERROR_LOCKED_PASSWORD cmsutil -S -d "$db" -f pins -N "nss token:rsa" -i text -o no.p7
     says "and modutil still lists the token" "Token Name: nss token" modutil -dbdir "$db" -list strongroom
-    unlock
+    cheaply unlock
     step "the keys are back" "${list[@]}"
 }

@@ -17,7 +17,7 @@ fails "ssh-keygen -s with a wrong PIN" "PIN incorrect" \
     "${sign[@]}" -s "$work/keys/ca.pub" -D "$module" -I alice -n "$me" "$work/alice.pub"
 step "asks once, too" test "$(asked)" = 1
 counted 1
-unlock
+cheaply unlock
 
 # ssh asks again for each key that the server would take: name the key (-i), or one wrong PIN is sent for each.
 echo >"$work/revoke"
@@ -26,7 +26,7 @@ pin_is 00000000
 no_login "ssh with a wrong PIN" "PIN incorrect" "${direct[@]}" -i "$work/keys/rsa.pub"
 step "asks once for the one key" test "$(asked)" = 1
 counted 1
-unlock
+cheaply unlock
 pin_is 00000000
 no_login "ssh with a wrong PIN and four keys to try" "Permission denied" "${direct[@]}" -o IdentitiesOnly=no
 step "asks once for each key" test "$(asked)" = 4
@@ -43,7 +43,7 @@ done
 no_login "a locked user is told so" "PIN locked" "${direct[@]}" -i "$work/keys/rsa.pub"
 pin_is "$pin"
 no_login "the right PIN does not end a lock" "PIN locked" "${direct[@]}" -i "$work/keys/rsa.pub"
-unlock
+cheaply unlock
 logs_in "after it, the user logs in" "${direct[@]}" -i "$work/keys/rsa.pub"
 
 step "the agent takes the module" ssh-add -s "$module"
