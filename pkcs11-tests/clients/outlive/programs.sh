@@ -1,5 +1,6 @@
 # The programs: `ready_NAME` prepares one, `begin_NAME` starts it and lets it sign until $work/enough is there. Sourced by run,
 # and by ../hosts/run. If SIGNS_OF_LIFE names a folder, each thread makes a file of its own there whenever it has succeeded.
+# With PAUSE_MS, Java, Go and the web servers' clients wait so long after each signature.
 as=
 [ "$(id -u)" != 0 ] || as="user www-data;"
 java_home=$(dirname "$(dirname "$(dpkg -L openjdk-17-jdk-headless | grep '/bin/javac$')")")
@@ -19,8 +20,8 @@ folder() { # folder NAME: for one of several web servers
 handshakes_with() { # handshakes_with NAME COMMAND…: of the web server at $port
     background "$1.out" "${@:2}"
     wait_for_port "$port" || { cp "$work/$1.out" "$work/output"; failed "$1 starts"; }
-    load "$1-rsa" "${rsa[@]}" --threads 1
-    load "$1-ec" --version 1.3 --threads 1
+    load "$1-rsa" "${rsa[@]}" --threads 1 --pause "${PAUSE_MS:-0}e-3"
+    load "$1-ec" --version 1.3 --threads 1 --pause "${PAUSE_MS:-0}e-3"
 }
 
 ready_nginx() { folder nginx; }

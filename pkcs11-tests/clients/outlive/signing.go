@@ -1,5 +1,6 @@
 // Signs with keys of the token, two goroutines for each, until a file appears. Prints `signatures N, failed M` and each kind of
 // failure; any failure is an exit code. Usage: signing MODULE TOKEN-LABEL FILE KEY-LABEL… (PIN in TOKEN_PIN)
+// PAUSE_MS in the environment is the time that each goroutine waits after a signature.
 package main
 
 import (
@@ -10,6 +11,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"os"
+	"strconv"
 	"sync"
 	"time"
 
@@ -58,6 +60,7 @@ func main() {
 }
 
 func work(label string, key crypto.Signer, enough string, thread string) {
+	pause, _ := strconv.Atoi(os.Getenv("PAUSE_MS"))
 	for {
 		if _, err := os.Stat(enough); err == nil {
 			return
@@ -75,6 +78,7 @@ func work(label string, key crypto.Signer, enough string, thread string) {
 		} else if folder := os.Getenv("SIGNS_OF_LIFE"); folder != "" {
 			os.WriteFile(folder+"/"+thread, nil, 0o600)
 		}
+		time.Sleep(time.Duration(pause) * time.Millisecond)
 	}
 }
 
