@@ -70,6 +70,19 @@ fn backup_arrives_on_the_client_and_restores() {
     let fields = |data: &Value| data.as_object().expect("an object").keys().cloned().collect::<Vec<_>>();
     assert_eq!((fields(&created), &created["records"]), (fields(&on_host), &on_host["records"]));
 
+    // Neither a drain nor a refusal is a change that a restore would discard.
+    desk.run(&["serve", "drain"]);
+    desk.run(&["serve", "drain", "--undo"]);
+    desk.run_expecting_failure(&["verify", "--user", "user"]);
+    let verified = token.local.run_for_json(&[
+        "backup",
+        "verify",
+        &format!("desk/{name}"),
+        "--recovery-key",
+        "desk/recovery.key",
+    ]);
+    assert_eq!(verified["over_the_present_token"], "would be accepted");
+
     for secret in [["--recovery-key", "recovery.key"], ["--passphrase-file", "passphrase"]] {
         assert_eq!(desk.run_for_json(&[&["backup", "verify", name], &secret[..]].concat())["secret_keys"], 1);
     }

@@ -15,6 +15,7 @@ const LOG_BATCH_SIZE: usize = 1000;
 const NON_MODIFYING_EVENTS: &[Event] = &[
     Event::Login,
     Event::LoginFailed,
+    Event::AccessRefused,
     Event::Logout,
     Event::LoginsRepeated,
     Event::Wrap,
@@ -26,6 +27,8 @@ const NON_MODIFYING_EVENTS: &[Event] = &[
     Event::ReplicatedOut,
     Event::AuditPruned,
     Event::Checkpoint,
+    Event::Drain,
+    Event::ClusterRecovered,
     // Client enrolments belong to the host, so a restore does not overwrite them.
     Event::ClientInvited,
     Event::ClientEnrolled,
