@@ -255,7 +255,8 @@ fn revocation_by_a_trusted_host_is_final_until_the_file_changes() {
     let slot = RemoteSlot { identity: Some(path.clone()), ..slot_of(&hosts) };
     let selector = HostSelector::new(slot, Affinity::Process);
     selector.survey_all();
-    let (_, to_b) = greet(&selector, 1).unwrap();
+    // These greetings use up the survey's connections, so the later ones need a TLS handshake.
+    let [_, (_, to_b)] = [0, 1].map(|place| greet(&selector, place).unwrap());
 
     hosts[0].behavior().is_client_revoked = true;
     assert_eq!([0, 1].map(|place| refusal(&selector, place)), [Some(TlsAuthError::Revoked); 2]);
