@@ -10,7 +10,7 @@ mod resets;
 mod restores;
 mod schedules;
 
-use super::super::tests::reset::OfflineAttacker;
+use super::super::tests::reset::{OfflineAttacker, QUORUM, fixture_with_objects};
 use super::super::tests::{
     OFFICER_PIN, TokenFixture, insert_object, label_template, make_aes_key, make_wrapping_key,
     read_write_access,
@@ -252,6 +252,28 @@ fn officer_password_decrypts_backup_under_key_escrow() {
         OfflineAttacker::new(&store, &[&log_in_officer(&restored_token)]).decryptable_objects(),
         (1, 1)
     );
+}
+
+/// Threat model, "Backups": `keeps` (default)
+/// Threat model, "Backups": `quorum`
+/// Threat model, "Backups": `destroys`
+#[test]
+fn reset_policy_limits_what_officers_gain_from_a_backup() {
+    use strongroom_model::config::ResetPolicy::{Destroys, Keeps};
+    for (policy, by_one_officer, by_two) in [(Keeps, 2, 2), (QUORUM, 0, 2), (Destroys, 0, 0)] {
+        let fixture = BackupFixture::from_token_fixture(fixture_with_objects(policy, &["other"]));
+        let file = fixture.back_up(&fixture.token_fixture.open_token());
+        let (_directory, config) = create_empty_host();
+        let token = Token::new(config);
+        fixture.restore(&token, &file, RestoreScope::Whole, false).unwrap();
+        let (so, alice) = (log_in_officer(&token), log_in_user(&token, "alice"));
+        let other = token.log_in(Role::Officer, Some("other"), b"pw-other").unwrap();
+        let store = token.store().unwrap();
+        let decryptable = |logins: &[&Arc<Login>]| OfflineAttacker::new(&store, logins).decryptable_objects();
+        assert_eq!(decryptable(&[&so]), (by_one_officer, 2), "{policy:?}");
+        assert_eq!(decryptable(&[&so, &other]), (by_two, 2), "{policy:?}");
+        assert_eq!(decryptable(&[&so, &alice]), (2, 2), "{policy:?}");
+    }
 }
 
 #[test]
