@@ -83,6 +83,12 @@ impl Execute<ListBackups> for Host<'_> {
         if !directory.is_dir() && !self.token.backup_schedule().is_ok_and(|schedule| schedule.is_some()) {
             return Ok(describe_missing_directory(&directory));
         }
+        if !directory.is_dir() && self.caller().is_some() {
+            return Err(Failure::new(format!("There is no directory {} on the host.", directory.display())).next(
+                "only a host that runs the schedule's timer has backups, after its first run. --folder lists a \
+                 directory of this machine.",
+            ));
+        }
         let mut backups = self.with_progress(|progress| read_backup_directory(&directory, progress))??;
         let origins = self.execute(ClassifyBackups { sources: collect_sources(&backups) })?;
         assign_origins(&mut backups, origins);
