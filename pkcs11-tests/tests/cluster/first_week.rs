@@ -101,7 +101,9 @@ impl Week {
             _ => {}
         }
         // A person types more slowly than changes are replicated.
-        if matches!(words[0], "enroll" | "user") || words.starts_with(&["cluster", "join"]) {
+        if matches!(words[..], ["enroll" | "user", ..] | ["cluster", "join", ..])
+            && words != ["enroll", "--update"]
+        {
             self.wait_until_converged();
         }
         output
@@ -207,16 +209,30 @@ fn nobody_logs_in_to_a_host_after_its_first_day() {
     assert!(week.days.next().is_none(), "the page has another day");
 }
 
+/// Returns the round trips of a command at each host. A client checks the health of a host that works on a request for
+/// long. That takes another connection and two round trips, but no time, so it is not counted.
+fn count_round_trips(links: &[Relay; 2], command: impl FnOnce()) -> [u64; 2] {
+    let before = links.each_ref().map(|link| link.traffic());
+    command();
+    [0, 1].map(|host| {
+        let traffic = links[host].traffic() - before[host];
+        traffic.round_trips.saturating_sub(2 * traffic.connections.saturating_sub(1))
+    })
+}
+
 /// `performance::round_trips` counts the commands that need no cluster.
 #[test]
 fn each_cluster_command_takes_at_most_ten_round_trips() {
+    /// Before the login, a client connects to all hosts in parallel, surveys them, and may ask for their names.
+    const MAX_PARALLEL_ROUND_TRIPS: u64 = 5;
     let [a, b] = start_cluster();
-    let link = Relay::tcp(&a.address);
-    let addresses = [&*link.address, &link.to_another_server(&b.address).address];
+    let links = [&a, &b].map(|host| Relay::tcp(&host.address));
+    let addresses = links.each_ref().map(|link| &*link.address);
     let line = create_enrolment_string(&a.config, "desk", &addresses, &["--users", "so"]);
     let desk = Machine::at(&a.directory().join("desk/config.toml"));
     pkcs11_tests::cli::run_for_json(&desk.config, &["enroll", &line]);
     wait_until_converged(&[&a, &b]);
+    let mut too_slow = Vec::new();
     for (line, hosts) in [
         ("cluster status", 1),
         ("cluster list", 1),
@@ -225,12 +241,18 @@ fn each_cluster_command_takes_at_most_ten_round_trips() {
         ("cluster invite hsm-c", 1),
         ("verify --member hsm-b", 1),
         ("audit export --all-members --out logs", 2),
-        ("audit verify --all-members", 2),
+        ("audit verify --all-members --against logs", 2),
+        ("audit list --all-members", 2),
         ("cluster rotate", 1),
         ("cluster remove hsm-b", 1),
     ] {
-        let count = link.measure(|| drop(desk.run(&Vec::from_iter(line.split(' '))))).round_trips;
-        println!("strongroom {line}: {count} round trips");
-        assert!((1..=hosts * MAX_ROUND_TRIPS).contains(&count), "{line} took {count} round trips");
+        let mut counts = count_round_trips(&links, || drop(desk.run(&Vec::from_iter(line.split(' ')))));
+        println!("strongroom {line}: {counts:?} round trips");
+        counts.sort_unstable();
+        let limit_at_other = if hosts == 1 { MAX_PARALLEL_ROUND_TRIPS } else { MAX_ROUND_TRIPS };
+        if counts[0] > limit_at_other || !(1..=MAX_ROUND_TRIPS).contains(&counts[1]) {
+            too_slow.push((line, counts));
+        }
     }
+    assert!(too_slow.is_empty(), "{too_slow:?}");
 }
