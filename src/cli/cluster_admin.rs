@@ -88,6 +88,13 @@ pub(crate) struct Recover {
 
 impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
+        // On a host, a slot without a cluster is reported before the password prompt.
+        #[cfg(unix)]
+        if matches!(self, Command::Remove { .. } | Command::Recover(_) | Command::Rotate)
+            && context.remote_slot()?.is_none()
+        {
+            crate::members::etcd_config(context)?;
+        }
         match self {
             Command::Invite(Invite { name, lifetime, replace }) => {
                 let request =

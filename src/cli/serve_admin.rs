@@ -119,6 +119,12 @@ impl Run for Command {
 impl Run for Enroll {
     fn run(&self, context: &mut Context) -> CommandResult {
         check_host_list(&self.hosts)?;
+        // On a host, a missing address is reported before the password prompt.
+        #[cfg(unix)]
+        if self.hosts.is_empty() && context.remote_slot()?.is_none() {
+            let token = context.require_ready_token()?;
+            strongroom_admin::clients::hosts::default_hosts(token, &context.config()?.service)?;
+        }
         let output = context.administer(InviteClient {
             name: self.name.clone(),
             users: self.users.clone(),

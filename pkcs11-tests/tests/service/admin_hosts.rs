@@ -60,6 +60,18 @@ fn officer_enrols_renews_and_revokes_a_client() {
 }
 
 #[test]
+fn host_reports_a_missing_setting_before_it_asks_for_a_password() {
+    let (_directory, config) = pkcs11_tests::cheap_config();
+    let host = Machine::at(&config);
+    host.run(&["init"]);
+    for line in ["cluster rotate", "cluster remove other", "cluster recover", "serve enroll web"] {
+        let output =
+            host.command(&Vec::from_iter(line.split(' '))).officer_password(b"wrong").expect_failure();
+        assert_contains(&output, if line.starts_with("serve") { "to listen" } else { "No etcd" });
+    }
+}
+
+#[test]
 fn officer_drains_a_host_and_ends_the_drain() {
     let token = AdministeredToken::start();
     let is_draining = || token.host.run_serve_command(&["status"])["draining"] == true;

@@ -69,7 +69,7 @@ fn choose_address(
 }
 
 /// Returns the addresses for an invitation without `--hosts`: this host first, then the other members, sorted by name.
-pub(super) fn default_hosts(token: &Token, service: &ServiceConfig) -> Result<Vec<Address>, Failure> {
+pub fn default_hosts(token: &Token, service: &ServiceConfig) -> Result<Vec<Address>, Failure> {
     let (own_id, published) = (token.member_id()?, token.published_addresses()?);
     let mut members = token.members()?;
     members.sort_by(|one, other| one.name.cmp(&other.name));
