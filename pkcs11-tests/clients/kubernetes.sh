@@ -2,7 +2,7 @@
 # A real Kubernetes control plane on loopback, for scripts that have sourced lib.sh. It has no nodes, so pods stay Pending.
 #
 #   start_kubernetes [OPTION…]    starts etcd and the API server, which gets the options, and waits until it is ready
-#   start_api_server [OPTION…]    starts only the API server again, after `stop "$api_server"`
+#   start_api_server [OPTION…]    starts only the API server again, after `kill_api_server`
 #   start_controllers [LIST]      starts the controller manager with these controllers
 #   stop_kubernetes               stops all of them; this file's EXIT trap calls it
 #   etcd_value KEY                prints what etcd stores under KEY
@@ -49,7 +49,10 @@ EOF
 }
 
 start_api_server() {
-    local deadline=$((SECONDS + 180))
+    spawn_api_server "$@" && wait_for_api_server
+}
+
+spawn_api_server() {
     background kube-apiserver.log kube-apiserver --etcd-servers "$etcd_url" \
         --bind-address 127.0.0.1 --advertise-address 127.0.0.1 --secure-port "$api_port" --endpoint-reconciler-type none \
         --tls-cert-file "$control_plane/certificate.pem" --tls-private-key-file "$control_plane/key.pem" \
@@ -57,6 +60,10 @@ start_api_server() {
         --service-account-issuer https://localhost --service-account-key-file "$control_plane/public.pem" \
         --service-account-signing-key-file "$control_plane/key.pem" "$@"
     api_server=$child
+}
+
+wait_for_api_server() {
+    local deadline=$((SECONDS + 180))
     until api_server_is_ready; do
         if ! kill -0 "$api_server" 2>/dev/null || ((SECONDS > deadline)); then
             tail -n 20 "$work/kube-apiserver.log"
@@ -76,6 +83,12 @@ start_controllers() {
         --leader-elect=false --flex-volume-plugin-dir "$control_plane/volume-plugins" \
         --controllers "${1:-statefulset,deployment,replicaset,serviceaccount,disruption,garbagecollector}"
     controllers=$child
+}
+
+kill_api_server() {
+    kill -KILL "$api_server" || return
+    wait "$api_server" 2>/dev/null || true
+    api_server=''
 }
 
 stop_kubernetes() { # with SIGKILL, because an API server whose etcd has stopped takes minutes to shut down
