@@ -1,15 +1,23 @@
-//! The HTTP endpoint that serves metrics in OpenMetrics format. It runs on a dedicated thread, so that it responds even
-//! while all other threads are waiting for etcd or the disk.
+//! The HTTP endpoint for monitoring: `/metrics`, `/health` and `/ready` (docs/monitoring.md).
+//!
+//! It runs on a dedicated thread that never blocks, so it responds even while all other threads are waiting for etcd or
+//! the disk. Scrapes and readiness checks read the token, so each kind has a worker thread, and neither waits for the
+//! other.
+
+#[cfg(test)]
+mod tests;
+mod worker;
 
 use crate::pending_connections::PendingConnections;
+use crate::readiness::{NotReady, Readiness};
 use crate::supervision::classify_bind_failure;
 use http_body_util::Full;
 use hyper::body::Bytes;
-use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
+use hyper::header::{ACCEPT, ALLOW, CONTENT_TYPE, HeaderMap, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use prometheus_client::encoding::text::encode;
+use prometheus_client::encoding::{prometheus_text, text as openmetrics_text};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use std::convert::Infallible;
@@ -18,21 +26,38 @@ use std::sync::Arc;
 use std::time::Duration;
 use strongroom_base::problem::Problem;
 use strongroom_base::text::escape_with;
+use worker::Worker;
 
 /// The maximum duration of one connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a readiness check may take before the process counts as unresponsive.
+const READINESS_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_CONNECTIONS: usize = 64;
 /// The maximum size of a request line and its headers, in bytes.
 const MAX_HEADER_SIZE: usize = 16 << 10;
 const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const PLAIN_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 
-/// A provider of metrics for the endpoint.
+/// What a process tells its monitoring. Both methods may block.
 pub trait MetricsSource: Send + Sync + 'static {
     /// Adds the current metrics to `registry`, or returns the reason why they are unavailable.
     fn register(&self, registry: &mut Registry) -> Result<(), String>;
+
+    /// Checks whether the process should get new requests.
+    fn readiness(&self) -> Readiness;
 }
 
-/// Serves the metrics on a new thread until the process ends.
+impl<T: MetricsSource> MetricsSource for Arc<T> {
+    fn register(&self, registry: &mut Registry) -> Result<(), String> {
+        T::register(self, registry)
+    }
+
+    fn readiness(&self) -> Readiness {
+        T::readiness(self)
+    }
+}
+
+/// Serves the endpoint on new threads until the process ends.
 pub fn serve(address: SocketAddr, source: impl MetricsSource) -> Result<(), Problem> {
     let failed = |error: std::io::Error| {
         let failure = Problem::new(format!("Metrics cannot be served on {address}."))
@@ -40,15 +65,19 @@ pub fn serve(address: SocketAddr, source: impl MetricsSource) -> Result<(), Prob
             .next("choose another address with --metrics, or stop the process that uses this one.");
         classify_bind_failure(failure, &error)
     };
-    let listener = TcpListener::bind(address).map_err(failed)?;
-    listener.set_nonblocking(true).map_err(failed)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
-    let source: Arc<dyn MetricsSource> = Arc::new(source);
-    let thread_main = move || runtime.block_on(listen(listener, source));
-    std::thread::Builder::new().name("metrics".into()).spawn(thread_main).map(drop).map_err(failed)
+    TcpListener::bind(address).and_then(|listener| start(listener, source)).map_err(failed)
 }
 
-async fn listen(listener: TcpListener, source: Arc<dyn MetricsSource>) {
+fn start(listener: TcpListener, source: impl MetricsSource) -> std::io::Result<()> {
+    listener.set_nonblocking(true)?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (scrapes, checks) = (Worker::spawn("metrics-scrape")?, Worker::spawn("metrics-ready")?);
+    let endpoint = Arc::new(Endpoint { source: Arc::new(source), scrapes, checks });
+    let thread_main = move || runtime.block_on(listen(listener, endpoint));
+    std::thread::Builder::new().name("metrics".into()).spawn(thread_main).map(drop)
+}
+
+async fn listen(listener: TcpListener, endpoint: Arc<Endpoint>) {
     let Ok(listener) = tokio::net::TcpListener::from_std(listener) else { return };
     // Scrapers never authenticate, so the limiter for unauthenticated connections applies to each connection until it
     // closes.
@@ -59,12 +88,11 @@ async fn listen(listener: TcpListener, source: Arc<dyn MetricsSource>) {
             tokio::time::sleep(Duration::from_secs(1)).await;
             continue;
         };
-        let (source, pending) = (Arc::clone(&source), connections.admit(from.ip().into()).await);
+        let (endpoint, pending) = (Arc::clone(&endpoint), connections.admit(from.ip().into()).await);
         tokio::spawn(async move {
-            let service = service_fn(|request| {
-                let response = handle_request(&*source, &request);
-                async { Ok::<_, Infallible>(response) }
-            });
+            let endpoint = &*endpoint;
+            let service =
+                service_fn(|request| async move { Ok::<_, Infallible>(endpoint.respond(request).await) });
             let mut http = hyper::server::conn::http1::Builder::new();
             http.timer(TokioTimer::new())
                 .header_read_timeout(CONNECTION_TIMEOUT)
@@ -79,43 +107,107 @@ async fn listen(listener: TcpListener, source: Arc<dyn MetricsSource>) {
 
 type HttpResponse = Response<Full<Bytes>>;
 
-fn text_response(status: StatusCode, text: String) -> HttpResponse {
-    let mut response = Response::new(Full::new(text.into()));
+fn response(status: StatusCode, content_type: &'static str, body: String) -> HttpResponse {
+    let mut response = Response::new(Full::new(body.into()));
     *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
-fn handle_request<B>(source: &dyn MetricsSource, request: &Request<B>) -> HttpResponse {
-    if request.uri().path() != "/metrics" {
-        return text_response(StatusCode::NOT_FOUND, "metrics are at /metrics\n".into());
-    }
-    if !matches!(*request.method(), Method::GET | Method::HEAD) {
-        let mut refused = text_response(StatusCode::METHOD_NOT_ALLOWED, String::new());
-        refused.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-        return refused;
-    }
-    match text(source) {
-        Ok(text) => {
-            let mut response = text_response(StatusCode::OK, text);
-            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(OPENMETRICS_CONTENT_TYPE));
-            response
+fn text_response(status: StatusCode, text: impl Into<String>) -> HttpResponse {
+    response(status, PLAIN_CONTENT_TYPE, text.into())
+}
+
+struct Endpoint {
+    source: Arc<dyn MetricsSource>,
+    scrapes: Worker,
+    checks: Worker,
+}
+
+impl Endpoint {
+    async fn respond<B>(&self, request: Request<B>) -> HttpResponse {
+        let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+        match request.uri().path() {
+            "/metrics" | "/health" | "/ready" if !is_read => {
+                let mut refused = text_response(StatusCode::METHOD_NOT_ALLOWED, "");
+                refused.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+                refused
+            }
+            "/metrics" => self.scrape(Format::negotiate(request.headers())).await,
+            // A liveness probe restarts the process, which cures neither a lost quorum nor a missing file. The
+            // process exits by itself if it can no longer accept connections.
+            "/health" => text_response(StatusCode::OK, "ok\n"),
+            "/ready" => self.check_readiness().await,
+            _ => text_response(StatusCode::NOT_FOUND, "the paths are /metrics, /health and /ready\n"),
         }
-        Err(reason) => text_response(StatusCode::SERVICE_UNAVAILABLE, reason + "\n"),
+    }
+
+    async fn scrape(&self, format: Format) -> HttpResponse {
+        let source = Arc::clone(&self.source);
+        match self.scrapes.run(move || encode_metrics(&*source, format)).await {
+            Some(Ok(text)) => response(StatusCode::OK, format.content_type(), text),
+            Some(Err(reason)) => text_response(StatusCode::SERVICE_UNAVAILABLE, reason + "\n"),
+            None => text_response(StatusCode::INTERNAL_SERVER_ERROR, "the scrape failed; see the log\n"),
+        }
+    }
+
+    async fn check_readiness(&self) -> HttpResponse {
+        let source = Arc::clone(&self.source);
+        let checked =
+            tokio::time::timeout(READINESS_TIMEOUT, self.checks.run(move || source.readiness())).await;
+        let readiness = checked.ok().flatten().unwrap_or_else(|| NotReady::Unresponsive.into());
+        let status = if readiness.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        text_response(status, readiness.to_string())
     }
 }
 
-fn text(source: &dyn MetricsSource) -> Result<String, String> {
+/// An exposition format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Format {
+    OpenMetrics,
+    /// Prometheus' text format 0.0.4.
+    Classic,
+}
+
+impl Format {
+    /// Chooses OpenMetrics, which all releases have served, unless `Accept` names only the classic format.
+    fn negotiate(headers: &HeaderMap) -> Format {
+        let accepts = |wanted: &str| {
+            let lines = headers.get_all(ACCEPT).iter().filter_map(|line| line.to_str().ok());
+            let mut types =
+                lines.flat_map(|line| line.split(',')).filter_map(|range| range.split(';').next());
+            types.any(|media_type| media_type.trim().eq_ignore_ascii_case(wanted))
+        };
+        match accepts("text/plain") && !accepts("application/openmetrics-text") {
+            true => Format::Classic,
+            false => Format::OpenMetrics,
+        }
+    }
+
+    fn content_type(self) -> &'static str {
+        match self {
+            Format::OpenMetrics => OPENMETRICS_CONTENT_TYPE,
+            Format::Classic => prometheus_text::CONTENT_TYPE,
+        }
+    }
+}
+
+fn encode_metrics(source: &dyn MetricsSource, format: Format) -> Result<String, String> {
     let mut registry = Registry::with_prefix("strongroom");
     let build = [("version", env!("CARGO_PKG_VERSION"))];
     registry.register("build", "Information about the running process", Info::new(build));
     source.register(&mut registry)?;
     let mut text = String::new();
-    encode(&mut text, &registry).map_err(|error| error.to_string())?;
+    let encoded = match format {
+        Format::OpenMetrics => openmetrics_text::encode(&mut text, &registry),
+        Format::Classic => prometheus_text::encode(&mut text, &registry),
+    };
+    encoded.map_err(|error| error.to_string())?;
     Ok(escape_labels(&text))
 }
 
 /// Escapes control characters and other characters that are unsafe to print in the label values of encoded metrics.
-/// OpenMetrics has no escape for them, so each is written as literal text with its code point: ESC becomes `\\u{1b}`.
+/// Neither format has an escape for them, so each is written as literal text with its code point: ESC becomes `\\u{1b}`.
 fn escape_labels(metrics: &str) -> String {
     let spell_out = |c: char, out: &mut String| {
         out.push('\\');

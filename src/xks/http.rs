@@ -16,13 +16,16 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
+use prometheus_client::registry::Registry;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
+use strongroom_server::metrics_endpoint::MetricsSource;
 use strongroom_server::pending_connections::{self, PendingConnection, PendingConnections};
+use strongroom_server::readiness::{NotReady, Readiness};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
@@ -50,7 +53,7 @@ pub struct XksProxy {
     pub accounts: Vec<XksAccount>,
     pub tls: ReloadingTlsAcceptor,
     pub access_log: AccessLog,
-    pub metrics: XksMetrics,
+    metrics: XksMetrics,
     pending_connections: Arc<PendingConnections>,
     /// The number of requests in flight.
     in_flight: AtomicUsize,
@@ -272,5 +275,22 @@ impl XksProxy {
             ));
         }
         last_health_check.is_some_and(|(_, works)| works)
+    }
+}
+
+impl MetricsSource for XksProxy {
+    fn register(&self, registry: &mut Registry) -> Result<(), String> {
+        self.metrics.register(registry);
+        Ok(())
+    }
+
+    fn readiness(&self) -> Readiness {
+        // The tokens are closed during shutdown, and a check would open them again.
+        if self.is_draining.load(Ordering::Relaxed) {
+            return NotReady::Draining.into();
+        }
+        // All accounts use the same token.
+        let token = self.accounts.first().and_then(|account| account.token().ok());
+        Readiness::of_tokens(token).with_cause_if(!self.is_healthy(), NotReady::SelfTestFailed)
     }
 }

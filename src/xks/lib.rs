@@ -13,7 +13,7 @@ pub mod credentials;
 pub mod fuzzing;
 mod health;
 pub mod http;
-pub mod metrics;
+mod metrics;
 pub mod operations;
 mod replay_cache;
 mod request;

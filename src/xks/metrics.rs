@@ -8,9 +8,7 @@ use prometheus_client::metrics::exemplar::HistogramWithExemplars;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::{Registry, Unit};
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
-use strongroom_server::metrics_endpoint::MetricsSource;
 
 /// The maximum number of distinct key IDs that appear as metric labels; the same limit applies to AWS principals.
 /// Further values are reported as `other`.
@@ -23,13 +21,12 @@ const LATENCY_BUCKETS: [f64; 9] = [0.0001, 0.0002, 0.0005, 0.001, 0.005, 0.025, 
 type Label = (&'static str, String);
 type DurationHistogram = HistogramWithExemplars<[Label; 1]>;
 
-#[derive(Clone)]
-pub struct XksMetrics {
+pub(crate) struct XksMetrics {
     requests: Family<[Label; 4], Counter>,
     callers: Family<[Label; 2], Counter>,
     durations: Family<[Label; 2], DurationHistogram, fn() -> DurationHistogram>,
-    keys_seen: Arc<Mutex<BTreeSet<String>>>,
-    callers_seen: Arc<Mutex<BTreeSet<String>>>,
+    keys_seen: Mutex<BTreeSet<String>>,
+    callers_seen: Mutex<BTreeSet<String>>,
 }
 
 impl Default for XksMetrics {
@@ -38,8 +35,8 @@ impl Default for XksMetrics {
             requests: Family::default(),
             callers: Family::default(),
             durations: Family::new_with_constructor(|| DurationHistogram::new(LATENCY_BUCKETS.into_iter())),
-            keys_seen: Arc::default(),
-            callers_seen: Arc::default(),
+            keys_seen: Mutex::default(),
+            callers_seen: Mutex::default(),
         }
     }
 }
@@ -80,15 +77,12 @@ impl XksMetrics {
         let error = ("error", error.map(XksErrorKind::name).unwrap_or_default().to_owned());
         self.requests.get_or_create(&[store, key, operation, error]).inc();
     }
-}
 
-impl MetricsSource for XksMetrics {
-    fn register(&self, registry: &mut Registry) -> Result<(), String> {
+    pub(crate) fn register(&self, registry: &mut Registry) {
         let kms = registry.sub_registry_with_prefix("kms");
         kms.register("requests", "Requests from AWS KMS", self.requests.clone());
         kms.register("caller_requests", "Requests by calling AWS principal", self.callers.clone());
         let help = "Request duration, from receiving the headers to the response";
         kms.register_with_unit("request_duration", help, Unit::Seconds, self.durations.clone());
-        Ok(())
     }
 }

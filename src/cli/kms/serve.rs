@@ -110,7 +110,7 @@ impl Serve {
             PendingConnections::within(memory, PENDING_CONNECTION_MEMORY),
             journal,
         ));
-        self.metrics.serve(config.metrics, proxy.metrics.clone())?;
+        self.metrics.serve(config.metrics, Arc::clone(&proxy))?;
         let served = serve(proxy, config.address);
         cluster_sync().stop();
         served

@@ -12,6 +12,7 @@ use strongroom_model::config::Config;
 use strongroom_server::Server;
 use strongroom_server::metrics::ServiceMetrics;
 use strongroom_server::metrics_endpoint::{self, MetricsSource};
+use strongroom_server::readiness::Readiness;
 
 /// Fails if a slot has a managed etcd, but the other hosts could not connect to the service.
 pub(super) fn require_listen_address(config: &Config) -> Result<(), Failure> {
@@ -41,7 +42,7 @@ pub(super) fn serve_metrics(
     let cluster_metrics = |daemon: &Daemon| ClusterMetrics(Arc::clone(daemon.state()));
     if let Some(address) = address {
         let cluster = daemons.first().map(cluster_metrics);
-        metrics_endpoint::serve(address, AllMetrics { service: ServiceMetrics::new(server), cluster })?;
+        metrics_endpoint::serve(address, AllMetrics { service: ServiceMetrics::start(server)?, cluster })?;
     }
     for (index, daemon) in daemons.iter().enumerate() {
         let own = daemon.state().token().config().cluster.as_ref().and_then(|cluster| cluster.metrics);
@@ -58,6 +59,10 @@ struct AllMetrics {
 }
 
 impl MetricsSource for AllMetrics {
+    fn readiness(&self) -> Readiness {
+        self.service.readiness()
+    }
+
     fn register(&self, registry: &mut Registry) -> Result<(), String> {
         // The service's metrics matter most when the token cannot be read, so they are served without the cluster's.
         let _ = self.cluster.as_ref().map(|cluster| cluster.register(registry));
@@ -68,6 +73,10 @@ impl MetricsSource for AllMetrics {
 struct ClusterMetrics(Arc<DaemonState>);
 
 impl MetricsSource for ClusterMetrics {
+    fn readiness(&self) -> Readiness {
+        Readiness::of_tokens([self.0.token()])
+    }
+
     fn register(&self, registry: &mut Registry) -> Result<(), String> {
         let (token, replication) = (self.0.token(), self.0.replication_metrics().into());
         AgentMetricsSource { token, replication }.register(registry)?;

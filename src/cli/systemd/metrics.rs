@@ -7,7 +7,7 @@ use strongroom_server::metrics_endpoint::{self, MetricsSource};
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// Serve metrics (OpenMetrics) at http://ADDRESS/metrics [default: `metrics` of the configuration].
+    /// Serve /metrics, /health and /ready over HTTP at this address [default: `metrics` of the configuration].
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     metrics: Option<SocketAddr>,
     /// Allow a metrics address that other machines can reach.

@@ -24,6 +24,11 @@ impl Store {
         found.map_or_else(|error| error.kind() == std::io::ErrorKind::PermissionDenied, |file| file.len() > 0)
     }
 
+    /// Returns `DeviceRemoved` if the open file is no longer at its path.
+    pub(crate) fn check_not_moved(&self) -> Result<()> {
+        self.connector.check_not_moved()
+    }
+
     /// Atomically creates a token file with the records that `populate` writes. Also creates the key file, with mode
     /// 0600, if it is missing.
     ///
