@@ -170,6 +170,12 @@ impl<'a> Fields<'a> {
         reader.check_fully_consumed().map(|()| value)
     }
 
+    /// Reads a field without taking it. Returns `None` if it is missing or malformed.
+    pub fn peek<T: Field>(&self, name: &str) -> Option<T> {
+        let (_, value) = self.fields.iter().find(|(known, _)| *known == name)?;
+        T::read(&mut Reader::new(value, self.limits)).ok()
+    }
+
     /// Fails if the map has a field that was not read. Unknown fields are rejected because ignoring one could change
     /// the meaning of a request.
     pub fn check_fully_consumed(&self) -> DecodeResult<()> {

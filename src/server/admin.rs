@@ -6,6 +6,7 @@ mod tests;
 
 use crate::Server;
 use crate::administration::{ChunkWriter, ServiceConnection};
+use crate::call_statistics::CallKind;
 use crate::callers::Caller;
 use crate::counters::ConnectionCounters;
 use crate::gate::{RequestGate, RequestKind, Verdict};
@@ -69,6 +70,7 @@ pub(crate) fn serve(
         };
         let (mut incoming, mut responses) = (ReceiveBuffer::new(heap::check_allocation), Vec::new());
         while let Some(message) = incoming.read_message(&mut *stream, max_length)? {
+            counts.begin_call();
             let mut permit = Some(quota.acquire_call_permit());
             let mut chunk_error = None;
             let response = connection.build_response(message, &mut |chunk| {
@@ -240,7 +242,7 @@ impl Connection<'_> {
             activity: self.gate.activity(),
         };
         let result = administration.serve(&connection, name, arguments, chunks);
-        self.counts.record_call("", if result.is_ok() { CKR_OK } else { CKR_ARGUMENTS_BAD });
+        self.counts.record_call(CallKind::Admin, if result.is_ok() { CKR_OK } else { CKR_ARGUMENTS_BAD });
         Ok(Ok(Box::new(result?)))
     }
 
@@ -249,13 +251,14 @@ impl Connection<'_> {
             if !heap::has_reserve() {
                 return Err(DecodeError::TooLarge);
             }
+            let kind = CallKind::of_typed_call(name, arguments.peek("purpose"));
             let result = strongroom_client::admin::dispatch(session, name, arguments);
             let code = match &result {
                 Ok(Ok(_)) => CKR_OK,
                 Ok(Err(error)) => error.code(),
                 Err(_) => CKR_ARGUMENTS_BAD,
             };
-            self.counts.record_call(if name == "login" { "C_Login" } else { "" }, code);
+            self.counts.record_call(kind, code);
             return result;
         }
         // The first request on a connection must select the slot.

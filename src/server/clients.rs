@@ -1,5 +1,6 @@
 //! The registry of connected clients, and admission control for new connections.
 
+use super::call_statistics::CallStatistics;
 use super::callers::{Account, Caller, EnrolledClient};
 use super::counters::{self, ConnectionCounters, UsageGroup, UsageTotals};
 use super::drain::ConnectionActivity;
@@ -33,6 +34,8 @@ struct RegistryState {
     clients: BTreeMap<u64, ConnectedClient>,
     /// Usage totals per account and program. A connection's calls are added only when it closes.
     usage: BTreeMap<UsageGroup, UsageTotals>,
+    /// The statistics of the connections that have closed.
+    statistics: CallStatistics,
     quotas: AccountQuotas,
     /// Set at shutdown, after which no connections are admitted.
     closed: bool,
@@ -49,6 +52,8 @@ pub(crate) struct ClientRegistry {
     /// The UIDs that may connect to the Unix socket, each with the token users that it may log in as. `None` allows any
     /// UID and any user.
     accounts: Option<Vec<(u32, Vec<String>)>>,
+    /// Calls are timed only if the service serves metrics.
+    times_calls: bool,
     state: Mutex<RegistryState>,
     disconnected: Condvar,
 }
@@ -80,6 +85,7 @@ impl ClientRegistry {
             },
             max_login_age: config.login_hours.map(|hours| Duration::from_secs(3600 * u64::from(hours))),
             accounts: (!config.clients.is_empty()).then_some(accounts),
+            times_calls: config.metrics.is_some(),
             state: Mutex::default(),
             disconnected: Condvar::new(),
         }
@@ -107,8 +113,8 @@ impl ClientRegistry {
     pub(crate) fn admit(&self, caller: Caller, socket: &Arc<Socket>) -> Option<AdmittedClient<'_>> {
         let caller = Arc::new(caller);
         let Caller { account, process, .. } = &*caller;
-        let (is_privileged, counts) =
-            (account.is_privileged(), Arc::new(ConnectionCounters::for_current_thread()));
+        let is_privileged = account.is_privileged();
+        let counts = Arc::new(ConnectionCounters::for_current_thread().with_timing(self.times_calls));
         let mut state = self.state.lock();
         if state.closed {
             return None;
@@ -173,6 +179,14 @@ impl ClientRegistry {
             usage.connected += 1;
             usage.add(&client.counts, client.counts.cpu_time());
         }
+        all
+    }
+
+    /// Returns the statistics of all calls so far, including those of open connections.
+    pub(crate) fn call_statistics(&self) -> CallStatistics {
+        let (state, all) = (self.state.lock(), CallStatistics::default());
+        all.add(&state.statistics);
+        state.clients.values().for_each(|client| all.add(&client.counts.statistics));
         all
     }
 
@@ -264,6 +278,7 @@ impl Drop for AdmittedClient<'_> {
     fn drop(&mut self) {
         let mut state = self.clients.state.lock();
         if let Some(client) = state.clients.remove(&self.id) {
+            state.statistics.add(&client.counts.statistics);
             state
                 .usage
                 .entry(client.group)

@@ -1,15 +1,18 @@
 //! Usage counters per account and program.
 //!
-//! Each connection has separate counters, so a call costs one atomic increment and threads never contend. The counters
+//! Each connection has separate counters, so a call costs a few atomic increments and threads never contend. The counters
 //! are summed when the metrics are read.
 
+use super::call_statistics::{CallKind, CallStatistics};
 use super::callers::Account;
+use super::drain::SharedTime;
 use cryptoki_sys::{CK_RV, CKR_BUFFER_TOO_SMALL, CKR_OK};
 use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
+use strongroom_token::store::sync_time::boot_clock;
 
 /// The maximum number of programs per account that get their own usage counters. Further programs share one counter, so
 /// that a client cannot exhaust memory by connecting under thousands of program names.
@@ -21,6 +24,9 @@ pub struct ConnectionCounters {
     calls: AtomicU64,
     failed: AtomicU64,
     logins: AtomicU64,
+    pub(crate) statistics: CallStatistics,
+    /// When the running call began. `None` if calls are not timed.
+    call_began: Option<SharedTime>,
     /// The `/proc` stat file that reports the CPU time of the connection's thread.
     thread: Option<PathBuf>,
 }
@@ -54,17 +60,41 @@ impl ConnectionCounters {
         let thread = std::fs::read_link("/proc/thread-self").ok();
         let thread = thread.map(|thread| PathBuf::from("/proc").join(thread).join("stat"));
         let none = || AtomicU64::new(0);
-        ConnectionCounters { calls: none(), failed: none(), logins: none(), thread }
+        let statistics = CallStatistics::default();
+        ConnectionCounters {
+            calls: none(),
+            failed: none(),
+            logins: none(),
+            statistics,
+            call_began: None,
+            thread,
+        }
+    }
+
+    /// Sets whether calls are timed, which costs each of them two clock reads.
+    pub(crate) fn with_timing(self, is_timed: bool) -> ConnectionCounters {
+        ConnectionCounters { call_began: is_timed.then(SharedTime::default), ..self }
+    }
+
+    /// Starts timing the call that the next [`ConnectionCounters::record_call`] counts.
+    pub(crate) fn begin_call(&self) {
+        if let Some(began) = &self.call_began {
+            began.set(Some(boot_clock()));
+        }
     }
 
     /// Counts a completed call. `CKR_BUFFER_TOO_SMALL` is a length query, not a failure.
-    pub(crate) fn record_call(&self, name: &str, code: CK_RV) {
+    pub(crate) fn record_call(&self, kind: CallKind, code: CK_RV) {
         self.calls.fetch_add(1, Relaxed);
-        match code {
-            CKR_OK if matches!(name, "C_Login" | "C_LoginUser") => self.logins.fetch_add(1, Relaxed),
-            CKR_OK | CKR_BUFFER_TOO_SMALL => 0,
-            _ => self.failed.fetch_add(1, Relaxed),
-        };
+        if let Some(began) = self.call_began.as_ref().and_then(SharedTime::take) {
+            self.statistics.record_latency(kind, boot_clock().saturating_sub(began));
+        }
+        if !matches!(code, CKR_OK | CKR_BUFFER_TOO_SMALL) {
+            self.failed.fetch_add(1, Relaxed);
+            self.statistics.record_error(kind, code);
+        } else if kind == CallKind::Login {
+            self.logins.fetch_add(1, Relaxed);
+        }
     }
 
     pub fn calls(&self) -> u64 {

@@ -14,14 +14,19 @@ const LONG_CALL_DURATION: Duration = Duration::from_secs(1);
 
 /// An optional time that threads share.
 #[derive(Default)]
-struct SharedTime(AtomicU64);
+pub(crate) struct SharedTime(AtomicU64);
 
 impl SharedTime {
     fn get(&self) -> Option<Duration> {
         self.0.load(Relaxed).checked_sub(1).map(Duration::from_nanos)
     }
 
-    fn set(&self, time: Option<Duration>) {
+    /// Returns the time and clears it. Only the thread that sets the time may call this.
+    pub(crate) fn take(&self) -> Option<Duration> {
+        self.get().inspect(|_| self.set(None))
+    }
+
+    pub(crate) fn set(&self, time: Option<Duration>) {
         self.0.store(time.map_or(0, |time| time.as_nanos() as u64 + 1), Relaxed);
     }
 }

@@ -1,14 +1,17 @@
 //! The service's Prometheus metrics, labelled by each client's account and program.
 
 use crate::host_state::availability_name;
+use crate::readiness::Readiness;
+use crate::token_metrics::TokenMetrics;
 use crate::{Account, Server, UsageGroup, UsageTotals, account, metrics_endpoint as metrics};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
+use strongroom_base::problem::Problem;
 use strongroom_client::cluster::notice::Availability;
 use strongroom_token::store::sync_time::boot_clock;
 
@@ -24,11 +27,18 @@ pub struct ServiceMetrics {
     server: &'static Server,
     /// A cache of account names, by UID.
     names: Mutex<BTreeMap<u32, String>>,
+    tokens: TokenMetrics,
 }
 
 impl ServiceMetrics {
-    pub fn new(server: &'static Server) -> ServiceMetrics {
-        ServiceMetrics { server, names: Mutex::default() }
+    /// Starts the threads that monitor the server's tokens.
+    pub fn start(server: &'static Server) -> Result<ServiceMetrics, Problem> {
+        let tokens = TokenMetrics::start(server).map_err(|error| {
+            Problem::new("The threads for the metrics cannot be started.")
+                .because(&error)
+                .next("raise this process's limits on threads and memory.")
+        })?;
+        Ok(ServiceMetrics { server, names: Mutex::default(), tokens })
     }
 
     fn labels(&self, group: &UsageGroup) -> Labels {
@@ -88,6 +98,10 @@ impl ServiceMetrics {
 }
 
 impl metrics::MetricsSource for ServiceMetrics {
+    fn readiness(&self) -> Readiness {
+        self.server.readiness()
+    }
+
     fn register(&self, registry: &mut Registry) -> Result<(), String> {
         let all = self.server.usage();
         let all: Vec<(Labels, UsageTotals)> =
@@ -119,8 +133,12 @@ impl metrics::MetricsSource for ServiceMetrics {
             busy.get_or_create(labels).inc_by(counters.cpu_time.as_secs_f64());
         }
         service.register_with_unit("processor", "CPU time spent on calls", Unit::Seconds, busy);
+        self.server.clients.call_statistics().register(service);
+        let is_ready = ConstGauge::new(i64::from(self.readiness().is_ready()));
+        service.register("ready", "Whether /ready answers 200", is_ready);
         self.register_availability(service);
         self.register_client_expiry(service);
+        self.tokens.register(registry);
         Ok(())
     }
 }

@@ -3,6 +3,7 @@
 
 mod batches;
 
+use super::call_statistics::CallKind;
 use super::callers::{Account, Caller};
 use super::clients::AdmittedClient;
 use super::gate::RequestGate;
@@ -166,6 +167,7 @@ fn respond(
     client: &AdmittedClient<'_>,
     responses: &mut Writer,
 ) -> io::Result<()> {
+    client.counts().begin_call();
     responses.begin();
     let (result, changed) = write_tokens::collect_write_tokens(|| {
         let request = request?;
@@ -177,7 +179,7 @@ fn respond(
         Err(Error::HostMemory) => ("", responses.write_error(Error::HostMemory)),
         Err(_) => return Err(io::Error::new(ErrorKind::InvalidData, "the client sent a malformed request")),
     };
-    client.counts().record_call(name, code);
+    client.counts().record_call(CallKind::of_function(name), code);
     responses.end();
     if !changed.is_empty() && client.caller().enrolled.is_some() {
         responses.insert_before_last(&[&CHANGE_NOTICE[..], &changed].concat());

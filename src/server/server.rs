@@ -2,6 +2,7 @@
 //! clients that have completed the TLS handshake.
 
 use super::administration::Administration;
+use super::call_statistics::CallKind;
 use super::callers::{Account, Caller, EnrolledClient};
 use super::clients::{AdmittedClient, ClientRegistry};
 use super::control::CONTROL_REQUEST_BYTE;
@@ -12,6 +13,7 @@ use super::gate::RequestGate;
 use super::host_state::HostState;
 use super::native::Applications;
 use super::quota::{self, CallPermit};
+use super::readiness::{NotReady, Readiness};
 use super::renewal::{self, CurrentClients};
 use super::{admin, p11_kit, peer};
 use cryptoki_sys::{CK_RV, CKR_OK};
@@ -22,6 +24,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Shutdown};
 use std::os::unix::net::UnixStream;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use strongroom_base::error::Result;
@@ -45,6 +48,7 @@ pub struct Server {
     config: ServiceConfig,
     pub(crate) clients: ClientRegistry,
     pub(crate) drain: Arc<DrainSwitch>,
+    is_stopping: AtomicBool,
     /// One for each token.
     host_states: Vec<HostState>,
     pub(crate) directories: DirectoryCache,
@@ -65,12 +69,13 @@ impl p11_kit::Application for P11KitApplication<'_> {
 
     fn acquire_call_permit(&self) -> CallPermit<'_> {
         self.2.set(Some(self.1.activity().begin_call(boot_clock())));
+        self.1.counts().begin_call();
         self.1.quota().acquire_call_permit()
     }
 
     fn record_call(&self, name: &str, code: CK_RV) {
         self.2.set(None);
-        self.1.counts().record_call(name, code);
+        self.1.counts().record_call(CallKind::of_function(name), code);
     }
 }
 
@@ -88,9 +93,18 @@ impl Server {
         quota::limit_memory(config.service.memory_mib.unwrap_or_else(quota::half_of_memory_mib));
         let max_login_age = clients.max_login_age();
         let (config, directories) = (config.service, DirectoryCache::default());
-        let administration = OnceLock::new();
-        let server =
-            Server { host, applications, config, clients, drain, host_states, directories, administration };
+        let (administration, is_stopping) = (OnceLock::new(), AtomicBool::new(false));
+        let server = Server {
+            host,
+            applications,
+            config,
+            clients,
+            drain,
+            is_stopping,
+            host_states,
+            directories,
+            administration,
+        };
         let server: &'static Server = Box::leak(Box::new(server));
         if let Some(listen) = server.config.listen {
             std::thread::spawn(move || server.watch_directories(listen, server.config.advertise.as_ref()));
@@ -123,6 +137,12 @@ impl Server {
     pub(crate) fn notice(&self, slot: u64) -> HostNotice {
         let unknown = HostNotice { availability: Availability::Refusing, directory_digest: 0 };
         self.host_state(slot).map_or(unknown, |state| state.notice(boot_clock()))
+    }
+
+    /// Checks that every token opens and is fresh, and that the service is not draining.
+    pub(crate) fn readiness(&self) -> Readiness {
+        let is_draining = self.drain.since().is_some() || self.is_stopping.load(Relaxed);
+        Readiness::of_tokens(self.tokens()).with_cause_if(is_draining, NotReady::Draining)
     }
 
     /// Returns the clients' usage metrics since startup.
@@ -337,6 +357,7 @@ impl Server {
     /// Drains the service if its clients may have another host. Then closes all connections, and waits for a limited time
     /// until their threads have wiped the clients' secrets and recorded their usage.
     pub fn stop(&self) {
+        self.is_stopping.store(true, Relaxed);
         if self.config.listen.is_some() && self.host_states.iter().any(|state| state.details().1.is_member) {
             self.drain_before_stop();
         }
