@@ -25,6 +25,7 @@ pub mod kms;
 pub mod links;
 pub mod managed;
 pub mod markdown_table;
+pub mod metrics_endpoint;
 pub mod model_based;
 pub mod native;
 pub mod network;

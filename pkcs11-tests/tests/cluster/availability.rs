@@ -5,6 +5,7 @@ use crate::support::served::ServedCluster;
 use crate::support::{A, B};
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand, assert_contains, combined_output, run_for_json};
+use pkcs11_tests::metrics_endpoint::{not_ready_causes, scrape_checked_by_promtool};
 use pkcs11_tests::native::decode_response;
 use pkcs11_tests::network::{Host, address, load_client_module};
 use pkcs11_tests::wait::wait_until;
@@ -130,13 +131,6 @@ fn monitoring_check(host: &Host) -> Output {
     cli::strongroom(&host.config, &["cluster", "status", "--check"]).run()
 }
 
-fn scrape(address: &str) -> String {
-    let (mut socket, mut page) = (TcpStream::connect(address).expect("the metrics"), String::new());
-    socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").expect("a request");
-    socket.read_to_string(&mut page).expect("a response");
-    page
-}
-
 #[test]
 fn host_knows_and_enforces_its_availability() {
     let mut cluster = ServedCluster::new(2, "");
@@ -213,7 +207,8 @@ fn check_hung_agent(cluster: &ServedCluster, client: &Path) {
     assert!(OlderClient::open(host, client).is_some(), "by default, a stale host serves");
 
     wait_for(&strict, REFUSING);
-    let page = scrape(&metrics);
+    assert_eq!(not_ready_causes(&metrics), ["stale"]);
+    let page = scrape_checked_by_promtool(&metrics);
     assert_contains(&page, "strongroom_service_availability{slot=\"0\",state=\"refusing\"} 1");
     assert_contains(&page, "strongroom_service_stale{slot=\"0\",reason=\"stalled\"} 1");
     assert!(!connected.digest_init(session) && OlderClient::open(&strict, client).is_none());
@@ -226,6 +221,7 @@ fn check_hung_agent(cluster: &ServedCluster, client: &Path) {
 
     cluster.hosts.signal_agent(A, libc::SIGCONT);
     wait_until("it serves again", || OlderClient::open(&strict, client).is_some());
+    wait_until("it is ready again", || not_ready_causes(&metrics).is_empty());
     wait_until("the check passes", || monitoring_check(host).status.success());
 }
 

@@ -5,6 +5,7 @@ use cryptoki_sys::*;
 use pkcs11_tests::cli::{assert_contains, run_for_json};
 use pkcs11_tests::keys::sign;
 use pkcs11_tests::managed::{ManagedHost, form_cluster, host_name, poll_slowly, wait_until_converged};
+use pkcs11_tests::metrics_endpoint::{not_ready_causes, scrape_checked_by_promtool};
 use pkcs11_tests::network::{address, load_client_module};
 use pkcs11_tests::relay::Relay;
 use pkcs11_tests::wait::{poll_until_some, wait_until};
@@ -170,7 +171,8 @@ fn graceful_restarts_cost_a_client_no_failure_and_show_in_the_metrics() {
         metrics.iter().for_each(|address| wait_for_metrics(address, &samples));
     };
     wait_until_healthy();
-    assert_contains(&scrape(&metrics[0]), "strongroom_service_availability");
+    assert_contains(&scrape_checked_by_promtool(&metrics[0]), "strongroom_service_availability");
+    wait_until("all are ready", || metrics.iter().all(|address| not_ready_causes(address).is_empty()));
     wait_until_converged(&hosts.each_ref());
 
     let workload = Workload::default();

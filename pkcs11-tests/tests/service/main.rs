@@ -12,6 +12,7 @@ mod client_lifetime;
 mod compromised_service;
 mod denial_reasons;
 mod equivalence;
+mod health;
 mod isolation;
 mod metrics;
 mod prefetch;
@@ -21,6 +22,7 @@ mod remote_clients;
 mod remote_commands;
 mod session_objects;
 mod session_recovery;
+mod token_metrics;
 mod transport;
 
 pkcs11_tests::isolate_modules!();

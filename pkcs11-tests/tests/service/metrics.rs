@@ -2,30 +2,20 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand};
+use pkcs11_tests::metrics_endpoint::send_request;
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::service::Service;
 use pkcs11_tests::{Module, call, cheap_config, check};
 use std::collections::BTreeMap;
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 use std::ptr::null_mut;
 use std::time::Instant;
 
-/// Sends an HTTP request, and returns the headers and the body of the response.
-fn send_http_request(address: &str, request: &str) -> (String, String) {
-    let mut stream = TcpStream::connect(address).expect("connect to the metrics port");
-    write!(stream, "{request} HTTP/1.1\r\nHost: {address}\r\n\r\n").expect("a request");
-    let mut response = String::new();
-    stream.read_to_string(&mut response).expect("a response");
-    let (head, text) = response.split_once("\r\n\r\n").expect("a head");
-    (head.to_owned(), text.to_owned())
-}
-
 /// Fetches the service's metrics, and returns a map from each metric's name and labels to its value.
 pub fn scrape_metrics(address: &str) -> BTreeMap<String, f64> {
-    let (head, text) = send_http_request(address, "GET /metrics");
+    let (head, text) = send_request(address, "GET /metrics", &[]);
     assert!(head.starts_with("HTTP/1.1 200") && head.contains("application/openmetrics-text"), "{head}");
     assert!(text.ends_with("# EOF\n"), "{text}");
     let lines = text.lines().filter(|line| !line.starts_with('#'));
@@ -64,7 +54,7 @@ fn metrics_count_calls_and_connections_per_client() {
     let calls = |name: &str| {
         let all = scrape_metrics(&address);
         let own = format!("service_{name}{{account=");
-        let found = all.iter().find(|(key, _)| key.starts_with(&own) && key.contains("program=\"service-"));
+        let found = all.iter().find(|(key, _)| key.starts_with(&own) && key.contains("program=\"service"));
         *found.unwrap_or_else(|| panic!("{name}: {all:?}")).1
     };
     let (answered, failed, logins) =
@@ -101,7 +91,7 @@ fn metrics_count_calls_and_connections_per_client() {
     );
 
     for (request, code) in [("GET /", "404"), ("POST /metrics", "405")] {
-        assert!(send_http_request(&address, request).0.starts_with(&format!("HTTP/1.1 {code}")), "{request}");
+        assert!(send_request(&address, request, &[]).0.starts_with(&format!("HTTP/1.1 {code}")), "{request}");
     }
     let public = build_serve_command(&config, &["--metrics", "0.0.0.0:9465"]).run();
     assert_eq!(public.status.code(), Some(2), "a public metrics address must require an explicit opt-in");

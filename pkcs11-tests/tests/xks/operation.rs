@@ -5,7 +5,9 @@ use pkcs11_tests::clock::shifted_clock_env;
 use pkcs11_tests::kms::key_store;
 use pkcs11_tests::kms::key_store::{KeyStore, with_request_id};
 use pkcs11_tests::kms::{Certificates, KmsConnector, Proxy, Request, bytes};
-use pkcs11_tests::wait::poll_until_some;
+use pkcs11_tests::metrics_endpoint::{not_ready_causes, scrape_checked_by_promtool};
+use pkcs11_tests::network::address;
+use pkcs11_tests::wait::{poll_until_some, wait_until};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
@@ -291,9 +293,10 @@ fn audit_log_records_the_kms_principal() {
 /// An unavailable token must not be reported as a missing key, which could lead to the loss of a KMS key.
 #[test]
 fn unavailable_token_is_not_reported_as_missing_key() {
-    let fixture = KeyStore::new();
-    let proxy = fixture.serve();
+    let (fixture, metrics) = (KeyStore::new(), address());
+    let proxy = Proxy::start(fixture.command(&["--metrics", &metrics]), &fixture.certificates);
     let mut kms = proxy.connect();
+    wait_until("the proxy is ready", || not_ready_causes(&metrics).is_empty());
     let (store, away) = (&fixture.pay, fixture.vault.path("away"));
     std::fs::create_dir(&away).expect("create the directory");
     let move_token = |from: &Path, to: &Path| {
@@ -310,9 +313,12 @@ fn unavailable_token_is_not_reported_as_missing_key() {
             assert!([200, 500, 503].contains(&response.status), "{:?}", response.error());
         }
     }
+    assert_eq!(not_ready_causes(&metrics)[0], "token_missing");
     move_token(&away, fixture.vault.directory());
     poll_until_some("a healthy service", || (kms.request(&store.ping()).status == 200).then_some(()));
     kms.request(&store.encrypt("orders", b"a data key", None)).expect_ok();
+    wait_until("the proxy is ready again", || not_ready_causes(&metrics).is_empty());
+    assert!(scrape_checked_by_promtool(&metrics).contains("strongroom_kms_request_duration_seconds_bucket{"));
 }
 
 #[test]
