@@ -1,15 +1,18 @@
-//! `ci/bench hosts`: measures the speed-up from a second host, the overhead of TLS, the failover time when a host dies,
-//! and how a host copes with a burst of new clients. Exits with 1 if a performance target is missed.
+//! `ci/bench hosts`: measures the speed-up from a second host, the overhead of TLS and of the latency histogram, the
+//! failover time when a host dies, and how a host copes with a burst of new clients. Exits with 1 if a performance target is
+//! missed.
 //!
-//! Usage: `hosts [--quick]`. `STRONGROOM_MODULE` names the module; the `strongroom` command must be in the same
-//! directory. The two sides of a ratio are interleaved, as [`pkcs11_tests::statistics`] describes.
+//! Usage: `hosts [--quick]`. `ONLY=histogram` selects that measurement.
+//! `STRONGROOM_MODULE` names the module; the `strongroom` command must be in the same directory. The two sides of a
+//! ratio are interleaved, as [`pkcs11_tests::statistics`] describes.
 
 mod crowd;
 mod site;
 
 use crowd::WorkerGroup;
 use pkcs11_tests::Module;
-use pkcs11_tests::network::{Host, load_client_module};
+use pkcs11_tests::metrics_endpoint::send_request;
+use pkcs11_tests::network::{Host, address, load_client_module};
 use pkcs11_tests::statistics::{MIN_ROUNDS, interleave};
 use pkcs11_tests::targets::Target::{AtLeast, AtMost};
 use pkcs11_tests::targets::{PerformanceTargets, percentile_ms, process_cpu_time};
@@ -79,6 +82,36 @@ fn measure_tls_overhead(site: &Deployment, settings: RunSettings, targets: &mut 
         "CPU time of a signature over TLS, relative to the socket",
         tls.ratio_to(&socket),
         AtMost(1.3),
+    );
+}
+
+/// Compares a host that times its calls with one that does not. The Unix socket and P-256 give the shortest signature,
+/// of which the histogram takes the largest share.
+fn measure_histogram_overhead(site: &Deployment, settings: RunSettings, targets: &mut PerformanceTargets) {
+    /// Many short turns resolve a small difference better than a few long ones.
+    const TURNS_PER_ROUND: u32 = 20;
+    println!(
+        "\nP-256 signatures by one thread over the Unix socket, without and with the latency histogram:"
+    );
+    let metrics = address();
+    // Each start replaces the client's configuration, so load it at once.
+    let connect = |host: Host| (Signer::new(load_client_module(&host.service().client), EC), host);
+    let subjects = [connect(Host::start(&site.config)), connect(site.start_monitored_host(&metrics))];
+    let (turns, time) = (settings.rounds * TURNS_PER_ROUND as usize, settings.time / TURNS_PER_ROUND);
+    let [plain, timed] = interleave(turns, |index| 1e6 / subjects[index].0.measure_signing_rate(1, time));
+    let page = send_request(&metrics, "GET /metrics", &[]).1;
+    let series = "strongroom_service_call_duration_seconds_count{operation=\"sign\"} ";
+    let counted = page.lines().find_map(|line| line.strip_prefix(series)).filter(|count| *count != "0");
+    let counted = counted.expect("the monitored host has timed the signatures");
+    println!(
+        "  {:.2} µs and {:.2} µs; the histogram has {counted} signatures",
+        plain.median(),
+        timed.median()
+    );
+    targets.check(
+        "Time of a signature with the histogram, relative to without",
+        timed.ratio_to(&plain),
+        AtMost(1.02),
     );
 }
 
@@ -162,6 +195,10 @@ fn main() -> ExitCode {
     };
     let mut targets = PerformanceTargets::default();
     let site = Deployment::new();
+    measure_histogram_overhead(&site, settings, &mut targets);
+    if std::env::var("ONLY").is_ok_and(|only| only == "histogram") {
+        return targets.finish();
+    }
     measure_second_host(&site, settings, &mut targets);
     measure_tls_overhead(&site, settings, &mut targets);
     measure_failover(&site, settings, &mut targets);

@@ -50,6 +50,14 @@ impl Deployment {
         host
     }
 
+    /// Starts a host that serves metrics at this address, and therefore times its calls.
+    pub fn start_monitored_host(&self, metrics: &str) -> Host {
+        let config = self.config.with_file_name("monitored.toml");
+        let text = std::fs::read_to_string(&self.config).expect("configuration");
+        std::fs::write(&config, format!("{text}metrics = \"{metrics}\"\n")).expect("configuration");
+        Host::start(&config)
+    }
+
     /// Enrols a new remote client with these hosts, and returns the path of the client's configuration file.
     pub fn enroll_client(&self, hosts: &[&Host]) -> PathBuf {
         enroll(hosts, &format!("web{}", self.clients.replace(self.clients.get() + 1)), &[])
