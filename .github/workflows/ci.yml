@@ -37,6 +37,7 @@ jobs:
           - fips
           - musl
           - cargo-install
+          - operations
     # The tests expect root on Debian 12, and some create namespaces and mounts.
     container:
       image: rust:1.95-bookworm
@@ -52,6 +53,12 @@ jobs:
           git config --global --add safe.directory "$PWD"
           rustup component add clippy rustfmt
           rustup target add x86_64-unknown-linux-musl
+      # ci/tool takes Helm and the Kubernetes API server from conda-forge.
+      - if: matrix.stages == 'operations'
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: ci/test ${{ matrix.stages }}
 
   demo:
