@@ -2,52 +2,23 @@
 
 use super::{Finding, certificates, probe_write, records};
 use crate::context::Context;
+use crate::library::{MODULE_FILE_NAME, find_installed_library};
 use crate::output::Failure;
 use crate::permission_denied;
 use std::fs::Metadata;
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::SystemTime;
 use strongroom_base::error::Error;
 use strongroom_model::config::{PassphraseSource, SealConfig, SlotConfig};
 use strongroom_token::policy::defaults::skipped_defaults;
-use strongroom_token::store::{forbidden_mode_bits, free_disk_space, real_path};
+use strongroom_token::store::{explain_kubernetes_mode, forbidden_mode_bits, free_disk_space};
 use strongroom_token::{SealState, Token};
 
-const MODULE_FILE_NAME: &str = "libstrongroom.so";
-
-/// Returns the paths where the PKCS#11 module `libstrongroom.so` may be installed, most likely first.
-fn module_search_paths() -> Vec<PathBuf> {
-    let mut paths: Vec<PathBuf> = std::env::var_os("STRONGROOM").map(PathBuf::from).into_iter().collect();
-    if let Some(folder) = std::env::current_exe().ok().as_deref().and_then(Path::parent) {
-        paths.push(folder.join(MODULE_FILE_NAME));
-        paths.extend([
-            folder.join("../lib/pkcs11").join(MODULE_FILE_NAME),
-            folder.join("../lib").join(MODULE_FILE_NAME),
-        ]);
-    }
-    for folder in [
-        "/usr/local/lib",
-        "/usr/lib",
-        "/usr/lib/x86_64-linux-gnu",
-        "/usr/lib/aarch64-linux-gnu",
-        "/usr/lib64",
-    ] {
-        paths.extend([
-            Path::new(folder).join("pkcs11").join(MODULE_FILE_NAME),
-            Path::new(folder).join(MODULE_FILE_NAME),
-        ]);
-    }
-    paths
-}
-
 pub(crate) fn check_module_installed() -> Finding {
-    match module_search_paths().into_iter().find(|path| path.is_file()) {
-        Some(path) => {
-            let path = real_path(&path).unwrap_or(path);
-            Finding::ok("module", path.display().to_string())
-        }
+    match find_installed_library() {
+        Some(path) => Finding::ok("module", path.display().to_string()),
         None => Finding::warning(
             "module",
             format!("no {MODULE_FILE_NAME} next to this command or in the standard directories"),
@@ -262,7 +233,11 @@ fn check_seal_key(check: String, slot: &SlotConfig) -> Finding {
         Ok(file) if file.permissions().mode() & forbidden(&file) != 0 => {
             let mode = file.permissions().mode() & 0o7777;
             let found = format!("{} is accessible to other users ({mode:o})", path.display());
-            Finding::error(check, found, format!("chmod 600 {}", path.display()))
+            Finding::error(
+                check,
+                found,
+                format!("chmod 600 {}{}", path.display(), explain_kubernetes_mode(&file)),
+            )
         }
         Ok(_) => Finding::ok(check, path.display().to_string()),
     }

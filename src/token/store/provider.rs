@@ -109,6 +109,11 @@ pub(crate) fn load_raw_passphrase_file(config: &SealConfig) -> Option<Secret> {
     (undecoded != parse_password_file(bytes)).then(|| Secret::from(undecoded))
 }
 
+/// Fails if the configured seal key or passphrase cannot be loaded.
+pub fn check_key_material(config: &SealConfig) -> Result<()> {
+    load_key_material(config).map(drop)
+}
+
 /// Like `load_key_material`, but creates the key file if it is missing.
 pub(crate) fn load_or_create_material(config: &SealConfig) -> Result<Secret> {
     if let SealConfig::KeyFile(path) = config
@@ -147,14 +152,27 @@ pub fn forbidden_mode_bits(file: &fs::Metadata) -> u32 {
     if file.uid() == 0 { 0o037 } else { 0o077 }
 }
 
+/// Names the setting of Kubernetes that gives a file this mode, as an addition to a message. It is empty if none does.
+pub fn explain_kubernetes_mode(file: &fs::Metadata) -> &'static str {
+    match (file.uid(), file.mode() & 0o077) {
+        (0, 0o044) => "; for a Kubernetes Secret, set defaultMode: 0440 and fsGroup",
+        (_, 0o060) => {
+            "; if Kubernetes' fsGroup has set this mode, also set fsGroupChangePolicy: OnRootMismatch, or mount the key \
+             from a Secret with defaultMode: 0440"
+        }
+        _ => "",
+    }
+}
+
 /// Reads the 32-byte key from a key file. Rejects the file if it has any of the `forbidden` permission bits.
 fn read_key_file(path: &Path, forbidden: fn(&fs::Metadata) -> u32) -> Result<Secret> {
     let file = fs::metadata(path).map_err(|e| build_unreadable_key_error(path, &e))?;
     if file.mode() & forbidden(&file) != 0 {
         return Err(Error::TokenNotRecognized.because(format_args!(
-            "seal key {} may be read by others (mode {:o}): chmod 600 it; a file owned by root may have mode 640",
+            "seal key {} may be read by others (mode {:o}): chmod 600 it; a file owned by root may have mode 640{}",
             path.display(),
-            file.mode() & 0o777
+            file.mode() & 0o777,
+            explain_kubernetes_mode(&file)
         )));
     }
     let text = Secret::from(read_small(path).map_err(|e| build_unreadable_key_error(path, &e))?);
