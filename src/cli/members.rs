@@ -8,6 +8,7 @@ mod join_refusals;
 mod migrate;
 mod resync;
 mod setup;
+mod start;
 
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, FailureText, Output, print_stderr, queue_notice};
@@ -28,6 +29,7 @@ use strongroom_token::{ApprovedJoin, JoinRequest, Member, PendingJoin};
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
     Create(create::Create),
+    Start(start::Start),
     /// Make this token the first member of a cluster with an etcd of your own. Needs an officer.
     ///
     /// `cluster create` needs no etcd of your own.
@@ -62,6 +64,7 @@ impl Run for Command {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             Command::Create(create) => create.run(context),
+            Command::Start(start) => start.run(context),
             Command::Migrate(migrate) => migrate.run(context),
             Command::Init { name } => init_cluster(context, name.clone()),
             Command::Join(join) => join.run(context),

@@ -91,6 +91,7 @@ impl Run for Serve {
 impl Serve {
     /// Runs the service until it receives a termination signal.
     fn start(&self, context: &mut Context) -> CommandResult {
+        crate::signals::allow_termination_of_first_process();
         undumpable::protect_memory()?;
         // Take over the sockets from systemd's socket activation before starting any child process, which would inherit
         // them.

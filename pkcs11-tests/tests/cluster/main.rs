@@ -24,6 +24,7 @@ mod managed_operations;
 mod managed_peers;
 mod managed_setup;
 mod managed_soak;
+mod managed_start;
 mod managed_supervisor;
 mod member_lists;
 mod remote_clients;

@@ -14,6 +14,7 @@ use strongroom_admin::cluster::name_or_hostname;
 use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
 use strongroom_managed::layout::EtcdLayout;
+use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::token::Role;
 use strongroom_token::{Access, Member, Token};
@@ -35,7 +36,7 @@ pub(crate) struct Create {
 }
 
 /// The credentials with which a token becomes a member. They are all read before anything changes.
-enum Founder {
+pub(super) enum Founder {
     New(NewToken),
     Existing {
         officer: LocalLogin,
@@ -54,18 +55,16 @@ impl Run for Create {
         let name =
             member.as_ref().map_or_else(|| name_or_hostname(self.name.clone()), |own| own.name.clone());
         let address = host.check_address(&name)?;
-        let founder = member.is_none().then(|| self.read_credentials(context, &host)).transpose()?;
+        let founder = member.is_none().then(|| read_credentials(&self.token, context, &host)).transpose()?;
         for option in ["--label", "--reset-policy", "--reset-threshold"] {
             ignored::warn_unless_used(!has_token, option, "the token exists already");
         }
 
         host.write_configuration()?;
-        founder.iter().try_for_each(|founder| found_cluster(context, founder, &name))?;
-        // A host with other members may have lost its state, and must wait until they add it to their etcd again.
-        let own = token.member_id()?.ok_or(Error::GeneralError)?;
-        if !host.has_generation(own)? && token.members()?.len() == 1 {
-            host.found(own)?;
-        }
+        founder.iter().try_for_each(|founder| {
+            found_cluster(context, founder, &|access| token.create_cluster(access, &name))
+        })?;
+        let own = found_first_generation(token, &host)?;
         let started = host.start(context)?;
 
         let (info, next) = (token.info()?, list_next_commands(token)?);
@@ -111,26 +110,34 @@ impl Create {
             _ => Ok(Some(own)),
         }
     }
-
-    fn read_credentials(&self, context: &mut Context, host: &HostSetup) -> Result<Founder, Failure> {
-        let token = context.token()?;
-        if !token.file_exists() {
-            return self.token.read_passwords(context).map(Founder::New);
-        }
-        let lacks_user = host.cluster_before().is_some()
-            && token.users()?.len() == 1
-            && !matches!(token.reset_policy()?, ResetPolicy::Quorum { .. })
-            && init::can_read_user_password(&context.options.identity);
-        let officer = context.log_in_officer(lacks_user)?;
-        let user_password = lacks_user.then(|| init::read_user_password(context)).transpose()?;
-        Ok(Founder::Existing { officer, user_password })
-    }
 }
 
-fn found_cluster(context: &mut Context, founder: &Founder, name: &str) -> Result<(), Failure> {
+pub(super) fn read_credentials(
+    options: &TokenOptions,
+    context: &mut Context,
+    host: &HostSetup,
+) -> Result<Founder, Failure> {
     let token = context.token()?;
-    let become_member =
-        |access: Access<'_>| token.create_cluster(access, name).map_err(map_invalid_name_error);
+    if !token.file_exists() {
+        return options.read_passwords(context).map(Founder::New);
+    }
+    let lacks_user = host.is_configured()
+        && token.users()?.len() == 1
+        && !matches!(token.reset_policy()?, ResetPolicy::Quorum { .. })
+        && init::can_read_user_password(&context.options.identity);
+    let officer = context.log_in_officer(lacks_user)?;
+    let user_password = lacks_user.then(|| init::read_user_password(context)).transpose()?;
+    Ok(Founder::Existing { officer, user_password })
+}
+
+/// Creates what the token lacks, and calls `create_cluster` with the officer's login.
+pub(super) fn found_cluster(
+    context: &mut Context,
+    founder: &Founder,
+    create_cluster: &dyn Fn(Access<'_>) -> Result<(), Error>,
+) -> Result<(), Failure> {
+    let token = context.token()?;
+    let become_member = |access: Access<'_>| create_cluster(access).map_err(map_invalid_name_error);
     match founder {
         Founder::New(new) => new.create(context, become_member),
         Founder::Existing { officer, user_password } => {
@@ -140,6 +147,16 @@ fn found_cluster(context: &mut Context, founder: &Founder, name: &str) -> Result
             become_member(officer.access())
         }
     }
+}
+
+/// Founds etcd if this host is the only member, and has none. Returns the member's id.
+pub(super) fn found_first_generation(token: &Token, host: &HostSetup) -> Result<Id, Failure> {
+    // A host with other members may have lost its state, and must wait until they add it to their etcd again.
+    let own = token.member_id()?.ok_or(Error::GeneralError)?;
+    if !host.has_generation(own)? && token.members()?.len() == 1 {
+        host.found(own)?;
+    }
+    Ok(own)
 }
 
 fn describe_users(token: &Token, host: &HostSetup) -> Result<String, Failure> {

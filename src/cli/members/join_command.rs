@@ -1,7 +1,7 @@
 //! `strongroom cluster join`: with a line from `cluster invite`, sets this host up as a member of a cluster with a
 //! managed etcd. The command can be interrupted at any step, and run again.
 
-use super::join_refusals::explain_join_error;
+use super::join_refusals::{describe_join_error, explain_join_error};
 use super::setup::{HostOptions, HostSetup, find_own_member};
 use crate::Run;
 use crate::context::Context;
@@ -10,6 +10,7 @@ use crate::output::{CommandResult, Failure, FailureText, Output};
 use crate::output_file::{PendingFile, build_write_error};
 use serde_json::json;
 use std::io::{ErrorKind, Write};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::without_error_logging;
 use strongroom_base::text::read_small;
@@ -17,8 +18,9 @@ use strongroom_client::transport::enrolment::join_line::JoinLine;
 use strongroom_crypto::Secret;
 use strongroom_managed::control::{ClusterView, ControlClient};
 use strongroom_managed::etcd::voter_target;
-use strongroom_managed::join::Joiner;
+use strongroom_managed::join::{JoinError, Joiner};
 use strongroom_managed::report::EtcdState;
+use strongroom_model::config::Address;
 use strongroom_token::store::create_directory;
 use strongroom_token::{PendingJoin, Token};
 
@@ -63,7 +65,7 @@ impl Run for Join {
         };
         let mut host = HostSetup::prepare(context, &self.host)?;
         host.refuse_external_etcd()?;
-        let (token, salt_file) = (context.token()?, host.slot.path.with_extension("join"));
+        let token = context.token()?;
         let name = if token.file_exists() {
             let is_restart = self.host.foreground && host.cluster_before().is_some();
             let own = if is_restart { find_own_member(token)? } else { None };
@@ -73,11 +75,11 @@ impl Run for Join {
             name
         } else {
             let line = line?;
-            redeem(&mut host, &line, &salt_file)?;
+            let (address, listener) = (host.check_address(&line.name)?, host.take_listener()?);
+            redeem(&mut host, &line, &address, &listener).map_err(RedeemError::into_failure)?;
             line.name
         };
-        // The token has the key now. The salt and the line together would be a copy of it.
-        let _ = std::fs::remove_file(&salt_file);
+        remove_salt(&host);
         start_service(context, &mut host, &name)
     }
 }
@@ -96,7 +98,7 @@ impl Join {
     }
 }
 
-fn read_line_file(path: &Path) -> Result<String, Failure> {
+pub(super) fn read_line_file(path: &Path) -> Result<String, Failure> {
     let bytes = read_small(path).map_err(|error| {
         Failure::new(format!("{} cannot be read: {error}.", path.display()))
             .next("name a file that contains the line from `strongroom cluster invite`.")
@@ -123,20 +125,57 @@ fn check_is_resumable(token: &Token, line: JoinLine) -> Result<String, Failure> 
     )))
 }
 
-/// Becomes a member, and creates the configuration and the token.
-fn redeem(host: &mut HostSetup, line: &JoinLine, salt_file: &Path) -> Result<(), Failure> {
-    let address = host.check_address(&line.name)?;
-    let listener = host.take_listener().ok_or_else(|| {
-        Failure::new(format!("This host's service is using {}; nothing was changed.", host.listen))
-            .next("stop the service, and run this command again: it starts the service at the end.")
-    })?;
+pub(super) enum RedeemError {
+    Remote(Box<FailedRequest>),
+    Local(Failure),
+}
+
+/// The inviter has not added this host, or has not confirmed it.
+pub(super) struct FailedRequest {
+    pub(super) error: JoinError,
+    /// The message of `failure`, without the advice for a person who runs `cluster join`.
+    pub(super) what: String,
+    failure: Failure,
+}
+
+impl RedeemError {
+    fn into_failure(self) -> Failure {
+        match self {
+            RedeemError::Remote(request) => request.failure,
+            RedeemError::Local(failure) => failure,
+        }
+    }
+}
+
+impl<T: Into<Failure>> From<T> for RedeemError {
+    fn from(failure: T) -> RedeemError {
+        RedeemError::Local(failure.into())
+    }
+}
+
+/// Becomes a member that publishes `address`, and creates the configuration and the token.
+pub(super) fn redeem(
+    host: &mut HostSetup,
+    line: &JoinLine,
+    address: &Address,
+    listener: &TcpListener,
+) -> Result<(), RedeemError> {
+    let salt_file = &salt_path(host);
     let stored_salt = read_salt(salt_file)?;
     let is_repeated = stored_salt.is_some();
     let salt = stored_salt.map_or_else(|| Secret::random(SALT_LENGTH), Ok)?;
     let pending = PendingJoin::invited(line, &salt)?;
     let (request, etcd_version) = (&pending.request, host.etcd_version);
-    let joiner = Joiner { line, request, address: &address, listener: &listener, etcd_version };
-    joiner.check().map_err(|error| explain_join_error(&joiner, &error, is_repeated))?;
+    let joiner = Joiner { line, request, address, listener, etcd_version };
+    let explain = |error, may_be_member| {
+        let failure = explain_join_error(&joiner, &error, may_be_member);
+        RedeemError::Remote(Box::new(FailedRequest {
+            what: describe_join_error(&joiner, &error).0,
+            error,
+            failure,
+        }))
+    };
+    joiner.check().map_err(|error| explain(error, is_repeated))?;
     if !is_repeated {
         write_salt(salt_file, &salt)?;
     }
@@ -146,7 +185,7 @@ fn redeem(host: &mut HostSetup, line: &JoinLine, salt_file: &Path) -> Result<(),
         if is_final {
             let _ = std::fs::remove_file(salt_file);
         }
-        explain_join_error(&joiner, &error, !is_final)
+        explain(error, !is_final)
     })?;
     let create = |host: &mut HostSetup| -> Result<(), Failure> {
         let approved = pending.decrypt_approval(&acceptance.approval)?;
@@ -156,10 +195,19 @@ fn redeem(host: &mut HostSetup, line: &JoinLine, salt_file: &Path) -> Result<(),
     };
     create(host).map_err(|failure| {
         let (_, advice) = failure.message_and_advice();
-        failure.next(format!(
+        RedeemError::Local(failure.next(format!(
             "{advice} This host is a member already: run this command again, with the same line."
-        ))
+        )))
     })
+}
+
+fn salt_path(host: &HostSetup) -> PathBuf {
+    host.slot.path.with_extension("join")
+}
+
+/// Must be called once the token has this host's key. The salt and the line together would be a copy of that key.
+pub(super) fn remove_salt(host: &HostSetup) {
+    let _ = std::fs::remove_file(salt_path(host));
 }
 
 fn read_salt(path: &Path) -> Result<Option<Secret>, Failure> {

@@ -8,21 +8,25 @@ use strongroom_token::cluster::invitations::InvitationRefusal;
 
 /// Builds the error for a failed request. `may_be_member` says whether this run or an earlier one has asked to join.
 pub(super) fn explain_join_error(joiner: &Joiner<'_>, error: &JoinError, may_be_member: bool) -> Failure {
-    let (name, inviter) = (&joiner.line.name, &joiner.line.inviter);
-    let (what, next) = match error {
-        JoinError::Connection(error) => (
-            format!("The inviting host does not respond at {inviter}: {error}."),
-            "check that its service is running, and that this host can resolve and reach that address. Then run this \
-             command again."
-                .into(),
-        ),
-        JoinError::Refused(refusal) => explain_refusal(joiner, refusal),
-    };
+    let (name, (what, next)) = (&joiner.line.name, describe_join_error(joiner, error));
     match may_be_member {
         false => Failure::new(format!("{what} Nothing was changed.")).next(next),
         true => Failure::new(format!("{what} This host may be listed as a member already.")).next(format!(
             "{next} If you give up instead, and a member lists this host, run \"strongroom cluster remove {name}\" there."
         )),
+    }
+}
+
+/// Returns what has happened, and the advice.
+pub(super) fn describe_join_error(joiner: &Joiner<'_>, error: &JoinError) -> (String, String) {
+    match error {
+        JoinError::Connection(error) => (
+            format!("The inviting host does not respond at {}: {error}.", joiner.line.inviter),
+            "check that its service is running, and that this host can resolve and reach that address. Then run this \
+             command again."
+                .into(),
+        ),
+        JoinError::Refused(refusal) => explain_refusal(joiner, refusal),
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The beginnings of the commands that need the token's file. `cluster create`, `join` and `clone` are left out: they
-/// run on a machine that is not a host yet, and the messages that suggest them say which.
+/// The beginnings of the commands that need the token's file. `cluster create`, `join`, `start` and `clone` are left out:
+/// they run on a machine that is not a host yet, and the messages that suggest them say which.
 const HOST_COMMANDS: &[&str] = &[
     "agent",
     "backup create --scheduled",

@@ -7,12 +7,15 @@
 //! | `inviter` | the service's side |
 //! | `joiner` | the side of `strongroom cluster join` |
 //! | `dial_back` | checks that the inviter can reach the new host |
+//! | `bootstrap` | the roll call and the derived invitations of `strongroom cluster start` |
 
+mod bootstrap;
 mod dial_back;
 mod inviter;
 mod joiner;
 mod messages;
 
+pub use bootstrap::{JoinSecret, NamedHost, RollCall, Unconfirmed};
 pub use inviter::accept;
 pub use joiner::{Acceptance, JoinError, Joiner};
 pub use messages::Refusal;

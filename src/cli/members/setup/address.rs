@@ -8,7 +8,7 @@ use strongroom_model::config::Address;
 use strongroom_server::directory::default_address;
 use strongroom_token::PendingJoin;
 
-pub(super) fn parse_advertised_address(text: &str) -> Result<Address, String> {
+pub(crate) fn parse_advertised_address(text: &str) -> Result<Address, String> {
     let is_wildcard = text.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified());
     Address::tls(text).filter(|_| !is_wildcard).ok_or_else(|| {
         "expected the name or IP address at which other machines reach this host, and a port, such as \

@@ -27,6 +27,8 @@ pub(super) struct ConfigFile {
     /// `None` if the file does not exist.
     bytes: Option<Vec<u8>>,
     /// The decoded text, with LF line endings.
+    stored_text: String,
+    /// The text that the changes apply to: the stored one, or a template.
     text: String,
     new_text: String,
     pub(super) before: Config,
@@ -65,23 +67,33 @@ fn format_path(path: &Path) -> Result<String, Failure> {
 }
 
 impl ConfigFile {
-    pub(super) fn read(context: &Context) -> Result<ConfigFile, Failure> {
+    /// Reads the configuration. With a `template`, that text takes its place, and only the cluster's prefix is kept.
+    pub(super) fn read(context: &Context, template: Option<&Path>) -> Result<ConfigFile, Failure> {
         let path = choose_path(context);
-        let unusable = |reason: String| {
-            Failure::new(format!("The configuration {} cannot be used; nothing was changed.", path.display()))
+        let unusable = |file: &Path, reason: String| {
+            let option = if Some(file) == template { "--config-template" } else { "--config" };
+            Failure::new(format!("The configuration {} cannot be used; nothing was changed.", file.display()))
                 .because(reason)
-                .next("correct the configuration, or specify another with --config.")
+                .next(format!("correct the configuration, or specify another with {option}."))
+        };
+        let decode = |file: &Path, bytes: &[u8]| {
+            let decoded =
+                text(bytes).map_err(|line| unusable(file, format!("line {line} is not valid UTF-8")));
+            decoded.map(|text| text.replace("\r\n", "\n"))
         };
         let owner = Account::for_path(&path);
         owner.assume()?;
-        let bytes = read_if_present(&path);
+        let (bytes, template_bytes) = (read_if_present(&path), template.map(read_small).transpose());
         owner.release()?;
-        let bytes = bytes.map_err(|error| unusable(error.to_string()))?;
-        let text = text(bytes.as_deref().unwrap_or_default());
-        let text =
-            text.map_err(|line| unusable(format!("line {line} is not valid UTF-8")))?.replace("\r\n", "\n");
-        let before = Config::parse(&text, &path).map_err(unusable)?;
-        Ok(ConfigFile { path, bytes, new_text: text.clone(), text, before, owner })
+        let bytes = bytes.map_err(|error| unusable(&path, error.to_string()))?;
+        let stored_text = decode(&path, bytes.as_deref().unwrap_or_default())?;
+        let source = template.unwrap_or(&path);
+        let text = match template_bytes.map_err(|error| unusable(source, error.to_string()))? {
+            Some(bytes) => decode(source, &bytes)?,
+            None => stored_text.clone(),
+        };
+        let before = Config::parse(&text, &path).map_err(|reason| unusable(source, reason))?;
+        Ok(ConfigFile { path, bytes, stored_text, new_text: text.clone(), text, before, owner })
     }
 
     /// Returns the account that the service of this slot runs as. A configuration names paths and a program, so one that
@@ -95,7 +107,7 @@ impl ConfigFile {
     }
 
     pub(super) fn has_changes(&self) -> bool {
-        self.new_text != self.text
+        self.new_text != self.stored_text
     }
 
     pub(super) fn slot_before(&self, id: u64) -> Option<&SlotConfig> {
@@ -146,7 +158,9 @@ impl ConfigFile {
         }
         let ((token, is_new_path), service) =
             (account.as_invoker(|| self.token_path(id))?, &self.before.service);
-        let needs_socket = !document::has_socket(&self.text) && !self.keeps_default_socket(&token, account);
+        let has_template = options.template.is_some();
+        let needs_socket = !document::has_socket(&self.text)
+            && (has_template || !self.keeps_default_socket(&token, account));
         let listen =
             options.listen.filter(|listen| Some(*listen) != service.listen).map(|listen| listen.to_string());
         let changes = Changes {
@@ -159,7 +173,8 @@ impl ConfigFile {
             listen: listen.or_else(|| service.listen.is_none().then(|| DEFAULT_LISTEN.to_owned())),
             advertise: options.advertise.as_ref().map(ToString::to_string),
             etcd: options.etcd.as_deref().map(format_path).transpose()?,
-            prefix: None,
+            // A host that has joined got the prefix from its cluster.
+            prefix: document::find_prefix(&self.stored_text, id).filter(|_| has_template),
             allows_unconfined_etcd: options.allow_unconfined_etcd,
         };
         self.apply(&changes)
@@ -167,6 +182,11 @@ impl ConfigFile {
 
     pub(super) fn set_prefix(&mut self, slot: u64, prefix: &str) -> Result<(), Failure> {
         self.apply(&Changes { slot, prefix: Some(prefix.to_owned()), ..Changes::default() }).map(drop)
+    }
+
+    /// Returns whether an earlier run has written the slot's `[slot.cluster]`.
+    pub(super) fn has_stored_cluster(&self, id: u64) -> bool {
+        document::has_cluster(&self.stored_text, id)
     }
 
     fn apply(&mut self, changes: &Changes) -> Result<Config, Failure> {

@@ -34,6 +34,18 @@ pub(super) fn has_token_path(text: &str, slot: u64) -> bool {
         .is_ok_and(|document| find_slot(&document, slot).is_some_and(|(_, slot)| slot.get("path").is_some()))
 }
 
+pub(super) fn has_cluster(text: &str, slot: u64) -> bool {
+    text.parse().is_ok_and(|document| {
+        find_slot(&document, slot).is_some_and(|(_, slot)| slot.get("cluster").is_some())
+    })
+}
+
+/// Returns the prefix that a slot's cluster has in etcd, if the text sets it.
+pub(super) fn find_prefix(text: &str, slot: u64) -> Option<String> {
+    let document = text.parse().ok()?;
+    Some(find_slot(&document, slot)?.1.get("cluster")?.get("prefix")?.as_str()?.to_owned())
+}
+
 pub(super) fn has_socket(text: &str) -> bool {
     let has_socket =
         |document: DocumentMut| document.get("service").is_some_and(|table| table.get("socket").is_some());

@@ -11,6 +11,8 @@ mod packaged_unit;
 mod process;
 mod service;
 
+pub(super) use address::parse_advertised_address;
+
 use crate::context::Context;
 use crate::output::{Failure, queue_notice};
 use account::Account;
@@ -18,9 +20,12 @@ use configuration::ConfigFile;
 use packaged_unit::PackagedUnit;
 use process::{BackgroundService, Listener};
 use rustix::fs::{Access, access};
+use rustix::process::geteuid;
 use std::cell::RefCell;
+use std::fs::Permissions;
 use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
 use strongroom_managed::control::{ControlClient, ControlError};
@@ -30,10 +35,10 @@ use strongroom_model::Id;
 use strongroom_model::config::{
     Address, ClusterConfig, PassphraseSource, SealConfig, ServiceConfig, SlotConfig, parse_listen_address,
 };
-use strongroom_token::store::sync_lock;
+use strongroom_token::store::{check_key_material, sync_lock};
 use strongroom_token::{Member, Token};
 
-#[derive(clap::Args, Clone)]
+#[derive(clap::Args, Clone, Default)]
 pub(crate) struct HostOptions {
     /// Where other hosts and clients connect [default: as the configuration says, or 0.0.0.0:9466].
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
@@ -53,11 +58,29 @@ pub(crate) struct HostOptions {
     /// End by becoming the service, as a container's entry point. On a host that is set up, do only that.
     #[arg(long, conflicts_with = "no_start")]
     pub(super) foreground: bool,
+    /// The file whose text replaces that of the configuration.
+    #[arg(skip)]
+    template: Option<PathBuf>,
+    /// Whether the password files may be missing until they are needed. They are then read as the service's account.
+    #[arg(skip)]
+    defers_passwords: bool,
 }
 
 impl HostOptions {
+    /// Returns the options of `cluster start`.
+    pub(super) fn of_entry_point(advertise: Address, template: Option<PathBuf>) -> HostOptions {
+        let advertise = Some(advertise);
+        HostOptions {
+            advertise,
+            template,
+            foreground: true,
+            defers_passwords: true,
+            ..HostOptions::default()
+        }
+    }
+
     pub(crate) fn is_given(&self) -> bool {
-        let HostOptions { listen, advertise, etcd, allow_unconfined_etcd, no_start, foreground } = self;
+        let HostOptions { listen, advertise, etcd, allow_unconfined_etcd, no_start, foreground, .. } = self;
         listen.is_some()
             || advertise.is_some()
             || etcd.is_some()
@@ -92,6 +115,15 @@ fn check_writable(path: &Path) -> io::Result<()> {
         .unwrap_or(Ok(()))
 }
 
+/// Takes back the access that Kubernetes' `fsGroup` gives the group to every file of a volume, at every start.
+fn undo_group_access(seal_key: &Path) {
+    if seal_key.metadata().is_ok_and(|file| file.mode() & 0o777 == 0o660 && file.uid() == geteuid().as_raw())
+    {
+        // If this fails, the key is refused with an explanation.
+        let _ = std::fs::set_permissions(seal_key, Permissions::from_mode(0o600));
+    }
+}
+
 /// Returns this host's member, or `None` if the token is in no cluster. Fails if it was removed from its cluster.
 pub(crate) fn find_own_member(token: &Token) -> Result<Option<Member>, Failure> {
     let Some(id) = token.member_id()? else { return Ok(None) };
@@ -114,11 +146,16 @@ impl HostSetup {
             return Err(Failure::usage("This command starts a service, which interactive mode cannot do.")
                 .next("run it from the shell."));
         }
-        let (id, mut file) = (context.slot_id(), ConfigFile::read(context)?);
+        if options.foreground {
+            crate::signals::allow_termination_of_first_process();
+        }
+        let (id, mut file) = (context.slot_id(), ConfigFile::read(context, options.template.as_deref())?);
         let account = file.find_account(id);
         let mut unit =
             (!options.no_start && !options.foreground).then(|| PackagedUnit::find(&file)).flatten();
-        context.options.identity.read_password_files_now()?;
+        if !options.defers_passwords {
+            context.options.identity.read_password_files_now()?;
+        }
         account.assume()?;
         let config = file.plan(id, options, &account)?;
         let service = config.service.clone();
@@ -185,6 +222,12 @@ impl HostSetup {
                 refused("use", path, error)
                     .next("let that account read the seal key, or name another key_file in [slot.seal].")
             })?;
+            if path.exists() {
+                if self.options.foreground {
+                    undo_group_access(path);
+                }
+                check_key_material(&self.slot.seal)?;
+            }
         }
         if let Ok(program) = std::env::current_exe() {
             access(&program, Access::EXEC_OK).map_err(|error| {
@@ -246,6 +289,11 @@ impl HostSetup {
         self.file.slot_before(self.slot.id)?.cluster.as_ref()
     }
 
+    /// Returns whether an earlier run has written the configuration.
+    pub(crate) fn is_configured(&self) -> bool {
+        self.file.has_stored_cluster(self.slot.id)
+    }
+
     fn was_external(&self) -> bool {
         self.cluster_before().is_some_and(|cluster| cluster.external().is_some())
     }
@@ -272,9 +320,16 @@ impl HostSetup {
         self.service.advertise.is_some()
     }
 
-    /// Hands over the bound port. Returns `None` if this host's service has it.
-    pub(crate) fn take_listener(&mut self) -> Option<TcpListener> {
-        self.port.take()
+    /// Hands over the bound port. Fails if this host's service has it.
+    pub(crate) fn take_listener(&mut self) -> Result<TcpListener, Failure> {
+        self.port.take().ok_or_else(|| {
+            Failure::new(format!("This host's service is using {}; nothing was changed.", self.listen))
+                .next("stop the service, and run this command again: it starts the service at the end.")
+        })
+    }
+
+    pub(crate) fn metrics_address(&self) -> Option<SocketAddr> {
+        self.service.metrics
     }
 
     pub(crate) fn config_path(&self) -> &Path {

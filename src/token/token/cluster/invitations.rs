@@ -8,12 +8,13 @@ use crate::store::{ReadRecords, RecordKind, WriteTransaction};
 use crate::token::accounts::enrolment::unix_time;
 use crate::token::cluster::members::{self, JoinRequest, load_members};
 use crate::token::policy::{Operation, may_manage};
-use crate::token::records::login::{audit_principal, check_login_valid};
+use crate::token::records::login::{Login, audit_principal, check_login_valid};
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::{directory, user_keys};
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use std::time::Duration;
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_base::format::hex;
@@ -84,6 +85,41 @@ fn save(change: &mut WriteTransaction<'_>, invitations: &[Invitation]) -> Result
     change.set_local_value(INVITATIONS_ROW_NAME, &user_keys::wrap(&key, &change.token_id().0, &json)?)
 }
 
+/// Stores an invitation, and replaces an unused one for the same name.
+pub(super) fn issue(
+    change: &mut WriteTransaction<'_>,
+    officer: &Arc<Login>,
+    line: &JoinLine,
+    lifetime: Duration,
+) -> Result<()> {
+    let name = line.name.as_str();
+    if !JoinLine::is_valid_name(name) || lifetime > MAX_INVITATION_LIFETIME {
+        return Err(Error::ArgumentsBad.because("the name or the lifetime of the invitation is invalid"));
+    }
+    if load_members(change)?.iter().any(|member| member.name == name) {
+        return Err(Error::ActionProhibited.because("a member already has this name"));
+    }
+    let mut invitations = load(change)?;
+    invitations.retain(|earlier| earlier.name != name || earlier.used_by.is_some());
+    if invitations.len() >= MAX_INVITATIONS {
+        let is_spent = |old: &Invitation| old.used_by.is_some() || old.expires <= unix_time();
+        invitations.remove(invitations.iter().position(is_spent).unwrap_or(0));
+    }
+    invitations.push(Invitation {
+        id: line.id(),
+        proof_key: line.proof_key().to_vec(),
+        name: name.to_owned(),
+        expires: unix_time() + lifetime.as_secs(),
+        officer: officer.user.0,
+        officer_last_lock: officer.last_lock,
+        used_by: None,
+    });
+    save(change, &invitations)?;
+    let entry = PendingAuditEntry::of(Event::MemberInvited).detail("name", name);
+    let entry = entry.detail("invitation", hex(&line.id())).detail("seconds", lifetime.as_secs());
+    change.audit(Some(officer), entry)
+}
+
 /// Returns the officer in whose name the host is to be added, or `None` if it has already joined with this invitation.
 fn authorize(
     records: &impl ReadRecords,
@@ -128,38 +164,13 @@ impl Token {
     ) -> Result<JoinLine> {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
-        if !JoinLine::is_valid_name(name) || lifetime > MAX_INVITATION_LIFETIME {
-            return Err(Error::ArgumentsBad.because("the name or the lifetime of the invitation is invalid"));
-        }
         let line = JoinLine { inviter, name: name.to_owned(), code: Id::random()?.0 };
         self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
-            let members = load_members(change)?;
-            if !members.iter().any(|member| Some(member.id) == change.member_id()) {
+            if !load_members(change)?.iter().any(|member| Some(member.id) == change.member_id()) {
                 return Err(Error::ActionProhibited.because("this token is not a member of a cluster"));
             }
-            if members.iter().any(|member| member.name == name) {
-                return Err(Error::ActionProhibited.because("a member already has this name"));
-            }
-            let mut invitations = load(change)?;
-            invitations.retain(|earlier| earlier.name != name || earlier.used_by.is_some());
-            if invitations.len() >= MAX_INVITATIONS {
-                let is_spent = |old: &Invitation| old.used_by.is_some() || old.expires <= unix_time();
-                invitations.remove(invitations.iter().position(is_spent).unwrap_or(0));
-            }
-            invitations.push(Invitation {
-                id: line.id(),
-                proof_key: line.proof_key().to_vec(),
-                name: name.to_owned(),
-                expires: unix_time() + lifetime.as_secs(),
-                officer: officer.user.0,
-                officer_last_lock: officer.last_lock,
-                used_by: None,
-            });
-            save(change, &invitations)?;
-            let entry = PendingAuditEntry::of(Event::MemberInvited).detail("name", name);
-            let entry = entry.detail("invitation", hex(&line.id())).detail("seconds", lifetime.as_secs());
-            change.audit(access.login, entry)
+            issue(change, officer, &line, lifetime)
         })?;
         Ok(line)
     }

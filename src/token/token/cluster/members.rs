@@ -10,7 +10,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{
     BodyKey, KeyRing, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
 };
-use crate::token::cluster::invitations::JOINED_WITH_ROW_NAME;
+use crate::token::cluster::invitations::{self, JOINED_WITH_ROW_NAME};
 use crate::token::policy::{Operation, may_manage};
 use crate::token::records::directory;
 use crate::token::records::host::{self, HostIdentity};
@@ -18,6 +18,7 @@ use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use std::collections::BTreeMap;
+use std::time::Duration;
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_base::format::hex;
 use strongroom_client::transport::enrolment::join_line::{InvitationId, JoinLine};
@@ -274,6 +275,18 @@ impl Token {
     /// Makes this token the first member of a new cluster. Members that join later receive all of its content. Fails
     /// with `ActionProhibited` if it is already a member.
     pub fn create_cluster(&self, access: Access<'_>, name: &str) -> Result<()> {
+        self.create_cluster_with_invitations(access, name, &[], Duration::ZERO)
+    }
+
+    /// Like [`Token::create_cluster`], and issues these invitations in the same transaction. The caller answers for the
+    /// secrecy of their codes.
+    pub fn create_cluster_with_invitations(
+        &self,
+        access: Access<'_>,
+        name: &str,
+        lines: &[JoinLine],
+        lifetime: Duration,
+    ) -> Result<()> {
         may_manage(access, Operation::ManageMembers)?;
         validate_member_name(name)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
@@ -286,7 +299,8 @@ impl Token {
             // A restored backup may still list the members of its former cluster. They do not belong to the new one.
             remove_former_cluster_records(change)?;
             add_first_member(change, host, name)?;
-            change.audit(access.login, PendingAuditEntry::of(Event::ClusterFounded).object(host.id))
+            change.audit(access.login, PendingAuditEntry::of(Event::ClusterFounded).object(host.id))?;
+            lines.iter().try_for_each(|line| invitations::issue(change, officer, line, lifetime))
         })
         .map(drop)
     }

@@ -1,0 +1,175 @@
+//! `strongroom cluster start`: the entry point of a container. It is the same command on every host and at every start.
+//!
+//! The token file decides what happens: a member only runs its service, and a host without a token waits until it may
+//! create one or join. Nothing that time can cure ends the command, because a container that exits is restarted with
+//! growing delays.
+
+mod waiting;
+
+use super::create::{found_cluster, found_first_generation, read_credentials};
+use super::join_command::remove_salt;
+use super::setup::{HostOptions, HostSetup, find_own_member, parse_advertised_address};
+use crate::Run;
+use crate::context::Context;
+use crate::init::TokenOptions;
+use crate::output::{CommandResult, Failure, Output, log_line};
+use std::path::PathBuf;
+use std::time::Duration;
+use strongroom_admin::cluster::name_or_hostname;
+use strongroom_base::text::read_small;
+use strongroom_client::cluster::directory::MAX_MEMBERS;
+use strongroom_client::transport::enrolment::join_line::JoinLine;
+use strongroom_crypto::Secret;
+use strongroom_managed::join::{JoinSecret, NamedHost};
+use strongroom_token::Token;
+use waiting::{Outcome, WaitingHost};
+
+/// How long the derived invitations are valid. All hosts are waiting for them, so this only has to cover restarts.
+const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
+
+/// Run one of several hosts that form a cluster unattended, as the entry point of a container.
+///
+/// Every host runs the same command at every start. The first host creates the token once all others have proved that
+/// they have none, and they then join it. A host that comes later, or has lost its files, waits for a line from
+/// `cluster invite`. The command ends by becoming the service.
+#[derive(clap::Args)]
+#[group(skip)]
+pub(crate) struct Start {
+    /// All hosts, each with the address at which the others and clients reach it. The first one creates the token.
+    #[arg(long, required = true, value_name = "NAME=HOST:PORT,…", value_delimiter = ',', value_parser = parse_host)]
+    hosts: Vec<NamedHost>,
+    /// This host's name in --hosts [default: the host's].
+    #[arg(long)]
+    name: Option<String>,
+    /// A file with at least 32 random characters, the same on all hosts. Read only while this host is not a member.
+    #[arg(long, value_name = "FILE")]
+    join_secret_file: PathBuf,
+    /// A file to watch for a line from `cluster invite`. A host that has a line never creates a token.
+    #[arg(long, value_name = "FILE")]
+    line_file: Option<PathBuf>,
+    /// At every start, replace the configuration with this file and this host's own settings.
+    #[arg(long, value_name = "FILE")]
+    config_template: Option<PathBuf>,
+    #[command(flatten)]
+    token: TokenOptions,
+}
+
+fn parse_host(text: &str) -> Result<NamedHost, String> {
+    let (name, address) = text.split_once('=').filter(|(name, _)| JoinLine::is_valid_name(name)).ok_or(
+        "expected a name of up to 64 letters, digits and the characters -._, and an address, such as \
+         hsm-a=hsm-a.example.com:9466",
+    )?;
+    Ok(NamedHost { name: name.to_owned(), address: parse_advertised_address(address)? })
+}
+
+impl Run for Start {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        let own = self.find_own_entry()?;
+        let options = HostOptions::of_entry_point(own.address.clone(), self.config_template.clone());
+        let mut host = HostSetup::prepare(context, &options)?;
+        host.refuse_external_etcd()?;
+        let token = context.token()?;
+        if token.file_exists() && is_member(token, &own.name)? {
+            host.write_configuration()?;
+        } else {
+            self.become_member(context, &mut host, own)?;
+        }
+        remove_salt(&host);
+        found_first_generation(token, &host)?;
+        host.launch(context).map(|_| Output::silent())
+    }
+}
+
+impl Start {
+    fn find_own_entry(&self) -> Result<&NamedHost, Failure> {
+        let invalid = |what: String| {
+            Failure::usage(format!("--hosts {what}; nothing was changed."))
+                .next("list each host once, in the same order on all hosts, and select this one with --name.")
+        };
+        if self.hosts.len() > MAX_MEMBERS {
+            return Err(invalid(format!("has more than the {MAX_MEMBERS} members that a cluster can have")));
+        }
+        for (index, host) in self.hosts.iter().enumerate() {
+            if self.hosts[..index]
+                .iter()
+                .any(|other| other.name == host.name || other.address == host.address)
+            {
+                return Err(invalid(format!("repeats the name or the address of {}", host.name)));
+            }
+        }
+        let name = name_or_hostname(self.name.clone());
+        self.hosts
+            .iter()
+            .find(|host| host.name == name)
+            .ok_or_else(|| invalid(format!("does not list {name}")))
+    }
+
+    fn read_join_secret(&self) -> Result<JoinSecret, Failure> {
+        let unusable = |reason: String| {
+            Failure::new(format!("The join secret {} {reason}.", self.join_secret_file.display())).next(
+                "give all hosts the same file with --join-secret-file; \"openssl rand -hex 32\" makes one.",
+            )
+        };
+        let text = read_small(&self.join_secret_file).map(Secret::from);
+        let text = text.map_err(|error| unusable(format!("cannot be read: {error}")))?;
+        JoinSecret::new(text.trim_ascii(), self.hosts[0].clone())
+            .ok_or_else(|| unusable(format!("has fewer than {} characters", JoinSecret::MIN_LENGTH)))
+    }
+
+    /// Joins or creates the cluster, and writes the configuration.
+    fn become_member(
+        &self,
+        context: &mut Context,
+        host: &mut HostSetup,
+        own: &NamedHost,
+    ) -> Result<(), Failure> {
+        let (token, first, others) = (context.token()?, &self.hosts[0], &self.hosts[1..]);
+        if token.file_exists() && own.name != first.name {
+            return Err(Failure::new(format!(
+                "The token {} is not a member of a cluster; nothing was changed.",
+                token.path().display()
+            ))
+            .next(format!(
+                "to start the cluster with this token, give it to the first host, {}. To join, start this host with \
+                 an empty volume.",
+                first.name
+            )));
+        }
+        let secret = self.read_join_secret()?;
+        // A token that was restored, or whose creation was interrupted, cannot join.
+        let line_file = self.line_file.as_deref().filter(|_| !token.file_exists());
+        let followers = (own.name == first.name).then_some(others);
+        let outcome = WaitingHost::new(host, own, &secret, line_file)?.wait(followers)?;
+        if let Outcome::Joined = outcome {
+            log_line(&format!("{} has joined the cluster", own.name));
+            return Ok(());
+        }
+        let founder = read_credentials(&self.token, context, host)?;
+        host.write_configuration()?;
+        let lines: Vec<_> = others.iter().map(|other| secret.derive_line(&other.name)).collect();
+        found_cluster(context, &founder, &|access| {
+            token.create_cluster_with_invitations(access, &own.name, &lines, INVITATION_LIFETIME)
+        })?;
+        log_line(&format!("{} has created the cluster of token {}", own.name, token.info()?.serial));
+        Ok(())
+    }
+}
+
+/// Returns whether the token is a member under this name. Fails if it was removed, or is another host's.
+fn is_member(token: &Token, name: &str) -> Result<bool, Failure> {
+    let path = token.path().display();
+    if token.member_id()?.is_some() && token.was_removed_from_cluster()? {
+        return Err(Failure::new(format!("The token {path} was removed from its cluster; nothing was changed.")).next(
+            "to join as a new host, start this one with an empty volume, and invite it with \"strongroom cluster \
+             invite\" on a member.",
+        ));
+    }
+    match find_own_member(token)? {
+        Some(own) if own.name != name => Err(Failure::new(format!(
+            "The token {path} belongs to the member {}, not to {name}; nothing was changed.",
+            own.name
+        ))
+        .next("give each host its own volume. A member cannot be renamed.")),
+        own => Ok(own.is_some()),
+    }
+}
