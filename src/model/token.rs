@@ -100,6 +100,15 @@ pub struct Enrolment {
     pub renewal_period: Option<u64>,
 }
 
+impl Enrolment {
+    /// Returns when the client's access ends, as seen at `now`. Returns `None` if it never does, or if the client is
+    /// renewing itself: in use, it always has more than a third of its period left.
+    pub fn end_of_access(self, now: u64) -> Option<u64> {
+        let left = self.valid_until?.saturating_sub(now);
+        self.valid_until.filter(|_| self.renewal_period.is_none_or(|period| left <= period / 3))
+    }
+}
+
 /// What one server host reports about itself and about the other hosts that serve the same token.
 pub struct HostsInfo {
     /// This host's name in its cluster. Empty if it is not in a cluster.

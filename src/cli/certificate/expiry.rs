@@ -21,8 +21,7 @@ use strongroom_model::config::RemoteSlot;
 use strongroom_model::config::SlotConfig;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
-use strongroom_model::object::certificate::parse_validity_period;
-use strongroom_model::token::Enrolment;
+use strongroom_model::object::certificate::{parse_generalized_time, parse_validity_period};
 
 const SECONDS_PER_MINUTE: u64 = 60;
 const SECONDS_PER_HOUR: u64 = 60 * SECONDS_PER_MINUTE;
@@ -51,24 +50,15 @@ pub(crate) fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
-/// Parses YYYYMMDDHHMMSS. Times before 1970 count as 1970.
-fn parse_time(digits: &[u8]) -> Option<u64> {
-    let text = std::str::from_utf8(digits.get(..14)?).ok().filter(|text| text.is_ascii())?;
-    let [year, month, day, hour, minute, second] =
-        [0..4, 4..6, 6..8, 8..10, 10..12, 12..14].map(|at| &text[at]);
-    let time = humantime::parse_rfc3339(&format!("{year}-{month}-{day}T{hour}:{minute}:{second}Z"));
-    time.ok().map(unix_seconds).or((year < "1970").then_some(0))
-}
-
 impl Lifetime {
     pub(crate) fn from_certificate(der: &[u8]) -> Option<Lifetime> {
         let [start, end] = parse_validity_period(der)?;
-        Some(Lifetime { start: parse_time(&start)?, end: parse_time(&end)? })
+        Some(Lifetime { start: parse_generalized_time(&start)?, end: parse_generalized_time(&end)? })
     }
 
     /// Returns a lifetime that lasts through a key's end date, a `CK_DATE` in UTC.
     pub(crate) fn from_end_date(day: &[u8; 8]) -> Option<Lifetime> {
-        Some(Lifetime { start: 0, end: parse_time(&[&day[..], b"235959"].concat())? })
+        Some(Lifetime { start: 0, end: parse_generalized_time(&[&day[..], b"235959"].concat())? })
     }
 
     pub(crate) fn has_expired(self, now: SystemTime) -> bool {
@@ -184,13 +174,6 @@ pub(crate) fn list_certificates(
     ))
 }
 
-/// Returns when a client's access ends. Returns `None` if it never does, or if the client is renewing itself: in use, it
-/// always has more than a third of its period left.
-fn find_end_of_access(enrolment: Enrolment, now: SystemTime) -> Option<u64> {
-    let left = enrolment.valid_until?.saturating_sub(unix_seconds(now));
-    enrolment.valid_until.filter(|_| enrolment.renewal_period.is_none_or(|period| left <= period / 3))
-}
-
 fn build_item(kind: ExpiringKind, name: String, lifetime: Lifetime) -> ExpiringItem {
     ExpiringItem { kind, name, id: String::new(), lifetime, is_replaced: false }
 }
@@ -204,7 +187,7 @@ pub(crate) fn list_expiring_clients(
     let items = token.clients()?.into_iter().filter_map(|client| {
         let (kind, end) = match client.invited_until {
             Some(end) => (ExpiringKind::Invitation, end),
-            None => (ExpiringKind::Client, find_end_of_access(client.enrolment(), now)?),
+            None => (ExpiringKind::Client, client.enrolment().end_of_access(unix_seconds(now))?),
         };
         Some(build_item(kind, client.name, Lifetime { start: 0, end }))
     });
@@ -256,7 +239,7 @@ pub(crate) fn read_enrolment_expiry(
     let ask = |session: &Session| session.enrolment(der.clone());
     let end = match session.map_or_else(|| Session::connect(slot).map(|own| ask(&own)), |open| Ok(ask(open)))
     {
-        Ok(Ok(Some(enrolment))) => find_end_of_access(enrolment, now),
+        Ok(Ok(Some(enrolment))) => enrolment.end_of_access(unix_seconds(now)),
         Err(ConnectError::NoService(error))
             if TlsAuthError::from_io_error(&error) == Some(TlsAuthError::Expired) =>
         {

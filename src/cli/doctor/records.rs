@@ -118,9 +118,7 @@ pub(crate) fn check_backups(check: String, token: &Token, now: SystemTime) -> Fi
         );
     }
     match schedule {
-        // Allow twice the scheduled interval before reporting an error, because the timer may fire late or the host may
-        // have been suspended.
-        Some(schedule) if age > schedule.interval() * 2 => Finding::error(
+        Some(schedule) if schedule.is_overdue(age) => Finding::error(
             check,
             format!("overdue: scheduled every {} hours, {made}", schedule.every_hours),
             "Check the timer (`systemctl status strongroom-backup.timer`); `strongroom backup create --scheduled` \

@@ -81,6 +81,16 @@ pub fn format_generalized_time(at: SystemTime) -> Vec<u8> {
     text.bytes().filter(|byte| byte.is_ascii_digit() || *byte == b'Z').collect()
 }
 
+/// Parses YYYYMMDDHHMMSS in UTC as a Unix time, and ignores what follows. Times before 1970 count as 1970.
+pub fn parse_generalized_time(digits: &[u8]) -> Option<u64> {
+    let text = std::str::from_utf8(digits.get(..14)?).ok().filter(|text| text.is_ascii())?;
+    let [year, month, day, hour, minute, second] =
+        [0..4, 4..6, 6..8, 8..10, 10..12, 12..14].map(|at| &text[at]);
+    let time = humantime::parse_rfc3339(&format!("{year}-{month}-{day}T{hour}:{minute}:{second}Z")).ok();
+    let unix_time = time.map(|time| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+    unix_time.or((year < "1970").then_some(0))
+}
+
 /// Whether the basic constraints of an X.509 certificate say that it is a CA's (RFC 5280 §4.2.1.9).
 pub fn is_ca(der: &[u8]) -> bool {
     const BOOLEAN: u8 = 0x01;

@@ -47,6 +47,12 @@ impl BackupSchedule {
         Duration::from_secs(u64::from(self.every_hours) * 60 * 60)
     }
 
+    /// Returns whether the next backup is overdue if the last one has this age. It allows twice the interval, because the
+    /// timer may fire late or the host may have been suspended.
+    pub fn is_overdue(&self, age: Duration) -> bool {
+        age > self.interval() * 2
+    }
+
     fn validate(&self) -> Result<()> {
         check_keep_days(self.keep_days)?;
         if self.recovery_keys()?.len() > MAX_RECIPIENTS {
@@ -138,11 +144,21 @@ impl Token {
 
     /// Finds this token's newest backups in a directory. Reads only the headers.
     pub fn find_newest_backups(&self, directory: &Path, now: SystemTime) -> Result<NewestBackups> {
+        self.find_newest_backups_except(directory, now, |_| false)
+    }
+
+    /// Like [`Token::find_newest_backups`], but leaves out the files for which `is_skipped` returns true.
+    pub fn find_newest_backups_except(
+        &self,
+        directory: &Path,
+        now: SystemTime,
+        is_skipped: impl Fn(&Path) -> bool,
+    ) -> Result<NewestBackups> {
         let store = self.store()?;
         let classifier = BackupOriginClassifier::new(self, &store)?;
         let mut found = NewestBackups::default();
-        for file in list_backup_files(directory)?.into_iter().filter_map(|path| BackupFile::open(&path).ok())
-        {
+        let paths = list_backup_files(directory)?.into_iter().filter(|path| !is_skipped(path));
+        for file in paths.filter_map(|path| BackupFile::open(&path).ok()) {
             let created_at = file.header.created_at();
             let newest = match created_at.is_some_and(|created_at| is_future_dated(created_at, now)) {
                 true => &mut found.future_dated,
