@@ -207,9 +207,18 @@ pub(crate) fn merge(change: &mut WriteTransaction<'_>, other: &RecordRow) -> Res
 /// Returns the id of the version that the last rotation activated, if one is recorded. `series` is the id of the key's
 /// first version.
 pub(crate) fn active_version(records: &impl ReadRecords, series: Id) -> Result<Option<Id>> {
+    Ok(load_for_series(records, series)?.and_then(|restrictions| restrictions.active_version_id()).map(Id))
+}
+
+/// Returns the restrictions of the key whose first version has this id, if it has any.
+pub(crate) fn load_for_series(records: &impl ReadRecords, series: Id) -> Result<Option<Restrictions>> {
     Ok(RestrictionsRecord::load(records, restrictions_record_id(series))?
-        .and_then(|(_, entry)| entry.restrictions.active_version_id())
-        .map(Id))
+        .map(|(_, entry)| entry.restrictions))
+}
+
+/// Returns the id of the first version of the key that the restrictions record `id` belongs to.
+pub(crate) fn series_of_record(records: &impl ReadRecords, id: Id) -> Result<Option<Id>> {
+    Ok(RestrictionsRecord::load(records, id)?.map(|(_, entry)| entry.series))
 }
 
 /// The ids of the first versions of all keys that have restrictions.

@@ -7,7 +7,7 @@
 //! Pending versions, which wait for a certificate, are also created here. `certified_rotation.rs` activates them.
 
 mod pairing;
-mod pending;
+pub(in crate::token) mod pending;
 pub(in crate::token) mod undecrypted;
 mod without_active;
 

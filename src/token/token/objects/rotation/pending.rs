@@ -95,16 +95,35 @@ fn inactive_versions(store: &Store) -> Result<BTreeMap<Id, Id>> {
     for series in all_series {
         let recorded_active = active_version(store, series)?.unwrap_or(series);
         let Some(record) = store.load(RecordKind::Object, recorded_active)? else { continue };
-        let mut unretired = version_headers(store, record.header.owner, series)?;
-        unretired.retain(|header| !is_retired(header));
-        // Older Strongroom versions do not record which key version is active. In that case pick the record with the
-        // highest revision, because creating the pending version rewrote the active one.
-        let active = unretired.iter().max_by_key(|header| (header.id == recorded_active, header.version));
-        let active = active.map(|header| header.id);
-        let others = unretired.iter().filter(|header| Some(header.id) != active && header.id != series);
-        inactive.extend(others.map(|header| (header.id, header.owner)));
+        let others = UnretiredVersions::load(store, series, &record.header)?.others;
+        inactive.extend(others.iter().map(|header| (header.id, header.owner)));
     }
     Ok(inactive)
+}
+
+/// The versions of a key whose own records do not mark them as retired.
+pub(in crate::token) struct UnretiredVersions {
+    pub active: Option<Id>,
+    /// The others, except for the first version, which is never pending.
+    pub others: Vec<RecordHeader>,
+}
+
+impl UnretiredVersions {
+    /// `recorded_active` is the version that the key's restrictions name as active, or else the first version, `series`.
+    pub(in crate::token) fn load(
+        store: &Store,
+        series: Id,
+        recorded_active: &RecordHeader,
+    ) -> Result<UnretiredVersions> {
+        let mut others = version_headers(store, recorded_active.owner, series)?;
+        others.retain(|header| !is_retired(header));
+        // Older Strongroom versions do not record which key version is active. In that case pick the record with the
+        // highest revision, because creating the pending version rewrote the active one.
+        let active = others.iter().max_by_key(|header| (header.id == recorded_active.id, header.version));
+        let active = active.map(|header| header.id);
+        others.retain(|header| Some(header.id) != active && header.id != series);
+        Ok(UnretiredVersions { active, others })
+    }
 }
 
 /// Records in `history` what an audit entry says about the state of one of the `candidates`.
