@@ -8,6 +8,7 @@ mod instructions;
 mod memory_limits;
 mod round_trips;
 mod scalability;
+mod scrapes;
 mod shared_cache;
 
 pkcs11_tests::isolate_modules!();

@@ -4,9 +4,10 @@
 //! tenth of the size. `GROWTH=KEYS,USERS` (`ci/soak`) creates a token of that size with a release build; a listing may
 //! then take at most 0.1 ms per line.
 //!
-//! Searches and `key list` also run through a service, whose CPU time is measured. The cost of in-process searches is
+//! Searches, `key list` and scrapes also run at a service, whose CPU time is measured. The cost of in-process searches is
 //! counted in instructions, with callgrind.
 
+use crate::scrapes::MonitoredService;
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{Attribute, bytes, number, template, yes};
@@ -26,6 +27,8 @@ const MAX_SLOWDOWN: u32 = 16;
 /// The maximum growth factor of the server's CPU time when the token grows tenfold. It is generous, because that time
 /// has no fixed start-up cost and is only about 20 ms for the smaller token.
 const MAX_SERVICE_SLOWDOWN: u32 = 32;
+/// The same for a scrape of the metrics, whose cost should not depend on the token at all.
+const MAX_SCRAPE_SLOWDOWN: u32 = 3;
 /// The maximum CPU time of a release build for each key, user or audit entry listed.
 const MAX_TIME_PER_ITEM: Duration = Duration::from_micros(100);
 
@@ -162,7 +165,7 @@ fn count_search_results(
 }
 
 /// The processor time that a service has used so far, in all its threads.
-fn service_cpu_time(service: &Service) -> Duration {
+pub(crate) fn service_cpu_time(service: &Service) -> Duration {
     let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
     // SAFETY: both pointers refer to locals, and the process is a child that has not been reaped.
     unsafe {
@@ -270,10 +273,11 @@ fn check_instructions(counts: [[u64; 4]; 2]) {
 
 #[test]
 fn listings_and_searches_scale_linearly() {
-    let (mut at_service, mut instructions) = (Vec::new(), Vec::new());
+    let (mut at_service, mut instructions, mut scrapes) = (Vec::new(), Vec::new(), Vec::new());
     let times = measure_listings(10_000, 600, &mut |module, config, keys| {
         instructions.push(count_instructions(config));
         at_service.push(measure_through_service(module, config, keys));
+        scrapes.push(MonitoredService::start(config, keys).median_scrape_time());
     });
     check_instructions([instructions[0], instructions[1]]);
     let check = |name: &str, [tenth, all]: [Duration; 2], limit: u32| {
@@ -281,6 +285,7 @@ fn listings_and_searches_scale_linearly() {
         assert!(all < tenth * limit, "{name}: {tenth:?} at a tenth of the size, {all:?} at full size");
     };
     times.into_iter().for_each(|(name, times)| check(&name, times, MAX_SLOWDOWN));
+    check("a scrape", [scrapes[0], scrapes[1]], MAX_SCRAPE_SLOWDOWN);
     for (index, name) in ["searches at a service", "key list at a service"].into_iter().enumerate() {
         check(name, [at_service[0][index], at_service[1][index]], MAX_SERVICE_SLOWDOWN);
     }
