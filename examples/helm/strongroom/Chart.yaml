@@ -1,0 +1,7 @@
+apiVersion: v2
+name: strongroom
+description: A Strongroom cluster, which is a replicated software HSM with a PKCS#11 interface
+type: application
+version: 0.4.0
+appVersion: 0.4.0
+kubeVersion: ">=1.27.0-0"
