@@ -107,6 +107,7 @@ impl Replica<'_> {
         // Normally no record lies between them. Some can, if etcd was restored from a snapshot and then written to.
         let upto = self.etcd.newest.as_ref().map_or(i64::MAX, |etcd_state| etcd_state.revision);
         let first_revision = self.etcd.position.revision.min(upto) + 1;
+        self.etcd.tracked_since = self.etcd.tracked_since.min(first_revision - 1);
         let mut pages = Paginator::new(self.member.etcd_keys.records_prefix(), PAGE_SIZE)
             .at_revision(revision)
             .modified_since(first_revision);

@@ -323,6 +323,23 @@ impl EtcdClient {
         Ok(response.kvs.into_iter().next())
     }
 
+    /// Reads several keys as of a revision, in one request. Keys that did not exist then are left out.
+    pub(crate) async fn get_all_at_revision(
+        &mut self,
+        keys: Vec<Vec<u8>>,
+        revision: i64,
+    ) -> Result<Vec<KeyValue>> {
+        let read = |key| Request::Range(RangeRequest { key, revision, ..RangeRequest::default() });
+        let success = keys.into_iter().map(|key| RequestOp { request: Some(read(key)) }).collect();
+        let response: TxnResponse =
+            self.call("/etcdserverpb.KV/Txn", TxnRequest { success, ..TxnRequest::default() }).await?;
+        let found = response.responses.into_iter().filter_map(|done| match done.response {
+            Some(Response::Range(found)) => found.kvs.into_iter().next(),
+            _ => None,
+        });
+        Ok(found.collect())
+    }
+
     /// Reads the current value of one key.
     pub async fn get(&mut self, key: &[u8]) -> Result<Option<KeyValue>> {
         self.get_at_revision(key, 0).await

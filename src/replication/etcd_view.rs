@@ -17,6 +17,8 @@ pub(crate) struct EtcdView {
     pub newest: Option<EtcdWitness>,
     /// The modification revision of each record in etcd.
     pub(crate) record_revisions: HashMap<Id, i64>,
+    /// `record_revisions` has every record that changed after this revision.
+    pub(crate) tracked_since: i64,
     /// Maps each member's id to the id of the host that signed its member record in etcd. Other hosts accept a member
     /// only if they already trust that signer.
     pub(crate) member_record_signers: BTreeMap<Id, Id>,
@@ -54,6 +56,7 @@ impl EtcdView {
             position: store.position()?,
             newest: EtcdWitness::load(store)?,
             record_revisions: HashMap::new(),
+            tracked_since: i64::MAX,
             member_record_signers: BTreeMap::new(),
             unsendable: HashSet::new(),
             signed_by_removed: HashSet::new(),

@@ -1,5 +1,6 @@
 //! The status that each host publishes in etcd for the other members, encrypted and signed like a record.
 
+use super::checkpoint::{Checkpoint, format_digest};
 use super::etcd_messages::KeyValue;
 use super::membership::Membership;
 use super::versions::FEATURE_LEVEL;
@@ -28,6 +29,10 @@ pub struct HostStatus {
     pub digest: String,
     /// The number of records that the host has changed, but not yet sent to etcd.
     pub pending: u64,
+    /// How long records currently wait in the outbox. Older builds publish none.
+    pub pending_seconds: Option<u64>,
+    /// The host's digest without the changes in transit, if `digest` includes some. Not every status has one.
+    pub checkpoint: Option<Checkpoint>,
     pub refused: u64,
     pub last_error: String,
     /// The number of the epoch (cluster key generation) under which the host encrypts new records. The field `stale`
@@ -56,7 +61,7 @@ impl HostStatus {
             time: format_audit_timestamp(SystemTime::now()),
             revision: store.position()?.revision,
             records,
-            digest: hex(&digest[..8]),
+            digest: format_digest(&digest),
             pending: store.count_unreplicated()?,
             epoch: store.ring().current_epoch(),
             stale: store.records_needing_reencryption()?,
@@ -68,6 +73,19 @@ impl HostStatus {
             feature_level: FEATURE_LEVEL,
             ..HostStatus::default()
         })
+    }
+
+    /// Returns whether the host has sent all its changes, and has applied all others up to the revision `newest`.
+    pub fn has_all_changes(&self, newest: i64) -> bool {
+        self.pending == 0 && self.revision >= newest
+    }
+
+    /// Returns a revision and the host's digest at exactly that revision, if the status tells one.
+    pub(crate) fn exact_digest(&self) -> Option<Checkpoint> {
+        match self.has_all_changes(self.newest) {
+            true => Some(Checkpoint { revision: self.revision, digest: self.digest.clone() }),
+            false => self.checkpoint.clone(),
+        }
     }
 
     /// Finds the status of `member` among these etcd values, and returns its etcd revision and the status. Returns

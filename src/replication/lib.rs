@@ -24,6 +24,7 @@
 //! | `member_records` | member records and removals that hosts with a managed etcd send each other directly |
 //! | `compaction`, `quota_monitor` | discard old values from etcd; warn before etcd is full |
 //! | `status`, `host_status`, `peer_monitor` | publish, read and evaluate each member's status |
+//! | `checkpoint`, `divergence`, `lag` | the digest at a past revision; whether a member differs; how far it lags |
 //! | `confirmation` | finds the members that have not applied a revocation yet |
 //! | `versions` | finds members that are too old to enforce restrictions |
 //! | `recognition` | checks that the other members accept this host |
@@ -35,20 +36,22 @@
 //! | `commit_watch` | detects commits by programs on this host |
 //! | `canary` | detects that the program has closed a runtime's file descriptors |
 
+#[cfg(test)]
+mod auditor_tests;
 mod background;
 mod canary;
 mod catch_up;
+mod checkpoint;
 mod commit_watch;
 mod compaction;
 pub mod compare;
 mod confirmation;
 mod connection;
 #[cfg(test)]
-mod auditor_tests;
-#[cfg(test)]
 mod convergence_tests;
 mod direct_write;
 mod directory;
+mod divergence;
 pub mod epochs;
 mod error;
 mod etcd_admin;
@@ -63,6 +66,7 @@ pub mod fuzzing;
 mod host_status;
 mod in_process;
 pub mod join;
+mod lag;
 pub mod member_records;
 mod membership;
 mod name_lookup;
@@ -86,6 +90,7 @@ mod user_key_conflict_tests;
 pub mod versions;
 mod wire;
 
+pub use checkpoint::Checkpoint;
 pub use error::ReplicationError;
 pub use host_status::{HostStatus, current_host_status};
 pub use report::ReplicationMetrics;

@@ -1,5 +1,6 @@
 //! Log messages and metrics of the replicating process. Each change of state is logged once.
 
+use super::lag::SendLag;
 use super::peer_monitor::PeerMonitor;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::printable;
@@ -52,6 +53,9 @@ pub(crate) struct ReplicationReport {
     pub condition: ReplicationStatus,
     pub metrics: ReplicationMetrics,
     pub(crate) peers: PeerMonitor,
+    pub(crate) send_lag: SendLag,
+    /// The earliest time at which this host computes another checkpoint for its status.
+    pub(crate) next_checkpoint: Instant,
     /// Whether a revocation has arrived, which this host should confirm without delay.
     pub(crate) owes_confirmation: bool,
     /// Whether etcd is connected, and since when.
@@ -72,6 +76,8 @@ impl Default for ReplicationReport {
             },
             metrics: ReplicationMetrics::default(),
             peers: PeerMonitor::default(),
+            send_lag: SendLag::default(),
+            next_checkpoint: Instant::now(),
             owes_confirmation: false,
             since: None,
             resync_reason: None,

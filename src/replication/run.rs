@@ -386,6 +386,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         let revision = self.host.report.metrics.etcd_revision;
         self.host.etcd.compaction.compact(client, revision).await?;
         self.exchange_statuses(client, published).await?;
+        status::compare_digests(&mut self.host, client, self.sync_tracker.applied_revision()).await;
         self.quota_monitor.check(&mut self.host, client).await?;
         if let Some(request) = self.sync_lock.pending_resync_request() {
             self.host.request_full_resync("requested by `strongroom cluster resync`");

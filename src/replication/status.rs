@@ -1,12 +1,15 @@
 //! Cluster status: publishes this host's status, and combines the members' published statuses with this host's
 //! observations.
 
+use super::checkpoint::{Checkpoint, pause_after};
 use super::error::ReplicationError;
 use super::etcd_client::{EtcdClient, EtcdError};
 use super::host_status::HostStatus;
+use super::lag::LAG_TOLERANCE;
 use super::membership::Membership;
-use super::peer_monitor::{PeerStatus, SILENCE_TIMEOUT, classify_member};
+use super::peer_monitor::{PeerStatus, SILENCE_TIMEOUT};
 use super::replica::Replica;
+use super::restore_detection::EtcdWitness;
 use super::{etcd_messages, recognition, report, versions, wire};
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::error::Result;
@@ -14,6 +17,9 @@ use strongroom_model::config::ClusterConfig;
 use strongroom_token::cluster::freshness::StaleReason;
 use strongroom_token::store::sync_lock::{self, MemberSyncState, MemberSyncStatus, ReplicationStatus};
 use strongroom_token::{Member, Token};
+
+/// The longest pause between two checkpoints of a host that has changes in transit.
+const MAX_CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A member, and the last valid status that it published.
 #[derive(Clone, Debug)]
@@ -50,6 +56,59 @@ pub struct ClusterOverview {
     pub members: Vec<MemberOverview>,
 }
 
+impl ClusterOverview {
+    /// Returns whether a responsive member has not yet received or sent some change, however recent.
+    pub fn has_changes_in_transit(&self) -> bool {
+        let is_responsive =
+            |row: &&MemberOverview| row.standing.is_some_and(|state| state != MemberSyncState::Silent);
+        let mut statuses = self.members.iter().filter(is_responsive).filter_map(|row| match row.this_host {
+            true => Some(&self.local),
+            false => row.status.as_ref(),
+        });
+        statuses.any(|status| !status.has_all_changes(self.newest))
+    }
+
+    /// Returns the status that this host's replicating process has published, if there is such a process.
+    fn agent_status(&self) -> Option<&HostStatus> {
+        let own = self.members.iter().find(|row| row.this_host)?;
+        own.status.as_ref().filter(|_| self.agent.is_some() && !self.is_older_copy)
+    }
+
+    fn own_sync_state(&self) -> MemberSyncState {
+        let send_lag = self.agent_status().and_then(|status| status.pending_seconds);
+        let keeps_up =
+            self.stale_reason.is_none() && send_lag.is_some_and(|lag| lag < LAG_TOLERANCE.as_secs());
+        match keeps_up || self.local.has_all_changes(self.newest) {
+            true => MemberSyncState::InStep,
+            false => MemberSyncState::Behind,
+        }
+    }
+
+    /// Determines another member's state. The statuses decide if no change is in transit. Otherwise it takes
+    /// observations over time, which only this host's replicating process has.
+    fn peer_sync_state(&self, row: &MemberOverview) -> MemberSyncState {
+        let Some(status) = &row.status else { return MemberSyncState::Unheard };
+        if is_silent(row, status) {
+            return MemberSyncState::Silent;
+        }
+        // While a process replicates the token, the file changes before its revision is known.
+        let own = if self.agent.is_some() { self.agent_status() } else { Some(&self.local) };
+        let newest = self.newest.max(self.local.newest);
+        if let Some(own) = own.filter(|own| own.has_all_changes(newest) && status.has_all_changes(newest)) {
+            let is_same = [&own.digest, &self.local.digest].contains(&&status.digest);
+            return if is_same { MemberSyncState::InStep } else { MemberSyncState::Differs };
+        }
+        // An older build, which publishes no `pending_seconds`, mistakes changes in transit for a difference.
+        let is_observed = self.agent.as_ref().is_some_and(|agent| agent.connected)
+            && self.agent_status().is_some_and(|own| own.pending_seconds.is_some());
+        match row.seen.as_ref().filter(|_| is_observed).map(|seen| seen.standing) {
+            Some(observed @ (MemberSyncState::InStep | MemberSyncState::Differs)) => observed,
+            _ if status.has_all_changes(self.newest) => MemberSyncState::InStep,
+            _ => MemberSyncState::Behind,
+        }
+    }
+}
+
 /// Reads the other members' statuses, and publishes this host's if it has changed or is older than `interval`. Success
 /// also proves that etcd has a quorum. Returns [`ReplicationError::NotRecognised`] if other members reject this host's writes.
 pub(crate) async fn publish_host_status(
@@ -63,7 +122,9 @@ pub(crate) async fn publish_host_status(
     host.report.metrics.etcd_revision = all.header.as_ref().map_or(0, |header| header.revision);
     let rejecting = recognition::members_rejecting_host(host, &all.kvs)?;
     let rejection = (!rejecting.is_empty()).then(|| ReplicationError::NotRecognised(rejecting.join(", ")));
-    let now = HostStatus {
+    let send_lag = host.report.send_lag.measure(&host.member.store, &host.etcd, Instant::now())?;
+    let mut now = HostStatus {
+        pending_seconds: Some(send_lag.as_secs()),
         revision: host.etcd.position.revision,
         newest: host.report.metrics.newest_revision,
         refused: host.report.condition.refused,
@@ -89,11 +150,19 @@ pub(crate) async fn publish_host_status(
     let old = |(at, status): &(Instant, HostStatus)| {
         // Ignore the audit log when deciding whether the status has changed. Otherwise every login would cause a write
         // to etcd.
-        let (time, audit_head) = (now.time.clone(), now.audit_head.clone());
-        let same = HostStatus { time, audit_head, audit_entries: now.audit_entries, ..status.clone() } == now;
+        let same = now
+            == HostStatus {
+                time: now.time.clone(),
+                audit_head: now.audit_head.clone(),
+                audit_entries: now.audit_entries,
+                pending_seconds: now.pending_seconds,
+                checkpoint: None,
+                ..status.clone()
+            };
         at.elapsed() >= interval || !same
     };
     if last.as_ref().is_none_or(old) {
+        now.checkpoint = compute_checkpoint(host, client, &now).await;
         let plain = serde_json::to_vec(&now).unwrap_or_default();
         client
             .put(key.clone(), wire::encrypt_and_sign(&host.member.store, &host.member.signer, &key, &plain)?)
@@ -101,6 +170,32 @@ pub(crate) async fn publish_host_status(
         *last = Some((Instant::now(), now));
     }
     rejection.map_or(Ok(()), Err)
+}
+
+/// Returns the checkpoint for a status whose digest includes changes in transit, if one is due.
+async fn compute_checkpoint(
+    host: &mut Replica<'_>,
+    client: &mut EtcdClient,
+    status: &HostStatus,
+) -> Option<Checkpoint> {
+    let began = Instant::now();
+    if status.exact_digest().is_some() || began < host.report.next_checkpoint {
+        return None;
+    }
+    let digest = host.digest_at(client, status.revision).await;
+    host.report.next_checkpoint = Instant::now() + pause_after(began.elapsed(), MAX_CHECKPOINT_INTERVAL);
+    Some(Checkpoint { revision: status.revision, digest: digest? })
+}
+
+/// Compares the members' checkpoints that are due with this host's digests at the same revisions. This host has applied
+/// all changes up to `applied`.
+pub(crate) async fn compare_digests(host: &mut Replica<'_>, client: &mut EtcdClient, applied: i64) {
+    for (member, checkpoint) in host.report.peers.take_due_checkpoints(applied) {
+        let began = Instant::now();
+        let is_equal = host.digest_at(client, checkpoint.revision).await.map(|own| own == checkpoint.digest);
+        let now = (Instant::now(), report::unix_time_now());
+        host.report.peers.record_comparison(member, is_equal, began.elapsed(), now);
+    }
 }
 
 fn observe_peers(
@@ -123,7 +218,7 @@ fn observe_peers(
     let newest = newest.unwrap_or(0).max(local.newest);
     host.report.metrics.cluster_revision = newest;
     for (warning, line) in
-        host.report.peers.observe(&peer_statuses, local, newest, (Instant::now(), SystemTime::now()))
+        host.report.peers.observe(&peer_statuses, newest, (Instant::now(), SystemTime::now()))
     {
         match warning {
             true => log::warn!("cluster: {line}"),
@@ -187,11 +282,12 @@ impl<'a> ClusterObserver<'a> {
         let published = published.filter(|_| !is_older_copy);
         local.revision = published.map_or(0, |status| status.revision).max(local.revision);
         local.refused = agent.as_ref().map_or(0, |agent| agent.refused);
-        if unreachable.is_none() {
-            members.iter_mut().for_each(|row| row.standing = Some(member_sync_state(row, &local, newest)));
+        if agent.is_none() {
+            // Programs then write to etcd themselves, and no status tells of their changes.
+            local.newest = EtcdWitness::load(&membership.store)?.map_or(0, |witness| witness.revision);
         }
         let engine = found.map(|(all, endpoint)| (all.header.unwrap_or_default().revision, endpoint));
-        Ok(ClusterOverview {
+        let mut overview = ClusterOverview {
             agent,
             is_managed: self.config.managed().is_some(),
             stale_reason: self.token.freshness().stale_reason,
@@ -201,7 +297,16 @@ impl<'a> ClusterObserver<'a> {
             newest,
             etcd_revision: engine,
             members,
-        })
+        };
+        if overview.unreachable.is_none() {
+            for index in 0..overview.members.len() {
+                let row = &overview.members[index];
+                let state =
+                    if row.this_host { overview.own_sync_state() } else { overview.peer_sync_state(row) };
+                overview.members[index].standing = Some(state);
+            }
+        }
+        Ok(overview)
     }
 
     fn fetch_statuses(
@@ -226,17 +331,10 @@ impl<'a> ClusterObserver<'a> {
     }
 }
 
-/// Determines whether a member is in sync, behind or unresponsive. Normally this host's replicating process detects
-/// unresponsive members. If there is no such process, the timestamp in the member's status is used.
-fn member_sync_state(row: &MemberOverview, local: &HostStatus, newest: i64) -> MemberSyncState {
-    if row.this_host {
-        return classify_member(Some(local), false, local, newest);
-    }
-    let at = row.status.as_ref().and_then(|status| humantime::parse_rfc3339(&status.time).ok());
+/// Returns whether a member is unresponsive. Normally this host's replicating process detects that. If there is no such
+/// process, the timestamp in the member's status is used.
+fn is_silent(row: &MemberOverview, status: &HostStatus) -> bool {
+    let at = humantime::parse_rfc3339(&status.time).ok();
     let age = at.and_then(|at| SystemTime::now().duration_since(at).ok()).unwrap_or_default();
-    let silent = match &row.seen {
-        Some(seen) => seen.standing == MemberSyncState::Silent,
-        None => age >= SILENCE_TIMEOUT,
-    };
-    classify_member(row.status.as_ref(), silent, local, newest)
+    row.seen.as_ref().map_or(age >= SILENCE_TIMEOUT, |seen| seen.standing == MemberSyncState::Silent)
 }

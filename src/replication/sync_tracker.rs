@@ -45,6 +45,11 @@ impl SyncTracker {
         self.reads_without_progress = 0;
     }
 
+    /// Returns the revision up to which all changes are applied.
+    pub(crate) fn applied_revision(&self) -> i64 {
+        self.applied
+    }
+
     /// Returns whether the last read saw a revision that the watch has not reached.
     pub(crate) fn is_behind(&self) -> bool {
         self.reads.back().is_some_and(|(_, revision)| *revision > self.applied)

@@ -120,7 +120,10 @@ impl EtcdKeys {
     /// Returns the etcd key of a record. The tombstone of a removed member is stored under the same etcd key as that
     /// member's record.
     pub(crate) fn key_for_record(&self, whole: &RecordRow) -> Vec<u8> {
-        let header = &whole.record.header;
+        self.key_for_header(&whole.record.header)
+    }
+
+    pub(crate) fn key_for_header(&self, header: &strongroom_token::store::RecordHeader) -> Vec<u8> {
         self.key_for(
             if header.is_tombstone_of(RecordKind::Member) { RecordKind::Member } else { header.kind },
             header.id,

@@ -13,7 +13,6 @@ use strongroom_client::admin::requests::cluster::{CheckCluster, ShowClusterStatu
 use strongroom_managed::control::ControlClient;
 use strongroom_model::config::ClusterConfig;
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
-use strongroom_token::store::sync_lock::MemberSyncState;
 
 /// How long `cluster status` waits for lagging members to catch up before reporting them. Each member publishes its
 /// state once a second.
@@ -77,8 +76,7 @@ fn wait_for_settled_overview(observer: &mut ClusterObserver<'_>) -> Result<Clust
     let begun = Instant::now();
     loop {
         let overview = observer.overview()?;
-        let behind = overview.members.iter().any(|row| row.standing == Some(MemberSyncState::Behind));
-        if !behind || begun.elapsed() >= SETTLE_TIMEOUT {
+        if !overview.has_changes_in_transit() || begun.elapsed() >= SETTLE_TIMEOUT {
             return Ok(overview);
         }
         std::thread::sleep(SETTLE_TIMEOUT / 8);

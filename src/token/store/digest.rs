@@ -156,7 +156,7 @@ pub(crate) fn compute_root(keys: &StoreKeys, sums: impl IntoIterator<Item = (u16
 }
 
 /// Reads the stored sum of a bucket's record HMACs from the `digest` table. An absent bucket has the sum zero.
-fn read_bucket_sum(connection: &Connection, bucket: u16) -> Result<DigestSum> {
+pub(super) fn read_bucket_sum(connection: &Connection, bucket: u16) -> Result<DigestSum> {
     let mut statement =
         connection.prepare_cached("SELECT sum FROM digest WHERE bucket = ?").map_err(sql_error)?;
     let sum = statement.query_row([bucket], |row| row.get(0)).optional().map_err(sql_error)?;

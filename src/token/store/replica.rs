@@ -36,7 +36,7 @@ pub(super) fn member_id(connection: &Connection) -> Result<Option<Id>> {
 
 /// Builds a query for the record with a given id, of any kind. It uses the primary key, so it stays fast in a large
 /// file.
-fn build_select_by_id_query(columns: &str) -> String {
+pub(super) fn build_select_by_id_query(columns: &str) -> String {
     let kinds = RecordKind::ALL.map(|kind| (kind as u8).to_string()).join(", ");
     format!("SELECT {columns} FROM records WHERE kind IN ({kinds}) AND id = ?")
 }
@@ -353,6 +353,13 @@ impl Store {
     /// Returns the number of records not yet replicated.
     pub fn count_unreplicated(&self) -> Result<u64> {
         self.count_unreplicated_up_to(OutboxMark(i64::MAX))
+    }
+
+    /// Returns the ids of the oldest and the newest record in the outbox. They may be one record, or none.
+    pub fn outbox_ends(&self) -> Result<Vec<Id>> {
+        let query = "SELECT id FROM outbox \
+                     WHERE number IN ((SELECT min(number) FROM outbox), (SELECT max(number) FROM outbox))";
+        self.read(|connection| change::query_ids(connection, query, []))
     }
 
     /// Returns the position of the newest entry in the replication queue (outbox).

@@ -53,7 +53,8 @@ pub struct ReplicationStatus {
 }
 
 /// The status of another cluster member. Times are Unix seconds by this host's clock; 0 means never.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct MemberSyncStatus {
     /// The member's id.
     #[serde(rename = "peer")]
@@ -66,22 +67,27 @@ pub struct MemberSyncStatus {
     /// When the cluster member entered its current replication state, in Unix seconds.
     pub since: u64,
     /// When this host booted, by the member's clock. Adding this host's uptime gives the member's current time.
-    #[serde(default)]
     pub boot_time: Option<u64>,
+    /// When the member's digest was last compared with this host's.
+    pub compared: u64,
+    /// The version and the feature level in the member's last status. The version is empty for older builds.
+    pub build: Option<(String, u32)>,
 }
 
 /// The replication state of another member, as seen from this host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MemberSyncState {
+    /// The member has received and sent all changes, except perhaps those of the last few seconds.
     InStep,
-    /// The member has not yet received or sent all changes.
+    /// The member has not yet received or sent some older changes.
     Behind,
-    /// The member and this host both report being up to date, but the hashes of their records differ.
+    /// The member and this host hold different records for the same etcd revision.
     Differs,
     /// The member has sent nothing for so long that it must be partitioned or down.
     Silent,
     /// The member has never sent anything.
+    #[default]
     Unheard,
 }
 

@@ -77,12 +77,9 @@ mod tests {
 
     fn compare(own: u64, others: &[Option<u64>]) -> ClusterTime {
         let member = |time: &Option<u64>| MemberSyncStatus {
-            id: String::new(),
-            heard: 0,
-            in_step: 0,
             standing: MemberSyncState::InStep,
-            since: 0,
             boot_time: time.map(|time| time - 500),
+            ..MemberSyncStatus::default()
         };
         ClusterTime::new(own, 500, &others.iter().map(member).collect::<Vec<_>>(), true)
     }
