@@ -145,7 +145,7 @@ impl Agent {
         let capabilities =
             if has_privileged_port(&[metrics]) { "AmbientCapabilities=CAP_NET_BIND_SERVICE\n" } else { "" };
         Ok(format!(
-            "[Unit]\nDescription=Strongroom: keeps this host's token in step with the other members\n\
+            "[Unit]\nDescription=Strongroom: replicates this host's token with the other members\n\
              {AFTER_NETWORK_LINES}{}\n[Service]\nType=notify\n{}ExecStart={}\n{}Restart=always\nRestartSec=5\n\
              # A restart does not help after a wrong configuration, or on a host that is no member of a cluster.\n{}\
              {capabilities}ProtectSystem=full\n{}\

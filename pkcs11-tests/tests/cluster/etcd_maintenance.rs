@@ -25,7 +25,7 @@ fn hosts_warn_operator_about_needed_maintenance() {
     remove_host_with_unreplicated_changes(&hosts);
     poll_until_some("all is well", || {
         let (code, output) = run_status_check(&hosts);
-        (code == 0 && output.starts_with("OK - 2 of 2 members in step")).then_some(())
+        (code == 0 && output.starts_with("OK - 2 of 2 members in sync")).then_some(())
     });
 }
 

@@ -14,7 +14,11 @@ use strongroom_token::store::sync_lock::{MemberSyncState, ReplicationStatus};
 
 /// How many seconds a cluster member must stay behind before `cluster status --check` raises an alert.
 const BEHIND_ALERT_SECONDS: u64 = 60;
-const DIVERGED_ALERT_SECONDS: u64 = 30;
+const DIVERGED_ALERT_SECONDS: u64 = 20;
+
+/// Two member states as the JSON output names them. Text output uses [`display_state`].
+const IN_SYNC: &str = "in step";
+const NOT_REPLICATING: &str = "not kept in step";
 
 /// A member's status in the JSON output.
 #[derive(Serialize)]
@@ -132,11 +136,12 @@ impl ClusterReport {
     /// Returns one line for monitoring: the state, the reason, and performance data.
     pub(crate) fn line(&self) -> String {
         let word = self.data["state"].as_str().unwrap_or_default().to_uppercase();
-        let in_step = self.rows.iter().filter(|row| row.state == "in step").count();
-        let others = self.rows.iter().filter(|row| row.state != "in step");
-        let others: String = others.map(|row| format!(", {} {}", row.name, row.state)).collect();
+        let in_sync = self.rows.iter().filter(|row| row.state == IN_SYNC).count();
+        let others = self.rows.iter().filter(|row| row.state != IN_SYNC);
+        let others: String =
+            others.map(|row| format!(", {} {}", row.name, display_state(&row.state))).collect();
         let why = match self.problems.is_empty() {
-            true => format!("{in_step} of {} members in step{others}", self.rows.len()),
+            true => format!("{in_sync} of {} members in sync{others}", self.rows.len()),
             false => self.problems.iter().map(|(_, what)| what.as_str()).collect::<Vec<_>>().join("; "),
         };
         // Mention members that run an old release, but do not raise the alert level: a rolling update must not trigger
@@ -146,7 +151,7 @@ impl ClusterReport {
         let number = |of: fn(&MemberJson) -> u64| here.map(of).unwrap_or_default();
         let lag = here.and_then(|row| row.lag).map(|lag| format!(" lag={lag}")).unwrap_or_default();
         format!(
-            "{word} - {why}{outdated} | members={} in_step={in_step}{lag} outbox={} refused={}c",
+            "{word} - {why}{outdated} | members={} in_step={in_sync}{lag} outbox={} refused={}c",
             self.rows.len(),
             number(|row| row.pending),
             number(|row| row.refused),
@@ -239,7 +244,7 @@ fn has_same_policy(overview: &ClusterOverview, row: &MemberOverview) -> bool {
 pub(super) fn describe_member_state(overview: &ClusterOverview, row: &MemberOverview) -> String {
     if row.this_host {
         match &overview.agent {
-            None => return "not kept in step".into(),
+            None => return NOT_REPLICATING.into(),
             Some(ReplicationStatus { reading: Some((done, all)), .. }) => {
                 return format!("reads {done} of {all}");
             }
@@ -249,13 +254,22 @@ pub(super) fn describe_member_state(overview: &ClusterOverview, row: &MemberOver
     }
     let word = match row.standing {
         None => "not known",
-        Some(MemberSyncState::InStep) => "in step",
+        Some(MemberSyncState::InStep) => IN_SYNC,
         Some(MemberSyncState::Behind) => "behind",
         Some(MemberSyncState::Differs) => "differs",
         Some(MemberSyncState::Silent) => "silent",
         Some(MemberSyncState::Unheard) => "never heard of",
     };
     word.into()
+}
+
+/// Returns the words for a member's state in text output.
+pub(super) fn display_state(state: &str) -> &str {
+    match state {
+        IN_SYNC => "in sync",
+        NOT_REPLICATING => "not replicating",
+        other => other,
+    }
 }
 
 fn stale_file_warning(overview: &ClusterOverview) -> Option<String> {
@@ -379,7 +393,7 @@ fn line(row: &MemberJson) -> MemberTableRow {
     let seen = seen.map(|at| SystemTime::now().duration_since(at).unwrap_or_default().as_secs());
     MemberTableRow {
         name: row.name.clone(),
-        state: row.state.clone(),
+        state: display_state(&row.state).into(),
         revision: row.revision,
         lag,
         records: row.records,
@@ -387,12 +401,13 @@ fn line(row: &MemberJson) -> MemberTableRow {
             (true, ..) => "",
             (false, true, _) => "not known",
             (false, false, true) => "same",
+            (false, false, false) if row.state == IN_SYNC => "changing",
             (false, false, false) => "other",
         },
         outbox: row.pending,
         epoch: match row.to_seal_anew {
             0 => row.epoch.to_string(),
-            left => format!("{} ({left} to seal anew)", row.epoch),
+            left => format!("{} ({left} to re-encrypt)", row.epoch),
         },
         refused: row.refused,
         last_seen: match (row.here, seen) {
@@ -429,7 +444,7 @@ fn format_header(overview: &ClusterOverview, kept_by: Option<String>) -> String 
         }
     };
     let stale = overview.stale_reason.as_ref().map(|reason| format!("This host is stale: {reason}\n"));
-    format!("This host is kept in step by: {who}\n{}etcd: {etcd}\n\n", stale.unwrap_or_default())
+    format!("This host is replicated by: {who}\n{}etcd: {etcd}\n\n", stale.unwrap_or_default())
 }
 
 /// Describes the process that replicates this host: its program name and PID.
@@ -455,9 +470,7 @@ mod tests {
 
     #[test]
     fn state_change_resets_duration() {
-        let (id, standing) = (String::new(), MemberSyncState::InStep);
-        let seen =
-            MemberSyncStatus { id, heard: 1_000, in_step: 1_000, standing, since: 10, boot_time: None };
+        let seen = MemberSyncStatus { standing: MemberSyncState::InStep, since: 10, ..<_>::default() };
         let row = |standing| MemberOverview {
             member: Member { id: Id::NONE, name: "b".into(), signing_key: [0; 32], encryption_key: [0; 32] },
             this_host: false,
