@@ -9,6 +9,7 @@ use prometheus_client::registry::{Registry, Unit};
 use std::sync::Arc;
 use strongroom_replication::{HostStatus, ReplicationMetrics};
 use strongroom_server::metrics_endpoint as metrics;
+use strongroom_server::readiness::Readiness;
 use strongroom_token::Token;
 use strongroom_token::store::sync_lock::{self, MemberSyncState};
 
@@ -39,6 +40,10 @@ pub(crate) struct AgentMetricsSource {
 }
 
 impl metrics::MetricsSource for AgentMetricsSource {
+    fn readiness(&self) -> Readiness {
+        Readiness::of_tokens([self.token])
+    }
+
     fn register(&self, registry: &mut Registry) -> Result<(), String> {
         let local = strongroom_replication::current_host_status(self.token)
             .map_err(|error| error.cause().to_owned())?;
@@ -47,7 +52,9 @@ impl metrics::MetricsSource for AgentMetricsSource {
         self.register_gauges(cluster, &replication, &local);
         register_counters(cluster, &replication);
         self.register_certificate_expiry(cluster);
-        self.register_peers(cluster).map_err(|error| error.cause().to_owned())
+        self.register_member_info(cluster, &local)
+            .and_then(|()| self.register_peers(cluster))
+            .map_err(|error| error.cause().to_owned())
     }
 }
 
@@ -106,11 +113,40 @@ impl AgentMetricsSource {
         cluster.register_with_unit("certificate_expiry_timestamp", help, Unit::Seconds, family);
     }
 
+    /// Registers the version of this host, and of each member whose status it has read.
+    fn register_member_info(
+        &self,
+        cluster: &mut Registry,
+        local: &HostStatus,
+    ) -> strongroom_base::error::Result<()> {
+        let family = Family::<[(&'static str, String); 3], Gauge>::default();
+        let (own, peers) =
+            (self.token.member_id()?, sync_lock::read_status(self.token.path()).unwrap_or_default().members);
+        for member in self.token.members()? {
+            let build = match own == Some(member.id) {
+                true => Some((local.version.clone(), local.feature_level)),
+                false => peers
+                    .iter()
+                    .find(|peer| peer.id == member.id.to_string())
+                    .and_then(|peer| peer.build.clone()),
+            };
+            let Some((version, level)) = build else { continue };
+            let is_valid = !version.is_empty()
+                && version.chars().all(|c| c.is_ascii_alphanumeric() || ".+-".contains(c));
+            let version = if is_valid { version } else { "unknown".into() };
+            let labels =
+                [("member", member.name), ("version", version), ("feature_level", level.to_string())];
+            family.get_or_create(&labels).set(1);
+        }
+        cluster.register("member_info", "The Strongroom version and feature level of each member", family);
+        Ok(())
+    }
+
     /// Registers gauges for each of the other cluster members, using the status that the replication loop last
     /// reported.
     fn register_peers(&self, cluster: &mut Registry) -> strongroom_base::error::Result<()> {
         let labelled = || Family::<[(&'static str, String); 1], Gauge>::default();
-        let (in_sync, differs, last_seen) = (labelled(), labelled(), labelled());
+        let (in_sync, differs, last_seen, compared) = (labelled(), labelled(), labelled(), labelled());
         let condition = sync_lock::read_status(self.token.path()).unwrap_or_default();
         for member in self.token.members()? {
             let id = member.id.to_string();
@@ -119,15 +155,18 @@ impl AgentMetricsSource {
             in_sync.get_or_create(&labels).set((seen.standing == MemberSyncState::InStep).into());
             differs.get_or_create(&labels).set((seen.standing == MemberSyncState::Differs).into());
             last_seen.get_or_create(&labels).set(seen.heard as i64);
+            compared.get_or_create(&labels).set(seen.compared as i64);
         }
         cluster.register("peer_in_step", "Whether another host is in sync", in_sync);
         cluster.register(
             "peer_digest_differs",
-            "Whether another host reports being in sync but holds different data",
+            "Whether another host holds different records for the same etcd revision",
             differs,
         );
         let help = "Time of the last update from another host; 0: never";
         cluster.register_with_unit("peer_heard_timestamp", help, Unit::Seconds, last_seen);
+        let help = "Time at which another host's records were last compared with this host's; 0: never";
+        cluster.register_with_unit("peer_compared_timestamp", help, Unit::Seconds, compared);
         Ok(())
     }
 }
