@@ -2,11 +2,11 @@
 
 mod account_check;
 mod admin_audit;
-mod admin_users;
-mod admin_gate;
 mod admin_backup;
+mod admin_gate;
 mod admin_hosts;
 mod admin_transport;
+mod admin_users;
 mod batches;
 mod client_lifetime;
 mod compromised_service;

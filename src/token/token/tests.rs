@@ -1,8 +1,8 @@
 //! Tests of accounts and object access, and the shared fixture. Several `Token` values on one file simulate several
 //! processes.
 
-pub(in crate::token) mod auditors;
 mod administrators;
+pub(in crate::token) mod auditors;
 mod deletion;
 mod directory;
 mod end_logins;
