@@ -1,13 +1,16 @@
 //! Tests of cluster observability: the agent's metrics and log, `cluster status` with `--check` and `--watch`,
 //! record-by-record comparison with `cluster verify`, and the detection of a diverged host.
 
+use crate::support::concurrent_writers::while_generating_keys;
 use crate::support::shared::hosts;
 use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::{CKA_LABEL, CKR_OK};
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::bytes;
+use pkcs11_tests::metrics_endpoint::{not_ready_causes, scrape_checked_by_promtool};
 use pkcs11_tests::wait::poll_until_some;
 use serde_json::Value;
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;
 use std::os::unix::net::UnixDatagram;
@@ -164,6 +167,7 @@ fn agent_reports_its_state_in_logs_and_metrics() {
             && number("applied_revision") == here["revision"].as_f64()
             && number("lag_revisions") == Some(0.0)
             && [number("peer_in_step a"), number("peer_in_step c")] == [Some(1.0); 2]
+            && number("peer_compared_timestamp_seconds a") > Some(0.0)
             && number("taken_records_total") >= Some(2.0);
         right.then_some(now)
     });
@@ -181,7 +185,13 @@ fn agent_reports_its_state_in_logs_and_metrics() {
     let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("a clock");
     assert!((clock.as_secs_f64() - number("last_contact_timestamp_seconds")).abs() < 30.0);
     assert_eq!(number("peer_digest_differs c"), 0.0);
+    for member in ["a", "b", "c"] {
+        assert_eq!(number(&format!("member_info {member} {} 1", env!("CARGO_PKG_VERSION"))), 1.0);
+    }
     assert_eq!(now[format!("strongroom_build_info {}", env!("CARGO_PKG_VERSION"))], 1.0, "{now}");
+    let metrics = format!("127.0.0.1:{port}");
+    poll_until_some("the agent is ready", || not_ready_causes(&metrics).is_empty().then_some(()));
+    scrape_checked_by_promtool(&metrics);
 
     // While host B is partitioned, its agent must log the disconnection only once, however often it retries, and must
     // keep serving metrics.
@@ -290,12 +300,32 @@ fn records_missing_from_etcd_are_reported_and_resent() {
     assert_eq!(run_json(hosts, A, &["cluster", "verify"]).0, 0);
 }
 
+/// Waits until B's agent reports that C differs, and has compared its digest with A's three times. A must be in sync
+/// throughout. Meanwhile a key is renamed again and again, so that the comparisons need old versions of a record.
+fn wait_until_b_finds_that_only_c_differs(hosts: &TestCluster) {
+    let status = run_json(hosts, B, &["cluster", "status"]).1;
+    let ids = ["a", "c"].map(|name| &find_member_row(&status["data"], name)["peer"]);
+    let (session, mut times) = (hosts.user(A), BTreeSet::new());
+    let key = hosts.find(session, "renamed-on-a")[0];
+    poll_until_some("C differs", || {
+        for label in ["renamed-briefly", "renamed-on-a"] {
+            assert_eq!(hosts.set_attributes(session, key, &[bytes(CKA_LABEL, label.as_bytes())]), CKR_OK);
+        }
+        let peers = hosts.replicator_status(B)?["peers"].as_array()?.clone();
+        let [a, c] = ids.map(|id| peers.iter().find(|peer| peer["peer"] == *id));
+        assert_eq!(a?["standing"], "in-step");
+        times.extend(a?["compared"].as_u64().filter(|time| *time > 0));
+        (c?["standing"] == "differs" && times.len() >= 3).then_some(())
+    });
+}
+
 /// Deletes a host's outbox (its queue of unsent changes), so that the host differs from the others although nothing is
-/// pending. The difference must be reported, and `cluster resync` must repair it.
+/// pending. The difference must be reported, also while hosts keep writing, and `cluster resync` must repair it.
 #[test]
 fn divergence_is_detected_and_repaired() {
     let hosts = &mut *hosts();
     hosts.generate_pair(hosts.user(C), "of-c");
+    hosts.generate_pair(hosts.user(A), "renamed-on-a");
     hosts.assert_all_converged();
     hosts.stop_agent(A);
     let agent = CapturedProcess::start(hosts.command(A, &["agent"]), true);
@@ -312,8 +342,20 @@ fn divergence_is_detected_and_repaired() {
     let lose = "import sqlite3, sys\ndb = sqlite3.connect(sys.argv[1])\ndb.execute('DELETE FROM outbox')\ndb.commit()";
     let lost = Command::new("python3").args(["-c", lose, &file]).status().expect("python3");
     assert!(lost.success());
-    hosts.start_agent(C);
-    agent.wait_for_output("c reports that it is up to date, but its digest");
+    while_generating_keys(hosts, "compared", &[C], |hosts, _| {
+        hosts.start_agent(C);
+        wait_until_b_finds_that_only_c_differs(hosts);
+        agent.wait_for_output("c holds different records from this host");
+        let (_, status) = run_json(hosts, B, &["cluster", "status"]);
+        let states = ["a", "b", "c"].map(|name| &find_member_row(&status["data"], name)["state"]);
+        assert_eq!(states, ["in step", "in step", "differs"], "{status}");
+    });
+    poll_until_some("no change is in transit", || {
+        let (_, status) = run_json(hosts, A, &["cluster", "status"]);
+        let rows = ["a", "b", "c"].map(|name| find_member_row(&status["data"], name));
+        let is_settled = |row: &&Value| row["pending"] == 0 && row["records"] == rows[0]["records"];
+        (rows.iter().all(is_settled) && rows[1]["same_digest"] == true).then_some(())
+    });
     let (code, output) = run_json(hosts, A, &["cluster", "status"]);
     let row = find_member_row(&output["data"], "c");
     assert_eq!((code, &row["state"], &row["pending"]), (0, &"differs".into(), &0.into()), "{output}");
@@ -338,7 +380,11 @@ fn divergence_is_detected_and_repaired() {
     agent.wait_for_output("c is in sync again");
     let session_b = hosts.user(B);
     poll_until_some("it was sent", || hosts.find(session_b, "never-sent").first().copied());
-    assert_eq!(agent.text().matches("its digest").count(), 1, "the divergence should be logged only once");
+    assert_eq!(
+        agent.text().matches("different records").count(),
+        1,
+        "only C should be reported, and only once"
+    );
     drop(agent);
     hosts.start_agent(A);
     hosts.assert_all_converged();

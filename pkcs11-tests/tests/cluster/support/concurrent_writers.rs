@@ -51,6 +51,23 @@ pub fn with_concurrent_writers<Cluster: ThreeHosts>(
     on: &[usize],
     meanwhile: impl FnOnce(&mut Cluster, &AcknowledgedKeys<'_>),
 ) {
+    let acknowledged = while_generating_keys(hosts, name, on, meanwhile);
+    hosts.assert_recovered();
+    let programs = Pkcs11Client::load();
+    let session_c = hosts.user_session(C);
+    println!("  {name}: {} keys were confirmed meanwhile", acknowledged.len());
+    let lost: Vec<_> =
+        acknowledged.iter().filter(|label| programs.find(session_c, label).len() != 1).collect();
+    assert!(lost.is_empty(), "acknowledged keys were lost: {lost:?}");
+}
+
+/// Generates keys continuously on these hosts while `meanwhile` runs. Returns the labels of the acknowledged keys.
+pub fn while_generating_keys<Cluster: ThreeHosts>(
+    hosts: &mut Cluster,
+    name: &str,
+    on: &[usize],
+    meanwhile: impl FnOnce(&mut Cluster, &AcknowledgedKeys<'_>),
+) -> Vec<String> {
     let (stop, acknowledged) = (AtomicBool::new(false), Mutex::new(Vec::new()));
     let sessions: Vec<_> = on.iter().map(|host| (*host, hosts.user_session(*host))).collect();
     std::thread::scope(|scope| {
@@ -61,13 +78,7 @@ pub fn with_concurrent_writers<Cluster: ThreeHosts>(
         }
         meanwhile(hosts, &AcknowledgedKeys(&acknowledged));
     });
-    hosts.assert_recovered();
-    let programs = Pkcs11Client::load();
-    let (session_c, acknowledged) = (hosts.user_session(C), acknowledged.into_inner().expect("list"));
-    println!("  {name}: {} keys were confirmed meanwhile", acknowledged.len());
-    let lost: Vec<_> =
-        acknowledged.iter().filter(|label| programs.find(session_c, label).len() != 1).collect();
-    assert!(lost.is_empty(), "acknowledged keys were lost: {lost:?}");
+    acknowledged.into_inner().expect("list")
 }
 
 fn generate_keys_until_stopped(
