@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::printable;
 use strongroom_client::admin::outdated::OUTDATED_MEMBER_ADVICE;
 use strongroom_client::admin::wording::format_timestamp;
+use strongroom_replication::HostStatus;
 use strongroom_replication::status::{ClusterOverview, MemberOverview};
 use strongroom_replication::versions::FEATURE_LEVEL;
 use strongroom_token::cluster::freshness::StaleReason;
@@ -25,7 +26,10 @@ const NOT_REPLICATING: &str = "not kept in step";
 struct MemberJson {
     name: String,
     here: bool,
+    /// Scripts wait for `in step` to know that the member has every change, so a change in transit makes it `behind`.
     state: String,
+    /// Whether the member keeps up with the changes. Text output and monitoring use this, because it is stable under load.
+    in_sync: bool,
     /// When the member was last seen. The time comes from this host's clock if this host's replication process is
     /// running, and otherwise from the member's own clock.
     last_seen: String,
@@ -53,6 +57,12 @@ struct MemberJson {
     /// The member's feature level: a number that increases when a release enforces new access restrictions. It is 0 for
     /// a release that predates feature levels, and `None` if the member has published no status.
     feature_level: Option<u32>,
+}
+
+impl MemberJson {
+    fn displayed_state(&self) -> &str {
+        display_state(if self.in_sync { IN_SYNC } else { &self.state })
+    }
 }
 
 /// A member's status in the table.
@@ -136,10 +146,9 @@ impl ClusterReport {
     /// Returns one line for monitoring: the state, the reason, and performance data.
     pub(crate) fn line(&self) -> String {
         let word = self.data["state"].as_str().unwrap_or_default().to_uppercase();
-        let in_sync = self.rows.iter().filter(|row| row.state == IN_SYNC).count();
-        let others = self.rows.iter().filter(|row| row.state != IN_SYNC);
-        let others: String =
-            others.map(|row| format!(", {} {}", row.name, display_state(&row.state))).collect();
+        let in_sync = self.rows.iter().filter(|row| row.in_sync).count();
+        let others = self.rows.iter().filter(|row| !row.in_sync);
+        let others: String = others.map(|row| format!(", {} {}", row.name, row.displayed_state())).collect();
         let why = match self.problems.is_empty() {
             true => format!("{in_sync} of {} members in sync{others}", self.rows.len()),
             false => self.problems.iter().map(|(_, what)| what.as_str()).collect::<Vec<_>>().join("; "),
@@ -197,10 +206,13 @@ fn build_member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64)
     // process published, or this command's version if none is running.
     let build =
         if row.this_host && overview.agent.is_none() { Some(&overview.local) } else { row.status.as_ref() };
+    let state = describe_member_state(overview, row);
+    let in_sync = state == IN_SYNC;
     MemberJson {
         name: row.member.name.clone(),
         here: row.this_host,
-        state: describe_member_state(overview, row),
+        state: if in_sync && !has_every_change(overview, &published) { "behind".into() } else { state },
+        in_sync,
         last_seen: heard.map_or(published.time.clone(), format_timestamp),
         revision: published.revision,
         lag,
@@ -220,6 +232,12 @@ fn build_member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64)
         version: build.map(|status| status.version.clone()).filter(|version| !version.is_empty()),
         feature_level: build.map(|status| status.feature_level),
     }
+}
+
+/// Returns whether a member has received and sent all changes. Digests are comparable only if this host has, too.
+fn has_every_change(overview: &ClusterOverview, member: &HostStatus) -> bool {
+    let is_caught_up = |host: &HostStatus| host.pending == 0 && host.revision >= overview.newest;
+    is_caught_up(member) && (member.digest == overview.local.digest || !is_caught_up(&overview.local))
 }
 
 /// Returns the names of the members whose feature level is lower than this build's.
@@ -393,7 +411,7 @@ fn line(row: &MemberJson) -> MemberTableRow {
     let seen = seen.map(|at| SystemTime::now().duration_since(at).unwrap_or_default().as_secs());
     MemberTableRow {
         name: row.name.clone(),
-        state: display_state(&row.state).into(),
+        state: row.displayed_state().into(),
         revision: row.revision,
         lag,
         records: row.records,
@@ -401,7 +419,7 @@ fn line(row: &MemberJson) -> MemberTableRow {
             (true, ..) => "",
             (false, true, _) => "not known",
             (false, false, true) => "same",
-            (false, false, false) if row.state == IN_SYNC => "changing",
+            (false, false, false) if row.in_sync => "changing",
             (false, false, false) => "other",
         },
         outbox: row.pending,
@@ -482,35 +500,54 @@ mod tests {
         assert_eq!(seconds_in_state(&row(MemberSyncState::Differs), 1_000), 0);
     }
 
-    #[test]
-    fn outdated_member_is_reported_without_alert() {
-        let row = |name: &str, feature_level| MemberOverview {
+    fn member_in_sync(name: &str, status: HostStatus) -> MemberOverview {
+        MemberOverview {
             member: Member { id: Id::NONE, name: name.into(), signing_key: [0; 32], encryption_key: [0; 32] },
             this_host: false,
-            status: Some(strongroom_replication::HostStatus { feature_level, ..<_>::default() }),
+            status: Some(status),
             standing: Some(MemberSyncState::InStep),
             seen: None,
+        }
+    }
+
+    fn report_at_revision(revision: i64, members: Vec<MemberOverview>) -> ClusterReport {
+        let overview = ClusterOverview {
+            agent: Some(ReplicationStatus { connected: true, ..<_>::default() }),
+            is_managed: false,
+            stale_reason: None,
+            local: HostStatus { revision, ..<_>::default() },
+            is_older_copy: false,
+            unreachable: None,
+            newest: revision,
+            etcd_revision: None,
+            members,
         };
-        let report = build_cluster_report(
-            &ClusterOverview {
-                agent: Some(ReplicationStatus { connected: true, ..<_>::default() }),
-                is_managed: false,
-                stale_reason: None,
-                local: <_>::default(),
-                is_older_copy: false,
-                unreachable: None,
-                newest: 0,
-                etcd_revision: None,
-                members: vec![row("old", 0), row("new", FEATURE_LEVEL)],
-            },
-            Vec::new(),
-        );
+        build_cluster_report(&overview, Vec::new())
+    }
+
+    #[test]
+    fn outdated_member_is_reported_without_alert() {
+        let row = |name, feature_level| member_in_sync(name, HostStatus { feature_level, ..<_>::default() });
+        let report = report_at_revision(0, vec![row("old", 0), row("new", FEATURE_LEVEL)]);
         assert!(
             report.level().is_none() && report.line().contains("restrictions: old |"),
             "{}",
             report.line()
         );
         assert_eq!(report.data["outdated_members"], json!(["old"]));
+    }
+
+    #[test]
+    fn json_state_is_in_step_only_with_every_change() {
+        let members =
+            [(5, 0, ""), (4, 0, ""), (5, 1, ""), (5, 0, "other")].map(|(revision, pending, digest)| {
+                let status = HostStatus { revision, pending, digest: digest.into(), ..<_>::default() };
+                member_in_sync("b", status)
+            });
+        let report = report_at_revision(5, members.into());
+        let states: Vec<&str> = report.rows.iter().map(|row| row.state.as_str()).collect();
+        assert_eq!(states, ["in step", "behind", "behind", "behind"]);
+        assert!(report.line().starts_with("OK - 4 of 4 members in sync"), "{}", report.line());
     }
 
     #[test]

@@ -347,8 +347,8 @@ fn divergence_is_detected_and_repaired() {
         wait_until_b_finds_that_only_c_differs(hosts);
         agent.wait_for_output("c holds different records from this host");
         let (_, status) = run_json(hosts, B, &["cluster", "status"]);
-        let states = ["a", "b", "c"].map(|name| &find_member_row(&status["data"], name)["state"]);
-        assert_eq!(states, ["in step", "in step", "differs"], "{status}");
+        let [a, b, c] = ["a", "b", "c"].map(|name| find_member_row(&status["data"], name));
+        assert!(a["in_sync"] == true && b["in_sync"] == true && c["state"] == "differs", "{status}");
     });
     poll_until_some("no change is in transit", || {
         let (_, status) = run_json(hosts, A, &["cluster", "status"]);
