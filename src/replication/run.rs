@@ -162,7 +162,7 @@ pub(crate) async fn replicate(
         agent,
         config,
     };
-    let mut pause = Duration::from_millis(100);
+    let (mut pause, mut is_first_attempt) = (Duration::from_millis(100), true);
     loop {
         let ended = tokio::select! {
             ended = state.run() => ended,
@@ -196,7 +196,10 @@ pub(crate) async fn replicate(
         let responded_recently = is_etcd_error
             && super::report::unix_time_now().saturating_sub(report.metrics.last_contact)
                 < RECENT_CONTACT_SECONDS;
-        report.condition.returning = was_connected && responded_recently;
+        // A starting host may connect to another host's etcd, and lose that connection as soon as its own etcd is up.
+        let lost_first_connection =
+            std::mem::take(&mut is_first_attempt) && is_etcd_error && report.condition.returning;
+        report.condition.returning = (was_connected && responded_recently) || lost_first_connection;
         report.condition.connected = false;
         report.condition.reading = None;
         report.condition.last_error = reason;

@@ -287,6 +287,7 @@ fn etcd_is_upgraded_host_by_host_and_never_skips_a_version() {
         host.start();
         wait_for_field(host, host, "version", "3.5.");
         wait_for_voters(host, 3, &[]);
+        host.wait_until_connected();
         host.create_key(&format!("upgraded-{}", host.name));
     }
 
