@@ -101,7 +101,7 @@ fn generated_unit_preserves_or_rejects_every_option() {
             };
             let line = format!("{command} {print} {required} {name}");
             let words: Vec<&str> = split_args(&line).into_iter().chain(input).collect();
-            if name.ends_with("-fd") {
+            if name.ends_with("-fd") || name == "--member" {
                 assert!(vault.expect_failure(2, &words).contains(name), "{line}");
                 continue;
             }

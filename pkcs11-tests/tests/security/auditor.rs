@@ -54,7 +54,7 @@ fn an_auditor_reads_and_verifies_and_changes_only_their_password() {
             "user unlock audrey",
             "user set-password user",
             "backup create --out copy",
-            "serve enroll other",
+            "serve enroll other --hosts 127.0.0.1:9",
             "serve revoke desk",
             "key create own --type P-256",
             "key delete web --yes",
