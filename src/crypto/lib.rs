@@ -15,6 +15,8 @@ extern crate aws_lc_fips_sys as aws_lc_sys;
 
 #[cfg(unix)]
 pub mod argon2id;
+#[cfg(windows)]
+pub mod argon2id_windows;
 pub mod cancellation;
 pub mod chacha20;
 pub mod der;
@@ -62,6 +64,8 @@ pub mod vector_names;
 #[cfg(test)]
 mod vectors;
 
+#[cfg(windows)]
+pub use argon2id_windows as argon2id;
 pub use ec::Curve;
 pub use edwards::Edwards;
 #[cfg(windows)]
