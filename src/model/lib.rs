@@ -3,6 +3,7 @@
 //!
 //! * [`mechanism`]: one file for each family, and one table row for each mechanism.
 //! * [`object`]: attributes, templates, attribute rules and search terms.
+//! * [`approval`]: approvers' keys, the acts that need approval, and the statements that approvers sign.
 //! * [`audit`]: audit events, entries, and the verification of their hash chain.
 //! * [`backup`]: the recipients, header and checksum of a backup file.
 //! * [`config`]: the configuration file and the environment.
@@ -11,6 +12,7 @@
 #![cfg_attr(windows, allow(clippy::unnecessary_cast))]
 #![forbid(unsafe_code)]
 
+pub mod approval;
 pub mod audit;
 pub mod backup;
 pub mod config;
@@ -22,6 +24,7 @@ pub mod mechanism;
 pub mod object;
 mod purpose;
 pub mod rotation;
+pub mod second_factor;
 pub mod token;
 mod wire;
 

@@ -62,6 +62,10 @@ events! {
     PasswordChanged = "password-changed",
     /// A user recovered the keys that a former password protected, with `user former-password`.
     FormerPasswordUsed = "former-password-used",
+    /// A user turned their second factor on, or replaced it. The user keys that protect their objects were replaced too.
+    SecondFactorEnabled = "second-factor-enabled",
+    /// A user turned their second factor off, or an officer's password reset removed it.
+    SecondFactorDisabled = "second-factor-disabled",
     /// Object encryption keys (data keys) were re-encrypted for a user's current user key, because another host had
     /// encrypted them for the user's previous one.
     KeysGathered = "keys-gathered",
@@ -80,6 +84,29 @@ events! {
     ResetCanceled = "reset-canceled",
     /// A quorum of officers approved a new officer, who can now take part in password resets (reset policy `quorum`).
     ShareholderAdded = "shareholder-added",
+    /// An officer registered an approver. The entry has the name and the fingerprint of the key.
+    ApproverAdded = "approver-added",
+    /// An approver's key was replaced.
+    ApproverReplaced = "approver-replaced",
+    /// An approver was removed.
+    ApproverRemoved = "approver-removed",
+    /// The officers' quorum was set, changed or turned off.
+    QuorumChanged = "quorum-changed",
+    /// Somebody requested approval for an act, or for the opening of a closed key.
+    ApprovalRequested = "approval-requested",
+    /// An approver signed a request.
+    ApprovalGiven = "approval-given",
+    /// An approval was refused. Repeats are aggregated, as for `login-failed`.
+    ApprovalRefused = "approval-refused",
+    /// A request for approval was withdrawn.
+    ApprovalCanceled = "approval-canceled",
+    /// An approved request was carried out. The entry has the signed `statement` and the `approvals`, whose signatures
+    /// `audit verify` checks.
+    ApprovalUsed = "approval-used",
+    /// Approvers opened a closed key on this host, for one client and a limited time.
+    KeyOpened = "key-opened",
+    /// The opening of a closed key ended.
+    KeyClosed = "key-closed",
     /// A key or passphrase that can open the token file was added.
     SealAdded = "seal-added",
     /// A key or passphrase was removed, and can no longer open the token file.
