@@ -1,6 +1,7 @@
 //! Formats audit entries for a terminal. Everything in an entry is untrusted.
 
 use strongroom_base::text::escape_json;
+use strongroom_model::approval::abridge_audit_detail;
 use strongroom_model::audit::{AuditEntry, AuditPrincipal};
 
 /// Formats an entry without a newline. `line` is its stored form.
@@ -35,7 +36,9 @@ pub(super) fn format_entry(entry: &AuditEntry, line: &[u8], json: bool) -> Strin
         text += &format!("  object={}", escape_untrusted(object));
     }
     for (name, value) in entry.details.iter().filter(|(name, _)| !matches!(&***name, "signature" | "key")) {
-        text += &format!("  {}={}", escape_untrusted(name), escape_untrusted(value));
+        let abridged = abridge_audit_detail(name, value);
+        text +=
+            &format!("  {}={}", escape_untrusted(name), escape_untrusted(abridged.as_ref().unwrap_or(value)));
     }
     text
 }

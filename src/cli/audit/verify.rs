@@ -26,25 +26,32 @@ struct VerifyReport {
     checkpoints: u64,
     /// The sequence number of the last audit entry that a signature covers, or 0 if no entry is signed.
     signed: u64,
+    /// The number of approved acts whose approvers' signatures are valid, if there are any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    approved_acts: Option<u64>,
     faults: Vec<String>,
 }
 
 impl From<AuditVerdict> for VerifyReport {
     fn from(verdict: AuditVerdict) -> VerifyReport {
-        let AuditVerdict { entries, first, last, checkpoints, signed, faults, .. } = verdict;
-        VerifyReport { member: None, entries, first, last, checkpoints, signed, faults }
+        let AuditVerdict { entries, first, last, checkpoints, signed, approved_acts, faults, .. } = verdict;
+        VerifyReport { member: None, entries, first, last, checkpoints, signed, approved_acts, faults }
     }
 }
 
 impl VerifyReport {
     fn summary(&self) -> String {
+        let approved = self
+            .approved_acts
+            .map(|count| format!("{} with valid signatures; ", format_count(count, "approved act")));
         format!(
-            "{}, {} to {}; {}, signed up to {}; {}",
+            "{}, {} to {}; {}, signed up to {}; {}{}",
             format_count(self.entries, "entry"),
             self.first,
             self.last,
             format_count(self.checkpoints, "checkpoint"),
             self.signed,
+            approved.unwrap_or_default(),
             format_count(self.faults.len(), "fault")
         )
     }

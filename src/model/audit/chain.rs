@@ -1,4 +1,4 @@
-//! Verification of the audit log's hash chain and signed checkpoints.
+//! Verification of the audit log's hash chain, its signed checkpoints, and the signatures of approvers.
 //!
 //! A checkpoint is an ordinary entry whose details hold the token id, the token's public key (Ed25519, 32 bytes) and a
 //! signature over [`format_checkpoint_statement`]. Through the hash of the preceding line, the signature covers all earlier
@@ -6,6 +6,7 @@
 //! with only the public key, without the token.
 
 use super::{AuditEntry, AuditTip, Event, hash_line};
+use crate::approval::verify_audit_details;
 use std::collections::BTreeMap;
 use std::io::BufRead;
 use strongroom_base::error::Result;
@@ -44,6 +45,8 @@ pub struct AuditChainReport {
     pub checkpoints: u64,
     /// The sequence number of the last audit entry that a valid checkpoint signature covers, or 0 if there is none.
     pub signed: u64,
+    /// The number of approved acts whose approvers' signatures are valid.
+    pub approved_acts: u64,
     /// One message per problem, up to a hundred. Empty if the log is intact.
     pub faults: Vec<String>,
 }
@@ -147,6 +150,8 @@ impl ChainVerifier {
         }
         if entry.event == Event::Checkpoint.name() {
             self.check_signature(&entry);
+        } else if entry.event == Event::ApprovalUsed.name() {
+            self.check_approvals(&entry);
         } else if entry.event == Event::AuditPruned.name() {
             let upto = entry.details.get("upto").and_then(|upto| upto.parse().ok());
             self.pruned = self.pruned.max(upto.unwrap_or(0));
@@ -183,6 +188,15 @@ impl ChainVerifier {
         }
         self.report.checkpoints += 1;
         self.report.signed = sequence;
+    }
+
+    fn check_approvals(&mut self, entry: &AuditEntry) {
+        match verify_audit_details(&entry.details) {
+            Ok(_) => self.report.approved_acts += 1,
+            Err(fault) => {
+                self.report_fault(format!("entry {} records an approved act, but {fault}", entry.sequence))
+            }
+        }
     }
 
     /// Finishes the verification and returns the report. `end` is the expected sequence number and hash of the last

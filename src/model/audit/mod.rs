@@ -2,7 +2,7 @@
 //!
 //! Each line is one JSON object. Its hash is the SHA-256 of its bytes without the newline. Each line contains the
 //! previous line's hash, so the chain can be checked with `sha256sum` alone. Lines contain user names and object ids,
-//! but no labels or secrets.
+//! but no secrets. Labels occur only in what approvers have signed.
 //!
 //! The token writes and stores the entries. [`chain`] verifies them, on a host or on any machine that has an export.
 

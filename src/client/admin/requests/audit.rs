@@ -69,6 +69,8 @@ records! {
         last as "last": u64,
         checkpoints as "checkpoints": u64,
         signed as "signed": u64,
+        /// `None` if there are none.
+        approved_acts as "approved_acts": Option<u64>,
         faults as "faults": Vec<String>,
         /// Whether the log contains the entry `against`. `None` if the request named none.
         continues as "continues": Option<bool>,
@@ -77,8 +79,18 @@ records! {
 
 impl From<AuditChainReport> for AuditVerdict {
     fn from(report: AuditChainReport) -> AuditVerdict {
-        let AuditChainReport { entries, first, tip, checkpoints, signed, faults } = report;
-        AuditVerdict { entries, first, last: tip.sequence, checkpoints, signed, faults, continues: None }
+        let AuditChainReport { entries, first, tip, checkpoints, signed, approved_acts, faults } = report;
+        let approved_acts = Some(approved_acts).filter(|count| *count > 0);
+        AuditVerdict {
+            entries,
+            first,
+            last: tip.sequence,
+            checkpoints,
+            signed,
+            approved_acts,
+            faults,
+            continues: None,
+        }
     }
 }
 
