@@ -14,6 +14,7 @@ pub mod pem;
 mod pkcs12;
 pub mod read;
 mod ssh;
+pub mod ssh_signature;
 pub(crate) mod unsupported_formats;
 pub mod validation;
 pub mod x509;

@@ -27,7 +27,7 @@ pub(crate) fn parse_openssh_private_key(
 }
 
 /// Consumes a length-prefixed string from the start of `rest` (RFC 4251 §5). Returns `None` if it is incomplete.
-fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+pub(crate) fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (length, after) = rest.split_first_chunk()?;
     let (string, after) = after.split_at_checked(u32::from_be_bytes(*length) as usize)?;
     *rest = after;

@@ -1,0 +1,122 @@
+//! `strongroom approver`: approvers' key files, which need no token, and the token's registry of approvers.
+
+mod key_source;
+mod signer;
+
+pub(crate) use key_source::read_public_key;
+pub(crate) use signer::Signer;
+
+use crate::Run;
+use crate::context::Context;
+use crate::identity::{password_from_file, prompt_new_password, secret_from_env};
+use crate::output::{CommandResult, Failure, Output};
+use crate::output_file::{FileSensitivity, write_new};
+use clap::builder::RangedU64ValueParser;
+use key_source::KeySource;
+use serde_json::json;
+use signer::{PASSPHRASE_ALTERNATIVES, PASSPHRASE_VARIABLE};
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use strongroom_crypto::Secret;
+use strongroom_model::approval::{ApproverKey, ApproverKeyFile, ApproverSecret, PassphraseCost};
+use strongroom_model::backup::MIN_PASSPHRASE_LENGTH;
+
+#[derive(clap::Subcommand)]
+pub(crate) enum Command {
+    /// Create an approver's key file, protected by a passphrase, and print its public key. Needs no token.
+    Keygen(Keygen),
+    /// Print the public key and the fingerprint of a key file or an SSH key. Needs no token.
+    Show {
+        /// An approver's key file, a file with its public key, or an SSH key.
+        file: PathBuf,
+        /// Also check that the passphrase opens the key file.
+        #[arg(long)]
+        check: bool,
+    },
+    #[command(flatten)]
+    Registry(crate::quorum::approvers::Command),
+}
+
+#[derive(clap::Args)]
+pub(crate) struct Keygen {
+    /// A new file for the key.
+    file: PathBuf,
+    /// The memory that Argon2id needs to try one passphrase.
+    #[arg(long, value_name = "KIB", default_value_t = PassphraseCost::DEFAULT.memory_kib)]
+    #[arg(value_parser = within(PassphraseCost::MEMORY_KIB))]
+    memory_kib: u32,
+    /// The number of passes of Argon2id over that memory.
+    #[arg(long, value_name = "NUMBER", default_value_t = PassphraseCost::DEFAULT.passes)]
+    #[arg(value_parser = within(PassphraseCost::PASSES))]
+    passes: u32,
+}
+
+fn within(range: RangeInclusive<u32>) -> RangedU64ValueParser<u32> {
+    RangedU64ValueParser::new().range(u64::from(*range.start())..=u64::from(*range.end()))
+}
+
+impl Run for Command {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        match self {
+            Command::Keygen(keygen) => keygen.run(context),
+            Command::Show { file, check: false } => Ok(describe_key(file, KeySource::read(file)?.public())),
+            Command::Show { file, check: true } => {
+                let signer = Signer::load_one(file, &context.options.identity)?;
+                Ok(describe_key(file, signer.secret()?.public()).append_line("The passphrase is correct."))
+            }
+            Command::Registry(command) => command.run(context),
+        }
+    }
+}
+
+impl Run for Keygen {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        let Keygen { file, memory_kib, passes } = self;
+        if file.symlink_metadata().is_ok() {
+            return Err(Failure::new(format!("{} already exists, and was not overwritten.", file.display()))
+                .next("specify another file."));
+        }
+        let passphrase = read_new_passphrase(file, &context.options.identity.approver_passphrase_file)?;
+        let cost = PassphraseCost { memory_kib: *memory_kib, passes: *passes };
+        let contents = ApproverKeyFile::encrypt(&ApproverSecret::generate()?, &passphrase, cost)?;
+        write_new(file, FileSensitivity::Secret, contents.to_string().as_bytes())?;
+        Ok(describe_key(file, contents.public()).append_line(format!(
+            "Give the first line to an officer, for `approver add`. Keep a copy of {} in a safe place: neither the \
+             file nor its passphrase can be recovered.",
+            file.display()
+        )))
+    }
+}
+
+fn read_new_passphrase(key_file: &Path, passphrase_files: &[PathBuf]) -> Result<Secret, Failure> {
+    let prompt = || {
+        let prompt = format!("Passphrase for {}", key_file.display());
+        prompt_new_password(&prompt, PASSPHRASE_ALTERNATIVES, MIN_PASSPHRASE_LENGTH..=usize::MAX)
+    };
+    let passphrase = match passphrase_files {
+        [] => secret_from_env(PASSPHRASE_VARIABLE).map_or_else(prompt, Ok)?,
+        [path] => password_from_file(path)?,
+        _ => {
+            return Err(Failure::usage("A key file has only one passphrase.")
+                .next("give --approver-passphrase-file once."));
+        }
+    };
+    if passphrase.len() < MIN_PASSPHRASE_LENGTH {
+        return Err(Failure::new(format!(
+            "An approver's passphrase must be at least {MIN_PASSPHRASE_LENGTH} bytes long; no key was created."
+        ))
+        .next("choose a longer passphrase: anyone who has the key file can guess passphrases offline."));
+    }
+    Ok(passphrase)
+}
+
+fn describe_key(file: &Path, key: &ApproverKey) -> Output {
+    let fingerprint = key.fingerprint().to_string();
+    let data = json!({
+        "file": file.to_string_lossy(),
+        "kind": key.kind_name(),
+        "public_key": key.to_string(),
+        "fingerprint": fingerprint,
+    });
+    Output::message(format!("{key}\nFingerprint: {fingerprint}"), data)
+}

@@ -1,0 +1,65 @@
+//! Recognises the files that hold an approver's key. Nothing here needs a passphrase.
+
+use crate::output::Failure;
+use std::path::Path;
+use strongroom_base::text::{read_small, text};
+use strongroom_keyfile::ssh_signature::public_line_of_private_key;
+use strongroom_model::approval::{ApproverKey, ApproverKeyFile};
+
+const ADVICE: &str =
+    "use a file that `strongroom approver keygen` created, or an SSH key such as id_ed25519.pub.";
+
+pub(super) enum KeySource {
+    KeyFile(ApproverKeyFile),
+    /// A file with a public line, or a private key of OpenSSH.
+    Public(ApproverKey),
+}
+
+impl KeySource {
+    pub(super) fn read(path: &Path) -> Result<KeySource, Failure> {
+        let name = path.display();
+        let bytes = read_small(path)
+            .map_err(|error| Failure::new(format!("{name} cannot be read: {error}.")).next(ADVICE))?;
+        KeySource::parse(&bytes).map_err(|reason| {
+            Failure::new(format!("{name} cannot be used as an approver's key: {reason}.")).next(ADVICE)
+        })
+    }
+
+    fn parse(bytes: &[u8]) -> Result<KeySource, &'static str> {
+        let text = text(bytes).map_err(|_| "it is not a text file")?;
+        if ApproverKeyFile::is_key_file(&text) {
+            return ApproverKeyFile::parse(&text).map(KeySource::KeyFile);
+        } else if text.contains("PRIVATE KEY-----") {
+            let line =
+                public_line_of_private_key(bytes).ok_or("it is not a private key in OpenSSH's format")?;
+            return line.parse().map(KeySource::Public);
+        }
+        // The saved output of `approver keygen` has more lines after the key.
+        let mut lines = text.lines().filter(|line| !line.trim().is_empty());
+        let key = lines.next().ok_or("it is empty")?.parse()?;
+        if lines.any(|line| line.parse::<ApproverKey>().is_ok()) {
+            return Err("it has more than one key");
+        }
+        Ok(KeySource::Public(key))
+    }
+
+    pub(super) fn public(&self) -> &ApproverKey {
+        match self {
+            KeySource::KeyFile(file) => file.public(),
+            KeySource::Public(key) => key,
+        }
+    }
+}
+
+/// Reads the value of `--public-key`: a public line, or the name of a file that [`KeySource`] recognises.
+pub(crate) fn read_public_key(line_or_file: &str) -> Result<ApproverKey, Failure> {
+    let path = Path::new(line_or_file);
+    match line_or_file.parse() {
+        Ok(key) => Ok(key),
+        Err(_) if path.exists() => Ok(KeySource::read(path)?.public().clone()),
+        Err(reason) => Err(Failure::usage(format!(
+            "The value of --public-key is not the name of a file, and cannot be used as a key: {reason}."
+        ))
+        .next("ask the approver for the first line that `strongroom approver show FILE` prints.")),
+    }
+}
