@@ -4,11 +4,14 @@ mod configured;
 mod list;
 mod passwords;
 mod programs;
+mod second_factor;
 
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::users::{CreateUser, DeleteUser, LockUser, RenameUser, UnlockUser};
+use strongroom_client::admin::requests::users::{
+    CreateUser, DeleteUser, LockUser, RenameUser, SetLockByApprovers, UnlockUser,
+};
 use strongroom_client::admin::wording::role_description;
 use strongroom_model::token::Role;
 use strongroom_token::ShareholderStatus;
@@ -86,6 +89,20 @@ impl Execute<LockUser> for Host<'_> {
             json!({ "username": name }),
         );
         confirmation.finish(output).map(|output| self.warn_about_outdated_members(output))
+    }
+}
+
+impl Execute<SetLockByApprovers> for Host<'_> {
+    fn execute(
+        &mut self,
+        SetLockByApprovers { officer: name, is_locked }: SetLockByApprovers,
+    ) -> CommandResult {
+        let (changed, state) = match is_locked {
+            true => (self.token.lock_officer_by_approvers(&name), "locked"),
+            false => (self.token.unlock_officer_by_approvers(&name), "unlocked"),
+        };
+        changed.map_err(|error| self.map_change_error(error, &format!("{name} was not {state}")))?;
+        Ok(Output::message(format!("{name} is {state}."), json!({ "username": name })))
     }
 }
 

@@ -6,6 +6,7 @@ mod between_commands;
 #[cfg(unix)]
 mod local;
 mod members;
+mod requesting;
 #[cfg(windows)]
 mod windows;
 
@@ -28,6 +29,7 @@ use strongroom_client::admin::{ConnectError, Session};
 use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_crypto::Secret;
 use strongroom_model::config::{Config, Durability, RemoteSlot};
+use strongroom_model::second_factor::Credential;
 use strongroom_model::token::{Role, User};
 
 /// Options of every command.
@@ -60,6 +62,12 @@ pub(crate) struct Options {
 pub(crate) struct Context {
     pub(crate) options: Options,
     pub(crate) interactive: bool,
+    /// The name of the running command, such as `user delete`.
+    pub(crate) command: String,
+    /// Whether the command runs under `quorum request`. It must then write no file, and ask for no new secret.
+    pub(crate) is_requesting: bool,
+    /// The remote sessions whose hosts know of that.
+    requesting_sessions: Vec<Rc<Session>>,
     config: Option<Config>,
     /// The `--durability` value that was applied when the configuration was loaded. It cannot change afterwards, even
     /// in interactive mode.
@@ -88,8 +96,8 @@ type SessionKey = (u64, Option<String>);
 pub(crate) struct LoggedIn {
     pub(crate) session: Rc<Session>,
     pub(crate) user: User,
-    /// The password supplied for this command. `None` if the login is from an earlier command; callers that need the
-    /// password must then prompt for it.
+    /// The password supplied for this command, with the user's second factor if there is one. `None` if the login is from
+    /// an earlier command; callers that need the password must then prompt for it.
     pub(crate) password: Option<Secret>,
 }
 
@@ -99,6 +107,9 @@ impl Context {
             durability: options.durability.clone(),
             options,
             interactive: false,
+            command: String::new(),
+            is_requesting: false,
+            requesting_sessions: Vec::new(),
             config: None,
             local_state: local::LocalState::default(),
             sessions: Vec::new(),
@@ -192,6 +203,11 @@ impl Context {
 
     /// Returns a read-write session on the slot, whether local or remote.
     pub(crate) fn session(&mut self) -> Result<Rc<Session>, Failure> {
+        let session = self.find_or_open_session()?;
+        self.extend_requesting_to(&session).map(|()| session)
+    }
+
+    fn find_or_open_session(&mut self) -> Result<Rc<Session>, Failure> {
         let remote = self.remote_slot()?;
         // For a local slot, call `open_local_session` even if a session is cached, because it checks that the token is
         // still usable. The call does not open a PKCS#11 session.
@@ -260,7 +276,8 @@ impl Context {
             );
         }
         let is_from_pin = identity::pin_from_env("STRONGROOM_PIN").is_some_and(|(pin_name, password)| {
-            pin_name.is_none_or(|pin_name| pin_name == *name) && login.password == Some(password)
+            let used = login.password.as_ref().map(|used| Secret::from(Credential::parse(used).password));
+            pin_name.is_none_or(|pin_name| pin_name == *name) && used == Some(password)
         });
         for (option, is_for_login) in [
             ("--password-file", !new_password),

@@ -10,14 +10,17 @@
 //! | for the destination token of `replicate` | `--to-password-file` | `STRONGROOM_DESTINATION_PIN` |
 //! | for the source token of `key import pkcs11` | | `STRONGROOM_FROM_PIN` |
 //! | of a key file | `--key-password-file`, `--key-password-fd` | `STRONGROOM_KEY_PASSWORD` |
+//! | the passphrase of an approver's key | `--approver-passphrase-file` | `STRONGROOM_APPROVER_PASSPHRASE` |
 //!
 //! Otherwise the password comes from `strongroom login` or a prompt. The user's name determines the role.
 
 mod login;
+mod second_factor;
 mod user_lookup;
 
 #[cfg(unix)]
 use crate::context::LocalLogin;
+use crate::context::LoggedIn;
 use crate::output::{Failure, print_stderr, queue_notice};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -32,6 +35,7 @@ use strongroom_model::token::Role;
 use strongroom_token::MAX_PIN_LENGTH;
 
 pub(crate) use login::log_in;
+pub(crate) use second_factor::derive_factor;
 pub(crate) use strongroom_client::admin::wording::role_description;
 
 #[derive(clap::Args, Clone, Default)]
@@ -55,6 +59,13 @@ pub(crate) struct IdentityOptions {
     /// An open file descriptor with the officer's password.
     #[arg(long, global = true, value_name = "NUMBER", conflicts_with = "officer_password_file", hide = cfg!(windows))]
     pub(crate) officer_password_fd: Option<u32>,
+    /// An approver's key, to approve a request or as the second factor of a login. May be repeated [default:
+    /// STRONGROOM_APPROVER_KEY].
+    #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
+    pub(crate) approver_key: Vec<PathBuf>,
+    /// A file with the passphrase of the approver's key: one for all keys, or one for each.
+    #[arg(long, global = true, value_name = "FILE", hide_short_help = true)]
+    pub(crate) approver_passphrase_file: Vec<PathBuf>,
     /// The contents of the user's and the officer's password file, if they were read ahead.
     #[arg(skip)]
     pub(crate) read_ahead: (Option<Secret>, Option<Secret>),
@@ -248,6 +259,18 @@ pub(crate) fn read_key_file_password(
 }
 
 impl IdentityOptions {
+    /// Returns the files of `--approver-key`, or else that of `STRONGROOM_APPROVER_KEY`.
+    pub(crate) fn approver_key_files(&self) -> Vec<PathBuf> {
+        if !self.approver_key.is_empty() {
+            return self.approver_key.clone();
+        }
+        std::env::var_os("STRONGROOM_APPROVER_KEY")
+            .filter(|path| !path.is_empty())
+            .map(PathBuf::from)
+            .into_iter()
+            .collect()
+    }
+
     fn read_user_password_option(&self) -> Option<Result<Secret, Failure>> {
         let read = || password_from_option(self.password_file.as_deref(), self.password_fd);
         self.read_ahead.0.clone().map(Ok).or_else(read)
@@ -336,18 +359,19 @@ impl IdentityOptions {
     /// Returns the logged-in user's current password, prompting for it if necessary.
     #[cfg(unix)]
     pub(crate) fn current_password(&self, person: &LocalLogin) -> Result<Secret, Failure> {
-        self.reuse_or_read_password(&person.password, person.login.role, &person.login.name)
+        person
+            .password
+            .clone()
+            .map_or_else(|| self.password(person.login.role, &person.login.name, false), Ok)
     }
 
-    /// Returns a logged-in user's password: `supplied` if this command already read it, else from an option, variable
-    /// or prompt.
-    pub(crate) fn reuse_or_read_password(
-        &self,
-        supplied: &Option<Secret>,
-        role: Role,
-        name: &str,
-    ) -> Result<Secret, Failure> {
-        supplied.clone().map_or_else(|| self.password(role, name, false), Ok)
+    /// Returns a logged-in user's password, with the second factor if there is one. Unless this command has read them
+    /// already, they come from an option, variable or prompt.
+    pub(crate) fn reuse_or_read_credential(&self, login: &LoggedIn) -> Result<Secret, Failure> {
+        let LoggedIn { session, user, password } = login;
+        let read =
+            || self.add_second_factor(session, &user.name, self.password(user.role, &user.name, false)?);
+        password.clone().map_or_else(read, Ok)
     }
 
     /// Reads the initial password of a token's first officer.

@@ -210,5 +210,11 @@ fn merge_options(base: &Options, mut line: Options) -> Options {
         own.officer_password_file = initial.officer_password_file;
         own.officer_password_fd = initial.officer_password_fd;
     }
+    if own.approver_key.is_empty() {
+        own.approver_key = initial.approver_key;
+    }
+    if own.approver_passphrase_file.is_empty() {
+        own.approver_passphrase_file = initial.approver_passphrase_file;
+    }
     line
 }

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use strongroom_base::error::Error;
 use strongroom_model::config::Config;
+use strongroom_model::second_factor::SecondFactorStatus;
 use strongroom_token::{Access, ImportOutcome, Login, Token};
 
 const DESTINATION_PIN_VARIABLE: &str = "STRONGROOM_DESTINATION_PIN";
@@ -56,7 +57,12 @@ impl ReplicationDestination {
     }
 
     /// Logs in to the destination token.
-    pub(crate) fn log_in(&self, token: &Token, source_user: &LocalLogin) -> Result<Arc<Login>, Failure> {
+    pub(crate) fn log_in(
+        &self,
+        context: &Context,
+        token: &Token,
+        source_user: &LocalLogin,
+    ) -> Result<Arc<Login>, Failure> {
         let (name_from_variable, of_variable) =
             pin_from_env(DESTINATION_PIN_VARIABLE).map_or((None, None), |(name, pin)| (name, Some(pin)));
         let name =
@@ -74,7 +80,16 @@ impl ReplicationDestination {
                 &format!("{DESTINATION_PIN_VARIABLE}, or use --to-password-file"),
             )?,
         };
+        let status = SecondFactorStatus { user: user.id, key: user.second_factor };
+        let password =
+            context.options.identity.add_second_factor_from(|| Ok(Some(status)), &name, password)?;
         token.log_in(user.role, Some(&name), &password).map_err(|error| match error {
+            Error::PinIncorrect
+                if status.key.is_some() && context.options.identity.approver_key_files().is_empty() =>
+            {
+                Failure::new(format!("{name} has a second factor on the destination token."))
+                    .next("pass its key file with --approver-key.")
+            }
             Error::PinIncorrect => {
                 Failure::new(format!("The password of {name} on the destination token is wrong."))
             }
@@ -108,7 +123,7 @@ pub(crate) fn replicate_user(
     let other = to.token(context)?;
     let officer = context.log_in_officer(false)?;
     let token = context.require_ready_token()?;
-    let destination_login = to.log_in(&other, &officer)?;
+    let destination_login = to.log_in(context, &other, &officer)?;
     let replicated = token
         .replicate_user(officer.access(), name, &other, write_access(&destination_login))
         .map_err(map_replication_error(name))?;

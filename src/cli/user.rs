@@ -1,6 +1,7 @@
 //! `strongroom user`: manages the token's accounts.
 
 mod passwords;
+mod second_factor;
 
 use crate::Run;
 use crate::context::Context;
@@ -10,7 +11,9 @@ use crate::output::CommandResult;
 use crate::replicate;
 use std::io::IsTerminal;
 use std::path::PathBuf;
-use strongroom_client::admin::requests::users::{DeleteUser, ListUsers, LockUser, RenameUser, UnlockUser};
+use strongroom_client::admin::requests::users::{
+    DeleteUser, ListUsers, LockUser, RenameUser, SetLockByApprovers, UnlockUser,
+};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
@@ -58,15 +61,9 @@ pub(crate) enum Command {
     ///
     /// The user's password and keys are kept, and other users can still use the keys that are shared with them. `user
     /// unlock` or a new password ends the lock.
-    Lock {
-        /// The user's name or id.
-        name: String,
-    },
+    Lock(Lock),
     /// End a user's lock; the password stays. Needs an officer.
-    Unlock {
-        /// The user's name or id.
-        name: String,
-    },
+    Unlock(Lock),
     /// Copy a user, with their password, to a clone of this token: a cluster that was created as a copy of this one.
     /// Needs an officer on both.
     #[cfg(unix)]
@@ -78,6 +75,8 @@ pub(crate) enum Command {
     },
     /// Regain access to what was encrypted under a former password of yours: in a backup, or on a host that was
     /// partitioned.
+    ///
+    /// If that password had a second factor, pass its key file as the last --approver-key.
     FormerPassword {
         /// A file with the former password.
         #[arg(long, value_name = "FILE")]
@@ -86,6 +85,20 @@ pub(crate) enum Command {
     /// Change your own password, or as an officer set another user's password, which also unlocks that user.
     #[command(visible_alias = "set-password")]
     ChangePassword(passwords::Change),
+    /// Make your own logins need a key file as well as the password, or undo that.
+    #[command(subcommand)]
+    SecondFactor(second_factor::Command),
+}
+
+/// The arguments of `user lock` and `user unlock`.
+#[derive(clap::Args)]
+pub(crate) struct Lock {
+    /// The user's name or id.
+    name: String,
+    /// Log nobody in, and rely on a request that the officers' quorum has approved: for when one officer has locked the
+    /// others. The user must be an officer.
+    #[arg(long)]
+    by_approvers: bool,
 }
 
 impl Run for Command {
@@ -104,14 +117,20 @@ impl Run for Command {
             Command::Rename { who, name } => {
                 context.administer(RenameUser { user: who.clone(), name: name.clone() })
             }
-            Command::Lock { name } => context.administer(LockUser { user: name.clone() }),
-            Command::Unlock { name } => context.administer(UnlockUser { user: name.clone() }),
+            Command::Lock(Lock { name, by_approvers: true })
+            | Command::Unlock(Lock { name, by_approvers: true }) => {
+                let is_locked = matches!(self, Command::Lock(_));
+                context.administer(SetLockByApprovers { officer: name.clone(), is_locked })
+            }
+            Command::Lock(Lock { name, .. }) => context.administer(LockUser { user: name.clone() }),
+            Command::Unlock(Lock { name, .. }) => context.administer(UnlockUser { user: name.clone() }),
             Command::FormerPassword { former_password_file } => {
                 passwords::use_former_password(context, former_password_file.as_deref())
             }
             #[cfg(unix)]
             Command::Replicate { name, to } => replicate::replicate_user(context, name, to),
             Command::ChangePassword(change) => change.run(context),
+            Command::SecondFactor(command) => command.run(context),
         }
     }
 }

@@ -5,6 +5,7 @@ use crate::mechanism::params::Iv;
 use crate::mechanism::{Mechanism, Params, all};
 use crate::object::Value;
 use crate::rotation::{KeyVersionNames, NewVersionState, RotationMode, RotationOutcome, RotationReport};
+use crate::second_factor::SecondFactorStatus;
 use crate::token::{Enrolment, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User};
 use crate::{Id, Purpose};
 use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Reader, Writer};
@@ -26,6 +27,7 @@ macro_rules! records {
 
 records! {
     User { name as "name", role as "role" }
+    SecondFactorStatus { user as "user", key as "key" }
     HostsInfo { name as "name", is_partitioned as "is_cut_off", keys as "keys", stale_reason as "stale_reason", names as "names" }
     Enrolment { valid_until as "valid_until", renewal_period as "renewal_period" }
     BackupSource { token as "token", host as "host", sequence as "sequence", hash as "hash" }

@@ -6,7 +6,7 @@ mod calls;
 use crate::session::{Library, OperationOutput};
 use crate::store::create_file;
 use crate::token::cluster::majority::{QuorumReachability, quorum_reachability};
-use crate::token::{Access, Login, Token};
+use crate::token::{Access, Login, Token, UserInfo};
 use cryptoki_sys::CKU_CONTEXT_SPECIFIC;
 use std::cell::OnceCell;
 use std::fs::{File, OpenOptions};
@@ -72,12 +72,14 @@ impl LocalSession {
         Ok(SlotSettings { max_failures: config.max_failures, token_ivs: config.token_ivs })
     }
 
-    fn user(&self, name: &str) -> Result<Option<User>> {
+    /// Looks up a user, unless this client may not log in as that user.
+    fn visible_user(&self, name: &str) -> Result<Option<UserInfo>> {
         let token = self.token()?;
-        if !token.is_user_allowed(name) {
-            return Ok(None);
-        }
-        Ok(token.user(name)?.map(|user| User { name: user.name, role: user.role }))
+        if token.is_user_allowed(name) { token.user(name) } else { Ok(None) }
+    }
+
+    fn user(&self, name: &str) -> Result<Option<User>> {
+        Ok(self.visible_user(name)?.map(|user| User { name: user.name, role: user.role }))
     }
 
     /// Returns the users that this client may log in as, sorted by name.

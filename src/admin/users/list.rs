@@ -26,6 +26,9 @@ struct UserRow {
     /// no password.
     password: &'static str,
     id: String,
+    /// Whether logins need a second factor. `None` if nobody's do.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    second_factor: Option<bool>,
     /// Whether this officer is in the quorum that approves password resets. `None` unless the reset policy is `quorum`.
     #[serde(skip_serializing_if = "Option::is_none")]
     resets: Option<&'static str>,
@@ -51,6 +54,7 @@ fn list_users(host: &Host<'_>, explains: bool) -> CommandResult {
             || format!("this name resolves to another user {name}: `strongroom user rename {id} NEW-NAME`");
         any.then(|| if is_shadowed(name, id) { note() } else { String::new() })
     };
+    let has_factors = all.iter().any(|user| user.second_factor.is_some());
     let users = all.iter().map(|user| UserRow {
         note: note(&user.name, user.id),
         username: user.name.clone(),
@@ -59,6 +63,7 @@ fn list_users(host: &Host<'_>, explains: bool) -> CommandResult {
         failures: user.failures,
         password: if user.has_temporary_password { "given" } else { "own" },
         id: user.id.to_string(),
+        second_factor: has_factors.then_some(user.second_factor.is_some()),
         resets: quorum.then(|| user.part.map_or("", quorum_status)),
     });
     let appliance = token.host_identity()?.map(|appliance| UserRow {
@@ -68,6 +73,7 @@ fn list_users(host: &Host<'_>, explains: bool) -> CommandResult {
         failures: 0,
         password: "",
         id: appliance.id.to_string(),
+        second_factor: has_factors.then_some(false),
         resets: quorum.then_some(""),
         note: any.then(String::new),
     });

@@ -101,11 +101,7 @@ pub(super) fn run(
     let confirmation = match purpose == Purpose::Sign && profile.always_authenticate {
         true => {
             let login = context.log_in(Some(Role::User))?;
-            Some(context.options.identity.reuse_or_read_password(
-                &login.password,
-                Role::User,
-                &login.user.name,
-            )?)
+            Some(context.options.identity.reuse_or_read_credential(&login)?)
         }
         false => None,
     };

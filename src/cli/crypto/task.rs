@@ -3,7 +3,7 @@
 use super::data::InputSource;
 use super::default_mechanism::KeyProfile;
 use super::versions;
-use crate::context::{Context, LoggedIn};
+use crate::context::Context;
 use crate::key::names::argument;
 use crate::key::state;
 use crate::output::{Failure, queue_notice, reasons};
@@ -84,8 +84,8 @@ pub(crate) fn reauthenticate(
     {
         return Ok(());
     }
-    let LoggedIn { user, password, .. } = context.log_in(Some(Role::User))?;
-    let password = context.options.identity.reuse_or_read_password(&password, user.role, &user.name)?;
+    let login = context.log_in(Some(Role::User))?;
+    let password = context.options.identity.reuse_or_read_credential(&login)?;
     session.confirm(password).map_err(|error| match error {
         Error::FunctionNotSupported => {
             Failure::new("This key requires the password for each use, which the service does not support.")

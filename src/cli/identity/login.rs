@@ -1,5 +1,6 @@
 //! Determines which user runs a command, and logs that user in.
 
+use super::second_factor::explain_missing_factor;
 use super::user_lookup::UserLookup;
 use super::{
     IdentityOptions, TerminalLogin, has_needed_role, read_default_pin_variable, role_description,
@@ -145,15 +146,19 @@ pub(crate) fn log_in(
     if password.is_empty() {
         return Err(Failure::new(format!("The password of {name} is empty, so it was not tried.")));
     }
+    let password = identity.add_second_factor(&session, &name, password)?;
     session.login(role, &*name, password.clone()).map_err(|error| match error {
         Error::PinIncorrect if is_terminal_login => {
             // The password stored by `strongroom login` is out of date. Discard it, so that later commands do not add
             // more failed attempts.
             context.end_terminal_login();
-            Failure::new(format!("The password of {name} has changed since `strongroom login`. This terminal is logged out."))
+            Failure::new(format!("The password or second factor of {name} has changed since `strongroom login`. This terminal is logged out."))
                 .next("run `strongroom login` with the new password.")
         }
         Error::PinIncorrect => {
+            if let Some(failure) = explain_missing_factor(&session, &name, &password) {
+                return failure;
+            }
             if session.connection().is_some() {
                 // A service gives no reasons before a login. Log the usual one, which also names the error in JSON.
                 let _ = error.because(format_args!("user {name}"));

@@ -96,7 +96,7 @@ pub(crate) fn key(
     let other = to.token(context)?;
     let local_login = context.log_in_any_user()?;
     let token = context.require_ready_token()?;
-    let clone_login = to.log_in(&other, &local_login)?;
+    let clone_login = to.log_in(context, &other, &local_login)?;
     let failed = map_replication_error(key);
     let by_id = parse_id(key).filter(|_| local_login.login.role == Role::Officer);
     let (results, ids, labels) = if let Some(id) = by_id {

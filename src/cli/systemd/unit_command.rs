@@ -100,6 +100,8 @@ impl UnitCommand {
             password_fd,
             officer_password_file,
             officer_password_fd,
+            approver_key,
+            approver_passphrase_file,
             read_ahead: _,
         } = identity;
         for (descriptor, name) in [(password_fd, "password"), (officer_password_fd, "officer-password")] {
@@ -113,6 +115,10 @@ impl UnitCommand {
         user.iter().try_for_each(|user| self.add_value("user", user))?;
         let role = role.and_then(|role| role.to_possible_value());
         role.iter().try_for_each(|role| self.add_value("role", role.get_name()))?;
+        approver_key.iter().try_for_each(|path| self.add_path("approver-key", path))?;
+        approver_passphrase_file
+            .iter()
+            .try_for_each(|path| self.add_path("approver-passphrase-file", path))?;
         password_file.iter().try_for_each(|path| self.add_path("password-file", path))?;
         officer_password_file.iter().try_for_each(|path| self.add_path("officer-password-file", path))
     }

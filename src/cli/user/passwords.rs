@@ -1,15 +1,19 @@
 //! The commands that take a new or a former password: they read it here, and send it to the token.
 
+use crate::approver::Signer;
 use crate::context::{Context, LoggedIn};
-use crate::identity::{password_from_file, prompt_password};
+use crate::identity::{derive_factor, password_from_file, prompt_password};
 use crate::output::{CommandResult, Failure};
 use crate::{ignored, prompt};
 use std::path::{Path, PathBuf};
+use strongroom_base::error::Error;
 use strongroom_client::admin::requests::users::{
     ChangePassword, CreateUser, PasswordChangePreview, PreviewChangePassword, PreviewSetPassword,
     SetPassword, UseFormerPassword,
 };
 use strongroom_crypto::Secret;
+use strongroom_model::approval::acts::NO_APPROVAL_NEEDED;
+use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;
 
 /// The arguments of `user change-password`.
@@ -58,6 +62,9 @@ impl Change {
 
     /// Changes the user's own password, as C_SetPIN does. This needs the current password, but no officer.
     fn change_own(&self, context: &mut Context) -> CommandResult {
+        if context.is_requesting {
+            return Err(Error::ActionProhibited.because(NO_APPROVAL_NEEDED).into());
+        }
         let login = context.authorize::<ChangePassword>(false)?;
         let (name, end_logins) = (&login.user.name, self.end_logins);
         ignored::warn_unless_used(
@@ -65,8 +72,7 @@ impl Change {
             "--destroy-objects",
             "changing your own password keeps your objects",
         );
-        let current =
-            context.options.identity.reuse_or_read_password(&login.password, login.user.role, name)?;
+        let current = context.options.identity.reuse_or_read_credential(&login)?;
         if !end_logins && prompt::is_interactive() {
             confirm_logout(name, context.administer(PreviewChangePassword {})?)?;
         }
@@ -92,12 +98,27 @@ pub(super) fn create_user(
 }
 
 pub(super) fn use_former_password(context: &mut Context, file: Option<&Path>) -> CommandResult {
-    let name = context.authorize::<UseFormerPassword>(false)?.user.name;
+    let login = context.authorize::<UseFormerPassword>(false)?;
+    let name = &login.user.name;
     let former = match file {
         Some(file) => password_from_file(file)?,
         None => prompt_password(&format!("Former password of {name}"), "--former-password-file")?,
     };
-    context.administer(UseFormerPassword { former })
+    let factor = derive_former_factor(context, &login)?;
+    let factor = factor.as_ref().and_then(|factor| factor.first_chunk());
+    context.administer(UseFormerPassword { former: Credential { password: &former, factor }.encode() })
+}
+
+/// Derives the second factor that a former password may have had, from the last `--approver-key`.
+fn derive_former_factor(context: &Context, login: &LoggedIn) -> Result<Option<Secret>, Failure> {
+    let identity = &context.options.identity;
+    if identity.approver_key_files().is_empty() {
+        return Ok(None);
+    }
+    let key_file =
+        Signer::load_all(identity)?.pop().filter(|signer| signer.public().encryption_key().is_some());
+    let status = login.session.second_factor(&*login.user.name)?;
+    key_file.zip(status).map(|(signer, status)| derive_factor(&signer, status.user)).transpose()
 }
 
 /// Returns the name of the user who runs the command, unless that is the default user.
@@ -118,6 +139,10 @@ fn read_new_password(
     name: &str,
     own: bool,
 ) -> Result<Secret, Failure> {
+    if context.is_requesting {
+        // The password is no part of a request, and the token stores nothing.
+        return Ok(Secret::random(login.session.info()?.max_pin_length)?);
+    }
     let lengths = || Ok(login.session.info().map(|info| info.min_pin_length..=info.max_pin_length)?);
     context.options.identity.new_password(lengths, file, name, own)
 }

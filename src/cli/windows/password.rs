@@ -13,6 +13,7 @@ use std::io::{ErrorKind, Write};
 use strongroom_base::error::without_error_logging;
 use strongroom_base::path::parent_directory;
 use strongroom_model::config::{Config, windows as windows_config};
+use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;
 use zeroize::Zeroizing;
 
@@ -97,6 +98,12 @@ fn verify_password(context: &mut Context, name: &str) -> Result<Zeroizing<String
         "the name after `windows password` takes precedence",
     );
     let password = context.log_in(Some(Role::User))?.password.unwrap_or_default();
+    if Credential::parse(&password).factor.is_some() {
+        return Err(Failure::new(format!(
+            "{name} has a second factor, so programs cannot log in as this user."
+        ))
+        .next("create another user for programs, and share the keys with that user."));
+    }
     let password = str::from_utf8(&password).map_err(|_| {
         Failure::new("Windows can only store passwords that are valid UTF-8 text.")
             .next("choose another password.")

@@ -10,9 +10,11 @@ use std::sync::Arc;
 use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Writer};
 use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
+use strongroom_model::approval::{Approver, ApproverKey};
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::{AttributeType, Template};
 use strongroom_model::rotation::{RotationMode, RotationOutcome};
+use strongroom_model::second_factor::SecondFactorStatus;
 use strongroom_model::token::{
     AttributeResults, Enrolment, Handle, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails,
     User,
@@ -110,6 +112,11 @@ fn unknown_enrolment(_: &dyn Calls, _certificate: Vec<u8>) -> Result<Option<Enro
     Ok(None)
 }
 
+/// An older service cannot open a token in which anybody has a second factor.
+fn no_second_factor(_: &dyn Calls, _name: String) -> Result<Option<SecondFactorStatus>> {
+    Ok(None)
+}
+
 calls! {
     /// The token information that C_GetTokenInfo reports. Also works on an uninitialised token.
     fn info as "info"() -> TokenDetails;
@@ -143,6 +150,10 @@ calls! {
     /// The user who is logged in, if any.
     fn logged_in as "logged_in"() -> Option<User>;
 
+    /// Tells whether a user's logins need a second factor, and which. Returns `None` whenever `user` does.
+    fn second_factor as "second_factor"(name as "name": String) -> Option<SecondFactorStatus>, else no_second_factor;
+
+    /// Logs a user in. `password` is an encoded [`Credential`](strongroom_model::second_factor::Credential).
     fn login as "login"(role as "role": Role, name as "name": String, password as "password": Secret) -> ();
 
     /// Performs a context-specific login (CKU_CONTEXT_SPECIFIC) for the operation that was just started. Keys with
@@ -191,6 +202,12 @@ calls! {
 
     /// Makes another user the owner of a key.
     fn transfer as "transfer"(key as "key": Handle, to as "to": String) -> ();
+
+    /// The token's approvers, by whose names the command shows and chooses those of a closed key.
+    fn approvers as "approvers"() -> Vec<Approver>;
+
+    /// Deals one version of a closed key to other approvers, of whom it then needs `needs`.
+    fn set_key_approvers as "set_key_approvers"(key as "key": Handle, needs as "needs": usize, approvers as "approvers": Vec<ApproverKey>) -> ();
 
     /// Marks a secret key as trusted or untrusted. The key is identified by its ID rather than a handle, because the
     /// officer who makes this call cannot see another user's key.

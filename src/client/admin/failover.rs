@@ -25,6 +25,7 @@ use strongroom_base::error::{Error, Result};
 
 /// The calls that leave nothing at a host, apart from a login.
 const STATELESS_CALLS: &[&str] = &[
+    "approvers",
     "attributes",
     "checks_certificate_dates",
     "default_user_record",
@@ -43,6 +44,7 @@ const STATELESS_CALLS: &[&str] = &[
     "predecessor",
     "public_halves",
     "rules",
+    "second_factor",
     "successor",
     "user",
     "usual_user",
@@ -166,7 +168,7 @@ impl RemoteSession {
 
     /// Reads the response to the oldest unanswered request. Returns `None` if the host does not know the call.
     pub(super) fn receive<T: Field>(&mut self) -> Result<Option<T>> {
-        let mut write_protected: HostSet = 0;
+        let (mut write_protected, mut closed_at): (HostSet, HostSet) = (0, 0);
         for _ in 0..=MAX_RESENDS {
             let request =
                 self.unanswered.front().filter(|_| !self.is_closed).ok_or(Error::DeviceRemoved)?.clone();
@@ -190,6 +192,17 @@ impl RemoteSession {
                     self.resend()?;
                     continue;
                 }
+            }
+            // The key may be open at another host.
+            if let Some(reason) = self.host.link.closed_key_reason.take() {
+                closed_at |= 1 << self.host.place;
+                if (closed_at.count_ones() as usize) < MAX_RESENDS
+                    && self.move_away(closed_at, Availability::Stale)?
+                {
+                    self.resend()?;
+                    continue;
+                }
+                let _ = Error::KeyFunctionNotPermitted.because(reason);
             }
             self.unanswered.pop_front();
             self.record_effect(request, &result);

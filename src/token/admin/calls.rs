@@ -6,9 +6,11 @@ use crate::session::{KeyToWrap, NewKeyRequest};
 use strongroom_base::error::{Error, Result};
 use strongroom_client::admin::{Backend, Calls, decide_and_rotate, read_default_user_record};
 use strongroom_crypto::Secret;
+use strongroom_model::approval::{Approver, ApproverKey};
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::{AttributeType, Template};
 use strongroom_model::rotation::{RotationMode, RotationOutcome};
+use strongroom_model::second_factor::SecondFactorStatus;
 use strongroom_model::token::{
     AttributeResults, Enrolment, Handle, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails,
     User,
@@ -61,6 +63,11 @@ impl Calls for LocalSession {
 
     fn logged_in(&self) -> Result<Option<User>> {
         Ok(self.current_login()?.map(|login| User { name: login.name.clone(), role: login.role }))
+    }
+
+    fn second_factor(&self, name: String) -> Result<Option<SecondFactorStatus>> {
+        let user = self.visible_user(&name)?;
+        Ok(user.map(|user| SecondFactorStatus { user: user.id, key: user.second_factor }))
     }
 
     fn login(&self, role: Role, name: String, password: Secret) -> Result<()> {
@@ -169,6 +176,14 @@ impl Calls for LocalSession {
 
     fn transfer(&self, key: Handle, to: String) -> Result<()> {
         self.run_with_access(|token, access| token.transfer(access, key, &to))
+    }
+
+    fn approvers(&self) -> Result<Vec<Approver>> {
+        Ok(self.token()?.registry()?.approvers)
+    }
+
+    fn set_key_approvers(&self, key: Handle, needs: usize, approvers: Vec<ApproverKey>) -> Result<()> {
+        self.run_with_access(|token, access| token.set_key_approvers(access, key, needs, approvers))
     }
 
     fn trust(&self, key: Id, trusted: bool) -> Result<()> {

@@ -4,7 +4,7 @@ use super::library::Library;
 use super::slot::Slot;
 use super::state::Session;
 use crate::store;
-use crate::token::{Login, Token};
+use crate::token::{Access, Login, NewSecondFactor, Token};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -191,12 +191,32 @@ impl Library {
     /// Changes the password, like C_SetPIN. The user's other logins are ended if `end_logins` is set, or if a temporary
     /// password is replaced. Returns whether the other logins were ended.
     pub fn change_password(&self, session: u64, old: &[u8], new: &[u8], end_logins: bool) -> Result<bool> {
+        self.change_credential(session, |token, access| token.change_password(access, old, new, end_logins))
+    }
+
+    /// Sets or removes the logged-in user's second factor, as [`Token::set_second_factor`] does.
+    pub fn set_second_factor(
+        &self,
+        session: u64,
+        current: &[u8],
+        new: Option<NewSecondFactor<'_>>,
+    ) -> Result<()> {
+        self.change_credential(session, |token, access| token.set_second_factor(access, current, new))
+            .map(drop)
+    }
+
+    /// Runs a change that may replace the user's login, and returns whether it did.
+    fn change_credential(
+        &self,
+        session: u64,
+        change: impl FnOnce(&Token, Access<'_>) -> Result<Option<Arc<Login>>>,
+    ) -> Result<bool> {
         let session = self.session(session)?;
         let slot = session.slot;
         let login = slot.login.read().clone();
-        let renewed = slot.token.change_password(session.access(&login), old, new, end_logins)?;
+        let renewed = change(&slot.token, session.access(&login))?;
         let Some(renewed) = renewed else { return Ok(false) };
-        // The password change gave the user new keys, and so a new login. Install that login, unless another thread has
+        // The change gave the user new keys, and so a new login. Install that login, unless another thread has
         // replaced the slot's login in the meantime.
         let mut current = slot.login.write();
         let same = |login: &Arc<Login>| current.as_ref().is_some_and(|existing| Arc::ptr_eq(existing, login));

@@ -2,6 +2,7 @@
 
 use crate::admin::report::Output;
 use strongroom_crypto::Secret;
+use strongroom_model::approval::Fingerprint;
 use strongroom_model::token::Role;
 
 requests! {
@@ -30,6 +31,12 @@ requests! {
     LockUser as "lock_user" { user as "user": String } -> Output, "user lock", ManageUsers, Changes;
 
     UnlockUser as "unlock_user" { user as "user": String } -> Output, "user unlock", ManageUsers, Changes;
+
+    /// Locks or unlocks an officer by an approved request, without a login.
+    SetLockByApprovers as "set_lock_by_approvers" {
+        officer as "officer": String,
+        is_locked as "is_locked": bool,
+    } -> Output, "user unlock", Anybody, Changes, NoLoginOnHost;
 
     /// Returns whether [`SetPassword`] would destroy the user's private objects. Fails as that request would if it does,
     /// and `destroy_objects` is not set.
@@ -60,6 +67,18 @@ requests! {
     UseFormerPassword as "use_former_password" {
         former as "former": Secret,
     } -> Output, "user former-password", OwnAccount, Changes;
+
+    /// Sets or replaces the second factor of the user who is logged in.
+    EnableSecondFactor as "enable_second_factor" {
+        current as "current": Secret,
+        /// The key file from which the secret was derived.
+        key as "key": Fingerprint,
+        secret as "secret": Secret,
+    } -> Output, "user second-factor enable", OwnAccount, Changes;
+
+    DisableSecondFactor as "disable_second_factor" {
+        current as "current": Secret,
+    } -> Output, "user second-factor disable", OwnAccount, Changes;
 
     RequestReset as "request_reset" { user as "user": String } -> Output, "reset request", ManageUsers, Changes;
 

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
+use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;
 
 /// A password attempt after key derivation. It holds the key-encryption key (KEK) derived from the password, and any
@@ -204,7 +205,8 @@ impl Token {
         }
     }
 
-    /// Verifies a password and returns the user's keys. Fails with `PinIncorrect` or `PinLocked`.
+    /// Verifies a password, which is an encoded [`Credential`], and returns the user's keys. Fails with `PinIncorrect` or
+    /// `PinLocked`.
     ///
     /// The KDF runs first. It is slow, but holds no lock and writes nothing, so a process killed or stopped during it
     /// blocks nobody. A short transaction then compares, counts and commits, and the result is returned only after the
@@ -228,7 +230,9 @@ impl Token {
             if now.is_limit_reached() {
                 return self.reject_login(store, &now.user, build_lockout_error(&now));
             }
-            if password.is_empty() {
+            let credential = Credential::parse(password);
+            self.check_second_factor(store, &now.user, credential)?;
+            if credential.password.is_empty() {
                 return self.reject_login(store, &now.user, Error::PinIncorrect.because("the PIN is empty"));
             }
             let (kdf_params, attempt) =

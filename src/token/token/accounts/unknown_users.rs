@@ -10,6 +10,7 @@ use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
 use crate::token::transaction::WriteDurability;
 use strongroom_base::error::{Error, Result};
+use strongroom_model::second_factor::Credential;
 
 impl Token {
     /// Handles a PIN of the form `name:password` in which `name` matches no user: the whole PIN is tried as the default
@@ -19,6 +20,10 @@ impl Token {
     /// renamed or not yet replicated. After `max_failures` failures, all such PINs from this caller are rejected, until
     /// an officer unlocks the default user.
     pub(super) fn check_pin_with_unknown_name(&self, store: &Store, user: &User, pin: &[u8]) -> Result<()> {
+        // No PIN is tried as the password of such a user, so there is nothing to count.
+        if user.kdf_params.second_factor.is_some() && Credential::parse(pin).factor.is_none() {
+            return Ok(());
+        }
         let name = pin.iter().position(|byte| *byte == b':').map(|colon| &pin[..colon]);
         let name = name.and_then(|name| std::str::from_utf8(name).ok());
         let Some(name) = name.filter(|name| validate_user_name(name).is_ok()) else { return Ok(()) };

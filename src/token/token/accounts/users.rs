@@ -3,8 +3,10 @@
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, RecordKind};
 use crate::token::accounts::key_renewal;
+use crate::token::formats::raise_formats;
 use crate::token::records::client;
 use crate::token::records::login::check_login_valid;
+use crate::token::records::second_factor::FactorVerifier;
 use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::KdfParams;
@@ -13,7 +15,17 @@ use crate::token::{Access, Login, Token, UserInfo};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::ResetPolicy;
+use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;
+
+/// A user's change to their own password or second factor.
+pub(super) struct CredentialChange<'a> {
+    pub credential: Credential<'a>,
+    /// The verifier of the credential's factor, if the user's logins are to need it.
+    pub second_factor: Option<FactorVerifier>,
+    pub end_logins: bool,
+    pub event: Event,
+}
 
 impl Token {
     /// C_SetPIN: changes the password of the logged-in user, or of the default user in a public session. Both PINs may
@@ -36,7 +48,7 @@ impl Token {
             return Err(Error::SessionReadOnly);
         }
         let (login, new) = self.verify_old_password(access, old, new)?;
-        self.change_own_password(&login, new, end_logins)
+        self.change_own_password(&login, Credential { password: new, ..Credential::parse(old) }, end_logins)
     }
 
     /// Verifies the old password. Returns the resulting login, and the new password without its `name:` prefix.
@@ -60,18 +72,34 @@ impl Token {
         Ok((self.authenticate(role, user_id.as_deref(), old_password, None)?, new))
     }
 
-    /// Changes the user's own password. Fails with `PinIncorrect` if an officer reset the password or deleted the user
-    /// after the old password was verified: the officer's later change wins.
+    /// Changes the user's own password. A second factor stays, and must be in `new`.
     pub(in crate::token) fn change_own_password(
         &self,
         login: &Arc<Login>,
-        new: &[u8],
+        new: Credential<'_>,
         end_logins: bool,
     ) -> Result<Option<Arc<Login>>> {
+        self.check_password_length(new.password)?;
+        let mut second_factor =
+            self.store()?.user(login.user)?.and_then(|user| user.kdf_params.second_factor);
+        if let Some(verifier) = &mut second_factor {
+            verifier.is_in_password_key = true;
+        }
+        let change =
+            CredentialChange { credential: new, second_factor, end_logins, event: Event::PasswordChanged };
+        self.replace_credential(login, change)
+    }
+
+    /// Stores the user's new credential. Fails with `PinIncorrect` if an officer reset the password or deleted the user
+    /// after the old password was verified: the officer's later change wins.
+    pub(super) fn replace_credential(
+        &self,
+        login: &Arc<Login>,
+        CredentialChange { credential, second_factor, end_logins, event }: CredentialChange<'_>,
+    ) -> Result<Option<Arc<Login>>> {
         let store = self.store()?;
-        self.check_password_length(new)?;
-        let kdf_params = KdfParams::with_random_salt(self.config.kdf)?;
-        let kek = kdf_params.derive_kek(new, &store.pepper())?;
+        let kdf_params = KdfParams { second_factor, ..KdfParams::with_random_salt(self.config.kdf)? };
+        let kek = kdf_params.derive_kek(&credential.encode(), &store.pepper())?;
         let policy = store.reset_policy()?;
         let renewed = self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, login).map_err(|error| match error {
@@ -81,6 +109,9 @@ impl Token {
             let user =
                 change.user(login.user)?.filter(|user| user.credential_version == login.credential_version);
             let mut user = user.ok_or(Error::PinIncorrect)?;
+            if second_factor.is_some() {
+                raise_formats(change)?;
+            }
             login.earlier.update(user.earlier_keys.clone());
             // In a cluster, the user may have different keys on another host. Objects encrypted for those keys can be
             // replicated to this host before the keys are, and cannot be decrypted yet.
@@ -93,7 +124,7 @@ impl Token {
             }
             let logouts = client::logout_count(change, login.user)?;
             user.save(change)?;
-            let mut note = PendingAuditEntry::of(Event::PasswordChanged).user(user.audit_principal());
+            let mut note = PendingAuditEntry::of(event).user(user.audit_principal());
             let renewed = renewed
                 .map(|keys| Arc::new(Login::new(change.token_id(), user, keys).with_logout_count(logouts)));
             if let Some(renewed_login) = &renewed {
@@ -139,6 +170,7 @@ impl Token {
             locked: user.failures >= self.config.max_failures,
             failures: if user.is_locked_by_officer() { self.config.max_failures } else { user.failures },
             has_temporary_password: key_renewal::has_temporary_password(policy, &user),
+            second_factor: user.kdf_params.second_factor.map(|verifier| verifier.key),
             name: user.name,
             role: user.role,
         }

@@ -58,15 +58,17 @@ impl User {
         })
     }
 
-    /// Merges into this user record the keys and the lock that only `other`, a conflicting version of the record, has.
-    /// Returns whether this record changed.
+    /// Merges into this user record the keys, the lock and the second factor that only `other`, a conflicting version of
+    /// the record, has. Returns whether this record changed.
     fn merge_discarded_version(&mut self, other: &User) -> bool {
         let same = self.public == other.public;
         let known = |user: &User| {
-            (user.earlier_keys.clone(), user.reset_key_id, user.former_reset_keys.clone(), user.last_lock)
+            let restrictions = (user.last_lock, user.kdf_params.second_factor);
+            (user.earlier_keys.clone(), user.reset_key_id, user.former_reset_keys.clone(), restrictions)
         };
         let before = known(self);
         self.inherit_lock(other);
+        self.inherit_second_factor(other);
         let discarded = if same { None } else { other.keys_to_preserve() };
         self.earlier_keys.merge(&self.public, &other.earlier_keys, discarded);
         if self.role == Role::Officer {

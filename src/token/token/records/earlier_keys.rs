@@ -14,6 +14,7 @@
 //! Two versions of a record are merged by taking the union. The merge is commutative and idempotent, and can run on any
 //! host.
 
+use crate::token::records::second_factor::FactorVerifier;
 use crate::token::records::user_keys::{KdfParams, UserKeys};
 use std::collections::BTreeSet;
 use strongroom_base::error::Result;
@@ -188,6 +189,7 @@ const KDF_MEMORY_KIB_FIELD: u64 = 3;
 const KDF_PASSES_FIELD: u64 = 4;
 const WRAPPED_KEYS_FIELD: u64 = 5;
 const ESCROWED_KEYS_FIELD: u64 = 6;
+const SECOND_FACTOR_FIELD: u64 = 7;
 
 fn to_bytes_value(bytes_value: &[u8]) -> Value {
     Value::Bytes(bytes_value.to_vec())
@@ -213,14 +215,18 @@ impl EarlierKeys {
         let link =
             |link: &KeyHistoryLink| to_bytes_value(&[&link.of[..], &link.under, &link.sealed].concat());
         let unlinked = |one: &UnlinkedKeys| {
-            Value::Template(vec![
+            let mut fields = vec![
                 (PUBLIC_KEY_FIELD, to_bytes_value(&one.public)),
                 (KDF_SALT_FIELD, to_bytes_value(&one.kdf_params.salt)),
                 (KDF_MEMORY_KIB_FIELD, Value::Ulong(one.kdf_params.memory_kib.into())),
                 (KDF_PASSES_FIELD, Value::Ulong(one.kdf_params.passes.into())),
                 (WRAPPED_KEYS_FIELD, to_bytes_value(&one.keys)),
                 (ESCROWED_KEYS_FIELD, to_bytes_value(&one.escrowed_keys)),
-            ])
+            ];
+            fields.extend(
+                one.kdf_params.second_factor.map(|verifier| (SECOND_FACTOR_FIELD, verifier.encode())),
+            );
+            Value::Template(fields)
         };
         [encode_list(self.links.iter().map(link)), encode_list(self.unlinked.iter().map(unlinked))]
     }
@@ -241,6 +247,7 @@ impl EarlierKeys {
                     salt: fields.bytes(KDF_SALT_FIELD).try_into().ok()?,
                     memory_kib: small(KDF_MEMORY_KIB_FIELD)?,
                     passes: small(KDF_PASSES_FIELD)?,
+                    second_factor: FactorVerifier::decode(fields.get(SECOND_FACTOR_FIELD))?,
                 },
                 keys: fields.bytes(WRAPPED_KEYS_FIELD).to_vec(),
                 escrowed_keys: fields.bytes(ESCROWED_KEYS_FIELD).to_vec(),
@@ -273,7 +280,7 @@ mod tests {
     }
 
     fn make_unlinked_keys(of: &UserKeys) -> UnlinkedKeys {
-        let kdf_params = KdfParams { salt: [1; 16], memory_kib: 8, passes: 1 };
+        let kdf_params = KdfParams { salt: [1; 16], memory_kib: 8, passes: 1, second_factor: None };
         UnlinkedKeys { public: of.public, kdf_params, keys: vec![1; 92], escrowed_keys: vec![2; 112] }
     }
 

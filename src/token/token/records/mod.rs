@@ -8,6 +8,7 @@ pub mod host;
 pub mod login;
 pub mod object;
 pub mod resets;
+pub(crate) mod second_factor;
 pub(crate) mod shared_cache;
 pub mod token;
 pub mod user;

@@ -1,7 +1,7 @@
 //! The user record. Its fields have numeric tags, and are encoded like an object's attributes. An auditor's record has
 //! the same fields, but a header that hides it from older releases (`store/auditor_records.rs`).
 //!
-//! User records and the token record share one range of field tags. Tags 19, 21, 29, and 33 and above are unused.
+//! User records and the token record share one range of field tags. Tags 19, 21, 29, and 35 and above are unused.
 
 use crate::store::{
     AUDITOR_OWNER, BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction,
@@ -11,6 +11,7 @@ use crate::token::records::host;
 use crate::token::records::resets::{
     self, EncryptedShares, FormerResetKeys, ResetKeyId, ResetRequest, ShareholderStatus,
 };
+use crate::token::records::second_factor::FactorVerifier;
 use crate::token::records::user_keys::{KdfParams, UserKeys};
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
@@ -72,6 +73,10 @@ const FAILURE_TAGS_FIELD: u64 = 31;
 /// When an officer last locked the user, in Unix milliseconds, or 0 for never. Builds up to commit 02bb76b drop this
 /// field when they rewrite the record.
 const LAST_LOCK_TIME_FIELD: u64 = 32;
+/// The [`FactorVerifier`]. Absent unless the user's logins need a second factor.
+const SECOND_FACTOR_FIELD: u64 = 33;
+/// How often a second factor was set, replaced or removed. Absent while that is 0.
+const SECOND_FACTOR_CHANGES_FIELD: u64 = 34;
 
 /// Identifies one wrong password that was counted as a failed login.
 pub(crate) type FailureTag = [u8; 16];
@@ -108,6 +113,7 @@ pub struct User {
     /// wrote the record.
     pub(crate) last_lock: Option<u64>,
     pub(crate) credential_version: u64,
+    pub(crate) second_factor_changes: u64,
     /// Whether the password is temporary, because someone else set it or may know the keys that it protects.
     pub has_temporary_password: bool,
 }
@@ -158,6 +164,7 @@ impl User {
             failure_tags: Vec::new(),
             last_lock: Some(0),
             credential_version: 0,
+            second_factor_changes: 0,
             has_temporary_password: true,
         })
     }
@@ -180,6 +187,7 @@ impl User {
                 salt: fields.bytes(KDF_SALT_FIELD).try_into().map_err(|_| damaged())?,
                 memory_kib: small(KDF_MEMORY_KIB_FIELD)?,
                 passes: small(KDF_PASSES_FIELD)?,
+                second_factor: FactorVerifier::decode(fields.get(SECOND_FACTOR_FIELD)).ok_or_else(damaged)?,
             },
             wrapped_keys: fields.bytes(WRAPPED_KEYS_FIELD).to_vec(),
             public: fields.bytes(PUBLIC_KEY_FIELD).try_into().map_err(|_| damaged())?,
@@ -204,6 +212,7 @@ impl User {
             failure_tags: fields.bytes(FAILURE_TAGS_FIELD).as_chunks().0.to_vec(),
             last_lock: fields.number(LAST_LOCK_TIME_FIELD),
             credential_version: number(CREDENTIAL_VERSION_FIELD)?,
+            second_factor_changes: fields.number(SECOND_FACTOR_CHANGES_FIELD).unwrap_or_default(),
             has_temporary_password: fields.number(USER_CHOSE_PASSWORD_FIELD).is_none(),
         })
     }
@@ -266,6 +275,11 @@ impl User {
             (UNLINKED_KEYS_FIELD, unlinked),
             (RESET_KEY_ID_FIELD, self.reset_key_id.encode()),
             (FORMER_RESET_KEYS_FIELD, resets::encode_former_reset_keys(&self.former_reset_keys)),
+            (SECOND_FACTOR_FIELD, self.kdf_params.second_factor.as_ref().map(FactorVerifier::encode)),
+            (
+                SECOND_FACTOR_CHANGES_FIELD,
+                (self.second_factor_changes > 0).then_some(Value::Ulong(self.second_factor_changes)),
+            ),
         ];
         for (kind, value) in rest {
             value.into_iter().for_each(|value| fields.set(kind, value));
@@ -280,6 +294,7 @@ impl User {
         kek: &Secret,
         keys: &UserKeys,
     ) -> Result<()> {
+        self.second_factor_changes += u64::from(kdf_params.second_factor != self.kdf_params.second_factor);
         self.kdf_params = kdf_params;
         self.wrapped_keys = keys.wrap(kek)?;
         self.public = keys.public;
@@ -322,6 +337,29 @@ impl User {
             (Some(known), Some(lock)) => self.last_lock = Some(known.max(lock)),
             _ => {}
         }
+    }
+
+    /// Copies the need for a second factor from a conflicting version of the record, unless this version has already seen and
+    /// removed that factor. Otherwise anyone with the password could shed it by changing the password on another host.
+    pub(crate) fn inherit_second_factor(&mut self, other: &User) {
+        if other.second_factor_changes >= self.second_factor_changes {
+            self.require_second_factor_of(other);
+        }
+    }
+
+    /// Makes logins need the second factor of another version of the record, if only that version has one. Returns whether
+    /// it did. The password's key cannot be changed here, so the factor enters it only with the next password change.
+    pub(crate) fn require_second_factor_of(&mut self, other: &User) -> bool {
+        let (None, Some(mut verifier)) = (self.kdf_params.second_factor, other.kdf_params.second_factor)
+        else {
+            return false;
+        };
+        verifier.is_in_password_key = false;
+        self.kdf_params.second_factor = Some(verifier);
+        self.second_factor_changes = self.second_factor_changes.max(other.second_factor_changes);
+        // A password change that is under way was verified without the factor, and must fail.
+        self.credential_version += 1;
+        true
     }
 
     fn lock_by_officer_at(&mut self, time: u64) {

@@ -1,6 +1,7 @@
 //! The key hierarchy from a password to a user's objects, and key escrow for password resets.
 //!
-//! * The key-encryption key (KEK) is derived from the password with Argon2id, then HKDF with the token's pepper.
+//! * The key-encryption key (KEK) is derived from the password with Argon2id, then HKDF with the token's pepper. A
+//!   user's second factor is a further input of HKDF.
 //! * The KEK encrypts the user keys: a symmetric wrapping key U and an X25519 private key.
 //! * U wraps the data keys of the user's own objects. For an object shared with or transferred to another user, the
 //!   data key is encrypted with HPKE to that user's public key.
@@ -8,11 +9,13 @@
 //!   R, which each officer holds as an HPKE ciphertext.
 //! * With `quorum`, they are escrowed under a per-user reset key, of which officers hold shares.
 
+use crate::token::records::second_factor::FactorVerifier;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::aes::GcmKey;
 use strongroom_crypto::{Secret, argon2id, derive, hpke, random};
 use strongroom_model::Id;
 use strongroom_model::config::KdfCost;
+use strongroom_model::second_factor::Credential;
 
 const NONCE_LENGTH: usize = 12;
 const GCM_TAG_LENGTH: usize = 16;
@@ -91,25 +94,33 @@ pub(crate) fn reset_public_key(reset: &Secret) -> [u8; 32] {
     derive_reset_key_pair(reset).1
 }
 
-/// The Argon2id salt and cost parameters of a password.
+/// The Argon2id salt and cost parameters of a password, and the second factor that goes with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KdfParams {
     pub salt: [u8; 16],
     pub memory_kib: u32,
     pub passes: u32,
+    pub(crate) second_factor: Option<FactorVerifier>,
 }
 
 impl KdfParams {
     pub(crate) fn with_random_salt(cost: KdfCost) -> Result<KdfParams> {
         let mut salt = [0; 16];
         random::fill(&mut salt)?;
-        Ok(KdfParams { salt, memory_kib: cost.memory_kib, passes: cost.passes })
+        Ok(KdfParams { salt, memory_kib: cost.memory_kib, passes: cost.passes, second_factor: None })
     }
 
-    /// Derives the user's KEK from the password. Slow by design. `pepper` is a secret of the token.
-    pub(crate) fn derive_kek(&self, password: &[u8], pepper: &Secret) -> Result<Secret> {
+    /// Derives the user's KEK from an encoded [`Credential`]. Slow by design. `pepper` is a secret of the token. Fails with
+    /// `PinIncorrect` if the KEK needs a second factor that the credential lacks.
+    pub(crate) fn derive_kek(&self, credential: &[u8], pepper: &Secret) -> Result<Secret> {
+        let Credential { password, factor } = Credential::parse(credential);
+        let factor: &[u8] = match self.second_factor.filter(|verifier| verifier.is_in_password_key) {
+            Some(verifier) => factor.filter(|factor| verifier.accepts(factor)).ok_or(Error::PinIncorrect)?,
+            None => &[],
+        };
         let derived = argon2id::derive(password, &self.salt, self.memory_kib, self.passes)?;
-        Ok(derive::hkdf_sha256(pepper, &derived, b"strongroom user key encryption", 32))
+        let input = Secret::from([&derived[..], factor].concat());
+        Ok(derive::hkdf_sha256(pepper, &input, b"strongroom user key encryption", 32))
     }
 }
 

@@ -3,6 +3,7 @@
 use super::*;
 use crate::token::records::user::ReadUsers;
 use strongroom_model::config::ResetPolicy;
+use strongroom_model::second_factor::Credential;
 
 /// An officer resets the password or deletes the user while the user's C_SetPIN call is still running the KDF on the
 /// new password.
@@ -28,7 +29,7 @@ fn reset_or_deletion_wins_over_concurrent_password_change() {
                     false => there.reset_password(read_write_access(&so), name, b"the officer's").unwrap(),
                 }
                 assert_eq!(
-                    here.change_own_password(&login, new, false).err(),
+                    here.change_own_password(&login, Credential::parse(new), false).err(),
                     Some(Error::PinIncorrect),
                     "{policy:?} {name}"
                 );
