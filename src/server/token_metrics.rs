@@ -1,4 +1,4 @@
-//! The metrics about each token's contents: users, objects, rotations, backups and expiry.
+//! The metrics about each token's contents: users, objects, rotations, two-person control, backups and expiry.
 //!
 //! A scrape must stay cheap however large the token and its backups are. Two threads therefore keep running totals and
 //! check the backup files, and a scrape only applies the changes of the last moment.
@@ -74,6 +74,7 @@ impl TokenMetrics {
             if is_up {
                 // The cause of an error has been logged, and each part is useful without the others.
                 let _ = monitored.measure_inventory(&gauges, now);
+                let _ = monitored.measure_approvals(&gauges);
                 let _ = monitored.measure_clients(&gauges, now);
                 let _ = monitored.measure_backups(&gauges, now);
             }
@@ -123,6 +124,12 @@ impl MonitoredToken {
         Ok(())
     }
 
+    fn measure_approvals(&self, gauges: &Gauges) -> Result<()> {
+        self.set(&gauges.open_keys, None, self.token.open_key_count() as u64);
+        self.set(&gauges.pending_requests, None, self.token.pending_requests()?.len() as u64);
+        Ok(())
+    }
+
     fn measure_clients(&self, gauges: &Gauges, now: SystemTime) -> Result<()> {
         let enrolled = self.token.clients()?.into_iter().filter(|client| client.invited_until.is_none());
         let ends = enrolled.filter_map(|client| client.enrolment().end_of_access(unix_time(now)));
@@ -156,6 +163,8 @@ struct Gauges {
     locked_users: GaugeFamily,
     objects: GaugeFamily,
     pending_rotations: GaugeFamily,
+    open_keys: GaugeFamily,
+    pending_requests: GaugeFamily,
     last_backup: GaugeFamily,
     backup_interval: GaugeFamily,
     next_expiry: GaugeFamily,
@@ -172,6 +181,12 @@ impl Gauges {
         );
         token.register("objects", "Token objects of all users", self.objects);
         token.register("pending_rotations", "Keys that have a pending version", self.pending_rotations);
+        token.register("open_keys", "Keys that approvers have opened at this host", self.open_keys);
+        token.register(
+            "pending_requests",
+            "Requests for approval that this host holds",
+            self.pending_requests,
+        );
         for (name, help, family) in [
             (
                 "last_backup_timestamp",

@@ -3,6 +3,7 @@
 
 use crate::metrics::scrape_metrics;
 use cryptoki_sys::*;
+use pkcs11_tests::approvers::{Approvers, Terminal, json_data};
 use pkcs11_tests::cli::{self, RunCommand, assert_contains, run_for_json};
 use pkcs11_tests::keys::{bytes, number, yes};
 use pkcs11_tests::network::{Host, address, enroll, load_client_module};
@@ -215,6 +216,23 @@ fn rotation_is_pending_until_it_is_finished_or_cancelled() {
     token.assert_same_after_restart();
     token.run("key delete web.next --only --with-public --yes");
     assert_eq!(token.pending_rotations(), 0);
+}
+
+#[test]
+fn open_keys_and_pending_requests_are_counted() {
+    let token = MonitoredToken::start();
+    let (people, client) = (Approvers::generate(&["alice", "bob"]), &token.host.service().client);
+    let counts =
+        || ["open_keys", "pending_requests"].map(|name| token.value(&format!(r#"token_{name}{{slot="0"}}"#)));
+    people.register(client);
+    token.run("key create root --approvers alice,bob --needs 2");
+    assert_eq!(counts(), [Some(0), Some(0)]);
+    let opening = json_data(&mut client.build_command(&["key", "open", "root", "--for", "5m", "--json"]));
+    assert_eq!(counts(), [Some(0), Some(1)]);
+    people.approve(client, opening["request"].as_str().expect("an id"), &["alice", "bob"]);
+    assert_eq!(counts(), [Some(1), Some(0)]);
+    client.build_command(&["key", "close", "root"]).expect_success();
+    assert_eq!(counts(), [Some(0), Some(0)]);
 }
 
 #[test]
