@@ -47,6 +47,13 @@
 /* The name of the user who gave the object to its owner, empty for one that its owner made; read only. */
 #define CKA_STRONGROOM_GIVEN_BY (CKA_VENDOR_DEFINED | 0x53520015UL)
 
+/* Both of these in the template of a new private or secret token key make it a closed key, which works only while its
+ * approvers have opened it (docs/two-person-control.md); read only afterwards. The first has the public lines of 2 to 16
+ * registered approvers, as `strongroom approver list --json` shows them, one on each line, and is empty for other keys.
+ * The second is a CK_ULONG of at least 2: how many of them the key needs. */
+#define CKA_STRONGROOM_APPROVERS (CKA_VENDOR_DEFINED | 0x53520020UL)
+#define CKA_STRONGROOM_APPROVALS_NEEDED (CKA_VENDOR_DEFINED | 0x53520021UL)
+
 /* ML-DSA over the 64 bytes of the message representative (mu: FIPS 204, Algorithm 7, step 6) that the caller computed;
  * another length is CKR_DATA_LEN_RANGE. No parameter, or CK_SIGN_ADDITIONAL_CONTEXT without a context, which mu has in it.
  * It is what CKM_CLOUDHSM_EXT_MU_ML_DSA is on AWS CloudHSM. */

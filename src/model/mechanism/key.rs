@@ -3,7 +3,9 @@
 use super::nonces::NonceUsage;
 use crate::mechanism::import::{extract_ec_point_bytes, unknown_curve_error};
 use crate::mechanism::{dh, edwards as ed, ml_dsa as dsa, ml_kem as kem, montgomery, seeded, slh_dsa as slh};
-use crate::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SUSPENDED, bit};
+use crate::object::attribute::{
+    CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_CLOSED, CKA_STRONGROOM_SUSPENDED, bit,
+};
 use crate::object::validity::Validity;
 use crate::object::{Object, Value};
 use cryptoki_sys::*;
@@ -131,7 +133,11 @@ pub(super) fn size(object: &Object) -> u64 {
         Some(CKK_ML_DSA) => dsa::parameter_set(object).map_or(0, |set| set.public_length() as u64),
         Some(CKK_SLH_DSA) => slh::parameter_set(object).map_or(0, |set| set.public_length() as u64),
         Some(CKK_ML_KEM) => kem::parameter_set(object).map_or(0, |set| set.public_length() as u64),
-        _ => object.bytes(CKA_VALUE).len() as u64,
+        _ => match object.get(CKA_VALUE).and_then(Value::bytes) {
+            Some(value) => value.len() as u64,
+            // A closed key is stored without its value.
+            None => object.number(CKA_VALUE_LEN).unwrap_or(0),
+        },
     }
 }
 
@@ -182,6 +188,13 @@ impl Key {
     /// Whether the key is suspended (CKA_STRONGROOM_SUSPENDED).
     pub fn is_suspended(&self) -> bool {
         self.flag(CKA_STRONGROOM_SUSPENDED)
+    }
+
+    /// Whether the key needs approvers. It has its secret values only if it came from
+    /// [`reconstruct`](crate::object::closed::reconstruct).
+    #[inline]
+    pub fn is_closed(&self) -> bool {
+        self.flag(CKA_STRONGROOM_CLOSED)
     }
 
     /// The key's start and end dates, if it has any.

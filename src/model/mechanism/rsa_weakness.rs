@@ -20,9 +20,8 @@ pub fn find_rsa_key_weakness(object: &Object) -> Option<&'static str> {
     if has_roca_fingerprint(&public.modulus) {
         return Some("its modulus has the ROCA fingerprint (CVE-2017-15361)");
     }
-    if object.class() != CKO_PRIVATE_KEY {
-        return None;
-    }
+    // Neither a public key nor a stored closed key has the private values.
+    object.get(CKA_PRIVATE_EXPONENT)?;
     let half = bit_length(&public.modulus) / 2;
     if bit_length(object.bytes(CKA_PRIVATE_EXPONENT)) <= half {
         return Some("its private exponent is small (Wiener)");

@@ -7,13 +7,14 @@
 pub mod attribute;
 pub mod certificate;
 pub mod check_value;
+pub mod closed;
 pub mod defaults;
 mod encoding;
 pub mod restrictions;
 pub mod rules;
 pub mod search;
 pub mod template;
-mod trust;
+pub mod trust;
 pub mod unique_id;
 pub mod validity;
 pub mod version;

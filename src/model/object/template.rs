@@ -13,7 +13,8 @@ use super::attribute::{
 };
 use super::rules::{self, AttributeRule, AttributeRules, Default};
 use super::{
-    AttributeType, Object, Template, Value, attribute, certificate, check_value, trust, validity, version,
+    AttributeType, Object, Template, Value, attribute, certificate, check_value, closed, trust, validity,
+    version,
 };
 use cache::{CacheKey, CreationContext};
 use cryptoki_sys::*;
@@ -224,6 +225,7 @@ impl ObjectBuilder {
         }
         template.into_iter().for_each(|(kind, value)| object.set(kind, value));
         if matches!(class, CKO_SECRET_KEY | CKO_PRIVATE_KEY) {
+            closed::mark_if_requested(&mut object)?;
             default_private_to_false_without_login(&mut object, origin, caller);
         }
         if class == CKO_SECRET_KEY && origin == Origin::Created {
@@ -340,6 +342,8 @@ fn check_attribute_change(
     // to a trusted key. Nobody may add a usage to a key that rotation has retired.
     let new_use = rule.has(rules::IS_KEY_USAGE) && *to == Value::Bool(true);
     let (trusted, retired) = (object.flag(CKA_TRUSTED), object.flag(CKA_STRONGROOM_RETIRED));
+    // A closed key could not use a new usage, because its usages are bound under its encryption.
+    let is_frozen = retired || object.is_closed();
     // Copying must not bypass CKA_MODIFIABLE. A copy of an unmodifiable object may differ only in CKA_TOKEN, or by
     // being more strictly protected.
     let bypasses_modifiable =
@@ -352,7 +356,7 @@ fn check_attribute_change(
         && *to == Value::Bool(false);
     let refused = reverts_one_way_flag
         || bypasses_modifiable
-        || new_use && retired
+        || new_use && is_frozen
         || extends_end_date
         || escapes_audit
         || !officer && needs_officer;
@@ -404,7 +408,7 @@ pub fn modify(object: &Object, changes: Template, caller: CallerRole) -> Result<
 ///
 /// The copy is an independent key, not part of the original's rotation series. A copy of a retired key gains no usages.
 pub fn copy(object: &Object, changes: Template, caller: CallerRole) -> Result<Object> {
-    if !object.flag(CKA_COPYABLE) || object.flag(CKA_STRONGROOM_SUSPENDED) {
+    if !object.flag(CKA_COPYABLE) || object.flag(CKA_STRONGROOM_SUSPENDED) || object.is_closed() {
         return Err(Error::ActionProhibited);
     }
     let mut copy = apply_changes(object, changes, rules::MODIFIABLE_ON_COPY, caller)?;
