@@ -12,7 +12,9 @@ use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::key_state::date_days_from_now;
 use strongroom_model::object::Value;
-use strongroom_model::object::attribute::{CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED};
+use strongroom_model::object::attribute::{
+    CKA_STRONGROOM_APPROVERS, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED,
+};
 use strongroom_model::rotation::{
     KeyVersionNames, NewVersionState, RotationMode, RotationOutcome, RotationReport,
 };
@@ -60,8 +62,10 @@ fn rotate_retired_version(token: &dyn Calls, key: Handle, mode: RotationMode) ->
         RotationMode::RetireNow => token.rotate(key),
         RotationMode::Finish => return Ok(RotationOutcome::KeyIsRetired),
     };
+    // For a closed key, the refusal may be for lack of approval, and its reason must reach the user.
+    let is_closed = || read_bytes(token, key, CKA_STRONGROOM_APPROVERS).is_ok_and(|lines| !lines.is_empty());
     match rotated {
-        Err(Error::ActionProhibited) => Ok(RotationOutcome::KeyIsRetired),
+        Err(Error::ActionProhibited) if !is_closed() => Ok(RotationOutcome::KeyIsRetired),
         rotated => report_rotation(token, key, &rotated?, false),
     }
 }

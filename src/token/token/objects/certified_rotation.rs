@@ -25,6 +25,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_crypto::der::{OCTET_STRING, element};
 use strongroom_crypto::pkcs8::{self, PublicKey};
+use strongroom_model::approval::acts;
 use strongroom_model::object::certificate::{CertificateStatus, strip_validity_suffix};
 use strongroom_model::object::{AttributeType, Object, Value, restrictions, version};
 use strongroom_model::token::{Handle, RotatedKey};
@@ -141,6 +142,9 @@ impl Token {
         let retired = version::retire_with_grace_period(key.object(), utc_date(1));
         attacks::check_attribute_change(self.relaxed_rules(), key.object(), &retired)?;
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+            self.require_keys_approval(change, login, [&old.key, &new.key], &acts::KEY_ROTATE, |act| {
+                act.with("how", format_args!("activate the pending version {to}, and retire version {from}"))
+            })?;
             let audit_entry =
                 PendingAuditEntry::of(Event::Rotate).detail("from", key.id()).detail("version", to);
             change.audit(access.login, audit_entry.object(new.key.header.id))?;
@@ -243,7 +247,12 @@ impl Token {
         let Some(term) = private_key_search_attribute(certificate) else { return Ok(()) };
         for key in self.find(access, &vec![(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)), term])? {
             if let Some(before) = self.find_predecessor(access, key)? {
-                if certificate_status(certificate) == CertificateStatus::Valid {
+                if self.resolve_handle(access, before)?.1.is_closed() {
+                    log::warn!(
+                        "the certificate's key is closed, so it stays a pending version until its approvers have signed \
+                         `strongroom quorum request key rotate KEY --finish`"
+                    );
+                } else if certificate_status(certificate) == CertificateStatus::Valid {
                     self.finish_rotation(access, before)?;
                 } else {
                     // Log at info level: the CLI prints warnings and already reports this case, so a warning would

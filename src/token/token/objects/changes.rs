@@ -72,10 +72,15 @@ struct ChangeRequest<'a> {
 }
 
 impl ChangeRequest<'_> {
-    /// Returns the requested attribute changes that restrict how the key may be used, including suspension.
-    fn restrictions(&self) -> Template {
+    /// Returns the requested attribute changes, including suspension.
+    fn attributes(&self) -> Template {
         let suspended = self.suspended.iter().map(|value| (CKA_STRONGROOM_SUSPENDED, value.clone()));
-        self.changes.iter().filter(|(kind, _)| is_restriction(*kind)).cloned().chain(suspended).collect()
+        self.changes.iter().cloned().chain(suspended).collect()
+    }
+
+    /// Returns the requested attribute changes that restrict how the key may be used.
+    fn restrictions(&self) -> Template {
+        self.attributes().into_iter().filter(|(kind, _)| is_restriction(*kind)).collect()
     }
 
     /// Returns whether any part of the request applies to all versions of a key.
@@ -152,7 +157,7 @@ fn is_retired_version(object: &Object) -> bool {
 
 /// Returns the object's attributes exactly as stored, without applying the key-wide restrictions (such as a suspension)
 /// that are kept in a separate record.
-fn load_stored_object(
+pub(super) fn load_stored_object(
     change: &WriteTransaction<'_>,
     login: &Login,
     found: &DecryptedObject,
@@ -269,6 +274,7 @@ impl Token {
             let after =
                 template::modify(&object, request.changes.clone(), policy::caller_role(access.login))?;
             attacks::check_attribute_change(self.relaxed_rules(), &object, &after)?;
+            self.refuse_trust_without_request(access, Some(&object), &after)?;
             object = after;
             audit_entries.extend(build_change_audit_entries(&object, &request.changes));
         }
@@ -310,6 +316,13 @@ impl Token {
         }
         let written = self.write(&*self.store()?, request.durability(access.session), |change| {
             check_login_valid(change, login)?;
+            self.require_approval_of_trust(change, login, (&found, &object))?;
+            self.require_change_approval(
+                change,
+                login,
+                (&found, &others),
+                (&request.attributes(), request.sharing_changes),
+            )?;
             let access_changes = compute_access_changes(change, id, request.sharing_changes)?;
             if !(restriction_changes.is_empty() && access_changes.is_empty()) {
                 restrictions::update_for_object(change, (&object, id), |restrictions, author| {

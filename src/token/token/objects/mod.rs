@@ -5,11 +5,13 @@ mod cache;
 mod cache_view;
 pub(crate) mod certified_rotation;
 mod changes;
+pub(in crate::token) mod closed;
 mod find;
 pub(crate) mod handles;
 pub mod idempotency;
 pub(crate) mod key_use;
 pub(crate) mod listing;
+pub(crate) mod openings;
 mod prefetch;
 pub(crate) mod profile;
 pub(crate) mod restrictions;
@@ -24,6 +26,7 @@ use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::objects::sharing::SharingChange;
 use crate::token::policy::{self, Operation, attacks};
 use crate::token::records::login::check_login_valid;
+use crate::token::records::object::DecryptedObject;
 use crate::token::records::user_keys;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, MAX_WRITE_ATTEMPTS, Token};
@@ -31,6 +34,7 @@ use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_model::approval::acts;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{
     self, AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH,
@@ -78,6 +82,9 @@ impl Token {
                 let (kind, epoch, author) = (RecordKind::Object, 1, change.token_id());
                 let login = access.login.ok_or(Error::UserNotLoggedIn)?;
                 idempotency::finalize_record_ids(change, &mut new_objects)?;
+                new_objects
+                    .iter_mut()
+                    .try_for_each(|(_, object, _)| closed::close_new_key(change, object, None))?;
                 let stored = new_objects.iter().filter(|(_, object, _)| object.is_token());
                 let (records, ids) = (stored.clone().count(), stored.clone().map(|(id, ..)| *id));
                 let is_already_applied = Self::is_already_applied(change, ids)?;
@@ -153,6 +160,7 @@ impl Token {
     /// requests.
     fn assign_new_id(&self, access: Access<'_>, object: &mut Object) -> Result<(Id, Vec<SharingChange>)> {
         policy::may_create(access, object)?;
+        self.refuse_trust_without_request(access, None, object)?;
         let sharing_changes = self.take_initial_sharing(access, object)?;
         let id = match (object.is_token(), access.login) {
             (false, _) => Id::generate_for_memory_object()?,
@@ -243,7 +251,7 @@ impl Token {
                     return Err(Error::ActionProhibited);
                 }
                 policy::check_object_permission(access, Operation::Destroy, &key, found.as_ref())?;
-                records.extend(found.map(|found| found.header));
+                records.extend(found);
             }
             let destroyed = if records.is_empty() { Ok(()) } else { self.destroy_records(access, &records) };
             if destroyed != Err(Error::FunctionFailed) {
@@ -256,13 +264,18 @@ impl Token {
         Err(Error::FunctionFailed)
     }
 
-    /// Destroys the records with these headers. Fails with `FunctionFailed` if another process changed one first, since
+    /// Destroys these objects' records. Fails with `FunctionFailed` if another process changed one first, since
     /// it may now have another owner or be protected.
-    pub(in crate::token) fn destroy_records(&self, access: Access<'_>, seen: &[RecordHeader]) -> Result<()> {
+    pub(in crate::token) fn destroy_records(
+        &self,
+        access: Access<'_>,
+        seen: &[DecryptedObject],
+    ) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         self.write(&*self.store()?, WriteDurability::ForSession(access.session), |change| {
             check_login_valid(change, login)?;
-            for seen in seen {
+            self.require_keys_approval(change, login, seen, &acts::KEY_DELETE, |act| act)?;
+            for DecryptedObject { header: seen, .. } in seen {
                 let record = change.load(RecordKind::Object, seen.id)?.ok_or(Error::ObjectHandleInvalid)?;
                 if record.header.version != seen.version {
                     return Err(Error::FunctionFailed);

@@ -13,8 +13,8 @@ mod without_active;
 
 use crate::audit::{Event, PendingAuditEntry, format_audit_timestamp};
 use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
-use crate::token::objects::restrictions;
 use crate::token::objects::sharing::{self, SharingChange};
+use crate::token::objects::{closed, restrictions};
 use crate::token::policy::{self, Operation, attacks};
 use crate::token::records::object::DecryptedObject;
 use crate::token::records::user::ReadUsers;
@@ -131,8 +131,11 @@ fn generate_next_secret_key(allowed: AllowedSwitches, old: &Object, login: &Arc<
         generation_mechanism(allowed, old.key_type().unwrap_or_default(), |row| row.generate.is_some())?;
     let generate = mechanism.generate.ok_or(Error::MechanismInvalid)?;
     let mut template = version::next_version_template(old, utc_date(0))?;
-    template.retain(|(kind, _)| *kind != CKA_VALUE_LEN);
-    template.push((CKA_VALUE_LEN, Value::Ulong(old.bytes(CKA_VALUE).len() as u64)));
+    // A closed key has no CKA_VALUE to measure, and always has CKA_VALUE_LEN.
+    if !old.is_closed() {
+        template.retain(|(kind, _)| *kind != CKA_VALUE_LEN);
+        template.push((CKA_VALUE_LEN, Value::Ulong(old.bytes(CKA_VALUE).len() as u64)));
+    }
     let builder = new_builder(template, login)?;
     let secret = generate(Params::None, builder.attributes())?;
     let material = import::build_secret_key_attributes(old.key_type().unwrap_or_default(), secret)?;
@@ -340,6 +343,7 @@ impl Token {
             return Err(Error::GeneralError);
         };
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+            self.require_rotation_approval(change, login, (old, replaced), activation)?;
             change.audit(access.login, audit_entry)?;
             record_succession(change, old, (new, *id), Some(activation))?;
             let number = version::number(old.key.object());
@@ -474,6 +478,7 @@ impl ObjectRotation {
             rewrite_object(change, login, old, &next, &[])?;
         }
         let mut new = self.new.clone();
+        closed::close_new_key(change, &mut new, self.old.as_ref().map(|old| old.key.object()))?;
         if !new.is_private() {
             new.set(CKA_STRONGROOM_OWNER, Value::Bytes(login.user.0.to_vec()));
         }

@@ -8,7 +8,7 @@
 
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
 use crate::store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, Store, WriteTransaction};
-use crate::token::objects::restrictions;
+use crate::token::objects::{closed, restrictions};
 use crate::token::policy::{self, Operation};
 use crate::token::records::login::check_login_valid;
 use crate::token::records::object::DecryptedObject;
@@ -26,6 +26,7 @@ use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED,
     CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SHARED_WITH,
 };
+use strongroom_model::object::closed::{Dealing, has_secret_values};
 use strongroom_model::object::{Object, Template, Value, rules, search};
 use strongroom_model::token::{Handle, Role};
 
@@ -250,6 +251,9 @@ fn write_record(
     );
     let id = header.id;
     header.set_strictness(compute_protection_level(object));
+    if object.is_closed() {
+        mark_as_closed(&mut header, &mut terms, object)?;
+    }
     if !object.is_private() {
         if let Some(SharingChange::TransferTo(owner)) = sharing_changes.last() {
             change.user(*owner)?.ok_or(Error::AttributeValueInvalid)?;
@@ -319,6 +323,19 @@ fn write_record(
     Ok(())
 }
 
+/// Adds what a host must know about a closed key to its header and terms. Refuses a key that is open.
+fn mark_as_closed(header: &mut RecordHeader, terms: &mut Vec<IndexTerm>, key: &Object) -> Result<()> {
+    if has_secret_values(key) {
+        return Err(Error::GeneralError.because("a closed key is never stored with its secret values"));
+    }
+    let dealing = Dealing::of(key)?;
+    terms.extend(closed::index_terms(&dealing));
+    header.set_strictness(
+        header.strictness() | dealing.generation.saturating_mul(1 << closed::GENERATION_SHIFT),
+    );
+    Ok(())
+}
+
 /// Destroys a user's private objects and revokes the user's access to shared ones, which get a new data key on their
 /// owner's next write. Returns the ids of the destroyed objects.
 pub(crate) fn remove_user_objects(change: &mut WriteTransaction<'_>, user: Id) -> Result<Vec<Id>> {
@@ -344,7 +361,7 @@ fn compute_protection_level(object: &Object) -> u32 {
         (CKA_MODIFIABLE, false),
         (CKA_COPYABLE, false),
         (CKA_DESTROYABLE, false),
-        // Retirement is the highest bit, so a retired revision wins against any concurrent change on another host.
+        // Retirement is the highest of these bits, so a retired revision wins against any concurrent change on another host.
         (CKA_STRONGROOM_RETIRED, true),
     ];
     rules.iter().rev().fold(0, |bits, (kind, strict)| bits << 1 | u32::from(object.flag(*kind) == *strict))

@@ -299,7 +299,7 @@ fn concurrently_transferred_key_is_not_destroyed() {
     let (alice, again, bob) =
         (log_in_user(&here, "alice"), log_in_user(&there, "alice"), log_in_user(&there, "bob"));
     let hers = insert_object(&here, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
-    let seen = here.resolve_handle(read_write_access(&alice), hers).unwrap().0.unwrap().header;
+    let seen = here.resolve_handle(read_write_access(&alice), hers).unwrap().0.unwrap();
     let other_handle = there.find(read_write_access(&again), &label_template("hers")).unwrap()[0];
     there.transfer(read_write_access(&again), other_handle, "bob").unwrap();
     assert_eq!(here.destroy_records(read_write_access(&alice), &[seen]), Err(Error::FunctionFailed));

@@ -143,7 +143,7 @@ impl Token {
             for clone_object in only_at_clone.extract_if(.., |clone_object| {
                 is_renewal_of(source_object, clone_object) && may_destroy(clone_object)
             }) {
-                to.destroy_records(destination, &[clone_object.header])?;
+                to.destroy_records(destination, std::slice::from_ref(&clone_object))?;
                 to.lock_handles_for_change().evict(clone_object.header.id);
                 report.push(RelatedObject::new(&clone_object, RelatedObjectOutcome::Replaced));
             }

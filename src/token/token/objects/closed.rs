@@ -1,0 +1,194 @@
+//! Closed keys in the token: dealing them, and the acts of their owners that their approvers must sign.
+//!
+//! `model::object::closed` has the cryptography. `terms` answers the questions of those who cannot decrypt a key's record,
+//! and `changes` decides which changes need approval. Opening a key is in `openings`.
+
+mod changes;
+mod terms;
+
+pub(super) use terms::{GENERATION_SHIFT, index_terms};
+pub(in crate::token) use terms::{
+    check_keys_keep_approvers, closed_keys, closed_keys_of, generation, is_closed, with_approvers_of,
+    with_destroyed_keys,
+};
+
+use super::changes::load_stored_object;
+use super::rotation::Activation;
+use super::sharing;
+use crate::audit::{Event, PendingAuditEntry};
+use crate::store::{RecordHeader, WriteTransaction};
+use crate::token::approvals::{ApproverGroup, Authority, Registry};
+use crate::token::policy::Operation;
+use crate::token::records::login::check_login_valid;
+use crate::token::records::object::DecryptedObject;
+use crate::token::transaction::WriteDurability;
+use crate::token::{Access, Login, Token, formats};
+use cryptoki_sys::CKA_LABEL;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::approval::acts::{self, ActKind};
+use strongroom_model::approval::{Act, Approver, ApproverKey, Named};
+use strongroom_model::object::Object;
+use strongroom_model::object::closed::{Dealing, KeyApprovers, close};
+use strongroom_model::token::Handle;
+
+/// Returns a key as an argument of an act.
+pub(in crate::token) fn key_name(key: &DecryptedObject) -> Named {
+    Named::new(&String::from_utf8_lossy(key.key.object().bytes(CKA_LABEL)), key.header.id)
+}
+
+/// Returns the approvers of a closed key, as the authority over its owner's acts.
+pub(in crate::token) fn approver_group(key: &Object) -> Result<ApproverGroup> {
+    let Dealing { summary, approvers, .. } = Dealing::of(key)?;
+    let label = strongroom_base::text::printable(&String::from_utf8_lossy(key.bytes(CKA_LABEL)));
+    Ok(ApproverGroup {
+        title: format!(
+            "the key {}",
+            if label.is_empty() { String::from_utf8_lossy(&key.unique_id()).into_owned() } else { label }
+        ),
+        needs: approvers.needs(),
+        keys: approvers.keys().to_vec(),
+        binding: summary.digest(),
+    })
+}
+
+/// Returns the approvers with their names. Only those in the registry get shares, because only their signatures count.
+fn find_registered<'a>(
+    registry: &'a Registry,
+    approvers: &KeyApprovers,
+    advice: &str,
+) -> Result<Vec<&'a Approver>> {
+    let find = |key: &ApproverKey| {
+        registry.with_key(key).ok_or_else(|| {
+            Error::AttributeValueInvalid.because(format_args!(
+                "{} is not the key of one of this token's approvers; {advice}",
+                key.fingerprint()
+            ))
+        })
+    };
+    approvers.keys().iter().map(find).collect()
+}
+
+const ADD_APPROVER_ADVICE: &str = "an officer registers it with `strongroom approver add`";
+
+/// Replaces a new key that names approvers with its stored form. `predecessor` is the version that it succeeds.
+pub(super) fn close_new_key(
+    change: &mut WriteTransaction<'_>,
+    key: &mut Object,
+    predecessor: Option<&Object>,
+) -> Result<()> {
+    if !key.is_closed() {
+        return Ok(());
+    }
+    let (registry, approvers) = (Registry::load(change)?, KeyApprovers::of(key)?);
+    find_registered(&registry, &approvers, ADD_APPROVER_ADVICE)?;
+    formats::raise_formats(change)?;
+    // A quorum that was set up after the first version gets no power over later ones.
+    let officers = match predecessor {
+        Some(predecessor) => Dealing::of(predecessor)?.officers,
+        None => registry.quorum.map(|quorum| quorum.id),
+    };
+    *key = close(key, approvers, officers)?;
+    Ok(())
+}
+
+impl Token {
+    /// Spends the approval for an act on these objects, if any of them is a closed key. The approvers of each such key must
+    /// have signed. `describe` adds the arguments other than the keys.
+    pub(super) fn require_keys_approval<'a>(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        login: &Arc<Login>,
+        objects: impl IntoIterator<Item = &'a DecryptedObject>,
+        kind: &'static ActKind,
+        describe: impl FnOnce(Act) -> Act,
+    ) -> Result<()> {
+        let mut keys: Vec<_> = objects.into_iter().filter(|object| object.key.is_closed()).collect();
+        if keys.is_empty() {
+            return Ok(());
+        }
+        keys.sort_by_cached_key(|key| (key_name(key).name, key.header.id));
+        keys.dedup_by_key(|key| key.header.id);
+        let (mut authority, mut act) = (Authority::default(), Act::new(kind));
+        for key in keys {
+            authority = authority.and(approver_group(key.key.object())?);
+            act = act.with_named("key", &key_name(key));
+        }
+        self.require_approval(change, Some(login), &authority, &describe(act)).map(drop)
+    }
+
+    /// Spends the approval for making a new version from `old`, which also retires the `replaced` objects.
+    pub(super) fn require_rotation_approval(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        login: &Arc<Login>,
+        (old, replaced): (&DecryptedObject, &[DecryptedObject]),
+        activation: Activation,
+    ) -> Result<()> {
+        if old.key.is_closed() {
+            let advice = "a new version gets no share for a former approver, so first run `strongroom key set-approvers`";
+            find_registered(&Registry::load(change)?, &KeyApprovers::of(old.key.object())?, advice)?;
+        }
+        let how = match activation {
+            Activation::Pending => "make a pending version",
+            Activation::Immediate { compromised: false } => {
+                "make an active version, and retire the others at once"
+            }
+            Activation::Immediate { compromised: true } => {
+                "make an active version, and retire the others at once as possibly stolen"
+            }
+        };
+        let keys = [old].into_iter().chain(replaced);
+        self.require_keys_approval(change, login, keys, &acts::KEY_ROTATE, |act| act.with("how", how))
+    }
+
+    /// Deals one version of a closed key again, under a new Q, to `needs` of `keys`. The present approvers' approvals carry
+    /// their shares.
+    ///
+    /// Fails with `ActionProhibited` if the key is not closed, is not the caller's, or the act lacks approval, and with
+    /// `AttributeValueInvalid` for approvers who could not open it.
+    pub fn set_key_approvers(
+        &self,
+        access: Access<'_>,
+        handle: Handle,
+        needs: usize,
+        keys: Vec<ApproverKey>,
+    ) -> Result<()> {
+        let (found, _) = self.resolve_and_authorize(access, Operation::Change, handle)?;
+        let found = found.filter(|found| found.key.is_closed()).ok_or_else(|| {
+            Error::ActionProhibited
+                .because("the key has no approvers, and a key gets them only when it is created")
+        })?;
+        let (login, approvers) =
+            (access.login.ok_or(Error::UserNotLoggedIn)?, KeyApprovers::new(needs, keys)?);
+        let written = self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, login)?;
+            let (registry, stored) = (Registry::load(change)?, load_stored_object(change, login, &found)?);
+            let (named, dealing) =
+                (find_registered(&registry, &approvers, ADD_APPROVER_ADVICE)?, Dealing::of(&stored)?);
+            let act = Act::new(&acts::KEY_SET_APPROVERS).with_named("key", &key_name(&found));
+            let act = act.with("needs", needs).with_each("approvers", &named);
+            let authority = Authority::of(approver_group(&stored)?).with_attachment(dealing.encode());
+            let approved = self.require_approval(change, Some(login), &authority, &act)?;
+            let approved = approved.ok_or(Error::GeneralError)?;
+            let open = self.reconstruct_approved(&approved, &stored)?;
+            let header = RecordHeader { version: found.header.version + 1, ..found.header };
+            sharing::write_with_new_data_key(
+                change,
+                login,
+                header,
+                &close(&open, approvers, dealing.officers)?,
+            )?;
+            // The former approvers' shares must not stay in the WAL.
+            change.purge_overwritten_data();
+            let names: Vec<_> = named.iter().map(|approver| approver.name.as_str()).collect();
+            let entry = PendingAuditEntry::of(Event::Modify).object(header.id);
+            let entry =
+                entry.detail("attributes", "CKA_STRONGROOM_APPROVERS CKA_STRONGROOM_APPROVALS_NEEDED");
+            change.audit(Some(login), entry.detail("needs", needs).detail("approvers", names.join(",")))?;
+            Ok(approved.statement.nonce)
+        });
+        self.lock_handles_for_change().evict(found.header.id);
+        written.map(|request| self.forget_shares(request))
+    }
+}
