@@ -66,6 +66,14 @@ impl CommandLine {
         CommandLine { command: names.join(" "), ..line }
     }
 
+    /// Returns the global options that were given, formatted as `--name=value`.
+    pub(crate) fn global_options(&self, root: &Command) -> Vec<OsString> {
+        let names =
+            root.get_arguments().filter(|argument| argument.is_global_set()).filter_map(clap::Arg::get_long);
+        let given = names.filter_map(|long| Some((long, self.arguments.get(&format!("--{long}"))?)));
+        given.flat_map(|(long, values)| format_option_arguments(long, values)).collect()
+    }
+
     fn has_argument(&self, name: &str) -> bool {
         self.arguments.contains_key(name)
     }
@@ -215,7 +223,7 @@ const IGNORED_OPTION_RULES: &[IgnoredOptionRule] = &[
     },
     IgnoredOptionRule {
         commands: &["certificate import"],
-        options: &["--attributes", "--share-with"],
+        options: &["--attributes", "--share-with", "--approvers", "--needs"],
         applies: |_| true,
         reason: "it applies to keys, and this command imports only certificates",
     },

@@ -1,6 +1,7 @@
 //! `strongroom key`: creates, imports, wraps, lists and shares keys.
 
 mod algorithm;
+mod approvers;
 pub(crate) mod attributes;
 mod create;
 mod describe;
@@ -11,6 +12,7 @@ mod lifecycle;
 mod list;
 mod method;
 pub(crate) mod names;
+mod open;
 mod refusal;
 #[cfg(unix)]
 mod replicate;
@@ -60,7 +62,7 @@ pub(crate) enum Command {
     /// Generate a key pair, with the full set of options.
     #[command(subcommand)]
     GenerateAsymmetricPair(generate::KeyPairCommand),
-    Import(import::Import),
+    Import(Box<import::Import>),
     /// Receive keys that others wrap for this token.
     #[command(subcommand)]
     Transport(transport::Command),
@@ -72,6 +74,7 @@ pub(crate) enum Command {
     Unwrap(wrap::Unwrap),
     /// Change an attribute of one of your keys. Only an officer can mark a key as trusted.
     SetAttribute(attributes::SetAttribute),
+    SetApprovers(approvers::SetApprovers),
     /// Write the public key of a key pair as PEM.
     #[command(visible_alias = "export")]
     GenerateFile {
@@ -121,6 +124,8 @@ pub(crate) enum Command {
         #[command(flatten)]
         to: replicate::ReplicateKeyOptions,
     },
+    Open(open::Open),
+    Close(open::Close),
     #[command(flatten)]
     Lifecycle(lifecycle::Command),
 }
@@ -160,9 +165,12 @@ impl Run for Command {
             Command::Import(command) => command.run(context),
             Command::Transport(command) => command.run(context),
             Command::WrapFor(command) => command.run(context),
+            Command::Open(command) => command.run(context),
+            Command::Close(command) => command.run(context),
             Command::Wrap(command) => command.run(context),
             Command::Unwrap(command) => command.run(context),
             Command::SetAttribute(command) => command.run(context),
+            Command::SetApprovers(command) => command.run(context),
             #[cfg(unix)]
             Command::Replicate { key, to } => replicate::key(context, key, to),
             Command::GenerateFile { key, path, encoding: FileEncoding::Pem } => {
@@ -179,7 +187,7 @@ impl Command {
         let session = context.user_session()?;
         let is_for_terminal = !context.options.json && std::io::stdout().is_terminal();
         match self {
-            Command::Lifecycle(command) => command.run(&session),
+            Command::Lifecycle(command) => command.run(&session, context.is_requesting),
             Command::List { search, filter } => {
                 list_keys(&session, filter, search.as_deref(), is_for_terminal)
             }

@@ -1,6 +1,7 @@
 //! `key create`: generates a key from just a label and a type.
 
 use super::algorithm::HMAC_KEY_BYTES;
+use super::approvers::ApproverOptions;
 use super::find::{build_ambiguous_name_error, find_by_name};
 use super::generate::{
     CurveName, KeyPairCommand, KeyPairOptions, MlDsaSet, MlKemSet, SecretKeyOptions, SymmetricKeyCommand,
@@ -33,6 +34,8 @@ pub(crate) struct Create {
     /// Users (CU) who may use the key.
     #[arg(long, num_args = 1.., value_name = "NAME")]
     share_with: Vec<String>,
+    #[command(flatten)]
+    closing: ApproverOptions,
     /// If you already have this key, succeed without creating another. Without this option, rerunning a script creates
     /// a second key with the same label.
     #[arg(long)]
@@ -152,6 +155,7 @@ impl Create {
         {
             format!("it is not shared with {name}")
         } else {
+            self.closing.check_existing_key(&session, label)?;
             let data = json!({ "label": label, "id": key.id, "skipped": true });
             return Ok(Some(Output::message(format!("{label} already exists; no key was created."), data)));
         };
@@ -188,8 +192,10 @@ impl Run for Create {
         } else if let Some(output) = self.check_existing(context)? {
             return Ok(output);
         }
-        let halves = || KeyPairOptions::with_label(&self.label, self.id.clone(), &self.share_with);
-        let secret = || SecretKeyOptions::with_label(&self.label, self.id.clone(), &self.share_with);
+        let halves =
+            || KeyPairOptions::with_label(&self.label, self.id.clone(), &self.share_with, &self.closing);
+        let secret =
+            || SecretKeyOptions::with_label(&self.label, self.id.clone(), &self.share_with, &self.closing);
         match self.kind.kind {
             KeyAlgorithm::Rsa(modulus_size_bits) => {
                 KeyPairCommand::Rsa { modulus_size_bits, public_exponent: 65537, halves: halves() }

@@ -1,5 +1,6 @@
 //! `key info` and `key generate-file`: show a key's attributes, and export its public key.
 
+use super::approvers::NamedApprovers;
 use super::attributes;
 use super::find::{build_ambiguous_name_error, find_by_name};
 use super::list::{KeyRow, describe_key};
@@ -57,6 +58,9 @@ pub(crate) struct KeyDetails {
     end_date: String,
     allowed_mechanisms: String,
     check_value: String,
+    /// Only a closed key has this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    approvers: Option<Vec<String>>,
     /// The URI by which programs name the key (RFC 7512).
     uri: String,
 }
@@ -203,8 +207,11 @@ impl KeyAttributes<'_> {
 
 pub(crate) fn show_key_info(session: &Session, key: Handle) -> CommandResult {
     let reader = KeyAttributes::read(session, key)?;
+    let row = KeyRow { kind: "", key_id: None, ..describe_key(session, key)? };
+    let approvers = if row.needs.is_some() { NamedApprovers::of_key(session, key)? } else { None };
     Ok(Output::record(KeyDetails {
-        row: KeyRow { kind: "", key_id: None, ..describe_key(session, key)? },
+        row,
+        approvers: approvers.map(|approvers| approvers.describe_each()),
         key_type: reader.key_type(),
         size: reader.size(),
         curve: reader.curve().map(curve_name),

@@ -1,6 +1,7 @@
 //! `key generate-symmetric` and `key generate-asymmetric-pair`, with the same command names and options as the AWS
 //! CloudHSM CLI. The generated keys are persistent. Attributes that the user omits get the token's defaults.
 
+use super::approvers::ApproverOptions;
 use super::attributes::{AttributeEntry, assignment};
 use super::find::warn_duplicate_label;
 use crate::Run;
@@ -55,12 +56,25 @@ pub(crate) struct SecretKeyOptions {
     /// Users (CU) who may use the key.
     #[arg(long, num_args = 1.., value_name = "NAME", alias = "share-crypto-users")]
     share_with: Vec<String>,
+    #[command(flatten)]
+    closing: ApproverOptions,
 }
 
 impl SecretKeyOptions {
     /// Returns options with this label. The token's defaults apply to all other attributes.
-    pub(crate) fn with_label(label: &str, id: Option<Bytes>, share_with: &[String]) -> SecretKeyOptions {
-        SecretKeyOptions { label: label.into(), id, attributes: Vec::new(), share_with: share_with.into() }
+    pub(crate) fn with_label(
+        label: &str,
+        id: Option<Bytes>,
+        share_with: &[String],
+        closing: &ApproverOptions,
+    ) -> SecretKeyOptions {
+        SecretKeyOptions {
+            label: label.into(),
+            id,
+            attributes: Vec::new(),
+            share_with: share_with.into(),
+            closing: closing.clone(),
+        }
     }
 }
 
@@ -218,11 +232,18 @@ pub(crate) struct KeyPairOptions {
     /// Users (CU) who may use the private key.
     #[arg(long, num_args = 1.., value_name = "NAME", alias = "share-crypto-users")]
     share_with: Vec<String>,
+    #[command(flatten)]
+    closing: ApproverOptions,
 }
 
 impl KeyPairOptions {
     /// Returns options with this label for both keys. The token's defaults apply to all other attributes.
-    pub(crate) fn with_label(label: &str, id: Option<Bytes>, share_with: &[String]) -> KeyPairOptions {
+    pub(crate) fn with_label(
+        label: &str,
+        id: Option<Bytes>,
+        share_with: &[String],
+        closing: &ApproverOptions,
+    ) -> KeyPairOptions {
         KeyPairOptions {
             public_label: label.into(),
             private_label: label.into(),
@@ -230,6 +251,7 @@ impl KeyPairOptions {
             public_attributes: Vec::new(),
             private_attributes: Vec::new(),
             share_with: share_with.into(),
+            closing: closing.clone(),
         }
     }
 }
@@ -287,15 +309,17 @@ fn generate_symmetric(
     let session = context.user_session()?;
     let mut base = vec![text(CKA_LABEL, &secret.label), (CKA_VALUE_LEN, Value::Ulong(length))];
     base.extend(secret.id.clone().map(|Bytes(id)| (CKA_ID, Value::Bytes(id))));
+    base.extend(secret.closing.attributes(&session)?);
     let template = template(base, &secret.attributes, &secret.share_with);
     let generated = session.generate_key(find_mechanism(mechanism)?, template);
     let id = read_unique_id(&session, generated.map_err(build_generation_error)?)?;
     let label = &secret.label;
     warn_duplicate_label(&session, label)?;
-    Ok(Output::message(
+    let output = Output::message(
         format!("Created {label} ({} bits).", length * 8),
         json!({ "label": label, "id": id }),
-    ))
+    );
+    secret.closing.add_to_output(&session, output)
 }
 
 /// Generates a key pair, and returns the CKA_UNIQUE_ID of the public and of the private key.
@@ -336,18 +360,21 @@ fn generate_asymmetric(
     };
     let mut public = vec![text(CKA_LABEL, &halves.public_label), (CKA_ID, id.clone())];
     public.extend(kind);
-    let private = vec![text(CKA_LABEL, &halves.private_label), (CKA_ID, id)];
+    let mut private = vec![text(CKA_LABEL, &halves.private_label), (CKA_ID, id)];
+    let session = context.user_session()?;
+    private.extend(halves.closing.attributes(&session)?);
     let public = template(public, &halves.public_attributes, &[]);
     let private = template(private, &halves.private_attributes, &halves.share_with);
     let (public, private) = generate_pair(context, mechanism, public, private)?;
     let (public_label, private_label) = (&halves.public_label, &halves.private_label);
-    Ok(Output::message(
+    let output = Output::message(
         format!("Created {private_label} (private) and {public_label} (public)."),
         json!({
             "public": { "label": public_label, "id": public },
             "private": { "label": private_label, "id": private },
         }),
-    ))
+    );
+    halves.closing.add_to_output(&session, output)
 }
 
 fn generate_edwards(context: &mut Context, curve: Edwards, halves: &KeyPairOptions) -> CommandResult {

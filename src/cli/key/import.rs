@@ -19,7 +19,7 @@ use crate::key::import::options::{Encoding, KeyPassword};
 use crate::output::{CommandResult, Failure, FailureText, Output, queue_notice};
 use crate::progress::Progress;
 use cryptoki_sys::*;
-use plan::{ImportError, ImportOptions, ImportResult};
+use plan::{ImportError, ImportOptions, ImportResult, is_private_or_secret};
 use serde_json::{Value as Json, json};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -259,12 +259,19 @@ fn import_each<T>(
         )));
     }
     let session = context.user_session()?;
+    // Fail once, and not for each source.
+    placing.closing.resolve(&session)?;
+    let has_key = |row: &ImportRow| row.objects.iter().any(|object| is_private_or_secret(object));
+    let with_approvers = |has_key: bool, output| match has_key && !is_dry_run {
+        true => placing.closing.add_to_output(&session, output),
+        false => Ok(output),
+    };
     if let [(name, source)] = sources {
         return match import(source, &session) {
             Ok(import_result) => {
                 let rows = vec![ImportRow::from_result(name, import_result, is_dry_run)];
                 warn_duplicate_labels(&session, &rows)?;
-                Ok(output(noun, rows))
+                with_approvers(rows.iter().any(has_key), output(noun, rows))
             }
             Err(ImportError::Source(failure) | ImportError::NotExtractable(failure)) => {
                 Err(failure.about(name))
@@ -295,7 +302,7 @@ fn import_each<T>(
     }
     progress.finish();
     warn_duplicate_labels(&session, &rows)?;
-    summarize_imports(noun, rows, &reasons, placing, is_dry_run)
+    with_approvers(rows.iter().any(has_key), summarize_imports(noun, rows, &reasons, placing, is_dry_run)?)
 }
 
 fn output(noun: &str, rows: Vec<ImportRow>) -> Output {

@@ -107,7 +107,8 @@ fn date(text: &str) -> Result<Date, String> {
 }
 
 impl Command {
-    pub(crate) fn run(&self, session: &Session) -> CommandResult {
+    /// With `is_requesting`, nothing will be changed, so nothing needs confirmation.
+    pub(crate) fn run(&self, session: &Session, is_requesting: bool) -> CommandResult {
         match self {
             Command::Rotate(rotate) => rotate.run(session),
             Command::Versions { key } => list_versions(session, key),
@@ -123,7 +124,7 @@ impl Command {
                     Some(class) => find_unique_key(session, key, &[*class])?,
                     None => find_private_or_secret(session, key)?,
                 };
-                delete_key(session, key, &only.select(session, found)?, *with_public, *yes)
+                delete_key(session, key, &only.select(session, found)?, *with_public, *yes || is_requesting)
             }
         }
     }

@@ -13,9 +13,10 @@ use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::{
-    AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED,
-    CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_VERSION,
+    AttributeType, CKA_STRONGROOM_APPROVALS_NEEDED, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER,
+    CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_VERSION,
 };
+use strongroom_model::object::closed::MAX_APPROVERS;
 use strongroom_model::token::{AttributeResults, Handle};
 
 #[derive(Clone, Serialize)]
@@ -33,6 +34,9 @@ pub(crate) struct KeyRow {
     /// The user who transferred the key to its owner. Omitted if none of the listed keys was transferred.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) given_by: Option<String>,
+    /// How many approvers a closed key needs. Omitted if none of the listed keys is closed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) needs: Option<Option<u64>>,
     /// The type with its curve, size or parameter set.
     pub(crate) algorithm: String,
     /// The `CKA_ID` in hex. `key list` shows it only on a terminal, and `key info` uses a separate field.
@@ -41,7 +45,7 @@ pub(crate) struct KeyRow {
 }
 
 /// The attributes from which a [`KeyRow`] is built. The state attributes begin at [`STATE_INDEX`], and CKA_ID comes last.
-const ROW_ATTRIBUTES: [AttributeType; 18] = [
+const ROW_ATTRIBUTES: [AttributeType; 19] = [
     CKA_LABEL,
     CKA_CLASS,
     CKA_STRONGROOM_OWNER,
@@ -59,6 +63,7 @@ const ROW_ATTRIBUTES: [AttributeType; 18] = [
     CKA_MODULUS,
     CKA_PARAMETER_SET,
     CKA_VALUE_LEN,
+    CKA_STRONGROOM_APPROVALS_NEEDED,
     CKA_ID,
 ];
 const STATE_INDEX: usize = 5;
@@ -159,6 +164,10 @@ fn build_key_row(values: &[Result<Value, Error>], today: [u8; 8], active: &Activ
         key_id: Some(hex(lookup_row_attribute(values, CKA_ID).and_then(Value::bytes).unwrap_or_default())),
         owner: text(2),
         given_by: Some(text(GIVEN_BY_INDEX)).filter(|previous_owner| !previous_owner.is_empty()),
+        needs: match lookup_row_attribute(values, CKA_STRONGROOM_APPROVALS_NEEDED) {
+            Some(Value::Ulong(needs)) if *needs <= MAX_APPROVERS as u64 => Some(Some(*needs)),
+            _ => None,
+        },
         shared_with: text(3).lines().map(str::to_owned).collect(),
         id: text(4),
         state: match compute_key_state(values.get(STATE_INDEX..).unwrap_or_default(), today) {
@@ -231,6 +240,11 @@ pub(crate) fn list_keys(
     if rows.iter().any(|(row, _)| row.given_by.is_some()) {
         for (row, _) in &mut rows {
             row.given_by.get_or_insert_default();
+        }
+    }
+    if rows.iter().any(|(row, _)| row.needs.is_some()) {
+        for (row, _) in &mut rows {
+            row.needs.get_or_insert_default();
         }
     }
     let class_order = |row: &KeyRow| KEY_CLASSES.iter().position(|(name, _)| *name == row.class);

@@ -8,6 +8,7 @@ mod unwrap;
 pub(crate) use unwrap::plan_unwrap;
 
 use crate::ignored;
+use crate::key::approvers::ApproverOptions;
 use crate::key::attributes::{AttributeEntry, assignment};
 use crate::key::describe::AttributeReader;
 use crate::key::generate::template;
@@ -46,12 +47,21 @@ pub(crate) struct ImportOptions {
     /// Users (CU) who may use the key.
     #[arg(long, num_args = 1.., value_name = "NAME", alias = "share-crypto-users")]
     pub(crate) share_with: Vec<String>,
+    #[command(flatten)]
+    pub(crate) closing: ApproverOptions,
     /// Keep an existing certificate with the same key and subject, instead of replacing it with the imported one.
     #[arg(long)]
     pub(crate) beside: bool,
     /// Skip what the token already has, without an error.
     #[arg(long)]
     pub(crate) skip_existing: bool,
+}
+
+impl ImportOptions {
+    /// Completes the template of a private or secret key.
+    pub(crate) fn key_template(&self, session: &Session, base: Template) -> Result<Template, Failure> {
+        Ok(template([base, self.closing.attributes(session)?].concat(), &self.attributes, &self.share_with))
+    }
 }
 
 /// CKA_ALLOWED_MECHANISMS of a key that may sign with PSS only.
@@ -271,7 +281,7 @@ impl<'a> ImportPlanner<'a> {
             None => {
                 let base = Self::base_template(CKO_PRIVATE_KEY, validated_key.key_type, &label, &id);
                 let base = [&base[..], &material, restrictions].concat();
-                self.new_objects.push(template(base, &self.options.attributes, &self.options.share_with));
+                self.new_objects.push(self.options.key_template(self.session, base)?);
                 self.created.push(format!("private {}", validated_key.description));
                 self.report_if_first(&label, &id, None);
             }
@@ -423,6 +433,11 @@ fn certificates(items: &[KeyFileItem]) -> impl Iterator<Item = (&[u8], Option<&S
     })
 }
 
+/// Returns whether one of the descriptions in [`ImportResult::created`] is that of a private or secret key.
+pub(crate) fn is_private_or_secret(description: &str) -> bool {
+    description.starts_with("private") || description.starts_with("secret")
+}
+
 fn has_no_private_or_secret_key(items: &[KeyFileItem]) -> bool {
     items.iter().all(|item| matches!(item.kind, KeyFileContent::Public(_) | KeyFileContent::Certificate(_)))
 }
@@ -444,6 +459,9 @@ impl ImportPlanner<'_> {
                 _ => {}
             }
         }
+        for label in &self.existing_key_labels {
+            self.options.closing.check_existing_key(self.session, label)?;
+        }
         let attributes = if has_no_private_or_secret_key(items) { &self.options.attributes[..] } else { &[] };
         for item in items {
             if let KeyFileContent::Public(info) = &item.kind {
@@ -459,9 +477,11 @@ impl ImportPlanner<'_> {
         let file: Vec<_> = certificates(items).map(|(der, _)| der).collect();
         certificates(items).try_for_each(|(der, name)| self.plan_certificate(der, name, &file))?;
         let has = |class: &str| self.created.iter().any(|object| object.starts_with(class));
-        let has_key = has("private") || has("secret");
+        let has_key = self.created.iter().any(|object| is_private_or_secret(object));
         let has_lone_public_key = has("public") && has_no_private_or_secret_key(items);
-        ignored::warn_unless_used(has_key, "--share-with", "no private or secret key was imported");
+        for option in ["--share-with", "--approvers", "--needs"] {
+            ignored::warn_unless_used(has_key, option, "no private or secret key was imported");
+        }
         ignored::warn_unless_used(
             has_key || has_lone_public_key,
             "--attributes",
@@ -514,13 +534,18 @@ pub(crate) fn preview_import(
     items: &[KeyFileItem],
     fallback_label: &str,
 ) -> Result<ImportResult, ImportError> {
+    use strongroom_model::object::attribute;
     let mut planner = ImportPlanner::new(session, options, fallback_label);
     planner.plan(items)?;
     let imported = planner.build_result()?;
     if !planner.new_objects.is_empty() {
-        for (_, value) in planner.new_objects.iter_mut().flatten().filter(|(kind, _)| *kind == CKA_TOKEN) {
-            *value = Value::Bool(false);
-        }
+        // Without these attributes they are session objects, which cannot have approvers.
+        let omitted =
+            [CKA_TOKEN, attribute::CKA_STRONGROOM_APPROVERS, attribute::CKA_STRONGROOM_APPROVALS_NEEDED];
+        planner
+            .new_objects
+            .iter_mut()
+            .for_each(|template| template.retain(|(kind, _)| !omitted.contains(kind)));
         let objects = session.create(planner.new_objects, []).map_err(map_object_creation_error)?;
         session.destroy(objects.unwrap_or_default())?;
     }

@@ -2,7 +2,6 @@
 
 use super::plan::{ImportOptions, plan_unwrap};
 use crate::key::find::warn_duplicate_label;
-use crate::key::generate::template;
 use crate::key::method::{OaepHashes, WrapMethod, build_not_allowed_error};
 use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
@@ -85,10 +84,10 @@ impl WrappedKeyImport<'_> {
         })
     }
 
-    fn template(&self, base: Vec<(u64, Value)>) -> Template {
-        let mut template = template(base, &self.placing.attributes, &self.placing.share_with);
+    fn template(&self, session: &Session, base: Vec<(u64, Value)>) -> Result<Template, Failure> {
+        let mut template = self.placing.key_template(session, base)?;
         template.extend(self.kind.class_and_type_attributes());
-        template
+        Ok(template)
     }
 
     /// Unwraps the key into a persistent token object. The key is first unwrapped into a temporary session object,
@@ -106,7 +105,10 @@ impl WrappedKeyImport<'_> {
             true => "is there already",
             false => {
                 // A concurrent import may have created the same key. Start again, so that it counts as existing.
-                if self.unwrap_unless_present(session, self.template(base), &found.absent)?.is_none() {
+                if self
+                    .unwrap_unless_present(session, self.template(session, base)?, &found.absent)?
+                    .is_none()
+                {
                     return self.import(session, label);
                 }
                 "is imported"
@@ -119,9 +121,10 @@ impl WrappedKeyImport<'_> {
             warn_duplicate_label(session, &found.label)?;
         }
         let id = hex(&found.id.unwrap_or_default());
-        Ok(Output::message(
+        let output = Output::message(
             format!("{} {outcome} ({}).", found.label, found.description),
             json!({ "label": found.label, "key_id": id, "imported": !found.present, "kind": found.description }),
-        ))
+        );
+        self.placing.closing.add_to_output(session, output)
     }
 }

@@ -99,6 +99,11 @@ impl Output {
         &self.data
     }
 
+    /// Whether [`Output::append_line`] has an effect.
+    pub fn is_message(&self) -> bool {
+        matches!(self.layout, Layout::Message(_) | Layout::Text(_))
+    }
+
     pub fn is_silent(&self) -> bool {
         matches!(self.layout, Layout::Silent)
     }

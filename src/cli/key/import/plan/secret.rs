@@ -3,7 +3,6 @@
 
 use super::{ImportPlanner, find_stored, label_of, search_template};
 use crate::key::describe::AttributeReader;
-use crate::key::generate::template;
 use crate::output::Failure;
 use crate::parameters::Bytes;
 use cryptoki_sys::*;
@@ -30,11 +29,7 @@ impl ImportPlanner<'_> {
         match self.find_existing_secret(&label, &id, value.len(), check_value.bytes().unwrap_or_default())? {
             Some(existing) => self.existing_key_labels.push(existing),
             None => {
-                self.new_objects.push(template(
-                    attributes,
-                    &self.options.attributes,
-                    &self.options.share_with,
-                ));
+                self.new_objects.push(self.options.key_template(self.session, attributes)?);
                 self.created.push(format!("secret {} bits", value.len() * 8));
                 self.report_if_first(&label, &id, None);
             }

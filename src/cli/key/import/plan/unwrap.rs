@@ -80,6 +80,9 @@ pub(crate) fn plan_unwrap(
             }
         }
     };
+    if found.present {
+        placing.closing.check_existing_key(session, &found.label)?;
+    }
     match found.present && !placing.skip_existing {
         true => Err(already_exists_error(&found.label)),
         false => Ok(found),
