@@ -20,7 +20,8 @@ use strongroom_crypto::Hash;
 use strongroom_crypto::hash::Context;
 
 const BACKUP_FILE_MAGIC: &[u8] = b"strongroom backup ";
-const FORMAT_VERSION: &[u8] = b"1\n";
+/// The length of the format version, with the newline after it.
+const VERSION_LENGTH: usize = 2;
 const MAX_HEADER_LENGTH: usize = 1 << 20;
 /// The length in bytes of the SHA-256 checksum at the end of the file.
 const CHECKSUM_LENGTH: u64 = 32;
@@ -28,9 +29,29 @@ const CHECKSUM_LENGTH: u64 = 32;
 const MAX_LABEL_LENGTH: usize = 32;
 pub const BACKUP_EXTENSION: &str = "strongroom-backup";
 
+/// The format version in a backup's first line. Both formats have the same layout.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BackupFormat {
+    #[default]
+    V1,
+    /// The token uses two-person control, so builds that would ignore it must refuse the backup.
+    V2,
+}
+
+impl BackupFormat {
+    fn encode(self) -> &'static [u8; VERSION_LENGTH] {
+        match self {
+            BackupFormat::V1 => b"1\n",
+            BackupFormat::V2 => b"2\n",
+        }
+    }
+}
+
 /// The plaintext header of a backup, readable without a secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupHeader {
+    #[serde(skip)]
+    pub format: BackupFormat,
     /// The token's id.
     pub token: String,
     pub label: String,
@@ -67,7 +88,7 @@ impl BackupHeader {
     pub fn encode(&self) -> Result<Vec<u8>> {
         let json = serde_json::to_vec(self).map_err(|e| Error::GeneralError.because(e))?;
         let length = u32::try_from(json.len()).map_err(|_| Error::ArgumentsBad)?;
-        Ok([BACKUP_FILE_MAGIC, FORMAT_VERSION, &length.to_le_bytes(), &json].concat())
+        Ok([BACKUP_FILE_MAGIC, self.format.encode(), &length.to_le_bytes(), &json].concat())
     }
 
     /// Builds a file name from the token's label and the time. The name is safe to use even if the label is untrusted.
@@ -118,7 +139,7 @@ impl BackupFile {
         let failed = |e: std::io::Error| file_error(path, &e);
         file.rewind().map_err(failed)?;
         let bytes = file.metadata().map_err(failed)?.len();
-        let mut start = [0; BACKUP_FILE_MAGIC.len() + FORMAT_VERSION.len() + 4];
+        let mut start = [0; BACKUP_FILE_MAGIC.len() + VERSION_LENGTH + 4];
         let bytes_read = read_up_to(&mut file, &mut start).map_err(failed)?;
         if !start[..bytes_read].starts_with(BACKUP_FILE_MAGIC) {
             return Err(build_unsupported_file_error(path, "not a Strongroom backup"));
@@ -126,12 +147,13 @@ impl BackupFile {
         if bytes_read < start.len() {
             return Err(build_damaged_file_error(path, "the backup is truncated"));
         }
-        if !start[BACKUP_FILE_MAGIC.len()..].starts_with(FORMAT_VERSION) {
+        let is_named = |format: &BackupFormat| start[BACKUP_FILE_MAGIC.len()..].starts_with(format.encode());
+        let Some(format) = [BackupFormat::V1, BackupFormat::V2].into_iter().find(is_named) else {
             return Err(build_unsupported_file_error(
                 path,
                 "the backup was made by a newer Strongroom version, or its first line is damaged",
             ));
-        }
+        };
         let length = start.last_chunk().map_or(0, |length| u32::from_le_bytes(*length)) as usize;
         let rest = bytes.saturating_sub((start.len() + length) as u64);
         if length > MAX_HEADER_LENGTH || rest < CHECKSUM_LENGTH {
@@ -148,7 +170,7 @@ impl BackupFile {
         hash.update(&start);
         hash.update(&json);
         let stream = EncryptedStream { file, hash, length: rest - CHECKSUM_LENGTH };
-        Ok(BackupFile { header, path: path.to_owned(), bytes, stream })
+        Ok(BackupFile { header: BackupHeader { format, ..header }, path: path.to_owned(), bytes, stream })
     }
 
     /// Returns whether the backup file matches its checksum. Nothing more can be checked without the passphrase or a

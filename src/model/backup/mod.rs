@@ -10,8 +10,8 @@ pub use folder::{
     is_future_dated, list_backup_files, list_backups,
 };
 pub use header::{
-    BACKUP_EXTENSION, BackupFile, BackupHeader, EncryptedStream, build_damaged_file_error, format_timestamp,
-    parse_id,
+    BACKUP_EXTENSION, BackupFile, BackupFormat, BackupHeader, EncryptedStream, build_damaged_file_error,
+    format_timestamp, parse_id,
 };
 pub use recipients::{
     BackupSecret, MAX_RECIPIENTS, MIN_PASSPHRASE_LENGTH, Recipient, RecipientSlot, RecoveryKey,

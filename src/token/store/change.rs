@@ -45,6 +45,8 @@ pub struct WriteTransaction<'a> {
     pub(super) uses_reserve: bool,
     /// Lines that this transaction added to the audit log.
     pub(super) audit_lines: Vec<Vec<u8>>,
+    /// Whether one of its audit entries records an act, as opposed to a login or maintenance.
+    pub(crate) has_act: bool,
     /// The records that this transaction modified, each with its previous digest element (the record's HMAC). The new
     /// HMACs are computed just before the commit.
     modified_records: Vec<(RecordKind, Id, DigestSum)>,
@@ -106,6 +108,7 @@ pub(crate) fn run_in_transaction<T>(
         pending: Vec::new(),
         uses_reserve: false,
         audit_lines: Vec::new(),
+        has_act: false,
         modified_records: Vec::new(),
         modified_ids: HashSet::new(),
         modified_buckets: HashSet::new(),
@@ -131,6 +134,7 @@ impl WriteTransaction<'_> {
         for table in format::TABLES_CLEARED_ON_INIT {
             self.connection.execute(&format!("DELETE FROM {table}"), []).map_err(sql_error)?;
         }
+        format::reset(self.connection)?;
         self.state = StateRow::default();
         // The new token does not belong to a cluster, even if the token that it replaces did.
         self.member = None;
@@ -315,6 +319,9 @@ impl WriteTransaction<'_> {
     }
 
     fn insert_with_element(&self, header: &RecordHeader, body: &[u8], element: &[u8]) -> Result<()> {
+        if header.id == format::FORMAT_MARKER_ID {
+            format::raise(self.connection)?;
+        }
         // An updated record keeps its rowid, because the rowid determines the order of search results. For a new record
         // the subquery yields NULL, so SQLite assigns the next rowid.
         let query = "INSERT OR REPLACE INTO records \

@@ -316,7 +316,7 @@ impl Connector {
                 vfs::MAX_DATABASE_PAGES
             ))
             .map_err(sql_error)?;
-        format::migrate(&connection)?;
+        format::prepare_writer(&connection)?;
         Ok(connection)
     }
 }

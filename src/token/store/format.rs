@@ -1,10 +1,13 @@
-//! File format versions: the schema of a new token file, and the migrations between versions.
+//! The two formats of a token file, and the schema of a new one.
 //!
-//! A file in an older format is read as it is, and migrated on its first write. To change the format, append a
-//! migration to [`MIGRATIONS`], add any new table to [`TABLES_CLEARED_ON_INIT`], and describe the change in
-//! docs/file-format.md.
+//! A file has format 4 until it gets the record [`FORMAT_MARKER_ID`], by whatever way: a local change, replication, a
+//! restore or a join. The same transaction raises it to format 5, which older builds refuse. A new format is described
+//! in docs/file-format.md, and a new table is added to [`TABLES_CLEARED_ON_INIT`].
 
+use super::Id;
 use super::connection::sql_error;
+use super::replica::load_header_by_id;
+use rusqlite::config::DbConfig;
 use rusqlite::{Connection, ErrorCode, Transaction, TransactionBehavior};
 use std::path::Path;
 use strongroom_base::error::{Error, Result};
@@ -13,15 +16,23 @@ use strongroom_base::error::{Error, Result};
 const APPLICATION_ID: i64 = 0x5374_7267;
 /// The format version of the first release, which [`SCHEMA`] creates.
 const FIRST_FORMAT_VERSION: i64 = 4;
-/// The format version that this build writes.
-const CURRENT_FORMAT_VERSION: i64 = version_after_migrations(MIGRATIONS);
+/// The format version of a token that uses two-person control.
+const RAISED_FORMAT_VERSION: i64 = 5;
+
+/// The id of the record whose presence says that the token has rules that older builds would ignore.
+pub(crate) const FORMAT_MARKER_ID: Id = Id(*b"strongroom fmt 5");
 
 /// The tables that are emptied when a token is reinitialised.
 pub(crate) const TABLES_CLEARED_ON_INIT: &[&str] =
     &["records", "keys", "terms", "digest", "changes", "audit", "meta", "outbox", "overruled"];
 
-/// The SQL scripts that each upgrade a token file by one format version. The first one would upgrade version 4 to 5.
-const MIGRATIONS: &[&str] = &[];
+/// Older builds check the format version only when they open a file. This trigger stops those that have it open already,
+/// because each of their transactions replaces the `state` row. This build does not run triggers.
+const CREATE_WRITE_GUARD: &str = "
+CREATE TRIGGER IF NOT EXISTS older_builds BEFORE INSERT ON meta BEGIN
+    SELECT RAISE(ABORT, 'the token now needs a newer Strongroom version: restart this program with it');
+END;
+";
 
 const SCHEMA: &str = "
 CREATE TABLE meta (name TEXT PRIMARY KEY, value BLOB NOT NULL) STRICT, WITHOUT ROWID;
@@ -44,54 +55,58 @@ CREATE TABLE overruled (number INTEGER PRIMARY KEY AUTOINCREMENT, id BLOB NOT NU
     version INTEGER NOT NULL) STRICT;
 ";
 
-/// Returns the format version after these migrations.
-const fn version_after_migrations(migrations: &[&str]) -> i64 {
-    FIRST_FORMAT_VERSION + migrations.len() as i64
-}
-
 /// Creates the tables of a new file.
 pub(crate) fn create_schema(connection: &Connection) -> Result<()> {
-    create_schema_with(connection, MIGRATIONS)
-}
-
-fn create_schema_with(connection: &Connection, migrations: &[&str]) -> Result<()> {
+    disable_triggers(connection)?;
     connection.execute_batch(SCHEMA).map_err(sql_error)?;
-    for migration in migrations {
-        connection.execute_batch(migration).map_err(sql_error)?;
-    }
     connection.pragma_update(None, "application_id", APPLICATION_ID).map_err(sql_error)?;
-    connection.pragma_update(None, "user_version", version_after_migrations(migrations)).map_err(sql_error)
+    write_version(connection, FIRST_FORMAT_VERSION)
 }
 
-/// Reads a file's format version.
 fn read_version(connection: &Connection) -> Result<i64> {
     connection.pragma_query_value(None, "user_version", |row| row.get(0)).map_err(sql_error)
 }
 
-/// Atomically migrates a file to the current format. Builds that support only the older format reject the file
-/// afterwards.
-pub(crate) fn migrate(connection: &Connection) -> Result<()> {
-    migrate_with(connection, MIGRATIONS)
+fn write_version(connection: &Connection, version: i64) -> Result<()> {
+    connection.pragma_update(None, "user_version", version).map_err(sql_error)
 }
 
-fn migrate_with(connection: &Connection, migrations: &[&str]) -> Result<()> {
-    if read_version(connection)? == version_after_migrations(migrations) {
+fn disable_triggers(connection: &Connection) -> Result<()> {
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, false).map(drop).map_err(sql_error)
+}
+
+/// Prepares a connection for writing. Also raises a file into which an older build has replicated the marker.
+pub(super) fn prepare_writer(connection: &Connection) -> Result<()> {
+    disable_triggers(connection)?;
+    let is_due = |connection: &Connection| -> Result<bool> {
+        Ok(read_version(connection)? == FIRST_FORMAT_VERSION
+            && load_header_by_id(connection, FORMAT_MARKER_ID)?.is_some())
+    };
+    if !is_due(connection)? {
         return Ok(());
     }
     let transaction =
         Transaction::new_unchecked(connection, TransactionBehavior::Immediate).map_err(sql_error)?;
-    // Read the format version again inside the transaction, because another process may have migrated the file in the
-    // meantime.
-    let applied = usize::try_from(read_version(&transaction)? - FIRST_FORMAT_VERSION).unwrap_or(usize::MAX);
-    for migration in migrations.get(applied..).unwrap_or_default() {
-        transaction.execute_batch(migration).map_err(sql_error)?;
-    }
-    if applied < migrations.len() {
-        transaction
-            .pragma_update(None, "user_version", version_after_migrations(migrations))
-            .map_err(sql_error)?;
+    // Another process may have reinitialised the token in the meantime.
+    if is_due(&transaction)? {
+        raise(&transaction)?;
     }
     transaction.commit().map_err(sql_error)
+}
+
+/// Gives the file format 5, as part of the open transaction.
+pub(super) fn raise(connection: &Connection) -> Result<()> {
+    connection.execute_batch(CREATE_WRITE_GUARD).map_err(sql_error)?;
+    write_version(connection, RAISED_FORMAT_VERSION)
+}
+
+/// Returns an emptied file to format 4, as part of the open transaction.
+pub(super) fn reset(connection: &Connection) -> Result<()> {
+    if read_version(connection)? == FIRST_FORMAT_VERSION {
+        return Ok(());
+    }
+    connection.execute_batch("DROP TRIGGER IF EXISTS older_builds").map_err(sql_error)?;
+    write_version(connection, FIRST_FORMAT_VERSION)
 }
 
 /// Returns `TokenNotRecognized` if the file is not a token file, or has an unsupported format version.
@@ -115,8 +130,8 @@ pub(crate) fn check_format_supported(connection: &Connection, path: &Path) -> Re
         ));
     }
     match pragma("user_version").map_err(sql_error)? {
-        FIRST_FORMAT_VERSION..=CURRENT_FORMAT_VERSION => Ok(()),
-        newer if newer > CURRENT_FORMAT_VERSION => {
+        FIRST_FORMAT_VERSION..=RAISED_FORMAT_VERSION => Ok(()),
+        newer if newer > RAISED_FORMAT_VERSION => {
             Err(unrecognized("the file was created by a newer Strongroom version"))
         }
         old @ 1..FIRST_FORMAT_VERSION => {
@@ -130,13 +145,9 @@ pub(crate) fn check_format_supported(connection: &Connection, path: &Path) -> Re
 mod tests {
     use super::*;
 
-    /// Migrations to two hypothetical future formats.
-    const FUTURE_MIGRATIONS: &[&str] =
-        &["CREATE TABLE notes (text TEXT) STRICT;", "ALTER TABLE notes ADD COLUMN author BLOB;"];
-
-    fn create_in_memory_database(migrations: &[&str]) -> Connection {
+    fn create_in_memory_database() -> Connection {
         let file = Connection::open_in_memory().unwrap();
-        create_schema_with(&file, migrations).unwrap();
+        create_schema(&file).unwrap();
         file
     }
 
@@ -148,32 +159,47 @@ mod tests {
     }
 
     #[test]
-    fn migrated_schema_matches_new_schema() {
-        for applied in 0..=FUTURE_MIGRATIONS.len() {
-            let file = create_in_memory_database(&FUTURE_MIGRATIONS[..applied]);
-            migrate_with(&file, FUTURE_MIGRATIONS).unwrap();
-            assert_eq!(
-                schema_and_version(&file),
-                schema_and_version(&create_in_memory_database(FUTURE_MIGRATIONS)),
-                "{applied} migrations were done"
-            );
-        }
+    fn rollback_and_reset_leave_no_trace_of_format_5() {
+        let (file, new) = (create_in_memory_database(), schema_and_version(&create_in_memory_database()));
+        let transaction = file.unchecked_transaction().unwrap();
+        raise(&transaction).unwrap();
+        assert_eq!(read_version(&transaction), Ok(5));
+        transaction.rollback().unwrap();
+        assert_eq!(schema_and_version(&file), new);
+        raise(&file).unwrap();
+        reset(&file).unwrap();
+        assert_eq!(schema_and_version(&file), new);
     }
 
     #[test]
-    fn a_migration_that_fails_changes_nothing() {
-        let file = create_in_memory_database(&[]);
-        assert!(migrate_with(&file, &[FUTURE_MIGRATIONS[0], "no SQL"]).is_err());
-        assert_eq!(schema_and_version(&file), schema_and_version(&create_in_memory_database(&[])));
+    fn connections_of_older_builds_cannot_write_to_a_raised_file() {
+        let file = create_in_memory_database();
+        let write_state = || file.execute("INSERT OR REPLACE INTO meta VALUES ('state', x'00')", []);
+        raise(&file).unwrap();
+        file.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, true).unwrap();
+        assert!(write_state().unwrap_err().to_string().contains("needs a newer Strongroom"));
+        prepare_writer(&file).unwrap();
+        assert_eq!(write_state(), Ok(1));
+    }
+
+    #[test]
+    fn marker_that_an_older_build_stored_raises_the_file_at_the_next_write() {
+        let file = create_in_memory_database();
+        prepare_writer(&file).unwrap();
+        assert_eq!(read_version(&file), Ok(4));
+        let insert = "INSERT INTO records VALUES (3, ?1, 1, 1, ?1, ?1, 0, 0, x'', x'')";
+        file.execute(insert, [FORMAT_MARKER_ID.0]).unwrap();
+        prepare_writer(&file).unwrap();
+        assert_eq!(read_version(&file), Ok(5));
     }
 
     #[test]
     fn files_of_other_formats_are_refused() {
         let opens = |format: i64| {
-            let file = create_in_memory_database(&[]);
-            file.pragma_update(None, "user_version", format).unwrap();
+            let file = create_in_memory_database();
+            write_version(&file, format).unwrap();
             check_format_supported(&file, Path::new("token.db")).is_ok()
         };
-        assert_eq!((-1..=6).filter(|format| opens(*format)).collect::<Vec<_>>(), [4]);
+        assert_eq!((-1..=7).filter(|format| opens(*format)).collect::<Vec<_>>(), [4, 5]);
     }
 }

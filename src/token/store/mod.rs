@@ -66,6 +66,7 @@ pub(crate) use connection::{FORK_LOCK, io_error as file_error, without_disk_full
 pub use digest_snapshot::DigestSnapshot;
 pub use export::RecordRow;
 pub(crate) use export::{ExportVerifier, ExportedRow, TokenIdentity};
+pub(crate) use format::FORMAT_MARKER_ID;
 pub(crate) use key_ring::KeyRing;
 pub use key_ring::ReencryptCursor;
 pub(crate) use key_slot::{KeySlotKey, UnlockedKeySlot};

@@ -18,7 +18,7 @@ use crate::token::records::login::check_login_valid;
 use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::ReadUsers;
 use crate::token::transaction::WriteDurability;
-use crate::token::{Access, Login, Token};
+use crate::token::{Access, Login, Token, formats};
 use std::fs;
 use std::io::{ErrorKind, Seek};
 use std::path::{Path, PathBuf};
@@ -28,9 +28,10 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
 use strongroom_base::path::parent_directory;
 use strongroom_crypto::Secret;
+use strongroom_model::approval::{Act, acts};
 use strongroom_model::backup::{
-    BACKUP_EXTENSION, BackupHeader, MAX_RECIPIENTS, Recipient, RecoveryKey, build_too_many_recipients_error,
-    find_unused_path, format_timestamp,
+    BACKUP_EXTENSION, BackupFormat, BackupHeader, MAX_RECIPIENTS, Recipient, RecoveryKey,
+    build_too_many_recipients_error, find_unused_path, format_timestamp,
 };
 use strongroom_model::token::Role;
 
@@ -53,6 +54,7 @@ pub struct CreatedBackup {
 pub struct StagedBackup {
     file: fs::File,
     audit_entry: PendingAuditEntry,
+    act: Option<Act>,
     pub bytes: u64,
     pub records: u64,
 }
@@ -193,6 +195,7 @@ impl Token {
         check_recipient_count(recipients)?;
         let store = self.store()?;
         self.recheck_officer(&store, access)?;
+        let act = self.check_backup_approval(access, recipients)?;
         let directory = parent_directory(self.path());
         let failed = |e| file_error(directory, &e);
         let mut file = create_anonymous_file(self.path()).map_err(failed)?;
@@ -202,7 +205,7 @@ impl Token {
         file.rewind().map_err(failed)?;
         let audit_entry = PendingAuditEntry::of(Event::Backup).detail("destination", "client");
         let audit_entry = written.describe(audit_entry, recipients);
-        Ok(StagedBackup { file, audit_entry, bytes: written.bytes, records: written.records })
+        Ok(StagedBackup { file, audit_entry, act, bytes: written.bytes, records: written.records })
     }
 
     /// Writes the audit entry of a staged backup, and returns its file, positioned at the start. Requires an officer.
@@ -216,7 +219,7 @@ impl Token {
             return Err(Error::TokenWriteProtected
                 .because("the token is read-only, so the audit log cannot record a backup for a client"));
         }
-        self.audit_backup_event(&store, access, staged.audit_entry).map(|()| staged.file)
+        self.audit_backup_event(&store, access, staged.audit_entry, staged.act).map(|()| staged.file)
     }
 
     /// Creates the scheduled backup. Requires no login. Fails with `ArgumentsBad` if there is no schedule.
@@ -255,18 +258,37 @@ impl Token {
         if same { Ok(()) } else { Err(Error::UserNotLoggedIn) }
     }
 
-    /// Writes an audit entry for a backup operation, after checking that the caller is still authorised.
+    /// Fails if a backup for these recipients lacks approval. Returns its act, or `None` if it goes only to the schedule's
+    /// recovery keys, and so needs none.
+    fn check_backup_approval(&self, access: Access<'_>, recipients: &[Recipient]) -> Result<Option<Act>> {
+        let schedule = self.backup_schedule().ok().flatten();
+        if schedule.is_some_and(|schedule| self.authorize_backup(access, recipients, Some(&schedule)).is_ok())
+        {
+            return self.refuse_while_requesting().map(|()| None);
+        }
+        let describe = |recipient: &Recipient| match recipient {
+            Recipient::Recovery(key) => key.to_string(),
+            Recipient::Passphrase(_) => "a passphrase that the requester chooses".to_owned(),
+        };
+        let act = Act::new(&acts::BACKUP_CREATE).with_each("recipient", recipients.iter().map(describe));
+        self.check_officers_approval(access.login, &act).map(|()| Some(act))
+    }
+
+    /// Writes an audit entry for a backup operation, after checking that the caller is still authorised. It spends the
+    /// approval of `act`, which must have been checked before.
     pub(super) fn audit_backup_event(
         &self,
         store: &Store,
         access: Access<'_>,
         audit_entry: PendingAuditEntry,
+        act: Option<Act>,
     ) -> Result<()> {
         if store.read_only() {
             return self.recheck_officer(store, access);
         }
         self.write(store, WriteDurability::OnDisk, |change| {
             logged_in_officer(access).map_or(Ok(()), |officer| check_login_valid(change, officer))?;
+            act.map_or(Ok(()), |act| self.require_officers_approval(change, access.login, || act))?;
             change.audit(access.login, audit_entry)
         })
     }
@@ -281,6 +303,7 @@ impl Token {
     ) -> Result<CreatedBackup> {
         check_recipient_count(recipients)?;
         let store = self.store()?;
+        let act = self.check_backup_approval(access, recipients)?;
         let path = match destination {
             BackupDestination::File(path) => path.clone(),
             BackupDestination::Directory(directory) => {
@@ -295,7 +318,7 @@ impl Token {
         // Write the audit entry before the temporary file gets its final name, so that no backup exists without an
         // audit entry.
         let audit_entry = PendingAuditEntry::of(Event::Backup).detail("file", path.display());
-        self.audit_backup_event(&store, access, written.describe(audit_entry, recipients))?;
+        self.audit_backup_event(&store, access, written.describe(audit_entry, recipients), act)?;
         temp_file.persist(&path)?;
         let WrittenBackup { header, bytes, records } = written;
         Ok(CreatedBackup { path, header, bytes, records })
@@ -315,9 +338,11 @@ impl Token {
         let slot = |recipient| wrap_backup_key(recipient, self.config.kdf, store.token_id(), &backup_key);
         let slots = recipients.iter().map(slot).collect::<Result<Vec<_>>>()?;
         let (label, host) = (store.label()?, host::load_host_identity(store).ok().flatten());
+        let is_raised = formats::are_raised(store)?;
         let begin = |identity: &TokenIdentity| {
             let tip = ExportVerifier::new(identity)?.expected_audit_tip();
             let header = BackupHeader {
+                format: if is_raised { BackupFormat::V2 } else { BackupFormat::V1 },
                 token: identity.token.to_string(),
                 label,
                 made: format_timestamp(now),
@@ -334,6 +359,10 @@ impl Token {
         // the file.
         store.purge_wal();
         let (header, stream, records) = written?;
+        if formats::are_raised(store)? != is_raised {
+            return Err(Error::FunctionFailed
+                .because("two-person control was turned on during the backup: try again"));
+        }
         Ok(WrittenBackup { header, bytes: stream.finish()?, records })
     }
 }

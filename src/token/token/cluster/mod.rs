@@ -5,6 +5,7 @@ pub(in crate::token) mod clone;
 mod confirmation;
 pub mod directory;
 pub mod epochs;
+pub mod feature_levels;
 pub mod freshness;
 pub(in crate::token) mod history;
 pub mod invitations;

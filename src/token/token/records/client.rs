@@ -7,7 +7,9 @@
 //! They are stored as objects of reserved owner ids, so no object search finds them. Older builds preserve them
 //! unchanged.
 
-use crate::store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
+use crate::store::{
+    BodyKey, FORMAT_MARKER_ID, IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction,
+};
 use crate::token::records::directory::is_directory_record;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
@@ -226,13 +228,16 @@ pub(in crate::token) fn load_client_rows(records: &impl ReadRecords) -> Result<V
     headers.into_iter().filter_map(|header| records.full_record(header.id).transpose()).collect()
 }
 
-/// Replaces all client records and logout counters with `others`. The token must not be in a cluster.
+/// Replaces all client records and logout counters with `others`, but keeps the format marker. The token must not be in
+/// a cluster.
 pub(in crate::token) fn replace_client_rows(
     change: &mut WriteTransaction<'_>,
     others: &[RecordRow],
 ) -> Result<()> {
     for header in change.find(RecordKind::Object, &[CLIENT_OWNER, LOGOUT_COUNTER_OWNER], &[])? {
-        change.remove(RecordKind::Object, header.id)?;
+        if header.id != FORMAT_MARKER_ID {
+            change.remove(RecordKind::Object, header.id)?;
+        }
     }
     others.iter().try_for_each(|row| change.apply_remote(row))
 }
