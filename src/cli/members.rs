@@ -302,7 +302,7 @@ fn approve_join_request(
     // An approved host no longer has a pending request. Search the members too, so that an officer who missed the
     // confirmation code can repeat the command to see it again.
     let approved = token.members()?.into_iter().map(JoinRequest::from_member);
-    let mut requests = waiting.into_iter().chain(approved);
+    let mut requests = waiting.iter().cloned().chain(approved);
     let request = requests.find(|request| hex_digits_match(&request.fingerprint(), fingerprint));
     let request = request.ok_or_else(|| {
         Failure::new(format!("There is no join request with the fingerprint {fingerprint}.")).next(
@@ -325,6 +325,13 @@ fn approve_join_request(
             "no action is needed: the host's old request was left in etcd. `strongroom cluster list` shows the \
              join requests.",
         ));
+    }
+    if waiting.contains(&request) && join::is_host_too_old(token, &etcd_config, &request).map_err(failed)? {
+        let name = &request.member.name;
+        return Err(Failure::new(format!(
+            "{name} is too old for this token, which uses two-person control."
+        ))
+        .next("update Strongroom on that host, and repeat its command; the fingerprint will be different."));
     }
     let members = token.members()?;
     let namesakes: Vec<_> =

@@ -4,6 +4,7 @@
 use super::error::ReplicationError;
 use super::etcd_client::{EtcdClient, EtcdError};
 use super::replica::Replica;
+use super::versions::FEATURE_LEVEL;
 use super::{block_on, recognition, wire};
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
@@ -66,11 +67,17 @@ pub fn request_to_join(
         wire::join_request_key(&config.prefix, &fingerprint),
         wire::join_response_key(&config.prefix, &fingerprint),
     );
+    let level_key = wire::join_level_key(&config.prefix, &fingerprint);
     block_on(async {
-        EtcdClient::connect(config).await?.put(request_key.clone(), request.encode()).await?;
+        let mut client = EtcdClient::connect(config).await?;
+        // The level has a key of its own, because older members ignore a request of another format.
+        client.put(level_key.clone(), FEATURE_LEVEL.to_le_bytes().to_vec()).await?;
+        client.put(request_key.clone(), request.encode()).await?;
+        drop(client);
         let found = poll_until_some(config, timeout, async |client| Ok(client.get(&response).await?)).await?;
         poll_until_some(config, RETRY_TIMEOUT, async |client| {
             client.delete(request_key.clone()).await?;
+            client.delete(level_key.clone()).await?;
             Ok(Some(client.delete(response.clone()).await?))
         })
         .await?;
@@ -89,6 +96,21 @@ pub fn list_pending_join_requests(config: &ClusterConfig) -> ReplicationResult<V
         (wire::join_request_key(&config.prefix, &request.fingerprint()) == kv.key).then_some(request)
     };
     Ok(found.kvs.into_iter().filter_map(request).collect())
+}
+
+/// Returns whether the host that waits with this request is too old for the token. Older builds publish no level.
+pub fn is_host_too_old(
+    token: &Token,
+    config: &ClusterConfig,
+    request: &JoinRequest,
+) -> ReplicationResult<bool> {
+    let required = token.level_required_to_join()?;
+    if required == 0 {
+        return Ok(false);
+    }
+    let key = wire::join_level_key(&config.prefix, &request.fingerprint());
+    let level = run_etcd_request(async { EtcdClient::connect(config).await?.get(&key).await })?;
+    Ok(level.and_then(|level| level.value.try_into().ok()).map_or(0, u32::from_le_bytes) < required)
 }
 
 /// Admits a new host to the cluster on an officer's approval. The host's member record is written to etcd before the

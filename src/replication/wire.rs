@@ -9,7 +9,7 @@
 //! * the content, as encrypted by [`Store::encrypt_for_members`].
 //!
 //! Under the configured prefix and the token's id, the etcd keys are `m/ID` for members, `e/ID` for epochs and `r/ID`
-//! for all other records. `status/`, `join/` and `welcome/` are directly under the configured prefix. Member and epoch
+//! for all other records. `status/` and the keys of a join are directly under the configured prefix. Member and epoch
 //! records belong to no epoch, so that every member can read them, whichever epoch secrets it has.
 
 use super::etcd_client::KeyChange;
@@ -152,6 +152,10 @@ pub(crate) fn join_requests_prefix(prefix: &str) -> Vec<u8> {
 
 pub(crate) fn join_request_key(prefix: &str, fingerprint: &str) -> Vec<u8> {
     format!("{prefix}join/{fingerprint}").into_bytes()
+}
+
+pub(crate) fn join_level_key(prefix: &str, fingerprint: &str) -> Vec<u8> {
+    format!("{prefix}join-level/{fingerprint}").into_bytes()
 }
 
 pub(crate) fn join_response_key(prefix: &str, fingerprint: &str) -> Vec<u8> {

@@ -100,6 +100,10 @@ impl Applicant {
         let checked = joining.clone();
         run_blocking(move || {
             token.check_invitation(&invitation, &checked)?.map_err(Refusal::Invitation)?;
+            if request.feature_level < token.level_required_to_join()? {
+                let reason = "the token uses two-person control: update Strongroom on the new host";
+                return Err(Refusal::Failed(reason.into()));
+            }
             check_etcd_version(token, version)
         })
         .await?;

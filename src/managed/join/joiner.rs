@@ -12,6 +12,7 @@ use strongroom_client::transport::enrolment::join_line::JoinLine;
 use strongroom_model::config::Address;
 use strongroom_server::host_connections::HostProtocol;
 use strongroom_token::JoinRequest;
+use strongroom_token::cluster::feature_levels::FEATURE_LEVEL;
 use strongroom_token::cluster::invitations::InvitationRefusal;
 use subtle::ConstantTimeEq;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -93,6 +94,7 @@ impl Joiner<'_> {
             resolved: resolved.take(MAX_DIALED_ADDRESSES).collect(),
             address,
             etcd_version: self.etcd_version.to_string(),
+            feature_level: FEATURE_LEVEL,
         };
         let deadline = Instant::now() + retry_timeout;
         tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {

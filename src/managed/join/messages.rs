@@ -64,6 +64,8 @@ pub(super) struct Request {
     /// The IP addresses to which the new host resolves it.
     pub resolved: Vec<IpAddr>,
     pub etcd_version: String,
+    #[serde(default)]
+    pub feature_level: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,13 +10,14 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{
     BodyKey, KeyRing, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
 };
+use crate::token::approvals::Authority;
 use crate::token::cluster::invitations::{self, JOINED_WITH_ROW_NAME};
 use crate::token::policy::{Operation, may_manage};
 use crate::token::records::directory;
 use crate::token::records::host::{self, HostIdentity};
 use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;
-use crate::token::{Access, Token};
+use crate::token::{Access, Token, formats};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use strongroom_base::error::{Error, Result, without_error_logging};
@@ -26,6 +27,7 @@ use strongroom_crypto::ed25519::{PrivateKey, PublicKey};
 use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{Hash, Secret, derive, hpke};
 use strongroom_model::Id;
+use strongroom_model::approval::acts;
 use strongroom_model::config::SlotConfig;
 use strongroom_model::object::{Object, Value};
 
@@ -37,6 +39,9 @@ const SIGNING_KEY_FIELD_TAG: u64 = 30;
 const ENCRYPTION_KEY_FIELD_TAG: u64 = 31;
 
 const JOIN_APPROVAL_HPKE_INFO: &[u8] = b"strongroom cluster welcome 2";
+/// Follows the token's id in the response of a token with raised formats: an empty key ring, which older builds refuse,
+/// and the format version.
+const RESPONSE_FORMAT_2: &[u8] = &[0, 0, 0, 0, 2];
 const MAX_MEMBER_NAME_LENGTH: usize = 64;
 
 /// A cluster member's id, name and public keys, decoded from its member record.
@@ -87,7 +92,7 @@ impl Member {
 }
 
 /// Loads the members. Skips a malformed record, which an older build may have accepted from another member.
-pub(super) fn load_members(records: &impl ReadRecords) -> Result<Vec<Member>> {
+pub(in crate::token) fn load_members(records: &impl ReadRecords) -> Result<Vec<Member>> {
     let mut members = Vec::new();
     for header in records.list(RecordKind::Member)? {
         let record = records.load(RecordKind::Member, header.id)?;
@@ -213,10 +218,11 @@ impl PendingJoin {
                 "the response to the join request has a format that this Strongroom version does not support",
             )
         };
-        let (fixed, rest) = plain.split_first_chunk::<20>().ok_or_else(format_error)?;
-        let (token, length) = fixed.split_first_chunk::<16>().ok_or_else(format_error)?;
-        let length = length.try_into().map(u32::from_le_bytes).map_err(|_| format_error())?;
-        let (ring, rest) = rest.split_at_checked(length as usize).ok_or_else(format_error)?;
+        let (token, rest) = plain.split_first_chunk::<16>().ok_or_else(format_error)?;
+        let rest = rest.strip_prefix(RESPONSE_FORMAT_2).unwrap_or(rest);
+        let (length, rest) = rest.split_first_chunk().ok_or_else(format_error)?;
+        let (ring, rest) =
+            rest.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or_else(format_error)?;
         let ring = KeyRing::decode(ring).ok_or_else(format_error)?;
         let members = RecordRow::decode_all(rest).ok_or_else(format_error)?;
         Ok(ApprovedJoin { joining: self, token: Id(*token), ring, members })
@@ -279,7 +285,7 @@ impl Token {
     }
 
     /// Like [`Token::create_cluster`], and issues these invitations in the same transaction. The caller answers for the
-    /// secrecy of their codes.
+    /// secrecy of their codes. Under an officers' quorum it issues none, because each needs approval.
     pub fn create_cluster_with_invitations(
         &self,
         access: Access<'_>,
@@ -300,6 +306,13 @@ impl Token {
             remove_former_cluster_records(change)?;
             add_first_member(change, host, name)?;
             change.audit(access.login, PendingAuditEntry::of(Event::ClusterFounded).object(host.id))?;
+            if !lines.is_empty() && !Authority::officers(change)?.is_empty() {
+                log::warn!(
+                    "the token has an officers' quorum, so no other host was invited: request `strongroom cluster invite \
+                     NAME` for each"
+                );
+                return Ok(());
+            }
             lines.iter().try_for_each(|line| invitations::issue(change, officer, line, lifetime))
         })
         .map(drop)
@@ -332,6 +345,17 @@ impl Token {
                 let reason =
                     "this host was removed from the cluster; it must join as a new host, with a new token file";
                 return Err(Error::ActionProhibited.because(reason));
+            }
+            // Member ids are public, so only a request with all keys of a member repeats an earlier approval.
+            let is_repeated = request.response_key == request.member.encryption_key
+                && load_members(change)?.contains(&request.member);
+            if is_repeated {
+                self.refuse_while_requesting()?;
+            } else {
+                let kind = if clone { &acts::CLONE_APPROVE } else { &acts::MEMBER_APPROVE };
+                self.require_officers_approval(change, Some(officer), || {
+                    kind.with(&[&request.member.name, &request.fingerprint()])
+                })?;
             }
             if change.load(RecordKind::Member, request.member.id)?.is_none() {
                 let event = if clone { Event::CloneApproved } else { Event::MemberApproved };
@@ -398,9 +422,13 @@ pub(super) fn encrypt_approval(
     for header in headers {
         records.extend(change.full_record(header.id)?);
     }
+    // The new host enforces two-person control from its first record on, not only once its first sync is complete.
+    let rules = formats::load_rule_rows(change)?;
+    let format = if rules.is_empty() { &[] } else { RESPONSE_FORMAT_2 };
+    records.extend(rules);
     let (records, ring) = (RecordRow::encode_all(&records), store.ring().encode());
     let length = (ring.len() as u32).to_le_bytes();
-    let plain = Secret::from([&store.token_id().0[..], &length, &ring, &records].concat());
+    let plain = Secret::from([&store.token_id().0[..], format, &length, &ring, &records].concat());
     hpke::seal(&request.response_key, JOIN_APPROVAL_HPKE_INFO, request.fingerprint().as_bytes(), &plain)
         .map_err(|_| Error::PublicKeyInvalid)
 }
