@@ -8,8 +8,8 @@
 //!   payload encoding).
 //! * Reading: `contents` verifies a backup, and `origin` determines which host created it.
 //! * Operations: `create`, `restore`, `merge` (into a cluster) and `schedule`. `last` records the last completed backup.
-//! * After a restore, `active_versions`, `public_objects` and `revocations` reconcile the restored records with what
-//!   happened since the backup, and `notices` reports the result.
+//! * After a restore, `active_versions`, `public_objects`, `revocations` and `two_person` reconcile the restored records
+//!   with what happened since the backup, and `notices` reports the result.
 
 mod active_versions;
 mod clients;
@@ -33,6 +33,7 @@ mod schedule;
 mod stream;
 #[cfg(test)]
 mod tests;
+mod two_person;
 mod versions;
 
 pub use contents::{BackupContents, verify_backup_file};

@@ -15,16 +15,16 @@
 
 use crate::store::merge::{MergeOutcome, resolve_conflict};
 use crate::store::{ReadRecords, RecordKind, RecordRow, WriteTransaction};
-use crate::token::Login;
 use crate::token::cluster::reconciliation::merge_discarded_version;
 use crate::token::objects::restrictions::{AllRestrictions, restored_marker_term};
-use crate::token::objects::trusted;
+use crate::token::objects::{closed, trusted};
 use crate::token::records::object::is_version_of;
 use crate::token::records::resets::ShareholderStatus;
 use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
 use crate::token::resets::reset_key::{ResetKey, rekey_imported_user};
+use crate::token::{Login, formats};
 use std::collections::{BTreeMap, BTreeSet};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
@@ -161,6 +161,9 @@ impl<'a> RecordImporter<'a> {
         (by_name, is_restored): (bool, bool),
     ) -> Result<ImportOutcome> {
         let (id, owner) = (row.record.header.id, row.record.header.owner);
+        if !self.from_backup && closed::is_closed(change, row) {
+            return Err(Error::ActionProhibited.because("a closed key is never copied to another token"));
+        }
         // If the owner must first enter a former password to decrypt the key, the key is imported only when it was
         // requested by name. That kind of restore also reports the condition to the operator.
         let is_usable = match owner {
@@ -200,9 +203,12 @@ impl<'a> RecordImporter<'a> {
         (by_name, is_restored): (bool, bool),
     ) -> Result<ImportOutcome> {
         let id = row.record.header.id;
-        let name = change.decrypt_user(&row.record)?.name;
-        if change.user_named(&name)?.is_some_and(|other| other.header.id != id) {
+        let incoming = change.decrypt_user(&row.record)?;
+        if change.user_named(&incoming.name)?.is_some_and(|other| other.header.id != id) {
             return Ok(ImportOutcome::Rejected(ImportRejection::NameTaken));
+        }
+        if incoming.kdf_params.second_factor.is_some() {
+            formats::raise_formats(change)?;
         }
         store_record(change, row, by_name)?;
         local.filter(|_| !by_name).map_or(Ok(()), |local| merge_discarded_version(change, local))?;

@@ -37,6 +37,18 @@ const NON_MODIFYING_EVENTS: &[Event] = &[
     Event::SealAdded,
     Event::SealRemoved,
     Event::SealRotated,
+    // A restore keeps the token's approvers and quorum. Requests and openings belong to the host.
+    Event::ApproverAdded,
+    Event::ApproverReplaced,
+    Event::ApproverRemoved,
+    Event::QuorumChanged,
+    Event::ApprovalRequested,
+    Event::ApprovalGiven,
+    Event::ApprovalRefused,
+    Event::ApprovalCanceled,
+    Event::ApprovalUsed,
+    Event::KeyOpened,
+    Event::KeyClosed,
 ];
 
 /// Audit events that may be lost when the backup's audit log replaces the current one. None of them records a key use,
@@ -50,6 +62,9 @@ const EVENTS_DISCARDABLE_ON_RESTORE: &[Event] = &[
     Event::Checkpoint,
     // Losing a restore entry is acceptable, because the backup file that was restored still exists.
     Event::Restore,
+    // These precede every restore that needs approval. The entry with its signatures is appended to the backup's log.
+    Event::ApprovalRequested,
+    Event::ApprovalGiven,
 ];
 
 /// Compares a backup's audit log with the current one, row by row.

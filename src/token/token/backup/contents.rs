@@ -8,6 +8,7 @@ use crate::audit::AuditTip;
 use crate::audit::chain::{AuditChainReport, ChainVerifier};
 use crate::store::{ExportVerifier, ExportedRow, RecordKind, RecordRow, TokenIdentity};
 use crate::token::Token;
+use crate::token::approvals::is_registry_record;
 use crate::token::audit::audit_key_seed;
 use crate::token::objects::restrictions;
 use crate::token::records::client;
@@ -192,6 +193,7 @@ impl BackupReadState {
     fn tally_record(&mut self, identity: &TokenIdentity, row: &RecordRow) -> Result<()> {
         match row.record.header.content_kind() {
             RecordKind::Object if restrictions::is_restrictions_record(row.record.header.id) => {}
+            RecordKind::Object if is_registry_record(&row.record.header) => {}
             RecordKind::Object if client::is_client_record(&row.record.header) => {
                 self.logout_counters.extend(client::parse_logout_counter(&row.record.header));
             }

@@ -10,10 +10,12 @@
 
 use super::contents::{BackupContents, BackupReadState, read_and_verify_backup};
 use super::partial::is_awaiting_quorum;
-use super::restore::{MergeCounts, RestoreOutcome, build_restore_audit_entry};
+use super::restore::{MergeCounts, RestoreOutcome, build_restore_act, build_restore_audit_entry};
 use super::revocations::raise_logout_counters;
+use super::two_person;
 use crate::audit::hash_line;
 use crate::store::{ExportedRow, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
+use crate::token::approvals::{Authority, is_registry_record};
 use crate::token::cluster::history::find_distrusted_keys;
 use crate::token::objects::restrictions;
 use crate::token::policy::Operation;
@@ -28,6 +30,7 @@ use std::path::Path;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_model::approval::Act;
 use strongroom_model::backup::BackupSecret;
 use strongroom_model::token::Role;
 
@@ -81,7 +84,12 @@ impl<'a> MergePlan<'a> {
         let resealed =
             self.store.reencrypt_for_current_epoch(row, |record| read_state.check.decrypt_body(record))?;
         let local = self.store.full_record(header.id)?;
-        if header.kind == RecordKind::Object && restrictions::is_restrictions_record(header.id) {
+        if is_registry_record(&header) && !self.members.contains(&header.author) && !self.include_unknown {
+            return Ok(());
+        }
+        if is_registry_record(&header)
+            || header.kind == RecordKind::Object && restrictions::is_restrictions_record(header.id)
+        {
             if local.as_ref() != Some(&resealed) {
                 self.selected.insert(header.id, hash_line(&row.encode()));
             }
@@ -111,6 +119,9 @@ impl<'a> MergePlan<'a> {
     fn may_restore(&self, read_state: &BackupReadState, row: &RecordRow) -> Result<bool> {
         let RecordHeader { id, author, .. } = row.record.header;
         let written_by_member = self.members.contains(&author);
+        if two_person::would_harm_closed_key(self.store, row, written_by_member)? {
+            return Ok(false);
+        }
         match row.record.header.content_kind() {
             RecordKind::User => {
                 let Some(user) = read_state.accounts.get(&id) else { return Ok(false) };
@@ -138,6 +149,8 @@ struct MergeWriter<'a> {
     officer: &'a Arc<Login>,
     path: &'a Path,
     contents: &'a BackupContents,
+    /// The act whose approval the first batch spends.
+    act: Option<Act>,
     distrusted: BTreeSet<Id>,
     batch: Vec<RecordRow>,
     restored: RestoreOutcome,
@@ -165,6 +178,11 @@ impl Token {
             officer,
             path,
             contents: &contents,
+            act: Some(build_restore_act(
+                "everything that the cluster lacks",
+                &contents.header,
+                &[("--merge", true), ("--with-unknown", include_unknown)],
+            )),
             distrusted: find_distrusted_keys(&store)?,
             batch: Vec::new(),
             restored: RestoreOutcome { merged, skipped, ..RestoreOutcome::default() },
@@ -205,12 +223,17 @@ impl MergeWriter<'_> {
     /// Stores the batch in one transaction. The last batch's audit entry also counts the skipped records.
     fn write_batch(&mut self, last: bool) -> Result<()> {
         let (batch, before) = (std::mem::take(&mut self.batch), self.restored.clone());
-        let mut restored = before.clone();
+        let (mut restored, act) = (before.clone(), self.act.take());
         let written = self.token.write(self.store, WriteDurability::AsConfigured, |change| {
             restored = before.clone();
             check_login_valid(change, self.officer)?;
             if change.member_id().is_none() {
                 return Err(Error::ActionProhibited.because("this token left its cluster during the merge"));
+            }
+            two_person::raise_formats_for(change, &self.contents.header)?;
+            if let Some(act) = &act {
+                let authority = Authority::officers(change)?;
+                self.token.require_approval(change, Some(self.officer), &authority, act)?;
             }
             let mut audit_entry = build_restore_audit_entry("merge", self.path, &self.contents.header, false);
             let origin = ImportSource::Backup(&self.contents.accounts);
@@ -250,7 +273,16 @@ impl MergeWriter<'_> {
         if kind == RecordKind::Object && restrictions::is_restrictions_record(id) {
             return restrictions::merge(change, row);
         }
-        let existed = change.full_record(id)?.is_some();
+        let local = change.full_record(id)?;
+        if is_registry_record(&row.record.header) {
+            let is_taken = two_person::may_replace_registry(
+                change,
+                local.as_ref().map(|local| &local.record),
+                &row.record,
+            )?;
+            return if is_taken { change.apply_remote(row).map(|()| true) } else { Ok(false) };
+        }
+        let existed = local.is_some();
         let count = match (importer.import(change, row, false)?, existed, kind) {
             (ImportOutcome::Imported, true, RecordKind::Gone) => &mut restored.merged.removed,
             (ImportOutcome::Imported, true, _) => &mut restored.merged.updated,

@@ -1,6 +1,7 @@
 //! Warnings for the operator after a restore: where the token differs from the backup, and what was lost.
 
 use crate::store::{ReadRecords, RecordKind};
+use crate::token::approvals::is_registry_record;
 use crate::token::objects::restrictions;
 use crate::token::records::client;
 use serde::Serialize;
@@ -44,6 +45,7 @@ pub(super) fn list_object_ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
         !restrictions::is_restrictions_record(header.id)
             && !client::is_client_record(header)
             && !header.is_auditor()
+            && !is_registry_record(header)
     });
     headers.sort_by_key(|header| header.owner == Id::NONE);
     Ok(headers.into_iter().map(|header| header.id).collect())

@@ -4,20 +4,22 @@ use super::active_versions::{ActiveVersions, RotationLog};
 use super::clients::{keep_clients, read_clients_to_keep};
 use super::contents::{self, BackupContents};
 use super::restore::{
-    RestoreOptions, RestoreOutcome, RestoreScope, build_audit_key_mismatch_error, build_restore_audit_entry,
-    check_cluster_mode, drop_pending_password_reset_requests, restore_all_records,
+    RestoreOptions, RestoreOutcome, RestoreScope, build_audit_key_mismatch_error, build_restore_act,
+    build_restore_audit_entry, check_cluster_mode, drop_pending_password_reset_requests, restore_all_records,
 };
 use super::revocations::{
     DistrustedObjects, UsersLockedSinceBackup, list_locked_users, raise_logout_counters, relock_users,
 };
 use super::versions::{ObjectLookup, ObjectSelector};
-use super::{notices, public_objects};
+use super::{notices, public_objects, two_person};
 use crate::store::{
     BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction,
 };
+use crate::token::accounts::second_factor::SecondFactors;
+use crate::token::approvals::is_registry_record;
 use crate::token::cluster::clone;
-use crate::token::objects::restrictions;
 use crate::token::objects::sharing::{remove_user_objects, shared_object_term};
+use crate::token::objects::{closed, restrictions};
 use crate::token::policy::Operation;
 use crate::token::record_import::{ImportOutcome, ImportSource, RecordImporter};
 use crate::token::records::login::check_login_valid;
@@ -136,7 +138,12 @@ impl Token {
                      the backup"
                 )));
             }
-            let locked = list_locked_users(change)?;
+            let what = format!("the user {}, with all objects", user.name_and_id());
+            let act = build_restore_act(&what, &user_records.contents.header, &[("--force", force)]);
+            two_person::raise_formats_for(change, &user_records.contents.header)?;
+            let keys = (closed::closed_keys_of(change, id)?, &user_records.objects[..]);
+            self.require_restore_approval(change, officer, act, keys)?;
+            let (locked, second_factors) = (list_locked_users(change)?, SecondFactors::read(change)?);
             let mut keys = ActiveVersions::read(change, &log, None)?;
             keys.load_backup_restrictions(change, &user_records.restriction_rows)?;
             let removed = if present { remove_user_objects(change, id)? } else { Vec::new() };
@@ -154,6 +161,7 @@ impl Token {
             public_objects::add_labels_to_notices(change, &changed, &mut restored.notices)?;
             restored.notices.untrusted = user_records.distrusted.filter_restored(&own);
             restored.notices.dropped = notices::find_dropped_objects(&removed, own);
+            second_factors.reapply(change)?;
             relock_users(change, &locked)?;
             locked_since.apply(change, |user| user == id)?;
             restored.notices.locked.extend(change.user(id)?.filter(User::is_locked_by_officer).map(|user| user.name));
@@ -271,7 +279,7 @@ struct RestoreSelection {
     objects: Option<ObjectSelector>,
 }
 
-/// Stores the selected part of a backup, along with the token record and the audit log.
+/// Stores the selected part of a backup, along with the token record, the approvers and the audit log.
 fn restore_selection(
     change: &mut WriteTransaction<'_>,
     (path, secrets): (&Path, &BackupSecret),
@@ -289,6 +297,7 @@ fn restore_selection(
         match row.record.header.content_kind() {
             RecordKind::Token => change.import_record(row),
             RecordKind::Object if restrictions::is_restrictions_record(id) => change.import_record(row),
+            RecordKind::Object if is_registry_record(&row.record.header) => change.import_record(row),
             RecordKind::User if accounts.contains(&id) => {
                 restored.users += 1;
                 change.import_record(row)

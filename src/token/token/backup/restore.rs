@@ -14,10 +14,13 @@ use super::public_objects;
 use super::revocations::{
     DistrustedObjects, UsersLockedSinceBackup, list_locked_users, raise_logout_counters, relock_users,
 };
+use super::two_person;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
+use crate::token::accounts::second_factor::SecondFactors;
+use crate::token::approvals::REGISTRY_ID;
 use crate::token::cluster::{clone, members};
-use crate::token::objects::restrictions;
+use crate::token::objects::{closed, restrictions};
 use crate::token::policy::Operation;
 use crate::token::records::client;
 use crate::token::records::login::check_login_valid;
@@ -29,6 +32,7 @@ use std::path::Path;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
 use strongroom_model::Id;
+use strongroom_model::approval::{Act, acts};
 use strongroom_model::backup::{BackupHeader, BackupSecret};
 
 /// What to restore.
@@ -108,6 +112,17 @@ pub struct MergeCounts {
     pub pending: bool,
 }
 
+/// Builds the act of a restore. `options` has the command's options, each with whether it is given.
+pub(super) fn build_restore_act(what: &str, header: &BackupHeader, options: &[(&str, bool)]) -> Act {
+    let BackupHeader { made, sequence, hash, .. } = header;
+    let given: Vec<_> = options.iter().filter(|(_, is_given)| *is_given).map(|(name, _)| *name).collect();
+    acts::BACKUP_RESTORE.with(&[
+        &what,
+        &format_args!("made {made}, at audit entry {sequence} ({hash})"),
+        &given.join(" "),
+    ])
+}
+
 pub(super) fn build_restore_audit_entry(
     what: &str,
     path: &Path,
@@ -146,6 +161,7 @@ impl Token {
         }
         let from = (path, secrets);
         if !self.file_exists() {
+            self.refuse_while_requesting()?;
             return self.restore_to_new_token(from, scope, options, None, progress);
         }
         if audit_key.is_some() && self.audit_key()? != audit_key {
@@ -208,7 +224,13 @@ impl Token {
         self.flush_login_counts();
         let mut comparator = LogComparator::new(&store)?;
         let (mut distrusted, log) = (DistrustedObjects::read(&store)?, RotationLog::read(&store)?);
+        let mut closed_keys = Vec::new();
         let on_row = &mut |read_state: &contents::BackupReadState, row: &ExportedRow| {
+            if let ExportedRow::Record(row) = row
+                && closed::is_closed(&*store, row)
+            {
+                closed_keys.push(row.clone());
+            }
             distrusted.process_row(&store, read_state, row)?;
             comparator.process_row(read_state, row)
         };
@@ -227,6 +249,14 @@ impl Token {
         let locked_since = UsersLockedSinceBackup::read(&store, contents.header.sequence)?;
         let revoked =
             with_clients.then(|| find_revoked_without_mark(&store)).transpose()?.unwrap_or_default();
+        let is_new_cluster = cluster == ClusterRestoreMode::New;
+        let options =
+            [("--force", force), ("--new-cluster", is_new_cluster), ("--with-clients", with_clients)];
+        let act = build_restore_act(
+            "the whole token, replacing all its users and keys",
+            &contents.header,
+            &options,
+        );
         let restored = self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             let member = change.member_id().is_some();
@@ -237,6 +267,8 @@ impl Token {
             }
             let audit_entry =
                 audit_entry.detail("over_sequence", tip.sequence).detail("over_hash", hex(&tip.hash));
+            let keys = (closed::closed_keys(change)?, &closed_keys[..]);
+            let approved = self.require_restore_approval(change, officer, act, keys)?;
             let before = PreRestoreState::read(change, &log)?;
             // Leave the cluster first: otherwise removing the records would destroy them on every member.
             change.leave_cluster()?;
@@ -253,6 +285,9 @@ impl Token {
             raise_logout_counters(change, &contents.logout_counters)?;
             keep_clients(change, clients)?;
             remove_revoked_clients(change)?;
+            if let Some(approved) = approved.filter(|_| with_log) {
+                change.append_audit_entry(approved.audit_entry())?;
+            }
             change.append_audit_entry(audit_entry)?;
             Ok(Some(restored))
         })?;
@@ -298,7 +333,9 @@ struct PreRestoreState<'a> {
     keys: ActiveVersions<'a>,
     /// The records of the enrolled clients and of the users' logout counters.
     clients: Vec<RecordRow>,
+    registry: Option<RecordRow>,
     locked: Vec<User>,
+    second_factors: SecondFactors,
     objects: Vec<Id>,
 }
 
@@ -308,19 +345,22 @@ impl<'a> PreRestoreState<'a> {
             restrictions: restrictions::load_restrictions_rows(change)?,
             keys: ActiveVersions::read(change, log, None)?,
             clients: client::load_client_rows(change)?,
+            registry: change.full_record(REGISTRY_ID)?,
             locked: list_locked_users(change)?,
+            second_factors: SecondFactors::read(change)?,
             objects: notices::list_object_ids(change)?,
         })
     }
 
-    /// Reapplies the state that must survive a full restore: key restrictions, user locks, enrolled clients and logout
-    /// counters. Call this when the token file holds exactly the backup's records.
+    /// Reapplies the state that must survive a full restore: the approvers, key restrictions, user locks, enrolled
+    /// clients and logout counters. Call this when the token file holds exactly the backup's records.
     fn reapply(
         mut self,
         change: &mut WriteTransaction<'_>,
         cluster: ClusterRestoreMode,
         restored: &mut RestoreOutcome,
     ) -> Result<()> {
+        two_person::keep_registry(change, self.registry.as_ref())?;
         self.keys.load_backup_restrictions(change, &restrictions::load_restrictions_rows(change)?)?;
         for row in &self.restrictions {
             restrictions::merge(change, row)?;
@@ -329,6 +369,7 @@ impl<'a> PreRestoreState<'a> {
         public_objects::add_labels_to_notices(change, &changed, &mut restored.notices)?;
         restored.notices.dropped =
             notices::find_dropped_objects(&self.objects, notices::list_object_ids(change)?);
+        self.second_factors.reapply(change)?;
         relock_users(change, &self.locked)?;
         restored.notices.locked = list_locked_users(change)?.into_iter().map(|user| user.name).collect();
         client::replace_client_rows(change, &self.clients)?;

@@ -5,12 +5,13 @@ use super::active_versions::{ActiveVersions, RotationLog};
 use super::contents::BackupContents;
 use super::details::RestoreDetails;
 use super::partial::is_awaiting_quorum;
-use super::public_objects;
-use super::restore::{RestoreOutcome, RestoreScope, build_restore_audit_entry};
+use super::restore::{RestoreOutcome, RestoreScope, build_restore_act, build_restore_audit_entry};
 use super::revocations::{DistrustedObjects, raise_logout_counters};
+use super::{public_objects, two_person};
 use crate::store::{
     BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, WriteTransaction,
 };
+use crate::token::approvals::is_registry_record;
 use crate::token::cluster::history::find_rotated_keys;
 use crate::token::objects::restrictions;
 use crate::token::policy::Operation;
@@ -69,7 +70,7 @@ impl ObjectLookup {
     /// Processes the backup's next row.
     pub(crate) fn process_row(&mut self, row: &ExportedRow) {
         let ExportedRow::Record(row) = row else { return };
-        if row.record.header.content_kind() == RecordKind::Object {
+        if row.record.header.content_kind() == RecordKind::Object && !is_registry_record(&row.record.header) {
             self.object_ids.push(row.record.header.id);
             if row.record.header.id == self.id {
                 self.row = Some(row.clone());
@@ -146,8 +147,15 @@ impl Token {
         let versions =
             KeyRestore { contents: &contents, rows, restriction_rows, wanted, series, id, distrusted, log };
         let mut restored = RestoreOutcome::default();
+        let what = match scope {
+            RestoreScope::Version(_) => format!("the object {id}"),
+            _ => format!("the key {id}, with all versions"),
+        };
+        let act = build_restore_act(&what, &contents.header, &[("--force", force)]);
         let written = self.write(&store, WriteDurability::AsConfigured, |change| {
-            restored = versions.restore(change, officer, (path, secrets), force)?;
+            restored = versions.restore(change, officer, (path, secrets), force, |change, replaced| {
+                self.require_restore_approval(change, officer, act, (replaced, &versions.rows)).map(drop)
+            })?;
             Ok(())
         });
         restored.merged.pending = is_awaiting_quorum(written)?;
@@ -178,6 +186,7 @@ impl KeyRestore<'_> {
         officer: &Arc<Login>,
         from: (&Path, &BackupSecret),
         force: bool,
+        require_approval: impl FnOnce(&mut WriteTransaction<'_>, Vec<RecordRow>) -> Result<()>,
     ) -> Result<RestoreOutcome> {
         check_login_valid(change, officer)?;
         let named = self.rows.iter().find(|row| row.record.header.id == self.id);
@@ -191,6 +200,9 @@ impl KeyRestore<'_> {
             let present = change.load(RecordKind::Object, id)?;
             ids.extend(present.filter(|record| record.header.owner == owner).map(|_| id));
         }
+        two_person::raise_formats_for(change, &self.contents.header)?;
+        let present = self.load_present_versions(change, &ids)?;
+        require_approval(change, present)?;
         restrictions::merge_for_keys(change, &self.restriction_rows, self.rows.iter())?;
         let origin = ImportSource::Backup(&self.contents.accounts);
         let mut importer = RecordImporter::new(change, officer, origin, &self.distrusted.0)?;
@@ -229,6 +241,16 @@ impl KeyRestore<'_> {
         restored.notices.untrusted = self.distrusted.filter_restored(&ids);
         raise_logout_counters(change, &self.contents.logout_counters)?;
         Ok(restored)
+    }
+
+    /// Returns the records that restoring these versions replaces.
+    fn load_present_versions(
+        &self,
+        change: &WriteTransaction<'_>,
+        ids: &BTreeSet<Id>,
+    ) -> Result<Vec<RecordRow>> {
+        let restored = self.rows.iter().map(|row| row.record.header.id).filter(|id| ids.contains(id));
+        restored.filter_map(|id| change.full_record(id).transpose()).collect()
     }
 
     fn selected_rows(&self) -> impl Iterator<Item = &RecordRow> {

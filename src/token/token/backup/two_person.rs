@@ -1,0 +1,92 @@
+//! Preserves two-person control across a restore: the approvers, the officers' quorum and the closed keys.
+
+use crate::store::{ReadRecords, Record, RecordKind, RecordRow, WriteTransaction};
+use crate::token::approvals::{Approved, Authority, REGISTRY_ID, Registry};
+use crate::token::objects::closed;
+use crate::token::{Login, Token, formats};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::approval::Act;
+use strongroom_model::backup::{BackupFormat, BackupHeader};
+
+/// Raises the token's formats if the backup's are raised. Call it before storing part of a backup.
+pub(super) fn raise_formats_for(change: &mut WriteTransaction<'_>, header: &BackupHeader) -> Result<()> {
+    if header.format == BackupFormat::V1 { Ok(()) } else { formats::raise_formats(change) }
+}
+
+/// Returns whether the backup's registry of approvers may replace the token's. It does so only if that loses no
+/// approved change: the token has no registry, or was rolled back to a time before the backup's quorum.
+pub(super) fn may_replace_registry(
+    records: &impl ReadRecords,
+    present: Option<&Record>,
+    in_backup: &Record,
+) -> Result<bool> {
+    let Some(present) = present else { return Ok(true) };
+    let (present, in_backup) =
+        (Registry::from_record(records, present)?, Registry::from_record(records, in_backup)?);
+    Ok(present.quorum.is_none() && in_backup.quorum.is_some() && in_backup.generation > present.generation)
+}
+
+/// Puts the token's registry back after a whole restore, unless the backup's may replace it.
+pub(super) fn keep_registry(change: &mut WriteTransaction<'_>, before: Option<&RecordRow>) -> Result<()> {
+    let Some(before) = before else { return Ok(()) };
+    match change.load(RecordKind::Object, REGISTRY_ID)? {
+        Some(in_backup) if may_replace_registry(change, Some(&before.record), &in_backup)? => Ok(()),
+        _ => change.apply_remote(before),
+    }
+}
+
+impl Token {
+    /// Spends the approval for a restore that removes the records `present`, and stores those `in_backup`. It needs the
+    /// officers' quorum, and the approvers of each closed key that does not come back unchanged.
+    ///
+    /// Fails with `ActionProhibited` if it lacks approval, or a closed key would get earlier approvers again.
+    pub(super) fn require_restore_approval(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        officer: &Arc<Login>,
+        mut act: Act,
+        (present, in_backup): (Vec<RecordRow>, &[RecordRow]),
+    ) -> Result<Option<Approved>> {
+        let mut affected = Vec::new();
+        for key in present.into_iter().filter(|row| closed::is_closed(change, row)) {
+            let id = key.record.header.id;
+            act = match in_backup.iter().find(|row| row.record.header.id == id) {
+                Some(row) if row.record == key.record => continue,
+                Some(row) if has_earlier_approvers(row, &key) => {
+                    return Err(Error::ActionProhibited.because(format_args!(
+                        "the approvers of the closed key {id} have changed since this backup, and a restore never \
+                         brings earlier ones back: use a newer backup, or restore other users and keys with \
+                         --only-user or --only-key"
+                    )));
+                }
+                Some(_) => act.with("closed key rolled back", id),
+                None => act.with("closed key destroyed", id),
+            };
+            affected.push(key);
+        }
+        let authority = closed::with_approvers_of(change, Authority::officers(change)?, &affected)?;
+        self.require_approval(change, Some(officer), &authority, &act)
+    }
+}
+
+fn has_earlier_approvers(row: &RecordRow, key: &RecordRow) -> bool {
+    closed::generation(&row.record.header) < closed::generation(&key.record.header)
+}
+
+/// Returns whether a merge must skip this record because it would harm a closed key. What a member of the cluster wrote
+/// had the approval that it needed, but what a clone wrote had none for this token.
+pub(super) fn would_harm_closed_key(
+    records: &impl ReadRecords,
+    row: &RecordRow,
+    is_written_by_member: bool,
+) -> Result<bool> {
+    let header = row.record.header;
+    if header.is_tombstone_of(RecordKind::User) {
+        return Ok(!is_written_by_member && !closed::closed_keys_of(records, header.id)?.is_empty());
+    }
+    let key = records.full_record(header.id)?.filter(|present| closed::is_closed(records, present));
+    Ok(key.is_some_and(|key| {
+        !is_written_by_member || header.kind == RecordKind::Object && has_earlier_approvers(row, &key)
+    }))
+}
