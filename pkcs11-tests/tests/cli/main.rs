@@ -1,5 +1,6 @@
 //! Tests of the `strongroom` command.
 
+mod approver_keys;
 mod batches;
 mod byok;
 mod certificate_renewal;
