@@ -16,6 +16,15 @@ pub const VERSION: u8 = 0x81;
 /// 0x82, which selects the administration protocol.
 const FUTURE_VERSIONS: std::ops::RangeInclusive<u8> = 0x83..=0x8f;
 
+/// The beginning of the reason with which a host refuses a key that is not open there. It is part of the protocol: a
+/// client then tries its other hosts.
+pub const CLOSED_KEY_REASON: &str = "the key is closed";
+
+/// Returns whether this reason says that a key is not open at the host that gave it.
+pub(crate) fn is_closed_key_reason(error: Error, reason: &str) -> bool {
+    error == Error::KeyFunctionNotPermitted && reason.starts_with(CLOSED_KEY_REASON)
+}
+
 /// The first byte of a request to log a user out of all programs. The user's name follows. The response is the number
 /// of logins ended, in decimal.
 pub const LOGOUT_REQUEST_BYTE: u8 = 0xfe;

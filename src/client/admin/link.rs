@@ -3,6 +3,7 @@
 use super::calls::Request;
 use super::{ADMIN_PROTOCOL_BYTE, RESUME_MESSAGE_NAME, frame};
 use crate::cluster::notice::{Availability, HostNotice};
+use crate::protocol::is_closed_key_reason;
 use crate::transport::dial::{self, ConnectionTimeouts};
 use crate::transport::health;
 use crate::transport::receive_buffer::ReceiveBuffer;
@@ -23,6 +24,8 @@ pub(crate) struct Link {
     pub(super) notice: Option<HostNotice>,
     /// How long one read or write may take, even if the host passes its health checks.
     pub(super) time_limit: Option<Duration>,
+    /// The reason for the latest error, if it is that a key is not open at this host. It has not been logged.
+    pub(super) closed_key_reason: Option<String>,
 }
 
 /// A host's response to one request.
@@ -71,7 +74,15 @@ impl Link {
         dial::finish_handshake(&mut stream, &address)?;
         let time_limit = address.host().map(|_| connection_timeouts(&address).handshake);
         let incoming = ReceiveBuffer::new(check_allocation);
-        Ok(Link { address, stream, incoming, check_allocation, notice: None, time_limit })
+        Ok(Link {
+            address,
+            stream,
+            incoming,
+            check_allocation,
+            notice: None,
+            time_limit,
+            closed_key_reason: None,
+        })
     }
 
     /// The host's state according to its latest notice.
@@ -115,7 +126,7 @@ impl Link {
                         return Ok(Reply::Declined);
                     }
                 }
-                decode_result(&mut response, take).map(Reply::Executed)
+                decode_result(&mut response, take, &mut self.closed_key_reason).map(Reply::Executed)
             }),
             Err(error) => Ok(Reply::Executed(Err(error))),
         };
@@ -166,10 +177,12 @@ impl Link {
     }
 }
 
-/// Decodes a response into its value or its error. For an error, also logs the reasons that the server sent.
+/// Decodes a response into its value or its error. For an error, also logs the reasons that the server sent, except
+/// that a key is closed.
 fn decode_result<T>(
     response: &mut Fields<'_>,
     take: impl Fn(&mut Fields<'_>) -> DecodeResult<T>,
+    closed_key_reason: &mut Option<String>,
 ) -> DecodeResult<Result<T>> {
     if let Some(name) = response.take::<Option<String>>("unknown")? {
         return Err(DecodeError::Unknown(name));
@@ -177,7 +190,11 @@ fn decode_result<T>(
     if let Some(error) = response.take::<Option<Error>>("error")? {
         let reasons: Option<Reasons> = response.take("reasons")?;
         for (error, reason) in reasons.unwrap_or_default() {
-            let _ = error.because(reason);
+            if is_closed_key_reason(error, &reason) {
+                *closed_key_reason = Some(reason);
+            } else {
+                let _ = error.because(reason);
+            }
         }
         return Ok(Err(error));
     }

@@ -48,6 +48,8 @@ struct RoundTrip {
     /// to replay the call after a failover, and compare the responses.
     body: Vec<u8>,
     objects: Vec<ReportedObject>,
+    /// The host's reason, if the call failed because its key is not open there.
+    closed_key_reason: Option<String>,
 }
 
 impl RoundTrip {
@@ -67,6 +69,7 @@ impl RoundTrip {
             status: None,
             body: Vec::new(),
             objects: Vec::new(),
+            closed_key_reason: None,
         }
     }
 
@@ -88,7 +91,13 @@ impl RoundTrip {
         }
         let Some(index) = self.received.checked_sub(self.cleanup_count() + 1) else { return Ok(()) };
         match (index.cmp(&self.replay.expected.len()), message) {
-            (Ordering::Less, Ok(message)) => self.replay.check_response(index, &Response::parse(message)?)?,
+            (Ordering::Less, Ok(message)) => {
+                let (response, had_failed) = (Response::parse(message)?, self.replay.error.is_some());
+                self.replay.check_response(index, &response)?;
+                if !had_failed && self.replay.error.is_some() {
+                    self.closed_key_reason = response.closed_key_reason();
+                }
+            }
             (Ordering::Less, Err(error)) => {
                 self.replay.mark_failed(self.replay.expected[index].0, error.code())
             }
@@ -115,6 +124,7 @@ impl RoundTrip {
         }
         deliver(response)?;
         response.log_reasons();
+        self.closed_key_reason = response.closed_key_reason();
         (self.code, self.has_trailer) = (response.code, response.trailer.is_some());
         self.status = response.trailer.as_ref().and_then(|trailer| trailer.status);
         let stays_active = self.status.is_none_or(|status| status.active != 0);
@@ -184,6 +194,14 @@ impl Slot {
         let result = result?;
         call.application = result.application;
         let code = exchange.replay.error_code_if_replay_failed(call).unwrap_or(exchange.code);
+        if let Some(reason) = exchange.closed_key_reason.take() {
+            if code == CKR_KEY_FUNCTION_NOT_PERMITTED
+                && self.redirect_from_closed_key(call, route.host, exchange.replay.operations)?
+            {
+                return Ok(code);
+            }
+            let _ = Error::KeyFunctionNotPermitted.because(reason);
+        }
         self.update_state_from_round_trip(call, route.host, (exchange, own), result.write_token);
         if call.function == Function::C_DestroyObject && code == CKR_OK && call.uses_session_object {
             self.forget_object(call.request.words[1], call.application);

@@ -5,7 +5,7 @@
 
 use crate::pkcs11::function::OperationSet;
 use crate::pkcs11::prefetch;
-use crate::protocol::{Reader, Writer};
+use crate::protocol::{Reader, Writer, is_closed_key_reason};
 use cryptoki_sys::CK_RV;
 use strongroom_base::error::{Error, Result};
 
@@ -14,6 +14,9 @@ const TRAILER_TAG_OBJECT: usize = 2;
 const TRAILER_TAG_REASON: usize = 3;
 const TRAILER_TAG_PREFETCHED_OBJECT: usize = 4;
 const TRAILER_TAG_MECHANISMS: usize = 5;
+
+/// The maximum length of a reason that is logged, in bytes.
+const MAX_REASON_LENGTH: usize = 1024;
 
 /// A response that was checked to be well-formed.
 pub struct Response<'a> {
@@ -112,13 +115,21 @@ impl<'a> Response<'a> {
         Reader(self.output_at(address)?).word().ok()
     }
 
-    /// Logs the service's reasons for an error, and adds them to the call trace.
+    /// Returns the reason for the error, if it is that a key is not open at this host.
+    pub(crate) fn closed_key_reason(&self) -> Option<String> {
+        let mut reasons = self.trailer.iter().flat_map(|trailer| &trailer.reasons);
+        let (_, reason) = reasons.find(|(error, reason)| is_closed_key_reason(*error, reason))?;
+        Some(reason[..reason.floor_char_boundary(MAX_REASON_LENGTH)].to_owned())
+    }
+
+    /// Logs the service's reasons for an error, and adds them to the call trace. That a key is closed is left out,
+    /// because it may be open at another host.
     pub(crate) fn log_reasons(&self) {
         /// The maximum number of error reasons that are logged per response, so that a service cannot flood the
         /// program's log.
         const MAX_REASONS: usize = 8;
-        const MAX_REASON_LENGTH: usize = 1024;
-        for (error, reason) in self.trailer.iter().flat_map(|trailer| &trailer.reasons).take(MAX_REASONS) {
+        let reasons = self.trailer.iter().flat_map(|trailer| &trailer.reasons).take(MAX_REASONS);
+        for (error, reason) in reasons.filter(|(error, reason)| !is_closed_key_reason(*error, reason)) {
             let _ = error.because(&reason[..reason.floor_char_boundary(MAX_REASON_LENGTH)]);
         }
     }

@@ -5,10 +5,11 @@
 //! * Calls that create objects, search, or use a session object all go to one host, the program's home host. Any host
 //!   can restore session objects, but that costs a round trip.
 //! * A change that one host could not complete goes to the others.
+//! * A call with a key that is closed at one host goes to the others, because it may be open there.
 
 use crate::cluster::HostSet;
 use crate::pkcs11::connection::Tolerance;
-use crate::pkcs11::function::{Class, Function};
+use crate::pkcs11::function::{Class, Function, OperationSet};
 use crate::pkcs11::operations::Mobility;
 use crate::pkcs11::slot::{Call, Slot};
 use std::time::{Duration, Instant};
@@ -136,6 +137,37 @@ impl Slot {
         let home = state.home.filter(|home| Some(*home) != before).unwrap_or(next);
         state.home = Some(home);
         (home, Tolerance::NewWork)
+    }
+
+    /// Handles a call that `host` refused because its key is not open there. If another host can be tried, sets
+    /// `call.redirect`, prepares the session's operations for the move, and returns true. `replayed` are the operations
+    /// that were sent along with the call.
+    #[cold]
+    pub(crate) fn redirect_from_closed_key(
+        &self,
+        call: &mut Call<'_>,
+        host: usize,
+        replayed: OperationSet,
+    ) -> Result<bool> {
+        call.closed_at |= 1 << host;
+        let other = self.hosts.best_other_host(call.closed_at).filter(|other| !self.hosts.must_leave(*other));
+        let mut state = locked(&self.state);
+        let is_pinned = call.function == Function::C_SetOperationState
+            || state.objects_are_pinned
+                && (call.uses_session_object || call.function.class() == Class::Create);
+        if other.is_none() || is_pinned {
+            return Ok(false);
+        }
+        if let Some(number) = call.session.filter(|_| call.affects_operations) {
+            let session = state.session(number)?;
+            if session.operations.irreproducible() != 0 {
+                return Ok(false);
+            }
+            let left = session.operations.mark_pending_replay(!0);
+            session.schedule_cancellation_on_host(left | replayed);
+        }
+        call.redirect = other;
+        Ok(true)
     }
 
     /// Returns another host for a change that is not complete yet, or `None` if there is none.

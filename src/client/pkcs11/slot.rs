@@ -3,8 +3,8 @@
 //! Programs do not recover from the loss of a server, so the client hides it from them. The client owns their sessions,
 //! login, session objects and operations. A host has only state that the client can rebuild (see `recovery`).
 
-use crate::cluster::MAX_PLACES;
 use crate::cluster::notice::Availability;
+use crate::cluster::{HostSet, MAX_PLACES};
 use crate::pkcs11::accepted_calls::{AcceptedCalls, InitArguments, UnwrapArguments};
 use crate::pkcs11::connection::CallError;
 use crate::pkcs11::destruction::PendingDestructions;
@@ -101,6 +101,10 @@ pub struct Call<'a> {
     pub argument_error: Option<Error>,
     /// The index of the host that the next attempt must go to. If `None`, the normal routing rules choose the host.
     pub(crate) host: Option<usize>,
+    /// The hosts that have refused the call because its key is not open there.
+    pub(crate) closed_at: HostSet,
+    /// The host to try next, if the last attempt found the key closed.
+    pub(crate) redirect: Option<usize>,
     /// The machines that may have executed the call without responding.
     pub(crate) interrupted: Vec<MachineId>,
     /// The number of the application (this client's state on one host) in which the call ran.
@@ -123,6 +127,8 @@ impl<'a> Call<'a> {
             uses_session_object: false,
             argument_error: None,
             host: None,
+            closed_at: 0,
+            redirect: None,
             interrupted: Vec::new(),
             application: 0,
             follow_up: None,
@@ -304,7 +310,11 @@ impl Slot {
         loop {
             let route = self.route(call)?;
             let attempted = self.attempt_call(call, route, deliver);
-            let required_host = call.host.take();
+            let required_host = call.host.take().filter(|_| call.closed_at == 0 || change.tried != 0);
+            if call.redirect.is_some() {
+                call.host = call.redirect.take();
+                continue;
+            }
             change.is_pending |= matches!(attempted, Ok(CKR_PENDING)) && call.is_idempotent_change();
             let error = match attempted {
                 Ok(CKR_OBJECT_HANDLE_INVALID)
