@@ -68,6 +68,9 @@ impl Caller {
             application.restrict_to_slot(enrolled.slot);
             application.bind_to_client(enrolled.client.id);
         }
+        if let Account::Unix(uid) = self.account {
+            application.bind_to_account(uid);
+        }
         application.restrict_to_users(&self.users);
         if self.account.is_privileged() {
             application.mark_privileged();

@@ -127,6 +127,11 @@ impl Application<'_> {
         self.library.slots.read().iter().for_each(|slot| slot.token.set_enrolled_client(Some(client)));
     }
 
+    /// Binds this application to a Unix account at the socket, for which closed keys can be opened.
+    pub fn bind_to_account(&self, uid: u32) {
+        self.library.slots.read().iter().for_each(|slot| slot.token.set_served_account(Some(uid)));
+    }
+
     /// Marks this client as privileged, meaning that it also has direct write access to the token files.
     pub fn mark_privileged(&self) {
         self.library.slots.read().iter().for_each(|slot| slot.token.mark_client_privileged());

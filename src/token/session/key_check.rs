@@ -104,7 +104,8 @@ fn revalidate_key(
         }
         found => found?,
     };
-    let recorded = key.audits_use() && !covered;
+    // An operation with a closed key is audited once. This lookup may have found a later opening than its own.
+    let recorded = key.audits_use() && !covered && !key.is_closed();
     if recorded {
         look_up_key(session, origin, &Params::None, |key| key.record_use().map(drop))?;
     }

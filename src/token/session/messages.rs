@@ -8,6 +8,7 @@ use super::key_check::describe_key_use;
 use super::library::Library;
 use super::running::{MessageOperation, MessageProgress, OperationContext, OperationOrigin, OperationOutput};
 use super::state::Session;
+use crate::token::Guardable;
 use std::sync::Arc;
 use std::time::Instant;
 use strongroom_base::error::{Error, Result};
@@ -26,11 +27,16 @@ struct NewMessageContext {
 
 impl NewMessageContext {
     /// Starts processing a message, then writes an audit entry if the key's use is audited (CKA_STRONGROOM_AUDIT_USE).
-    fn start<T>(&self, params: Params, start: impl FnOnce(Arc<Key>, Params) -> Result<T>) -> Result<T> {
+    fn start<T: Guardable>(
+        &self,
+        params: Params,
+        start: impl FnOnce(Arc<Key>, Params) -> Result<T>,
+    ) -> Result<T> {
         let login = self.session.slot.login.read().clone();
         let wanted = describe_key_use(&self.origin, &params);
         let key = self.session.recheck_key(&login, Arc::clone(&self.key), &wanted)?;
-        let started = start(Arc::clone(key.key_without_audit()), params)?;
+        let started =
+            key.guard(self.origin.mechanism, start(Arc::clone(key.key_without_audit()), params)?)?;
         key.record_use()?;
         Ok(started)
     }
@@ -58,7 +64,7 @@ impl NewMessageContext {
             Arc::clone(&self.key),
             &describe_key_use(&self.origin, &params),
         )?;
-        let signer = sign(Arc::clone(key.key_without_audit()), params)?;
+        let signer = key.guard(mechanism, sign(Arc::clone(key.key_without_audit()), params)?)?;
         Ok(OperationContext::Transform(AuditedSignature::wrap(
             signer,
             mechanism,

@@ -12,7 +12,7 @@ use super::running::{
     OperationOrigin, OperationOutput, SessionOperations, purpose_flag,
 };
 use crate::audit::PendingAuditEntry;
-use crate::token::Token;
+use crate::token::{Guardable, OpeningGuard, Token};
 use cryptoki_sys::*;
 use std::mem::take;
 use std::sync::Arc;
@@ -83,6 +83,20 @@ impl Operation {
         operation.private = private;
         (operation.parameter, operation.key_check) = (parameter, key_check);
         Ok(operation)
+    }
+
+    /// Ties a new operation to the opening of its closed key. A message-based operation does so for each message.
+    #[cold]
+    pub(crate) fn guarded_by(self, guard: OpeningGuard) -> Operation {
+        let mut operation = self;
+        operation.context = match operation.context {
+            OperationContext::Transform(transform) => {
+                OperationContext::Transform(transform.guarded_by(guard))
+            }
+            OperationContext::Verifier(verifier) => OperationContext::Verifier(verifier.guarded_by(guard)),
+            messages @ OperationContext::Messages(_) => messages,
+        };
+        operation
     }
 
     /// Wraps a new signing operation in an [`AuditedSignature`], which writes the audit entry when the signature is
@@ -239,7 +253,7 @@ impl Library {
         let has_generated_iv = params.has_generated_iv();
         let count = |key: &Key| if has_generated_iv { key.count_nonce() } else { Ok(()) };
         let valid = |key: &Key, then| token.is_cached_key_valid(key, then) && count(key).is_ok();
-        let (mut recorded, mut signature_audit_entry) = (None, None);
+        let (mut recorded, mut signature_audit_entry, mut opening_guard) = (None, None, None);
         let key = match state.operations.start_with_cached_key(&mut origin, params, valid) {
             KeyCacheLookup::Restarted => return Ok(()),
             KeyCacheLookup::Key(key) => {
@@ -255,6 +269,7 @@ impl Library {
                     // login lock, so release the session lock first.
                     drop(state);
                     let key = look_up_key(&session, &mut origin, params, |key| {
+                        opening_guard = key.opening_guard(mechanism)?;
                         if records && key.audits_use() {
                             if is_audited_signature(purpose, key) {
                                 signature_audit_entry = Some(Box::new(key.audit_entry()));
@@ -269,8 +284,8 @@ impl Library {
                     // Accept the key only if the token has not changed since the lookup; otherwise look it up again.
                     // The change may have been a logout, and an operation started now would outlive it.
                     if origin.generation == token.key_cache_generation() {
-                        // A key that is audited or has validity dates is not cached; it is looked up and checked on
-                        // every use.
+                        // A key that is audited, or has validity dates or approvers, is not cached; it is looked up
+                        // and checked on every use.
                         if KeyRevalidationMode::of(&key) != KeyRevalidationMode::EachStep {
                             state.operations.cache_key(&origin, Arc::clone(&key));
                         }
@@ -285,6 +300,9 @@ impl Library {
         };
         let mut operation = Operation::with_key(origin, take(params), key)?;
         operation.last_audited = recorded;
+        if let Some(guard) = opening_guard {
+            operation = operation.guarded_by(*guard);
+        }
         if let Some(audit_entry) = signature_audit_entry {
             return state.operations.begin(operation.with_audit_on_finish(token, *audit_entry)?);
         }

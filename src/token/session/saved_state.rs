@@ -9,6 +9,7 @@
 //! | triple-DES CMAC, signatures with recovery, message-based functions | not implemented |
 //! | simultaneous signing and verification | C_SetOperationState takes only one key for both |
 //! | any key with CKA_ALWAYS_AUTHENTICATE | one login allows one use; OpenSSL's provider then continues with the original |
+//! | a key that is open for a number of uses, or for one digest | each restored copy would be another use |
 //!
 //! A saved state is encrypted and authenticated under a random per-process key, because a MAC's state leaks information
 //! about its key, and states must not be forgeable. It is bound to its slot and to the period between C_Initialize and
@@ -122,6 +123,9 @@ impl Library {
                     other => other,
                 })?;
                 let mut operation = Operation::with_key(origin, params, Arc::clone(key.key_without_audit()))?;
+                if let Some(guard) = key.opening_guard(mechanism)? {
+                    operation = operation.guarded_by(*guard);
+                }
                 if saved.audits_at_end {
                     operation.with_audit_on_finish(token, key.audit_entry())?
                 } else {

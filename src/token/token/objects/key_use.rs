@@ -2,6 +2,7 @@
 //! layers cannot obtain a usable key in any other way. Add new checks to [`Token::check_key_use`].
 
 use crate::audit::PendingAuditEntry;
+use crate::token::objects::openings::{Guardable, Opening, OpeningGuard};
 use crate::token::policy::{self, Operation, attacks};
 use crate::token::{Access, Token};
 use cryptoki_sys::*;
@@ -80,25 +81,56 @@ pub(crate) struct UsableKey<'a> {
     access: Access<'a>,
     /// The names of the use and of the mechanism in the audit log.
     audit_names: (&'static str, &'static str),
+    /// For a closed key, the opening that permits this use, and the use's CKA_ usage attribute.
+    opening: Option<(Arc<Opening>, u64)>,
 }
 
 impl UsableKey<'_> {
-    /// Audits the use if the key has CKA_STRONGROOM_AUDIT_USE, and returns the key.
+    /// Audits the use if the key has CKA_STRONGROOM_AUDIT_USE, and returns the key. A key whose opening counts uses has
+    /// that attribute.
     pub(crate) fn record_use(&self) -> Result<&Arc<Key>> {
         if self.key.audits_use() {
-            self.token.record_audit_entry(self.audit_entry())?;
+            self.count_and_audit_use()?;
         }
         Ok(&self.key)
+    }
+
+    #[cold]
+    fn count_and_audit_use(&self) -> Result<()> {
+        let _counted = match &self.opening {
+            // The guard of such an operation counts it when it has a result.
+            Some((_, CKA_SIGN | CKA_SIGN_RECOVER | CKA_VERIFY | CKA_ENCRYPT | CKA_DECRYPT)) | None => None,
+            Some((opening, _)) => Some(opening.begin_use()?),
+        };
+        self.token.record_audit_entry(self.audit_entry())
+    }
+
+    /// Returns the guard that an operation with this key must have, if the key is a closed one.
+    #[inline]
+    pub(crate) fn opening_guard(&self, mechanism: &'static Mechanism) -> Result<Option<Box<OpeningGuard>>> {
+        match &self.opening {
+            None => Ok(None),
+            Some((opening, usage)) => {
+                OpeningGuard::new(opening, mechanism, *usage).map(|guard| Some(Box::new(guard)))
+            }
+        }
+    }
+
+    /// Applies [`UsableKey::opening_guard`] to an operation that `mechanism` has started with this key.
+    pub(crate) fn guard<T: Guardable>(&self, mechanism: &'static Mechanism, started: T) -> Result<T> {
+        Ok(match self.opening_guard(mechanism)? {
+            None => started,
+            Some(guard) => started.guarded_by(*guard),
+        })
     }
 
     /// Builds the audit entry for this use. The caller adds details and writes it with [`Token::record_audit_entry`].
     #[cold]
     pub(crate) fn audit_entry(&self) -> PendingAuditEntry {
         let (purpose, mechanism) = self.audit_names;
-        self.token
-            .build_key_use_entry(self.access, &self.key)
-            .detail("purpose", purpose)
-            .detail("mechanism", mechanism)
+        let entry = self.token.build_key_use_entry(self.access, &self.key);
+        let entry = entry.detail("purpose", purpose).detail("mechanism", mechanism);
+        self.opening.iter().fold(entry, |entry, (opening, _)| entry.detail("opening", opening.id))
     }
 
     /// Returns the key without auditing. The caller must record the use before releasing any result. A length query,
@@ -198,12 +230,22 @@ impl Token {
         key_use: &KeyUse<'_>,
     ) -> Result<UsableKey<'a>> {
         self.check_key_use(&key, key_use)?;
-        Ok(UsableKey {
-            key,
-            token: self,
-            access,
-            audit_names: (key_use.audit_name(), key_use.mechanism.name),
-        })
+        let audit_names = (key_use.audit_name(), key_use.mechanism.name);
+        let usable = UsableKey { key, token: self, access, audit_names, opening: None };
+        if usable.is_closed() { self.apply_opening(usable, key_use) } else { Ok(usable) }
+    }
+
+    /// Replaces a closed key by its open form, if it is open for the caller. Its public part needs no opening.
+    #[cold]
+    fn apply_opening<'a>(&self, closed: UsableKey<'a>, key_use: &KeyUse<'_>) -> Result<UsableKey<'a>> {
+        if key_use.usage == 0 {
+            return Ok(closed);
+        }
+        let opening = self.opening_of(&closed.key)?;
+        // The open form has the attributes that were bound at the key's creation, whatever the stored ones say.
+        self.check_key_use(&opening.key, key_use)?;
+        opening.check_usage(key_use.usage)?;
+        Ok(UsableKey { key: Arc::clone(&opening.key), opening: Some((opening, key_use.usage)), ..closed })
     }
 
     /// Looks up a secret key for `C_DigestKey`. Fails with `KeyIndigestible` unless the caller may read the key's
@@ -215,11 +257,11 @@ impl Token {
     ) -> Result<UsableKey<'a>> {
         let key = self.key(access, handle)?;
         let readable = || self.attributes(access, handle, &[CKA_VALUE]);
-        if key.class() != CKO_SECRET_KEY || !matches!(readable()?[..], [Ok(_)]) {
+        if key.class() != CKO_SECRET_KEY || key.is_closed() || !matches!(readable()?[..], [Ok(_)]) {
             return Err(Error::KeyIndigestible);
         }
         check_validity_dates(&key, 0)?;
-        Ok(UsableKey { key, token: self, access, audit_names: ("digest", "C_DigestKey") })
+        Ok(UsableKey { key, token: self, access, audit_names: ("digest", "C_DigestKey"), opening: None })
     }
 
     /// Returns a key that may be exported under `wrapping`. `intermediate_bits` is the strength of the intermediate
@@ -236,6 +278,9 @@ impl Token {
         };
         let (key, may_export) = self.get_and_inspect_key(access, handle, export)?;
         attacks::check_extractable(&key)?;
+        if key.is_closed() {
+            return Err(Error::KeyUnextractable);
+        }
         may_export?;
         attacks::check_wrap_allowed(self.relaxed_rules(), wrapping, intermediate_bits, &key)?;
         Ok(key)

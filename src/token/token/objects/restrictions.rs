@@ -101,6 +101,11 @@ fn first_version_id(object: &Object, id: Id) -> Option<Id> {
     version::is_rotatable_key(object).then(|| Id::parse(&version::series(object)).unwrap_or(id))
 }
 
+/// Returns the id that a key's restrictions record has, or would have. `id` is that of the key's own record.
+pub(super) fn record_id_for_key(object: &Object, id: Id) -> Option<Id> {
+    first_version_id(object, id).map(restrictions_record_id)
+}
+
 /// The restrictions of a key, and the id of its first version.
 #[derive(Clone, PartialEq, Eq)]
 struct RestrictionsRecord {
