@@ -1,8 +1,8 @@
-//! `ci/bench hosts`: measures the speed-up from a second host, the overhead of TLS and of the latency histogram, the
-//! failover time when a host dies, and how a host copes with a burst of new clients. Exits with 1 if a performance target is
+//! `ci/bench hosts`: measures the speed-up from a second host, the overhead of TLS and of the latency histogram, the rate of
+//! an open key, the failover time when a host dies, and how a host copes with a burst of new clients. Exits with 1 if a performance target is
 //! missed.
 //!
-//! Usage: `hosts [--quick]`. `ONLY=histogram` selects that measurement.
+//! Usage: `hosts [--quick]`. `ONLY=histogram` and `ONLY=opening` select one measurement.
 //! `STRONGROOM_MODULE` names the module; the `strongroom` command must be in the same directory. The two sides of a
 //! ratio are interleaved, as [`pkcs11_tests::statistics`] describes.
 
@@ -11,12 +11,14 @@ mod site;
 
 use crowd::WorkerGroup;
 use pkcs11_tests::Module;
+use pkcs11_tests::approvers::Approvers;
+use pkcs11_tests::cli::run_for_json;
 use pkcs11_tests::metrics_endpoint::send_request;
 use pkcs11_tests::network::{Host, address, load_client_module};
 use pkcs11_tests::statistics::{MIN_ROUNDS, interleave};
 use pkcs11_tests::targets::Target::{AtLeast, AtMost};
 use pkcs11_tests::targets::{PerformanceTargets, percentile_ms, process_cpu_time};
-use site::{Deployment, EC, RSA, Signer};
+use site::{Deployment, EC, RSA, Signer, find_private_key};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -24,6 +26,8 @@ const SIGNING_THREAD_COUNT: usize = 16;
 const BURST_CLIENT_COUNT: usize = 1000;
 /// The number of client processes in the failover measurement.
 const FAILOVER_CLIENT_COUNT: usize = 20;
+/// Many short turns resolve a small difference better than a few long ones.
+const TURNS_PER_ROUND: u32 = 20;
 
 /// The number and duration of the measurements.
 #[derive(Clone, Copy)]
@@ -88,8 +92,6 @@ fn measure_tls_overhead(site: &Deployment, settings: RunSettings, targets: &mut 
 /// Compares a host that times its calls with one that does not. The Unix socket and P-256 give the shortest signature,
 /// of which the histogram takes the largest share.
 fn measure_histogram_overhead(site: &Deployment, settings: RunSettings, targets: &mut PerformanceTargets) {
-    /// Many short turns resolve a small difference better than a few long ones.
-    const TURNS_PER_ROUND: u32 = 20;
     println!(
         "\nP-256 signatures by one thread over the Unix socket, without and with the latency histogram:"
     );
@@ -112,6 +114,33 @@ fn measure_histogram_overhead(site: &Deployment, settings: RunSettings, targets:
         "Time of a signature with the histogram, relative to without",
         timed.ratio_to(&plain),
         AtMost(1.02),
+    );
+}
+
+/// Compares a closed key that is open with an ordinary key of the same token, where a signature is shortest.
+fn measure_open_key(settings: RunSettings, targets: &mut PerformanceTargets) {
+    println!("\nP-256 signatures by one thread over the Unix socket, with an ordinary key and an open one:");
+    // A closed key raises the token's format, so the other measurements do not share this token.
+    let (site, approvers) = (Deployment::new(), Approvers::three());
+    approvers.register(&site.config);
+    let create = ["key", "create", "root", "--type", EC.0, "--approvers", "alice,bob,carol", "--needs", "2"];
+    run_for_json(&site.config, &create);
+    let host = Host::start(&site.config);
+    let client = &host.service().client;
+    approvers.open_key(client, &["alice", "bob"], &["root", "--for", "1h"]);
+    let mut signer = Signer::new(load_client_module(client), EC);
+    let (turns, time) = (settings.rounds * TURNS_PER_ROUND as usize, settings.time / TURNS_PER_ROUND);
+    // One connection serves both keys, so that the placement of threads favours neither.
+    let keys = [signer.key, find_private_key(&signer.module, signer.session, "root")];
+    let [ordinary, open] = interleave(turns, |index| {
+        signer.key = keys[index];
+        signer.measure_signing_rate(1, time)
+    });
+    println!("  {:.0} per second and {:.0}", ordinary.median(), open.median());
+    targets.check(
+        "Signing rate of an open key, relative to an ordinary one",
+        open.ratio_to(&ordinary),
+        AtLeast(0.95),
     );
 }
 
@@ -194,11 +223,17 @@ fn main() -> ExitCode {
         false => RunSettings { rounds: 21, time: Duration::from_millis(600), failures: 15 },
     };
     let mut targets = PerformanceTargets::default();
-    let site = Deployment::new();
-    measure_histogram_overhead(&site, settings, &mut targets);
-    if std::env::var("ONLY").is_ok_and(|only| only == "histogram") {
+    let only = std::env::var("ONLY").unwrap_or_default();
+    if only == "opening" {
+        measure_open_key(settings, &mut targets);
         return targets.finish();
     }
+    let site = Deployment::new();
+    measure_histogram_overhead(&site, settings, &mut targets);
+    if only == "histogram" {
+        return targets.finish();
+    }
+    measure_open_key(settings, &mut targets);
     measure_second_host(&site, settings, &mut targets);
     measure_tls_overhead(&site, settings, &mut targets);
     measure_failover(&site, settings, &mut targets);

@@ -74,20 +74,23 @@ pub fn allowed_cpus() -> Vec<usize> {
     }
 }
 
+pub fn find_private_key(module: &Module, session: CK_SESSION_HANDLE, label: &str) -> CK_OBJECT_HANDLE {
+    let template = [bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, CKO_PRIVATE_KEY)];
+    module.find(session, &template).expect("a search")[0]
+}
+
 /// A PKCS#11 client that is logged in, and holds the handle of its signing key.
 pub struct Signer {
-    module: Module,
+    pub module: Module,
     pub session: CK_SESSION_HANDLE,
-    key: CK_OBJECT_HANDLE,
+    pub key: CK_OBJECT_HANDLE,
     mechanism: CK_MECHANISM_TYPE,
 }
 
 impl Signer {
     pub fn new(module: Module, (label, mechanism): SigningKeyType) -> Signer {
         let session = module.user();
-        let found =
-            module.find(session, &[bytes(CKA_LABEL, label.as_bytes()), number(CKA_CLASS, CKO_PRIVATE_KEY)]);
-        Signer { key: found.expect("a search")[0], module, session, mechanism }
+        Signer { key: find_private_key(&module, session, label), module, session, mechanism }
     }
 
     /// Creates a signer for the P-256 key. The process must have no other signer, because this loads the library itself
