@@ -20,8 +20,8 @@ const LAYERS: &[(&str, &str)] = &[
     ("cli", "certificate > crypto kms > key > replicate"),
     (
         KEY_COMMANDS,
-        "create lifecycle replicate transport wrap > import rotate > generate > describe > list > attributes \
-         > refusal versions > find method result state > algorithm names",
+        "create lifecycle open replicate transport wrap > import rotate > generate > describe > list > attributes \
+         > approvers refusal versions > find method result state > algorithm names",
     ),
 ];
 
