@@ -13,6 +13,7 @@ use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
 use strongroom_token::cluster::majority::{QuorumReachability, quorum_reachability};
+use strongroom_token::approvals::is_registry_record;
 use strongroom_token::records::client::is_client_record;
 use strongroom_token::store::sync_lock::{self, MemberSyncState};
 use strongroom_token::store::{RecordHeader, RecordKind};
@@ -28,6 +29,7 @@ pub(crate) const MIN_CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100
 pub(crate) fn may_revoke_access(header: &RecordHeader) -> bool {
     matches!(header.content_kind(), RecordKind::Gone | RecordKind::User)
         || is_client_record(header)
+        || is_registry_record(header)
         || is_restrictions_record(header.id)
 }
 

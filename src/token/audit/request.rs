@@ -42,7 +42,7 @@ impl PendingAuditEntry {
 
     /// Returns whether the entry can be written during a request whose act then fails. Such an entry must not have the
     /// request's id, because the id in the log proves that the act was done.
-    fn is_incidental(&self) -> bool {
+    pub(crate) fn is_incidental(&self) -> bool {
         match self.event {
             // A lockout after wrong passwords, as opposed to `user lock`.
             Event::Locked => self.actor.is_none(),
@@ -51,6 +51,7 @@ impl PendingAuditEntry {
             // Password checks, and the maintenance that follows them.
             Event::Login | Event::LoginFailed | Event::LoginsRepeated | Event::AccessRefused => true,
             Event::KeysAltered | Event::KeysGathered | Event::RulesChanged | Event::Checkpoint => true,
+            Event::ApprovalRefused => true,
             // A host without an agent catches up with its cluster before it writes.
             Event::Overruled | Event::EpochBegun | Event::EpochEnded => true,
             _ => false,

@@ -9,6 +9,7 @@ mod series;
 
 use crate::store::{BodyKey, IndexEntry, ObjectOutline, ReadRecords, RecordKind, Store, skip_if_tampered};
 use crate::token::Token;
+use crate::token::approvals::is_registry_record;
 use crate::token::objects::restrictions::is_restrictions_record;
 use crate::token::records::client::is_client_record;
 use cryptoki_sys::*;
@@ -135,7 +136,9 @@ impl InventoryFeed {
                     report(InventoryEvent::UsersChanged)
                 }
                 Some(ObjectOutline { header, .. })
-                    if is_client_record(&header) || is_restrictions_record(id) => {}
+                    if is_client_record(&header)
+                        || is_registry_record(&header)
+                        || is_restrictions_record(id) => {}
                 Some(outline) => {
                     report(InventoryEvent::Object(id, self.class_of(store, &outline)));
                     public.extend((outline.header.owner == Id::NONE).then_some(id));

@@ -6,9 +6,11 @@
 
 mod accounts;
 mod after_login;
+pub mod approvals;
 mod audit;
 pub mod backup;
 pub mod cluster;
+mod formats;
 pub mod inventory;
 mod objects;
 mod open_check;
@@ -25,11 +27,14 @@ pub mod write_tokens;
 pub use crate::store::sync_time::boot_id;
 pub use accounts::administrators::{Admission, Refusal, Requirement};
 pub use accounts::enrolment::ClientLifetime;
+pub use accounts::second_factor::NewSecondFactor;
 pub use audit::RequestTrace;
 pub use audit::{AuditFilter, AuditUserFilter};
 pub use cluster::members::{ApprovedJoin, JoinApproval, JoinRequest, Member, PendingJoin};
 pub use objects::idempotency;
 pub(crate) use objects::key_use::{KeyUse, UsableKey};
+pub(crate) use objects::openings::{Guardable, OpeningGuard};
+pub use objects::openings::{OpeningClient, OpeningTerms};
 pub(crate) use objects::profile;
 pub use objects::restrictions::is_restrictions_record;
 pub use objects::sealed::SealedObject;
@@ -46,10 +51,12 @@ use crate::store::{IntegrityReport, ReadRecords, Store};
 use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::ReadUsers;
 use accounts::{LocalFailures, PasswordCache};
+use approvals::RequestMode;
 use audit::PendingLoginCounts;
 use cluster::majority::{AgentOnlyWriter, MajorityWriter};
 use cryptoki_sys::*;
 use objects::handles::HandleTable;
+use objects::openings::Openings;
 use records::host;
 use records::shared_cache::SharedCaches;
 use std::sync::Arc;
@@ -59,6 +66,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{ForkGuard, Rank, RwLock, WriteGuard};
 use strongroom_crypto::random;
 use strongroom_model::Id;
+use strongroom_model::approval::Fingerprint;
 use strongroom_model::config::{AllowedSwitches, SlotConfig};
 
 /// The login and the session that a call comes from.
@@ -85,6 +93,8 @@ pub struct UserInfo {
     /// Whether this officer holds Shamir shares for resetting users' passwords. `None` unless the user is an officer
     /// and the reset policy is `quorum`.
     pub part: Option<ShareholderStatus>,
+    /// The key file that the user's logins need, if they need a second factor.
+    pub second_factor: Option<Fingerprint>,
 }
 
 /// The maximum number of attempts for a write that conflicts with another process's write.
@@ -116,8 +126,14 @@ pub struct Token {
     allowed_users: RwLock<Vec<String>>,
     /// The enrolled client that this application belongs to.
     enrolled_client: RwLock<Option<Id>>,
+    /// The UID of the program at the service's socket that this application belongs to.
+    served_account: RwLock<Option<u32>>,
+    /// The closed keys that are open in this process.
+    openings: Arc<RwLock<Openings>>,
     /// Whether this application is a service client that may not initialise the token.
     unprivileged_client: AtomicBool,
+    /// Whether this application requests covered acts instead of carrying them out.
+    request_mode: RequestMode,
     info: Arc<RwLock<Option<CachedTokenInfo>>>,
     /// When this process last polled the file for other processes' changes, in milliseconds.
     last_poll_ms: AtomicU64,
@@ -180,7 +196,10 @@ impl Token {
             pending_login_counts: RwLock::new(Rank::Login, PendingLoginCounts::default()),
             allowed_users: RwLock::new(Rank::Leaf, Vec::new()),
             enrolled_client: RwLock::new(Rank::Leaf, None),
+            served_account: RwLock::new(Rank::Leaf, None),
+            openings: Arc::new(RwLock::new(Rank::Leaf, Openings::default())),
             unprivileged_client: AtomicBool::new(false),
+            request_mode: RequestMode::new(),
             info: Arc::new(RwLock::new(Rank::Login, None)),
             last_poll_ms: AtomicU64::new(0),
             rules_logged_for: AtomicU64::new(u64::MAX),
@@ -209,7 +228,10 @@ impl Token {
             pending_login_counts: RwLock::new(Rank::Login, PendingLoginCounts::default()),
             allowed_users: RwLock::new(Rank::Leaf, Vec::new()),
             enrolled_client: RwLock::new(Rank::Leaf, None),
+            served_account: RwLock::new(Rank::Leaf, None),
+            openings: Arc::clone(&self.openings),
             unprivileged_client: AtomicBool::new(true),
+            request_mode: RequestMode::new(),
             info: Arc::clone(&self.info),
             last_poll_ms: AtomicU64::new(0),
             rules_logged_for: AtomicU64::new(u64::MAX),
@@ -223,6 +245,8 @@ impl Token {
         self.flush_login_counts();
         self.set_allowed_users(&[]);
         self.set_enrolled_client(None);
+        self.set_served_account(None);
+        self.request_mode.reset();
         self.unprivileged_client.store(true, Ordering::Relaxed);
         let mut index = self.lock_handles_for_change();
         *index = HandleTable::with_stable_handles(index.last_sequential_handle());

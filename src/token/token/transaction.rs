@@ -22,6 +22,8 @@ pub(in crate::token) enum WriteDurability {
     /// Like `ForSession`, for a change that only takes a right away. It is committed on this host even if the majority
     /// is unreachable, and then fails with `Pending`.
     Revocation(u64),
+    /// In a cluster, replicated to a majority, whatever durability is configured.
+    Majority,
     /// Synced to this host's disk.
     OnDisk,
     /// Written to the file, but not necessarily synced. A power failure may undo the change, together with all later
@@ -58,14 +60,15 @@ impl Token {
     fn cluster_requiring_quorum(&self, store: &Store, durable: WriteDurability) -> Option<&ClusterConfig> {
         let cluster = self.config.cluster.as_ref()?;
         let needs_quorum = match durable {
-            WriteDurability::AsConfigured => true,
+            WriteDurability::AsConfigured | WriteDurability::Majority => true,
             WriteDurability::ForSession(session) | WriteDurability::Revocation(session) => {
                 !self.index.read().is_local_commit(session)
             }
             WriteDurability::OnDisk | WriteDurability::InOrder => false,
         };
         let is_member = || store.member_id().is_ok_and(|member| member.is_some());
-        (needs_quorum && cluster.durability == Durability::Quorum && is_member()).then_some(cluster)
+        let is_required = cluster.durability == Durability::Quorum || durable == WriteDurability::Majority;
+        (needs_quorum && is_required && is_member()).then_some(cluster)
     }
 
     fn write_to_majority<T>(
@@ -143,6 +146,10 @@ impl Token {
         let result = store.write_with_durability(commit, |change| {
             repeats.audit_entries().into_iter().try_for_each(|note| change.append_audit_entry(note))?;
             let result = f(change)?;
+            // Ordered commits store what other members have done.
+            if commit != CommitMode::Ordered {
+                self.check_may_commit(change)?;
+            }
             if self.config.audit_syslog.is_some() {
                 lines = change.audit_lines().to_vec();
             }

@@ -23,6 +23,8 @@ pub enum Requirement {
     Administrator(Operation),
     /// Any login, for a request about that user's own account.
     OwnAccount,
+    /// Only a valid client, for what approvers do. They have no account.
+    Connection,
 }
 
 /// Why a service refuses a client or one of its administrative requests.
@@ -86,6 +88,9 @@ impl Token {
         let store = self.store()?;
         let person = login.map(|login| load_logged_in_user(&store, login)).transpose()?.flatten();
         let admission = self.named_people(&store)?.and_then(|named| {
+            if requirement == Requirement::Connection {
+                return Ok(());
+            }
             let person = person.ok_or(Refusal::NoLogin)?;
             check_role(&person, requirement)?;
             let is_named = requirement == Requirement::OwnAccount || named.contains(&person);
@@ -110,6 +115,7 @@ impl Token {
         let store = self.store()?;
         let person = name.map(|name| store.user_named(name)).transpose()?.flatten();
         let admission = self.named_people(&store)?.and_then(|named| match (&person, requirement) {
+            (_, Requirement::Connection) => Ok(()),
             (_, Requirement::OwnAccount) if name.is_none_or(|name| self.is_user_allowed(name)) => Ok(()),
             (Some(person), _) if named.contains(person) => check_role(person, requirement),
             (None, _) if matches!(named, NamedPeople::Everybody) => Ok(()),
@@ -169,7 +175,7 @@ impl Token {
 
 fn check_role(person: &User, requirement: Requirement) -> Admission {
     match requirement {
-        Requirement::OwnAccount => Ok(()),
+        Requirement::OwnAccount | Requirement::Connection => Ok(()),
         Requirement::Administrator(operation)
             if person.role != Role::User && may_role_manage(person.role, operation) =>
         {

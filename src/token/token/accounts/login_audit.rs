@@ -222,7 +222,7 @@ impl Token {
         Err(error)
     }
 
-    pub(super) fn record_rejection(
+    pub(in crate::token) fn record_rejection(
         &self,
         store: &Store,
         subject: String,

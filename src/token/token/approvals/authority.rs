@@ -1,0 +1,145 @@
+//! Whose signatures an act needs.
+
+use super::Registry;
+use crate::store::ReadRecords;
+use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
+use strongroom_base::error::Result;
+use strongroom_client::admin::requests::encode;
+use strongroom_crypto::Hash;
+use strongroom_model::approval::{Approver, ApproverKey};
+
+/// Approvers of whom `needs` must sign. A key counts only while it is in the registry.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::token) struct ApproverGroup {
+    /// How messages name the group, such as "the key root".
+    pub title: String,
+    pub needs: usize,
+    pub keys: Vec<ApproverKey>,
+    /// What else the approvals depend on, such as the id of a closed key's dealing.
+    pub binding: Vec<u8>,
+}
+
+/// The signatures that an act needs: enough from each group, and that of each newcomer. One signature counts in every
+/// group that has its key.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(in crate::token) struct Authority {
+    pub(super) groups: Vec<ApproverGroup>,
+    /// Approvers whose keys enter the quorum. Their signatures prove that somebody has these keys.
+    pub(super) newcomers: Vec<Approver>,
+    /// For an officer's act, the digest of the quorum when it was requested, even if there was none.
+    officers: Option<[u8; 32]>,
+    pub(super) allows_stale_host: bool,
+    /// What approvers receive with the request, such as their encrypted shares. It is not signed.
+    pub(super) attachment: Vec<u8>,
+}
+
+impl Authority {
+    /// The authority over officers' acts. It is empty if there is no quorum.
+    pub(in crate::token) fn officers(records: &impl ReadRecords) -> Result<Authority> {
+        Ok(Authority::of_quorum(&Registry::load(records)?))
+    }
+
+    pub(super) fn of_quorum(registry: &Registry) -> Authority {
+        let members = registry.approvers.iter().filter(|approver| registry.is_in_quorum(&approver.name));
+        let group = registry.quorum.as_ref().map(|quorum| ApproverGroup {
+            title: "the officers' quorum".to_owned(),
+            needs: quorum.needs,
+            keys: members.map(|approver| approver.key.clone()).collect(),
+            binding: quorum.id.0.to_vec(),
+        });
+        let authority = Authority { groups: group.into_iter().collect(), ..Authority::default() };
+        Authority { officers: Some(authority.digest()), ..authority }
+    }
+
+    pub(in crate::token) fn of(group: ApproverGroup) -> Authority {
+        Authority::default().and(group)
+    }
+
+    pub(in crate::token) fn and(mut self, group: ApproverGroup) -> Authority {
+        self.groups.push(group);
+        self
+    }
+
+    pub(super) fn with_newcomers(self, newcomers: Vec<Approver>) -> Authority {
+        Authority { newcomers, ..self }
+    }
+
+    /// Lets a host that is out of sync carry out the act. This is for the acts that repair a cluster.
+    pub(in crate::token) fn even_if_stale(self) -> Authority {
+        Authority { allows_stale_host: true, ..self }
+    }
+
+    pub(in crate::token) fn with_attachment(self, attachment: Vec<u8>) -> Authority {
+        Authority { attachment, ..self }
+    }
+
+    /// Returns whether the act needs no approval.
+    pub(in crate::token) fn is_empty(&self) -> bool {
+        self.groups.is_empty() && self.newcomers.is_empty()
+    }
+
+    /// Returns whether this is an authority over an officer's act, and the quorum has changed since.
+    pub(super) fn is_outdated(&self, registry: &Registry) -> bool {
+        self.officers.is_some() && self.officers != Authority::of_quorum(registry).officers
+    }
+
+    /// Returns the approver who has this key, if their signature counts.
+    pub(super) fn find_signer<'a>(
+        &'a self,
+        registry: &'a Registry,
+        key: &ApproverKey,
+    ) -> Option<&'a Approver> {
+        let is_in_group = self.groups.iter().any(|group| group.keys.contains(key));
+        let registered = registry.with_key(key).filter(|_| is_in_group);
+        registered.or_else(|| self.newcomers.iter().find(|newcomer| newcomer.key == *key))
+    }
+
+    /// The digest that a statement contains. It covers neither titles nor the order of the groups.
+    pub(super) fn digest(&self) -> [u8; 32] {
+        let encode_group =
+            |group: &ApproverGroup| encode(&((group.needs, group.keys.clone()), group.binding.clone()));
+        let mut groups: Vec<_> = self.groups.iter().map(encode_group).collect();
+        groups.sort_unstable();
+        let encoded = encode(&(groups, self.newcomers.clone()));
+        let digest = Hash::Sha256.digest(&[&b"strongroom authority 1\0"[..], &encoded].concat());
+        digest.first_chunk().copied().unwrap_or_default()
+    }
+}
+
+impl Field for Authority {
+    fn write(&self, to: &mut Writer) {
+        to.fields(&[
+            ("groups", &self.groups),
+            ("newcomers", &self.newcomers),
+            ("officers", &self.officers),
+            ("allows_stale_host", &self.allows_stale_host),
+            ("attachment", &self.attachment),
+        ]);
+    }
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
+        let mut fields = Fields::read(from)?;
+        Ok(Authority {
+            groups: fields.take("groups")?,
+            newcomers: fields.take("newcomers")?,
+            officers: fields.take("officers")?,
+            allows_stale_host: fields.take("allows_stale_host")?,
+            attachment: fields.take("attachment")?,
+        })
+    }
+}
+
+impl Field for ApproverGroup {
+    fn write(&self, to: &mut Writer) {
+        let ApproverGroup { title, needs, keys, binding } = self;
+        to.fields(&[("title", title), ("needs", needs), ("keys", keys), ("binding", binding)]);
+    }
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
+        let mut fields = Fields::read(from)?;
+        Ok(ApproverGroup {
+            title: fields.take("title")?,
+            needs: fields.take("needs")?,
+            keys: fields.take("keys")?,
+            binding: fields.take("binding")?,
+        })
+    }
+}
