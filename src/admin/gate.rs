@@ -56,6 +56,7 @@ pub(crate) fn was_executed(connection: &ServiceConnection<'_>, id: Id) -> Option
 
 fn requirement(right: Right) -> Requirement {
     Requirement::Administrator(match right {
+        Right::Anybody => return Requirement::Connection,
         Right::OwnAccount => return Requirement::OwnAccount,
         Right::ReadStatus => Operation::ReadStatus,
         Right::ReadLog => Operation::ReadLog,

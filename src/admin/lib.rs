@@ -4,6 +4,7 @@
 //! Each request of [`strongroom_client::admin::requests`] has one implementation of [`Execute`] for [`Host`]. This crate
 //! never prompts, prints or reads the environment, and takes no file name from a request.
 
+mod approvals;
 mod audit;
 mod backup;
 pub mod clients;
@@ -13,6 +14,7 @@ mod gate;
 mod hook;
 mod host;
 mod notices;
+mod openings;
 mod outcomes;
 mod progress;
 mod resets;

@@ -10,6 +10,7 @@
 
 #[cfg(unix)]
 mod agent;
+mod approver;
 mod audit;
 mod backup;
 #[cfg(unix)]
@@ -54,6 +55,7 @@ mod parameters;
 mod permission_denied;
 mod progress;
 mod prompt;
+mod quorum;
 #[cfg(unix)]
 mod replicate;
 mod reset;
@@ -126,6 +128,12 @@ struct Arguments {
     command: Command,
     #[arg(skip)]
     line: CommandLine,
+    /// The arguments as they were typed, without the program's name.
+    #[arg(skip)]
+    words: Vec<OsString>,
+    /// Set if `command` is not to be carried out, because it was typed after `quorum request`.
+    #[arg(skip)]
+    request: Option<quorum::request::Request>,
 }
 
 impl Arguments {
@@ -134,7 +142,18 @@ impl Arguments {
         description: &mut clap::Command,
         args: impl IntoIterator<Item = impl Into<OsString>>,
     ) -> Result<Arguments, clap::Error> {
-        let mut args: Vec<OsString> = args.into_iter().map(Into::into).collect();
+        let parsed = Arguments::parse_words(description, args.into_iter().map(Into::into).collect())?;
+        let Command::Quorum(quorum::Command::Request(request)) = &parsed.command else { return Ok(parsed) };
+        let mut args = vec![description.get_name().into()];
+        args.extend(parsed.line.global_options(description).into_iter().chain(request.words()));
+        Ok(Arguments { request: Some(request.clone()), ..Arguments::parse_words(description, args)? })
+    }
+
+    fn parse_words(
+        description: &mut clap::Command,
+        mut args: Vec<OsString>,
+    ) -> Result<Arguments, clap::Error> {
+        let words = args.iter().skip(1).cloned().collect();
         let parsed = description.try_get_matches_from_mut(&args).and_then(|mut matches| {
             let line = CommandLine::new(description, &matches);
             if !line.misplaced.is_empty() {
@@ -144,7 +163,7 @@ impl Arguments {
                 args.splice(end..end, line.misplaced.iter().cloned());
                 matches = description.try_get_matches_from_mut(&args)?;
             }
-            Ok(Arguments { line, ..Arguments::from_arg_matches_mut(&mut matches)? })
+            Ok(Arguments { line, words, ..Arguments::from_arg_matches_mut(&mut matches)? })
         });
         parsed.map_err(|error| error.format(description))
     }
@@ -153,10 +172,17 @@ impl Arguments {
     fn execute(&self, context: &mut Context) -> CommandResult {
         ignored::begin_command(&self.line);
         context.check_member_option()?;
-        let outcome = self.command.run(context);
+        context.command.clone_from(&self.line.command);
+        let outcome = match &self.request {
+            Some(request) => request.record(self, context),
+            None => quorum::request::run_command(self, context),
+        };
         output::set_slot_is_remote(context.has_loaded_remote_slot());
         context.end_command();
         ignored::print_pending_warnings();
+        if self.request.is_some() {
+            return outcome;
+        }
         outcome.map(|output| cluster_admin::outdated::warn_after_command(&self.line.command, context, output))
     }
 }
@@ -215,9 +241,15 @@ commands! {
     /// Request, sign, import and show certificates.
     #[command(subcommand)]
     Certificate(certificate::Command),
+    /// Create approvers' keys, and register the people whose approval an act or a key can need.
+    #[command(subcommand)]
+    Approver(approver::Command),
     /// Reset a user's password with the approval of several officers (reset policy `quorum`).
     #[command(subcommand)]
     Reset(reset::Command),
+    /// Request and approve acts that need several people, and set the officers' quorum.
+    #[command(subcommand)]
+    Quorum(quorum::Command),
     /// Manage the key files, credentials and passphrases that unlock the token's file.
     #[command(subcommand)]
     Seal(seal::Command) if unix,

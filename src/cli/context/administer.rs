@@ -3,6 +3,7 @@
 use super::{Context, LoggedIn};
 use crate::output::{Failure, queue_notice};
 use std::rc::Rc;
+use strongroom_base::codec::Field;
 use strongroom_client::admin::Sink;
 use strongroom_client::admin::report::Report;
 use strongroom_client::admin::requests::{self, AdminRequest, Effect, RequestKind, Right};
@@ -34,11 +35,21 @@ impl Context {
         request: R,
         sink: Sink<'_>,
     ) -> Result<R::Reply, Failure> {
-        let (kind, arguments) = (R::KIND, requests::encode(&request));
-        let needs_login = kind.needs_local_login || self.remote_slot()?.is_some();
-        let session = match needs_login {
-            true => Some(self.authorize_request(kind, false)?.session),
-            false => self.open_session(),
+        let arguments = requests::encode(&request);
+        self.run_where_requested(|context| context.administer_encoded(R::KIND, arguments.clone(), &mut *sink))
+    }
+
+    fn administer_encoded<T: Field>(
+        &mut self,
+        kind: &'static RequestKind,
+        arguments: Vec<u8>,
+        sink: Sink<'_>,
+    ) -> Result<T, Failure> {
+        let is_remote = self.remote_slot()?.is_some();
+        let session = match kind.right {
+            Right::Anybody if is_remote => Some(self.session()?),
+            _ if is_remote || kind.needs_local_login => Some(self.authorize_request(kind, false)?.session),
+            _ => self.open_session(),
         };
         let mut sink_failure = None;
         let mut sink = |chunk: &[u8]| match sink(chunk) {

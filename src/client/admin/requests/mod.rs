@@ -91,9 +91,11 @@ macro_rules! records {
     )+};
 }
 
+pub mod approvals;
 pub mod audit;
 pub mod backup;
 pub mod cluster;
+pub mod openings;
 pub mod service;
 pub mod users;
 
@@ -112,7 +114,7 @@ macro_rules! groups {
     };
 }
 
-groups!(audit, backup, cluster, service, users);
+groups!(approvals, audit, backup, cluster, openings, service, users);
 
 /// The maximum total number of list items and fields in the arguments of one request.
 const MAX_ARGUMENT_ITEMS: usize = 100_000;
@@ -138,13 +140,15 @@ pub struct RequestKind {
     pub command: &'static str,
     pub right: Right,
     pub effect: Effect,
-    /// Whether a command that opens the token's file logs in for this request. Through a service, all need a login.
+    /// Whether a command that opens the token's file logs in for this request. Through a service, `right` decides.
     pub needs_local_login: bool,
 }
 
-/// Who may send a request through a service. Except for `OwnAccount`, these are operations of the token's policy table.
+/// Who may send a request through a service. Except for the first two, these are operations of the token's policy table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
+    /// Any client or account that may connect, without a login. Approvers have no account.
+    Anybody,
     /// The request concerns only the account of whoever is logged in.
     OwnAccount,
     ReadStatus,

@@ -1,0 +1,89 @@
+//! Finds requests for approval, each of which is kept by the host that will carry it out.
+
+use crate::context::{Context, MemberHost};
+use crate::output::{Failure, queue_notice};
+use strongroom_base::error::printable;
+use strongroom_client::admin::requests::approvals::{ListRequests, RequestList, RequestView};
+use strongroom_client::admin::wording::format_count;
+use strongroom_model::Id;
+
+/// The number of characters of a request's ID that must be given.
+const MIN_ID_LENGTH: usize = 8;
+
+/// The requests of one host.
+pub(crate) struct HostRequests {
+    /// `None` for the host that the command uses anyway: that of a local token or a socket, or the one `--member` names.
+    pub(crate) member: Option<MemberHost>,
+    pub(crate) list: RequestList,
+}
+
+/// A request, and a host that holds it.
+pub(crate) type HeldRequest<'a> = (&'a HostRequests, &'a RequestView);
+
+/// Asks every host of the slot, without a login. Warns about hosts that do not answer, and fails if none does.
+pub(crate) fn requests_of_all_hosts(context: &mut Context) -> Result<Vec<HostRequests>, Failure> {
+    let has_choice =
+        context.options.at_member.is_none() && context.remote_slot()?.is_some_and(|slot| slot.uses_tls());
+    let members = if has_choice { context.members()? } else { Vec::new() };
+    let (mut hosts, mut failures) = (Vec::new(), Vec::new());
+    if members.is_empty() {
+        hosts.push(HostRequests { member: None, list: context.administer(ListRequests {})? });
+    }
+    for member in members {
+        match context.at_member(&member, |context| context.administer(ListRequests {})) {
+            Ok(list) => hosts.push(HostRequests { member: Some(member), list }),
+            Err(failure) => failures.push((member.label(), failure)),
+        }
+    }
+    for (label, failure) in failures {
+        if hosts.is_empty() {
+            return Err(failure);
+        }
+        queue_notice(format!("The requests at {label} are left out. {}", failure.problem().message));
+    }
+    let unreadable: usize = hosts.iter().map(|host| host.list.unreadable).sum();
+    if unreadable > 0 {
+        let count = format_count(unreadable, "request");
+        queue_notice(format!("This version cannot read {count}. Upgrade Strongroom on this machine."));
+    }
+    Ok(hosts)
+}
+
+/// Runs `f` with all administrative requests going to this host.
+pub(crate) fn at_host<T>(
+    context: &mut Context,
+    host: &HostRequests,
+    f: impl FnOnce(&mut Context) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    match &host.member {
+        Some(member) => context.at_member(member, f),
+        None => f(context),
+    }
+}
+
+/// Returns the ID that begins with `prefix`, and its request at each host that holds one. Only the opening of a closed key
+/// is requested at several hosts.
+pub(crate) fn find_request<'a>(
+    hosts: &'a [HostRequests],
+    prefix: &str,
+) -> Result<(Id, Vec<HeldRequest<'a>>), Failure> {
+    const ADVICE: &str = "run `strongroom quorum list` to see the requests and their IDs.";
+    if prefix.len() < MIN_ID_LENGTH {
+        return Err(Failure::usage(format!("Give at least {MIN_ID_LENGTH} characters of the request's ID."))
+            .next(ADVICE));
+    }
+    let prefix = printable(&prefix.to_ascii_lowercase());
+    let all = hosts.iter().flat_map(|host| host.list.requests.iter().map(move |request| (host, request)));
+    let found: Vec<_> = all.filter(|(_, request)| request.id().to_string().starts_with(&prefix)).collect();
+    match found.first().map(|(_, request)| request.id()) {
+        Some(id) if found.iter().all(|(_, request)| request.id() == id) => Ok((id, found)),
+        Some(_) => {
+            Err(Failure::new(format!("The IDs of several requests begin with {prefix}.")).next(ADVICE))
+        }
+        None => Err(Failure::new(format!("There is no request {prefix}."))
+            .because(
+                "a request ends when it expires, is carried out or is cancelled, and when the quorum changes",
+            )
+            .next(format!("{ADVICE} On a host, it shows only that host's."))),
+    }
+}
