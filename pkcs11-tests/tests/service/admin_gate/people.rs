@@ -54,14 +54,25 @@ fn locked_officer_is_refused_on_an_open_connection() {
 
 /// The changes that need a cluster, several officers or a restore, and so are not made below.
 const CHANGES_TESTED_ELSEWHERE: &[&str] = &[
+    "approver add",
+    "approver remove",
+    "approver replace",
     "cluster invite",
     "cluster recover",
     "cluster remove",
     "cluster rotate",
+    "key close",
+    "key open",
+    "quorum approve",
+    "quorum cancel",
+    "quorum request",
+    "quorum set",
     "reset approve",
     "reset cancel",
     "reset request",
     "user former-password",
+    "user second-factor disable",
+    "user second-factor enable",
 ];
 
 /// After a restart, the request's id in the log is the only proof that a change was made.

@@ -2,6 +2,7 @@
 //! refused to all but officers unless it is added to one of the lists below.
 
 use super::{RawClient, failure_message, read_log, refusals_of};
+use pkcs11_tests::approvers::Approvers;
 use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output};
 use pkcs11_tests::officer::{AdministeredToken, Machine};
 use pkcs11_tests::service::Service;
@@ -14,9 +15,29 @@ use strongroom_base::error::with_reasons;
 use strongroom_client::admin::requests::{self, RequestKind, users::LockUser};
 use strongroom_model::token::Role;
 
-/// The requests that everybody with a login may make.
-const OWN_ACCOUNT: &[&str] =
-    &["change_password", "preview_change_password", "use_former_password", "list_outdated_members"];
+/// The requests that every client may make, because approvers have no account.
+const NO_LOGIN: &[&str] = &[
+    "approve_request",
+    "begin_request",
+    "finish_request",
+    "list_approvers",
+    "list_requests",
+    "set_lock_by_approvers",
+    "show_quorum",
+];
+
+/// The further requests that everybody with a login may make.
+const OWN_ACCOUNT: &[&str] = &[
+    "cancel_request",
+    "change_password",
+    "close_key",
+    "disable_second_factor",
+    "enable_second_factor",
+    "list_outdated_members",
+    "preview_change_password",
+    "request_opening",
+    "use_former_password",
+];
 
 /// The further requests that an auditor may make.
 const READ_ONLY: &[&str] = &[
@@ -58,7 +79,7 @@ fn start_with_auditor() -> AdministeredToken {
 fn each_request_is_refused_and_recorded_unless_the_caller_has_its_right() {
     let token = start_with_auditor();
     let everything: Vec<_> = requests::all().map(|kind| kind.name).collect();
-    let for_auditors = [OWN_ACCOUNT, READ_ONLY].concat();
+    let for_auditors = [NO_LOGIN, OWN_ACCOUNT, READ_ONLY].concat();
     assert!(for_auditors.iter().all(|name| everything.contains(name)), "a listed request does not exist");
     let (officer, auditor) = (Some((Role::Officer, "so", SO_PIN)), Some((Role::Auditor, "carol", PIN)));
     let user = Some((Role::User, "user", PIN));
@@ -71,7 +92,7 @@ fn each_request_is_refused_and_recorded_unless_the_caller_has_its_right() {
         ("no-login", &["so"], None, &[], "no-login"),
     ];
     for (name, users, login, allowed, reasons) in callers {
-        let machine = token.enroll(name, users);
+        let (machine, allowed) = (token.enroll(name, users), [NO_LOGIN, allowed].concat());
         let connect = || match login {
             Some((role, name, password)) => RawClient::log_in(&machine, role, name, password),
             None => RawClient::connect(&machine),
@@ -99,6 +120,9 @@ fn each_request_is_refused_and_recorded_unless_the_caller_has_its_right() {
 /// Returns a valid command line that makes this request.
 fn command_line(kind: &RequestKind) -> Vec<&'static str> {
     let arguments = match kind.command {
+        "approver add" | "approver replace" => "new --public-key ../approver.pub",
+        "approver remove" => "new",
+        "quorum set" => "off",
         "audit prune" => "--before 1s --exported ../export.jsonl",
         "backup create" => "--out stolen --passphrase-file ../passphrase",
         "cluster invite" | "cluster remove" | "serve enroll" | "user create" => "new",
@@ -115,7 +139,8 @@ fn command_line(kind: &RequestKind) -> Vec<&'static str> {
 /// The commands that need an officer or an auditor, each once.
 fn administrative_commands() -> Vec<&'static RequestKind> {
     let mut seen = BTreeSet::new();
-    requests::all().filter(|kind| !OWN_ACCOUNT.contains(&kind.name) && seen.insert(kind.command)).collect()
+    let needs_no_role = [NO_LOGIN, OWN_ACCOUNT].concat();
+    requests::all().filter(|kind| !needs_no_role.contains(&kind.name) && seen.insert(kind.command)).collect()
 }
 
 #[test]
@@ -124,6 +149,8 @@ fn each_command_is_refused_before_it_sends_a_password() {
     token.local.run(&["user", "create", "victim"]);
     token.local.run(&["audit", "export", "--out", "export.jsonl"]);
     std::fs::write(token.local.path("passphrase"), "a passphrase of some length").expect("a file");
+    let approvers = Approvers::generate(&["new"]);
+    std::fs::write(token.local.path("approver.pub"), approvers.public_key("new")).expect("a file");
     let callers = [("anybody", &[][..], "so"), ("web", &["user"], "user"), ("auditor", &["carol"], "carol")];
     let machines = callers.map(|(name, users, _)| token.enroll(name, users));
     let mut expected = Vec::new();
