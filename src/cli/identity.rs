@@ -35,7 +35,7 @@ use strongroom_model::token::Role;
 use strongroom_token::MAX_PIN_LENGTH;
 
 pub(crate) use login::log_in;
-pub(crate) use second_factor::derive_factor;
+pub(crate) use second_factor::{derive_factor, second_factor_of_login};
 pub(crate) use strongroom_client::admin::wording::role_description;
 
 #[derive(clap::Args, Clone, Default)]

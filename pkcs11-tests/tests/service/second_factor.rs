@@ -24,7 +24,7 @@ impl Fixture {
         let token = AdministeredToken::start_with(&["--reset-policy", reset_policy]);
         let fixture = Fixture { token, keys: Approvers::generate(&["own", "other"]) };
         fixture.run(&[], "user change-password");
-        fixture.run(&[], "key create hers");
+        fixture.run(&[], "key create hers --type AES-256");
         fixture
     }
 
@@ -143,11 +143,7 @@ fn officer_and_auditor_administer_with_their_factors() {
         assert_contains(&command(&[], line).expect_failure(), NEEDS_FACTOR);
         command(&["own"], line).expect_success();
     }
-    assert_eq!(
-        fixture.token.local.run(&["key", "list"]).matches("hers").count(),
-        2,
-        "the escrow must still work"
-    );
+    assert_contains(&fixture.run(&[], "key list"), "hers");
 
     // A terminal's login holds both factors.
     let script = "$S login so --approver-key $KEY && unset STRONGROOM_OFFICER_PASSWORD STRONGROOM_PASSWORD && $S user lock user; \
@@ -160,6 +156,22 @@ fn officer_and_auditor_administer_with_their_factors() {
     let output = terminal.env("KEY", fixture.keys.key_file("own")).officer_password(SO_PIN).run();
     assert!(output.status.success(), "{}", combined_output(&output));
     assert_eq!(fixture.account("user")["locked"], true);
+}
+
+#[test]
+fn key_file_that_only_logs_in_does_not_approve_an_opening() {
+    let fixture = Fixture::start("keeps");
+    let (approvers, client) = (Approvers::generate(&["alice", "bob"]), fixture.token.socket_client());
+    approvers.register(&client);
+    fixture.run(&[], "key create root --approvers alice,bob --needs 2");
+    fixture.run(&["own"], "user second-factor enable");
+    assert_contains(&fixture.command(&client, &["own"], "key open root").expect_success(), "waits for");
+    let mut open = fixture.command(&client, &["own"], "key open root");
+    for name in approvers.names() {
+        open.args(["--approver-key", &approvers.key_file(name)]);
+    }
+    assert_contains(&open.expect_success(), "root is open");
+    fixture.command(&client, &["own"], "crypto sign root --data text").expect_success();
 }
 
 #[test]
@@ -192,8 +204,7 @@ fn restore_of_an_older_backup_does_not_lift_the_factor() {
 fn former_password_needs_its_former_factor() {
     let fixture = Fixture::start("destroys");
     let local = &fixture.token.local;
-    let id =
-        local.run_for_json(&["key", "list", "--filter", "attr.class=private-key"])["keys"][0]["id"].take();
+    let id = local.run_for_json(&["key", "list"])["keys"][0]["id"].take();
     fixture.run(&["own"], "user second-factor enable");
     fixture.run(&[], "backup create --out with");
     fixture.run(&[], "user set-password user --destroy-objects");

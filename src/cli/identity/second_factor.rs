@@ -2,6 +2,7 @@
 
 use super::IdentityOptions;
 use crate::approver::Signer;
+use crate::context::Context;
 use crate::output::Failure;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
@@ -12,6 +13,12 @@ use strongroom_model::second_factor::{Credential, SecondFactorStatus};
 /// Returns the second factor that a key file gives for the user with this id. May prompt for the file's passphrase.
 pub(crate) fn derive_factor(signer: &Signer, user: Id) -> Result<Secret, Failure> {
     Ok(signer.secret()?.second_factor(&user.0))
+}
+
+/// Returns the key file that the logged-in user needs as a second factor, if any.
+pub(crate) fn second_factor_of_login(context: &mut Context) -> Result<Option<Fingerprint>, Failure> {
+    let Some(user) = context.logged_in_user()? else { return Ok(None) };
+    Ok(context.session()?.second_factor(user.name)?.and_then(|status| status.key))
 }
 
 impl IdentityOptions {
