@@ -15,6 +15,7 @@ use strongroom_client::admin::wording::format_timestamp;
 use strongroom_client::transport::enrolment::Invitation;
 use strongroom_client::transport::enrolment::checksum;
 use strongroom_crypto::random;
+use strongroom_model::approval::acts::format_seconds;
 use strongroom_model::config::Address;
 use strongroom_token::{Client, ClientLifetime};
 
@@ -97,12 +98,7 @@ impl Execute<RenewClient> for Host<'_> {
 
 /// Says when the access of a client that has just been invited or renewed ends, and how to extend it.
 fn describe_lifetime(name: &str, period: Duration, renews: bool) -> String {
-    const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
-    // `humantime` would write 90 days as months, days and hours.
-    let period = match (period.as_secs() / SECONDS_PER_DAY, period.as_secs() % SECONDS_PER_DAY) {
-        (days @ 1.., 0) => format!("{days}d"),
-        _ => humantime::format_duration(period).to_string(),
-    };
+    let period = format_seconds(period.as_secs());
     match renews {
         true => format!("{name} renews itself while it is in use, each time for {period}."),
         false => format!(

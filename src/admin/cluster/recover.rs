@@ -39,8 +39,7 @@ impl Execute<RecoverCluster> for Host<'_> {
                     "run `strongroom cluster status` to see whether it responds, and repeat this command.",
                 ));
         }
-        ids.iter().try_for_each(|id| token.remove_member(self.access(), *id))?;
-        token.audit_cluster_recovery(self.access())?;
+        token.begin_cluster_recovery(self.access(), &ids)?;
         cluster.announce_removals()?;
         cluster.replace_etcd()?;
         if let Some((last, _)) = token.last_removed_member()?

@@ -68,6 +68,14 @@ pub fn replace_members(
         ))
         .next("run this command on another member."));
     }
+    if !ids.is_empty() && token.registry()?.quorum.is_some() {
+        return Err(Failure::new(
+            "--replace combines two acts, and the officers' quorum approves one at a time; nothing was changed.",
+        )
+        .next(format!(
+            "begin with `strongroom quorum request cluster remove {name}`, and then admit the new host without --replace."
+        )));
+    }
     if let Some(cluster) = ManagedCluster::of(token, etcd).filter(|_| !ids.is_empty()) {
         let responds =
             |view: &ClusterView| ids.iter().filter_map(|id| view.host(*id)).any(|host| host.responds);
@@ -102,6 +110,7 @@ fn remove_member_as(token: &Token, access: Access<'_>, name: &str) -> CommandRes
         return Err(Failure::new("A host cannot remove itself; nothing was changed.")
             .next("ask an officer to remove this host from another member."));
     }
+    token.check_member_removal(access, member)?;
     let (overview, is_etcd_away) = observe_cluster(token, etcd)?;
     let unreplicated_changes = overview.and_then(|overview| find_unreplicated_changes(overview, member));
     let removal = match ManagedCluster::of(token, etcd) {

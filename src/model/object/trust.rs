@@ -32,6 +32,12 @@ pub(crate) fn apply_trust_defaults(object: &mut Object, caller: CallerRole) {
     }
 }
 
+/// Returns whether a trust object grants trust for some purpose.
+pub fn grants_trust(object: &Object) -> bool {
+    let mut levels = TRUST_PURPOSES.iter().filter_map(|kind| object.number(*kind));
+    levels.any(|level| !matches!(level, TRUST_LEVEL_UNKNOWN | TRUST_LEVEL_NOT_TRUSTED))
+}
+
 /// Validates a trust object. Returns `AttributeValueInvalid` if a value is not a CK_TRUST, `TemplateIncomplete` if it
 /// grants trust without a certificate hash, and `AttributeReadOnly` if a non-officer makes a public token object.
 pub(crate) fn validate_trust_object(object: &Object, caller: CallerRole) -> Result<()> {
@@ -39,9 +45,7 @@ pub(crate) fn validate_trust_object(object: &Object, caller: CallerRole) -> Resu
     if levels.iter().any(|trust| *trust > MAX_TRUST_VALUE) {
         return Err(Error::AttributeValueInvalid);
     }
-    let grants_no_trust =
-        levels.iter().all(|trust| matches!(*trust, TRUST_LEVEL_UNKNOWN | TRUST_LEVEL_NOT_TRUSTED));
-    if !grants_no_trust && object.bytes(CKA_HASH_OF_CERTIFICATE).is_empty() {
+    if grants_trust(object) && object.bytes(CKA_HASH_OF_CERTIFICATE).is_empty() {
         return Err(Error::TemplateIncomplete);
     }
     if object.is_token() && !object.is_private() && caller != CallerRole::Officer {

@@ -7,10 +7,13 @@ use crate::token::policy::Operation;
 use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token};
+use std::path::Path;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
+use strongroom_client::admin::wording::format_timestamp;
 use strongroom_crypto::Secret;
-use strongroom_model::config::SealConfig;
+use strongroom_model::approval::acts;
+use strongroom_model::config::{PassphraseSource, SealConfig};
 
 /// The result of rotating a seal (a key or passphrase that unlocks the token file).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +29,19 @@ pub struct SealRotationResult {
 
 fn build_seal_audit_entry(event: Event, number: u32, provider: SealProvider) -> PendingAuditEntry {
     PendingAuditEntry::of(event).detail("seal", number).detail("provider", provider.name())
+}
+
+/// Says in an act where a seal's secret comes from.
+fn describe_source(seal: &SealConfig) -> String {
+    let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    match seal {
+        SealConfig::KeyFile(path) => format!("the key file {}", absolute(path).display()),
+        SealConfig::Credential { name, .. } => format!("the credential {name}"),
+        SealConfig::Passphrase(PassphraseSource::File(path)) => {
+            format!("the passphrase in {}", absolute(path).display())
+        }
+        SealConfig::Passphrase(PassphraseSource::Environment) => "a passphrase".to_owned(),
+    }
 }
 
 fn format_seal_numbers(numbers: &[u32]) -> String {
@@ -58,6 +74,8 @@ impl Token {
     /// if it is missing. Fails with `ArgumentsBad` if `seal` already unlocks the token.
     pub fn add_seal(&self, access: Access<'_>, seal: &SealConfig) -> Result<u32> {
         let (officer, store) = self.authorize_seal_change(access)?;
+        let act = acts::SEAL_ADD.with(&[&describe_source(seal)]);
+        self.check_officers_approval(Some(officer), &act)?;
         let wrapping = KeySlotKey::from_config(seal)?;
         if let Some(opened) = store.unlock_key_slot(seal)? {
             return Err(Error::ArgumentsBad
@@ -65,6 +83,7 @@ impl Token {
         }
         self.write(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
+            self.require_officers_approval(change, Some(officer), || act)?;
             let number = change.add_seal(&wrapping)?;
             change.audit(
                 Some(officer),
@@ -86,10 +105,19 @@ impl Token {
             known => known?,
         };
         let before = store.list_seals(in_use.as_ref())?;
-        let provider = before.iter().find(|seal| seal.number == number).and_then(|seal| seal.provider);
+        let removed = before.iter().find(|seal| seal.number == number);
+        let provider = removed.and_then(|seal| seal.provider);
         self.write(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             change.remove_seal(number, in_use.as_ref(), &self.config.seal, force)?;
+            self.require_officers_approval(change, Some(officer), || {
+                // A number is used again after its seal is removed.
+                let made = removed
+                    .and_then(|seal| seal.created_at)
+                    .map(|at| format!(", made {}", format_timestamp(at)));
+                acts::SEAL_REMOVE
+                    .with(&[&format!("{number}{}", made.unwrap_or_default()), &acts::yes_or_no(force)])
+            })?;
             let gone = PendingAuditEntry::of(Event::SealRemoved).detail("seal", number);
             change.audit(
                 Some(officer),
@@ -109,10 +137,14 @@ impl Token {
     ) -> Result<SealRotationResult> {
         let (officer, store) = self.authorize_seal_change(access)?;
         let new = new_passphrase.map(|secret| passphrase(secret.to_vec())).transpose()?;
-        let rotation = SealRotation::begin(self.seal_in_use(&store)?, &self.config.seal, new)?;
+        let in_use = self.seal_in_use(&store)?;
+        let act = acts::SEAL_ROTATE.with(&[&in_use.number(), &acts::yes_or_no(new.is_some())]);
+        self.check_officers_approval(Some(officer), &act)?;
+        let rotation = SealRotation::begin(in_use, &self.config.seal, new)?;
         let number = self.add_replacement_seal(officer, &store, &rotation)?;
         let finished = self.write(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
+            self.require_officers_approval(change, Some(officer), || act)?;
             let (number, removed) = rotation.finish(change, &self.config.seal, number)?;
             let note = build_seal_audit_entry(Event::SealRotated, number, rotation.provider())
                 .detail("removed", format_seal_numbers(&removed));

@@ -3,6 +3,7 @@
 
 mod administrators;
 pub(in crate::token) mod auditors;
+mod covered_acts;
 mod deletion;
 mod directory;
 mod end_logins;

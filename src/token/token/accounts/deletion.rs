@@ -1,6 +1,8 @@
 //! User deletion: an officer deletes a user and their objects, and every process ends that user's logins.
 
 use crate::audit::{Event, PendingAuditEntry};
+use crate::token::approvals::Authority;
+use crate::token::objects::closed;
 use crate::token::objects::sharing::remove_user_objects;
 use crate::token::policy::Operation;
 use crate::token::records::client;
@@ -11,6 +13,7 @@ use crate::token::resets::reset_key::prepare_officer_deletion;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use strongroom_base::error::{Error, Result};
+use strongroom_model::approval::acts;
 use strongroom_model::token::Role;
 
 impl Token {
@@ -32,6 +35,8 @@ impl Token {
                     Error::ActionProhibited.because("an officer can only be deleted by another officer")
                 );
             }
+            let closed_keys = closed::closed_keys_of(change, id)?;
+            let authority = closed::with_approvers_of(change, Authority::officers(change)?, &closed_keys)?;
             let destroyed_ids = remove_user_objects(change, id)?;
             let count = destroyed_ids.len();
             if count > 0 && !destroy {
@@ -45,6 +50,13 @@ impl Token {
             if user.role == Role::Officer {
                 prepare_officer_deletion(change, officer, &user, policy)?;
             }
+            let act = acts::USER_DELETE.with(&[&user.name_and_id(), &user.role_name(), &count]);
+            self.require_approval(
+                change,
+                Some(officer),
+                &authority,
+                &closed::with_destroyed_keys(act, &closed_keys),
+            )?;
             // The user's logout counter (incrementing it invalidates all of their logins) is kept after the deletion,
             // so that old logins stay invalid if the user is later restored from a backup.
             client::increment_logout_counter(change, id)?;

@@ -6,7 +6,7 @@ use crate::token::policy::{Operation, may_manage};
 use crate::token::records::client::{Client, is_marked_as_revoked, mark_as_revoked};
 use crate::token::records::host;
 use crate::token::records::login::check_login_valid;
-use crate::token::records::user::ReadUsers;
+use crate::token::records::user::{ReadUsers, User};
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use std::time::{Duration, SystemTime};
@@ -15,6 +15,7 @@ use strongroom_base::format::hex;
 use strongroom_client::transport::enrolment::EnrolmentCode;
 use strongroom_crypto::{Hash, Secret};
 use strongroom_model::Id;
+use strongroom_model::approval::{Act, acts};
 
 /// How long an invitation (a remote client's one-time enrolment code) is valid.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
@@ -76,15 +77,17 @@ impl Token {
             ));
         }
         let store = self.store()?;
-        let id_of = |name: &String| match store.user_named(name)? {
-            Some(user) => Ok(user.header.id),
-            None => Err(Error::ArgumentsBad.because(format_args!("there is no user {name}"))),
+        let load_user = |name: &String| {
+            store
+                .user_named(name)?
+                .ok_or_else(|| Error::ArgumentsBad.because(format_args!("there is no user {name}")))
         };
+        let allowed = users.iter().map(load_user).collect::<Result<Vec<_>>>()?;
         let (time, period) = (self.cluster_time(), lifetime.map(|lifetime| lifetime.period.as_secs()));
         let client = Client {
             id: Id::random()?,
             name: name.to_owned(),
-            users: users.iter().map(id_of).collect::<Result<_>>()?,
+            users: allowed.iter().map(|user| user.header.id).collect(),
             invited_until: Some(unix_time() + INVITATION_LIFETIME.as_secs()),
             valid_until: period.map(|period| time.agreed().saturating_add(period)),
             period,
@@ -94,6 +97,7 @@ impl Token {
             credential_digest: hash_invitation_code(&store, code)?,
             ticket_secret: Secret::random(32)?.to_vec(),
         };
+        let act = build_enrolment_act(&client, &allowed);
         self.write(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             for earlier in find_clients_by_name(change, name)? {
@@ -105,6 +109,7 @@ impl Token {
                 }
                 change.remove(RecordKind::Object, earlier.id)?;
             }
+            self.require_officers_approval(change, access.login, || act)?;
             client.save(change)?;
             change.audit(
                 access.login,
@@ -208,6 +213,16 @@ impl Token {
         };
         client.users.iter().map(name).collect()
     }
+}
+
+fn build_enrolment_act(client: &Client, allowed: &[User]) -> Act {
+    let users = allowed.iter().map(|user| format!("{}, {}", user.name_and_id(), user.role_name()));
+    let period = client.period.map_or_else(|| "until it is revoked".to_owned(), acts::format_seconds);
+    Act::new(&acts::CLIENT_ENROLL)
+        .with("client", &client.name)
+        .with_each("may log in as", users.chain(allowed.is_empty().then(|| "any user".to_owned())))
+        .with("valid for", period)
+        .with("renews itself", acts::yes_or_no(client.renews))
 }
 
 /// Returns all clients with this name. There can be several if partitioned hosts each invited one.

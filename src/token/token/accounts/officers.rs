@@ -1,9 +1,10 @@
-//! Officer operations: initialising the token, and creating, renaming, locking and unlocking users and resetting their
-//! passwords.
+//! Officer operations: initialising the token, creating and renaming users, and resetting their passwords.
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{BodyKey, ReadRecords, RecordHeader, RecordKind, Store, WriteTransaction};
-use crate::token::accounts::{LocalFailures, key_renewal};
+use crate::token::accounts::{key_renewal, second_factor};
+use crate::token::approvals::{Approved, Authority};
+use crate::token::objects::closed;
 use crate::token::objects::sharing::remove_user_objects;
 use crate::token::policy::{self, Operation};
 use crate::token::records::login::check_login_valid;
@@ -22,11 +23,29 @@ use strongroom_base::format::hex;
 use strongroom_crypto::Secret;
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::Id;
+use strongroom_model::approval::acts;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Value;
 use strongroom_model::token::Role;
 
 const MAX_USER_NAME_LENGTH: usize = 64;
+
+impl User {
+    /// Names the user in an act.
+    pub(in crate::token) fn name_and_id(&self) -> String {
+        acts::name_and_id(&self.name, self.header.id)
+    }
+
+    /// Names the user's role in an act.
+    pub(in crate::token) fn role_name(&self) -> &'static str {
+        match self.role {
+            Role::User => "crypto user",
+            Role::Officer => "officer",
+            Role::Auditor => "auditor",
+            Role::Appliance => "appliance",
+        }
+    }
+}
 
 pub(crate) fn validate_user_name(name: &str) -> Result<()> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
@@ -173,9 +192,10 @@ impl Token {
     /// exists, that officer's PIN is verified (failing with `PinIncorrect` or `PinLocked`) and the token is erased. The
     /// new audit log's first entry records the last sequence number and hash of the old log.
     pub fn initialize_with_policy(&self, pin: &[u8], label: &str, policy: ResetPolicy) -> Result<()> {
-        let mut audit_entry = PendingAuditEntry::of(Event::TokenInitialized);
+        let (mut audit_entry, mut approved) = (PendingAuditEntry::of(Event::TokenInitialized), None);
         if Store::exists(&self.config) {
             let officer = self.authenticate(Role::Officer, Some(&self.config.default_officer), pin, None)?;
+            approved = self.check_initialization(&officer, label)?;
             let former = self.store()?;
             let tip = former.audit_log_end()?.tip;
             former.close_read_only_reader();
@@ -217,11 +237,34 @@ impl Token {
             officer.save(change)?;
             let host = host::generate_identity(change)?;
             change.append_audit_entry(audit_entry.detail("appliance", host.fingerprint()))?;
+            approved.iter().try_for_each(|approved| change.append_audit_entry(approved.audit_entry()))?;
             change
                 .append_audit_entry(PendingAuditEntry::of(Event::UserCreated).user(officer.audit_principal()))
         })?;
         self.replace_store(Some(Arc::new(store)));
         Ok(())
+    }
+
+    /// Checks that this officer has the approval to erase the token, if it needs one. Erasing the token spends the request.
+    fn check_initialization(&self, officer: &Arc<Login>, label: &str) -> Result<Option<Approved>> {
+        let store = self.store()?;
+        let closed_keys = closed::closed_keys(&*store)?;
+        let authority = closed::with_approvers_of(&*store, Authority::officers(&*store)?, &closed_keys)?;
+        let act = closed::with_destroyed_keys(acts::TOKEN_INITIALIZE.with(&[&label]), &closed_keys);
+        self.check_approval(Some(officer), &authority, &act)
+    }
+
+    /// Reaches the check of C_InitToken without erasing anything, so that the act can be requested. Requires the officer whose
+    /// password C_InitToken takes.
+    pub fn request_initialization(&self, access: Access<'_>, label: &str) -> Result<()> {
+        let (officer, expected) =
+            (Self::require_officer(access, Operation::ManageUsers)?, &self.config.default_officer);
+        if officer.name != *expected {
+            return Err(Error::ActionProhibited.because(format_args!(
+                "C_InitToken takes the password of {expected}, so that officer must request it"
+            )));
+        }
+        self.check_initialization(officer, label).map(drop)
     }
 
     /// Checks that the caller may perform an officer operation, and returns the login. Fails with the errors of
@@ -322,9 +365,12 @@ impl Token {
                 _ => None,
             };
             let new = NewPassword { kdf_params, kek, policy, reset };
+            let mut closed_keys = Vec::new();
             let (mut user, (keys, destroyed)) =
                 match (new.load_target_user(change, name)?, existing.is_some()) {
                     (Some(user), true) if user.role == role => {
+                        second_factor::audit_removal_by_reset(change, officer, &user)?;
+                        closed_keys = closed::closed_keys_of(change, user.header.id)?;
                         let keys = new.recover_or_replace_keys(change, officer, &user)?;
                         (user, keys)
                     }
@@ -337,6 +383,23 @@ impl Token {
                         return Err(build_name_taken_error(name));
                     }
                 };
+            let act = match existing {
+                None => acts::USER_CREATE.with(&[&name, &user.role_name()]),
+                Some(PasswordResetOptions { end_logins }) => acts::USER_SET_PASSWORD.with(&[
+                    &user.name_and_id(),
+                    &user.role_name(),
+                    &destroyed.len(),
+                    &acts::yes_or_no(end_logins),
+                ]),
+            };
+            closed_keys.retain(|key| destroyed.contains(&key.record.header.id));
+            let authority = closed::with_approvers_of(change, Authority::officers(change)?, &closed_keys)?;
+            self.require_approval(
+                change,
+                Some(officer),
+                &authority,
+                &closed::with_destroyed_keys(act, &closed_keys),
+            )?;
             let keeps_keys = existing.is_some() && keys.public == user.public;
             // The user has old keys that are waiting to be encrypted under the current keys. If the current keys cannot
             // be authenticated, an attacker may have substituted them to obtain the old keys, so generate new ones.
@@ -381,52 +444,13 @@ impl Token {
             if change.user_named(name)?.is_some() {
                 return Err(build_name_taken_error(name));
             }
+            self.require_officers_approval(change, Some(officer), || {
+                acts::USER_RENAME.with(&[&user.name_and_id(), &name])
+            })?;
             let former = std::mem::replace(&mut user.name, name.to_owned());
             user.save(change)?;
             let audit_entry = PendingAuditEntry::of(Event::UserRenamed).user(user.audit_principal());
             change.audit(Some(officer), audit_entry.detail("former", former))
-        })
-    }
-
-    /// Locks a user until an officer unlocks them, and ends their logins in all programs and on all hosts. The password
-    /// and keys are unchanged. Officers cannot lock themselves (`ActionProhibited`), so one always remains unlocked.
-    pub fn lock_user(&self, access: Access<'_>, name: &str) -> Result<()> {
-        let officer = Self::require_officer(access, Operation::ManageUsers)?;
-        let store = self.store()?;
-        let mut id = None;
-        let locked = self.write(&store, WriteDurability::Revocation(access.session), |change| {
-            check_login_valid(change, officer)?;
-            let mut user = change.user_named(name)?.ok_or_else(|| build_no_such_user_error(name))?;
-            if user.header.id == officer.user {
-                return Err(
-                    Error::ActionProhibited.because("an officer can only be locked by another officer")
-                );
-            }
-            client::increment_logout_counter(change, user.header.id)?;
-            user.lock_by_officer();
-            user.save(change)?;
-            id = Some(user.header.id);
-            change.audit(Some(officer), PendingAuditEntry::of(Event::Locked).user(user.audit_principal()))
-        });
-        if matches!(locked, Ok(()) | Err(Error::Pending)) {
-            self.prune_resumable_logins(id);
-            // The user is locked even if this cache refresh fails; the next poll of the token file refreshes the cache.
-            let _ = self.refresh_cache(&store);
-        }
-        locked
-    }
-
-    /// Unlocks a user without changing the password. Unlike a password reset, this never loses keys under any reset
-    /// policy.
-    pub fn unlock_user(&self, access: Access<'_>, name: &str) -> Result<()> {
-        let officer = Self::require_officer(access, Operation::ManageUsers)?;
-        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
-            check_login_valid(change, officer)?;
-            let mut user = change.user_named(name)?.ok_or_else(|| build_no_such_user_error(name))?;
-            user.unlock();
-            user.save(change)?;
-            LocalFailures::clear(change, user.header.id)?;
-            change.audit(Some(officer), PendingAuditEntry::of(Event::Unlocked).user(user.audit_principal()))
         })
     }
 }

@@ -14,6 +14,7 @@ use crate::token::{Access, Token};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_model::approval::acts;
 use strongroom_model::token::Enrolment;
 
 /// The delay between the renewals by successive members, in seconds. It keeps the hosts that a client is connected to
@@ -74,6 +75,10 @@ impl Token {
             (client.period, client.valid_until) = (Some(period), Some(now.saturating_add(period)));
             client.renews = renews.unwrap_or(client.renews);
             client.officer_changes += 1;
+            self.require_officers_approval(change, access.login, || {
+                let (period, renews) = (acts::format_seconds(period), acts::yes_or_no(client.renews));
+                acts::CLIENT_RENEW.with(&[&acts::name_and_id(&client.name, client.id), &period, &renews])
+            })?;
             client.save(change)?;
             change.audit(access.login, client.build_renewal_audit_entry())?;
             Ok(client)

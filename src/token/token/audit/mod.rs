@@ -46,6 +46,7 @@ impl WriteTransaction<'_> {
 
     /// Appends an audit entry whose actor is already set.
     pub fn append_audit_entry(&mut self, entry: PendingAuditEntry) -> Result<()> {
+        self.has_act |= !entry.is_incidental();
         if self.is_using_reserve() {
             return Ok(());
         }

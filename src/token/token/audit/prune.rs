@@ -7,6 +7,7 @@ use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token, policy};
 use strongroom_base::error::{Error, Result};
+use strongroom_model::approval::acts;
 use strongroom_model::audit::{ExportProof, build_prune_error};
 
 /// The result of pruning the audit log.
@@ -78,6 +79,11 @@ impl Token {
                     "nothing was removed: the audit log was replaced during pruning; export it again";
                 return Err(Error::FunctionFailed.because(reason));
             }
+            let checkpoint =
+                change.read_audit_line(first.sequence)?.and_then(|line| AuditEntry::parse(&line));
+            self.require_officers_approval(change, access.login, || {
+                acts::AUDIT_PRUNE.with(&[&upto, &checkpoint.map(|entry| entry.time).unwrap_or_default()])
+            })?;
             let removed = change.remove_audit_lines(upto)?;
             let audit_entry =
                 PendingAuditEntry::of(Event::AuditPruned).detail("upto", upto).detail("before", before);

@@ -10,16 +10,7 @@ impl Token {
     /// Records that an officer begins or ends a drain of this host.
     pub fn audit_drain(&self, access: Access<'_>, is_draining: bool) -> Result<()> {
         may_manage(access, Operation::ControlService)?;
-        self.audit_service_act(access, PendingAuditEntry::of(Event::Drain).detail("draining", is_draining))
-    }
-
-    /// Records that an officer replaces the cluster's managed etcd.
-    pub fn audit_cluster_recovery(&self, access: Access<'_>) -> Result<()> {
-        may_manage(access, Operation::ManageMembers)?;
-        self.audit_service_act(access, PendingAuditEntry::of(Event::ClusterRecovered))
-    }
-
-    fn audit_service_act(&self, access: Access<'_>, entry: PendingAuditEntry) -> Result<()> {
+        let entry = PendingAuditEntry::of(Event::Drain).detail("draining", is_draining);
         self.write(&*self.store()?, WriteDurability::OnDisk, |change| change.audit(access.login, entry))
     }
 }

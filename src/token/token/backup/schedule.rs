@@ -14,6 +14,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
+use strongroom_model::approval::{Act, acts};
 use strongroom_model::backup::{
     BackupFile, BackupOrigin, ListedBackup, MAX_RECIPIENTS, RecoveryKey, assign_origins,
     build_too_many_recipients_error, collect_sources, is_future_dated, list_backup_files, list_backups,
@@ -111,20 +112,30 @@ impl Token {
             }
             None => None,
         };
-        let audit_entry = match schedule {
+        let (audit_entry, act) = match schedule {
             Some(schedule) => {
                 let keys = schedule.recovery_keys()?;
                 let keys: Vec<_> = keys.iter().map(RecoveryKey::fingerprint).collect();
-                PendingAuditEntry::of(Event::BackupSchedule)
+                let act = Act::new(&acts::BACKUP_SCHEDULE)
+                    .with_each("recipient", schedule.recovery_keys()?)
+                    .with("every", format_args!("{}h", schedule.every_hours))
+                    .with("kept for", format_args!("{}d", schedule.keep_days))
+                    .with("directory", schedule.folder.display());
+                let audit_entry = PendingAuditEntry::of(Event::BackupSchedule)
                     .detail("every_hours", schedule.every_hours)
                     .detail("keep_days", schedule.keep_days)
                     .detail("folder", schedule.folder.display())
-                    .detail("recipients", keys.join(", "))
+                    .detail("recipients", keys.join(", "));
+                (audit_entry, act)
             }
-            None => PendingAuditEntry::of(Event::BackupSchedule).detail("every_hours", "never"),
+            None => (
+                PendingAuditEntry::of(Event::BackupSchedule).detail("every_hours", "never"),
+                acts::BACKUP_SCHEDULE_OFF.with(&[]),
+            ),
         };
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
+            self.require_officers_approval(change, Some(officer), || act)?;
             change.set_token_field(BACKUP_SCHEDULE_FIELD_TAG, value.map(Value::Bytes))?;
             change.audit(Some(officer), audit_entry)
         })
@@ -182,7 +193,10 @@ impl Token {
         now: SystemTime,
     ) -> Result<Vec<PathBuf>> {
         policy::may_manage(access, Operation::Backup)?;
-        self.remove_expired_backups(access, directory, (keep_days, None), now)
+        let absolute = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
+        let act = acts::BACKUP_PRUNE.with(&[&absolute.display(), &format_args!("{keep_days}d")]);
+        self.check_officers_approval(access.login, &act)?;
+        self.remove_expired_backups(access, directory, (keep_days, None), now, Some(act))
     }
 
     /// Removes backups older than the schedule's retention period from its directory, provided that newer backups cover
@@ -198,6 +212,7 @@ impl Token {
             &schedule.folder,
             (schedule.keep_days, Some(schedule.interval())),
             now,
+            None,
         )
     }
 
@@ -207,6 +222,7 @@ impl Token {
         directory: &Path,
         (keep_days, interval): (u32, Option<Duration>),
         now: SystemTime,
+        act: Option<Act>,
     ) -> Result<Vec<PathBuf>> {
         check_keep_days(keep_days)?;
         let keep = Duration::from_secs(u64::from(keep_days) * 24 * 60 * 60);
@@ -225,7 +241,7 @@ impl Token {
             .detail("removed", expired.len())
             .detail("keep_days", keep_days);
         let audit_entry = audit_entry.detail("folder", directory.display()).detail("files", names.join(" "));
-        self.audit_backup_event(&*self.store()?, access, audit_entry)?;
+        self.audit_backup_event(&*self.store()?, access, audit_entry, act)?;
         for path in &expired {
             fs::remove_file(path).map_err(|e| file_error(path, &e))?;
         }

@@ -9,17 +9,20 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{
     BodyKey, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
 };
+use crate::token::approvals::Authority;
 use crate::token::cluster::directory::sign_after_removal;
-use crate::token::cluster::members::Member;
-use crate::token::policy::{Operation, may_manage};
+use crate::token::cluster::members::{Member, load_members};
+use crate::token::policy::Operation;
 use crate::token::records::host;
 use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;
-use crate::token::{Access, Token};
+use crate::token::{Access, Login, Token};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, Secret, hpke};
 use strongroom_model::Id;
+use strongroom_model::approval::{Act, acts};
 
 const EPOCH_HPKE_INFO: &[u8] = b"strongroom cluster epoch";
 /// The format version of an epoch record. It is followed by the epoch number (u32 LE), then each member's id and
@@ -138,6 +141,37 @@ fn load_current_epoch_record(store: &Store) -> Result<Option<EpochRecord>> {
     Ok(EpochRecord::decode(&store.decrypt_body(&record, BodyKey::Seal)?))
 }
 
+/// Returns the member with this id, or `None` if it was removed already.
+fn find_removable(change: &WriteTransaction<'_>, id: Id) -> Result<Option<Member>> {
+    if change.member_id().is_none_or(|own| own == id) {
+        return Err(Error::ActionProhibited
+            .because("a host can only be removed from a cluster by an officer on another member"));
+    }
+    match load_members(change)?.into_iter().find(|member| member.id == id) {
+        None if change.load(RecordKind::Gone, id)?.is_none() => Err(Error::ArgumentsBad),
+        member => Ok(member),
+    }
+}
+
+fn build_removal_act(member: &Member) -> Act {
+    acts::MEMBER_REMOVE.with(&[&acts::name_and_id(&member.name, member.id)])
+}
+
+fn remove(
+    change: &mut WriteTransaction<'_>,
+    store: &Store,
+    officer: &Arc<Login>,
+    member: &Member,
+) -> Result<()> {
+    let Member { id, name, .. } = member;
+    let last_removal = [&store.ring().current_epoch().to_le_bytes()[..], &id.0, name.as_bytes()].concat();
+    let last_removal = store.encrypt_for_members((LAST_REMOVED_MEMBER_ROW_NAME, None), &[], &last_removal)?;
+    change.remove(RecordKind::Member, *id)?;
+    sign_after_removal(change, *id)?;
+    change.set_local_value(LAST_REMOVED_MEMBER_ROW_NAME, &last_removal)?;
+    change.audit(Some(officer), PendingAuditEntry::of(Event::MemberRemoved).object(*id))
+}
+
 impl Token {
     /// Removes a member from the cluster, so that its messages are rejected. The secrets that the member already has
     /// remain in use until the cluster key is rotated (a new epoch starts). Removing a member twice succeeds.
@@ -145,32 +179,49 @@ impl Token {
     /// Fails with `ActionProhibited` if `id` is this host or the token is not in a cluster, and with `ArgumentsBad` if
     /// there is no such member.
     pub fn remove_member(&self, access: Access<'_>, id: Id) -> Result<()> {
-        may_manage(access, Operation::ManageMembers)?;
-        let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
+        let officer = Self::require_officer(access, Operation::ManageMembers)?;
         let store = self.store()?;
-        let name = self.members()?.into_iter().find(|member| member.id == id).map(|member| member.name);
-        let name = name.unwrap_or_default();
-        let last_removal = [&store.ring().current_epoch().to_le_bytes()[..], &id.0, name.as_bytes()].concat();
-        let last_removal =
-            store.encrypt_for_members((LAST_REMOVED_MEMBER_ROW_NAME, None), &[], &last_removal)?;
         // Commit locally only. The caller sends this change to the other members itself, so removal works even if this
         // host's replication agent is not running.
-        let removed = self.write(&store, WriteDurability::OnDisk, |change| {
+        self.write(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
-            if change.member_id().is_none_or(|member| member == id) {
-                return Err(Error::ActionProhibited
-                    .because("a host can only be removed from a cluster by an officer on another member"));
+            let Some(member) = find_removable(change, id)? else { return Ok(()) };
+            let authority = Authority::officers(change)?.even_if_stale();
+            self.require_approval(change, Some(officer), &authority, &build_removal_act(&member))?;
+            remove(change, &store, officer, &member)
+        })
+    }
+
+    /// Fails if [`Token::remove_member`] would for lack of approval. Call it before preparing etcd for the removal.
+    pub fn check_member_removal(&self, access: Access<'_>, id: Id) -> Result<()> {
+        let officer = Self::require_officer(access, Operation::ManageMembers)?;
+        let Some(member) = self.members()?.into_iter().find(|member| member.id == id) else {
+            return self.refuse_while_requesting();
+        };
+        let authority = Authority::officers(&*self.store()?)?.even_if_stale();
+        self.check_approval(Some(officer), &authority, &build_removal_act(&member)).map(drop)
+    }
+
+    /// Removes the lost members, and records that an officer replaces the cluster's managed etcd. Fails like
+    /// [`Token::remove_member`].
+    pub fn begin_cluster_recovery(&self, access: Access<'_>, lost: &[Id]) -> Result<()> {
+        let officer = Self::require_officer(access, Operation::ManageMembers)?;
+        let store = self.store()?;
+        self.write(&store, WriteDurability::OnDisk, |change| {
+            check_login_valid(change, officer)?;
+            let mut members = Vec::new();
+            for id in lost {
+                members.extend(find_removable(change, *id)?);
             }
-            if change.load(RecordKind::Member, id)?.is_none() {
-                let gone = change.load(RecordKind::Gone, id)?.is_some();
-                return if gone { Ok(()) } else { Err(Error::ArgumentsBad) };
-            }
-            change.remove(RecordKind::Member, id)?;
-            sign_after_removal(change, id)?;
-            change.set_local_value(LAST_REMOVED_MEMBER_ROW_NAME, &last_removal)?;
-            change.audit(access.login, PendingAuditEntry::of(Event::MemberRemoved).object(id))
-        });
-        removed.map(drop)
+            let mut names: Vec<_> =
+                members.iter().map(|member| acts::name_and_id(&member.name, member.id)).collect();
+            names.sort();
+            let authority = Authority::officers(change)?.even_if_stale();
+            let act = Act::new(&acts::CLUSTER_RECOVER).with_each("lost member", names);
+            self.require_approval(change, Some(officer), &authority, &act)?;
+            members.iter().try_for_each(|member| remove(change, &store, officer, member))?;
+            change.audit(Some(officer), PendingAuditEntry::of(Event::ClusterRecovered))
+        })
     }
 
     /// Returns the most recent member removal performed on this host: the epoch (cluster key generation) at that time,

@@ -23,6 +23,7 @@ use strongroom_client::cluster::directory::MAX_MEMBERS;
 use strongroom_client::transport::enrolment::join_line::{InvitationId, JoinLine};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
+use strongroom_model::approval::acts;
 use strongroom_model::config::Address;
 
 /// The row with the invitations that this host has issued. Its name is also the label of its key.
@@ -170,6 +171,9 @@ impl Token {
             if !load_members(change)?.iter().any(|member| Some(member.id) == change.member_id()) {
                 return Err(Error::ActionProhibited.because("this token is not a member of a cluster"));
             }
+            self.require_officers_approval(change, Some(officer), || {
+                acts::MEMBER_INVITE.with(&[&name, &acts::format_seconds(lifetime.as_secs())])
+            })?;
             issue(change, officer, &line, lifetime)
         })?;
         Ok(line)

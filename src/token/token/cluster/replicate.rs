@@ -14,9 +14,10 @@ pub use related_objects::{RelatedObject, RelatedObjectOutcome};
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction, real_path};
+use crate::token::approvals::Authority;
 use crate::token::cluster::history::{find_distrusted_keys, find_rotated_keys};
-use crate::token::objects::restrictions;
 use crate::token::objects::rotation::undecrypted::find_first_version_id;
+use crate::token::objects::{closed, restrictions};
 use crate::token::policy::{self, Operation};
 use crate::token::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
 use crate::token::records::login::{check_login_valid, open_data_key};
@@ -32,6 +33,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
+use strongroom_model::approval::{Act, acts};
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Object;
 use strongroom_model::token::{Handle, Role};
@@ -155,7 +157,7 @@ impl Token {
             );
             let users = new.iter().flat_map(|copied| &copied.grantees);
             let users = users.map(|user| (user.header.id, user.clone())).collect();
-            self.audit_export(&transfer, new.iter().map(|copied| note(Event::ReplicatedOut, copied)))?;
+            self.audit_export(&transfer, ids, new.iter().map(|copied| note(Event::ReplicatedOut, copied)))?;
             to.write(&transfer.destination.0, WriteDurability::AsConfigured, |change| {
                 check_login_valid(change, transfer.destination.1)?;
                 restrictions::merge_for_keys(change, &restriction_rows, copies.iter().map(|copied| &copied.row))?;
@@ -196,6 +198,11 @@ impl Token {
         let private = row.record.header.owner != Id::NONE;
         for access in [access, destination] {
             policy::may_access_record(access, Operation::Replicate, owner, private)?;
+        }
+        if closed::is_closed(&*transfer.from.0, &row) {
+            return Err(build_prohibited_error(format_args!(
+                "the key {id} has approvers, and such a key is never copied to another token"
+            )));
         }
         let present = transfer.destination.0.full_record(id)?;
         if let Some(present) = present.as_ref().filter(|row| row.record.header.kind == RecordKind::Object) {
@@ -246,9 +253,11 @@ impl Token {
         if transfer.destination.0.reset_policy()? != policy {
             return Err(build_prohibited_error("the tokens have different reset policies"));
         }
-        let note = |event| PendingAuditEntry::of(event).user(user.audit_principal());
-        let import_note = note(Event::ReplicatedIn).detail("from", self.audit_origin_name(&transfer.from.0)?);
-        let reset = self.audit_user_export(&transfer, officer, policy, note(Event::ReplicatedOut))?;
+        transfer.check_same_quorum()?;
+        let import_note = PendingAuditEntry::of(Event::ReplicatedIn)
+            .user(user.audit_principal())
+            .detail("from", self.audit_origin_name(&transfer.from.0)?);
+        let reset = self.audit_user_export(&transfer, officer, policy, &user)?;
         to.write(&transfer.destination.0, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, transfer.destination.1)?;
             let before = change.user(id)?;
@@ -378,11 +387,19 @@ impl Token {
     fn audit_export(
         &self,
         transfer: &CloneTransfer<'_>,
+        ids: &[Id],
         notes: impl Iterator<Item = PendingAuditEntry>,
     ) -> Result<()> {
         let to = transfer.to.audit_origin_name(&transfer.destination.0)?;
         self.write(&transfer.from.0, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, transfer.from.1)?;
+            if transfer.from.1.role == Role::Officer {
+                self.require_officers_approval(change, Some(transfer.from.1), || {
+                    Act::new(&acts::KEY_REPLICATE)
+                        .with_each("object", BTreeSet::from_iter(ids))
+                        .with("clone", transfer.describe_destination(&to))
+                })?;
+            }
             notes.into_iter().try_for_each(|note| change.audit(Some(transfer.from.1), note.detail("to", &to)))
         })
     }
@@ -394,11 +411,19 @@ impl Token {
         transfer: &CloneTransfer<'_>,
         officer: &Arc<Login>,
         policy: ResetPolicy,
-        note: PendingAuditEntry,
+        user: &User,
     ) -> Result<Option<ResetKey>> {
-        let note = note.detail("to", transfer.to.audit_origin_name(&transfer.destination.0)?);
+        let to = transfer.to.audit_origin_name(&transfer.destination.0)?;
+        let note = PendingAuditEntry::of(Event::ReplicatedOut).user(user.audit_principal()).detail("to", &to);
         self.write(&transfer.from.0, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
+            self.require_officers_approval(change, Some(officer), || {
+                acts::USER_REPLICATE.with(&[
+                    &user.name_and_id(),
+                    &user.role_name(),
+                    &transfer.describe_destination(&to),
+                ])
+            })?;
             change.audit(Some(officer), note)?;
             match policy {
                 ResetPolicy::Keeps => load_reset_key(change, officer).map(Some),
@@ -416,6 +441,22 @@ impl Token {
 }
 
 impl CloneTransfer<'_> {
+    /// Names the destination, whose host has this id, in an act.
+    fn describe_destination(&self, host: &str) -> String {
+        format!("{} ({host})", self.to.path().display())
+    }
+
+    /// Fails if the destination has an officers' quorum whose approvers are not asked at the source.
+    fn check_same_quorum(&self) -> Result<()> {
+        let destination = Authority::officers(&*self.destination.0)?;
+        if destination.is_empty() || destination == Authority::officers(&*self.from.0)? {
+            return Ok(());
+        }
+        Err(build_prohibited_error(
+            "the destination has an officers' quorum, and accepts users only from a clone with the same quorum",
+        ))
+    }
+
     /// Decides whether the source's or the destination's version of a record wins, by the same rules as replication
     /// between hosts.
     fn decide_import_outcome(

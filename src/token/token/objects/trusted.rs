@@ -10,16 +10,23 @@
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
+use crate::token::approvals::Authority;
 use crate::token::objects::changes::with_attribute_values;
 use crate::token::objects::sharing;
 use crate::token::policy::{self, Operation, attacks};
 use crate::token::records::login::check_login_valid;
+use crate::token::records::object::DecryptedObject;
+use crate::token::records::user::ReadUsers;
 use crate::token::transaction::WriteDurability;
-use crate::token::{Access, Token};
+use crate::token::{Access, Login, Token};
 use cryptoki_sys::*;
+use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
-use strongroom_model::object::{Object, Value};
+use strongroom_model::approval::acts;
+use strongroom_model::object::trust::grants_trust;
+use strongroom_model::object::{AttributeType, Object, Value, attribute};
+use strongroom_model::token::Role;
 
 /// Returns the blind-index term that records whether an officer trusts a key (CKA_TRUSTED). It is stored in the key
 /// owner's part of the index.
@@ -79,7 +86,72 @@ pub(crate) fn withdraw_trust(change: &mut WriteTransaction<'_>, id: Id, owner: I
     change.add_terms(id, owner, &[trust_index_term(false)])
 }
 
+const USAGES: [AttributeType; 11] = [
+    CKA_ENCRYPT,
+    CKA_DECRYPT,
+    CKA_WRAP,
+    CKA_UNWRAP,
+    CKA_SIGN,
+    CKA_VERIFY,
+    CKA_SIGN_RECOVER,
+    CKA_VERIFY_RECOVER,
+    CKA_DERIVE,
+    CKA_ENCAPSULATE,
+    CKA_DECAPSULATE,
+];
+
+/// Returns whether an officer who turns `before` into `after`, or creates `after`, extends the trust in anything.
+fn extends_trust(login: Option<&Arc<Login>>, before: Option<&Object>, after: &Object) -> bool {
+    if login.is_none_or(|login| login.role != Role::Officer) {
+        return false;
+    }
+    if after.class() == CKO_TRUST {
+        return after.is_token() && !after.is_private() && grants_trust(after);
+    }
+    let is_new = |kind: &AttributeType| after.flag(*kind) && before.is_none_or(|before| !before.flag(*kind));
+    after.flag(CKA_TRUSTED) && (is_new(&CKA_TRUSTED) || USAGES.iter().any(is_new))
+}
+
 impl Token {
+    /// Under an officers' quorum, refuses trust that no request can describe: in a new object, a session object or a trust
+    /// object.
+    pub(super) fn refuse_trust_without_request(
+        &self,
+        access: Access<'_>,
+        before: Option<&Object>,
+        after: &Object,
+    ) -> Result<()> {
+        let is_requestable = before.is_some() && after.is_token() && after.class() != CKO_TRUST;
+        if !extends_trust(access.login, before, after)
+            || is_requestable
+            || Authority::officers(&*self.store()?)?.is_empty()
+        {
+            return Ok(());
+        }
+        Err(Error::ActionProhibited.because(
+            "under an officers' quorum, only an existing token key or certificate can become trusted: create it without \
+             CKA_TRUSTED, and request `strongroom key set-attribute ID --name trusted --value true`",
+        ))
+    }
+
+    /// Spends the approval that an officer needs to trust a public object, or to add a usage to a trusted one.
+    pub(super) fn require_approval_of_trust(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        login: &Arc<Login>,
+        (found, after): (&DecryptedObject, &Object),
+    ) -> Result<()> {
+        if !extends_trust(Some(login), Some(found.key.object()), after) {
+            return Ok(());
+        }
+        self.require_officers_approval(change, Some(login), || {
+            let label = String::from_utf8_lossy(after.bytes(CKA_LABEL));
+            let usages = USAGES.into_iter().filter(|kind| after.flag(*kind)).filter_map(attribute::name);
+            acts::KEY_TRUST
+                .with(&[&acts::name_and_id(&label, found.header.id), &usages.collect::<Vec<_>>().join(", ")])
+        })
+    }
+
     /// Lets an officer grant or withdraw trust in a private secret key, by id. Fails with `ArgumentsBad` if there is no
     /// such key. Officers can see other objects, and set CKA_TRUSTED on them like any attribute.
     pub(crate) fn set_key_trust(&self, access: Access<'_>, id: Id, trusted: bool) -> Result<()> {
@@ -95,6 +167,14 @@ impl Token {
             let class = (CKA_CLASS, CKO_SECRET_KEY.to_le_bytes().to_vec());
             if owner == Id::NONE || !change.has_term(id, owner, &class)? {
                 return Err(not_found());
+            }
+            if trusted {
+                let owner =
+                    change.user(owner)?.map_or_else(|| owner.to_string(), |owner| owner.name_and_id());
+                self.require_officers_approval(change, Some(login), || {
+                    acts::KEY_TRUST
+                        .with(&[&format!("the secret key {id} of {owner}"), &"visible only to its owner"])
+                })?;
             }
             change.remove_term(id, owner, &trust_index_term(!trusted))?;
             change.add_terms(id, owner, &[trust_index_term(trusted)])?;
