@@ -98,21 +98,18 @@ impl Run for Command {
         match self {
             Command::Invite(Invite { name, lifetime, replace }) => {
                 let request =
-                    InviteMember { name: name.clone(), seconds: lifetime.as_secs(), replace: *replace };
+                    || InviteMember { name: name.clone(), seconds: lifetime.as_secs(), replace: *replace };
                 administer_elsewhere(context, replace.then(|| name.clone()).as_slice(), request)
             }
-            Command::Remove { member } => administer_elsewhere(
-                context,
-                std::slice::from_ref(member),
-                RemoveMember { member: member.clone() },
-            ),
+            Command::Remove { member } => administer_elsewhere(context, std::slice::from_ref(member), || {
+                RemoveMember { member: member.clone() }
+            }),
             Command::Recover(Recover { remove, force }) => {
                 check_remote_recovery(context, remove)?;
-                administer_elsewhere(
-                    context,
-                    remove,
-                    RecoverCluster { remove: remove.clone(), force: *force },
-                )
+                administer_elsewhere(context, remove, || RecoverCluster {
+                    remove: remove.clone(),
+                    force: *force,
+                })
             }
             Command::Rotate => context.administer(RotateEpoch {}),
             Command::List => context.administer(ListMembers {}),

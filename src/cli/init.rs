@@ -176,6 +176,12 @@ pub(crate) fn read_user_password(context: &mut Context) -> Result<Secret, Failur
 impl Run for Init {
     fn run(&self, context: &mut Context) -> CommandResult {
         let slot = context.slot()?;
+        if context.is_requesting {
+            // This command never erases a token, but it is how a program's C_InitToken is requested.
+            let officer = context.log_in_officer(false)?;
+            context.require_ready_token()?.request_initialization(officer.access(), &self.token.label)?;
+            return Ok(Output::silent());
+        }
         let given_policy = self.token.given_policy()?;
         if let Some(output) = self.handle_existing_token(context)? {
             return Ok(output);

@@ -209,6 +209,11 @@ pub(crate) fn queue_notice(text: String) {
     locked(&LOGGED_MESSAGES).push(text);
 }
 
+/// Returns whether a message that begins with `start` is waiting to be shown.
+pub(crate) fn has_logged(start: &str) -> bool {
+    locked(&LOGGED_MESSAGES).iter().any(|message| message.starts_with(start))
+}
+
 /// Drains the messages logged since the last call, without consecutive duplicates.
 pub(crate) fn reasons() -> Vec<String> {
     let mut reasons = std::mem::take(&mut *locked(&LOGGED_MESSAGES));

@@ -11,6 +11,7 @@ use serde_json::json;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
+use strongroom_crypto::Secret;
 use strongroom_model::config::{PassphraseSource, SealConfig};
 use strongroom_token::SealState;
 
@@ -131,6 +132,7 @@ fn add_seal(context: &mut Context, config: &SealConfig) -> CommandResult {
     // white space. Skip pipes, which can be read only once.
     if let SealConfig::Passphrase(PassphraseSource::File(path)) = config
         && path.is_file()
+        && !context.is_requesting
     {
         password_from_file(path)?;
     }
@@ -180,7 +182,9 @@ fn rotate_seal(context: &mut Context, new: Option<&Path>) -> CommandResult {
         ))
         .next("omit --new-passphrase-file."));
     }
-    let new = new.map(password_from_file).transpose()?;
+    // The passphrase is no part of a request.
+    let read = |file| if context.is_requesting { Ok(Secret::random(32)?) } else { password_from_file(file) };
+    let new = new.map(read).transpose()?;
     let officer = context.log_in_officer(false)?;
     let rotated = context.require_ready_token()?.rotate_seal(officer.access(), new).map_err(|error| {
         let failure = map_user_change_error(context, error, "The seal was not rotated");

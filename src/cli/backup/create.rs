@@ -32,7 +32,7 @@ impl Run for Create {
             return super::local::create_scheduled_backup(context);
         }
         let (recipients, out, folder) =
-            (self.recipients.read()?, self.out.as_deref(), self.folder.as_deref());
+            (self.recipients.read(context.is_requesting)?, self.out.as_deref(), self.folder.as_deref());
         #[cfg(unix)]
         if context.remote_slot()?.is_none() {
             return super::local::create_backup(context, &recipients, out, folder);

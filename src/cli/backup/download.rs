@@ -2,7 +2,7 @@
 
 use super::create::describe_new_backup;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, FailureText, queue_notice};
+use crate::output::{CommandResult, Failure, FailureText, Output, queue_notice};
 use crate::output_file::{FileSensitivity, NewFile, build_write_error};
 use crate::progress::Progress;
 use std::io::Write;
@@ -23,6 +23,9 @@ pub(super) fn download_backup(
     out: Option<&Path>,
     folder: Option<&Path>,
 ) -> CommandResult {
+    if context.is_requesting {
+        return context.administer(build_request(recipients)).map(|_| Output::silent());
+    }
     context.authorize::<CreateBackup>(false)?;
     let folder = folder.unwrap_or(Path::new(""));
     let name_in_folder =

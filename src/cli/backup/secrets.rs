@@ -32,12 +32,14 @@ pub(crate) struct RecipientOptions {
 }
 
 impl RecipientOptions {
-    pub(crate) fn read(&self) -> Result<Vec<Recipient>, Failure> {
+    /// With `is_requesting`, a random passphrase stands in for the real one, which is no part of a request.
+    pub(crate) fn read(&self, is_requesting: bool) -> Result<Vec<Recipient>, Failure> {
         let mut recipients =
             parse_recovery_keys(&self.recipient)?.into_iter().map(Recipient::Recovery).collect::<Vec<_>>();
         let passphrase = match &self.passphrase_file {
-            Some(path) => Some(password_from_file(path)?),
             None if !recipients.is_empty() => None,
+            _ if is_requesting => Some(Secret::random(MIN_PASSPHRASE_LENGTH)?),
+            Some(path) => Some(password_from_file(path)?),
             None => match secret_from_env(PASSPHRASE_VARIABLE) {
                 Some(passphrase_bytes) => Some(passphrase_bytes),
                 None => Some(prompt_new_password(

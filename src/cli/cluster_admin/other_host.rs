@@ -6,6 +6,7 @@
 
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
+use crate::quorum::request::lacks_approval;
 use crate::serve_admin::require_named_host;
 use strongroom_client::admin::requests::AdminRequest;
 use strongroom_client::transport::tls::PublicKey;
@@ -13,23 +14,23 @@ use strongroom_model::config::Address;
 use strongroom_model::token::member_id_of_key;
 
 /// Executes a request at the best host that is none of the members with these names or ids.
-pub(super) fn administer_elsewhere(
+pub(super) fn administer_elsewhere<R: AdminRequest<Reply = Output>>(
     context: &mut Context,
     removed: &[String],
-    request: impl AdminRequest<Reply = Output>,
+    request: impl Fn() -> R,
 ) -> CommandResult {
     if removed.is_empty() || !context.remote_slot()?.is_some_and(|slot| slot.uses_tls()) {
-        return context.administer(request);
+        return context.administer(request());
     }
     if context.options.at_member.is_some() {
         check_named_host(context, removed)?;
-        return context.administer(request);
+        return context.administer(request());
     }
     let members = context.members()?;
     let remaining = members
         .iter()
         .filter(|host| !is_among(removed, host.key.as_ref(), &host.address, &host.claimed_names));
-    let Some(host) = remaining.min_by_key(|host| (host.key.is_none(), host.availability)) else {
+    let Some(host) = remaining.clone().min_by_key(|host| (host.key.is_none(), host.availability)) else {
         return Err(Failure::new(format!(
             "This client knows no host other than {}, and a host cannot remove itself; nothing was changed.",
             removed.join(", ")
@@ -38,11 +39,18 @@ pub(super) fn administer_elsewhere(
     };
     // Interactive mode has logged in at the host of its own session.
     let user = context.open_session().and_then(|session| session.current_user().ok()?);
-    context.at_member(host, |context| {
+    let run = |context: &mut Context| {
         let named = &mut context.options.identity.user;
-        *named = named.take().or(user.map(|user| user.name));
-        context.administer(request)
-    })
+        *named = named.take().or(user.as_ref().map(|user| user.name.clone()));
+        context.administer(request())
+    };
+    let mut outcome = context.at_member(host, run);
+    for other in remaining.filter(|other| other.key != host.key) {
+        if lacks_approval(&outcome) && context.discard_refusal_if_requested_at(other) {
+            outcome = context.at_member(other, run);
+        }
+    }
+    outcome
 }
 
 /// Keeps a client from splitting the cluster with `cluster recover`. A repeated command must reach the same host as the

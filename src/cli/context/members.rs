@@ -25,7 +25,7 @@ pub(crate) struct MemberHost {
     /// The keys and names of all members, according to the hosts that have answered.
     pub(crate) known_members: BTreeMap<PublicKey, String>,
     /// A session that stays at this host, whatever its state.
-    session: Result<Rc<Session>, ConnectError>,
+    pub(super) session: Result<Rc<Session>, ConnectError>,
 }
 
 impl MemberHost {

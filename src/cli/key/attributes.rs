@@ -30,7 +30,7 @@ const PRINTABLE_STRING_TAG: u8 = 0x13;
 
 #[derive(clap::Args)]
 pub(crate) struct SetAttribute {
-    /// The key's label or id. To trust a user's secret key, an officer must specify its id.
+    /// The key's label or id. To trust a user's secret key, or a certificate, an officer must specify its id.
     key: String,
     /// The attribute to change, such as label, extractable or trusted. The prefix CKA_ is optional.
     #[arg(long)]
@@ -225,14 +225,20 @@ impl Run for SetAttribute {
         // Only an officer may change CKA_TRUSTED; the owner may change everything else.
         let officers = wanted.0 == CKA_TRUSTED;
         let LoggedIn { session, user, .. } = context.log_in(officers.then_some(Role::Officer))?;
+        // Certificates can be trusted too, and share their labels with public keys.
+        let is_certificate = officers
+            && Id::parse(self.key.as_bytes()).is_some()
+            && !find_by_name(&session, &self.key, &[CKO_CERTIFICATE])?.is_empty();
         if let (Role::Officer, Some(id), (CKA_TRUSTED, Value::Bool(trusted))) =
             (user.role, Id::parse(self.key.as_bytes()), &wanted)
+            && !is_certificate
             && find_by_name(&session, &self.key, &[CKO_PUBLIC_KEY, CKO_SECRET_KEY])?.is_empty()
         {
             return self.set_trust_by_id(&session, id, *trusted);
         }
         let classes = match (self.class, user.role) {
             (Some(class), _) => vec![class],
+            (None, _) if is_certificate => vec![CKO_CERTIFICATE],
             (None, Role::Officer) => vec![CKO_PUBLIC_KEY, CKO_SECRET_KEY],
             (None, Role::User | Role::Auditor | Role::Appliance) => vec![CKO_PRIVATE_KEY, CKO_SECRET_KEY],
         };

@@ -1,0 +1,187 @@
+//! `strongroom quorum request COMMAND`, and what a covered command says if it lacks approval.
+//!
+//! The ordinary command runs while the token is in a mode in which it turns the act into a request. So no command describes
+//! its act a second time.
+
+use crate::context::Context;
+use crate::output::{self, CommandResult, Failure, quoted};
+use crate::{Arguments, Run};
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::Duration;
+use strongroom_client::admin::requests::approvals::MAX_REQUEST_LIFETIME;
+use strongroom_model::approval::acts::{self, APPROVAL_NEEDED, NO_APPROVAL_NEEDED};
+
+/// The commands of the table of acts that make their own requests.
+const SELF_REQUESTING_COMMANDS: [&str; 2] = ["quorum set", "key open"];
+
+/// Ask the approvers to approve a command. Needs the login that the command needs.
+///
+/// This checks the command, and changes nothing. Once the request is approved, the same person runs the command with the
+/// same arguments. For C_InitToken request `init --label LABEL`, and for C_InitPIN `user create` or `user set-password`.
+#[derive(clap::Args, Clone)]
+pub(crate) struct Request {
+    /// How long the request is valid, up to 30d [default: 24h].
+    #[arg(long = "for", value_name = "TIME", value_parser = parse_lifetime)]
+    lifetime: Option<Duration>,
+    /// The command with its arguments, such as: user delete bob
+    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
+    words: Vec<OsString>,
+}
+
+fn parse_lifetime(text: &str) -> Result<Duration, String> {
+    let lifetime = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    let is_valid = (Duration::from_secs(1)..=MAX_REQUEST_LIFETIME).contains(&lifetime);
+    if is_valid { Ok(lifetime) } else { Err("the time must be between 1s and 30d".into()) }
+}
+
+/// Parsing replaces a request by the command that it names, so this runs only for a request within a request.
+impl Run for Request {
+    fn run(&self, _: &mut Context) -> CommandResult {
+        Err(build_not_covered_error("quorum request"))
+    }
+}
+
+impl Request {
+    /// The command to request, without the program's name.
+    pub(crate) fn words(&self) -> impl Iterator<Item = OsString> {
+        self.words.iter().skip_while(|word| *word == "strongroom").cloned()
+    }
+
+    /// Makes a request for the command in `arguments`.
+    pub(crate) fn record(&self, arguments: &Arguments, context: &mut Context) -> CommandResult {
+        let command = &*arguments.line.command;
+        if SELF_REQUESTING_COMMANDS.contains(&command) {
+            return Err(Failure::usage(format!("`{command}` makes its own request."))
+                .next("run it without `quorum request`."));
+        }
+        if !acts::is_requestable(command) {
+            return Err(build_not_covered_error(command));
+        }
+        context.begin_requesting()?;
+        let outcome = arguments.command.run(context);
+        let needs_no_approval =
+            outcome.as_ref().err().is_none_or(|failure| has_reason(failure, NO_APPROVAL_NEEDED));
+        // Whatever the command has logged about the act's failure is void if that has become a request.
+        let reasons = output::reasons();
+        match context.finish_requesting(self.lifetime)? {
+            Some(request) if command == "init" => {
+                Ok(request.describe_as_new().append_line("That command is the program that calls C_InitToken."))
+            }
+            Some(request) => Ok(request.describe_as_new()),
+            None if needs_no_approval => Err(Failure::new(format!(
+                "This `{command}` needs no approval, so no request was made; nothing was changed."
+            ))
+            .next("run it without `quorum request`. `strongroom quorum show` shows whether the officers have a quorum.")),
+            None => {
+                reasons.into_iter().for_each(output::queue_notice);
+                outcome
+            }
+        }
+    }
+}
+
+fn build_not_covered_error(command: &str) -> Failure {
+    let failure = Failure::usage(format!("`{command}` never needs approval; it was not run."));
+    acts::find_exemption(command)
+        .into_iter()
+        .fold(failure, Failure::because)
+        .next("run it without `quorum request`.")
+}
+
+/// Returns whether the token has refused with a reason that begins with `start`.
+fn has_reason(failure: &Failure, start: &str) -> bool {
+    let (reason, problem) = (format!("CKR_ACTION_PROHIBITED: {start}"), failure.problem());
+    output::has_logged(&reason) || problem.causes.iter().any(|cause| cause.starts_with(&reason))
+}
+
+/// Returns whether a command has failed because the token has no approved request for it.
+pub(crate) fn lacks_approval<T>(outcome: &Result<T, Failure>) -> bool {
+    outcome.as_ref().is_err_and(|failure| has_reason(failure, APPROVAL_NEEDED))
+}
+
+/// Runs a command that is not being requested. If it lacks approval, says how to get it.
+pub(crate) fn run_command(arguments: &Arguments, context: &mut Context) -> CommandResult {
+    let command = &*arguments.line.command;
+    // The other commands send an administrative request, which looks for its host by itself.
+    let outcome = match command.starts_with("key ") {
+        true => context.run_where_requested(|context| arguments.command.run(context)),
+        false => arguments.command.run(context),
+    };
+    if SELF_REQUESTING_COMMANDS.contains(&command) || !lacks_approval(&outcome) {
+        return outcome;
+    }
+    let causes = outcome.err().map(|failure| failure.problem().causes.clone()).unwrap_or_default();
+    let failure = Failure::new(format!("`{command}` needs approval, and was not carried out."));
+    let failure =
+        causes.iter().filter(|cause| cause.contains(APPROVAL_NEEDED)).fold(failure, Failure::because);
+    let line: Vec<_> = arguments.words.iter().map(|word| quoted(Path::new(word))).collect();
+    Err(failure.next(match acts::is_requestable(command) {
+        true => format!(
+            "unless you have done so, run `strongroom quorum request {}`. Repeat this command when the request is \
+             approved.",
+            line.join(" ")
+        ),
+        false => "carry out that step by itself, with the command that the reason names.".to_owned(),
+    }))
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use super::*;
+    use clap::CommandFactory;
+    use strongroom_client::admin::requests::{self, Effect};
+
+    /// The commands that change neither a token nor its service. A name also stands for its subcommands.
+    const READING_COMMANDS: &str = "agent, approver keygen, approver list, approver show, audit export, audit follow, \
+        audit key, audit list, audit verify, backup list, backup recovery-key, backup schedule show, backup verify, bench, \
+        cluster info, cluster list, cluster status, cluster verify, completions, crypto, doctor, expiring, explain, \
+        install-library, interactive, key generate-file, key info, key list, key versions, key wrap, key wrap-for, man, \
+        mechanism, quorum list, quorum show, reset list, seal status, serve clients, serve status, slot info, slot list, \
+        status, user list, verify";
+
+    fn is_classified(command: &str) -> bool {
+        acts::is_requestable(command) || acts::find_exemption(command).is_some()
+    }
+
+    fn find_command<'a>(root: &'a clap::Command, line: &str) -> Option<&'a clap::Command> {
+        line.split(' ')
+            .take_while(|word| !word.starts_with('-'))
+            .try_fold(root, |command, word| command.find_subcommand(word))
+    }
+
+    fn collect_unclassified(parent: &clap::Command, path: &str, found: &mut Vec<String>) {
+        for command in parent.get_subcommands() {
+            let path = format!("{path} {}", command.get_name()).trim_start().to_owned();
+            if !READING_COMMANDS.split(", ").any(|reading| reading == path) {
+                found.extend((!command.has_subcommands() && !is_classified(&path)).then(|| path.clone()));
+                collect_unclassified(command, &path, found);
+            }
+        }
+    }
+
+    #[test]
+    fn every_changing_command_is_covered_or_exempt() {
+        let mut found = Vec::new();
+        collect_unclassified(&Arguments::command(), "", &mut found);
+        assert!(found.is_empty(), "add these commands to model/approval/acts.rs: {found:?}");
+    }
+
+    #[test]
+    fn every_changing_request_is_covered_or_exempt() {
+        for kind in requests::all().filter(|kind| kind.effect == Effect::Changes) {
+            let command = kind.command.replace("set-password", "change-password");
+            assert!(is_classified(&command), "add `{command}` to model/approval/acts.rs");
+        }
+    }
+
+    #[test]
+    fn table_names_only_commands_that_exist() {
+        let root = Arguments::command();
+        let exempt = acts::NEVER_COVERED.iter().flat_map(|(commands, _)| commands.iter());
+        for line in acts::all().flat_map(|kind| kind.commands).chain(exempt) {
+            let name = find_command(&root, line).map(clap::Command::get_name);
+            assert_eq!(name, line.rsplit(' ').next(), "{line}");
+        }
+    }
+}
