@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use strongroom_base::error::Error;
+use strongroom_base::format::hex;
 use strongroom_crypto::{Secret, hpke};
 
 const CHEAP: PassphraseCost = PassphraseCost { memory_kib: 8, passes: 1 };
@@ -127,6 +128,16 @@ fn approval_holds_for_one_statement_only() {
     }
 }
 
+/// The values were computed from docs/file-format.md, with Python's `hmac` and OpenSSL.
+#[test]
+fn seed_gives_the_specified_keys() {
+    let line = "strongroom-approver-251119380d16e9e081e1d7e38a1de4789e2c4482278c5757c49f5cd02ea1f8b7\
+        c6661db365ce11be8d577ee433e0c9d23543dd1884e162ee8d435e03051a2a119f2a308b";
+    assert_eq!(approver(1).public().to_string(), line);
+    let factor = "2c582457fdf5fe84190be51830382e196329e5847ddd71f0e886ca82131bc31e";
+    assert_eq!(hex(&approver(1).second_factor(&[2; 16])), factor);
+}
+
 #[test]
 fn mistyped_public_line_is_refused() {
     let key = approver(1).public().clone();
@@ -168,6 +179,7 @@ fn keys_with_a_common_half_overlap() {
     assert!(!alice.public().overlaps(bob.public()) && !as_ssh_key(&alice).overlaps(&as_ssh_key(&bob)));
 }
 
+/// Threat model, "Two-person control": a host at which the user logs in
 #[test]
 fn secrets_belong_to_one_approver() {
     let (alice, bob) = (approver(1), approver(2));
