@@ -9,6 +9,7 @@
 #![allow(clippy::macro_metavars_in_unsafe)]
 
 pub mod all_functions;
+pub mod approvers;
 pub mod cli;
 pub mod clock;
 pub mod cloudhsm;
@@ -18,6 +19,7 @@ pub mod etcd;
 pub mod exclusive;
 pub mod fault_proxy;
 pub mod forked;
+pub mod formats;
 pub mod ike;
 pub mod isolation;
 pub mod keys;

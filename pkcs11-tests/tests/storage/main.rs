@@ -8,6 +8,7 @@ mod crash_consistency;
 mod damaged_files;
 mod file_access;
 mod multi_process;
+mod raised_formats;
 mod seals;
 mod soak;
 mod unwritable_disks;

@@ -1,0 +1,25 @@
+//! Reads the format version of backups, and runs the command of an older build.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Returns the version in a backup's first line.
+pub fn backup_format(path: &Path) -> u32 {
+    let file = std::fs::read(path).expect("a backup");
+    let version = file.strip_prefix(b"strongroom backup ").and_then(|rest| rest.first());
+    version.and_then(|digit| char::from(*digit).to_digit(10)).expect("a backup's first line")
+}
+
+/// Returns the path of `strongroom` or `libstrongroom.so` in the directory that `TEST_OLDER_BUILD` names.
+pub fn older_build(file: &str) -> PathBuf {
+    let directory = std::env::var_os("TEST_OLDER_BUILD");
+    Path::new(&directory.expect("TEST_OLDER_BUILD must name a directory with a released build")).join(file)
+}
+
+/// Returns the same command line, environment and directory for the older build's `strongroom`.
+pub fn with_older_build(command: &Command) -> Command {
+    let mut older = Command::new(older_build("strongroom"));
+    older.args(command.get_args()).current_dir(command.get_current_dir().unwrap_or(Path::new(".")));
+    older.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    older
+}
