@@ -286,7 +286,8 @@ impl Library {
                     if origin.generation == token.key_cache_generation() {
                         // A key that is audited, or has validity dates or approvers, is not cached; it is looked up
                         // and checked on every use.
-                        if KeyRevalidationMode::of(&key) != KeyRevalidationMode::EachStep {
+                        if KeyRevalidationMode::of(&key) != KeyRevalidationMode::EachStep && !key.is_closed()
+                        {
                             state.operations.cache_key(&origin, Arc::clone(&key));
                         }
                         state.check_fips_approval(

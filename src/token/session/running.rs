@@ -148,14 +148,13 @@ pub(super) enum KeyRevalidationMode {
     /// The key is revalidated after this process changes the token, or if the token file was last checked for changes
     /// more than 50 ms ago. Most keys use this mode.
     Periodic,
-    /// The key is revalidated at every step. Used for keys that have validity dates or approvers, or whose use is
-    /// audited.
+    /// The key is revalidated at every step. Used for keys that have validity dates or whose use is audited.
     EachStep,
 }
 
 impl KeyRevalidationMode {
     pub(crate) fn of(key: &Key) -> KeyRevalidationMode {
-        if key.validity().is_some() || key.audits_use() || key.is_closed() {
+        if key.validity().is_some() || key.audits_use() {
             KeyRevalidationMode::EachStep
         } else if key.is_token() || key.is_private() {
             KeyRevalidationMode::Periodic

@@ -4,8 +4,8 @@
 //! key open ──► a request, and a share recipient key ──► M approvals, each with a share ──► an Opening ──► its end
 //! ```
 //!
-//! All of this is in memory only, so a restart closes every key. Sessions never cache an open key: each step looks it up
-//! here. Any change to the key's record or to its restrictions ends its openings.
+//! All of this is in memory only, so a restart closes every key. Sessions never cache an open key: each operation looks it
+//! up here, and each step checks its opening. Any change to the key's record or to its restrictions ends its openings.
 
 mod guard;
 mod opening;
