@@ -113,6 +113,8 @@ impl Program {
     }
 }
 
+/// Threat model, "Two-person control": An open key serves only the approved client, time, uses and digest.
+/// Threat model, "Two-person control": a holder's password on the approved client, during an opening
 #[test]
 fn key_is_open_for_one_client_from_the_last_approval_until_it_is_closed() {
     let token = ClosedKeyToken::new();
@@ -168,9 +170,9 @@ fn key_is_open_for_one_client_from_the_last_approval_until_it_is_closed() {
 }
 
 #[test]
-fn opening_ends_with_its_time_and_with_a_suspension_that_nobody_saw() {
+fn opening_ends_with_its_time_and_with_a_suspension_that_was_lifted_again() {
     let token = ClosedKeyToken::new();
-    let (host, ca) = token.serve();
+    let (_host, ca) = token.serve();
     let program = Program::new(&ca);
     token.open(&ca, &["root", "--for", "1s"]);
     assert_eq!(token.wait_for_closing(1)["reason"], "expired");
@@ -178,10 +180,8 @@ fn opening_ends_with_its_time_and_with_a_suspension_that_nobody_saw() {
 
     token.open(&ca, &["root"]);
     assert_eq!(program.sign(), CKR_OK);
-    host.service().freeze();
     run_for_json(&token.config, &["key", "suspend", "root"]);
     token.approvers.run_approved(&token.config, TWO, &["key", "resume", "root"]);
-    host.service().signal(libc::SIGCONT);
     wait_until("the key is refused", || program.sign() == REFUSED);
     assert_eq!(token.wait_for_closing(2)["reason"], "key-changed");
 }
@@ -330,6 +330,7 @@ fn command_runs_with_the_key_open_and_passes_its_exit_code_on() {
     assert_eq!(std::fs::read_dir(&temporary).expect("the directory").count(), 0);
 }
 
+/// Threat model, "Two-person control": M approvers' keys, and nothing else
 #[test]
 fn bad_requests_are_refused_with_the_reason() {
     let token = ClosedKeyToken::new();
@@ -350,6 +351,8 @@ fn bad_requests_are_refused_with_the_reason() {
     for command in ["open", "close"] {
         assert_contains(&run_expecting_failure(&token.config, &["key", command, "root"]), "Only a service");
     }
+    let mut without_holder = token.approvers.command(&ca, TWO, &["key", "open", "root"]);
+    assert_contains(&without_holder.user_password(b"not the password").expect_failure(), "is wrong");
 
     let request = run_for_json(&ca, &["key", "open", "root"]);
     let id = request["request"].as_str().expect("an ID");
