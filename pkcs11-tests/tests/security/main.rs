@@ -5,8 +5,10 @@ mod approved_only;
 mod attacks;
 mod audit_log;
 mod auditor;
+mod closed_keys;
 mod concurrent_logins;
 mod core_dumps;
+mod covered_acts;
 mod incident_response;
 mod key_sharing;
 mod key_validity;
@@ -18,6 +20,7 @@ mod permissions;
 mod revocation;
 mod secure_deletion;
 mod trusted_keys;
+mod two_person_model;
 mod unusual_names;
 
 pkcs11_tests::isolate_modules!();

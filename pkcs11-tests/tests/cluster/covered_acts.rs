@@ -1,0 +1,104 @@
+//! Tests the officers' quorum for the acts on a cluster's members, and how a command finds the host with its request.
+
+use crate::support::{A, B, C, PendingJoin, TestCluster};
+use pkcs11_tests::approvers::{Approvers, request};
+use pkcs11_tests::cli::{RunCommand, assert_contains};
+use pkcs11_tests::managed::{ManagedHost, start_cluster, wait_until_converged};
+use pkcs11_tests::officer::Machine;
+use serde_json::Value;
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+#[test]
+fn managed_cluster_changes_only_with_approval() {
+    let hosts: [ManagedHost; 3] = start_cluster();
+    let addresses = Vec::from_iter(hosts.iter().map(|host| &*host.address)).join(",");
+    let invited =
+        hosts[A].run_for_json(&["serve", "enroll", "desk", "--users", "so,user", "--hosts", &addresses]);
+    let desk = Machine::enroll(
+        &hosts[A].directory().join("desk/config.toml"),
+        invited["line"].as_str().expect("a line"),
+    );
+    desk.run(&words(
+        "key generate-symmetric aes --label wrapper --key-length-bytes 32 --attributes wrap=true",
+    ));
+    let key = desk.run_for_json(&words("key info wrapper --user user"))["id"].take();
+    wait_until_converged(&hosts.each_ref());
+    let approvers = Approvers::with_two_of_three_quorum(&desk);
+    wait_until_converged(&hosts.each_ref());
+    let approve_at = |host: usize, line: &str| {
+        approvers.approve(&desk, &request(&hosts[host].config, &words(line)), &["alice", "bob"]);
+    };
+
+    // The client prefers the first host, and finds the requests at the last.
+    let trust = format!("key set-attribute {} --name trusted --value true", key.as_str().expect("an ID"));
+    for line in ["user create web", &trust] {
+        approve_at(C, line);
+        assert_contains(&hosts[B].run_expecting_failure(&words(line)), "this host has no request");
+        desk.run(&words(line));
+    }
+    assert_eq!(Machine::at(&hosts[C].config).audit_events("approval-used").len(), 2);
+
+    approvers.assert_covered(&desk, "member-invite", &words("cluster invite new"));
+    let replace = format!("cluster invite {} --replace", hosts[C].name);
+    assert_contains(&desk.run_expecting_failure(&words(&replace)), "quorum request cluster remove");
+    let remove = format!("cluster remove {}", hosts[A].name);
+    assert_contains(&desk.run_expecting_failure(&words(&remove)), "needs approval");
+    approve_at(C, &remove);
+    desk.run(&words(&remove));
+
+    // Recovery is for a host that is stale.
+    let status = hosts[B].status();
+    let mut rows = status["managed_etcd"]["hosts"].as_array().expect("hosts").iter();
+    let voter = &rows.find(|row| row["role"] == "voter").expect("a voter")["name"];
+    let (lost, survivor) =
+        if *voter == hosts[B].name { (&hosts[B], &hosts[C]) } else { (&hosts[C], &hosts[B]) };
+    lost.kill();
+    survivor.wait_for_status("etcd has no quorum", |status| status["managed_etcd"]["has_quorum"] == false);
+    let recover = ["cluster", "recover", "--remove", &lost.name];
+    let id = request(&survivor.config, &recover);
+    assert_eq!(approvers.approve(&survivor.config, &id, &["alice"])["act"], "cluster-recover");
+    assert_contains(&survivor.run_expecting_failure(&recover), "waits for");
+    approvers.approve(&survivor.config, &id, &["bob"]);
+    survivor.run(&recover);
+    survivor.create_key("after-the-recovery");
+}
+
+#[test]
+fn host_joins_an_external_etcd_only_with_approval() {
+    let hosts = TestCluster::with_first_host(&[]);
+    let at = |arguments: &[&str]| hosts.command(A, arguments);
+    let approvers = Approvers::with_two_of_three_quorum(&at);
+    let code = |output: String| {
+        serde_json::from_str::<Value>(&output).expect("JSON")["data"]["code"]
+            .as_str()
+            .expect("a code")
+            .to_owned()
+    };
+
+    let joining = PendingJoin::new(&hosts, hosts.command(B, &["cluster", "join", "--name", "b"]));
+    let approve = ["cluster", "approve", &joining.fingerprint, "--json"];
+    let approved = code(approvers.assert_covered(&at, "member-approve", &approve));
+    let (has_joined, output) = joining.enter_code(&approved);
+    assert!(has_joined, "{output}");
+
+    // The host asks to join, so it ends when it is approved as a clone.
+    let cloning = PendingJoin::new(&hosts, hosts.command(C, &["cluster", "join", "--name", "c"]));
+    let approve = ["cluster", "approve", &cloning.fingerprint, "--as-clone", "--json"];
+    let approved = code(approvers.assert_covered(&at, "clone-approve", &approve));
+    assert_contains(&cloning.enter_code(&approved).1, "approved a clone");
+
+    let recovery_key = hosts.directory().join("recovery.key").display().to_string();
+    let generated = at(&["backup", "recovery-key", "generate", "--out", &recovery_key]).expect_success();
+    let (recipient, file) = (generated.lines().next().expect("a key"), format!("{recovery_key}.backup"));
+    approvers.run_approved(
+        &at,
+        &["alice", "bob"],
+        &["backup", "create", "--recipient", recipient, "--out", &file],
+    );
+    let merge = ["backup", "restore", &file, "--recovery-key", &recovery_key, "--merge"];
+    approvers.assert_covered(&at, "backup-restore", &merge);
+    approvers.assert_covered(&at, "member-remove", &words("cluster remove b"));
+}
