@@ -119,6 +119,8 @@ fn ssh_keys_approve_from_files_and_from_an_agent() {
     assert_eq!(vault.json(&["audit", "verify"])["approved_acts"], 1);
 }
 
+/// Threat model, "Two-person control": Nobody can forge an approver's signature in the audit log.
+/// Threat model, "Two-person control": the token file and the seal key, or any one member of the cluster
 #[test]
 fn audit_verify_checks_the_approvers_signatures() {
     let vault = CliFixture::new();

@@ -131,10 +131,14 @@ fn documented_commands_do_not_destroy_data_without_warning() {
 }
 
 /// The rows of the threat model that cannot be tested, each with the reason.
-const UNTESTABLE_THREATS: [(&str, &str); 3] = [
+const UNTESTABLE_THREATS: [(&str, &str); 7] = [
     ("the swap space", "what the kernel writes there is its own choice"),
     ("the program's own buffers", "the program wipes them, not the library"),
     ("a debugger on the program, or root", "nothing is defended"),
+    ("The approvers are different people, who read what they sign.", "nothing is enforced"),
+    ("A host forgets a key after it has generated, imported or opened it.", "nothing is enforced"),
+    ("root on a host while the key is in its memory", "nothing is defended"),
+    ("a machine on which approvers use their keys", "nothing is defended"),
 ];
 
 /// A test declares the row that it covers with a comment: `/// Threat model, "Section": the row's first cell`.
@@ -150,7 +154,7 @@ fn each_row_of_the_threat_model_has_a_test() {
         }
     }
     // Skip each table's header row, and the section that only explains the key hierarchy.
-    let titles = ["the attacker", "policy"];
+    let titles = ["the attacker", "policy", "rule"];
     rows.retain(|(section, cell)| {
         section != "The key hierarchy" && !titles.iter().any(|title| cell.starts_with(title))
     });

@@ -117,6 +117,7 @@ fn quorum_takes_effect_only_when_each_newcomer_has_signed() {
     local.run(&["audit", "verify"]);
 }
 
+/// Threat model, "Two-person control": an approval for one act
 #[test]
 fn request_is_spent_once_by_its_requester_with_its_arguments() {
     let (token, people) = start_with_quorum();
@@ -203,6 +204,7 @@ impl RawApprover {
     }
 }
 
+/// Threat model, "Two-person control": any client or account that may connect, without a password
 #[test]
 fn signature_counts_only_for_its_own_statement() {
     let (token, people) = start_with_quorum();

@@ -54,6 +54,7 @@ impl Fixture {
     }
 }
 
+/// Threat model, "Two-person control": the key file and its passphrase
 #[test]
 fn login_needs_the_password_and_the_key_file_everywhere() {
     let fixture = Fixture::start("keeps");
@@ -174,6 +175,7 @@ fn key_file_that_only_logs_in_does_not_approve_an_opening() {
     fixture.command(&client, &["own"], "crypto sign root --data text").expect_success();
 }
 
+/// Threat model, "Two-person control": the password of an officer, instead of the user's
 #[test]
 fn reset_removes_the_factor_and_treats_the_keys_as_the_policy_says() {
     for (policy, is_kept) in [("keeps", true), ("destroys", false)] {

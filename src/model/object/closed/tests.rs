@@ -1,3 +1,5 @@
+//! Tests of dealing a key, and of what its shares open.
+
 use super::*;
 use crate::approval::ApproverSecret;
 use crate::object::template::{CallerRole, ObjectBuilder, Origin};
@@ -71,6 +73,8 @@ fn altered_attributes_give_an_open_key_no_new_use() {
     assert_eq!(open.key_type(), Some(CKK_AES));
 }
 
+/// Threat model, "Two-person control": An approver is shown which key their share belongs to.
+/// Threat model, "Two-person control": root on a host that M approvers send their shares to
 #[test]
 fn a_share_cannot_be_passed_off_as_that_of_another_key() {
     let people = people(2);

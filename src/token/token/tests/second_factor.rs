@@ -27,6 +27,8 @@ fn enable(token: &Token) -> Arc<Login> {
     login
 }
 
+/// Threat model, "Two-person control": A password does not decrypt a user's keys without the second factor.
+/// Threat model, "Two-person control": the password, even with the token file and the seal key
 #[test]
 fn file_and_password_decrypt_nothing_even_with_the_former_user_keys() {
     let fixture = TokenFixture::new();
@@ -43,6 +45,39 @@ fn file_and_password_decrypt_nothing_even_with_the_former_user_keys() {
     assert!(!opens(KdfParams { second_factor: None, ..alice.kdf_params }, PASSWORD));
     let [object] = store.objects_granted_to(former.user).unwrap()[..] else { panic!("one object") };
     assert!(!former.can_unwrap_data_key(object, &store.load_key(object, former.user).unwrap().unwrap()));
+}
+
+/// Threat model, "Two-person control": a password that a restore or a conflict brought back
+#[test]
+fn inherited_factor_is_only_a_rule_until_it_is_enabled_again() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let (store, mut restored) = (token.store().unwrap(), load_alice(&token));
+    enable(&token);
+    let present = load_alice(&token);
+    (restored.header, restored.has_temporary_password) = (present.header, false);
+    assert!(restored.require_second_factor_of(&present));
+    token.write(&store, transaction::WriteDurability::OnDisk, |change| restored.save(change)).unwrap();
+    let opens_offline = || {
+        let alice = load_alice(&token);
+        let kek =
+            KdfParams { second_factor: None, ..alice.kdf_params }.derive_kek(b"pw-alice", &store.pepper());
+        UserKeys::can_unwrap(&kek.unwrap(), &alice.wrapped_keys)
+    };
+    assert!(opens_offline());
+    assert_eq!(token.log_in(Role::User, Some("alice"), b"pw-alice").err(), Some(Error::PinIncorrect));
+
+    let credential = Credential { password: b"pw-alice", factor: Some(&FACTOR) }.encode();
+    let login = token.log_in(Role::User, Some("alice"), &credential).unwrap();
+    // The object was encrypted for keys that the restored record does not have.
+    token
+        .write(&store, transaction::WriteDurability::OnDisk, |change| {
+            objects::sharing::remove_user_objects(change, login.user)
+        })
+        .unwrap();
+    let factor = NewSecondFactor { key: Fingerprint([1; 32]), secret: &FACTOR };
+    token.set_second_factor(read_write_access(&login), &credential, Some(factor)).unwrap();
+    assert!(!opens_offline());
 }
 
 #[test]
