@@ -8,7 +8,7 @@
 //! * `search` finds the shortest sequence that shows a mismatch.
 //!
 //! `invariants` covers what this model does not predict: certificates, every kind of restore, account locks and AWS
-//! KMS.
+//! KMS. `two_person` has its own model, of approvers and closed keys.
 
 pub mod commands;
 pub mod driver;
@@ -18,4 +18,5 @@ pub mod model;
 pub mod rules;
 pub mod search;
 pub mod statements;
+pub mod two_person;
 pub mod user;
