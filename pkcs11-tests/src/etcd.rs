@@ -5,7 +5,7 @@
 use crate::fault_proxy::{FaultProxies, KillTrigger};
 use crate::links::{self, PeerLinks};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -316,6 +316,30 @@ impl Etcd {
         let output = self.etcdctl(&["get", prefix, "--prefix", "--keys-only"]);
         let text = String::from_utf8(output.stdout).expect("names");
         text.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect()
+    }
+
+    /// Returns every value that was ever written under `prefix`, with its key. Panics if the history was compacted.
+    pub fn history(&self, prefix: &str) -> Vec<(String, Vec<u8>)> {
+        // A watch never ends, so a last key marks the present.
+        let end = format!("{prefix}end-of-history");
+        self.put(&end, b"end");
+        let mut watch = self.command(&["watch", prefix, "--prefix", "--rev=1", "--write-out=json"], true);
+        let mut watch = watch.stdout(Stdio::piped()).spawn().expect("etcdctl");
+        let events = BufReader::new(watch.stdout.take().expect("stdout")).lines().flat_map(|line| {
+            let response: serde_json::Value = serde_json::from_str(&line.expect("a line")).expect("JSON");
+            response["Events"].as_array().cloned().unwrap_or_default()
+        });
+        // A deletion has no value.
+        let writes = events.filter_map(|event| {
+            let decode = |field: &str| BASE64_STANDARD.decode(event["kv"][field].as_str()?).ok();
+            Some((String::from_utf8(decode("key")?).ok()?, decode("value")?))
+        });
+        let history: Vec<_> = writes.take_while(|(key, _)| *key != end).collect();
+        watch.kill().expect("kill");
+        watch.wait().expect("etcdctl");
+        self.etcdctl(&["del", &end]);
+        assert!(!history.is_empty(), "etcd has no history from its first revision");
+        history
     }
 
     /// Returns whether etcd allows the hosts' non-admin user to compact its history. Since etcd 3.4.42, 3.5.28 and
