@@ -148,7 +148,7 @@ impl Token {
         if change.member_id().is_some() && !authority.allows_stale_host && !is_fresh() {
             return Err(Error::ActionProhibited.because(format_args!(
                 "request {} is approved, but this host is out of sync with its cluster, and may have missed a change \
-                 of the approvers; try again when `strongroom cluster status` shows it in sync",
+                 of the approvers; its service or agent must run, and `strongroom cluster status` must show it in sync",
                 request.id()
             )));
         }
