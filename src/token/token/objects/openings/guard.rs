@@ -8,7 +8,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
 use strongroom_crypto::hash::{Context, Hash};
 use strongroom_crypto::resumable::Resumable;
-use strongroom_model::mechanism::{Mechanism, Transform, Verifier, prehashed};
+use strongroom_model::mechanism::prehashed::{self, SignedInput};
+use strongroom_model::mechanism::{Mechanism, Transform, Verifier};
 
 /// Returns the hash function whose digests have this length, among those that an opening can name.
 pub(super) fn hash_of_digest(digest: &[u8]) -> Option<Hash> {
@@ -24,29 +25,15 @@ enum DigestCheck {
 }
 
 impl DigestCheck {
-    /// Fails for a mechanism whose signature could also be valid for a message with another digest: one that signs raw
-    /// input, or that hashes with a weaker function.
+    /// Fails for a mechanism whose signature could also be valid for a message with another digest.
     fn new(mechanism: &'static Mechanism, digest: &[u8]) -> Result<DigestCheck> {
-        match mechanism.id {
-            CKM_ECDSA | CKM_RSA_PKCS | CKM_RSA_PKCS_PSS | CKM_HASH_ML_DSA | CKM_HASH_SLH_DSA => {
-                Ok(DigestCheck::Prehashed(mechanism, Vec::new()))
-            }
-            CKM_ECDSA_SHA256
-            | CKM_ECDSA_SHA384
-            | CKM_ECDSA_SHA512
-            | CKM_SHA256_RSA_PKCS
-            | CKM_SHA384_RSA_PKCS
-            | CKM_SHA512_RSA_PKCS
-            | CKM_SHA256_RSA_PKCS_PSS
-            | CKM_SHA384_RSA_PKCS_PSS
-            | CKM_SHA512_RSA_PKCS_PSS
-            | CKM_EDDSA
-            | CKM_ML_DSA
-            | CKM_SLH_DSA => {
+        match prehashed::signed_input(mechanism) {
+            Some(SignedInput::Digest) => Ok(DigestCheck::Prehashed(mechanism, Vec::new())),
+            Some(SignedInput::Message) => {
                 let hash = hash_of_digest(digest).ok_or(Error::GeneralError)?;
                 Ok(DigestCheck::Message(Box::new(Context::new(hash))))
             }
-            _ => Err(Error::MechanismInvalid.because(format_args!(
+            None => Err(Error::MechanismInvalid.because(format_args!(
                 "the key is open for one digest, which {} cannot sign",
                 mechanism.name
             ))),
