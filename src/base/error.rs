@@ -163,10 +163,10 @@ codes! {
         "Pass C_SetOperationState the key that the state was saved with.";
     KeyFunctionNotPermitted = CKR_KEY_FUNCTION_NOT_PERMITTED:
         "The key may not be used for this operation: the usage attribute is false, its owner suspended it, today \
-         is outside its validity period, a newer version has replaced it, or an officer tried to use a private \
-         key.",
+         is outside its validity period, a newer version has replaced it, its approvers have not opened it, or an \
+         officer tried to use a private key.",
         "Log in as the crypto user (CU) who owns the key; check CKA_SIGN, CKA_DECRYPT, CKA_WRAP and the other \
-         usage flags, and `strongroom key info`.";
+         usage flags, and `strongroom key info`. For a key with approvers, see `strongroom key open --help`.";
     KeyHandleInvalid = CKR_KEY_HANDLE_INVALID:
         "There is no such key, or you cannot access it: handles are valid in one process only, and private keys \
          are visible only after their owner logs in.",
