@@ -123,6 +123,13 @@ impl NamedApprovers {
         self.approvers.keys().iter().map(describe).collect()
     }
 
+    /// Returns each approver's name and fingerprint. The name is null for a key that is no longer an approver's.
+    pub(crate) fn to_json(&self) -> Json {
+        let describe =
+            |key| json!({ "name": self.name_of(key), "fingerprint": key.fingerprint().to_string() });
+        self.approvers.keys().iter().map(describe).collect()
+    }
+
     fn add_to_output(&self, output: Output) -> Output {
         let (needs, keys) = (self.approvers.needs(), self.approvers.keys());
         if needs == keys.len() {
@@ -130,14 +137,11 @@ impl NamedApprovers {
                 "The key needs all its approvers: if one loses their key file, it is lost for good.".into(),
             );
         }
-        let rows = keys
-            .iter()
-            .map(|key| json!({ "name": self.name_of(key), "fingerprint": key.fingerprint().to_string() }));
         let lines: String = self.describe_each().iter().map(|approver| format!("\n  {approver}")).collect();
         let text = format!(
             "It is closed, and needs {needs} of these approvers. Have each check their fingerprint.{lines}"
         );
-        let output = output.with("needs", needs.into()).with("approvers", rows.collect::<Json>());
+        let output = output.with("needs", needs.into()).with("approvers", self.to_json());
         match output.is_message() {
             true => output.append_line(text),
             false => {
@@ -238,11 +242,12 @@ impl SetApprovers {
                 });
             }
         }
-        let options = format!("--approvers {} --needs {}", self.approvers.join(","), self.needs);
+        let (names, needs) = (self.approvers.join(","), self.needs);
         let advice = |name: &String| {
             let name = argument(name);
             format!(
-                "The version {name} keeps its approvers: `strongroom key set-approvers {name} {options}`."
+                "The version {name} keeps its approvers: `strongroom key set-approvers {name} --approvers {names} \
+                 --needs {needs}`."
             )
         };
         Ok(unchanged

@@ -209,9 +209,9 @@ pub(crate) fn show_key_info(session: &Session, key: Handle) -> CommandResult {
     let reader = KeyAttributes::read(session, key)?;
     let row = KeyRow { kind: "", key_id: None, ..describe_key(session, key)? };
     let approvers = if row.needs.is_some() { NamedApprovers::of_key(session, key)? } else { None };
-    Ok(Output::record(KeyDetails {
+    let output = Output::record(KeyDetails {
         row,
-        approvers: approvers.map(|approvers| approvers.describe_each()),
+        approvers: approvers.as_ref().map(NamedApprovers::describe_each),
         key_type: reader.key_type(),
         size: reader.size(),
         curve: reader.curve().map(curve_name),
@@ -236,7 +236,14 @@ pub(crate) fn show_key_info(session: &Session, key: Handle) -> CommandResult {
         allowed_mechanisms: reader.format_attribute(CKA_ALLOWED_MECHANISMS),
         check_value: reader.format_attribute(CKA_CHECK_VALUE),
         uri: build_pkcs11_uri(&reader)?,
-    }))
+    });
+    Ok(match approvers {
+        // JSON has names and fingerprints in separate fields, as for `key create`.
+        Some(approvers) => {
+            Output::bytes(output.render_text(), output.with("approvers", approvers.to_json()).data())
+        }
+        None => output,
+    })
 }
 
 /// Returns the SubjectPublicKeyInfo of the key pair with this label or ID. It is read from the private or the public

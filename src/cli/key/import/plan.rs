@@ -479,8 +479,10 @@ impl ImportPlanner<'_> {
         let has = |class: &str| self.created.iter().any(|object| object.starts_with(class));
         let has_key = self.created.iter().any(|object| is_private_or_secret(object));
         let has_lone_public_key = has("public") && has_no_private_or_secret_key(items);
-        for option in ["--share-with", "--approvers", "--needs"] {
-            ignored::warn_unless_used(has_key, option, "no private or secret key was imported");
+        let no_key = "no private or secret key was imported";
+        ignored::warn_unless_used(has_key, "--share-with", no_key);
+        for option in ["--approvers", "--needs"] {
+            ignored::warn_unless_used(!has_no_private_or_secret_key(items), option, no_key);
         }
         ignored::warn_unless_used(
             has_key || has_lone_public_key,
