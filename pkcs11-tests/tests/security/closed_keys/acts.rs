@@ -1,0 +1,185 @@
+//! The acts of owners and officers that need the approvers of a closed key.
+
+use super::{Office, TWO, words};
+use pkcs11_tests::approvers::{json_data, request};
+use pkcs11_tests::cli::{RunCommand, assert_contains};
+use pkcs11_tests::network::{Host, enroll};
+use pkcs11_tests::officer::Machine;
+use serde_json::json;
+
+/// Threat model, "Two-person control": Changing, sharing, rotating and destroying a closed key need its approvers.
+/// Threat model, "Two-person control": the owner's password
+#[test]
+fn the_owners_acts_need_the_keys_approvers() {
+    let office = Office::with_root();
+    office.add_user("ca");
+    office.local.run(&words("key suspend root --user user"));
+    for (act, line) in [
+        ("key-change", "key resume root --user user"),
+        ("key-share", "key share root ca --user user"),
+        ("key-change", "key set-attribute root --name id --value 0x01 --user user"),
+        ("key-change", "key set-attribute root --name sign --value false --user user"),
+        ("key-transfer", "key transfer root --to ca --user user"),
+        ("key-delete", "key delete root --yes --user ca"),
+    ] {
+        office.approvers.assert_covered(&office.local, act, &words(line));
+    }
+    office.local.run(&words("audit verify"));
+    assert_eq!(office.local.audit_events("destroy").len(), 1);
+}
+
+#[test]
+fn restricting_a_key_needs_nobody_but_lifting_the_restriction_does() {
+    let office = Office::new();
+    office.add_user("ca");
+    office.local.run(&words("key create root --approvers alice,bob --needs 2 --share-with ca"));
+    for (restricting, lifting) in [
+        ("key unshare root ca", "key set-attribute root --name strongroom-shared-with --value ca"),
+        ("key set-validity root --until 2090-01-01", "key set-validity root --until none"),
+        ("key set-validity root --until 2080-01-01", "key set-validity root --until 2080-01-02"),
+        ("key set-validity root --from 2070-01-01", "key set-validity root --from 2069-12-31"),
+        (
+            "key set-attribute root --name strongroom-audit-use --value true",
+            "key set-attribute root --name strongroom-audit-use --value false",
+        ),
+        ("key suspend root --only", "key resume root --only"),
+    ] {
+        office.local.run(&words(restricting));
+        office.assert_needs_approval(&words(lifting));
+    }
+    office.local.run(&words("key set-attribute root --name destroyable --value false"));
+}
+
+#[test]
+fn an_approval_counts_only_for_its_key_its_arguments_and_the_keys_approvers() {
+    let office = Office::with_root();
+    office.create("other", "P-256");
+    let rename = |key: &str, label: &str| format!("key set-attribute {key} --name label --value {label}");
+    let id = request(&office.local, &words(&rename("root", "new")));
+    office.approvers.approve_command(&office.local, &id, &["dave"]).expect_failure();
+    office.approvers.approve(&office.local, &id, TWO);
+    office.assert_needs_approval(&words(&rename("other", "new")));
+    office.assert_needs_approval(&words(&rename("root", "newer")));
+    office.assert_needs_approval(&words("key delete root --yes"));
+    office.local.run(&words(&rename("root", "new")));
+}
+
+#[test]
+fn new_versions_need_approval_and_are_closed_too() {
+    let office = Office::with_root();
+    office.approvers.assert_covered(&office.local, "key-rotate", &words("key rotate root"));
+    office.assert_signs_only_while_open(&["bob", "carol"], "root.next");
+    office.assert_needs_approval(&words("key rotate root --retire-now"));
+    office.local.run(&words("key export root.next --out next.pem"));
+    office.openssl("genpkey -algorithm ed25519 -out issuer.pem");
+    office.openssl("x509 -new -subj /CN=root -key issuer.pem -force_pubkey next.pem -out next.crt");
+    office.local.run(&words("certificate import next.crt"));
+    assert_eq!(office.info("root.next")["state"], "waits");
+    office.approvers.assert_covered(&office.local, "key-rotate", &words("key rotate root --finish"));
+    office.assert_verifies("root");
+    assert_eq!(office.info("root")["approvers"], office.info("root.v1")["approvers"]);
+    office.assert_needs_approval(&words("key delete root.v1 --yes"));
+    office.local.run(&words("key set-validity root --until 2090-01-01"));
+
+    office.create("mac", "generic-secret-384");
+    office.approvers.run_approved(&office.local, TWO, &words("key rotate mac --retire-now"));
+    office.approvers.run_approved(&office.local, TWO, &words("key delete mac --only --yes"));
+    office.approvers.assert_covered(&office.local, "key-rotate", &words("key rotate mac.v1"));
+    assert_eq!(office.info("mac")["size"], 384);
+    office.assert_signs_only_while_open(TWO, "mac");
+}
+
+#[test]
+fn approvers_who_are_present_hand_a_key_to_others() {
+    let office = Office::with_root();
+    office.approvers.run_approved(&office.local, TWO, &words("key rotate root"));
+    let alone = words("key set-approvers root --approvers carol,dave --needs 2 --yes");
+    assert_contains(&office.local.run_expecting_failure(&alone), "must be present");
+    office.approvers.command(&office.local, &["carol", "dave"], &alone).expect_failure();
+
+    assert_eq!(office.set_approvers(TWO, "root", "dave,carol")["unchanged_versions"], json!(["root.next"]));
+    office.while_open(TWO, "root", &["--version"]).expect_failure();
+    office.assert_signs_only_while_open(&["carol", "dave"], "root");
+    office.assert_verifies("root");
+
+    // An act on both versions needs the approvers of each.
+    let delete = words("key delete root --yes");
+    let id = request(&office.local, &delete);
+    office.approvers.approve(&office.local, &id, &["carol", "dave"]);
+    office.assert_needs_approval(&delete);
+    office.approvers.approve(&office.local, &id, &["alice"]);
+    office.local.run(&delete);
+}
+
+#[test]
+fn approvers_hand_a_key_to_others_through_a_service() {
+    let office = Office::with_root();
+    let host = Host::start(&office.local.config);
+    let client = Machine::at(&enroll(&[&host], "desk", &[]));
+    let change = words("key set-approvers root --approvers bob,dave --needs 2");
+    office.approvers.assert_covered(&client, "key-set-approvers", &change);
+    let back = words("--json key set-approvers root --approvers alice,carol --needs 2 --yes");
+    json_data(&mut office.approvers.command(&client, &["bob", "dave"], &back));
+    office.approvers.open_key(&client, &["alice", "carol"], &["root"]);
+    client.run(&[
+        "crypto",
+        "sign",
+        "root",
+        "--data",
+        "text",
+        "--out",
+        office.local.path("signature").to_str().unwrap(),
+    ]);
+    office.assert_verifies("root");
+}
+
+#[test]
+fn a_key_keeps_as_many_approvers_as_it_needs() {
+    let office = Office::with_root();
+    office.local.run(&words("approver remove carol"));
+    assert_contains(&office.local.run_expecting_failure(&words("approver remove bob")), "would have only 1");
+    assert_contains(&office.local.run(&words("key info root")), "no longer an approver");
+    assert_contains(
+        &office.local.run_expecting_failure(&words("quorum request key rotate root")),
+        "key set-approvers",
+    );
+    office.set_approvers(TWO, "root", "alice,dave");
+    office.local.run(&words("approver remove bob"));
+    let replace = ["approver", "replace", "dave", "--public-key", office.approvers.public_key("bob")];
+    assert_contains(&office.local.run_expecting_failure(&replace), "would have only 1");
+}
+
+/// Threat model, "Two-person control": an officer's password
+#[test]
+fn one_officer_cannot_destroy_a_closed_key() {
+    let office = Office::with_policy("destroys");
+    let id = office.create("root", "P-256")["private"]["id"].take();
+    std::fs::write(office.local.path("password"), "another password").unwrap();
+    let delete = words("user delete user --destroy-objects");
+    office.assert_needs_approval(&delete);
+    let asked = office.local.run(&[&["quorum", "request"], &delete[..]].concat());
+    assert_contains(&asked, &format!("closed key destroyed {}", id.as_str().unwrap()));
+    let reset = words("user set-password user --new-password-file password --destroy-objects --user so");
+    office.approvers.assert_covered(&office.local, "user-set-password", &reset);
+}
+
+/// Threat model, "Two-person control": an officer's password before the quorum is set
+#[test]
+fn only_a_quorum_that_is_older_than_a_key_can_destroy_it() {
+    let office = Office::with_root();
+    office.add_user("ca");
+    let quorum = ["carol", "dave"];
+    office.approvers.set_quorum(&office.local, 2, &quorum);
+    office.local.run(&words("key create issuing --approvers alice,bob --needs 2 --user ca"));
+    office.approvers.run_approved(&office.local, &quorum, &words("user delete ca --destroy-objects"));
+
+    // A version that is made under the quorum is as safe from it as the first one.
+    office.approvers.run_approved(&office.local, TWO, &words("key rotate root --retire-now"));
+    office.approvers.run_approved(&office.local, TWO, &words("key delete root.v1 --yes"));
+    let delete = words("user delete user --destroy-objects");
+    let id = request(&office.local, &delete);
+    office.approvers.approve(&office.local, &id, &quorum);
+    office.assert_needs_approval(&delete);
+    office.approvers.approve(&office.local, &id, &["alice"]);
+    office.local.run(&delete);
+}
