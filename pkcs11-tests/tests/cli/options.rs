@@ -17,8 +17,10 @@ use std::path::Path;
 use std::sync::Mutex;
 
 /// The global options, which every command accepts. [`CaseChecker::check_global_options`] tests them, except for
-/// `--member`, which needs a client and is tested in `service/admin_transport.rs`.
-const GLOBAL_OPTIONS: [&str; 11] = [
+/// `--member`, which needs a client and is tested in `service/admin_transport.rs`. The approvers' options have cases.
+const GLOBAL_OPTIONS: [&str; 13] = [
+    "--approver-key",
+    "--approver-passphrase-file",
     "--config",
     "--durability",
     "--json",

@@ -1,4 +1,5 @@
-//! Checks that every command line suggested in help texts and messages parses, and repeats no option.
+//! Checks that every command line suggested in help texts and messages parses, and repeats no option other than
+//! `--approver-key`.
 
 use super::sandbox::{Sandbox, shell_quote};
 use super::tree::tree;
@@ -40,7 +41,7 @@ fn split_words(line: &str) -> Vec<&str> {
 
 /// Returns whether `words` merely mention a command, perhaps with options. Such a mention may omit required arguments.
 fn is_bare_command_reference(mut words: &[&str]) -> bool {
-    while let ["--config" | "--slot", _, rest @ ..] = words {
+    while let ["--config" | "--slot", _, rest @ ..] | ["quorum", "request", rest @ ..] = words {
         words = rest;
     }
     let command = tree().command_of(&words.join(" "));
@@ -76,7 +77,8 @@ pub fn collect_parse_failures(lines: &BTreeSet<String>) -> Vec<String> {
             failures.push(format!("`strongroom {}` does not parse: {response}", words.join(" ")));
         }
         let mut seen = BTreeSet::new();
-        if let Some(option) = words.iter().find(|word| word.starts_with("--") && !seen.insert(**word)) {
+        let mut options = words.iter().filter(|word| word.starts_with("--") && **word != "--approver-key");
+        if let Some(option) = options.find(|word| !seen.insert(**word)) {
             failures.push(format!("`strongroom {}` repeats {option}", words.join(" ")));
         }
     }
@@ -111,7 +113,7 @@ fn command_lines_in_the_source_and_the_help_parse() {
         // Handle `{…}` format placeholders: drop those attached to a word (extra options), and replace the others with
         // `1`. Then skip lines whose command name was itself a placeholder.
         let line = replace(&replace(&line, r"([a-z}])\{\w*\}", "$1"), r"\{\w*\}", "1");
-        lines.extend(Some(line).filter(|line| !line.starts_with('1')));
+        lines.extend(Some(line).filter(|line| !line.trim_start_matches("quorum request ").starts_with('1')));
     }
     // Help texts may mention a subcommand without the leading `strongroom`, as in `key list`.
     let mention = Regex::new(r"`(?:strongroom )?([a-z-]+) ([^`]+)`").expect("pattern");

@@ -46,6 +46,10 @@ strongroom key wrap-for transport.pem secret.bin --secret --out secret.wrapped
 strongroom kms create-store store --region eu-central-1
 strongroom kms add-key store first
 strongroom serve enroll web --hosts 127.0.0.1:1
+for name in ann ben cy; do
+    strongroom approver keygen $name.key --approver-passphrase-file passphrase --memory-kib 8 --passes 1 | sed -n 1p >$name.pub
+done
+for name in ann ben; do strongroom approver add $name --public-key $name.pub; done
 strongroom audit key >audit.pem
 openssl genpkey -algorithm ed25519 | openssl pkey -pubout -out stranger.pem
 strongroom audit export --out audit.log

@@ -56,3 +56,25 @@ make_clone() {
         strongroom --slot 1 backup restore backup --recovery-key recovery.key &&
         strongroom user create carol && strongroom key create new && strongroom key rotate new --retire-now
 }
+
+# Runs a command with the passphrase of the approvers' key files.
+with_passphrase() {
+    STRONGROOM_APPROVER_PASSPHRASE=$(cat passphrase) "$@"
+}
+
+# Creates the closed key `root`.
+make_closed_key() {
+    strongroom key create root --approvers ann,ben --needs 2
+}
+
+# Runs a command that makes a request, and stores the request's ID in the file `request`.
+make_request() {
+    strongroom "$@" | grep -oE '[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}' | tail -n 1 >request
+}
+
+# Sets an officers' quorum of ann and ben.
+make_quorum() {
+    make_request quorum set 2 --approvers ann,ben &&
+        with_passphrase strongroom quorum approve "$(cat request)" --approver-key ann.key --approver-key ben.key --yes &&
+        strongroom quorum set 2 --approvers ann,ben
+}
