@@ -175,6 +175,10 @@ fn redactions() -> Redactions {
         ("[VERSION]", r"\b[0-9]+\.[0-9]+\.[0-9]+\b"),
         ("[MOMENT]", r"\b[0-9]{8}T[0-9]{6}Z\b"),
         ("[RECOVERY]", r"strongroom-recovery-[0-9a-f]{72}"),
+        ("[APPROVER]", r"strongroom-approver-[0-9a-f]{136}"),
+        ("[KEYHASH]", r"(?m)(?<redacted>SHA256:[A-Za-z0-9+/]{43})([ ),.]|$)"),
+        ("[AUTHORITY]", r"authority: (?<redacted>[0-9a-f]{64})"),
+        ("[HOST]", r"(?m)^host: (?<redacted>\S+)"),
         ("[BYTES]", r"  (?<redacted>[0-9]{4,}) +[0-9]+ +passphrase"),
     ];
     for (name, pattern) in changing {
