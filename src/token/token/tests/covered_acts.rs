@@ -1,6 +1,5 @@
 //! Tests of the officers' quorum for what no command can attempt, or only with a failure in the middle of an act.
 
-use super::members::found_test_cluster;
 use super::*;
 use crate::token::approvals::{GivenApproval, PendingRequest, QuorumOutcome};
 use crate::token::{JoinRequest, PendingJoin};
@@ -48,8 +47,9 @@ impl Quorum {
 #[test]
 fn members_id_does_not_get_the_secrets_for_another_key() {
     let fixture = TokenFixture::new();
-    let token = found_test_cluster(&fixture);
+    let token = fixture.open_token();
     let quorum = Quorum::set_up(&token);
+    token.create_cluster(quorum.access(), "one").unwrap();
     let repeated = JoinRequest::from_member(token.members().unwrap().remove(0));
     assert!(token.approve_join(quorum.access(), &repeated).is_ok());
     let mut altered = repeated.encode();
