@@ -13,8 +13,8 @@
 #
 # Beside it, for those that need them: mishaps.sh (what goes wrong for every client), engine.sh (keys by OpenSSL's
 # engine for servers), openssl.sh, openssl-tls.sh, openssl-mistakes.sh (openssl by engine and provider), web.sh (web
-# servers under load), dnssec.sh (zones), go.sh (builds of Go programs), tls-hosts.sh (two hosts on loopback);
-# the programs at-prompt, handshakes.py, newer-debian say themselves what they do.
+# servers under load), dnssec.sh (zones), go.sh (builds of Go programs), tls-hosts.sh (two hosts on loopback),
+# closed-key.sh (a key that needs two approvers); the programs at-prompt, handshakes.py, newer-debian say themselves what they do.
 set -euo pipefail
 name=$(basename "$(cd "$(dirname "$0")" && pwd)")
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)

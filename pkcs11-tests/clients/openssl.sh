@@ -63,6 +63,19 @@ authority() { # authority KEY: `openssl ca` with its database; LABEL.csr of `req
         -CAfile "$CA_DIR/ca.pem" -CRLfile "$CA_DIR/crl.pem" "$CA_DIR/ec.pem"
 }
 
+closed_authority() { # closed_authority: `openssl ca` with a key that needs two approvers, after `requests`
+    local -x CA_DIR=$work/authority-closed
+    local ca=("$ssl" ca -config "$conf" -batch -keyfile @root -in "$work/ec.csr" -out "$CA_DIR/ec.pem")
+    . "$clients/closed-key.sh"
+    mkdir -p "$CA_DIR/new"
+    : >"$CA_DIR/index.txt"
+    echo 1000 >"$CA_DIR/serial"
+    cp "$work/root.pem" "$CA_DIR/ca.pem"
+    refused "ca: a closed key does not issue" "${ca[@]}"
+    step "ca: the same command issues once two approvers open the key" "${with_open_key[@]}" "${ca[@]}"
+    step "the certificate verifies" "${plain[@]}" verify -CAfile "$work/root.pem" "$CA_DIR/ec.pem"
+}
+
 digests() { # digests: dgst with both kinds of key, checked outside and by the token's public key
     local label hash pss=(-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:32)
     for label in rsa ec ec384 ec521; do
