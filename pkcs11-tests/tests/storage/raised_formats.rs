@@ -171,9 +171,13 @@ fn restores_keep_the_quorum_and_bring_back_no_approver() {
     }
     assert_eq!(host.json("backup verify three --recovery-key recovery")["other_objects"], 0);
 
-    // A token that was rolled back to the time before the quorum gets it back.
+    // A token that was rolled back to the time before the quorum gets it back, but never with a removed approver.
     let rolled_back = host.restore_elsewhere("rolled-back", &restore("before", ""));
-    host.json(&restore("three", &format!("--force {rolled_back}")));
+    let restore_quorum = restore("three", &format!("--force {rolled_back}"));
+    host.json(&format!("approver remove carol {rolled_back}"));
+    assert_contains(&host.command(&restore_quorum).expect_failure(), "the approver carol");
+    host.json(&format!("approver add carol --public-key {} {rolled_back}", host.people.public_key("carol")));
+    host.json(&restore_quorum);
     assert_eq!(host.rules(&rolled_back), of_three);
 }
 

@@ -16,6 +16,8 @@ pub(super) fn raise_formats_for(change: &mut WriteTransaction<'_>, header: &Back
 
 /// Returns whether the backup's registry of approvers may replace the token's. It does so only if that loses no
 /// approved change: the token has no registry, or was rolled back to a time before the backup's quorum.
+///
+/// Fails with `ActionProhibited` if that quorum comes with an approver whom the token lacks, and may have removed.
 pub(super) fn may_replace_registry(
     records: &impl ReadRecords,
     present: Option<&Record>,
@@ -24,7 +26,19 @@ pub(super) fn may_replace_registry(
     let Some(present) = present else { return Ok(true) };
     let (present, in_backup) =
         (Registry::from_record(records, present)?, Registry::from_record(records, in_backup)?);
-    Ok(present.quorum.is_none() && in_backup.quorum.is_some() && in_backup.generation > present.generation)
+    if present.quorum.is_some() || in_backup.quorum.is_none() || in_backup.generation <= present.generation {
+        return Ok(false);
+    }
+    match in_backup.approvers.iter().find(|approver| present.with_key(&approver.key).is_none()) {
+        None => Ok(true),
+        Some(approver) => Err(Error::ActionProhibited.because(format_args!(
+            "the backup has an officers' quorum, and the approver {} ({}), whose key this token does not have. A \
+             restore neither drops that quorum nor brings back a removed approver: if the key is still good, register \
+             it first with `strongroom approver add` or `strongroom approver replace`",
+            approver.name,
+            approver.key.fingerprint()
+        ))),
+    }
 }
 
 /// Puts the token's registry back after a whole restore, unless the backup's may replace it.
