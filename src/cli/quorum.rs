@@ -71,7 +71,7 @@ impl Run for Command {
             Command::Show => context.administer(ShowQuorum {}),
             Command::Request(request) => request.run(context),
             Command::List => list(context),
-            Command::Approve { id, yes } => approve::approve(context, id, !yes),
+            Command::Approve { id, yes } => approve::approve(context, id, *yes),
             Command::Cancel { id } => cancel(context, id),
         }
     }

@@ -363,3 +363,17 @@ fn bad_requests_are_refused_with_the_reason() {
     assert_contains(&run_expecting_failure(&ca, &["key", "open", "root"]), "suspended");
     assert_eq!(token.audited("key-opened"), [] as [Value; 0]);
 }
+
+/// The host resolves the name, so without a person to confirm, only the share can say which key it opens.
+#[test]
+fn unconfirmed_approval_sends_no_share_of_another_key() {
+    let token = ClosedKeyToken::new();
+    let rename =
+        ["key", "set-attribute", "root", "--class", "private", "--name", "label", "--value", "harmless"];
+    token.approvers.run_approved(&token.config, TWO, &rename);
+    let (_host, client) = token.serve();
+
+    let refusal = token.approvers.command(&client, TWO, &["key", "open", "harmless"]).expect_failure();
+    assert_contains(&refusal, "not those of a key that was created as harmless");
+    assert_eq!(Program::with_key(&client, "harmless", CKO_PRIVATE_KEY).sign(), REFUSED);
+}

@@ -6,7 +6,7 @@ use super::state::read_text_attribute;
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output, queue_notice};
-use crate::quorum::approve::sign_request;
+use crate::quorum::approve::{Consent, sign_request};
 use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID, CKO_PRIVATE_KEY, CKO_SECRET_KEY};
 use serde_json::{Value as Json, json};
 use std::collections::BTreeSet;
@@ -210,7 +210,8 @@ impl SetApprovers {
         let Some(request) = context.finish_requesting(None)? else {
             return Err(self.explain_error(intercepted.err().unwrap_or(Error::GeneralError)));
         };
-        sign_request(context, &request.id().to_string(), Some(&acts::KEY_SET_APPROVERS), !self.yes).map(drop)
+        let consent = Consent::from_yes_option(self.yes);
+        sign_request(context, &request.id().to_string(), Some(&acts::KEY_SET_APPROVERS), consent).map(drop)
     }
 
     fn explain_error(&self, error: Error) -> Failure {

@@ -10,7 +10,7 @@ use crate::context::{Context, MemberHost};
 use crate::output::{self, CommandResult, Failure, Output, print_stderr, queue_notice};
 use crate::parameters::{Bytes, hex};
 use crate::prompt;
-use crate::quorum::approve::sign_request;
+use crate::quorum::approve::{Consent, sign_request};
 use serde_json::json;
 use std::ffi::OsString;
 use std::process::Command;
@@ -154,8 +154,8 @@ impl Open {
         let missing = requests.first().map(|request| request.missing.clone()).unwrap_or_default();
         let mut opening = RequestedOpening { id, requests, is_open: false, missing };
         if !context.options.identity.approver_key.is_empty() {
-            let progress =
-                sign_request(context, &id.to_string(), Some(&acts::KEY_OPEN), prompt::is_interactive())?;
+            let consent = if prompt::is_interactive() { Consent::Prompt } else { Consent::ForKey(&self.key) };
+            let progress = sign_request(context, &id.to_string(), Some(&acts::KEY_OPEN), consent)?;
             (opening.is_open, opening.missing) = (progress.is_approved, progress.missing);
         }
         Ok(opening)

@@ -11,6 +11,7 @@ use crate::output::{CommandResult, Failure, Output, print_stderr, queue_notice};
 use crate::prompt;
 use strongroom_client::admin::requests::approvals::{ApproveRequest, RequestView};
 use strongroom_model::approval::{ActKind, Statement, acts};
+use strongroom_model::object::closed::Dealing;
 
 /// One approver's approval of a request at one host, before it is signed.
 struct Task<'a> {
@@ -19,9 +20,39 @@ struct Task<'a> {
     attachment: Vec<u8>,
 }
 
-/// Approves a request with every key of `--approver-key`, at every host that holds it. If `confirm` is set, asks first.
-pub(crate) fn approve(context: &mut Context, id: &str, confirm: bool) -> CommandResult {
-    sign_request(context, id, None, confirm).map(|request| describe_progress(&request))
+/// How the approvers agree to what is signed.
+#[derive(Clone, Copy)]
+pub(crate) enum Consent<'a> {
+    /// They are asked at the terminal.
+    Prompt,
+    /// They have agreed in advance.
+    Given,
+    /// They have agreed to open the key with this label. Only the share can prove that a host has not substituted another.
+    ForKey(&'a str),
+}
+
+impl Consent<'_> {
+    pub(crate) fn from_yes_option(yes: bool) -> Self {
+        if yes { Consent::Given } else { Consent::Prompt }
+    }
+
+    fn obtain(self, dealing: Option<&Dealing>) -> Result<(), Failure> {
+        match self {
+            Consent::Prompt => ask_for_confirmation(),
+            Consent::ForKey(label) if dealing.is_none_or(|dealing| dealing.summary.label != label) => {
+                Err(Failure::new(format!(
+                    "The approvers' shares are not those of a key that was created as {label}; nothing was signed."
+                ))
+                .next("if the key was renamed or is named by its ID, run this at a terminal, or use `strongroom quorum approve`."))
+            }
+            Consent::ForKey(_) | Consent::Given => Ok(()),
+        }
+    }
+}
+
+/// Approves a request with every key of `--approver-key`, at every host that holds it.
+pub(crate) fn approve(context: &mut Context, id: &str, yes: bool) -> CommandResult {
+    sign_request(context, id, None, Consent::from_yes_option(yes)).map(|request| describe_progress(&request))
 }
 
 /// Like [`approve`], but returns the request. A command that has just made it names the act that it has asked for as
@@ -30,7 +61,7 @@ pub(crate) fn sign_request(
     context: &mut Context,
     id: &str,
     expected: Option<&ActKind>,
-    confirm: bool,
+    consent: Consent<'_>,
 ) -> Result<RequestView, Failure> {
     let mut signers = Signer::load_all(&context.options.identity)?;
     let second_factor = if expected.is_some() { second_factor_of_login(context)? } else { None };
@@ -41,7 +72,8 @@ pub(crate) fn sign_request(
             "The host has recorded another act than was requested; nothing was signed.",
         ));
     }
-    if let Some(dealing) = shares::read_dealing(&holders)? {
+    let dealing = shares::read_dealing(&holders)?;
+    if let Some(dealing) = &dealing {
         // The requester may have passed a key file only to log in.
         signers.retain(|signer| {
             Some(signer.public().fingerprint()) != second_factor
@@ -53,10 +85,8 @@ pub(crate) fn sign_request(
     }
     print_stderr(describe_statements(&holders)?);
     let holders = shares::without_restarted_hosts(holders);
-    let tasks = prepare_tasks(&signers, &holders)?;
-    if confirm {
-        ask_for_confirmation()?;
-    }
+    let tasks = prepare_tasks(&signers, &holders, dealing.as_ref())?;
+    consent.obtain(dealing.as_ref())?;
     let (mut latest, mut failure, mut opened_at) = (None, None, Vec::new());
     for Task { signer, held: (host, request), attachment } in tasks {
         if opened_at.contains(&request.statement.host.id) {
@@ -109,10 +139,14 @@ fn describe_statements(holders: &[HeldRequest<'_>]) -> Result<String, Failure> {
 
 /// Leaves out the hosts that have an approver's signature already, so that a partial approval can be completed. If all have
 /// it, they are asked all the same, and refuse with the reason.
-fn prepare_tasks<'a>(signers: &'a [Signer], holders: &[HeldRequest<'a>]) -> Result<Vec<Task<'a>>, Failure> {
-    let (mut tasks, dealing) = (Vec::new(), shares::read_dealing(holders)?);
+fn prepare_tasks<'a>(
+    signers: &'a [Signer],
+    holders: &[HeldRequest<'a>],
+    dealing: Option<&Dealing>,
+) -> Result<Vec<Task<'a>>, Failure> {
+    let mut tasks = Vec::new();
     for signer in signers {
-        let share = dealing.as_ref().map(|dealing| shares::decrypt_share(signer, dealing)).transpose()?;
+        let share = dealing.map(|dealing| shares::decrypt_share(signer, dealing)).transpose()?;
         if let Some((share, (_, request))) = share.as_ref().zip(holders.first()).filter(|_| tasks.is_empty())
         {
             print_stderr(shares::describe_key(&share.summary, &request.statement.act));
