@@ -5,7 +5,7 @@ use super::state;
 use crate::output::Failure;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
-use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
+use strongroom_model::object::attribute::{CKA_STRONGROOM_APPROVERS, CKA_STRONGROOM_OWNER};
 use strongroom_model::token::Handle;
 
 pub(crate) fn build_key_change_error(error: Error, key: &str) -> Failure {
@@ -25,7 +25,19 @@ pub(crate) fn build_key_change_error(error: Error, key: &str) -> Failure {
 pub(crate) fn explain_key_change_error(session: &Session, found: Handle, error: Error, key: &str) -> Failure {
     let owner = state::read_text_attribute(session, found, CKA_STRONGROOM_OWNER).ok();
     let is_own = || session.logged_in().ok().flatten().is_some_and(|user| Some(user.name) == owner);
+    let is_closed = || {
+        state::read_bytes_attribute(session, found, CKA_STRONGROOM_APPROVERS)
+            .is_ok_and(|lines| !lines.is_empty())
+    };
     match error {
+        // An approved change can be refused too, for example by a stale host.
+        Error::ActionProhibited if is_own() && is_closed() => {
+            Failure::new(format!("The change to the closed key {key} was refused; nothing was changed."))
+                .next(format!(
+                    "if no reason is given, the key's attributes forbid it: run `strongroom key info {}`.",
+                    argument(key)
+                ))
+        }
         Error::ActionProhibited if is_own() => Failure::new(format!(
             "The attributes of {key} forbid this change, even for its owner; nothing was changed."
         ))

@@ -48,6 +48,8 @@ fn restricting_a_key_needs_nobody_but_lifting_the_restriction_does() {
         office.assert_needs_approval(&words(lifting));
     }
     office.local.run(&words("key set-attribute root --name destroyable --value false"));
+    let refusal = office.local.run_expecting_failure(&words("quorum request key delete root"));
+    assert_contains(&refusal, "The change to the closed key root was refused");
 }
 
 #[test]
