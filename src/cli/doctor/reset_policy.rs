@@ -17,5 +17,7 @@ pub(crate) fn describe_reset_policy(check: String, token: &Token) -> Option<Find
             "destroys: any one officer can give a user a new password, which destroys that user's private keys".to_owned()
         }
     };
-    Some(Finding::ok(check, found))
+    let needs = token.registry().ok().and_then(|registry| registry.quorum).map(|quorum| quorum.needs);
+    let approval = needs.map(|needs| format!("; {needs} approvers must sign the reset first"));
+    Some(Finding::ok(check, found + &approval.unwrap_or_default()))
 }
