@@ -150,6 +150,39 @@ fn every_act_needs_two_approvers() {
 }
 
 #[test]
+fn clone_without_the_quorum_passes_on_no_trust() {
+    let (_directory, config) = cheap_config();
+    let local = Machine::at(&config);
+    run(&local, "init");
+    fs::write(local.path("secret"), "a passphrase for a backup").expect("a file");
+    run(&local, "backup create --passphrase-file secret --out early.backup");
+    fs::write(local.path("clone.toml"), "[[slot]]\nid = 0\npath = \"clone.db\"\n").expect("a configuration");
+    let clone = Machine::at(&local.path("clone.toml"));
+    run(&clone, "backup restore early.backup --passphrase-file secret");
+    let _approvers = Approvers::with_two_of_three_quorum(&local);
+
+    run(
+        &clone,
+        "key generate-symmetric aes --label wrapper --key-length-bytes 32 --attributes wrap=true encrypt=false decrypt=false extractable=false",
+    );
+    run(&clone, "key create pair");
+    let key = text_at(&clone, "key info wrapper", "id");
+    run(&clone, &format!("key set-attribute {key} --name trusted --value true"));
+    fs::write(local.path("officer"), SO_PIN).expect("a file");
+    fs::write(local.path("owner"), PIN).expect("a file");
+    let replicate = |what: &str, password: &str| {
+        format!("key replicate {what} --to-config {} --to-password-file {password}", config.display())
+    };
+    assert_contains(&fail(&clone, &replicate(&format!("{key} --user so"), "officer")), "same quorum");
+    assert_contains(&fail(&clone, &replicate("wrapper", "owner")), "same quorum");
+    // A change by the owner moves the trust into the key's record.
+    run(&clone, "key set-attribute wrapper --name label --value renamed");
+    assert_contains(&fail(&clone, &replicate("renamed", "owner")), "same quorum");
+    fail(&local, &format!("key info {key}"));
+    run(&clone, &replicate("pair", "owner"));
+}
+
+#[test]
 fn one_officer_cannot_delete_a_user_with_an_indestructible_key() {
     let (_directory, local) = create_local_token("init --reset-policy quorum");
     run(&local, "user create second --role CO");

@@ -17,7 +17,7 @@ use crate::store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTran
 use crate::token::approvals::Authority;
 use crate::token::cluster::history::{find_distrusted_keys, find_rotated_keys};
 use crate::token::objects::rotation::undecrypted::find_first_version_id;
-use crate::token::objects::{closed, restrictions};
+use crate::token::objects::{closed, restrictions, trusted};
 use crate::token::policy::{self, Operation};
 use crate::token::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
 use crate::token::records::login::{check_login_valid, open_data_key};
@@ -28,6 +28,7 @@ use crate::token::records::{host, user_keys};
 use crate::token::resets::reset_key::{ResetKey, load_reset_key};
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token};
+use cryptoki_sys::CKA_TRUSTED;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -56,6 +57,12 @@ impl ImportOutcome {
 
 fn build_prohibited_error(reason: impl std::fmt::Display) -> Error {
     Error::ActionProhibited.because(reason)
+}
+
+fn build_other_quorum_error(what: &str) -> Error {
+    build_prohibited_error(format_args!(
+        "the destination has an officers' quorum, and accepts {what} only from a clone with the same quorum"
+    ))
 }
 
 fn build_no_such_object_error(id: Id) -> Error {
@@ -125,6 +132,8 @@ impl Token {
     ///
     /// Fails with `ArgumentsBad` if there is no such object, and with `ActionProhibited` if:
     /// * the tokens have different root secrets;
+    /// * the destination has an officers' quorum that the source lacks, and the caller is an officer or the object is
+    ///   trusted;
     /// * the owner or a grantee is missing at the destination, or has different keys there and the caller cannot
     ///   decrypt the object for them;
     /// * nothing was copied because the object is newer or destroyed at the destination.
@@ -204,6 +213,13 @@ impl Token {
                 "the key {id} has approvers, and such a key is never copied to another token"
             )));
         }
+        if transfer.bypasses_quorum()? {
+            if transfer.from.1.role == Role::Officer {
+                return Err(build_other_quorum_error("objects that an officer copies"));
+            } else if transfer.is_trusted(&row)? {
+                return Err(build_other_quorum_error("keys and certificates with CKA_TRUSTED"));
+            }
+        }
         let present = transfer.destination.0.full_record(id)?;
         if let Some(present) = present.as_ref().filter(|row| row.record.header.kind == RecordKind::Object) {
             // The object may have a different owner at the destination by now.
@@ -253,7 +269,9 @@ impl Token {
         if transfer.destination.0.reset_policy()? != policy {
             return Err(build_prohibited_error("the tokens have different reset policies"));
         }
-        transfer.check_same_quorum()?;
+        if transfer.bypasses_quorum()? {
+            return Err(build_other_quorum_error("users"));
+        }
         let import_note = PendingAuditEntry::of(Event::ReplicatedIn)
             .user(user.audit_principal())
             .detail("from", self.audit_origin_name(&transfer.from.0)?);
@@ -446,15 +464,21 @@ impl CloneTransfer<'_> {
         format!("{} ({host})", self.to.path().display())
     }
 
-    /// Fails if the destination has an officers' quorum whose approvers are not asked at the source.
-    fn check_same_quorum(&self) -> Result<()> {
+    /// Returns whether the destination has an officers' quorum whose approvers are not asked at the source.
+    fn bypasses_quorum(&self) -> Result<bool> {
         let destination = Authority::officers(&*self.destination.0)?;
-        if destination.is_empty() || destination == Authority::officers(&*self.from.0)? {
-            return Ok(());
-        }
-        Err(build_prohibited_error(
-            "the destination has an officers' quorum, and accepts users only from a clone with the same quorum",
-        ))
+        Ok(!destination.is_empty() && destination != Authority::officers(&*self.from.0)?)
+    }
+
+    /// Returns whether an officer has trusted an object of the user at the source. Trust is in an index term at first,
+    /// and in the record once its owner has rewritten it.
+    fn is_trusted(&self, row: &RecordRow) -> Result<bool> {
+        let (store, header) = (&self.destination.0, &row.record.header);
+        let wrapped = row.keys.iter().find(|(grantee, _)| *grantee == self.from.1.user);
+        let key = wrapped.map(|(_, wrapped)| open_data_key(self.from.1, header.id, wrapped)).transpose()?;
+        let body = store.decrypt_body(&row.record, key.as_ref().map_or(BodyKey::Seal, BodyKey::Data))?;
+        let has_term = |term: &_| Ok(store.row_has_term(row, header.owner, term));
+        Ok(trusted::apply_trust_with(header, Object::decode(&body)?, has_term)?.flag(CKA_TRUSTED))
     }
 
     /// Decides whether the source's or the destination's version of a record wins, by the same rules as replication
