@@ -78,7 +78,7 @@ fn invalid_approvers_and_quorums_are_refused() {
 }
 
 #[test]
-fn quorum_takes_effect_only_when_each_newcomer_has_signed() {
+fn quorum_takes_effect_only_when_each_new_approver_has_signed() {
     let ((_directory, local), people) = (new_local_token(), Approvers::three());
     people.register(&local);
     let set = "quorum set 2 --approvers carol,alice,bob";

@@ -19,13 +19,13 @@ pub(in crate::token) struct ApproverGroup {
     pub binding: Vec<u8>,
 }
 
-/// The signatures that an act needs: enough from each group, and that of each newcomer. One signature counts in every
+/// The signatures that an act needs: enough from each group, and that of each new approver. One signature counts in every
 /// group that has its key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(in crate::token) struct Authority {
     pub(super) groups: Vec<ApproverGroup>,
     /// Approvers whose keys enter the quorum. Their signatures prove that somebody has these keys.
-    pub(super) newcomers: Vec<Approver>,
+    pub(super) new_approvers: Vec<Approver>,
     /// For an officer's act, the digest of the quorum when it was requested, even if there was none.
     officers: Option<[u8; 32]>,
     pub(super) allows_stale_host: bool,
@@ -60,8 +60,8 @@ impl Authority {
         self
     }
 
-    pub(super) fn with_newcomers(self, newcomers: Vec<Approver>) -> Authority {
-        Authority { newcomers, ..self }
+    pub(super) fn with_new_approvers(self, new_approvers: Vec<Approver>) -> Authority {
+        Authority { new_approvers, ..self }
     }
 
     /// Lets a host that is out of sync carry out the act. This is for the acts that repair a cluster.
@@ -75,7 +75,7 @@ impl Authority {
 
     /// Returns whether the act needs no approval.
     pub(in crate::token) fn is_empty(&self) -> bool {
-        self.groups.is_empty() && self.newcomers.is_empty()
+        self.groups.is_empty() && self.new_approvers.is_empty()
     }
 
     /// Returns whether this is an authority over an officer's act, and the quorum has changed since.
@@ -91,7 +91,7 @@ impl Authority {
     ) -> Option<&'a Approver> {
         let is_in_group = self.groups.iter().any(|group| group.keys.contains(key));
         let registered = registry.with_key(key).filter(|_| is_in_group);
-        registered.or_else(|| self.newcomers.iter().find(|newcomer| newcomer.key == *key))
+        registered.or_else(|| self.new_approvers.iter().find(|new_approver| new_approver.key == *key))
     }
 
     /// The digest that a statement contains. It covers neither titles nor the order of the groups.
@@ -100,7 +100,7 @@ impl Authority {
             |group: &ApproverGroup| encode(&((group.needs, group.keys.clone()), group.binding.clone()));
         let mut groups: Vec<_> = self.groups.iter().map(encode_group).collect();
         groups.sort_unstable();
-        let encoded = encode(&(groups, self.newcomers.clone()));
+        let encoded = encode(&(groups, self.new_approvers.clone()));
         let digest = Hash::Sha256.digest(&[&b"strongroom authority 1\0"[..], &encoded].concat());
         digest.first_chunk().copied().unwrap_or_default()
     }
@@ -110,7 +110,7 @@ impl Field for Authority {
     fn write(&self, to: &mut Writer) {
         to.fields(&[
             ("groups", &self.groups),
-            ("newcomers", &self.newcomers),
+            ("new_approvers", &self.new_approvers),
             ("officers", &self.officers),
             ("allows_stale_host", &self.allows_stale_host),
             ("attachment", &self.attachment),
@@ -120,7 +120,7 @@ impl Field for Authority {
         let mut fields = Fields::read(from)?;
         Ok(Authority {
             groups: fields.take("groups")?,
-            newcomers: fields.take("newcomers")?,
+            new_approvers: fields.take("new_approvers")?,
             officers: fields.take("officers")?,
             allows_stale_host: fields.take("allows_stale_host")?,
             attachment: fields.take("attachment")?,

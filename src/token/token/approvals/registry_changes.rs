@@ -44,7 +44,7 @@ impl PlannedChange {
                 && !(before.is_in_quorum(&approver.name) && before.approvers.contains(approver))
         };
         Authority::of_quorum(before)
-            .with_newcomers(self.after.approvers.iter().filter(enters_quorum).cloned().collect())
+            .with_new_approvers(self.after.approvers.iter().filter(enters_quorum).cloned().collect())
     }
 }
 

@@ -99,9 +99,11 @@ impl PendingRequest {
                 progress.waits_for.extend(names);
             }
         }
-        for newcomer in self.authority.newcomers.iter().filter(|newcomer| !has_signed(&newcomer.key)) {
-            progress.missing.push(format!("{} (whose key is new to the quorum)", newcomer.name));
-            progress.waits_for.push(newcomer.name.clone());
+        for new_approver in
+            self.authority.new_approvers.iter().filter(|new_approver| !has_signed(&new_approver.key))
+        {
+            progress.missing.push(format!("{} (whose key is new to the quorum)", new_approver.name));
+            progress.waits_for.push(new_approver.name.clone());
         }
         progress.waits_for.sort_unstable();
         progress.waits_for.dedup();

@@ -43,8 +43,8 @@ impl DigestCheck {
     fn update(&mut self, input: &[u8]) {
         match self {
             DigestCheck::Prehashed(_, kept) => {
-                let room = prehashed::MAX_PREHASHED_INPUT_LENGTH + 1 - kept.len();
-                kept.extend_from_slice(&input[..input.len().min(room)]);
+                let capacity = prehashed::MAX_PREHASHED_INPUT_LENGTH + 1 - kept.len();
+                kept.extend_from_slice(&input[..input.len().min(capacity)]);
             }
             DigestCheck::Message(hash) => hash.update(input),
         }
