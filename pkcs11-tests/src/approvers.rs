@@ -171,7 +171,9 @@ impl Approvers {
     pub fn assert_covered(&self, at: &(impl Terminal + ?Sized), act: &str, arguments: &[&str]) -> String {
         cli::assert_contains(&at.build_command(arguments).expect_failure(), "needs approval");
         let id = request(at, arguments);
-        assert_eq!(self.approve(at, &id, &["alice"])["act"], act);
+        let signed = self.approve(at, &id, &["alice"]);
+        assert_eq!(signed["act"], act);
+        assert_eq!(signed["description"].as_str().and_then(|text| text.split(':').next()), Some(act));
         cli::assert_contains(
             &at.build_command(arguments).expect_failure(),
             &format!("request {id} waits for"),

@@ -57,5 +57,5 @@ fn request_belongs_to_one_host_and_is_found_from_a_client() {
     cluster.services[B].kill();
     let listed = combined_output(&desk.command(&["quorum", "list"]).run());
     assert_contains(&listed, "are left out");
-    assert_contains(&listed, "approver remove");
+    assert_contains(&listed, "approver-remove");
 }

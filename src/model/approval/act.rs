@@ -120,10 +120,11 @@ impl Act {
     }
 }
 
-/// The act in one line, for lists and messages: `user delete: user bob (ID)`.
+/// The act in one line, for lists and messages: `user-delete: user bob (ID)`. It has the name that the
+/// statement shows, because one command can carry out several acts.
 impl Display for Act {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.kind.commands.first().unwrap_or(&self.kind.name))?;
+        f.write_str(self.kind.name)?;
         for (position, (name, value)) in self.arguments().enumerate() {
             write!(f, "{} {name} {value}", if position == 0 { ':' } else { ',' })?;
         }

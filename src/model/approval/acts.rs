@@ -18,7 +18,7 @@ pub const NO_APPROVAL_NEEDED: &str = "this needs no approval, so it cannot be re
 #[derive(Debug, PartialEq, Eq)]
 pub struct ActKind {
     pub name: &'static str,
-    /// The commands that can carry out the act. Messages suggest the first.
+    /// The commands that can carry out the act.
     pub commands: &'static [&'static str],
     /// What the act does, as an approver reads it.
     pub summary: &'static str,

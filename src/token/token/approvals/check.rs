@@ -62,10 +62,11 @@ fn explain_absence(requests: &[PendingRequest], requester: Option<Id>, act: &Act
         .find(|request| request.requester_id() == requester && request.statement.act.kind() == act.kind())
     {
         Some(other) => format!("request {} has other arguments ({})", other.id(), other.statement.act),
-        None => format!(
-            "this host has no request for it ({act}); make one with `strongroom quorum request {} …`",
-            act.kind().commands.first().copied().unwrap_or_default()
-        ),
+        None => {
+            let suggest = |command| format!("`strongroom quorum request {command} …`");
+            let lines: Vec<_> = act.kind().commands.iter().map(suggest).collect();
+            format!("this host has no request for it ({act}); make one with {}", lines.join(" or "))
+        }
     }
 }
 
