@@ -118,6 +118,17 @@ impl Walk {
         self.step(local, "key-replicate", &format!("key replicate {later} --user so {to}"));
         run(&clone, "key info later");
 
+        // A key pair is two acts, and the refusal of the second must not deny the first.
+        let pair = local.run_for_json(&words("key create pair"));
+        let [private, public] = ["private", "public"].map(|half| {
+            format!("key replicate {} --user so {to}", pair[half]["id"].as_str().expect("an ID"))
+        });
+        self.approvers.approve(local, &request(local, &words(&private)), &["alice", "bob"]);
+        let refusal = fail(local, &private);
+        assert_contains(&refusal, "was replicated, but not all of its public keys");
+        assert_contains(&refusal, pair["public"]["id"].as_str().expect("an ID"));
+        self.approvers.run_approved(local, &["alice", "bob"], &words(&public));
+
         self.approvers.set_quorum(&clone, 3, &self.approvers.names());
         self.approvers.run_approved(local, &["alice", "bob"], &words("user create last"));
         assert_contains(&fail(local, &format!("quorum request user replicate last {to}")), "same quorum");

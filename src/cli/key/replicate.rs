@@ -3,10 +3,11 @@
 use super::find::{KEY_CLASSES, find_by_name};
 use crate::context::{Context, LocalLogin};
 use crate::output::{CommandResult, Failure, Output};
+use crate::quorum::request::is_refusal_for_approval;
 use crate::replicate::{ReplicationDestination, map_replication_error, write_access};
 use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID, CKO_CERTIFICATE};
 use serde_json::json;
-use strongroom_base::error::printable;
+use strongroom_base::error::{Error, printable};
 use strongroom_model::Id;
 use strongroom_model::backup::parse_id;
 use strongroom_model::object::Value;
@@ -135,11 +136,6 @@ pub(crate) fn key(
         write_access(&clone_login),
     );
     other.close();
-    let related_objects = related_objects.map_err(|error| {
-        Failure::new(format!("{key} was replicated, but not all of its public keys and certificates."))
-            .because(format!("{} ({})", error.cause(), error.name()))
-            .next("run the command again.")
-    })?;
     let of = |wanted: ImportOutcome| {
         let all = labels.iter().zip(&results);
         all.filter(|(_, result)| **result == wanted).map(|(label, _)| label).collect::<Vec<_>>()
@@ -161,12 +157,26 @@ pub(crate) fn key(
     }
     let data = json!({
         "key": key, "replicated": done.len(), "same": same.len(), "newer": kept.len(), "versions": labels,
-        "related": related_objects.iter().map(related_object_to_json).collect::<Vec<_>>(),
     });
-    Ok(related_objects
-        .iter()
-        .filter_map(describe_related_object)
-        .fold(Output::message(sentence, data), Output::append_line))
+    let output = Output::message(sentence, data);
+    let related_objects = match related_objects {
+        Ok(related_objects) => related_objects,
+        Err(error) => return Err(explain_related_error(key, error).with_output(output)),
+    };
+    let output = output.with("related", related_objects.iter().map(related_object_to_json).collect());
+    Ok(related_objects.iter().filter_map(describe_related_object).fold(output, Output::append_line))
+}
+
+fn explain_related_error(key: &str, error: Error) -> Failure {
+    let failure =
+        Failure::new(format!("{key} was replicated, but not all of its public keys and certificates."));
+    if error == Error::ActionProhibited && is_refusal_for_approval(&failure) {
+        return failure.next(
+            "an officer needs approval for each of them: request and run this command with that object's ID in place \
+             of the key's. The key's owner can replicate them all without approval.",
+        );
+    }
+    failure.because(format!("{} ({})", error.cause(), error.name())).next("run the command again.")
 }
 
 fn class_name(related: &RelatedObject) -> &'static str {

@@ -97,10 +97,17 @@ fn has_reason(failure: &Failure, start: &str) -> bool {
 
 /// Returns whether a command has failed because the token has no approved request for it.
 pub(crate) fn lacks_approval<T>(outcome: &Result<T, Failure>) -> bool {
-    outcome.as_ref().is_err_and(|failure| has_reason(failure, APPROVAL_NEEDED))
+    outcome.as_ref().is_err_and(is_refusal_for_approval)
+}
+
+/// Like [`lacks_approval`], for a failure that is not yet a command's outcome.
+pub(crate) fn is_refusal_for_approval(failure: &Failure) -> bool {
+    has_reason(failure, APPROVAL_NEEDED)
 }
 
 /// Runs a command that is not being requested. If it lacks approval, says how to get it.
+///
+/// A command that has done part of its work shows that part with [`Failure::with_output`], and keeps its own message.
 pub(crate) fn run_command(arguments: &Arguments, context: &mut Context) -> CommandResult {
     let command = &*arguments.line.command;
     // The other commands send an administrative request, which looks for its host by itself.
@@ -111,19 +118,28 @@ pub(crate) fn run_command(arguments: &Arguments, context: &mut Context) -> Comma
     if SELF_REQUESTING_COMMANDS.contains(&command) || !lacks_approval(&outcome) {
         return outcome;
     }
-    let causes = outcome.err().map(|failure| failure.problem().causes.clone()).unwrap_or_default();
-    let failure = Failure::new(format!("`{command}` needs approval, and was not carried out."));
-    let failure =
-        causes.iter().filter(|cause| cause.contains(APPROVAL_NEEDED)).fold(failure, Failure::because);
-    let line: Vec<_> = arguments.words.iter().map(|word| quoted(Path::new(word))).collect();
-    Err(failure.next(match acts::is_requestable(command) {
-        true => format!(
+    outcome.map_err(|refusal| match refusal.output() {
+        Some(_) => refusal,
+        None => explain_missing_approval(arguments, &refusal),
+    })
+}
+
+fn explain_missing_approval(arguments: &Arguments, refusal: &Failure) -> Failure {
+    let (command, problem) = (&*arguments.line.command, refusal.problem());
+    let failure = if acts::is_requestable(command) {
+        let line: Vec<_> = arguments.words.iter().map(|word| quoted(Path::new(word))).collect();
+        Failure::new(format!("`{command}` needs approval, and was not carried out.")).next(format!(
             "unless you have done so, run `strongroom quorum request {}`. Repeat this command when the request is \
              approved.",
             line.join(" ")
-        ),
-        false => "carry out that step by itself, with the command that the reason names.".to_owned(),
-    }))
+        ))
+    } else {
+        // The act is only one step of this command, so earlier steps may have taken effect.
+        Failure::new(format!("`{command}` stopped at a step that needs approval."))
+            .because(&problem.message)
+            .next("carry out that step by itself, with the command that the reason names.")
+    };
+    problem.causes.iter().filter(|cause| cause.contains(APPROVAL_NEEDED)).fold(failure, Failure::because)
 }
 
 #[cfg(all(test, unix))]
