@@ -343,13 +343,13 @@ fn malformed_frame_closes_only_its_own_connection() {
 }
 
 /// Proxies one connection to a service, and makes the service look like an older version. That version does not know
-/// the requests `rotate_key`, `rotate_routinely` and `is_own`.
+/// the requests `rotate_key`, `rotate_routinely`, `is_own` and `approvers`.
 fn proxy_as_older_service(listener: &UnixListener, service: &std::path::Path) {
     let (client, _) = listener.accept().expect("the command");
     let service = UnixStream::connect(service).expect("the service");
     // Upper-case these request names on the way to the service, so that it reports them as unknown. Change them back in
     // its responses.
-    let calls = ["rotate_key", "rotate_routinely", "is_own"];
+    let calls = ["rotate_key", "rotate_routinely", "is_own", "approvers"];
     std::thread::scope(|scope| {
         scope.spawn(|| relay(&service, &client, calls.map(|call| (call.to_uppercase(), call.to_owned()))));
         relay(&client, &service, calls.map(|call| (call.to_owned(), call.to_uppercase())));
@@ -358,7 +358,7 @@ fn proxy_as_older_service(listener: &UnixListener, service: &std::path::Path) {
 
 /// Copies data from one socket to another until the sender disconnects. Each pair in `replacements` is a string to find
 /// and its replacement, of the same length.
-fn relay(mut from: &UnixStream, mut to: &UnixStream, replacements: [(String, String); 3]) {
+fn relay(mut from: &UnixStream, mut to: &UnixStream, replacements: [(String, String); 4]) {
     let mut part = [0; 4096];
     while let Ok(length @ 1..) = from.read(&mut part) {
         for (old, new) in &replacements {
@@ -402,4 +402,10 @@ fn rotation_ignores_other_users_key_stores_even_on_an_older_service() {
             );
         }
     }
+    let ran = std::thread::scope(|scope| {
+        scope.spawn(|| proxy_as_older_service(&listener, &socket(&config)));
+        build_remote_command(&vault, &["key", "create", "root", "--approvers", "a,b", "--needs", "2"]).run()
+    });
+    let output = normalize_output(&ran);
+    assert!(output.contains("upgrade Strongroom on that host"), "{output}");
 }

@@ -75,7 +75,13 @@ fn read_approvers(session: &Session, key: Handle) -> Result<Option<KeyApprovers>
 
 impl NamedApprovers {
     fn choose(session: &Session, needs: usize, names: &[String]) -> Result<NamedApprovers, Failure> {
-        let registered = session.approvers()?;
+        let registered = session.approvers().map_err(|error| match error {
+            Error::FunctionNotSupported => {
+                Failure::new("The service is too old for closed keys; nothing was changed.")
+                    .next("upgrade Strongroom on that host, and restart its service.")
+            }
+            other => other.into(),
+        })?;
         let find = |name: &String| {
             let found = registered.iter().find(|approver| approver.name == *name);
             found.map(|approver| approver.key.clone()).ok_or_else(|| {
