@@ -148,7 +148,9 @@ fn a_key_keeps_as_many_approvers_as_it_needs() {
     office.set_approvers(TWO, "root", "alice,dave");
     office.local.run(&words("approver remove bob"));
     let replace = ["approver", "replace", "dave", "--public-key", office.approvers.public_key("bob")];
-    assert_contains(&office.local.run_expecting_failure(&replace), "would have only 1");
+    let refusal = office.local.run_expecting_failure(&replace);
+    assert_contains(&refusal, "would have only 1");
+    assert_contains(&refusal, "under a new name with `strongroom approver add`");
 }
 
 /// Threat model, "Two-person control": an officer's password

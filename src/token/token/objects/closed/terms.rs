@@ -130,7 +130,9 @@ pub(in crate::token) fn check_keys_keep_approvers(
         if left < needs.min(keys.len()) {
             return Err(Error::ActionProhibited.because(format_args!(
                 "{title} needs {needs} approvers, and would have only {left}; its owner must first run `strongroom key \
-                 set-approvers`, or delete it"
+                 set-approvers`, or delete it. If too few key files are left for that, leave this approver registered: \
+                 register the new key under a new name with `strongroom approver add`, and put that name in place of \
+                 the old one with `strongroom quorum set`, and with `strongroom key set-approvers` on the other keys"
             )));
         }
     }
