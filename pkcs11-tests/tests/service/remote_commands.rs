@@ -121,6 +121,10 @@ const COMMANDS: &str = "
 /// Commands that need direct access to the token file. On a remote slot they fail with an error that says so.
 const LOCAL_ONLY_COMMANDS: [&str; 1] = ["key replicate"];
 
+/// Commands that need a service to hold approvers' shares, and so differ on a local token. `openings` and
+/// `security::closed_keys` test them.
+const SHARE_COMMANDS: [&str; 3] = ["key open", "key close", "key set-approvers"];
+
 /// Creates a CLI fixture with a new token, and copies into its directory the key and certificate files that the
 /// commands import.
 fn token_with_import_files(files: &CliFixture) -> CliFixture {
@@ -207,7 +211,8 @@ fn each_command_has_the_same_output_at_a_service() {
     }
     let all: Vec<_> = ["key", "certificate", "crypto"].into_iter().flat_map(list_subcommands).collect();
     assert!(all.len() > 30, "{all:?}");
-    for command in all.iter().filter(|command| !LOCAL_ONLY_COMMANDS.contains(&command.as_str())) {
+    let exceptions = [&LOCAL_ONLY_COMMANDS[..], &SHARE_COMMANDS].concat();
+    for command in all.iter().filter(|command| !exceptions.contains(&command.as_str())) {
         let is_done = succeeded.iter().any(|line| format!("{line} ").starts_with(&format!("{command} ")));
         assert!(is_done, "{command} is missing in COMMANDS");
     }
