@@ -44,7 +44,15 @@ fn assert_decryptable(token: &Token, login: &Arc<Login>, labels: &[&str]) {
     for label in labels {
         let found = token.find(access_for_login(login), &text(CKA_LABEL, label)).unwrap();
         assert_eq!(found.len(), 1, "{label} of {}", login.name);
-        assert_eq!(token.object(access_for_login(login), found[0]).unwrap().value(), [7; 32], "{label}");
+        assert_eq!(
+            token
+                .object(access_for_login(login), found[0])
+                .unwrap()
+                .object()
+                .material_for_test(cryptoki_sys::CKA_VALUE),
+            [7; 32],
+            "{label}"
+        );
     }
 }
 
@@ -190,7 +198,14 @@ fn same_password_set_on_two_hosts_decrypts_objects_from_both() {
         let found = token.find(access_for_login(&alice), &text(CKA_LABEL, "the same")).unwrap();
         assert_eq!(found.len(), 2);
         for handle in found {
-            assert_eq!(token.object(access_for_login(&alice), handle).unwrap().value(), [7; 32]);
+            assert_eq!(
+                token
+                    .object(access_for_login(&alice), handle)
+                    .unwrap()
+                    .object()
+                    .material_for_test(cryptoki_sys::CKA_VALUE),
+                [7; 32]
+            );
         }
     }
 }

@@ -257,6 +257,37 @@ fn unsafe_is_confined_to_allowed_modules() {
     assert!(blocks > 10, "only {blocks} unsafe blocks found: the scan is broken");
 }
 
+/// The exits of the gate for key material that return plaintext, each with the only files that may call it. An auditor reads
+/// these files, so ARCHITECTURE.md lists them too.
+const KEY_MATERIAL_EXITS: &[(&str, &[&str])] = &[
+    ("material_for_mechanism(", &["model/mechanism/key.rs"]),
+    (
+        "encode_with_material(",
+        &["model/object/closed.rs", "token/token/objects/sealed.rs", "token/token/objects/sharing.rs"],
+    ),
+    ("material::reveal(", &["model/object/rules/mod.rs"]),
+    ("join_session_copy(", &["token/token/objects/session_copies.rs"]),
+    ("WrappableKey::new(", &["token/session/wrap.rs"]),
+    ("KeyInput::of(", &["token/session/derive.rs"]),
+];
+
+#[test]
+fn key_material_leaves_its_gate_only_in_the_listed_files() {
+    let is_test_code = |path: &Path| {
+        path.iter().any(|part| ["tests", "tests.rs", "fuzzing.rs", "search"].iter().any(|name| part == *name))
+    };
+    let mut sources = read_source_files();
+    sources.retain(|(path, _)| !is_test_code(path) && path != Path::new("model/object/material.rs"));
+    for (exit, allowed) in KEY_MATERIAL_EXITS {
+        let calls_exit = |text: &str| {
+            let program = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+            code_lines(program).any(|(_, line)| line.contains(exit))
+        };
+        let callers = sources.iter().filter(|(_, text)| calls_exit(text)).map(|(path, _)| path.as_path());
+        assert_eq!(callers.collect::<BTreeSet<_>>(), allowed.iter().map(Path::new).collect(), "{exit}");
+    }
+}
+
 #[test]
 fn c_structs_stay_in_ffi() {
     let structs = [

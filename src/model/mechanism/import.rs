@@ -57,7 +57,7 @@ fn validate_key_material(object: &Object, key_type: u64) -> Result<KeyMaterial> 
             Ok(build_rsa_public_attributes(&public))
         }
         (CKO_PRIVATE_KEY, CKK_RSA) => {
-            let parts = complete_rsa_key(read_rsa_private_components(object))?;
+            let parts = complete_rsa_key(read_rsa_private_components(object, |kind| object.bytes(kind)))?;
             rsa::PrivateKey::new(&parts)?;
             Ok(build_rsa_private_attributes(parts))
         }

@@ -2,19 +2,18 @@
 
 use super::nonces::NonceUsage;
 use crate::mechanism::import::{extract_ec_point_bytes, unknown_curve_error};
-use crate::mechanism::{dh, edwards as ed, ml_dsa as dsa, ml_kem as kem, montgomery, seeded, slh_dsa as slh};
+use crate::mechanism::{edwards as ed, ml_dsa as dsa, ml_kem as kem, montgomery, slh_dsa as slh};
 use crate::object::attribute::{
     CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_CLOSED, CKA_STRONGROOM_SUSPENDED, bit,
 };
 use crate::object::validity::Validity;
-use crate::object::{Object, Value};
+use crate::object::{AttributeType, Object, Value};
 use cryptoki_sys::*;
 use once_cell::sync::OnceCell;
 use std::borrow::Cow;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::hash::Hmac;
-use strongroom_crypto::pkcs8::{self, PrivateKey};
 use strongroom_crypto::{
     Curve, Hash, RsaParts, RsaPublic, Secret, aes, ec, edwards, ml_dsa, ml_kem, rsa, sha512_t, slh_dsa,
     triple_des,
@@ -83,6 +82,12 @@ enum ParsedKey {
     AesWrapping(aes::key_wrap::WrappingKey),
 }
 
+/// Returns a value of a key, such as CKA_VALUE, whether or not it is secret. It is empty if the key has none.
+#[inline]
+pub(super) fn material(object: &Object, kind: AttributeType) -> &[u8] {
+    object.material_for_mechanism(kind)
+}
+
 /// A big-endian number without its leading zeros.
 pub(super) fn strip_leading_zeros(bytes: &[u8]) -> &[u8] {
     &bytes[bytes.iter().take_while(|b| **b == 0).count()..]
@@ -100,9 +105,13 @@ pub(super) fn rsa_public(object: &Object) -> RsaPublic {
     RsaPublic { modulus: plain(CKA_MODULUS), public_exponent: plain(CKA_PUBLIC_EXPONENT) }
 }
 
-/// Reads the components of an RSA private key from an object, without validating them. Missing components are empty.
-pub(super) fn read_rsa_private_components(object: &Object) -> RsaParts {
-    let part = |kind| Secret::from(strip_leading_zeros(object.bytes(kind)));
+/// Collects the components of an RSA private key, without validating them. `secret` returns the private ones. Missing
+/// components are empty.
+pub(super) fn read_rsa_private_components<'a>(
+    object: &Object,
+    secret: impl Fn(AttributeType) -> &'a [u8],
+) -> RsaParts {
+    let part = |kind| Secret::from(strip_leading_zeros(secret(kind)));
     RsaParts {
         public: rsa_public(object),
         private_exponent: part(CKA_PRIVATE_EXPONENT),
@@ -133,16 +142,17 @@ pub(super) fn size(object: &Object) -> u64 {
         Some(CKK_ML_DSA) => dsa::parameter_set(object).map_or(0, |set| set.public_length() as u64),
         Some(CKK_SLH_DSA) => slh::parameter_set(object).map_or(0, |set| set.public_length() as u64),
         Some(CKK_ML_KEM) => kem::parameter_set(object).map_or(0, |set| set.public_length() as u64),
-        _ => match object.get(CKA_VALUE).and_then(Value::bytes) {
-            Some(value) => value.len() as u64,
-            // A closed key is stored without its value.
+        _ => match object.value_length() {
+            Some(length) => length as u64,
+            // Closed keys and session copies are stored without their value.
             None => object.number(CKA_VALUE_LEN).unwrap_or(0),
         },
     }
 }
 
 impl Key {
-    pub fn new(object: Object) -> Key {
+    pub fn new(mut object: Object) -> Key {
+        object.enclose_material();
         Key {
             cached: CachedAttributes::new(&object),
             object,
@@ -203,8 +213,8 @@ impl Key {
     }
 
     /// CKA_VALUE: the bytes of a secret key.
-    pub fn value(&self) -> &[u8] {
-        self.object.bytes(CKA_VALUE)
+    pub(super) fn value(&self) -> &[u8] {
+        material(&self.object, CKA_VALUE)
     }
 
     pub fn class(&self) -> u64 {
@@ -228,6 +238,18 @@ impl Key {
     /// Returns whether this is a token object (CKA_TOKEN) rather than a session object.
     pub fn is_token(&self) -> bool {
         self.flag(CKA_TOKEN)
+    }
+
+    /// Returns whether this is a session copy of a token key.
+    #[inline]
+    pub fn is_session_copy(&self) -> bool {
+        self.object.original().is_some()
+    }
+
+    /// Returns whether another process can end this key's use, by changing a token key or by ending a login.
+    #[inline(always)]
+    pub fn depends_on_token_file(&self) -> bool {
+        self.is_token() || self.is_private() || self.is_session_copy()
     }
 
     /// Returns whether each use of the key requires the password again (CKA_ALWAYS_AUTHENTICATE).
@@ -386,14 +408,15 @@ impl Key {
 }
 
 fn parse_key_material(object: &Object) -> Result<ParsedKey> {
+    let value = material(object, CKA_VALUE);
     Ok(match (object.class(), object.key_type()) {
         (CKO_PRIVATE_KEY, Some(CKK_RSA)) => {
-            ParsedKey::RsaPrivate(rsa::PrivateKey::new(&read_rsa_private_components(object))?)
+            ParsedKey::RsaPrivate(rsa::PrivateKey::new(&read_rsa_private_components(object, |kind| {
+                material(object, kind)
+            }))?)
         }
         (CKO_PUBLIC_KEY, Some(CKK_RSA)) => ParsedKey::RsaPublic(rsa::PublicKey::new(&rsa_public(object))?),
-        (CKO_PRIVATE_KEY, Some(CKK_EC)) => {
-            ParsedKey::EcPrivate(ec::PrivateKey::new(curve(object)?, object.bytes(CKA_VALUE))?)
-        }
+        (CKO_PRIVATE_KEY, Some(CKK_EC)) => ParsedKey::EcPrivate(ec::PrivateKey::new(curve(object)?, value)?),
         (CKO_PUBLIC_KEY, Some(CKK_EC)) => {
             let curve = curve(object)?;
             ParsedKey::EcPublic(ec::PublicKey::new(
@@ -402,75 +425,35 @@ fn parse_key_material(object: &Object) -> Result<ParsedKey> {
             )?)
         }
         (CKO_PRIVATE_KEY, Some(CKK_EC_EDWARDS)) => {
-            ParsedKey::EdPrivate(edwards::PrivateKey::new(ed::curve(object)?, object.bytes(CKA_VALUE))?)
+            ParsedKey::EdPrivate(edwards::PrivateKey::new(ed::curve(object)?, value)?)
         }
         (CKO_PUBLIC_KEY, Some(CKK_EC_EDWARDS)) => ParsedKey::EdPublic(ed::public_key(object)?),
         (CKO_PRIVATE_KEY, Some(CKK_ML_DSA)) => {
-            let key =
-                ml_dsa::PrivateKey::from_expanded(dsa::parameter_set(object)?, object.bytes(CKA_VALUE))?;
+            let key = ml_dsa::PrivateKey::from_expanded(dsa::parameter_set(object)?, value)?;
             ParsedKey::MlDsaPrivate(Box::new(key))
         }
         (CKO_PUBLIC_KEY, Some(CKK_ML_DSA)) => {
-            let key = ml_dsa::PublicKey::new(dsa::parameter_set(object)?, object.bytes(CKA_VALUE))?;
+            let key = ml_dsa::PublicKey::new(dsa::parameter_set(object)?, value)?;
             ParsedKey::MlDsaPublic(Box::new(key))
         }
         (CKO_PRIVATE_KEY, Some(CKK_SLH_DSA)) => {
             let set = slh::parameter_set(object)?;
-            ParsedKey::SlhDsaPrivate(slh_dsa::PrivateKey::from_checked(set, object.bytes(CKA_VALUE))?)
+            ParsedKey::SlhDsaPrivate(slh_dsa::PrivateKey::from_checked(set, value)?)
         }
         (CKO_PUBLIC_KEY, Some(CKK_SLH_DSA)) => {
             let set = slh::parameter_set(object)?;
-            ParsedKey::SlhDsaPublic(slh_dsa::PublicKey::new(set, object.bytes(CKA_VALUE))?)
+            ParsedKey::SlhDsaPublic(slh_dsa::PublicKey::new(set, value)?)
         }
         (CKO_PRIVATE_KEY, Some(CKK_ML_KEM)) => {
             let set = kem::parameter_set(object)?;
-            ParsedKey::MlKemPrivate(ml_kem::PrivateKey::from_expanded(set, object.bytes(CKA_VALUE))?)
+            ParsedKey::MlKemPrivate(ml_kem::PrivateKey::from_expanded(set, value)?)
         }
         (CKO_PUBLIC_KEY, Some(CKK_ML_KEM)) => {
             let set = kem::parameter_set(object)?;
-            ParsedKey::MlKemPublic(ml_kem::PublicKey::new(set, object.bytes(CKA_VALUE))?)
+            ParsedKey::MlKemPublic(ml_kem::PublicKey::new(set, value)?)
         }
-        (CKO_SECRET_KEY, Some(CKK_AES)) => {
-            ParsedKey::AesWrapping(aes::key_wrap::WrappingKey::new(object.bytes(CKA_VALUE))?)
-        }
-        (CKO_SECRET_KEY, Some(CKK_DES3)) => {
-            ParsedKey::TripleDes(Box::new(triple_des::Schedule::new(object.bytes(CKA_VALUE))?))
-        }
+        (CKO_SECRET_KEY, Some(CKK_AES)) => ParsedKey::AesWrapping(aes::key_wrap::WrappingKey::new(value)?),
+        (CKO_SECRET_KEY, Some(CKK_DES3)) => ParsedKey::TripleDes(Box::new(triple_des::Schedule::new(value)?)),
         _ => return Err(Error::KeyTypeInconsistent),
     })
-}
-
-/// Returns the plaintext that C_WrapKey wraps: CKA_VALUE for a secret key, or PKCS#8 for a private key. Fails with
-/// `KeyNotWrappable` for other objects. The caller must already have checked that the key may be wrapped.
-pub fn encode_for_wrapping(key: &Key) -> Result<Secret> {
-    let object = key.object();
-    match (object.class(), object.key_type()) {
-        (CKO_SECRET_KEY, _) => Ok(Secret::from(key.value())),
-        (CKO_PRIVATE_KEY, Some(CKK_RSA)) => {
-            pkcs8::encode(&PrivateKey::Rsa(read_rsa_private_components(object)))
-        }
-        (CKO_PRIVATE_KEY, Some(CKK_EC)) => {
-            let point = key.ec_private()?.public_point()?;
-            pkcs8::encode(&PrivateKey::Ec(key.curve()?, Secret::from(key.value()), Some(point)))
-        }
-        (CKO_PRIVATE_KEY, Some(CKK_EC_EDWARDS)) => {
-            pkcs8::encode(&PrivateKey::Edwards(ed::curve(object)?, Secret::from(key.value())))
-        }
-        (CKO_PRIVATE_KEY, Some(CKK_EC_MONTGOMERY)) => {
-            pkcs8::encode(&PrivateKey::Montgomery(montgomery::curve(object)?, Secret::from(key.value())))
-        }
-        (CKO_PRIVATE_KEY, Some(CKK_DH)) => {
-            pkcs8::encode(&PrivateKey::Dh(dh::group(object)?, Secret::from(key.value())))
-        }
-        (CKO_PRIVATE_KEY, Some(CKK_ML_DSA)) => {
-            pkcs8::encode(&PrivateKey::MlDsa(dsa::parameter_set(object)?, seeded::parts(object)))
-        }
-        (CKO_PRIVATE_KEY, Some(CKK_SLH_DSA)) => {
-            pkcs8::encode(&PrivateKey::SlhDsa(slh::parameter_set(object)?, Secret::from(key.value())))
-        }
-        (CKO_PRIVATE_KEY, Some(CKK_ML_KEM)) => {
-            pkcs8::encode(&PrivateKey::MlKem(kem::parameter_set(object)?, seeded::parts(object)))
-        }
-        _ => Err(Error::KeyNotWrappable),
-    }
 }

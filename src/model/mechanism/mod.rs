@@ -51,6 +51,7 @@ pub mod strength;
 pub mod table;
 pub mod tls12;
 mod triple_des;
+mod wrapping;
 mod xcbc;
 
 pub use gcm::{GcmEncryption, GcmParams, gcm_output_length};
@@ -58,6 +59,7 @@ pub use key::Key;
 pub use message::{MessageParams, MessageParamsType};
 pub use operation::{Transform, Verifier};
 pub use params::{ParamShape, Params};
+pub use wrapping::WrappableKey;
 
 use crate::config::{AllowSwitch, AllowedSwitches};
 use crate::object::{AttributeType, Object, Template, Value};

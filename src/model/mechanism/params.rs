@@ -286,20 +286,28 @@ pub enum BytesOrKey {
     Bytes(Vec<u8>),
     /// A key by its handle, before the session has looked it up.
     Key(u64),
-    Value(Secret),
+    Value(KeyInput),
+}
+
+/// The value of a key that is a further input of a derivation. Only mechanisms can read it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyInput(Secret);
+
+impl KeyInput {
+    pub fn of(key: &super::Key) -> KeyInput {
+        KeyInput(key.value().into())
+    }
 }
 
 impl BytesOrKey {
     pub fn is_key(&self) -> bool {
         !matches!(self, BytesOrKey::Bytes(_))
     }
-}
 
-impl BytesOrKey {
-    pub fn bytes(&self) -> Result<&[u8]> {
+    pub(super) fn bytes(&self) -> Result<&[u8]> {
         match self {
             BytesOrKey::Bytes(bytes) => Ok(bytes),
-            BytesOrKey::Value(value) => Ok(value),
+            BytesOrKey::Value(value) => Ok(&value.0),
             BytesOrKey::Key(_) => Err(Error::GeneralError),
         }
     }

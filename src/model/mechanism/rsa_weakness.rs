@@ -1,6 +1,6 @@
 //! Detects weak RSA keys: small exponents, ROCA moduli and close primes.
 
-use super::key::{bit_length, rsa_public, strip_leading_zeros};
+use super::key::{bit_length, material, rsa_public, strip_leading_zeros};
 use crate::object::Object;
 use cryptoki_sys::*;
 
@@ -20,14 +20,15 @@ pub fn find_rsa_key_weakness(object: &Object) -> Option<&'static str> {
     if has_roca_fingerprint(&public.modulus) {
         return Some("its modulus has the ROCA fingerprint (CVE-2017-15361)");
     }
-    // Neither a public key nor a stored closed key has the private values.
-    object.get(CKA_PRIVATE_EXPONENT)?;
+    // Public keys, stored closed keys and session copies lack the private values.
+    let private_exponent = Some(material(object, CKA_PRIVATE_EXPONENT)).filter(|value| !value.is_empty())?;
     let half = bit_length(&public.modulus) / 2;
-    if bit_length(object.bytes(CKA_PRIVATE_EXPONENT)) <= half {
+    if bit_length(private_exponent) <= half {
         return Some("its private exponent is small (Wiener)");
     }
     // FIPS 186-5 A.1.3 requires |p - q| > 2^(nlen/2 - 100).
-    let apart = bit_length(&absolute_difference(object.bytes(CKA_PRIME_1), object.bytes(CKA_PRIME_2)));
+    let apart =
+        bit_length(&absolute_difference(material(object, CKA_PRIME_1), material(object, CKA_PRIME_2)));
     (apart + 100 <= half).then_some("its primes are close together (Fermat)")
 }
 

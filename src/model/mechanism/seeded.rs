@@ -2,7 +2,7 @@
 //! import supplies several of the seed, the expanded key and the public key, they must be consistent.
 
 use super::KeyMaterial;
-use crate::object::{Object, Value};
+use crate::object::Value;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
@@ -66,7 +66,7 @@ macro_rules! parameter_sets {
                 PublicKey::new(set, public)?;
                 return Ok(seeded::build_public_key_attributes(set.oid_der(), public.to_vec()));
             }
-            seeded::validate_private_key::<PrivateKey>(set, seeded::parts(object))
+            seeded::validate_private_key::<PrivateKey>(set, seeded::parts(|kind| object.bytes(kind)))
         }
     };
 }
@@ -92,9 +92,10 @@ pub(super) fn build_private_key_attributes(
     material
 }
 
-/// Returns the seed (CKA_SEED) and the expanded key (CKA_VALUE) of an ML-DSA or ML-KEM private key object.
-pub(super) fn parts(object: &Object) -> SeedAndValue {
-    SeedAndValue::of(object.bytes(CKA_SEED), object.bytes(CKA_VALUE))
+/// Returns the seed (CKA_SEED) and the expanded key (CKA_VALUE) of an ML-DSA or ML-KEM private key, whose values
+/// `secret` returns.
+pub(super) fn parts<'a>(secret: impl Fn(u64) -> &'a [u8]) -> SeedAndValue {
+    SeedAndValue::of(secret(CKA_SEED), secret(CKA_VALUE))
 }
 
 /// Builds the material of a private key from its seed or expanded key. Returns `TemplateIncomplete` if both are

@@ -4,12 +4,12 @@
 //! Programs create many session keys whose check value is never read, so it is computed on demand. Token objects store
 //! it.
 
-use super::{Object, Value};
+use super::{Object, Value, material};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Direction, Hash, Mode, aes, triple_des};
 
-fn compute_check_value(key_type: Option<u64>, value: &[u8]) -> Result<Vec<u8>> {
+pub(super) fn compute_check_value(key_type: Option<u64>, value: &[u8]) -> Result<Vec<u8>> {
     Ok(match key_type {
         Some(CKK_AES) => aes::encrypt_block(value, &[0; 16])?[..3].to_vec(),
         Some(CKK_DES3) => {
@@ -25,11 +25,8 @@ fn compute_check_value(key_type: Option<u64>, value: &[u8]) -> Result<Vec<u8>> {
 /// Returns the check value for an object that does not store one. It is computed for a secret key, and empty for any
 /// other object.
 pub fn default_check_value(object: &Object) -> Value {
-    let value = object.bytes(CKA_VALUE);
-    if object.class() != CKO_SECRET_KEY || value.is_empty() {
-        return Value::Bytes(Vec::new());
-    }
-    Value::Bytes(compute_check_value(object.key_type(), value).unwrap_or_default())
+    let computed = (object.class() == CKO_SECRET_KEY).then(|| material::check_value(object));
+    Value::Bytes(computed.flatten().unwrap_or_default())
 }
 
 /// Validates the CKA_CHECK_VALUE of a new secret key, or computes it for a token key if it was omitted. Returns

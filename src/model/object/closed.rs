@@ -16,7 +16,7 @@ pub use dealing::{Dealing, DealingSummary, Share};
 
 use super::attribute::{CKA_STRONGROOM_APPROVALS_NEEDED, CKA_STRONGROOM_APPROVERS, CKA_STRONGROOM_CLOSED};
 use super::template::attribute_label;
-use super::{AttributeType, Object, Template, Value, rules, text};
+use super::{AttributeType, Object, Template, Value, text};
 use crate::Id;
 use crate::approval::ApproverKey;
 use cryptoki_sys::*;
@@ -27,7 +27,8 @@ use strongroom_crypto::{Secret, shamir};
 /// The stored [`Dealing`]. No rule names this attribute or the next, so programs can neither read nor set them.
 pub const CKA_STRONGROOM_DEALING: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0023;
 /// The secret values and the bound attributes, encrypted under Q.
-const CKA_STRONGROOM_CLOSED_VALUE: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0024;
+pub(super) const CKA_STRONGROOM_CLOSED_VALUE: AttributeType =
+    CKA_VENDOR_DEFINED as AttributeType | 0x5352_0024;
 
 /// The maximum number of approvers of one key.
 pub const MAX_APPROVERS: usize = 16;
@@ -182,26 +183,16 @@ fn mark(object: &mut Object) -> Result<()> {
     Ok(())
 }
 
-/// Whether the object has a secret value. The stored form of a closed key has none.
-pub fn has_secret_values(object: &Object) -> bool {
-    object.attributes().iter().any(|(kind, _)| rules::is_key_material(object, *kind))
-}
-
 /// Returns the stored form of a key, under a new Q. `officers` is the ID of the officers' quorum that may destroy it.
 /// If the key was closed before, the dealing has the next generation.
 pub fn close(open: &Object, approvers: KeyApprovers, officers: Option<Id>) -> Result<Object> {
-    if !has_secret_values(open) {
+    if !open.has_material() {
         return Err(Error::GeneralError.because("a key without its secret values cannot be closed"));
     }
-    let mut closed = open.clone();
-    let mut enclosed = Object::new(Vec::new());
-    for (kind, value) in open.attributes() {
-        let is_secret = rules::is_key_material(open, kind);
-        if is_secret {
-            closed.take(kind);
-        }
-        if is_secret || BOUND_ATTRIBUTES.contains(&kind) || BOUND_USAGES.contains(&kind) {
-            enclosed.set(kind, value.clone());
+    let (mut closed, mut enclosed) = (open.clone().without_material(), open.clone());
+    for (kind, _) in open.attributes() {
+        if !BOUND_ATTRIBUTES.contains(&kind) && !BOUND_USAGES.contains(&kind) {
+            enclosed.take(kind);
         }
     }
     let generation = match open.get(CKA_STRONGROOM_DEALING) {
@@ -209,7 +200,7 @@ pub fn close(open: &Object, approvers: KeyApprovers, officers: Option<Id>) -> Re
         None => 0,
     };
     approvers.to_attributes().into_iter().for_each(|(kind, value)| closed.set(kind, value));
-    let (key, plain) = (Secret::random(32)?, enclosed.encode());
+    let (key, plain) = (Secret::random(32)?, enclosed.encode_with_material());
     let dealing = Dealing::new(&key, open, approvers, generation, officers)?;
     let mut sealed = vec![0; plain.len() + TAG_LENGTH];
     GcmKey::new(&key)?.seal(&NONCE, &dealing.summary.digest(), TAG_LENGTH, &plain, &mut sealed)?;
@@ -228,14 +219,18 @@ pub fn reconstruct(closed: &Object, shares: &[Share]) -> Result<Object> {
     shamir::combine(&shares.iter().map(|share| share.point.clone()).collect::<Vec<_>>())
         .and_then(|key| GcmKey::new(&key)?.open(&NONCE, &digest, TAG_LENGTH, sealed, &mut plain))
         .map_err(|_| Error::EncryptedDataInvalid.because("the approvers' shares do not open this key"))?;
-    let (mut open, mut enclosed) = (closed.clone(), Object::decode(&plain)?);
+    let mut open = Object::decode(&plain)?;
     for usage in BOUND_USAGES {
-        if enclosed.take(usage) != Some(Value::Bool(true)) && open.flag(usage) {
-            open.set(usage, Value::Bool(false));
+        let is_bound = open.take(usage) == Some(Value::Bool(true));
+        if closed.get(usage).is_some() {
+            open.set(usage, Value::Bool(is_bound && closed.flag(usage)));
         }
     }
-    BOUND_ATTRIBUTES.into_iter().for_each(|kind| drop(open.take(kind)));
-    enclosed.attributes().into_iter().for_each(|(kind, value)| open.set(kind, value.clone()));
+    for (kind, value) in closed.attributes() {
+        if !BOUND_ATTRIBUTES.contains(&kind) && !BOUND_USAGES.contains(&kind) {
+            open.set(kind, value.clone());
+        }
+    }
     for (kind, value) in FIXED_FLAGS.into_iter().chain([(CKA_STRONGROOM_CLOSED, true)]) {
         open.set(kind, Value::Bool(value));
     }

@@ -18,57 +18,92 @@ use strongroom_crypto::Secret;
 /// The maximum nesting depth of templates. Anything deeper is corruption or an attack.
 const MAX_TEMPLATE_DEPTH: usize = 4;
 
+/// A value to encode.
+#[derive(Clone, Copy)]
+pub(super) enum ValueRef<'a> {
+    Plain(&'a Value),
+    /// One of a key's secret values.
+    Secret(&'a [u8]),
+}
+
 impl Object {
+    /// Encodes an object or a list of fields that has no key material. Keys are stored with
+    /// [`Object::encode_with_material`].
     pub fn encode(&self) -> Secret {
-        Secret::from(encode(&self.attributes()))
+        debug_assert!(!self.has_material(), "the key's secret values would be lost");
+        encode(self.attribute_entries())
     }
 
     /// Decodes an object. Returns `DeviceError` unless the bytes are exactly one encoded object.
     pub fn decode(bytes: &[u8]) -> Result<Object> {
         let attributes =
             decode(bytes, 0).ok_or_else(|| Error::DeviceError.because("an object cannot be decoded"))?;
-        Ok(Object::new(attributes))
+        let mut object = Object::new(attributes);
+        object.enclose_material();
+        Ok(object)
+    }
+
+    pub(super) fn attribute_entries(&self) -> impl Iterator<Item = (AttributeType, ValueRef<'_>)> {
+        self.attributes().into_iter().map(|(kind, value)| (kind, ValueRef::Plain(value)))
     }
 }
 
-fn borrow_attributes(template: &Template) -> Vec<(AttributeType, &Value)> {
-    template.iter().map(|(kind, value)| (*kind, value)).collect()
+fn template_entries(template: &Template) -> Vec<(AttributeType, ValueRef<'_>)> {
+    template.iter().map(|(kind, value)| (*kind, ValueRef::Plain(value))).collect()
 }
 
-fn encode(attributes: &[(AttributeType, &Value)]) -> Vec<u8> {
-    let size = attributes.iter().map(|(_, value)| 13 + value.bytes().map_or(16, <[u8]>::len)).sum::<usize>();
+/// Encodes attributes in the order of their types.
+pub(super) fn encode<'a>(entries: impl Iterator<Item = (AttributeType, ValueRef<'a>)>) -> Secret {
+    let mut entries: Vec<_> = entries.collect();
+    entries.sort_by_key(|(kind, _)| *kind);
     // Reserve the full capacity up front, because reallocation leaves copies of secrets behind.
-    let mut out = Vec::with_capacity(size + 4 + encoded_size_of_nested_values(attributes));
-    out.extend_from_slice(&(attributes.len() as u32).to_le_bytes());
-    for (kind, value) in attributes {
+    let mut out = Vec::with_capacity(encoded_length(entries.iter().copied()));
+    append_entries(&entries, &mut out);
+    Secret::from(out)
+}
+
+fn append_entries(entries: &[(AttributeType, ValueRef<'_>)], out: &mut Vec<u8>) {
+    out.extend_from_slice(&(entries.len() as u32).to_le_bytes());
+    for (kind, value) in entries {
         let mut append = |tag: u8, body: &[u8]| {
             out.extend_from_slice(&kind.to_le_bytes());
             out.push(tag);
-            out.extend_from_slice(&(body.len() as u32).to_le_bytes());
+            out.extend_from_slice(&(body_length(*value) as u32).to_le_bytes());
             out.extend_from_slice(body);
         };
         match value {
-            Value::Bool(flag) => append(1, &[u8::from(*flag)]),
-            Value::Ulong(number) => append(2, &number.to_le_bytes()),
-            Value::Bytes(bytes) => append(3, bytes),
-            Value::Secret(bytes) => append(4, bytes),
-            Value::Date(date) => append(5, date.as_ref().map_or(&[][..], |date| &date[..])),
-            Value::Mechanisms(numbers) => {
+            ValueRef::Plain(Value::Bool(flag)) => append(1, &[u8::from(*flag)]),
+            ValueRef::Plain(Value::Ulong(number)) => append(2, &number.to_le_bytes()),
+            ValueRef::Plain(Value::Bytes(bytes)) => append(3, bytes),
+            ValueRef::Plain(Value::Secret(bytes)) => append(4, bytes),
+            ValueRef::Secret(bytes) => append(4, bytes),
+            ValueRef::Plain(Value::Date(date)) => append(5, date.as_ref().map_or(&[][..], |date| &date[..])),
+            ValueRef::Plain(Value::Mechanisms(numbers)) => {
                 append(6, &Vec::from_iter(numbers.iter().flat_map(|n| n.to_le_bytes())))
             }
-            Value::Template(template) => append(7, &Secret::from(encode(&borrow_attributes(template)))),
+            ValueRef::Plain(Value::Template(template)) => {
+                append(7, &[]);
+                append_entries(&template_entries(template), out);
+            }
         }
     }
-    out
 }
 
-fn encoded_size_of_nested_values(attributes: &[(AttributeType, &Value)]) -> usize {
-    let nested = |value: &Value| match value {
-        Value::Mechanisms(numbers) => 8 * numbers.len(),
-        Value::Template(template) => encode(&borrow_attributes(template)).len(),
-        _ => 0,
-    };
-    attributes.iter().map(|(_, value)| nested(value)).sum()
+pub(super) fn encoded_length<'a>(entries: impl Iterator<Item = (AttributeType, ValueRef<'a>)>) -> usize {
+    4 + entries.map(|(_, value)| 13 + body_length(value)).sum::<usize>()
+}
+
+fn body_length(value: ValueRef<'_>) -> usize {
+    match value {
+        ValueRef::Plain(Value::Bool(_)) => 1,
+        ValueRef::Plain(Value::Ulong(_)) => 8,
+        ValueRef::Plain(Value::Bytes(bytes)) => bytes.len(),
+        ValueRef::Plain(Value::Secret(bytes)) => bytes.len(),
+        ValueRef::Secret(bytes) => bytes.len(),
+        ValueRef::Plain(Value::Date(date)) => date.map_or(0, |date| date.len()),
+        ValueRef::Plain(Value::Mechanisms(numbers)) => 8 * numbers.len(),
+        ValueRef::Plain(Value::Template(template)) => encoded_length(template_entries(template).into_iter()),
+    }
 }
 
 fn decode(bytes: &[u8], depth: usize) -> Option<Template> {
@@ -126,6 +161,7 @@ mod tests {
         fn objects_round_trip(attributes in prop::collection::vec((any::<u64>(), any_value()), 0..12)) {
             let object = Object::new(attributes);
             let bytes = object.encode();
+            prop_assert_eq!(object.encoded_length(), bytes.len());
             prop_assert_eq!(Object::decode(&bytes).unwrap(), object);
             for end in 0..bytes.len() {
                 prop_assert!(Object::decode(&bytes[..end]).is_err());

@@ -10,9 +10,11 @@ pub mod check_value;
 pub mod closed;
 pub mod defaults;
 mod encoding;
+pub mod material;
 pub mod restrictions;
 pub mod rules;
 pub mod search;
+pub mod session_copy;
 pub mod template;
 pub mod trust;
 pub mod unique_id;
@@ -20,7 +22,9 @@ pub mod validity;
 pub mod version;
 
 pub use attribute::{AttributeShape, AttributeType, Value};
+use material::Material;
 use rules::AttributeRule;
+use session_copy::Original;
 
 use cryptoki_sys::{CKA_CLASS, CKA_EXTRACTABLE, CKA_KEY_TYPE, CKA_PRIVATE, CKA_SENSITIVE, CKA_TOKEN};
 
@@ -30,7 +34,7 @@ pub type Template = Vec<(AttributeType, Value)>;
 /// A complete object, with every attribute that its class and key type require.
 ///
 /// Most attributes are CK_BBOOL, and these are stored as bit masks for speed: an application may create and destroy a
-/// session key for each message.
+/// session key for each message. A key's secret values are not among its attributes: see [`material`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
     /// A bit mask of the CK_BBOOL attributes that are present. [`attribute::bit`] assigns the bits.
@@ -41,12 +45,22 @@ pub struct Object {
     others: Vec<(AttributeType, Value)>,
     /// The raw CKA_UNIQUE_ID of a session object, which is formatted as text only when read. `None` for a token object.
     id_in_memory: Option<[u8; 16]>,
+    material: Material,
+    /// For a session copy of a token key, that key.
+    original: Option<Box<Original>>,
 }
 
 impl Object {
     /// Creates an empty object with capacity for `others` non-boolean attributes.
     fn with_capacity(others: usize) -> Self {
-        Object { present_flags: 0, set: 0, others: Vec::with_capacity(others), id_in_memory: None }
+        Object {
+            present_flags: 0,
+            set: 0,
+            others: Vec::with_capacity(others),
+            id_in_memory: None,
+            material: Material::NONE,
+            original: None,
+        }
     }
 
     /// Creates an object from a list of attributes. If a type occurs twice, the last value wins. Attribute rules are
@@ -57,13 +71,13 @@ impl Object {
         object
     }
 
-    /// Clones the object. The vector `others` is cleared and reused to hold the clone's non-boolean attributes, with
-    /// spare capacity for three more.
+    /// Clones a validated template. The vector `others` is cleared and reused to hold the clone's non-boolean
+    /// attributes, with spare capacity for three more.
     fn clone_into_buffer(&self, mut others: Template) -> Self {
         others.clear();
         others.reserve(self.others.len() + 3);
         others.extend_from_slice(&self.others);
-        Object { others, ..*self }
+        Object { others, material: Material::NONE, original: None, ..*self }
     }
 
     /// Returns `Ok` with the index of an attribute, or `Err` with the index at which to insert it. The list is short,
@@ -175,7 +189,7 @@ impl Object {
         self.flag(CKA_SENSITIVE) || !self.flag(CKA_EXTRACTABLE)
     }
 
-    /// All attributes, sorted by type.
+    /// All attributes, sorted by type. A key's secret values are not among them.
     pub fn attributes(&self) -> Vec<(AttributeType, &Value)> {
         let flags = attribute::FLAGS.iter().filter_map(|kind| self.get(*kind).map(|value| (*kind, value)));
         let others = self.others.iter().map(|(kind, value)| (*kind, value));

@@ -301,6 +301,7 @@ impl ObjectBuilder {
             }
             self.object.set(kind, value);
         }
+        self.object.enclose_material();
         check_value::validate_or_compute_check_value(&mut self.object)
             .map_err(attribute_error_mapper(CKA_CHECK_VALUE))?;
         set_default_key_id(&mut self.object);
@@ -414,6 +415,9 @@ pub fn copy(object: &Object, changes: Template, caller: CallerRole) -> Result<Ob
     let mut copy = apply_changes(object, changes, rules::MODIFIABLE_ON_COPY, caller)?;
     copy.take(CKA_STRONGROOM_SERIES);
     copy.take(CKA_STRONGROOM_VERSION);
+    if copy.is_token() {
+        copy.original = None;
+    }
     Ok(copy)
 }
 

@@ -10,7 +10,7 @@ use crate::token::{KeyUse, Login};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_model::mechanism::params::{BytesOrKey, TlsSecretParams};
+use strongroom_model::mechanism::params::{BytesOrKey, KeyInput, TlsSecretParams};
 use strongroom_model::mechanism::{Key, Mechanism, Params, import, tls12};
 use strongroom_model::object::template::{ObjectBuilder, Origin, merge_templates};
 use strongroom_model::object::{Object, Template, Value};
@@ -140,7 +140,7 @@ impl Library {
             // Look up an additional input key. Pass no mechanism parameter, because the parameter was already checked
             // with the base key.
             let key = look_up(&Params::None, handle)?;
-            *input = BytesOrKey::Value(key.value().into());
+            *input = BytesOrKey::Value(KeyInput::of(&key));
             inputs.push(key);
         }
         let sources = DerivationSources::new(allowed, mechanism, &params, requested_length, base, inputs)?;

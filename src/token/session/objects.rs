@@ -43,9 +43,7 @@ impl Library {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         let (copy, note) = session.slot.token.copy(session.access(&login), object, template)?;
-        let copy = session.insert_one(&login, copy, &|| note.clone())?;
-        session.slot.token.link_copy(object, copy);
-        Ok(copy)
+        session.insert_one(&login, copy, &|| note.clone())
     }
 
     pub fn destroy_object(&self, session: u64, object: Handle) -> Result<()> {
@@ -58,7 +56,7 @@ impl Library {
     pub fn object_size(&self, session: u64, object: Handle) -> Result<usize> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
-        Ok(session.slot.token.object(session.access(&login), object)?.object().encode().len())
+        Ok(session.slot.token.object(session.access(&login), object)?.object().encoded_length())
     }
 
     /// Reads attributes, returning one result for each type in `kinds`, in order.

@@ -23,6 +23,7 @@ use strongroom_client::pkcs11::response::OperationStatus;
 use strongroom_crypto::guarded::heap;
 use strongroom_crypto::{Direction, Secret, random};
 use strongroom_model::mechanism::{GcmParams, Key, Mechanism, Params, Transform};
+use strongroom_model::object::rules;
 use strongroom_model::token::Handle;
 
 /// Creates the cryptographic state for one kind of operation (`purpose`), such as signing. Returns `MechanismInvalid`
@@ -449,10 +450,10 @@ impl Library {
         let mut state = session.state()?;
         state.operations.active_operation(Purpose::Digest)?;
         let key = session.slot.token.get_key_for_digest(session.access(&login), key)?;
-        let value = key.record_use()?.value();
+        let value = rules::read(key.record_use()?.object(), CKA_VALUE)?.to_c();
         state.operations.step(Purpose::Digest, false, |operation| {
             operation.is_multi_part = true;
-            operation.transform()?.update(value, &mut []).map(Some)
+            operation.transform()?.update(&value, &mut []).map(Some)
         })?;
         Ok(())
     }

@@ -156,7 +156,7 @@ impl KeyRevalidationMode {
     pub(crate) fn of(key: &Key) -> KeyRevalidationMode {
         if key.validity().is_some() || key.audits_use() {
             KeyRevalidationMode::EachStep
-        } else if key.is_token() || key.is_private() {
+        } else if key.depends_on_token_file() {
             KeyRevalidationMode::Periodic
         } else {
             KeyRevalidationMode::AfterChange

@@ -10,7 +10,7 @@ use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
-use strongroom_model::mechanism::{Key, Mechanism, MessageParams, Params, Wrap, key};
+use strongroom_model::mechanism::{Key, Mechanism, MessageParams, Params, WrappableKey};
 use strongroom_model::token::Handle;
 
 /// The key to wrap, the mechanism, and the wrapping key.
@@ -27,11 +27,9 @@ struct AuthorizedWrap<'a> {
     token: &'a Token,
     access: Access<'a>,
     mechanism: &'static Mechanism,
-    wrap: Wrap,
     wrapping: UsableKey<'a>,
     key: Arc<Key>,
-    /// The bytes to wrap.
-    plain: Secret,
+    plain: WrappableKey,
 }
 
 impl<'a> AuthorizedWrap<'a> {
@@ -45,19 +43,21 @@ impl<'a> AuthorizedWrap<'a> {
         generates_nonce: bool,
     ) -> Result<AuthorizedWrap<'a>> {
         let (token, access) = (&session.slot.token, session.access(login));
-        let wrap = mechanism.wrap.ok_or(Error::MechanismInvalid)?;
+        mechanism.wrap.ok_or(Error::MechanismInvalid)?;
         let wanted = KeyUse { generates_nonce, ..KeyUse::new(mechanism, CKA_WRAP, params) };
         let wrapping = session.key_for_use(login, wrapping_key, &wanted).map_err(to_wrapping_key_error)?;
         let key = token.get_key_to_wrap(access, key, &wrapping, params.intermediate_key_bits())?;
-        let plain = key::encode_for_wrapping(&key)?;
-        Ok(AuthorizedWrap { token, access, mechanism, wrap, wrapping, key, plain })
+        let plain = WrappableKey::new(&key)?;
+        Ok(AuthorizedWrap { token, access, mechanism, wrapping, key, plain })
     }
 
     fn wrap_key_bytes(&self, params: Params) -> Result<Secret> {
-        (self.wrap)(self.wrapping.key_without_audit(), params, &self.plain).map_err(|error| match error {
-            Error::DataLenRange => Error::KeySizeRange,
-            other => to_wrapping_key_error(other),
-        })
+        self.plain.wrap(self.mechanism, self.wrapping.key_without_audit(), params).map_err(
+            |error| match error {
+                Error::DataLenRange => Error::KeySizeRange,
+                other => to_wrapping_key_error(other),
+            },
+        )
     }
 
     /// Writes the audit entry. Must be called before the wrapped key is released.
@@ -135,7 +135,7 @@ impl Library {
         }
         let authorized =
             AuthorizedWrap::new(session, &login, wrapping, &message.params(aad.to_vec())?, generates_nonce)?;
-        let Some(destination) = output.reserve(authorized.plain.len())? else { return Ok(false) };
+        let Some(destination) = output.reserve(authorized.plain.length())? else { return Ok(false) };
         message.generate_nonce(|nonces| authorized.wrapping.count_nonces(nonces))?;
         let sealed = authorized.wrap_key_bytes(message.params(aad.to_vec())?)?;
         let (body, tag) = sealed.split_at_checked(destination.len()).ok_or(Error::GeneralError)?;

@@ -30,6 +30,7 @@ pub(in crate::token) mod reset;
 mod rotation;
 mod seal;
 mod second_factor;
+mod session_copies;
 mod shareholders;
 mod sharing;
 mod tickets;

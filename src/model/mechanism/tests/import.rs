@@ -1,7 +1,7 @@
 //! Tests of key import: completing, normalising and rejecting key material.
 
 use super::super::import::parse_key_material;
-use super::super::key::encode_for_wrapping;
+use super::super::wrapping::encode_for_wrapping;
 use super::*;
 use crate::object::rules;
 use strongroom_crypto::{Curve, Edwards, Montgomery};
@@ -22,7 +22,7 @@ fn import_rsa(changes: &[(u64, &[u8])]) -> Result<Arc<Key>> {
     let object = RSA_TEST_KEY_PAIR.1.object();
     let part = |kind: &u64| {
         let changed = changes.iter().find(|(changed, _)| changed == kind);
-        (*kind, changed.map_or_else(|| object.bytes(*kind), |(_, bytes)| *bytes))
+        (*kind, changed.map_or_else(|| object.material_for_test(*kind), |(_, bytes)| *bytes))
     };
     let parts: Vec<_> =
         RSA_COMPONENT_ATTRIBUTES.iter().map(part).filter(|(_, bytes)| !bytes.is_empty()).collect();
@@ -45,15 +45,19 @@ fn missing_rsa_crt_components_are_computed() {
     ] {
         let key = import_rsa(&absent.iter().map(|kind| (*kind, &[][..])).collect::<Vec<_>>()).unwrap();
         assert_signs(&key);
-        let primes = [key.object().bytes(CKA_PRIME_1), key.object().bytes(CKA_PRIME_2)];
-        assert!(primes.contains(&own.bytes(CKA_PRIME_1)) && primes.contains(&own.bytes(CKA_PRIME_2)));
+        let primes =
+            [key.object().material_for_test(CKA_PRIME_1), key.object().material_for_test(CKA_PRIME_2)];
+        assert!(
+            primes.contains(&own.material_for_test(CKA_PRIME_1))
+                && primes.contains(&own.material_for_test(CKA_PRIME_2))
+        );
         for kind in RSA_COMPONENT_ATTRIBUTES {
-            assert!(!key.object().bytes(kind).is_empty(), "{kind:#x}");
+            assert!(!key.object().material_for_test(kind).is_empty(), "{kind:#x}");
         }
     }
-    let padded = [&[0, 0], own.bytes(CKA_PRIME_2)].concat();
+    let padded = [&[0, 0], own.material_for_test(CKA_PRIME_2)].concat();
     let key = import_rsa(&[(CKA_PRIME_2, &padded)]).unwrap();
-    assert_eq!(key.object().bytes(CKA_PRIME_2), own.bytes(CKA_PRIME_2));
+    assert_eq!(key.object().material_for_test(CKA_PRIME_2), own.material_for_test(CKA_PRIME_2));
     assert_signs(&key);
     assert_eq!(
         key.object().bytes(CKA_PUBLIC_KEY_INFO),
@@ -65,10 +69,10 @@ fn missing_rsa_crt_components_are_computed() {
 fn rsa_primes_may_come_in_either_order() {
     let own = RSA_TEST_KEY_PAIR.1.object();
     let swapped = [
-        (CKA_PRIME_1, own.bytes(CKA_PRIME_2)),
-        (CKA_PRIME_2, own.bytes(CKA_PRIME_1)),
-        (CKA_EXPONENT_1, own.bytes(CKA_EXPONENT_2)),
-        (CKA_EXPONENT_2, own.bytes(CKA_EXPONENT_1)),
+        (CKA_PRIME_1, own.material_for_test(CKA_PRIME_2)),
+        (CKA_PRIME_2, own.material_for_test(CKA_PRIME_1)),
+        (CKA_EXPONENT_1, own.material_for_test(CKA_EXPONENT_2)),
+        (CKA_EXPONENT_2, own.material_for_test(CKA_EXPONENT_1)),
         (CKA_COEFFICIENT, &[]),
     ];
     assert_signs(&import_rsa(&swapped).unwrap());
@@ -80,12 +84,12 @@ fn rsa_primes_may_come_in_either_order() {
 fn inconsistent_rsa_components_are_rejected() {
     let own = RSA_TEST_KEY_PAIR.1.object();
     for kind in RSA_COMPONENT_ATTRIBUTES {
-        let mut changed = own.bytes(kind).to_vec();
+        let mut changed = own.material_for_test(kind).to_vec();
         *changed.last_mut().unwrap() ^= 2;
         let refused = import_rsa(&[(kind, &changed)]);
         assert_eq!(refused.err(), Some(Error::AttributeValueInvalid), "{kind:#x}");
     }
-    let mut stray = own.bytes(CKA_PRIME_1).to_vec();
+    let mut stray = own.material_for_test(CKA_PRIME_1).to_vec();
     stray[0] ^= 1;
     let refused = import_rsa(&[(CKA_PRIME_1, &stray), (CKA_COEFFICIENT, &[])]);
     assert_eq!(refused.err(), Some(Error::AttributeValueInvalid));
@@ -101,7 +105,7 @@ fn rsa_keys_need_no_public_exponent() {
         assert_eq!(key.object().bytes(CKA_PUBLIC_EXPONENT), own.bytes(CKA_PUBLIC_EXPONENT));
         assert_eq!(key.object().bytes(CKA_PUBLIC_KEY_INFO), own.bytes(CKA_PUBLIC_KEY_INFO));
     }
-    let mut changed = own.bytes(CKA_PRIVATE_EXPONENT).to_vec();
+    let mut changed = own.material_for_test(CKA_PRIVATE_EXPONENT).to_vec();
     changed[9] ^= 1;
     let refused = import_rsa(&[(CKA_PUBLIC_EXPONENT, &[]), (CKA_PRIVATE_EXPONENT, &changed)]);
     assert_eq!(refused.err(), Some(Error::TemplateIncomplete));

@@ -187,7 +187,7 @@ fn invalid_imported_keys_are_rejected() {
     let bad = Some(Error::AttributeValueInvalid);
     for (number, set) in PARAMETER_SETS.into_iter().zip(ml_dsa::Set::ALL) {
         let (public, private) = generate_ml_dsa_pair(number);
-        let (seed, value) = (private.object().bytes(CKA_SEED).to_vec(), private.value().to_vec());
+        let (seed, value) = (private.object().material_for_test(CKA_SEED).to_vec(), private.value().to_vec());
         let other = generate_ml_dsa_pair(number).1;
         let private_key = |parts: &[(u64, &[u8])]| import_ml_dsa_key(CKO_PRIVATE_KEY, number, parts);
         for parts in
@@ -228,15 +228,15 @@ fn wrapping_preserves_the_seed() {
     use strongroom_crypto::pkcs8::{self, PrivateKey, SeedAndValue};
     for set in PARAMETER_SETS {
         let private = generate_ml_dsa_pair(set).1;
-        let (seed, value) = (private.object().bytes(CKA_SEED), private.value());
+        let (seed, value) = (private.object().material_for_test(CKA_SEED), private.value());
         let material = crate::mechanism::import::parse_key_material(
             CKO_PRIVATE_KEY,
             CKK_ML_DSA,
-            &key::encode_for_wrapping(&private).unwrap(),
+            &wrapping::encode_for_wrapping(&private).unwrap(),
         )
         .unwrap();
         let back = key_with_material(object(CKO_PRIVATE_KEY, CKK_ML_DSA, &[]), material);
-        assert_eq!((back.object().bytes(CKA_SEED), back.value()), (seed, value));
+        assert_eq!((back.object().material_for_test(CKA_SEED), back.value()), (seed, value));
         // A private key can be imported from its seed alone, or from its expanded key alone.
         let set = private.ml_dsa_private().unwrap().set();
         for (parts, with_seed) in [(SeedAndValue::of(seed, &[]), true), (SeedAndValue::of(&[], value), false)]
@@ -245,7 +245,10 @@ fn wrapping_preserves_the_seed() {
             let material =
                 crate::mechanism::import::parse_key_material(CKO_PRIVATE_KEY, CKK_ML_DSA, &bytes).unwrap();
             let back = key_with_material(object(CKO_PRIVATE_KEY, CKK_ML_DSA, &[]), material);
-            assert_eq!((back.value(), !back.object().bytes(CKA_SEED).is_empty()), (value, with_seed));
+            assert_eq!(
+                (back.value(), !back.object().material_for_test(CKA_SEED).is_empty()),
+                (value, with_seed)
+            );
         }
         let wrong = SeedAndValue::of(&[3; 32], value);
         let bytes = pkcs8::encode(&PrivateKey::MlDsa(set, wrong)).unwrap();

@@ -106,7 +106,7 @@ fn invalid_imported_keys_are_rejected() {
     let bad = Some(Error::AttributeValueInvalid);
     for (number, set) in PARAMETER_SETS.into_iter().zip(Set::ALL) {
         let (public, private) = generate_ml_kem_pair(number);
-        let (seed, value) = (private.object().bytes(CKA_SEED).to_vec(), private.value().to_vec());
+        let (seed, value) = (private.object().material_for_test(CKA_SEED).to_vec(), private.value().to_vec());
         assert_eq!(
             (seed.len(), value.len(), public.size() as usize),
             (64, set.private_length(), set.public_length())
@@ -145,11 +145,11 @@ fn invalid_imported_keys_are_rejected() {
 fn wrapping_preserves_the_seed() {
     for set in PARAMETER_SETS {
         let private = generate_ml_kem_pair(set).1;
-        let bytes = key::encode_for_wrapping(&private).unwrap();
+        let bytes = wrapping::encode_for_wrapping(&private).unwrap();
         let material =
             crate::mechanism::import::parse_key_material(CKO_PRIVATE_KEY, CKK_ML_KEM, &bytes).unwrap();
         let back = key_with_material(object(CKO_PRIVATE_KEY, CKK_ML_KEM, &[]), material);
-        assert_eq!(back.object().bytes(CKA_SEED), private.object().bytes(CKA_SEED));
+        assert_eq!(back.object().material_for_test(CKA_SEED), private.object().material_for_test(CKA_SEED));
         assert_eq!((back.value(), back.size()), (private.value(), private.size()));
         let as_other = crate::mechanism::import::parse_key_material(CKO_PRIVATE_KEY, CKK_ML_DSA, &bytes);
         assert_eq!(as_other.err(), Some(Error::WrappedKeyInvalid));

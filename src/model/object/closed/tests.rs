@@ -43,12 +43,12 @@ fn shares(key: &Object, people: &[ApproverSecret]) -> Vec<Share> {
 fn exactly_the_sets_of_enough_approvers_open_a_key() {
     let people = people(4);
     let key = closed_key(3, &people);
-    assert!(!has_secret_values(&key) && !key.encode().windows(8).any(|bytes| bytes == &VALUE[..8]));
+    assert!(!key.has_material() && !key.encode().windows(8).any(|bytes| bytes == &VALUE[..8]));
     let all = shares(&key, &people);
     for set in 0..16u32 {
         let some: Vec<_> =
             (0..4).filter(|index| set >> index & 1 == 1).map(|index| all[index].clone()).collect();
-        let value = reconstruct(&key, &some).ok().map(|open| open.bytes(CKA_VALUE).to_vec());
+        let value = reconstruct(&key, &some).ok().map(|open| open.material_for_test(CKA_VALUE).to_vec());
         assert_eq!(value, (some.len() >= 3).then(|| VALUE.to_vec()), "{set:04b}");
     }
     assert!(reconstruct(&key, &[all[0].clone(), all[0].clone(), all[1].clone()]).is_err());
@@ -99,7 +99,10 @@ fn earlier_shares_do_not_open_a_key_that_was_dealt_again() {
     assert_eq!(Dealing::of(&again).unwrap().generation, 1);
     assert_eq!(Dealing::of(&again).unwrap().decrypt_share(&people[0]).err(), Some(Error::ActionProhibited));
     assert!(reconstruct(&again, &earlier).is_err());
-    assert_eq!(reconstruct(&again, &shares(&again, &people[1..])).unwrap().bytes(CKA_VALUE), VALUE);
+    assert_eq!(
+        reconstruct(&again, &shares(&again, &people[1..])).unwrap().material_for_test(CKA_VALUE),
+        VALUE
+    );
 }
 
 #[test]

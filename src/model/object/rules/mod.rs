@@ -10,7 +10,7 @@ mod table;
 mod tests;
 
 use super::attribute::{self, AttributeShape};
-use super::{AttributeType, Object, Value, check_value};
+use super::{AttributeType, Object, Value, check_value, material};
 use cryptoki_sys::*;
 use std::borrow::Cow;
 use strongroom_base::error::{Error, Result};
@@ -167,16 +167,6 @@ impl AttributeRules {
         self.0.evaluated_rows.iter()
     }
 
-    /// Returns an attribute's rule, or the error of [`read`].
-    #[inline]
-    fn find_readable(&self, object: &Object, kind: AttributeType) -> Result<&'static AttributeRule> {
-        let rule = self.find(kind).ok_or(Error::AttributeTypeInvalid)?;
-        if rule.has(SECRET_MATERIAL) && object.is_sensitive_or_unextractable() {
-            return Err(Error::AttributeSensitive);
-        }
-        Ok(rule)
-    }
-
     /// Reads an attribute like [`read`], but borrows the value where possible. `self` must be the rules for the
     /// object's class and key type.
     pub(crate) fn read_borrowed<'a>(
@@ -184,7 +174,10 @@ impl AttributeRules {
         object: &'a Object,
         kind: AttributeType,
     ) -> Result<Cow<'a, Value>> {
-        let rule = self.find_readable(object, kind)?;
+        let rule = self.find(kind).ok_or(Error::AttributeTypeInvalid)?;
+        if rule.has(SECRET_MATERIAL) {
+            return Ok(Cow::Owned(material::reveal(object, kind)?.unwrap_or_else(|| rule.default_value())));
+        }
         let default_value = || match kind {
             CKA_CHECK_VALUE => check_value::default_check_value(object),
             CKA_UNIQUE_ID => Value::Bytes(object.unique_id().into_owned()),
@@ -210,7 +203,8 @@ pub fn read(object: &Object, kind: AttributeType) -> Result<Value> {
 
 /// Fails like [`read`], without copying or computing the value.
 pub fn check_readable(object: &Object, kind: AttributeType) -> Result<()> {
-    AttributeRules::of(object)?.find_readable(object, kind).map(drop)
+    let rule = AttributeRules::of(object)?.find(kind).ok_or(Error::AttributeTypeInvalid)?;
+    if rule.has(SECRET_MATERIAL) { material::check_revealable(object) } else { Ok(()) }
 }
 
 /// Returns whether an attribute of this object is secret key material, whether or not the key is currently sensitive or

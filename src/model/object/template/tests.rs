@@ -443,7 +443,7 @@ mod never_weaker {
         if rules::read(before, CKA_VALUE).is_err() {
             prop_assert_eq!(rules::read(after, CKA_VALUE), Err(Error::AttributeSensitive));
         }
-        prop_assert_eq!(before.get(CKA_VALUE), after.get(CKA_VALUE));
+        prop_assert_eq!(before.material_for_test(CKA_VALUE), after.material_for_test(CKA_VALUE));
         Ok(())
     }
 

@@ -135,7 +135,9 @@ impl Token {
         let mut entry = PendingAuditEntry::of(Event::Use)
             .with_actor(access.login.map(|login| login.audit_principal()))
             .object(key.id());
-        if access.login.is_none() && (key.class() == CKO_PUBLIC_KEY || !self.is_token_key_or_copy(key)) {
+        if access.login.is_none()
+            && (key.class() == CKO_PUBLIC_KEY || !key.is_token() && !key.is_session_copy())
+        {
             entry.limit_subject = Some(rate_limit_bucket(Event::Use, key));
         }
         entry
@@ -155,10 +157,6 @@ impl Token {
         let mut entry = PendingAuditEntry::of(Event::Wrap).object(key.id());
         entry.limit_subject = access.login.is_none().then(|| rate_limit_bucket(Event::Wrap, key));
         self.record_audit_event(access, entry.detail("under", wrapping.id()).detail("mechanism", mechanism))
-    }
-
-    fn is_token_key_or_copy(&self, key: &Key) -> bool {
-        key.is_token() || self.index.read().is_copy(key)
     }
 
     /// Counts a logout in memory. The count is added to the audit log with the next write to the token.

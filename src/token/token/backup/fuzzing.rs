@@ -148,7 +148,7 @@ fn decode_record(record: &[u8]) -> Option<()> {
     let _ = (User::decode(RecordHeader::from_bytes(header).ok()?, &body.into()), Restrictions::decode(body));
     let object = Object::decode(body).ok()?;
     let _ = audit_key_seed(&object);
-    let encoded = object.encode();
-    assert_eq!(Object::decode(&encoded).unwrap().encode()[..], encoded[..]);
+    let encoded = object.encode_with_material();
+    assert_eq!(Object::decode(&encoded).unwrap().encode_with_material()[..], encoded[..]);
     Some(())
 }

@@ -178,7 +178,7 @@ fn full_restore_on_new_host_generates_new_seal_key() {
     let (alice, bob) = (log_in_user(&restored_token, "alice"), log_in_user(&restored_token, "bob"));
     let found = restored_token.find(read_write_access(&alice), &label_template("hers")).unwrap()[0];
     let value = restored_token.object(read_write_access(&alice), found).unwrap();
-    assert_eq!(value.object().bytes(cryptoki_sys::CKA_VALUE), TEST_KEY_VALUE);
+    assert_eq!(value.object().material_for_test(cryptoki_sys::CKA_VALUE), TEST_KEY_VALUE);
     assert_eq!(
         (count_by_label(&restored_token, &bob, "hers"), count_by_label(&restored_token, &bob, "open")),
         (1, 1)

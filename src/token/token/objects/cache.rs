@@ -19,8 +19,7 @@ use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
-use strongroom_model::object::restrictions::copy_stricter_restrictions;
-use strongroom_model::object::{Object, Template, version};
+use strongroom_model::object::{Object, Template};
 use strongroom_model::token::Handle;
 
 /// How long after the last check for changes a cached key may still be used, in milliseconds.
@@ -206,7 +205,7 @@ impl Token {
     /// is gone or the caller may not see it. The result cannot be passed to a mechanism: use [`Token::key_for_use`] for
     /// that.
     pub fn object(&self, access: Access<'_>, handle: Handle) -> Result<impl Deref<Target = Key> + use<>> {
-        self.resolve_handle(access, handle).map(|(_, key)| key)
+        self.resolve_handle(access, handle).map(|(_, key)| self.join_for_reading(access, handle, key))
     }
 
     /// Finds the record for a handle that is not in the handle table. It may have been issued by another host or a
@@ -248,7 +247,8 @@ impl Token {
         }
     }
 
-    /// Resolves a handle to its record and its object. The record is `None` for an in-memory object.
+    /// Resolves a handle to its record and its object. The record is `None` for an in-memory object. A session copy
+    /// is returned as it is stored: see [`Token::join_with_original`].
     pub(in crate::token) fn resolve_handle(
         &self,
         access: Access<'_>,
@@ -276,6 +276,17 @@ impl Token {
         }
     }
 
+    /// Like [`Token::resolve_handle`] for a token object, but with the cache age that the use of a key allows.
+    pub(super) fn resolve_recent(&self, access: Access<'_>, handle: Handle) -> Result<DecryptedObject> {
+        if let Some(HandleTarget::Token { open: Some(cached), .. }) = self.index.read().target(handle)
+            && self.is_cache_fresh()
+            && cached.opened.is_visible_to(access.login)
+        {
+            return Ok(cached.opened.clone());
+        }
+        self.resolve_handle(access, handle)?.0.ok_or(Error::ObjectHandleInvalid)
+    }
+
     /// Like [`Token::resolve_handle`], but also checks that the caller may perform `operation`. Fails with the errors of
     /// `policy::check_object_permission`, including `SessionReadOnly`.
     pub(in crate::token) fn resolve_and_authorize(
@@ -298,8 +309,7 @@ impl Token {
     /// Returns whether a key looked up at `generation` may be reused without refreshing the cache.
     #[inline(always)]
     pub(crate) fn is_cached_key_valid(&self, key: &Key, generation: u64) -> bool {
-        generation == self.key_cache_generation()
-            && (!(key.is_token() || key.is_private()) || self.is_cache_fresh())
+        generation == self.key_cache_generation() && (!key.depends_on_token_file() || self.is_cache_fresh())
     }
 
     /// Returns the milliseconds since this process last checked the file for changes.
@@ -327,34 +337,6 @@ impl Token {
         self.get_and_inspect_key(access, handle, |_, _| ()).map(|(key, ())| key)
     }
 
-    /// Updates a session copy of a key with the original key's current restrictions. Fails if the original is no longer
-    /// usable. `as_created` is the copy as it was first created, before any restrictions were applied.
-    pub(super) fn sync_copy_with_original(
-        &self,
-        access: Access<'_>,
-        (original, as_created): (Handle, &Key),
-        copy: Handle,
-    ) -> Result<()> {
-        let original = self.key(access, original)?;
-        let mut object = as_created.object().clone();
-        copy_stricter_restrictions(original.object(), &mut object);
-        version::remove_retired_usages(original.object(), &mut object);
-        let is_up_to_date = match self.index.read().target(copy) {
-            Some(HandleTarget::Session { key, .. }) => object == *key.object(),
-            _ => return Err(Error::KeyHandleInvalid),
-        };
-        if !is_up_to_date {
-            self.lock_handles_for_change().restrict_copy(copy, Arc::new(as_created.with_attributes(object)));
-        }
-        Ok(())
-    }
-
-    /// Records that the session object `copy` was copied from the token key `original`, so that later restrictions on
-    /// the original apply to it too. A copy that is a token object is an independent key, and is not linked.
-    pub(crate) fn link_copy(&self, original: Handle, copy: Handle) {
-        self.index.write().link_copy_to_original(original, copy);
-    }
-
     /// Like [`Token::key`], but also returns the result of calling `inspect` on the key.
     pub(super) fn get_and_inspect_key<T>(
         &self,
@@ -378,13 +360,10 @@ impl Token {
             }
             Ok((Arc::clone(key), inspect(key, found)))
         };
-        let original = self.index.read().original_of_copy(handle);
-        if let Some((original, as_created)) = original {
-            self.sync_copy_with_original(access, (original, &as_created), handle)?;
-        }
         match self.index.read().target(handle) {
             Some(HandleTarget::Session { key, .. })
-                if policy::may_see(access.login, key.is_token(), key.is_private()) =>
+                if !key.is_session_copy()
+                    && policy::may_see(access.login, key.is_token(), key.is_private()) =>
             {
                 return check(key, None);
             }
@@ -397,7 +376,10 @@ impl Token {
             }
             _ => {}
         }
-        let (found, key) = self.resolve_handle(access, handle).map_err(|error| match error {
+        let resolved = self.resolve_handle(access, handle);
+        let joined =
+            resolved.and_then(|(found, key)| Ok((found, self.join_with_original(access, handle, key)?)));
+        let (found, key) = joined.map_err(|error| match error {
             // If the login has ended, report that instead of `KeyHandleInvalid`, which would suggest that the key does
             // not exist.
             Error::ObjectHandleInvalid => {

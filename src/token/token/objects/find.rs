@@ -27,6 +27,7 @@ use cryptoki_sys::*;
 use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
@@ -91,14 +92,17 @@ impl Token {
         };
         let (mut session_handles, mut built_in, mut conditional) = (Vec::new(), Vec::new(), None);
         let shared = self.shared_cache(access.login);
-        let mut index = self.index.write();
+        let (mut index, mut copies) = (self.index.write(), Vec::new());
         for (session, handle, key) in index.session_objects() {
             let object = key.object();
-            let seen = policy::may_see(access.login, object.is_token(), object.is_private());
-            if seen
-                && sharing_attributes.is_empty()
-                && matches_readable_attributes(access, key, None, &template)
+            if !policy::may_see(access.login, object.is_token(), object.is_private())
+                || !sharing_attributes.is_empty()
             {
+                continue;
+            }
+            if key.is_session_copy() {
+                try_push(&mut copies, (handle, Arc::clone(key)))?;
+            } else if matches_readable_attributes(access, key, None, &template) {
                 if session == BUILT_IN_OBJECTS_SESSION {
                     built_in.push(handle);
                     conditional =
@@ -107,6 +111,21 @@ impl Token {
                     try_push(&mut session_handles, handle)?;
                 }
             }
+        }
+        if !copies.is_empty() {
+            // Looking up their originals takes the lock.
+            drop(index);
+            for (handle, copy) in copies {
+                if matches_readable_attributes(
+                    access,
+                    &self.join_for_reading(access, handle, copy),
+                    None,
+                    &template,
+                ) {
+                    try_push(&mut session_handles, handle)?;
+                }
+            }
+            index = self.index.write();
         }
         session_handles.sort_unstable();
         let mut handles = try_allocate_vec(found.ids.len() + session_handles.len() + built_in.len())?;

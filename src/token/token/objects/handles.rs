@@ -52,6 +52,21 @@ pub(crate) enum HandleTarget {
     Session { session: u64, key: Arc<Key> },
 }
 
+/// A session copy that was joined with its original, and everything that the result depends on.
+#[derive(Clone)]
+pub(super) struct JoinedCopy {
+    pub copy: Arc<Key>,
+    pub original: Arc<Key>,
+    pub is_owner: bool,
+    pub key: Arc<Key>,
+}
+
+impl JoinedCopy {
+    pub(super) fn is_of(&self, copy: &Arc<Key>, original: &Arc<Key>, is_owner: bool) -> bool {
+        Arc::ptr_eq(&self.copy, copy) && Arc::ptr_eq(&self.original, original) && self.is_owner == is_owner
+    }
+}
+
 /// How handles are assigned to records.
 enum HandleScheme {
     /// Handles are assigned sequentially, in the order in which this process first sees the records.
@@ -76,9 +91,8 @@ pub(crate) struct HandleTable {
     /// The session and handle of every in-memory object, so that neither a search nor closing a session has to scan all
     /// entries.
     in_memory: BTreeSet<(u64, Handle)>,
-    /// Maps the handle of each session copy of a token key to the original key's handle and to the copy as first
-    /// created.
-    copies: HandleMap<(Handle, Arc<Key>)>,
+    /// The session copies of token keys as they were last used, so that their keys are not parsed for each use.
+    joined_copies: HandleMap<JoinedCopy>,
     /// Sessions whose writes complete once committed on this host, without waiting for the cluster.
     local_commit_sessions: BTreeSet<u64>,
     /// Sessions whose changes apply to only one version of a key.
@@ -107,7 +121,7 @@ impl HandleTable {
             entries: HandleMap::default(),
             by_id: HandlesById::default(),
             in_memory: BTreeSet::new(),
-            copies: HandleMap::default(),
+            joined_copies: HandleMap::default(),
             local_commit_sessions: BTreeSet::new(),
             single_version_sessions: BTreeSet::new(),
             restriction_ids: None,
@@ -366,15 +380,6 @@ impl HandleTable {
     }
 
     pub(crate) fn replace_session_object(&mut self, handle: Handle, new: Arc<Key>) {
-        if let Some((_, as_created)) = self.copies.get_mut(&handle) {
-            *as_created = Arc::clone(&new);
-        }
-        self.restrict_copy(handle, new);
-    }
-
-    /// Replaces the session copy of a token key with `new`, which carries the original key's current restrictions. The
-    /// snapshot of the copy as it was first created is not changed.
-    pub(crate) fn restrict_copy(&mut self, handle: Handle, new: Arc<Key>) {
         if let Some(HandleTarget::Session { key, .. }) = self.entries.get_mut(&handle) {
             *key = new;
         }
@@ -387,33 +392,22 @@ impl HandleTable {
                 self.by_id.remove(&id);
             }
             Some(HandleTarget::Session { session, .. }) => {
-                self.copies.remove(&handle);
+                self.joined_copies.remove(&handle);
                 self.in_memory.remove(&(session, handle));
             }
             None => {}
         }
     }
 
-    /// Records that an in-memory object is a copy of a token key, directly or through another copy.
-    pub(crate) fn link_copy_to_original(&mut self, original: Handle, copy: Handle) {
-        let original = self.original_of_copy(original).map_or(original, |(original, _)| original);
-        // A record with a stable handle may have left the working set since it was copied.
-        let is_record = original & STABLE_HANDLE_BIT != 0
-            || matches!(self.target(original), Some(HandleTarget::Token { .. }));
-        if let (true, Some(HandleTarget::Session { key, .. })) = (is_record, self.target(copy)) {
-            let as_created = Arc::clone(key);
-            self.copies.insert(copy, (original, as_created));
-        }
+    pub(super) fn joined_copy(&self, handle: Handle) -> Option<&JoinedCopy> {
+        self.joined_copies.get(&handle)
     }
 
-    /// For an in-memory copy, returns the handle of the original token key, and the copy as created.
-    pub(crate) fn original_of_copy(&self, copy: Handle) -> Option<(Handle, Arc<Key>)> {
-        self.copies.get(&copy).cloned()
-    }
-
-    /// Whether a key in memory is a copy of a key in the file.
-    pub(crate) fn is_copy(&self, key: &Key) -> bool {
-        self.copies.values().any(|(_, as_created)| as_created.id() == key.id())
+    pub(super) fn set_joined_copy(&mut self, handle: Handle, joined: Option<JoinedCopy>) {
+        match joined.filter(|_| self.entries.contains_key(&handle)) {
+            Some(joined) => self.joined_copies.insert(handle, joined),
+            None => self.joined_copies.remove(&handle),
+        };
     }
 
     /// Session objects and built-in objects, each with its session and its handle.
@@ -465,7 +459,7 @@ impl HandleTable {
     /// Releases memory after objects were removed, since a map never shrinks by itself.
     fn shrink(&mut self) {
         let entries = &self.entries;
-        self.copies.retain(|copy, _| entries.contains_key(copy));
+        self.joined_copies.retain(|copy, _| entries.contains_key(copy));
         if self.entries.capacity() / 8 > self.entries.len() + 1024 {
             self.entries.shrink_to_fit();
         }

@@ -1,4 +1,4 @@
-//! The object lifecycle: creating, reading, copying and destroying objects. Submodules handle search, modification,
+//! The object lifecycle: creating, reading and destroying objects. Submodules handle search, copying, modification,
 //! sharing and rotation.
 
 mod cache;
@@ -17,6 +17,7 @@ pub(crate) mod profile;
 pub(crate) mod restrictions;
 pub(crate) mod rotation;
 pub(crate) mod sealed;
+mod session_copies;
 pub(crate) mod sharing;
 pub(crate) mod trusted;
 mod versions;
@@ -39,7 +40,7 @@ use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{
     self, AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH,
 };
-use strongroom_model::object::{Object, Template, Value, template};
+use strongroom_model::object::{Object, Template, Value};
 use strongroom_model::token::Handle;
 
 /// Formats the attribute names in a template for the audit log.
@@ -199,41 +200,8 @@ impl Token {
         kinds: &[AttributeType],
     ) -> Result<Vec<Result<Value>>> {
         let (found, key) = self.resolve_handle(access, handle)?;
+        let key = self.join_for_reading(access, handle, key);
         Ok(kinds.iter().map(|kind| self.read_attribute(access, (found.as_ref(), &key), *kind)).collect())
-    }
-
-    /// Implements `C_CopyObject`. Returns the copy to store, and the audit entry to record for it.
-    pub fn copy(
-        &self,
-        access: Access<'_>,
-        handle: Handle,
-        changes: Template,
-    ) -> Result<(Object, PendingAuditEntry)> {
-        // If the source is itself a session copy of a token key, first apply the original key's current restrictions.
-        // Otherwise copying again would bypass them.
-        let original = self
-            .index
-            .read()
-            .original_of_copy(handle)
-            .filter(|(_, as_created)| as_created.key_type().is_some());
-        if let Some((original, as_created)) = original {
-            self.sync_copy_with_original(access, (original, &as_created), handle).map_err(
-                |error| match error {
-                    Error::KeyHandleInvalid => Error::ObjectHandleInvalid,
-                    Error::KeyFunctionNotPermitted => Error::ActionProhibited,
-                    other => other,
-                },
-            )?;
-        }
-        let (_, key) = self.resolve_and_authorize(access, Operation::Copy, handle)?;
-        let note = PendingAuditEntry::of(Event::Copy).detail("from", key.id());
-        let note = changes::with_attribute_values(
-            note.detail("attributes", format_attribute_names(&changes)),
-            &changes,
-        );
-        let copy = template::copy(key.object(), changes, policy::caller_role(access.login))?;
-        attacks::check_attribute_change(self.relaxed_rules(), key.object(), &copy)?;
-        Ok((copy, note))
     }
 
     /// Implements `C_DestroyObject`.

@@ -132,9 +132,9 @@ fn generate_next_secret_key(allowed: AllowedSwitches, old: &Object, login: &Arc<
     let generate = mechanism.generate.ok_or(Error::MechanismInvalid)?;
     let mut template = version::next_version_template(old, utc_date(0))?;
     // A closed key has no CKA_VALUE to measure, and always has CKA_VALUE_LEN.
-    if !old.is_closed() {
+    if let Some(length) = old.value_length() {
         template.retain(|(kind, _)| *kind != CKA_VALUE_LEN);
-        template.push((CKA_VALUE_LEN, Value::Ulong(old.bytes(CKA_VALUE).len() as u64)));
+        template.push((CKA_VALUE_LEN, Value::Ulong(length as u64)));
     }
     let builder = new_builder(template, login)?;
     let secret = generate(Params::None, builder.attributes())?;

@@ -5,26 +5,31 @@
 //! The sealing key is derived from a token secret and the client's identity, so a copy is useless to another client.
 //! For a private object it also depends on the user's keys and forced-logout counter.
 //!
-//! A session copy of a token key is sealed without its key material, which is reloaded from the original. Otherwise it
-//! would outlive the original's destruction.
-//!
-//! Format: one byte that says whether the object is private, then the AES-GCM encryption of the original's handle (u64,
-//! or 0), the unique id (16 bytes) and the attributes (`object/encoding.rs`). The object's handle is the associated
-//! data.
+//! A session copy of a token key has no key material, and is sealed with its reference to the original. docs/file-format.md
+//! has the formats.
 
 use crate::store::{ReadRecords, Store};
 use crate::token::objects::handles::HandleTarget;
 use crate::token::policy::{self, attacks};
 use crate::token::records::user_keys;
 use crate::token::{Access, Login, Token};
-use cryptoki_sys::CK_INVALID_HANDLE;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::guarded::heap;
 use strongroom_crypto::{Secret, derive};
 use strongroom_model::mechanism::Key;
-use strongroom_model::object::{AttributeType, Object, rules};
+use strongroom_model::object::Object;
+use strongroom_model::object::attribute::CKA_STRONGROOM_MADE_AT;
+use strongroom_model::object::session_copy::Original;
 use strongroom_model::token::Handle;
+
+/// The bits of a sealed object's first byte.
+const PRIVATE_BIT: u8 = 1;
+const SESSION_COPY_BIT: u8 = 2;
+
+/// How the plaintext of an object begins that is not a session copy. Release 0.4.0 sealed session copies with the
+/// original's handle in this place, which does not say which key they were made from.
+const NO_ORIGINAL: [u8; 8] = [0; 8];
 
 /// The maximum number of copies of a session object in memory while it is encrypted for the client or restored. A data
 /// object can be many megabytes.
@@ -45,9 +50,36 @@ fn derive_sealing_key(store: &Store, scope: &[u8], user: Option<&Login>) -> Secr
     derive::hkdf_sha256(&store.derived_secret(b"session objects"), own, &purpose, 32)
 }
 
-fn secret_attribute_types(object: &Object) -> Vec<AttributeType> {
-    let kinds = object.attributes().into_iter().map(|(kind, _)| kind);
-    kinds.filter(|kind| rules::is_key_material(object, *kind)).collect()
+/// Returns the associated data of a sealed object. It differs for session copies, so that nobody can pass one format off as
+/// the other.
+fn associated_data(handle: Handle, is_session_copy: bool) -> Vec<u8> {
+    [&handle.to_le_bytes()[..], if is_session_copy { b"session copy" } else { b"" }].concat()
+}
+
+fn encode_plaintext(object: &Object) -> Result<Secret> {
+    let original = object.original().map_or(NO_ORIGINAL.to_vec(), Original::encode);
+    let id = object.id_in_memory().ok_or(Error::GeneralError)?;
+    Ok(Secret::from([&original[..], &id, &object.encode_with_material()].concat()))
+}
+
+/// Reads the result of [`encode_plaintext`]. Fails with `ObjectHandleInvalid`.
+fn decode_plaintext(plain: &[u8], is_session_copy: bool) -> Result<Object> {
+    let invalid = Error::ObjectHandleInvalid;
+    let unbound = || invalid.because("a host of release 0.4.0 made this session copy: copy the key again");
+    let (original, rest) = match is_session_copy {
+        true => Original::decode(plain).map(|(original, rest)| (Some(original), rest)).ok_or(invalid)?,
+        false => (None, plain.strip_prefix(&NO_ORIGINAL).ok_or_else(unbound)?),
+    };
+    let (id, attributes) = rest.split_first_chunk().ok_or(invalid)?;
+    let mut object = Object::decode(attributes).ok().filter(|object| !object.is_token()).ok_or(invalid)?;
+    object.set_unique_id(*id);
+    match original {
+        Some(original) => Ok(object.into_session_copy_of(original)),
+        // Only token keys and their copies have this attribute. A client could make release 0.4.0 forget a copy's
+        // original, and seal it with its key material.
+        None if object.get(CKA_STRONGROOM_MADE_AT).is_some() => Err(unbound()),
+        None => Ok(object),
+    }
 }
 
 impl Token {
@@ -66,38 +98,29 @@ impl Token {
         scope: &[u8],
         handle: Handle,
     ) -> Result<Option<SealedObject>> {
-        let (original, key) = {
-            let index = self.index.read();
-            let Some(HandleTarget::Session { key, session: 1.. }) = index.target(handle) else {
-                return Ok(None);
-            };
-            let original = index.original_of_copy(handle).filter(|(_, copy)| copy.key_type().is_some());
-            original.unwrap_or_else(|| (CK_INVALID_HANDLE, Arc::clone(key)))
+        let key = match self.index.read().target(handle) {
+            Some(HandleTarget::Session { key, session: 1.. }) => Arc::clone(key),
+            _ => return Ok(None),
         };
         let is_private = key.is_private();
         if !policy::may_see(access.login, false, is_private) {
             return Ok(None);
         }
-        let values = key.object().attributes().into_iter().filter_map(|(_, value)| value.bytes());
-        heap::check_allocation(PEAK_COPIES_IN_MEMORY * values.map(<[u8]>::len).sum::<usize>())?;
-        let mut object = key.object().clone();
-        if original != CK_INVALID_HANDLE {
-            secret_attribute_types(&object).into_iter().for_each(|kind| drop(object.take(kind)));
-        }
-        let id = object.id_in_memory().ok_or(Error::GeneralError)?;
-        let plain = Secret::from([&original.to_le_bytes()[..], &id, &object.encode()].concat());
+        heap::check_allocation(PEAK_COPIES_IN_MEMORY * key.object().encoded_length())?;
         let user = access.login.filter(|_| is_private).map(|login| &**login);
         let encrypted = user_keys::wrap(
             &derive_sealing_key(&*self.store()?, scope, user),
-            &handle.to_le_bytes(),
-            &plain,
+            &associated_data(handle, key.is_session_copy()),
+            &encode_plaintext(key.object())?,
         )?;
-        Ok(Some(SealedObject { handle, is_private, bytes: [&[is_private.into()][..], &encrypted].concat() }))
+        let kind =
+            (u8::from(is_private) * PRIVATE_BIT) | (u8::from(key.is_session_copy()) * SESSION_COPY_BIT);
+        Ok(Some(SealedObject { handle, is_private, bytes: [&[kind][..], &encrypted].concat() }))
     }
 
     /// Restores a sealed object under its original handle, in the caller's session, replacing any earlier state of the
     /// object. Fails with `ObjectHandleInvalid` if the object was not sealed for this client, handle and login, or if
-    /// it is a copy of a token key that no longer exists.
+    /// it is a session copy that cannot be joined with its original.
     pub fn restore_object(
         &self,
         access: Access<'_>,
@@ -106,47 +129,65 @@ impl Token {
         sealed: &[u8],
     ) -> Result<()> {
         heap::check_allocation(PEAK_COPIES_IN_MEMORY * sealed.len())?;
-        let plain = self.unseal(access, scope, handle, sealed)?;
-        let (original, rest) = plain.split_first_chunk().ok_or(Error::ObjectHandleInvalid)?;
-        let (id, attributes) = rest.split_first_chunk().ok_or(Error::ObjectHandleInvalid)?;
-        let (original, mut object) = (Handle::from_le_bytes(*original), Object::decode(attributes)?);
-        object.set_unique_id(*id);
-        if original != CK_INVALID_HANDLE {
-            let (_, key) = self.resolve_handle(access, original)?;
-            for kind in secret_attribute_types(key.object()) {
-                key.object().get(kind).into_iter().for_each(|value| object.set(kind, value.clone()));
-            }
-        }
-        attacks::check_new_object(self.relaxed_rules(), &object)?;
-        policy::may_create(access, &object)?;
+        let key = Arc::new(Key::new(self.unseal(access, scope, handle, sealed)?));
+        let joined = self.join_with_original(access, handle, Arc::clone(&key))?;
+        attacks::check_new_object(self.relaxed_rules(), joined.object())?;
+        policy::may_create(access, key.object())?;
         let mut index = self.lock_handles_for_change();
-        if let Some(HandleTarget::Session { key, session: 1.. }) = index.target(handle) {
-            let changed = Arc::new(key.with_attributes(object));
+        if let Some(HandleTarget::Session { key: earlier, session: 1.. }) = index.target(handle) {
+            // The key keeps its count of nonces.
+            let changed = Arc::new(earlier.with_attributes(key.object().clone()));
             index.replace_session_object(handle, changed);
             return Ok(());
         }
         index.reserve(1)?;
-        let added = index.add_session_object(access.session, Arc::new(Key::new(object)), Some(handle));
+        let added = index.add_session_object(access.session, key, Some(handle));
         if added != handle {
             // The object could not get its original handle back, so undo the restore. A handle can be restored only if
             // it is free and was derived from an idempotency key.
             index.remove(added);
             return Err(Error::ObjectHandleInvalid);
         }
-        index.link_copy_to_original(original, handle);
         Ok(())
     }
 
-    fn unseal(&self, access: Access<'_>, scope: &[u8], handle: Handle, sealed: &[u8]) -> Result<Secret> {
+    fn unseal(&self, access: Access<'_>, scope: &[u8], handle: Handle, sealed: &[u8]) -> Result<Object> {
         let store = self.store()?;
-        let (is_private, encrypted) = sealed.split_first().ok_or(Error::ObjectHandleInvalid)?;
-        let user = match (is_private, access.login) {
+        let (kind, encrypted) = sealed.split_first().ok_or(Error::ObjectHandleInvalid)?;
+        let user = match (kind & !SESSION_COPY_BIT, access.login) {
             (0, _) => None,
-            (1, Some(login)) => Some(&**login),
+            (PRIVATE_BIT, Some(login)) => Some(&**login),
             _ => return Err(Error::ObjectHandleInvalid),
         };
-        let opened =
-            user_keys::unwrap(&derive_sealing_key(&store, scope, user), &handle.to_le_bytes(), encrypted);
-        opened.map_err(|_| Error::ObjectHandleInvalid)
+        let is_session_copy = kind & SESSION_COPY_BIT != 0;
+        let key = derive_sealing_key(&store, scope, user);
+        let plain = user_keys::unwrap(&key, &associated_data(handle, is_session_copy), encrypted);
+        decode_plaintext(&plain.map_err(|_| Error::ObjectHandleInvalid)?, is_session_copy)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::token::objects::rotation::creation_timestamp;
+    use crate::token::tests::make_aes_key;
+    use cryptoki_sys::CKA_TOKEN;
+    use strongroom_model::object::Value;
+
+    #[test]
+    fn objects_of_release_0_4_0_are_read_unless_they_are_session_copies() {
+        let mut key = make_aes_key("key", true);
+        key.set(CKA_TOKEN, Value::Bool(false));
+        key.set_unique_id([9; 16]);
+        let decode = |original: Handle, key: &Object| {
+            decode_plaintext(
+                &[&original.to_le_bytes()[..], &[9; 16], &key.encode_with_material()].concat(),
+                false,
+            )
+        };
+        assert_eq!(decode(0, &key).as_ref(), Ok(&key));
+        assert_eq!(decode(1 << 62 | 5, &key), Err(Error::ObjectHandleInvalid));
+        key.set(CKA_STRONGROOM_MADE_AT, creation_timestamp());
+        assert_eq!(decode(0, &key), Err(Error::ObjectHandleInvalid), "a copy that has lost its original");
     }
 }

@@ -26,7 +26,7 @@ use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED,
     CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SHARED_WITH,
 };
-use strongroom_model::object::closed::{Dealing, has_secret_values};
+use strongroom_model::object::closed::Dealing;
 use strongroom_model::object::{Object, Template, Value, rules, search};
 use strongroom_model::token::{Handle, Role};
 
@@ -259,7 +259,7 @@ fn write_record(
             change.user(*owner)?.ok_or(Error::AttributeValueInvalid)?;
             audit_access_change(change, login, Event::Transfer, id, *owner)?;
         }
-        return change.put(header, BodyKey::Seal, &object.encode(), &terms);
+        return change.put(header, BodyKey::Seal, &object.encode_with_material(), &terms);
     }
     let before: BTreeSet<Id> = change.grantees(id)?.into_iter().collect();
     let is_new = before.is_empty();
@@ -300,7 +300,7 @@ fn write_record(
         audit_access_change(change, login, Event::Unshare, id, *removed)?;
     }
     header.owner = owner;
-    change.put(header, BodyKey::Data(&data_key), &object.encode(), &terms)?;
+    change.put(header, BodyKey::Data(&data_key), &object.encode_with_material(), &terms)?;
     // Explicitly remove the wrapped data keys of revoked users, or all of them if the data key was replaced, so that
     // none of their bytes remain in the file.
     for removed in before.iter().filter(|grantee| must_rekey || !grantees.contains_key(grantee)) {
@@ -325,7 +325,7 @@ fn write_record(
 
 /// Adds what a host must know about a closed key to its header and terms. Refuses a key that is open.
 fn mark_as_closed(header: &mut RecordHeader, terms: &mut Vec<IndexTerm>, key: &Object) -> Result<()> {
-    if has_secret_values(key) {
+    if key.has_material() {
         return Err(Error::GeneralError.because("a closed key is never stored with its secret values"));
     }
     let dealing = Dealing::of(key)?;
@@ -383,7 +383,12 @@ pub(crate) fn rewrite_public_object(
     let before = change.load(RecordKind::Object, id)?.ok_or(Error::GeneralError)?.header;
     let mut header = RecordHeader { version: before.version + 1, ..before };
     header.set_strictness(compute_protection_level(object));
-    change.put(header, BodyKey::Seal, &object.encode(), &search::index_terms_for_object(object))?;
+    change.put(
+        header,
+        BodyKey::Seal,
+        &object.encode_with_material(),
+        &search::index_terms_for_object(object),
+    )?;
     match change.full_record(id)? {
         Some(row) if header.strictness() < before.strictness() => change.restore_record(&row),
         _ => Ok(()),

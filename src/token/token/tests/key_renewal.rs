@@ -95,7 +95,14 @@ fn replacing_temporary_password_locks_out_whoever_set_it() {
             for label in labels {
                 let found = there.find(read_write_access(&login), &label_template(label)).unwrap();
                 assert_eq!(found.len(), 1, "{policy:?}: {label} of {name}");
-                assert_eq!(there.key(read_write_access(&login), found[0]).unwrap().value(), [7; 32]);
+                assert_eq!(
+                    there
+                        .key(read_write_access(&login), found[0])
+                        .unwrap()
+                        .object()
+                        .material_for_test(CKA_VALUE),
+                    [7; 32]
+                );
             }
         }
         assert!(token.verify(&mut |_, _| {}).unwrap().faults.is_empty());

@@ -136,7 +136,6 @@ fn session_copy_follows_the_state_of_its_original() {
     );
     let (copy, _) = token.copy(alice, family.active_version(), unseen[0].clone()).unwrap();
     let copy = insert_object(token, alice, copy).unwrap();
-    token.link_copy(family.active_version(), copy);
     assert!(token.key(alice, copy).unwrap().audits_use());
     token.modify(alice, family.active_version(), suspension_template(true)).unwrap();
     assert_eq!(token.key(alice, copy).err(), Some(Error::KeyFunctionNotPermitted));

@@ -85,7 +85,14 @@ fn create_key(token: &Token, name: &str, label: &str) -> (Handle, Id) {
 
 fn read_key_value(token: &Token, login: &Arc<Login>, label: &str) -> Option<Vec<u8>> {
     let handle = *token.find(read_write_access(login), &label_template(label)).unwrap().first()?;
-    Some(token.object(read_write_access(login), handle).unwrap().object().bytes(CKA_VALUE).to_vec())
+    Some(
+        token
+            .object(read_write_access(login), handle)
+            .unwrap()
+            .object()
+            .material_for_test(CKA_VALUE)
+            .to_vec(),
+    )
 }
 
 fn load_record_row(token: &Token, id: Id) -> Option<RecordRow> {

@@ -91,7 +91,7 @@ fn rotation_replaces_the_active_version() {
     assert!(old_public.flag(CKA_VERIFY) && !old_public.flag(CKA_ENCRYPT));
     // Only the key material is new. All other attributes are unchanged, including the CKA_ID of both keys.
     let new_public = load_object(&here, &alice, rotated.public.unwrap());
-    assert_ne!(new.bytes(CKA_VALUE), before.bytes(CKA_VALUE));
+    assert_ne!(new.material_for_test(CKA_VALUE), before.material_for_test(CKA_VALUE));
     assert_eq!(new.bytes(CKA_PUBLIC_KEY_INFO), new_public.bytes(CKA_PUBLIC_KEY_INFO));
     assert_eq!((new.bytes(CKA_ID), new_public.bytes(CKA_ID)), (&[7][..], &[7][..]));
     let own = [

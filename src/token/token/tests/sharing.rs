@@ -38,7 +38,10 @@ fn grantee_can_only_find_and_use_a_shared_key() {
     assert_eq!(there.find(read_write_access(&bob), &class).unwrap(), found);
     let all = there.find(read_write_access(&bob), &Vec::new()).unwrap();
     assert!(all.contains(&found[0]));
-    assert_eq!(there.key(read_write_access(&bob), found[0]).unwrap().value(), [7; 32]);
+    assert_eq!(
+        there.key(read_write_access(&bob), found[0]).unwrap().object().material_for_test(CKA_VALUE),
+        [7; 32]
+    );
     let refused = Some(Error::ActionProhibited);
     assert_eq!(there.modify(read_write_access(&bob), found[0], label_template("his")).err(), refused);
     assert_eq!(there.destroy(read_write_access(&bob), found[0]).err(), refused);

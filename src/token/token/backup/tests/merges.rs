@@ -69,7 +69,12 @@ fn load_record_row(token: &Token, id: Id) -> RecordRow {
 
 fn read_key_value(token: &Token, login: &Arc<Login>, label: &str) -> Vec<u8> {
     let found = token.find(read_write_access(login), &label_template(label)).unwrap()[0];
-    token.object(read_write_access(login), found).unwrap().object().bytes(cryptoki_sys::CKA_VALUE).to_vec()
+    token
+        .object(read_write_access(login), found)
+        .unwrap()
+        .object()
+        .material_for_test(cryptoki_sys::CKA_VALUE)
+        .to_vec()
 }
 
 #[test]

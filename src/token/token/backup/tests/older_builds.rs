@@ -59,7 +59,11 @@ impl KeyOwner {
         let (header, terms) =
             (RecordHeader { version: header.version + 1, ..header }, search::index_terms_for_object(&object));
         let store = self.token.store().unwrap();
-        store.write(|change| change.put(header, BodyKey::Data(&data_key), &object.encode(), &terms)).unwrap();
+        store
+            .write(|change| {
+                change.put(header, BodyKey::Data(&data_key), &object.encode_with_material(), &terms)
+            })
+            .unwrap();
     }
 }
 

@@ -145,9 +145,10 @@ fn handles_outlive_the_working_set() {
     assert!(own_handles() < 100, "{}", own_handles());
     // A session copy follows its original, even if that was evicted while it was being copied.
     let (copy, _) =
-        reader.token.copy(reader.access(), keys[599], vec![(CKA_TOKEN, Value::Bool(false))]).unwrap();
+        reader.token.copy(reader.access(), keys[0], vec![(CKA_TOKEN, Value::Bool(false))]).unwrap();
+    assert!(keys[1..].iter().all(|key| reader.open(*key).is_ok()));
+    assert!(reader.token.index.read().target(keys[0]).is_none());
     let copy = reader.token.insert_session_object(reader.access(), copy).unwrap();
-    reader.token.link_copy(keys[0], copy);
     assert!(reader.token.key(reader.access(), copy).is_ok());
     reader.token.destroy(reader.access(), keys[0]).unwrap();
     assert_eq!(reader.token.key(reader.access(), copy).err(), Some(Error::KeyHandleInvalid));

@@ -65,7 +65,9 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         let is_intermediate = match params {
             Params::Hkdf { extract, expand, .. } => *extract && !expand,
             // These mechanisms hash the base key. For a long key, that digest is what HMAC uses in its place.
-            Params::None | Params::MacLength(_) => base.value().len() > MIN_HMAC_BLOCK_SIZE,
+            Params::None | Params::MacLength(_) => {
+                base.object().value_length().unwrap_or(0) > MIN_HMAC_BLOCK_SIZE
+            }
             // With a cipher-based MAC, an attacker who knows the cipher key can choose data that cancels out, leaving a
             // value that depends on the source key alone.
             _ => params.prf_key_input().is_some_and(|over| over.keys_only || over.is_cipher_mac),
