@@ -1,5 +1,6 @@
 //! Revalidation of an operation's key while the operation is active. Since the operation began, the key may have been
-//! suspended, deleted, unshared or rotated, it may have expired, or its user may have been deleted.
+//! suspended, deleted, unshared or rotated, it may have expired, or its user may have been deleted. Its handle
+//! may also name another key: clients of a service choose handles, and two hosts can hold different keys under one id.
 //!
 //! Every step gets the session state from [`Library::lock_state_and_check_key`]. If the last lookup is too old, the key is looked up
 //! again with the current login. If it may no longer be used, the operation ends. If the token is unavailable, for
@@ -113,7 +114,14 @@ fn revalidate_key(
 }
 
 impl Operation {
-    fn refresh_key(&mut self, generation: u64, key: Arc<Key>, recorded: bool) {
+    /// Continues with the key that the operation's handle names now. Fails with `KeyHandleInvalid` if that is another key.
+    fn refresh_key(&mut self, generation: u64, key: Arc<Key>, recorded: bool) -> Result<()> {
+        let is_same = |own: &Arc<Key>| Arc::ptr_eq(own, &key) || own.object().is_same_key_as(key.object());
+        if !self.key.as_ref().is_some_and(is_same) {
+            return Err(
+                Error::KeyHandleInvalid.because("another key has taken the handle of this operation's key")
+            );
+        }
         self.origin.generation = generation;
         self.key_check = KeyRevalidationMode::of(&key);
         self.unavailable_since = None;
@@ -121,8 +129,10 @@ impl Operation {
             self.last_audited = Some(Instant::now());
         }
         if let OperationContext::Messages(messages) = &mut self.context {
-            messages.key = key;
+            messages.key = Arc::clone(&key);
         }
+        self.key = Some(key);
+        Ok(())
     }
 }
 
@@ -171,16 +181,14 @@ impl Library {
         let Some(operation) = state.operations.find_matching_active_operation(&origin) else {
             return Ok(state);
         };
-        match outcome {
-            Ok(Revalidation::Usable { key, recorded }) => {
-                operation.refresh_key(origin.generation, key, recorded)
+        let outcome = outcome.and_then(|revalidation| match revalidation {
+            Revalidation::Usable { key, recorded } => operation.refresh_key(origin.generation, key, recorded),
+            Revalidation::TokenUnavailable => {
+                operation.unavailable_since = Some(Instant::now());
+                Ok(())
             }
-            Ok(Revalidation::TokenUnavailable) => operation.unavailable_since = Some(Instant::now()),
-            Err(error) => {
-                state.operations.end(purpose);
-                return Err(error);
-            }
-        }
+        });
+        outcome.inspect_err(|_| state.operations.end(purpose))?;
         Ok(state)
     }
 }

@@ -78,10 +78,12 @@ impl Operation {
         let (_, secret) = key_requirements(origin.purpose);
         let (awaits_login, private) = (secret && key.always_authenticate(), key.is_private());
         let (parameter, key_check) = (parameter::encode(&params), KeyRevalidationMode::of(&key));
-        let mut operation =
-            Operation::new(create_context(origin.purpose, origin.mechanism, params, key)?, origin);
+        let mut operation = Operation::new(
+            create_context(origin.purpose, origin.mechanism, params, Arc::clone(&key))?,
+            origin,
+        );
         (operation.awaits_login, operation.one_result) = (u64::from(awaits_login), awaits_login);
-        operation.private = private;
+        (operation.key, operation.private) = (Some(key), private);
         (operation.parameter, operation.key_check) = (parameter, key_check);
         Ok(operation)
     }

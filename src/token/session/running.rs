@@ -167,6 +167,8 @@ impl KeyRevalidationMode {
 pub(super) struct Operation {
     pub context: OperationContext,
     pub origin: OperationOrigin,
+    /// The key that the operation began with, or `None` for a digest. Its handle may name another key by now.
+    pub key: Option<Arc<Key>>,
     pub(crate) key_check: KeyRevalidationMode,
     /// When the key's use was last audited, if it is audited.
     pub(crate) last_audited: Option<Instant>,
@@ -197,6 +199,7 @@ impl Operation {
         Operation {
             context,
             origin,
+            key: None,
             key_check: KeyRevalidationMode::Never,
             last_audited: None,
             audits_at_end: false,

@@ -15,10 +15,10 @@
 //! about its key, and states must not be forgeable. It is bound to its slot and to the period between C_Initialize and
 //! C_Finalize. It can therefore be restored only on the same slot, in the same process or its forked children, until
 //! C_Finalize. It contains no key: the caller passes the key again, and the session's login must still have access to
-//! it.
+//! it. A handle can come to name another key, so the state also has its key's fingerprint.
 //!
 //! For each operation, the state holds the purpose, the multi-part flag, whether the signature is audited, the
-//! mechanism and the key handle, followed by the length-prefixed parameter and mechanism state.
+//! mechanism and the key handle, followed by the length-prefixed fingerprint, parameter and mechanism state.
 
 use super::Purpose;
 use super::key_check::describe_key_use;
@@ -32,7 +32,7 @@ use std::time::Instant;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::aes::GcmKey;
 use strongroom_crypto::{Secret, random};
-use strongroom_model::mechanism::find;
+use strongroom_model::mechanism::{Key, find};
 use strongroom_model::token::Handle;
 use zeroize::Zeroizing;
 
@@ -54,6 +54,8 @@ struct SavedOperation<'a> {
     mechanism: u64,
     /// The key's handle, or [`NO_KEY_HANDLE`] for a digest.
     key: Handle,
+    /// The key's [`fingerprint`].
+    fingerprint: &'a [u8],
     parameter: &'a [u8],
     state: &'a [u8],
 }
@@ -122,6 +124,9 @@ impl Library {
                     Error::KeyHandleInvalid => Error::KeyChanged,
                     other => other,
                 })?;
+                if fingerprint(&key) != saved.fingerprint {
+                    return Err(Error::KeyChanged);
+                }
                 let mut operation = Operation::with_key(origin, params, Arc::clone(key.key_without_audit()))?;
                 if let Some(guard) = key.opening_guard(mechanism)? {
                     operation = operation.guarded_by(*guard);
@@ -170,6 +175,11 @@ fn state_encryption_key() -> Result<&'static GcmKey> {
     KEY.get_or_try_init(|| GcmKey::new(&Secret::random(32)?))
 }
 
+/// Identifies a key in a saved state. The hash needs no secret key, because the state is encrypted.
+fn fingerprint(key: &Key) -> Vec<u8> {
+    key.object().fingerprint(b"saved state").to_vec()
+}
+
 /// Serialises the active operations, before encryption.
 fn serialize_operations(operations: &mut SessionOperations) -> Result<Zeroizing<Vec<u8>>> {
     if operations.active_operations().next().is_none() {
@@ -197,7 +207,8 @@ fn serialize_operations(operations: &mut SessionOperations) -> Result<Zeroizing<
         ]);
         body.extend_from_slice(&mechanism.id.to_le_bytes());
         body.extend_from_slice(&key.to_le_bytes());
-        for part in [&parameter[..], &state] {
+        let fingerprint = operation.key.as_deref().map(fingerprint).unwrap_or_default();
+        for part in [&fingerprint[..], &parameter, &state] {
             body.extend_from_slice(&(part.len() as u64).to_le_bytes());
             body.extend_from_slice(part);
         }
@@ -224,6 +235,7 @@ fn parse_saved_operations(body: &[u8]) -> Option<Vec<SavedOperation<'_>>> {
         rest = after;
         let (_, purpose) = SAVEABLE_PURPOSES.iter().find(|(code, _)| code == purpose_code)?;
         let (mechanism, key) = (read_u64(&mut rest)?, read_u64(&mut rest)?);
+        let fingerprint = read_length_prefixed(&mut rest)?;
         let (parameter, state) = (read_length_prefixed(&mut rest)?, read_length_prefixed(&mut rest)?);
         operations.push(SavedOperation {
             purpose: *purpose,
@@ -231,6 +243,7 @@ fn parse_saved_operations(body: &[u8]) -> Option<Vec<SavedOperation<'_>>> {
             audits_at_end: *audits_at_end == 1,
             mechanism,
             key,
+            fingerprint,
             parameter,
             state,
         });
