@@ -183,6 +183,11 @@ fn mark(object: &mut Object) -> Result<()> {
     Ok(())
 }
 
+/// Returns whether two closed keys, each stored or open, have the same ciphertext, and so the same secret values.
+pub fn is_same_closed_key(one: &Object, other: &Object) -> bool {
+    one.bytes(CKA_STRONGROOM_CLOSED_VALUE) == other.bytes(CKA_STRONGROOM_CLOSED_VALUE)
+}
+
 /// Returns the stored form of a key, under a new Q. `officers` is the ID of the officers' quorum that may destroy it.
 /// If the key was closed before, the dealing has the next generation.
 pub fn close(open: &Object, approvers: KeyApprovers, officers: Option<Id>) -> Result<Object> {

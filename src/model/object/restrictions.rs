@@ -75,6 +75,14 @@ pub fn is_restriction(kind: AttributeType) -> bool {
     RESTRICTION_RULES.iter().any(|rule| rule.kind == kind)
 }
 
+impl RestrictionRule {
+    /// Returns whether this restriction can only be tightened for `key`. CKA_MODIFIABLE does not prevent a resumption.
+    fn is_permanent_for(&self, key: &Object) -> bool {
+        self.is_permanent
+            || self.kind != CKA_STRONGROOM_SUSPENDED && key.get(CKA_MODIFIABLE) == Some(&Value::Bool(false))
+    }
+}
+
 impl StricterValue {
     fn pick_stricter<'a>(self, one: &'a [u8], other: &'a [u8]) -> &'a [u8] {
         match self {
@@ -386,12 +394,17 @@ impl Restrictions {
 
     /// Writes the recorded restrictions into the attributes of a key version, and retires that version if it has been
     /// superseded. `id` is the version's CKA_UNIQUE_ID.
+    ///
+    /// The record belongs to an id, and another key under that id may have written it. So it lifts only what the key's
+    /// owner could lift alone. An approved change of a closed key is written to that key's own attributes.
     pub fn apply(&self, object: &mut Object, id: RawId) {
         for rule in RESTRICTION_RULES {
             let Some(recorded) = self.value(rule, id) else { continue };
             // The end date of a retired key version can only move earlier, so that its grace period (in which it can
             // still sign) is never extended.
-            let is_permanent = rule.is_permanent || rule.kind == CKA_END_DATE && version::is_retired(object);
+            let is_permanent = rule.is_permanent_for(object)
+                || object.is_closed()
+                || rule.kind == CKA_END_DATE && version::is_retired(object);
             let own = bytes(object, rule.kind);
             set_attribute_bytes(
                 object,

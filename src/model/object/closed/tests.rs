@@ -141,3 +141,13 @@ fn damaged_dealings_and_shares_are_rejected_or_stay_well_formed() {
         }
     });
 }
+
+#[test]
+fn open_form_is_the_same_key_only_as_its_own_stored_form() {
+    let people = people(2);
+    let (key, other) = (closed_key(2, &people), closed_key(2, &people));
+    let open = reconstruct(&key, &shares(&key, &people)).unwrap();
+    assert_eq!(key.unique_id(), other.unique_id());
+    assert!(is_same_closed_key(&open, &key) && open.is_same_key_as(&key));
+    assert!(!is_same_closed_key(&open, &other) && !open.is_same_key_as(&other));
+}

@@ -34,11 +34,9 @@ pub fn apply_restriction_changes(changes: &Template, object: &mut Object) {
     for rule in RESTRICTION_RULES {
         let Some((_, value)) = changes.iter().find(|(kind, _)| *kind == rule.kind) else { continue };
         let (new, own) = (value.to_c(), bytes(object, rule.kind));
-        set_attribute_bytes(
-            object,
-            rule.kind,
-            if rule.is_permanent { rule.stricter.pick_stricter(&new, &own) } else { &new },
-        );
+        let value =
+            if rule.is_permanent_for(object) { rule.stricter.pick_stricter(&new, &own) } else { &new };
+        set_attribute_bytes(object, rule.kind, value);
     }
 }
 

@@ -147,3 +147,35 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn record_lifts_only_what_the_owner_could_lift_alone() {
+    let (suspended, audited, ends) = (CKA_STRONGROOM_SUSPENDED, CKA_STRONGROOM_AUDIT_USE, CKA_END_DATE);
+    let limits = [
+        (suspended, Value::Bool(true)),
+        (audited, Value::Bool(true)),
+        (ends, Value::Date(Some(*b"20200101"))),
+    ];
+    let lifts =
+        vec![(suspended, Value::Bool(false)), (audited, Value::Bool(false)), (ends, Value::Date(None))];
+    let mut record = Restrictions::default();
+    record.record_changes(author(1), &lifts, None);
+    let remaining = |flag: (AttributeType, bool), change: &dyn Fn(&mut Object)| {
+        let mut key = Object::new([&limits[..], &[(flag.0, Value::Bool(flag.1))]].concat());
+        change(&mut key);
+        limits
+            .iter()
+            .filter(|(kind, value)| key.get(*kind) == Some(value))
+            .map(|(kind, _)| *kind)
+            .collect::<Vec<_>>()
+    };
+    let by_record = |key: &mut Object| record.apply(key, VERSION_IDS[0]);
+    assert_eq!(remaining((CKA_MODIFIABLE, true), &by_record), [0; 0]);
+    assert_eq!(remaining((CKA_MODIFIABLE, false), &by_record), [audited, ends]);
+    assert_eq!(
+        remaining((crate::object::attribute::CKA_STRONGROOM_CLOSED, true), &by_record),
+        [suspended, audited, ends]
+    );
+    let by_other_version = |key: &mut Object| apply_restriction_changes(&lifts, key);
+    assert_eq!(remaining((CKA_MODIFIABLE, false), &by_other_version), [audited, ends]);
+}

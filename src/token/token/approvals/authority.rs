@@ -60,6 +60,13 @@ impl Authority {
         self
     }
 
+    /// Makes the approvals count only for the object whose content has this digest. An act names an object by its id, and
+    /// two hosts can hold different objects under one id.
+    pub(in crate::token) fn for_content(mut self, digest: &[u8]) -> Authority {
+        self.groups.iter_mut().for_each(|group| group.binding.extend_from_slice(digest));
+        self
+    }
+
     pub(super) fn with_new_approvers(self, new_approvers: Vec<Approver>) -> Authority {
         Authority { new_approvers, ..self }
     }

@@ -44,7 +44,9 @@ fn find_objection(
     let (id, missing) = (request.id(), request.progress(registry).missing);
     Ok(request.find_obstacle(change, registry)?.or_else(|| {
         if [request.authority.digest(), request.statement.authority] != [authority.digest(); 2] {
-            Some(format!("the approvers who must sign have changed since request {id} was made"))
+            Some(format!(
+                "the approvers who must sign have changed since request {id} was made, or the key has"
+            ))
         } else {
             (!missing.is_empty()).then(|| format!("request {id} waits for {}", missing.join(", and for ")))
         }

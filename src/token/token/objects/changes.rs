@@ -9,7 +9,7 @@ use super::rotation::{self, rewrite_object};
 use super::sharing::{self, SharingChange};
 use super::{format_attribute_names, restrictions};
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{BodyKey, ReadRecords, RecordKind, WriteTransaction};
+use crate::store::{BodyKey, ReadRecords, WriteTransaction};
 use crate::token::policy::{self, Operation, attacks};
 use crate::token::records::login::{check_login_valid, open_data_key};
 use crate::token::records::object::DecryptedObject;
@@ -162,15 +162,11 @@ pub(super) fn load_stored_object(
     login: &Login,
     found: &DecryptedObject,
 ) -> Result<Object> {
-    let changed = || Error::FunctionFailed.because("the key was modified concurrently by another process");
-    let id = found.header.id;
-    let record =
-        change.load(RecordKind::Object, id)?.filter(|now| now.header.version == found.header.version);
-    let record = record.ok_or_else(changed)?;
+    let (id, record) = (found.header.id, found.load_unchanged_record(change)?.ok_or(Error::FunctionFailed)?);
     if record.header.owner == Id::NONE {
         return Object::decode(&change.decrypt_body(&record, BodyKey::Seal)?);
     }
-    let data_key = open_data_key(login, id, &change.load_key(id, login.user)?.ok_or_else(changed)?)?;
+    let data_key = open_data_key(login, id, &change.load_key(id, login.user)?.ok_or(Error::FunctionFailed)?)?;
     Object::decode(&change.decrypt_body(&record, BodyKey::Data(&data_key))?)
 }
 

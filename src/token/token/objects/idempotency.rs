@@ -1,9 +1,13 @@
 //! Idempotent object creation. If the service stops before responding, the client retries with the same idempotency
 //! key. The ids and handles of new objects are derived from that key, so the retry finds them instead of creating
 //! duplicates.
+//!
+//! The client chooses the key, and can send different requests with it to different hosts. So an id or a handle proves
+//! nothing about what it names.
 
 use crate::store::{RecordKind, WriteTransaction};
 use crate::token::objects::handles::IDEMPOTENT_HANDLE_BIT;
+use crate::token::objects::restrictions;
 use std::cell::Cell;
 use strongroom_base::error::Result;
 use strongroom_client::protocol::{IdempotencyKey, Request};
@@ -61,7 +65,16 @@ pub(crate) fn derive_next_record_id(user: Id) -> Option<Id> {
     id.copy_from_slice(&Hash::Sha256.digest(&name)[..16]);
     // Keep consecutively created records adjacent in the file: see `Id::random_clustered`.
     id[..2].copy_from_slice(&request_key[..2]);
-    Some(Id(id))
+    Some(avoid_reserved_id(Id(id)))
+}
+
+/// A client can try idempotency keys until an object's id looks like that of a restrictions record, which replication and
+/// restores would then fail to read.
+fn avoid_reserved_id(mut id: Id) -> Id {
+    if restrictions::is_restrictions_record(id) {
+        id.0[15] ^= 1;
+    }
+    id
 }
 
 /// Finalises the ids that [`derive_next_record_id`] derived for a request's new objects, in the transaction that stores
@@ -99,4 +112,16 @@ pub(crate) fn derive_next_handle() -> Option<Handle> {
 fn derive_handle(request_key: IdempotencyKey, index: u32) -> Handle {
     let counter = u128::from_be_bytes(request_key) as u64;
     (counter.wrapping_add(index.into()) % IDEMPOTENT_HANDLE_BIT) | IDEMPOTENT_HANDLE_BIT
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn derived_id_is_never_that_of_a_restrictions_record() {
+        let (ordinary, reserved) = (Id([7; 16]), restrictions::restrictions_record_id(Id([7; 16])));
+        assert_eq!(avoid_reserved_id(ordinary), ordinary);
+        assert!(!restrictions::is_restrictions_record(avoid_reserved_id(reserved)));
+    }
 }

@@ -243,13 +243,10 @@ impl Token {
         self.write(&*self.store()?, WriteDurability::ForSession(access.session), |change| {
             check_login_valid(change, login)?;
             self.require_keys_approval(change, login, seen, &acts::KEY_DELETE, |act| act)?;
-            for DecryptedObject { header: seen, .. } in seen {
-                let record = change.load(RecordKind::Object, seen.id)?.ok_or(Error::ObjectHandleInvalid)?;
-                if record.header.version != seen.version {
-                    return Err(Error::FunctionFailed);
-                }
-                change.remove(RecordKind::Object, seen.id)?;
-                change.audit(access.login, PendingAuditEntry::of(Event::Destroy).object(seen.id))?;
+            for object in seen {
+                let id = object.load_unchanged_record(change)?.ok_or(Error::ObjectHandleInvalid)?.header.id;
+                change.remove(RecordKind::Object, id)?;
+                change.audit(access.login, PendingAuditEntry::of(Event::Destroy).object(id))?;
             }
             Ok(())
         })

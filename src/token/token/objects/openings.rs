@@ -35,7 +35,7 @@ use strongroom_model::approval::{Act, DEFAULT_LIFETIME, Named, Statement, acts};
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::CKA_STRONGROOM_AUDIT_USE;
-use strongroom_model::object::closed::Dealing;
+use strongroom_model::object::closed::{Dealing, is_same_closed_key};
 use strongroom_model::token::Handle;
 
 /// A token's openings, shared by all applications of a service.
@@ -269,8 +269,10 @@ impl Token {
         if !opening.is_confirmed_at(file, position) {
             opening.confirm_revision(&*self.store()?, Some(position))?;
         }
-        // An officer's trust is in a record of its own.
-        if opening.key.flag(CKA_TRUSTED) && !key.flag(CKA_TRUSTED) {
+        // Two hosts can hold different keys under one id. An officer's trust is in a record of its own.
+        if !is_same_closed_key(opening.key.object(), key.object())
+            || opening.key.flag(CKA_TRUSTED) && !key.flag(CKA_TRUSTED)
+        {
             opening.end(EndReason::KeyChanged);
         }
         opening.check_open().map(|()| opening)

@@ -46,7 +46,7 @@ fn compute_id_suffix(start: [u8; SHARED_ID_PREFIX_LENGTH]) -> [u8; 4] {
 }
 
 /// Returns the id of a key's restrictions record. `series` is the id of the key's first version.
-fn restrictions_record_id(series: Id) -> Id {
+pub(super) fn restrictions_record_id(series: Id) -> Id {
     let mut id = series;
     if let Some(start) = series.0.first_chunk() {
         id.0[SHARED_ID_PREFIX_LENGTH..].copy_from_slice(&compute_id_suffix(*start));

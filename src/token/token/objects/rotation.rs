@@ -434,6 +434,7 @@ pub(in crate::token) fn rewrite_object(
     next: &Object,
     sharing_changes: &[SharingChange],
 ) -> Result<()> {
+    old.load_unchanged_record(change)?;
     let header = RecordHeader { version: old.header.version + 1, ..old.header };
     sharing::write_object(change, login, header, next, sharing_changes)
 }

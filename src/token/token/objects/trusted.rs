@@ -12,6 +12,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::approvals::Authority;
 use crate::token::objects::changes::with_attribute_values;
+use crate::token::objects::session_copies::fingerprint_key;
 use crate::token::objects::sharing;
 use crate::token::policy::{self, Operation, attacks};
 use crate::token::records::login::check_login_valid;
@@ -22,6 +23,7 @@ use crate::token::{Access, Login, Token};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Hash;
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::object::trust::grants_trust;
@@ -144,12 +146,13 @@ impl Token {
         if !extends_trust(Some(login), Some(found.key.object()), after) {
             return Ok(());
         }
-        self.require_officers_approval(change, Some(login), || {
-            let label = String::from_utf8_lossy(after.bytes(CKA_LABEL));
-            let usages = USAGES.into_iter().filter(|kind| after.flag(*kind)).filter_map(attribute::name);
-            acts::KEY_TRUST
-                .with(&[&acts::name_and_id(&label, found.header.id), &usages.collect::<Vec<_>>().join(", ")])
-        })
+        let label = String::from_utf8_lossy(after.bytes(CKA_LABEL));
+        let usages = USAGES.into_iter().filter(|kind| after.flag(*kind)).filter_map(attribute::name);
+        let act = acts::KEY_TRUST
+            .with(&[&acts::name_and_id(&label, found.header.id), &usages.collect::<Vec<_>>().join(", ")]);
+        let authority =
+            Authority::officers(change)?.for_content(&after.fingerprint(&fingerprint_key(change)));
+        self.require_approval(change, Some(login), &authority, &act).map(drop)
     }
 
     /// Lets an officer grant or withdraw trust in a private secret key, by id. Fails with `ArgumentsBad` if there is no
@@ -162,7 +165,8 @@ impl Token {
         };
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, login)?;
-            let owner = change.load(RecordKind::Object, id)?.ok_or_else(not_found)?.header.owner;
+            let record = change.load(RecordKind::Object, id)?.ok_or_else(not_found)?;
+            let owner = record.header.owner;
             policy::may_access_record(access, Operation::Trust, owner, owner != Id::NONE)?;
             let class = (CKA_CLASS, CKO_SECRET_KEY.to_le_bytes().to_vec());
             if owner == Id::NONE || !change.has_term(id, owner, &class)? {
@@ -171,10 +175,11 @@ impl Token {
             if trusted {
                 let owner =
                     change.user(owner)?.map_or_else(|| owner.to_string(), |owner| owner.name_and_id());
-                self.require_officers_approval(change, Some(login), || {
-                    acts::KEY_TRUST
-                        .with(&[&format!("the secret key {id} of {owner}"), &"visible only to its owner"])
-                })?;
+                let act = acts::KEY_TRUST
+                    .with(&[&format!("the secret key {id} of {owner}"), &"visible only to its owner"]);
+                // An officer cannot decrypt the key, so the approval is for its record as it is now.
+                let authority = Authority::officers(change)?.for_content(&Hash::Sha256.digest(&record.body));
+                self.require_approval(change, Some(login), &authority, &act)?;
             }
             change.remove_term(id, owner, &trust_index_term(!trusted))?;
             change.add_terms(id, owner, &[trust_index_term(trusted)])?;

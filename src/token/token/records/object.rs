@@ -1,8 +1,8 @@
 //! Stored objects in decrypted form, and lookups of their owner and key versions.
 
-use crate::store::{IndexTerm, ReadRecords, Record, RecordHeader, RecordRow};
+use crate::store::{IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow};
 use std::sync::Arc;
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
@@ -17,6 +17,22 @@ pub(crate) struct DecryptedObject {
     /// to this user.
     pub(crate) grantee: Id,
     pub key: Arc<Key>,
+}
+
+impl DecryptedObject {
+    /// Loads the record that this object was read from, unless it is gone. Fails with `FunctionFailed` if it has changed.
+    /// The version alone does not show that: another host's record may have replaced it, which can have the same version,
+    /// and even hold another key.
+    pub(crate) fn load_unchanged_record(&self, records: &impl ReadRecords) -> Result<Option<Record>> {
+        let revision =
+            |header: &RecordHeader| (header.version, header.author, header.owner, header.strictness());
+        match records.load(RecordKind::Object, self.header.id)? {
+            Some(record) if revision(&record.header) != revision(&self.header) => {
+                Err(Error::FunctionFailed.because("the object was modified concurrently by another process"))
+            }
+            record => Ok(record),
+        }
+    }
 }
 
 /// Returns the owner of a private object, or the creator of a public object. For a public object, `open` is called to

@@ -1,5 +1,6 @@
 //! Tests of the officers' quorum for what no command can attempt, or only with a failure in the middle of an act.
 
+use super::session_copies::{make_key, replace_by_other_key};
 use super::*;
 use crate::token::approvals::{GivenApproval, PendingRequest, QuorumOutcome};
 use crate::token::{JoinRequest, PendingJoin};
@@ -88,4 +89,32 @@ fn act_that_fails_after_its_first_check_spends_nothing() {
     std::fs::remove_file(&path).unwrap();
     assert_eq!(add_seal(), Ok(2));
     assert!(token.pending_requests().unwrap().is_empty());
+}
+
+#[test]
+fn approved_trust_does_not_pass_to_another_key_under_the_same_id() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let quorum = Quorum::set_up(&token);
+    let alice = token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
+    for is_private in [false, true] {
+        let key = |byte| make_key(byte, &[(CKA_TOKEN, true), (CKA_PRIVATE, is_private), (CKA_WRAP, true)]);
+        let handle = insert_object(&token, read_write_access(&alice), key(1)).unwrap();
+        let id = token.resolve_handle(read_write_access(&alice), handle).unwrap().0.unwrap().header.id;
+        let trust = || match is_private {
+            true => token.set_key_trust(quorum.access(), id, true),
+            false => token.modify(quorum.access(), handle, vec![(CKA_TRUSTED, Value::Bool(true))]),
+        };
+        let get_approval = || {
+            token.begin_requesting();
+            trust().unwrap_err();
+            quorum.approve(&token, &token.finish_requesting(DEFAULT_LIFETIME).unwrap().unwrap());
+        };
+        get_approval();
+        replace_by_other_key(&token, &alice, handle, key(2));
+        assert_eq!(trust(), Err(Error::ActionProhibited));
+        get_approval();
+        assert_eq!(trust(), Ok(()));
+        assert!(token.object(read_write_access(&alice), handle).unwrap().flag(CKA_TRUSTED));
+    }
 }

@@ -1,6 +1,8 @@
-//! Tests of races between a password check and a concurrent password reset, password change or deletion.
+//! Tests of races between a check and a concurrent change: of a password, of a user, or of the key under an id.
 
+use super::session_copies::{READABLE, make_key, replace_by_other_key};
 use super::*;
+use crate::token::objects::rotation::rewrite_object;
 use crate::token::records::user::ReadUsers;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::second_factor::Credential;
@@ -91,4 +93,20 @@ fn exactly_one_concurrent_password_change_succeeds() {
     // Exactly one password change reported success, and its new password is the one that works.
     let succeeded = results.iter().zip(opens).filter(|(results, _)| results.is_ok());
     assert!(succeeded.clone().count() == 1 && succeeded.clone().all(|(_, opens)| opens), "{results:?}");
+}
+
+#[test]
+fn decision_about_one_key_is_not_applied_to_another_under_the_same_id() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let alice = token.log_in(Role::User, Some("alice"), b"pw-alice").unwrap();
+    let access = read_write_access(&alice);
+    let handle = insert_object(&token, access, make_key(1, READABLE)).unwrap();
+    let seen = token.resolve_handle(access, handle).unwrap().0.unwrap();
+    replace_by_other_key(&token, &alice, handle, make_key(2, &[(CKA_TOKEN, true), (CKA_DESTROYABLE, false)]));
+    let rewritten =
+        token.store().unwrap().write(|change| rewrite_object(change, &alice, &seen, seen.key.object(), &[]));
+    assert_eq!(rewritten.err(), Some(Error::FunctionFailed));
+    assert_eq!(token.destroy_records(access, &[seen]), Err(Error::FunctionFailed));
+    assert!(token.object(access, handle).unwrap().flag(CKA_SENSITIVE));
 }
