@@ -8,7 +8,7 @@ use strongroom_client::admin::requests::{RequestKind, Right};
 use strongroom_model::Id;
 use strongroom_server::administration::ServiceConnection;
 use strongroom_token::policy::Operation;
-use strongroom_token::{Refusal, RequestTrace, Requirement, Token};
+use strongroom_token::{RecentRequests, Refusal, RequestTrace, Requirement, Token};
 
 /// Fails, and audits the refusal, unless the connection's client and login may make this request now.
 pub(crate) fn admit(connection: &ServiceConnection<'_>, kind: &RequestKind) -> Result<(), Failure> {
@@ -46,8 +46,12 @@ pub(crate) fn with_request_id<T>(connection: &ServiceConnection<'_>, id: Id, act
 }
 
 /// Returns whether the audit log has the act of this client's recent request, or `None` if the log cannot tell.
-pub(crate) fn was_executed(connection: &ServiceConnection<'_>, id: Id) -> Option<bool> {
-    match connection.token.trace_request(id) {
+pub(crate) fn was_executed(
+    connection: &ServiceConnection<'_>,
+    id: Id,
+    recent: &mut RecentRequests,
+) -> Option<bool> {
+    match connection.token.trace_request(id, recent) {
         Ok(RequestTrace::Found) => Some(true),
         Ok(RequestTrace::Absent) => Some(false),
         Ok(RequestTrace::Inconclusive) | Err(_) => None,

@@ -2,6 +2,9 @@
 
 use crate::outcomes::Outcomes;
 use crate::{Failure, Host, gate};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
 use strongroom_base::codec::{DecodeError, DecodeResult, Fields};
 use strongroom_client::admin::report::Report;
 use strongroom_client::admin::requests::{self, Effect, RequestKind};
@@ -9,11 +12,14 @@ use strongroom_client::admin::{ADMINISTER_CALL, CHECK_CALL, OUTCOME_CALL, Outcom
 use strongroom_crypto::stack::with_enough_stack;
 use strongroom_model::config::Config;
 use strongroom_server::administration::{Administration, ChunkWriter, ServiceConnection};
+use strongroom_token::RecentRequests;
 
 /// Executes the administrative requests that a service receives.
 pub struct ServiceHook {
     config: Config,
     outcomes: Outcomes,
+    /// What each token's audit log says of recent requests, by the token's path. One search runs at a time.
+    recent_requests: Mutex<BTreeMap<PathBuf, RecentRequests>>,
 }
 
 impl Administration for ServiceHook {
@@ -50,7 +56,7 @@ impl Administration for ServiceHook {
 impl ServiceHook {
     /// `config` is that of the running service.
     pub fn new(config: Config) -> ServiceHook {
-        ServiceHook { config, outcomes: Outcomes::default() }
+        ServiceHook { config, outcomes: Outcomes::default(), recent_requests: Mutex::default() }
     }
 
     fn administer(
@@ -91,7 +97,8 @@ impl ServiceHook {
         if let Some(report) = self.outcomes.settle(&connection.caller.account, id) {
             return Outcome::Reported(report);
         }
-        match gate::was_executed(connection, id) {
+        let mut recent = self.recent_requests.lock();
+        match gate::was_executed(connection, id, recent.entry(connection.token.path().into()).or_default()) {
             Some(true) => Outcome::Executed,
             Some(false) => Outcome::NotExecuted,
             None => Outcome::Unknown,

@@ -29,7 +29,7 @@ mod service_acts;
 pub(in crate::token) use entries::for_each_entry;
 pub(in crate::token) use login_counts::PendingLoginCounts;
 pub use read::{AuditFilter, AuditUserFilter};
-pub use requests::RequestTrace;
+pub use requests::{RecentRequests, RequestTrace};
 
 /// A signed checkpoint is written at every sequence number that is a multiple of this interval.
 const CHECKPOINT_INTERVAL: u64 = 256;

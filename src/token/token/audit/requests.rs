@@ -2,16 +2,20 @@
 
 use crate::audit::request::REQUEST_ID_DETAIL;
 use crate::audit::{AuditEntry, AuditProcess};
+use crate::store::Store;
 use crate::token::Token;
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 
 /// A command asks for an outcome within minutes, so the search ends at entries of this age.
 const MAX_REQUEST_AGE: Duration = Duration::from_secs(60 * 60);
 const ENTRIES_PER_READ: u64 = 1000;
-/// Bounds the work that one question causes on a host that audits many uses of keys.
+/// Bounds the work of one search on a host that audits many uses of keys.
 const MAX_READS: usize = 50;
+/// Bounds the memory of [`RecentRequests`]. One search cannot find more.
+const MAX_KEPT_REQUESTS: usize = MAX_READS * ENTRIES_PER_READ as usize;
 
 /// What the audit log says about a recent request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,39 +27,95 @@ pub enum RequestTrace {
     Inconclusive,
 }
 
-impl Token {
-    /// Searches the end of the audit log for the act of a request that the calling client made within the last hour.
-    pub fn trace_request(&self, id: Id) -> Result<RequestTrace> {
-        let (store, id, caller) = (self.store()?, id.to_string(), AuditProcess::caller());
-        let is_the_act = |entry: &AuditEntry| {
-            entry.details.get(REQUEST_ID_DETAIL) == Some(&id)
-                && (&entry.process.client, entry.process.account) == (&caller.client, caller.account)
-        };
-        let mut end = store.audit_log_end()?.tip.sequence + 1;
-        for _ in 0..MAX_READS {
-            let start = end.saturating_sub(ENTRIES_PER_READ).max(1);
-            let lines = store.audit_lines(start, (end - start) as usize)?;
-            let entries = lines.iter().filter(|(sequence, _)| *sequence < end);
-            let entries: Vec<_> =
-                entries.filter_map(|(_, line)| AuditEntry::parse(line.as_deref()?)).collect();
-            if entries.iter().any(is_the_act) {
-                return Ok(RequestTrace::Found);
+/// A request's id, and the client and the account that made it.
+type RequestKey = (String, Option<String>, Option<u32>);
+
+/// The requests at the end of one audit log. A question needs no login, so it reads only the entries that no earlier one has.
+#[derive(Default)]
+pub struct RecentRequests {
+    /// The number and the text of the newest entry that was read.
+    newest: Option<(u64, Option<Vec<u8>>)>,
+    /// When each request was executed.
+    executed: BTreeMap<RequestKey, SystemTime>,
+    /// Requests up to this time may be missing.
+    incomplete_until: Option<SystemTime>,
+}
+
+impl RecentRequests {
+    /// Returns the number of the last entry that need not be read. Forgets everything if the log was replaced or pruned.
+    fn resume(&mut self, store: &Store) -> Result<u64> {
+        // The clock may be ahead now, so remember up to when requests were dropped.
+        let dropped = self.executed.extract_if(.., |_, time| is_too_old(*time)).map(|(_, time)| time).max();
+        self.incomplete_until = self.incomplete_until.max(dropped);
+        match &self.newest {
+            Some((sequence, line))
+                if self.executed.len() <= MAX_KEPT_REQUESTS
+                    && read_line(store, *sequence)? == *line
+                    && line.is_some() =>
+            {
+                Ok(*sequence)
             }
-            let without_gap = entries.iter().rev().zip((start..end).rev());
-            let without_gap = without_gap.take_while(|(entry, sequence)| entry.sequence == *sequence);
-            match without_gap.last() {
-                Some((oldest, sequence)) if sequence == 1 || is_too_old(oldest) => {
-                    return Ok(RequestTrace::Absent);
-                }
-                Some((_, sequence)) if sequence == start => end = start,
-                _ => break,
+            _ => {
+                *self = RecentRequests::default();
+                Ok(0)
             }
         }
-        Ok(RequestTrace::Inconclusive)
+    }
+
+    /// Reads the new entries, from the newest one back to a known one, an old one or a gap.
+    fn catch_up(&mut self, store: &Store) -> Result<()> {
+        let (known, tip) = (self.resume(store)?, store.audit_log_end()?.tip.sequence);
+        let newest = Some((tip, read_line(store, tip)?));
+        let (mut unread, mut reached) = (tip, SystemTime::now());
+        'search: for _ in 0..MAX_READS {
+            // The age counts only after a whole read, because a host's clock may have been behind for a few entries.
+            if unread <= known || is_too_old(reached) {
+                break;
+            }
+            let start = unread.saturating_sub(ENTRIES_PER_READ).max(known) + 1;
+            let lines = store.audit_lines(start, (unread + 1 - start) as usize)?;
+            let mut entries = lines.iter().rev().filter_map(|(_, line)| AuditEntry::parse(line.as_deref()?));
+            while unread >= start {
+                let Some(entry) = entries.find(|entry| entry.sequence <= unread) else { break 'search };
+                let time = humantime::parse_rfc3339(&entry.time).unwrap_or(reached);
+                if entry.sequence != unread {
+                    break 'search;
+                }
+                if let Some(id) = entry.details.get(REQUEST_ID_DETAIL) {
+                    self.executed.insert((id.clone(), entry.process.client, entry.process.account), time);
+                }
+                (unread, reached) = (unread - 1, time);
+            }
+        }
+        if unread > known {
+            self.incomplete_until = self.incomplete_until.max(Some(reached));
+        }
+        self.newest = newest;
+        Ok(())
     }
 }
 
-fn is_too_old(entry: &AuditEntry) -> bool {
-    let age = humantime::parse_rfc3339(&entry.time).ok().and_then(|time| time.elapsed().ok());
-    age.is_some_and(|age| age > MAX_REQUEST_AGE)
+fn read_line(store: &Store, sequence: u64) -> Result<Option<Vec<u8>>> {
+    let line = store.audit_lines(sequence, 1)?.pop().filter(|(found, _)| *found == sequence);
+    Ok(line.and_then(|(_, line)| line).map(|line| line.to_vec()))
+}
+
+fn is_too_old(time: SystemTime) -> bool {
+    time.elapsed().is_ok_and(|age| age > MAX_REQUEST_AGE)
+}
+
+impl Token {
+    /// Searches the end of the audit log for the act of a request that the calling client made within the last hour.
+    /// `recent` has what earlier searches of this token's log have read.
+    pub fn trace_request(&self, id: Id, recent: &mut RecentRequests) -> Result<RequestTrace> {
+        recent.catch_up(&*self.store()?)?;
+        let AuditProcess { client, account, .. } = AuditProcess::caller();
+        Ok(if recent.executed.contains_key(&(id.to_string(), client, account)) {
+            RequestTrace::Found
+        } else if recent.incomplete_until.is_none_or(is_too_old) {
+            RequestTrace::Absent
+        } else {
+            RequestTrace::Inconclusive
+        })
+    }
 }

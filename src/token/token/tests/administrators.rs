@@ -3,7 +3,7 @@
 use super::reset::login;
 use super::*;
 use crate::token::policy::Operation;
-use crate::token::{Refusal, RequestTrace, Requirement};
+use crate::token::{RecentRequests, Refusal, RequestTrace, Requirement};
 use strongroom_model::Id;
 
 const MANAGE_USERS: Requirement = Requirement::Administrator(Operation::ManageUsers);
@@ -58,9 +58,41 @@ fn request_is_traced_unless_its_entry_may_have_been_pruned() {
     // The search must continue beyond its first read.
     let filler = || crate::audit::PendingAuditEntry::of(crate::audit::Event::Use);
     store.write(|change| (0..1100).try_for_each(|_| change.append_audit_entry(filler()))).unwrap();
-    let trace = |id| token.trace_request(id).unwrap();
+    let trace = |id| token.trace_request(id, &mut RecentRequests::default()).unwrap();
     assert_eq!([done, failed].map(trace), [RequestTrace::Found, RequestTrace::Absent]);
 
     store.write(|change| change.remove_audit_lines(act)).unwrap();
     assert_eq!(trace(done), RequestTrace::Inconclusive);
+}
+
+#[test]
+fn repeated_question_reads_only_new_entries() {
+    let counter = WorkCounter::install();
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let officer = login(&token, Role::Officer, "so");
+    let (access, store) = (read_write_access(&officer), token.store().unwrap());
+    let filler = || crate::audit::PendingAuditEntry::of(crate::audit::Event::Use);
+    store.write(|change| (0..1500).try_for_each(|_| change.append_audit_entry(filler()))).unwrap();
+    let mut recent = RecentRequests::default();
+    let mut trace = |id| {
+        let mut found = None;
+        let work = counter.measure(|| found = token.trace_request(Id([id; 16]), &mut recent).ok());
+        (found.unwrap(), work.cipher_calls)
+    };
+    let ((first, first_work), (second, second_work)) = (trace(1), trace(2));
+    assert_eq!([first, second], [RequestTrace::Absent; 2]);
+    assert!(100 * second_work < first_work, "{second_work} after {first_work}");
+    Token::attribute_to_request(Some(&officer), Id([3; 16]), || token.lock_user(access, "user")).unwrap();
+    assert_eq!(
+        [3, 3, 4].map(|id| trace(id).0),
+        [RequestTrace::Found, RequestTrace::Found, RequestTrace::Absent]
+    );
+
+    // Entries that are pruned before any search has read them leave a gap.
+    Token::attribute_to_request(Some(&officer), Id([5; 16]), || token.lock_user(access, "bob")).unwrap();
+    let act = store.audit_log_end().unwrap().tip.sequence;
+    store.write(|change| change.append_audit_entry(filler())).unwrap();
+    store.write(|change| change.remove_audit_lines(act)).unwrap();
+    assert_eq!([5, 5].map(|id| trace(id).0), [RequestTrace::Inconclusive; 2]);
 }
