@@ -266,6 +266,10 @@ const KEY_MATERIAL_EXITS: &[(&str, &[&str])] = &[
         &["model/object/closed.rs", "token/token/objects/sealed.rs", "token/token/objects/sharing.rs"],
     ),
     ("material::reveal(", &["model/object/rules/mod.rs"]),
+    (
+        "rules::read(",
+        &["token/session/operation.rs", "token/token/objects/changes.rs", "token/token/objects/sharing.rs"],
+    ),
     ("join_session_copy(", &["token/token/objects/session_copies.rs"]),
     ("WrappableKey::new(", &["token/session/wrap.rs"]),
     ("KeyInput::of(", &["token/session/derive.rs"]),
