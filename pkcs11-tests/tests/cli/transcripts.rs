@@ -225,7 +225,7 @@ fn find_release_differences(release: &str, path: &Path, redactions: &Redactions)
 fn scripts_of_released_builds_keep_working() {
     let (directory, redactions) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("released"), redactions());
     let releases: Vec<_> = sorted_entries(&directory).into_iter().filter(|path| path.is_dir()).collect();
-    assert!(releases.len() >= 3, "expected at least three released builds: {releases:?}");
+    assert!(releases.len() >= 4, "expected at least four released builds: {releases:?}");
     let play = |release: &Path| -> Vec<_> {
         let commit = release.file_name().and_then(|name| name.to_str()).expect("a commit");
         let transcript_pages = transcript_pages(&release.join("transcripts"));
