@@ -13,6 +13,7 @@ pub mod approvers;
 pub mod cli;
 pub mod clock;
 pub mod cloudhsm;
+pub mod conversation;
 pub mod derivation;
 pub mod descriptor_reuse;
 pub mod etcd;

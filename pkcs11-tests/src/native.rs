@@ -33,7 +33,7 @@ pub fn greeting(mut stream: &UnixStream) -> Result<Vec<u8>> {
 pub struct Reader<'a>(pub &'a [u8]);
 
 impl Reader<'_> {
-    fn take(&mut self, length: usize) -> Vec<u8> {
+    pub(crate) fn take(&mut self, length: usize) -> Vec<u8> {
         let (taken, rest) = self.0.split_at(length);
         self.0 = rest;
         taken.to_vec()
@@ -43,11 +43,11 @@ impl Reader<'_> {
         u64::from_le_bytes(self.take(8).try_into().expect("eight bytes"))
     }
 
-    fn read_count(&mut self) -> usize {
+    pub(crate) fn read_count(&mut self) -> usize {
         u32::from_le_bytes(self.take(4).try_into().expect("four bytes")) as usize
     }
 
-    fn bytes(&mut self) -> Vec<u8> {
+    pub(crate) fn bytes(&mut self) -> Vec<u8> {
         let length = self.read_count();
         self.take(length)
     }

@@ -30,6 +30,7 @@ mod managed_supervisor;
 mod member_lists;
 mod officer_quorum;
 mod openings;
+mod protocol_versions;
 mod raised_formats;
 mod remote_clients;
 mod replication;

@@ -3,14 +3,18 @@
 //! were recorded. The current library must work with a service that lacks the newer requests.
 //!
 //! `SNAPSHOTS=overwrite cargo test --workspace --test service protocol_versions` records the conversation of the
-//! current version.
+//! current library. `conversations/README.md` describes the other recordings.
 
 mod conversation;
 mod program;
+mod tables;
 
 use conversation::{Exchange, HandleMap, format_conversation, parse_conversation};
 use cryptoki_sys::{CKR_FUNCTION_NOT_SUPPORTED, CKR_TOKEN_NOT_PRESENT};
+use pkcs11_tests::cli::run_for_json;
+use pkcs11_tests::conversation::{Player, find_recordings};
 use pkcs11_tests::native::{self, Call, greeting, receive, send};
+use pkcs11_tests::network::Host;
 use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::service::{Service, socket};
 use pkcs11_tests::{Module, cheap_config};
@@ -42,7 +46,8 @@ fn conversations_directory() -> PathBuf {
 fn load_recorded_conversations() -> Vec<(PathBuf, Vec<Exchange>)> {
     let files = std::fs::read_dir(conversations_directory())
         .expect("conversations")
-        .map(|file| file.expect("a file").path());
+        .map(|file| file.expect("a file").path())
+        .filter(|file| file.extension().is_some_and(|extension| extension == "txt"));
     let all: Vec<_> = files
         .map(|file| (file.clone(), parse_conversation(&std::fs::read_to_string(file).expect("text"))))
         .collect();
@@ -100,15 +105,32 @@ fn service_is_compatible_with_older_libraries() {
 fn replay_conversation(pairs: &[Exchange]) {
     let (_directory, config) = cheap_config();
     let _service = Service::start(&config);
-    let mut stream = UnixStream::connect(socket(&config)).expect("the service");
-    stream.set_read_timeout(Some(READ_TIMEOUT)).expect("a limit");
-    let ((hello, answered), calls) = pairs.split_first().expect("greetings");
-    stream.write_all(hello).expect("a greeting");
-    assert_eq!(greeting(&stream).expect("a greeting")[0], answered[0]);
-    let mut handles = HandleMap::default();
-    for (message, recorded_response) in calls {
-        send(&stream, &handles.translate_request_handles(message)).expect("a call");
-        handles.assert_responses_match(message, recorded_response, &receive(&stream).expect("a response"));
+    let (mut connections, mut credential, mut handles) = (Vec::new(), None::<Vec<u8>>, HandleMap::default());
+    for (message, recorded_response) in pairs {
+        if message.len() == native::GREETING_LENGTH {
+            let mut stream = UnixStream::connect(socket(&config)).expect("the service");
+            stream.set_read_timeout(Some(READ_TIMEOUT)).expect("a limit");
+            // A further connection joins the application of the first.
+            stream.write_all(credential.as_ref().unwrap_or(message)).expect("a greeting");
+            let response = greeting(&stream).expect("a greeting");
+            assert_eq!(response[0], recorded_response[0]);
+            assert_eq!(*credential.get_or_insert_with(|| response.clone()), response);
+            connections.push(stream);
+            continue;
+        }
+        let stream = connections.last().expect("a greeting comes first");
+        send(stream, &handles.translate_request_handles(message)).expect("a call");
+        handles.assert_responses_match(message, recorded_response, &receive(stream).expect("a response"));
+    }
+}
+
+#[test]
+fn service_responds_in_each_protocol_as_each_release_did() {
+    for directory in find_recordings("service") {
+        let (_directory, config) = cheap_config();
+        run_for_json(&config, &["init"]);
+        let host = Host::start(&config);
+        Player::new(&config, &host.socket(), &host.address).play_directory(&directory);
     }
 }
 

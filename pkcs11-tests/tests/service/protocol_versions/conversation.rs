@@ -1,6 +1,7 @@
 //! The file format of a recorded conversation between a client library and a service: a `>` line for each request, and
 //! a `<` line for its response.
 
+use pkcs11_tests::conversation::native::decode_result;
 use pkcs11_tests::native::{Call, GREETING_LENGTH, Reader, decode_response};
 
 /// A request and its response, without their length prefixes. The first exchange of a conversation is the protocol
@@ -42,6 +43,18 @@ fn handle_argument_indexes(name: &str) -> (Option<usize>, Option<usize>) {
     }
 }
 
+/// Asserts that the live trailer has the recorded state of operations, and a sealed copy of the same objects. The copies
+/// themselves are opaque to a client.
+fn assert_trailers_match(call: &Call, old: &[u8], new: &[u8]) {
+    let [old, new] = [old, new].map(|response| {
+        let result = decode_result(response);
+        let sealed = result["sealed"].as_array().into_iter().flatten();
+        let sealed = sealed.map(|one| (one["handle"].clone(), one["private"].clone(), one["copy"] != "0x"));
+        (result["operations"].clone(), sealed.collect::<Vec<_>>())
+    });
+    assert_eq!(new, old, "{call:?}");
+}
+
 /// Maps the handles in a recording to those that the live service returned.
 #[derive(Default)]
 pub struct HandleMap(Vec<(bool, u64, u64)>);
@@ -71,8 +84,13 @@ impl HandleMap {
     /// mapping between those handles.
     pub fn assert_responses_match(&mut self, message: &[u8], old: &[u8], new: &[u8]) {
         let call = Call::read(message);
+        assert_trailers_match(&call, old, new);
         let ((old_code, old), (code, new)) = (decode_response(old), decode_response(new));
         assert_eq!((code, new.len()), (old_code, old.len()), "{call:?}");
+        // The secret that restores a login is random, and opaque to a client.
+        if call.name == "keep login" {
+            return;
+        }
         let output_address =
             handle_argument_indexes(&call.name).1.map(|output_address| call.words[output_address]);
         for ((old_address, old), (address, new)) in old.iter().zip(&new) {
