@@ -37,6 +37,7 @@ jobs:
           - fips
           - musl
           - cargo-install
+          - earlier
           - operations
     # The tests expect root on Debian 12, and some create namespaces and mounts.
     container:
@@ -45,7 +46,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # cargo install --git cannot fetch from a shallow clone.
+          # cargo install --git cannot fetch from a shallow clone, and the stage `earlier` builds old commits.
           fetch-depth: 0
           persist-credentials: false
       - name: Prepare the toolchain

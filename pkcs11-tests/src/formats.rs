@@ -18,7 +18,18 @@ pub fn older_build(file: &str) -> PathBuf {
 
 /// Returns the same command line, environment and directory for the older build's `strongroom`.
 pub fn with_older_build(command: &Command) -> Command {
-    let mut older = Command::new(older_build("strongroom"));
+    with_program(&older_build("strongroom"), command)
+}
+
+/// Returns the directory with `strongroom` and `libstrongroom.so` of the release with this commit.
+pub fn earlier_release(commit: &str) -> PathBuf {
+    let directory = std::env::var_os("TEST_EARLIER_RELEASES");
+    Path::new(&directory.expect("TEST_EARLIER_RELEASES must be what ci/earlier-releases prints")).join(commit)
+}
+
+/// Returns the same command line, environment and directory for another program.
+pub fn with_program(program: &Path, command: &Command) -> Command {
+    let mut older = Command::new(program);
     older.args(command.get_args()).current_dir(command.get_current_dir().unwrap_or(Path::new(".")));
     older.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
     older

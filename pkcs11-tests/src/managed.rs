@@ -60,6 +60,8 @@ pub struct ManagedHost {
     pub config: PathBuf,
     /// The program that `create` and `join` are given as `--etcd`.
     pub etcd: PathBuf,
+    /// The `strongroom` of the host's commands and its daemon, if it is not the one under test.
+    pub program: Option<PathBuf>,
     /// Environment variables for the host's commands and its daemon.
     pub environment: Vec<(String, String)>,
     network_namespace: Option<Arc<File>>,
@@ -83,6 +85,7 @@ impl ManagedHost {
             address,
             config,
             etcd: etcd_program(),
+            program: None,
             environment: Vec::new(),
             network_namespace,
             directory,
@@ -109,6 +112,9 @@ impl ManagedHost {
     /// Builds a `strongroom` command for this host, with the default passwords in its environment.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = cli::strongroom(&self.config, arguments);
+        if let Some(program) = &self.program {
+            command = crate::formats::with_program(program, &command);
+        }
         command.envs(self.environment.iter().cloned());
         if let Some(namespace) = self.network_namespace.clone() {
             // SAFETY: `setns` is async-signal-safe, and affects only the child.

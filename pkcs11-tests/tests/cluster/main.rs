@@ -9,6 +9,7 @@ mod backup;
 mod client_commands;
 mod covered_acts;
 mod declining;
+mod earlier_releases;
 mod etcd_maintenance;
 mod faults;
 mod first_week;

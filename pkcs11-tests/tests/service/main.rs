@@ -12,6 +12,7 @@ mod batches;
 mod client_lifetime;
 mod compromised_service;
 mod denial_reasons;
+mod earlier_releases;
 mod equivalence;
 mod health;
 mod isolation;
