@@ -44,12 +44,12 @@ under() { # under SECONDS BEGIN END: a mishap of the busiest host, which these c
 }
 
 kill_host() { end_by KILL "${service[$1]}" "${agent[$1]}" "${etcd[$1]}"; }
-killed() { # each one once; with SOAK_SECONDS, for so long
+killed() { # each one once; with SOAK_SECONDS, for so long. pkcs11-tool starts and signs while the host is down.
     local host end=$((SECONDS + ${SOAK_SECONDS:-0})) code=0
     while :; do
         for host in 1 2 3; do
             kill_host $host
-            endured 1 || code=1
+            endured 1 && new_program_signs || code=1
             start_etcd $host && start_service $host && start_agent $host && all_well && ((code == 0)) || return
         done
         ((SECONDS < end)) || return 0

@@ -11,11 +11,15 @@ import java.util.List;
 import java.util.Map;
 import java.util.concurrent.ConcurrentSkipListMap;
 import java.util.concurrent.atomic.LongAdder;
+import javax.crypto.Cipher;
+import javax.crypto.KeyGenerator;
+import javax.crypto.SecretKey;
 
 /**
  * Signs with keys of the token, two threads for each, until a file appears: Signing CONFIG PIN FILE ALIAS… A token that
  * is not there yet is waited for. Prints `signatures N, failed M` and each kind of failure; any failure is an exit code.
- * PAUSE_MS in the environment is the time that each thread waits after a signature.
+ * PAUSE_MS in the environment is the time that each thread waits after a signature. With SESSION_KEY, each thread also
+ * encrypts after each signature, with a session key that was generated at the start, and compares the result.
  */
 public final class Signing {
     private static final LongAdder signatures = new LongAdder();
@@ -23,11 +27,17 @@ public final class Signing {
     private static final String signsOfLife = System.getenv("SIGNS_OF_LIFE");
     private static final long pauseMillis = Long.parseLong(System.getenv().getOrDefault("PAUSE_MS", "0"));
     private static Provider provider;
+    private static SecretKey sessionKey;
+    private static byte[] firstCiphertext;
 
     public static void main(String[] arguments) throws Exception {
         provider = Check.provider(arguments[0]);
         Path enough = Path.of(arguments[2]);
         KeyStore token = token(arguments[1], enough);
+        if (System.getenv("SESSION_KEY") != null) {
+            sessionKey = KeyGenerator.getInstance("AES", provider).generateKey();
+            firstCiphertext = encryptWithSessionKey();
+        }
         System.out.println("logged in");
         List<Thread> threads = new ArrayList<>();
         for (String alias : Arrays.copyOfRange(arguments, 3, arguments.length)) {
@@ -76,6 +86,9 @@ public final class Signing {
                     byte[] signature = signer.sign();
                     verifier.update(data);
                     Check.that("a signature is wrong", verifier.verify(signature));
+                    if (sessionKey != null) {
+                        Check.same("the session key has changed", firstCiphertext, encryptWithSessionKey());
+                    }
                     signatures.increment();
                     if (signsOfLife != null) {
                         Files.write(Path.of(signsOfLife, "java-" + alias + "-" + Thread.currentThread().getName()), new byte[0]);
@@ -90,6 +103,12 @@ public final class Signing {
                 pause();
             }
         }
+    }
+
+    private static byte[] encryptWithSessionKey() throws Exception {
+        Cipher cipher = Cipher.getInstance("AES/ECB/NoPadding", provider);
+        cipher.init(Cipher.ENCRYPT_MODE, sessionKey);
+        return cipher.doFinal(new byte[16]);
     }
 
     private static void pause() {
