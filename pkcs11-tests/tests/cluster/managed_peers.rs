@@ -1,12 +1,11 @@
 //! Tests of the connections between hosts with a managed etcd. The relay's unit tests cover its rules in detail.
 
+use crate::support::client_tls;
 use pkcs11_tests::cli::assert_contains;
 use pkcs11_tests::managed::{ManagedHost, start_cluster, wait_until_converged};
 use pkcs11_tests::wait::{WAIT_TIMEOUT, wait_until};
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme, StreamOwned};
+use rustls::pki_types::ServerName;
+use rustls::{ClientConnection, StreamOwned};
 use serde_json::json;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -14,62 +13,10 @@ use std::path::Path;
 use std::sync::Arc;
 use strongroom_base::codec::Writer;
 
-/// The test's own host needs no verification.
-#[derive(Debug)]
-struct AnyHost;
-
-impl ServerCertVerifier for AnyHost {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        vec![SignatureScheme::ED25519]
-    }
-}
-
 /// Asks a host for a tunnel with the certificate of an enrolled client. Returns all that the host sends until it closes
 /// the connection.
 fn request_tunnel_as_client(host: &ManagedHost, client: &Path, socket: &str) -> String {
-    let files = std::fs::read_dir(client.parent().expect("a directory")).expect("list it").flatten();
-    let mut texts = files.filter_map(|file| std::fs::read_to_string(file.path()).ok());
-    let pem = texts.find(|text| text.contains("PRIVATE KEY")).expect("the identity file");
-    let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
-    let mut config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .expect("TLS versions")
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyHost))
-        .with_client_auth_cert(
-            vec![certificate],
-            PrivateKeyDer::from_pem_slice(pem.as_bytes()).expect("a key"),
-        )
-        .expect("an identity");
+    let (mut config, pem) = client_tls::load(client);
     config.alpn_protocols = vec![b"strongroom-peer/1".to_vec()];
     let token = pem.lines().find_map(|line| line.strip_prefix("Token:")).expect("the token's ID").trim();
     let name = ServerName::try_from(format!("m0.t{token}")).expect("a name");
