@@ -43,11 +43,11 @@ impl Reader<'_> {
         u64::from_le_bytes(self.take(8).try_into().expect("eight bytes"))
     }
 
-    pub(crate) fn read_count(&mut self) -> usize {
+    pub fn read_count(&mut self) -> usize {
         u32::from_le_bytes(self.take(4).try_into().expect("four bytes")) as usize
     }
 
-    pub(crate) fn bytes(&mut self) -> Vec<u8> {
+    pub fn bytes(&mut self) -> Vec<u8> {
         let length = self.read_count();
         self.take(length)
     }

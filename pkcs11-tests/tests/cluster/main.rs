@@ -15,6 +15,7 @@ mod faults;
 mod first_week;
 mod host_removal;
 mod host_selection;
+mod hostile_client;
 mod in_process_replication;
 mod interrupted_commands;
 mod managed_daemon;
