@@ -1,10 +1,11 @@
-//! Enrolment lines and `--trust` lines in pasted text.
+//! Enrolment lines, `--trust` lines and join lines in pasted text.
 //!
 //! Whatever is found must be found again, unchanged, after it was printed with its checksum.
 
 use strongroom_client::cluster::trust::TrustedHosts;
 use strongroom_client::transport::enrolment::Invitation;
 use strongroom_client::transport::enrolment::checksum::{self, ChecksumVerdict};
+use strongroom_client::transport::enrolment::join_line::JoinLine;
 use strongroom_client::transport::enrolment::line_parser;
 use strongroom_client::transport::enrolment::trust_line::TrustLine;
 use strongroom_model::Id;
@@ -24,6 +25,22 @@ pub fn run(input: &[u8]) {
     if let Ok(line) = line_parser::parse_trust_line(&text) {
         assert_eq!(line_parser::parse_trust_line(&line.to_string()).unwrap(), line);
     }
+    if let Ok(line) = JoinLine::parse(&text) {
+        assert!(join_lines().contains(&line), "the checksum missed a change: {line}");
+    }
+    // A mutation cannot compute a checksum, so the input also serves as the address and the name of a new line.
+    if let Some((inviter, name)) = text.split_once('/')
+        && let Some(inviter) = Address::tls(inviter).filter(|_| JoinLine::is_valid_name(name))
+    {
+        let line = JoinLine { inviter, name: name.to_owned(), code: [5; 16] };
+        assert!(JoinLine::parse(&line.to_string()).ok().is_none_or(|found| found == line), "{line}");
+    }
+}
+
+fn join_lines() -> [JoinLine; 2] {
+    let line =
+        |inviter| JoinLine { inviter: Address::tls(inviter).unwrap(), name: "hsm-b".into(), code: [5; 16] };
+    ["hsm-a.example:9466", "[2001:db8::1]:7"].map(line)
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
@@ -41,5 +58,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         let utf16 = format!("\u{feff}{line}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         [line.replace(',', " ").into_bytes(), line.into_bytes(), wrapped.into_bytes(), utf16]
     };
-    [without_checksum, invitation.to_string(), trust, old_trust].into_iter().flat_map(forms).collect()
+    let lines = [without_checksum, invitation.to_string(), trust, old_trust].into_iter();
+    let lines = lines.chain(join_lines().map(|line| line.to_string()));
+    lines.flat_map(forms).chain([b"hsm-a.example:9466/hsm-b".to_vec()]).collect()
 }
