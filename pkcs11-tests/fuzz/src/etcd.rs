@@ -3,6 +3,7 @@
 use crate::fixture::{Fixture, PASSWORD, access};
 use cryptoki_sys::*;
 use std::sync::{LazyLock, Mutex};
+use strongroom_model::config::Address;
 use strongroom_model::object::{Value, text};
 use strongroom_model::token::Role;
 use strongroom_replication::fuzzing;
@@ -11,11 +12,13 @@ use strongroom_token::{PendingJoin, Token};
 static FIXTURE: LazyLock<Fixture> = LazyLock::new(|| Fixture::new("etcd", create_cluster));
 static TOKEN: Mutex<Option<Token>> = Mutex::new(None);
 
-/// Gives the token every kind of record: members, an epoch, a tombstone, key versions and restrictions.
+/// Gives the token every kind of record: members, the directory, an epoch, a tombstone, key versions and restrictions.
 fn create_cluster(token: &Token) {
     let officer = token.log_in(Role::Officer, None, PASSWORD).unwrap();
     token.create_cluster(access(&officer), "one").unwrap();
     token.approve_join(access(&officer), &PendingJoin::new("two").unwrap().request).unwrap();
+    token.sign_member_list().unwrap();
+    token.publish_address(&Address::tls("one.invalid:9466").unwrap(), true).unwrap();
     let epoch = token.propose_epoch(access(&officer)).unwrap();
     token.store_epoch(access(&officer), &token.store().unwrap(), &epoch).unwrap();
     let user = token.log_in(Role::User, None, PASSWORD).unwrap();
@@ -42,6 +45,7 @@ fn use_token(token: &Token) {
         token.users(),
         token.members(),
         token.client_ids(),
+        token.registry(),
         token.epoch_and_stale_record_count(),
     );
     for (role, name) in [(Role::Officer, "so"), (Role::User, "user")] {

@@ -1,4 +1,4 @@
-//! A throwaway token with an officer, two users and some keys.
+//! A throwaway token with an officer, two users, three approvers and some keys.
 //!
 //! Its original is created once and kept beside the corpus, so that an input means the same in every run.
 
@@ -6,10 +6,12 @@ use crate::state_directory;
 use cryptoki_sys::*;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use strongroom_client::admin::Session;
+use strongroom_model::approval::ApproverSecret;
 use strongroom_model::config::{KdfCost, SlotConfig};
 use strongroom_model::mechanism;
+use strongroom_model::object::closed::KeyApprovers;
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Role;
 use strongroom_token::admin::LocalSession;
@@ -18,7 +20,12 @@ use strongroom_token::{Access, Login, Token};
 
 /// The password of every account.
 pub const PASSWORD: &[u8] = b"password";
-pub const KEY_LABELS: [&str; 6] = ["aes", "generic", "rsa", "rsa-public", "ec", "ec-public"];
+pub const KEY_LABELS: [&str; 7] = ["aes", "generic", "rsa", "rsa-public", "ec", "ec-public", "closed"];
+pub const APPROVER_NAMES: [&str; 3] = ["anna", "ben", "cleo"];
+
+/// The keys of [`APPROVER_NAMES`]. Any two of them open the key `closed`.
+pub static APPROVERS: LazyLock<[ApproverSecret; 3]> =
+    LazyLock::new(|| [1, 2, 3].map(|seed| ApproverSecret::from_seed([seed; 32][..].into()).unwrap()));
 
 pub struct Fixture {
     original: PathBuf,
@@ -63,12 +70,16 @@ pub fn access(login: &Arc<Login>) -> Access<'_> {
     Access { login: Some(login), write: true, session: 1 }
 }
 
-fn recreate_directory(directory: &Path) {
+pub fn key_approvers() -> KeyApprovers {
+    KeyApprovers::new(2, APPROVERS.iter().map(|approver| approver.public().clone()).collect()).unwrap()
+}
+
+pub fn recreate_directory(directory: &Path) {
     let _ = fs::remove_dir_all(directory);
     fs::create_dir_all(directory).unwrap();
 }
 
-fn slot_config(directory: &Path) -> SlotConfig {
+pub fn slot_config(directory: &Path) -> SlotConfig {
     let kdf = KdfCost { memory_kib: 8, passes: 1 };
     SlotConfig { kdf, max_failures: 1_000_000, ..SlotConfig::for_test(directory) }
 }
@@ -80,6 +91,9 @@ fn create_token(config: SlotConfig, customize: fn(&Token)) {
     let officer = token.log_in(Role::Officer, None, PASSWORD).unwrap();
     for name in ["user", "bob"] {
         token.create_user(access(&officer), name, Role::User, PASSWORD).unwrap();
+    }
+    for (name, approver) in APPROVER_NAMES.into_iter().zip(&*APPROVERS) {
+        token.add_approver(access(&officer), name, approver.public()).unwrap();
     }
     let application = host.create_application().unwrap();
     application.initialize().unwrap();
@@ -102,6 +116,8 @@ fn create_keys(session: &Session) {
     session.share(aes, vec!["bob".to_owned()]).unwrap();
     let generic = template("generic", &[CKA_SIGN, CKA_VERIFY, CKA_DERIVE, CKA_EXTRACTABLE], length());
     session.generate_key(find(CKM_GENERIC_SECRET_KEY_GEN), generic).unwrap();
+    let closed = [template("closed", &[CKA_ENCRYPT], length()), key_approvers().to_attributes()].concat();
+    session.generate_key(find(CKM_AES_KEY_GEN), closed).unwrap();
     let bits = Some((CKA_MODULUS_BITS, Value::Ulong(2048)));
     let public = template("rsa-public", &[CKA_VERIFY, CKA_ENCRYPT], bits);
     let private = template("rsa", &[CKA_SIGN, CKA_DECRYPT], None);

@@ -8,6 +8,7 @@
 //! password derivations in key files.
 
 pub mod admin;
+pub mod approvals;
 pub mod backup;
 pub mod enrolment;
 pub mod etcd;
@@ -22,6 +23,7 @@ pub mod xks;
 
 use std::fs;
 use std::path::PathBuf;
+use strongroom_base::text::needs_escape;
 
 /// Separates the messages of one input. Unlike a length prefix, it survives a mutation that inserts or removes bytes.
 const SEPARATOR: &[u8; 4] = b"\n~~\n";
@@ -55,6 +57,11 @@ fn split_messages(input: &[u8]) -> Vec<&[u8]> {
 /// Builds an input from its first byte and its messages.
 fn join_messages(first: u8, messages: &[Vec<u8>]) -> Vec<u8> {
     [vec![first], messages.join(&SEPARATOR[..])].concat()
+}
+
+/// Panics if a text has a character that could forge or hide something on a terminal.
+fn assert_printable(text: &str) {
+    assert!(!text.contains(|c| needs_escape(c) && !"\n\t".contains(c)), "{text:?} is not safe to print");
 }
 
 /// Prefixes a message with its length, as the native and the administration protocol do.
