@@ -10,6 +10,7 @@
 pub mod admin;
 pub mod approvals;
 pub mod backup;
+pub mod cluster;
 pub mod enrolment;
 pub mod etcd;
 mod fixture;

@@ -1,7 +1,6 @@
 //! A host's responses, as the library and the command read them.
 //!
-//! The first byte of an input selects a workload, and the rest are the responses to its requests. The byte of a directory
-//! request is followed by one directory response instead. Whatever the host
+//! The first byte of an input selects a workload, and the rest are the responses to its requests. Whatever the host
 //! says, it must not change a program's inputs, or report more output than fits. Each buffer is an allocation of its
 //! own, so that AddressSanitizer sees any write beyond it.
 
@@ -15,13 +14,7 @@ use std::sync::LazyLock;
 use strongroom_base::codec::Field;
 use strongroom_base::error::{Error, Result};
 use strongroom_client::admin::Session;
-use strongroom_client::cluster::directory::{
-    DIRECTORY_REQUEST_BYTE, Directory, DirectoryResponse, MemberAddress, MemberList, SignedMemberList,
-};
-use strongroom_client::cluster::notice::{Availability, HostNotice};
-use strongroom_client::cluster::trust::TrustedHosts;
 use strongroom_client::protocol::CHANGE_NOTICE;
-use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::Id;
 use strongroom_model::object::Value;
 use strongroom_model::token::{ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User};
@@ -46,39 +39,7 @@ macro_rules! call {
 
 pub fn run(input: &[u8]) {
     let Some((&workload, input)) = input.split_first() else { return };
-    if workload == DIRECTORY_REQUEST_BYTE {
-        return follow_directory(input);
-    }
     play(workload.into(), split_messages(input).into_iter().map(<[u8]>::to_vec).collect());
-}
-
-/// Returns a directory in which the only trusted host has added a second one, and published its address.
-fn genuine_directory() -> (TrustedHosts, Directory) {
-    let [first, second] = [1, 2].map(|seed| PrivateKey::new(&[seed; 32]).unwrap());
-    let sign = |message: &[u8]| {
-        let mut signature = [0; 64];
-        first.sign(message, &mut signature).unwrap();
-        signature
-    };
-    let (host, token, address) = (first.public(), Id([1; 16]), "hsm-a:9466".to_owned());
-    let mut list = MemberList { number: 2, token, hosts: vec![host, second.public()] };
-    list.hosts.sort_unstable();
-    let lists = vec![SignedMemberList { signatures: vec![(host, sign(&list.signed_bytes()))], list }];
-    let signature = sign(&MemberAddress::signed_bytes(1, &address));
-    let addresses = vec![MemberAddress { host, version: 1, address, signature }];
-    (TrustedHosts { number: 1, keys: vec![host] }, Directory { token, lists, addresses })
-}
-
-/// Checks that a client believes nothing in a directory response that its host has not signed.
-fn follow_directory(response: &[u8]) {
-    static GENUINE: LazyLock<(TrustedHosts, Directory)> = LazyLock::new(genuine_directory);
-    let Ok(DirectoryResponse { directory, .. }) = DirectoryResponse::decode(response) else { return };
-    let (trusted, genuine) = &*GENUINE;
-    let followed = trusted.follow([&directory]);
-    assert!(followed == *trusted || followed == trusted.follow([genuine]), "a forged list was accepted");
-    for address in directory.addresses.iter().filter(|address| trusted.keys.contains(&address.host)) {
-        assert!(address.verified().is_none() || genuine.addresses.contains(address), "a forged address");
-    }
 }
 
 fn play(workload: usize, responses: Vec<Vec<u8>>) -> Script {
@@ -205,9 +166,7 @@ fn save_state(session: CK_SESSION_HANDLE) {
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let notice = HostNotice { availability: Availability::Fresh, directory_digest: 1 };
-    let directory = DirectoryResponse { notice, directory: genuine_directory().1 };
-    let mut seeds = vec![directory.encode(vec![DIRECTORY_REQUEST_BYTE])];
+    let mut seeds = Vec::new();
     for workload in 0..WORKLOADS.len() {
         let mut responses = play(workload, Vec::new()).sent;
         seeds.push(join_messages(workload as u8, &responses));

@@ -11,6 +11,8 @@
 
 mod bootstrap;
 mod dial_back;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod inviter;
 mod joiner;
 mod messages;

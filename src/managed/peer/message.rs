@@ -82,7 +82,7 @@ pub(super) fn encode(message: &impl Field) -> Vec<u8> {
     writer.finish()
 }
 
-fn decode<T: Field>(message: &[u8]) -> DecodeResult<T> {
+pub(super) fn decode<T: Field>(message: &[u8]) -> DecodeResult<T> {
     T::read(&mut Reader::new(message, &DecodeLimits::new(MAX_MESSAGE_ITEMS, |_| Ok(()))))
 }
 

@@ -12,6 +12,8 @@
 
 mod conversation;
 pub(crate) mod frame;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod inbound;
 mod link;
 mod message;
