@@ -67,7 +67,10 @@ impl Subject {
     /// Formats the subject as it follows a signature. A name that a line cannot hold unchanged becomes a JSON string.
     pub(super) fn to_text(&self) -> String {
         let name = self.name.as_deref().map(|name| {
-            match name.contains(needs_escape) || name.starts_with('"') || name.trim() != name {
+            // After a digest, an asterisk is sha256sum's mark for binary mode.
+            let is_ambiguous =
+                name.is_empty() || name.starts_with('"') || self.digest.is_some() && name.starts_with('*');
+            match is_ambiguous || name.contains(needs_escape) || name.trim() != name {
                 true => escape_json(&serde_json::Value::from(name).to_string()).into_owned(),
                 false => name.to_owned(),
             }
@@ -277,5 +280,18 @@ impl Reader {
         source.spool_to_temporary_file()?;
         let data = source.read_all(MAX_PIPELINED_LENGTH)?.map_or(JobData::Stream(source), JobData::Bytes);
         Ok(Job { data, signature })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_after_a_digest_is_read_back_as_it_was_signed() {
+        for (line, name) in [("00 **star", "*star"), ("00 \"\"", ""), ("00 *a b", "a b")] {
+            let signed = Subject::of_digest_line(line).to_text();
+            assert_eq!(Subject::of_digest_line(&signed).name.as_deref(), Some(name), "{signed}");
+        }
     }
 }
