@@ -18,6 +18,8 @@ use crate::output::{CommandResult, Failure, Output, reasons};
 use crate::output_file::FileSensitivity;
 use crate::parameters::Parameters;
 use batch::ListOptions;
+#[cfg(feature = "fuzzing")]
+pub(crate) use batch::fuzzing;
 use choice::KeyChoice;
 pub(crate) use data::InputSource;
 use data::{InputOptions, decode_base64_argument, read_input_file};

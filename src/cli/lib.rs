@@ -29,6 +29,8 @@ mod doctor;
 mod enroll;
 mod expiring;
 mod explain;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 #[cfg(unix)]
 mod generate;
 mod hosts;

@@ -74,7 +74,7 @@ fn localize(failure: &Failure) -> Problem {
     Problem { message, causes, advice: problem.advice.clone().map(add_token_options), ..*problem }
 }
 
-fn render_failure(failure: &Failure, reasons: &[String]) -> String {
+pub(crate) fn render_failure(failure: &Failure, reasons: &[String]) -> String {
     let problem = localize(failure);
     let mut text = format!("strongroom: {}\n", problem.message);
     for reason in problem.causes.iter().chain(reasons) {

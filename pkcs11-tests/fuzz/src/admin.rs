@@ -1,49 +1,158 @@
-//! The administration protocol: CBOR requests of the command, which the service executes.
+//! The administration protocol: the command's typed calls and administrative requests, which the service executes.
 //!
-//! Every response must be a well-formed CBOR map.
+//! Every response must be a well-formed CBOR map, and every report one that the command can read. A request that fails
+//! must not change a record.
 
-use crate::fixture::PASSWORD;
+use crate::fixture::{APPROVERS, PASSWORD, key_approvers};
 use crate::mock_host::{self, Script};
+use crate::requests::Sample;
 use crate::service::{self, Client, RAW_STREAM, key};
 use crate::{frame, join_messages, read_frame};
 use cryptoki_sys::*;
 use std::io::{Read, Write};
 use strongroom_base::codec::{DecodeLimits, Field, Fields, Reader, Writer};
-use strongroom_client::admin::{ADMIN_PROTOCOL_BYTE, Session};
+use strongroom_client::admin::report::Report;
+use strongroom_client::admin::requests::approvals::{ApproveRequest, ListRequests, RequestList};
+use strongroom_client::admin::requests::audit::FollowAuditLog;
+use strongroom_client::admin::requests::openings::encrypt_share;
+use strongroom_client::admin::requests::users::LockUser;
+use strongroom_client::admin::requests::{self, AdminRequest, Effect};
+use strongroom_client::admin::{ADMIN_PROTOCOL_BYTE, ADMINISTER_CALL, CHECK_CALL, OUTCOME_CALL, Session};
 use strongroom_crypto::{Hash, Secret};
 use strongroom_model::mechanism::{self, Mechanism, Params};
+use strongroom_model::object::closed::Dealing;
 use strongroom_model::object::{Template, Value, text};
+use strongroom_model::rotation::RotationMode;
 use strongroom_model::token::Role;
 use strongroom_model::{Id, Purpose};
+
+/// A message that begins with this byte is an administrative request: its name, a space, and its encoded arguments. The
+/// target adds the rest, with a new ticket.
+const ADMINISTER: u8 = b'!';
+/// This message makes the approvers approve every pending request, because no mutation can sign one.
+const APPROVE_ALL: &[u8] = b"approve";
+
+/// Requests with these arguments are not sent. The host would pass the first to `getent`, and wait as long as the second
+/// says. The target `command` decodes them.
+const WITHHELD_ARGUMENTS: [&str; 2] = ["account", "timeout_seconds"];
+/// The calls and requests that check a password. A wrong one is counted in the user's record.
+const CHECKS_PASSWORD: [&str; 6] = [
+    "login",
+    "confirm",
+    "change_password",
+    "use_former_password",
+    "enable_second_factor",
+    "disable_second_factor",
+];
 
 /// The first byte of an input selects the login: 0 for the officer, 1 for a user, or none.
 pub fn run(input: &[u8]) {
     let Some((&login, input)) = input.split_first() else { return };
+    if WITHHELD_ARGUMENTS.iter().any(|name| input.windows(name.len()).any(|part| part == name.as_bytes())) {
+        return;
+    }
     service::connect(|client| {
         client.stream.write_all(&[ADMIN_PROTOCOL_BYTE]).unwrap();
         if login == RAW_STREAM {
             return client.send_raw(input);
         }
-        client.stream.read_exact(&mut [0]).unwrap();
-        assert_eq!(call(client, &open_request()), Some(true));
-        if let Some((role, name)) = [(Role::Officer, "so"), (Role::User, "user")].get(usize::from(login)) {
-            let (call_name, name, password) = ("login".to_owned(), name.to_string(), Secret::from(PASSWORD));
-            let request =
-                encode(&[("call", &call_name), ("role", role), ("name", &name), ("password", &password)]);
-            assert_eq!(call(client, &request), Some(true));
-        }
-        client.send_messages(input, call);
+        log_in(client, login);
+        client.send_messages(input, send);
     });
 }
 
-/// Sends a request, and returns whether it succeeded. Returns `None` if the connection has ended.
-fn call(client: &mut Client, message: &[u8]) -> Option<bool> {
-    client.stream.write_all(&frame(&client.resolve(message, u64::to_be_bytes))).ok()?;
-    let response = read_frame(&client.stream)?;
+fn log_in(client: &mut Client, login: u8) {
+    client.stream.read_exact(&mut [0]).unwrap();
+    assert!(call(client, &open_request()).is_some_and(|response| response.is_success));
+    if let Some((role, name)) = [(Role::Officer, "so"), (Role::User, "user")].get(usize::from(login)) {
+        assert!(call(client, &login_request(*role, name)).is_some_and(|response| response.is_success));
+    }
+}
+
+fn send(client: &mut Client, message: &[u8]) -> Option<()> {
+    match message {
+        APPROVE_ALL => approve_all(client),
+        [ADMINISTER, request @ ..] => {
+            let (name, arguments) = request.split_at(request.iter().position(|byte| *byte == b' ')?);
+            administer(client, str::from_utf8(name).ok()?, &arguments[1..]).map(drop)
+        }
+        _ => call(client, message).map(drop),
+    }
+}
+
+struct Response {
+    is_success: bool,
+    /// The encoded report, if an administrative request was executed.
+    report: Option<Vec<u8>>,
+}
+
+/// Sends a request, and checks the response. Returns `None` if the connection has ended, or must end.
+fn call(client: &mut Client, message: &[u8]) -> Option<Response> {
+    let (message, before) = (client.resolve(message, u64::to_be_bytes), service::digest());
+    let is_administrative = field::<String>(&message, "call").is_some_and(|name| name == ADMINISTER_CALL);
+    let name: String =
+        field(&message, if is_administrative { "request" } else { "call" }).unwrap_or_default();
+    let kind = requests::find(&name).filter(|_| is_administrative);
+    client.needs_reset |= kind.is_some_and(|kind| kind.effect == Effect::Changes);
+    client.stream.write_all(&frame(&message)).ok()?;
+    let mut response = read_frame(&client.stream)?;
+    while field::<Vec<u8>>(&response, "chunk").is_some() {
+        // This stream never ends.
+        (kind != Some(FollowAuditLog::KIND)).then_some(())?;
+        response = read_frame(&client.stream)?;
+    }
     let limits = DecodeLimits::new(usize::MAX, |_| Ok(()));
     let mut reader = Reader::new(&response, &limits);
     Fields::read(&mut reader).and_then(|_| reader.check_fully_consumed()).expect("a well-formed response");
-    Some(response[1..].starts_with(b"\x65value"))
+    let (report, mut is_success) =
+        (kind.and(field::<Vec<u8>>(&response, "value")), response[1..].starts_with(b"\x65value"));
+    if let Some((kind, report)) = kind.zip(report.as_ref()) {
+        is_success = (Sample::of(kind).check_report)(report).expect("a report that the command can read");
+    }
+    let may_change = is_success || CHECKS_PASSWORD.contains(&&*name);
+    assert!(may_change || service::digest() == before, "{name} failed, but changed a record");
+    Some(Response { is_success, report })
+}
+
+fn field<T: Field>(message: &[u8], name: &str) -> Option<T> {
+    Fields::read(&mut Reader::new(message, &DecodeLimits::new(usize::MAX, |_| Ok(())))).ok()?.peek(name)
+}
+
+fn administer(client: &mut Client, name: &str, arguments: &[u8]) -> Option<Response> {
+    call(client, &administer_request(name, arguments, Id::random().unwrap()))
+}
+
+fn administer_request(name: &str, arguments: &[u8], ticket: Id) -> Vec<u8> {
+    let (call, name, arguments) = (ADMINISTER_CALL.to_owned(), name.to_owned(), arguments.to_vec());
+    encode(&[("call", &call), ("request", &name), ("arguments", &arguments), ("ticket", &ticket)])
+}
+
+fn approve_all(client: &mut Client) -> Option<()> {
+    let report = administer(client, ListRequests::KIND.name, &requests::encode(&ListRequests {}))?.report?;
+    let pending = requests::decode::<Report<RequestList>>(&report, usize::MAX).unwrap().result.ok()?;
+    for request in &pending.requests {
+        for approver in &*APPROVERS {
+            let share =
+                Dealing::decode(&request.attachment).and_then(|dealing| dealing.decrypt_share(approver));
+            let encrypt = |(share, recipient)| encrypt_share(&recipient, &request.statement, &share).unwrap();
+            let attachment = share.ok().zip(request.share_recipient).map(encrypt).unwrap_or_default();
+            let approval = approver.sign(&request.statement).unwrap();
+            let arguments = requests::encode(&ApproveRequest { id: request.id(), approval, attachment });
+            administer(client, ApproveRequest::KIND.name, &arguments)?;
+        }
+    }
+    Some(())
+}
+
+/// Sends requests on one connection, and returns the reports of the administrative ones.
+pub(crate) fn collect_reports(login: u8, samples: &[&Sample]) -> Vec<Option<Vec<u8>>> {
+    let mut reports = Vec::new();
+    service::connect(|client| {
+        client.stream.write_all(&[ADMIN_PROTOCOL_BYTE]).unwrap();
+        log_in(client, login);
+        reports.extend(samples.iter().map(|one| administer(client, one.kind.name, &one.arguments)?.report));
+    });
+    reports
 }
 
 pub(crate) fn encode(fields: &[(&str, &dyn Field)]) -> Vec<u8> {
@@ -56,16 +165,50 @@ fn open_request() -> Vec<u8> {
     encode(&[("call", &"open".to_owned()), ("slot", &0_u64)])
 }
 
-/// Records the requests that the client sends for each workload.
+fn login_request(role: Role, name: &str) -> Vec<u8> {
+    let (call, name, password) = ("login".to_owned(), name.to_owned(), Secret::from(PASSWORD));
+    encode(&[("call", &call), ("role", &role), ("name", &name), ("password", &password)])
+}
+
+/// Records the requests that the client sends for each workload, and adds the administrative ones.
 pub fn seeds() -> Vec<Vec<u8>> {
     let record = |workload: &Workload| {
         let script = mock_host::play(Script::default(), |slot| workload(&Session::connect(slot).unwrap()));
         script.requests
     };
-    let conversations: Vec<_> = WORKLOADS.iter().map(record).collect();
+    let mut conversations: Vec<_> = WORKLOADS.iter().map(record).collect();
+    conversations.extend(administrative_conversations());
     let logins =
         conversations.iter().flat_map(|messages| [0, 1, 2].map(|login| join_messages(login, messages)));
     logins.chain([[vec![RAW_STREAM], frame(&open_request()), frame(&conversations[0][0])].concat()]).collect()
+}
+
+/// Returns each request by itself, and sequences in which one request prepares the next.
+fn administrative_conversations() -> Vec<Vec<Vec<u8>>> {
+    let message = |name: &str| match requests::find(name) {
+        Some(kind) => [&[ADMINISTER], name.as_bytes(), b" ", &Sample::of(kind).arguments].concat(),
+        None => APPROVE_ALL.to_vec(),
+    };
+    let sequences = [
+        "invite_client list_clients renew_client revoke_client",
+        "set_quorum list_requests approve set_quorum begin_request create_user finish_request approve create_user",
+        "request_opening approve_request approve close_key",
+        "request_opening cancel_request",
+        "lock_user unlock_user request_reset list_resets approve_reset cancel_reset",
+        "enable_second_factor disable_second_factor",
+        "drain undo_drain",
+    ];
+    let sequences = requests::all().map(|kind| kind.name).chain(sequences);
+    let mut conversations: Vec<Vec<_>> =
+        sequences.map(|names| names.split(' ').map(message).collect()).collect();
+    let (lock, ticket) = (Sample::of(LockUser::KIND), Id([1; 16]));
+    let (check, outcome, name) = (CHECK_CALL.to_owned(), OUTCOME_CALL.to_owned(), lock.kind.name.to_owned());
+    conversations.push(vec![
+        encode(&[("call", &check), ("request", &name), ("user", &"so".to_owned())]),
+        administer_request(&name, &lock.arguments, ticket),
+        encode(&[("call", &outcome), ("ticket", &ticket)]),
+    ]);
+    conversations
 }
 
 fn find(id: CK_MECHANISM_TYPE) -> &'static Mechanism {
@@ -160,4 +303,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         );
         let _ = session.verify_whole([1; 8], [1; 16]);
     },
+    |session| _ = (session.approvers(), session.second_factor("bob"), session.unconfirmed_members()),
+    |session| _ = session.set_key_approvers(key("closed"), 3_usize, key_approvers().keys()),
+    |session| _ = session.rotate_key(key("ec"), RotationMode::Routine { is_public_key_in_use: Some(true) }),
 ];

@@ -2,7 +2,7 @@
 //!
 //! Handles differ from one connection to the next, so inputs contain placeholders, which [`Client`] replaces.
 
-use crate::fixture::{Fixture, KEY_LABELS, PASSWORD, access};
+use crate::fixture::{Fixture, KEY_LABELS, PASSWORD, access, scratch_directory};
 use crate::split_messages;
 use cryptoki_sys::CKA_LABEL;
 use std::io::Write;
@@ -11,10 +11,13 @@ use std::os::unix::net::UnixStream;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+use strongroom_admin::ServiceHook;
 use strongroom_model::config::{Config, ServiceConfig};
 use strongroom_model::object::text;
 use strongroom_model::token::Role;
 use strongroom_server::Server;
+use strongroom_server::control::ControlCommand;
+use strongroom_token::audit::AuditProcess;
 
 /// The placeholder for the session that is open when the input begins.
 pub const SESSION: u64 = u64::from_be_bytes(*b"SESSION!");
@@ -43,9 +46,12 @@ static SERVICE: LazyLock<Service> = LazyLock::new(|| {
     // The token is named after the executable, so that the three targets can run at the same time.
     let executable = std::env::current_exe().unwrap();
     let fixture = Fixture::new(executable.file_name().unwrap().to_str().unwrap(), |_| {});
-    let service = ServiceConfig { request_mib: 1, memory_mib: Some(64), ..ServiceConfig::default() };
+    // Nothing listens at this socket. The default would name that of a real service.
+    let socket = scratch_directory().join("no-service");
+    let service = ServiceConfig { socket, request_mib: 1, memory_mib: Some(64), ..ServiceConfig::default() };
     let config = Config { slots: vec![fixture.config.clone()], service, ..Config::with_defaults().unwrap() };
-    let server = Server::new(config, &[]).unwrap();
+    let server = Server::new(config.clone(), &[]).unwrap();
+    server.set_administration(ServiceHook::new(config));
     let token = server.tokens()[0].for_new_application().unwrap();
     let user = token.log_in(Role::User, None, PASSWORD).unwrap();
     let keys = KEY_LABELS.map(|label| token.find(access(&user), &vec![text(CKA_LABEL, label)]).unwrap()[0]);
@@ -72,6 +78,8 @@ pub struct Client {
     pub stream: UnixStream,
     pub session: u64,
     pub created: u64,
+    /// Whether a request may have changed rows that the digest of the records does not cover.
+    pub needs_reset: bool,
 }
 
 impl Client {
@@ -106,18 +114,26 @@ fn replace(message: &mut [u8], from: [u8; 8], to: [u8; 8]) {
     }
 }
 
+/// Returns the digest of the token's records, and their number.
+pub fn digest() -> ([u8; 32], u64) {
+    SERVICE.server.tokens()[0].store().unwrap().digest_summary().unwrap()
+}
+
 /// Runs one connection. Then checks that the token is intact if it was changed, and resets it.
 pub fn connect(converse: impl FnOnce(&mut Client)) {
     let Service { fixture, server, initial_digest, connections, .. } = &*SERVICE;
     let (stream, served) = UnixStream::pair().unwrap();
     let thread = std::thread::spawn(|| server.serve_local_client(served));
-    converse(&mut Client { stream, session: 0, created: 0 });
+    let mut client = Client { stream, session: 0, created: 0, needs_reset: false };
+    converse(&mut client);
+    drop(client.stream);
     // An error only means that the service ended the connection.
     let _ = thread.join().unwrap();
     let token = &server.tokens()[0];
-    let is_changed = token.store().unwrap().digest_summary().unwrap() != *initial_digest;
+    let is_changed = client.needs_reset || digest() != *initial_digest;
     if is_changed || connections.fetch_add(1, Ordering::Relaxed) >= MAX_CONNECTIONS_PER_TOKEN {
         assert_eq!(token.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
+        server.control(ControlCommand::UndoDrain, &AuditProcess::of(0, 0));
         token.close();
         fixture.reset();
         connections.store(0, Ordering::Relaxed);

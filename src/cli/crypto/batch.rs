@@ -23,6 +23,8 @@ use crate::output::{CommandResult, Failure};
 use crate::parameters::hash_in_mechanism_name;
 use cryptoki_sys::{CKK_EC, CKK_RSA};
 use hosts::Hosts;
+#[cfg(feature = "fuzzing")]
+pub(crate) use input::fuzzing;
 use input::{DigestFormat, Inputs};
 use queue::Queue;
 use report::Report;

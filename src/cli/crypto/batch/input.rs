@@ -1,6 +1,9 @@
 //! The inputs of a batch, and the syntax of its lists. A list to verify is what `report` wrote: each line is a signature,
 //! followed by the line that was signed.
 
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
+
 use super::Batch;
 use super::lines::{Line, Lines, MAX_LINE_LENGTH};
 use crate::crypto::data::{InputSource, build_input_read_error};
