@@ -21,6 +21,7 @@ pub mod p11_kit;
 pub mod pkcs12;
 mod requests;
 pub mod responses;
+pub mod sealed;
 mod service;
 pub mod xks;
 

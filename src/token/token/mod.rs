@@ -38,6 +38,8 @@ pub use objects::openings::{OpeningClient, OpeningTerms};
 pub(crate) use objects::profile;
 pub use objects::restrictions::is_restrictions_record;
 pub use objects::sealed::SealedObject;
+#[cfg(feature = "fuzzing")]
+pub use objects::sealed::fuzzing as sealed_fuzzing;
 pub use open_check::OpenFailure;
 pub use record_import::ImportOutcome;
 pub use records::client::Client;

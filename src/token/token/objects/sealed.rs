@@ -8,6 +8,9 @@
 //! A session copy of a token key has no key material, and is sealed with its reference to the original. docs/file-format.md
 //! has the formats.
 
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
+
 use crate::store::{ReadRecords, Store};
 use crate::token::objects::handles::HandleTarget;
 use crate::token::policy::{self, attacks};
