@@ -87,6 +87,7 @@ fn shrink(site: &mut Site, mut steps: Vec<Step>, rule: &str) -> Vec<Step> {
     steps
 }
 
+/// Threat model, "Remote clients": also a user's PIN, and a program that ignores the library
 #[test]
 fn random_requests_reveal_no_secret_and_use_no_ended_key() {
     let (first, seconds) = (env_setting("HOSTILE_SEED", 0), env_setting("HOSTILE_SECONDS", 0));

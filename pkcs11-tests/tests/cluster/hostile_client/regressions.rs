@@ -57,6 +57,10 @@ impl Session {
         self.call(Request::new("restore object", self.handle).word(*handle).memory(sealed))
     }
 
+    fn destroy(&mut self, object: Handle) {
+        assert!(self.call(Request::new("C_DestroyObject", self.handle).word(object)).is_ok());
+    }
+
     fn can_sign(&mut self, key: Handle) -> bool {
         self.call(Request::new("C_SignInit", self.handle).mechanism(CKM_SHA256_HMAC).word(key));
         self.call(Request::new("C_Sign", self.handle).bytes(&DATA).buffer()).is_ok()
@@ -135,8 +139,69 @@ fn copy_that_is_restored_over_another_key_ends_with_its_original() {
         let (mut later, is_restored) = restore_over_placeholder();
         assert!(!(is_restored && later.can_sign(sealed.0)), "the copy signs after the suspension");
 
+        run_command(site, &["key", "resume", "mac"]);
+        poll_until_some("the copy signs again", || earlier.can_sign(sealed.0).then_some(()));
+
         run_command(site, &["key", "delete", "mac", "--yes"]);
-        assert!(!(is_restored && later.can_sign(sealed.0)), "the copy signs after the deletion");
+        let (mut last, is_restored) = restore_over_placeholder();
+        assert!(!(is_restored && last.can_sign(sealed.0)), "the copy signs after the deletion");
         poll_until_some("the earlier copy ends too", || (!earlier.can_sign(sealed.0)).then_some(()));
+    });
+}
+
+#[test]
+fn object_that_is_restored_over_a_copy_gets_no_material_from_its_original() {
+    with_site(|site| {
+        import_secret(site, "treasure", "aes");
+        let (mut session, key) = (Session::open(site, A, false), new_idempotency_key());
+        let victim = session.find_key("treasure");
+        let readable = session.create_zeros(false, key).sealed.remove(0);
+        let handle = readable.0;
+        session.destroy(handle);
+        assert_eq!(session.copy(victim, no(CKA_TOKEN), key).handle(), Some(handle));
+        assert!(session.restore(&readable).is_ok());
+        let rename = Request::new("C_SetAttributeValue", session.handle).word(handle);
+        let sealed_again = session.call(rename.template(&[bytes(CKA_LABEL, b"again")])).sealed.remove(0);
+        assert!(session.restore(&sealed_again).is_ok());
+        let read = session.call(Request::get_attributes(session.handle, handle, &[CKA_VALUE]));
+        assert_eq!(read.output(), Some(&[0; 32][..]));
+    });
+}
+
+/// Begins a CMAC with a session copy of a new key, and saves its state. Then gives the copy's handle to a key of zeros.
+fn replace_key_of_operation(site: &Site, label: &str) -> (Session, Handle, Vec<u8>) {
+    import_secret(site, label, "aes");
+    let (mut session, key) = (Session::open(site, A, false), new_idempotency_key());
+    let original = session.find_key(label);
+    let copy = session.copy(original, no(CKA_TOKEN), key);
+    let copy = copy.handle().expect("a copy");
+    assert!(
+        session.call(Request::new("C_SignInit", session.handle).mechanism(CKM_AES_CMAC).word(copy)).is_ok()
+    );
+    assert!(session.call(Request::new("C_SignUpdate", session.handle).bytes(&DATA)).is_ok());
+    let saved = session.call(Request::new("C_GetOperationState", session.handle).buffer());
+    session.destroy(copy);
+    assert_eq!(session.create_zeros(false, key).handle(), Some(copy));
+    (session, copy, saved.output().expect("a state").to_vec())
+}
+
+#[test]
+fn operation_does_not_continue_under_the_handle_of_another_key() {
+    with_site(|site| {
+        let (mut session, ..) = replace_key_of_operation(site, "running");
+        run_command(site, &["key", "delete", "running", "--yes"]);
+        assert_eq!(
+            session.call(Request::new("C_SignFinal", session.handle).buffer()).code,
+            CKR_KEY_HANDLE_INVALID
+        );
+    });
+}
+
+#[test]
+fn saved_state_is_not_restored_with_another_key_under_its_handle() {
+    with_site(|site| {
+        let (mut session, handle, state) = replace_key_of_operation(site, "saved");
+        let restore = Request::new("C_SetOperationState", session.handle).bytes(&state).word(0).word(handle);
+        assert_eq!(session.call(restore).code, CKR_KEY_CHANGED);
     });
 }
