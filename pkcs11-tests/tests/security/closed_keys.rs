@@ -2,6 +2,7 @@
 
 mod acts;
 mod creation;
+mod encoding;
 mod programs;
 
 use pkcs11_tests::approvers::{Approvers, json_data};

@@ -23,7 +23,8 @@ pub fn check_plaintext(kind: u8, plain: &[u8]) -> bool {
     assert!(!object.is_token() && object.original().is_some() == is_session_copy);
     assert!(!(is_session_copy && object.has_material()), "a session copy has key material of its own");
     let encoded = encode_plaintext(&object).unwrap();
-    assert!(encoded.len() <= plain.len());
+    // `Object::attributes` lists the type of a boolean attribute twice if it has another kind of value.
+    assert!(encoded.len() <= 2 * plain.len());
     assert_eq!(encode_plaintext(&decode_plaintext(&encoded, is_session_copy).unwrap()), Ok(encoded));
     true
 }
