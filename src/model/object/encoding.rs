@@ -31,7 +31,7 @@ impl Object {
     /// [`Object::encode_with_material`].
     pub fn encode(&self) -> Secret {
         debug_assert!(!self.has_material(), "the key's secret values would be lost");
-        encode(self.attribute_entries())
+        encode(self.attribute_entries().collect())
     }
 
     /// Decodes an object. Returns `DeviceError` unless the bytes are exactly one encoded object.
@@ -52,10 +52,7 @@ fn template_entries(template: &Template) -> Vec<(AttributeType, ValueRef<'_>)> {
     template.iter().map(|(kind, value)| (*kind, ValueRef::Plain(value))).collect()
 }
 
-/// Encodes attributes in the order of their types.
-pub(super) fn encode<'a>(entries: impl Iterator<Item = (AttributeType, ValueRef<'a>)>) -> Secret {
-    let mut entries: Vec<_> = entries.collect();
-    entries.sort_by_key(|(kind, _)| *kind);
+pub(super) fn encode(entries: Vec<(AttributeType, ValueRef<'_>)>) -> Secret {
     // Reserve the full capacity up front, because reallocation leaves copies of secrets behind.
     let mut out = Vec::with_capacity(encoded_length(entries.iter().copied()));
     append_entries(&entries, &mut out);

@@ -13,7 +13,6 @@
 //!
 //! The test `repository::architecture` lists the files that use these exits.
 
-use super::attribute::{self, AttributeShape};
 use super::closed::CKA_STRONGROOM_CLOSED_VALUE;
 use super::encoding::{self, ValueRef};
 use super::session_copy;
@@ -81,13 +80,21 @@ impl Object {
     /// decoded or made into a `Key`. Before that, an `Object` is a template, which holds what its caller knows anyway.
     #[inline]
     pub(crate) fn enclose_material(&mut self) {
-        if self.has_material() || !matches!(self.class(), CKO_PRIVATE_KEY | CKO_SECRET_KEY) {
+        // The attributes are sorted, so CKA_CLASS comes first.
+        let [(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY | CKO_SECRET_KEY)), ..] = *self.others.as_slice()
+        else {
+            return;
+        };
+        if self.material.value.is_some() {
             return;
         }
-        let mut index = 0;
-        while let Some((kind, _)) = self.others.get(index) {
-            if attribute::shape(*kind) != Some(AttributeShape::Secret) {
-                index += 1;
+        let mut index = self.others.len();
+        while index > 1 {
+            index -= 1;
+            if !matches!(
+                self.others.as_slice()[index].0,
+                CKA_VALUE | CKA_PRIVATE_EXPONENT..=CKA_COEFFICIENT | CKA_SEED
+            ) {
                 continue;
             }
             match self.others.remove(index) {
@@ -137,7 +144,11 @@ impl Object {
 
     /// The exit to the store. Returns the encoding that [`Object::decode`] reads, which the caller must encrypt.
     pub fn encode_with_material(&self) -> Secret {
-        encoding::encode(self.attribute_entries().chain(self.material.entries()))
+        let mut entries: Vec<_> = self.attribute_entries().collect();
+        for entry in self.material.entries() {
+            entries.insert(entries.partition_point(|(kind, _)| *kind < entry.0), entry);
+        }
+        encoding::encode(entries)
     }
 
     /// Returns the length of [`Object::encode_with_material`].
@@ -161,7 +172,7 @@ impl Object {
         let public = IDENTIFYING_ATTRIBUTES.iter().filter_map(|kind| Some((*kind, self.get(*kind)?)));
         let public = public.chain([(CKA_UNIQUE_ID, &id)]).map(|(kind, value)| (kind, ValueRef::Plain(value)));
         // A closed key is the same in its stored and its open form. Its ciphertext stands for its secret values.
-        encoding::encode(public.chain(self.material.entries().filter(|_| !self.is_closed())))
+        encoding::encode(public.chain(self.material.entries().filter(|_| !self.is_closed())).collect())
     }
 }
 

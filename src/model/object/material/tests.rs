@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::mechanism::Key;
-use crate::object::attribute::{CKA_STRONGROOM_SUSPENDED, KNOWN_ATTRIBUTES};
+use crate::object::attribute::{self, CKA_STRONGROOM_SUSPENDED, KNOWN_ATTRIBUTES};
 use crate::object::session_copy::refer_to_original;
 use crate::object::template::{self, CallerRole, ObjectBuilder, Origin};
 use crate::object::{Template, rules};
