@@ -25,6 +25,15 @@ pub enum Direction {
     Response,
 }
 
+/// The data that a link holds back in one direction.
+#[derive(Clone, Copy, Default)]
+enum Held {
+    #[default]
+    Nothing,
+    SentFrom(Instant),
+    Everything,
+}
+
 /// The proxies for one host's connections to etcd.
 pub struct FaultProxies {
     pub ports: Vec<u16>,
@@ -35,7 +44,7 @@ pub struct FaultProxies {
 #[derive(Default)]
 pub struct FaultyLink {
     cut: AtomicBool,
-    held: [AtomicBool; 2],
+    held: Mutex<[Held; 2]>,
     delay_micros: AtomicU64,
     /// The bandwidth limit for each direction, in bytes per second, or 0 for no limit.
     bytes_per_second: AtomicUsize,
@@ -125,7 +134,20 @@ impl FaultyLink {
 
     /// Holds back all data in this direction, without closing the connections.
     pub fn hold(&self, direction: Direction) {
-        self.held[direction as usize].store(true, Ordering::Release);
+        self.held.lock().expect("lock the faults")[direction as usize] = Held::Everything;
+    }
+
+    /// Holds back the data that is sent in this direction from `time` on, and delivers what was sent earlier.
+    pub fn hold_from(&self, direction: Direction, time: Instant) {
+        self.held.lock().expect("lock the faults")[direction as usize] = Held::SentFrom(time);
+    }
+
+    fn is_held(&self, direction: Direction, sent_at: Instant) -> bool {
+        match self.held.lock().expect("lock the faults")[direction as usize] {
+            Held::Nothing => false,
+            Held::SentFrom(time) => sent_at >= time,
+            Held::Everything => true,
+        }
     }
 
     /// Delays all forwarded data by `delay`, in each direction.
@@ -150,7 +172,7 @@ impl FaultyLink {
     /// Removes all faults. Data that was held back is now delivered.
     pub fn heal(&self) {
         self.cut.store(false, Ordering::Release);
-        self.held.iter().for_each(|held| held.store(false, Ordering::Release));
+        *self.held.lock().expect("lock the faults") = Default::default();
         self.add_latency(Duration::ZERO);
         self.limit_bandwidth(0);
     }
@@ -231,7 +253,7 @@ impl Connection {
         let (_, to) = self.ends(direction);
         while let Ok(Chunk { sent_at, flight, bytes }) = chunks.recv() {
             std::thread::sleep((sent_at + link.delay()).saturating_duration_since(Instant::now()));
-            while link.held[direction as usize].load(Ordering::Acquire) && !link.cut.load(Ordering::Acquire) {
+            while link.is_held(direction, sent_at) && !link.cut.load(Ordering::Acquire) {
                 std::thread::sleep(Duration::from_millis(1));
             }
             if link.cut.load(Ordering::Acquire) {

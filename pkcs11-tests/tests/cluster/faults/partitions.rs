@@ -5,7 +5,7 @@ use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::fault_proxy::Direction;
 use pkcs11_tests::wait::poll_until_some;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Checks one-way partitions: etcd's responses to host A, and host B's requests to etcd, are silently held back.
 /// Neither host sees a connection error.
@@ -15,17 +15,21 @@ pub fn check_one_way_partition(hosts: &mut TestCluster) {
     // Each login updates the user's record, so wait until those updates have reached etcd.
     hosts.assert_all_converged();
     let before = hosts.etcd.keys(&hosts.etcd_prefix()).len();
-    // The latency leaves enough time to hold back A's response before it arrives.
-    hosts.proxies[A].add_latency(Duration::from_secs(1));
+    hosts.proxies[A].hold(Direction::Response);
     hosts.proxies[B].hold(Direction::Request);
     std::thread::scope(|scope| {
         let write = |host: usize| hosts.try_generate_pair(users[host], &format!("one-way-{host}"));
         let writers = [A, B].map(|host| scope.spawn(move || write(host)));
         poll_until_some("A's request arrives", || {
-            (hosts.etcd.keys(&hosts.etcd_prefix()).len() > before).then_some(())
+            let asked_at = Instant::now();
+            let has_arrived = hosts.etcd.keys(&hosts.etcd_prefix()).len() > before;
+            // A may need other responses before it sends the write. None that etcd had sent by then acknowledges it.
+            if !has_arrived {
+                hosts.proxies[A].hold_from(Direction::Response, asked_at);
+            }
+            has_arrived.then_some(())
         });
-        hosts.proxies[A].hold(Direction::Response);
-        poll_until_some("C hears of it", || hosts.find(there, "one-way-0").first().copied());
+        poll_until_some("C receives it", || hosts.find(there, "one-way-0").first().copied());
         for writer in writers {
             assert_eq!(
                 writer.join().expect("a writer"),
