@@ -68,12 +68,14 @@ fn a_thousand_idle_connections_do_not_block_requests() {
     let (caller, request) = (proxy.connector(), fixture.pay.encrypt("orders", b"a data key", None));
     let used = || {
         let mut kms = caller.connect().expect("a connection");
-        kms.request(&fixture.pay.ping());
+        // A connection that has sent no signed request is closed after ten seconds.
+        kms.request(&request).expect_ok();
         kms
     };
-    // A connection that has sent no request is closed after ten seconds.
     let mut kms = used();
     let mut idle: Vec<_> = (0..1000).map(|_| used()).collect();
+    let _silent: Vec<_> =
+        (0..1000).map(|_| TcpStream::connect(proxy.address).expect("a connection")).collect();
     assert_serves(&proxy, &mut kms, &request);
     idle.iter_mut().step_by(100).for_each(|kms| drop(kms.request(&request).expect_ok()));
 }
