@@ -69,6 +69,21 @@ pub const CKA_STRONGROOM_GIVEN_BY: AttributeType = CKA_VENDOR_DEFINED as Attribu
 pub const CKA_STRONGROOM_APPROVERS: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0020;
 /// Vendor attribute: how many of its approvers a closed key needs.
 pub const CKA_STRONGROOM_APPROVALS_NEEDED: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0021;
+
+/// The flags that permit an operation with a key. Signed statements and sealed session copies depend on this order.
+pub const USAGES: [AttributeType; 11] = [
+    CKA_ENCRYPT,
+    CKA_DECRYPT,
+    CKA_WRAP,
+    CKA_UNWRAP,
+    CKA_SIGN,
+    CKA_VERIFY,
+    CKA_SIGN_RECOVER,
+    CKA_VERIFY_RECOVER,
+    CKA_DERIVE,
+    CKA_ENCAPSULATE,
+    CKA_DECAPSULATE,
+];
 /// Marks a closed key, so that each use of a key has only one bit to test. Programs can neither read nor set it.
 pub(crate) const CKA_STRONGROOM_CLOSED: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0022;
 

@@ -184,6 +184,7 @@ fn mark(object: &mut Object) -> Result<()> {
 }
 
 /// Returns whether two closed keys, each stored or open, have the same ciphertext, and so the same secret values.
+/// Unlike [`Object::is_same_key_as`] it allocates nothing, so each use of an open key can afford it.
 pub fn is_same_closed_key(one: &Object, other: &Object) -> bool {
     one.bytes(CKA_STRONGROOM_CLOSED_VALUE) == other.bytes(CKA_STRONGROOM_CLOSED_VALUE)
 }

@@ -5,25 +5,14 @@
 //! it cannot outlive its original, or be less restricted.
 
 use super::restrictions::copy_stricter_restrictions;
-use super::{AttributeType, Object, Value, version};
+use super::{AttributeType, Object, Value, attribute, version};
 use crate::token::Handle;
 use cryptoki_sys::*;
 
 /// A copy loses each of these when its original does. The positions are part of [`Original::encode`].
-const WITHDRAWABLE_FLAGS: [AttributeType; 12] = [
-    CKA_ENCRYPT,
-    CKA_DECRYPT,
-    CKA_WRAP,
-    CKA_UNWRAP,
-    CKA_SIGN,
-    CKA_SIGN_RECOVER,
-    CKA_VERIFY,
-    CKA_VERIFY_RECOVER,
-    CKA_DERIVE,
-    CKA_ENCAPSULATE,
-    CKA_DECAPSULATE,
-    CKA_TRUSTED,
-];
+fn withdrawable_flags() -> impl DoubleEndedIterator<Item = AttributeType> {
+    attribute::USAGES.into_iter().chain([CKA_TRUSTED])
+}
 
 /// A session copy's reference to its original.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +21,7 @@ pub struct Original {
     pub handle: Handle,
     /// The original's [`Object::fingerprint`], which does.
     pub(super) fingerprint: [u8; 32],
-    /// One bit for each of [`WITHDRAWABLE_FLAGS`] that the original had when it was copied.
+    /// One bit for each of [`withdrawable_flags`] that the original had when it was copied.
     flags: u16,
 }
 
@@ -54,7 +43,7 @@ impl Original {
 
 /// Returns a reference to the token key `key`, which has this handle.
 pub fn refer_to_original(key: &Object, handle: Handle, hash_key: &[u8]) -> Original {
-    let flags = WITHDRAWABLE_FLAGS.iter().rev().fold(0, |bits, kind| bits << 1 | u16::from(key.flag(*kind)));
+    let flags = withdrawable_flags().rev().fold(0, |bits, kind| bits << 1 | u16::from(key.flag(kind)));
     Original { handle, fingerprint: key.fingerprint(hash_key), flags }
 }
 
@@ -75,7 +64,7 @@ impl Object {
 pub(super) fn inherit_restrictions(reference: &Original, original: &Object, copy: &mut Object) {
     copy_stricter_restrictions(original, copy);
     version::remove_retired_usages(original, copy);
-    for (position, kind) in WITHDRAWABLE_FLAGS.into_iter().enumerate() {
+    for (position, kind) in withdrawable_flags().enumerate() {
         if reference.flags >> position & 1 == 1 && !original.flag(kind) && copy.flag(kind) {
             copy.set(kind, Value::Bool(false));
         }
@@ -84,7 +73,7 @@ pub(super) fn inherit_restrictions(reference: &Original, original: &Object, copy
 
 /// Limits a joined `copy` to what a user may do with `original` if it is only shared with them.
 pub fn limit_to_shared_use(original: &Object, copy: &mut Object) {
-    let lacking = WITHDRAWABLE_FLAGS.into_iter().filter(|kind| !original.flag(*kind));
+    let lacking = withdrawable_flags().filter(|kind| !original.flag(*kind));
     for kind in lacking.chain([CKA_EXTRACTABLE, CKA_COPYABLE, CKA_DERIVE]) {
         if copy.flag(kind) {
             copy.set(kind, Value::Bool(false));

@@ -88,20 +88,6 @@ pub(crate) fn withdraw_trust(change: &mut WriteTransaction<'_>, id: Id, owner: I
     change.add_terms(id, owner, &[trust_index_term(false)])
 }
 
-const USAGES: [AttributeType; 11] = [
-    CKA_ENCRYPT,
-    CKA_DECRYPT,
-    CKA_WRAP,
-    CKA_UNWRAP,
-    CKA_SIGN,
-    CKA_VERIFY,
-    CKA_SIGN_RECOVER,
-    CKA_VERIFY_RECOVER,
-    CKA_DERIVE,
-    CKA_ENCAPSULATE,
-    CKA_DECAPSULATE,
-];
-
 /// Returns whether an officer who turns `before` into `after`, or creates `after`, extends the trust in anything.
 fn extends_trust(login: Option<&Arc<Login>>, before: Option<&Object>, after: &Object) -> bool {
     if login.is_none_or(|login| login.role != Role::Officer) {
@@ -111,7 +97,7 @@ fn extends_trust(login: Option<&Arc<Login>>, before: Option<&Object>, after: &Ob
         return after.is_token() && !after.is_private() && grants_trust(after);
     }
     let is_new = |kind: &AttributeType| after.flag(*kind) && before.is_none_or(|before| !before.flag(*kind));
-    after.flag(CKA_TRUSTED) && (is_new(&CKA_TRUSTED) || USAGES.iter().any(is_new))
+    after.flag(CKA_TRUSTED) && (is_new(&CKA_TRUSTED) || attribute::USAGES.iter().any(is_new))
 }
 
 impl Token {
@@ -147,7 +133,8 @@ impl Token {
             return Ok(());
         }
         let label = String::from_utf8_lossy(after.bytes(CKA_LABEL));
-        let usages = USAGES.into_iter().filter(|kind| after.flag(*kind)).filter_map(attribute::name);
+        let usages =
+            attribute::USAGES.into_iter().filter(|kind| after.flag(*kind)).filter_map(attribute::name);
         let act = acts::KEY_TRUST
             .with(&[&acts::name_and_id(&label, found.header.id), &usages.collect::<Vec<_>>().join(", ")]);
         let authority =
