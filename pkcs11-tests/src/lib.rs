@@ -21,6 +21,7 @@ pub mod exclusive;
 pub mod fault_proxy;
 pub mod forked;
 pub mod formats;
+pub mod host_tls;
 pub mod ike;
 pub mod isolation;
 pub mod keys;

@@ -2,11 +2,11 @@
 
 use super::Outcome;
 use super::pattern::to_bytes;
+use crate::host_tls;
 use crate::wait::WAIT_TIMEOUT;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::pki_types::{PrivatePkcs8KeyDer, ServerName};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, ClientConnection, DigitallySignedStruct, Error, SignatureScheme, StreamOwned};
+use rustls::{ClientConnection, StreamOwned};
 use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -48,10 +48,7 @@ impl Connection {
 
     /// The options are the server's `name`, and optionally `alpn` and a `certificate` for [`PUBLIC_KEY`].
     pub(super) fn tls(address: &str, options: &Value) -> Outcome<Connection> {
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_protocol_versions(&[&rustls::version::TLS13])?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyHost));
+        let builder = host_tls::builder();
         let mut config = match options.get("certificate") {
             Some(certificate) => {
                 let key = PrivatePkcs8KeyDer::from(to_bytes(&PRIVATE_KEY.into()));
@@ -112,44 +109,5 @@ impl Connection {
         let mut bytes = Vec::new();
         self.stream().read_to_end(&mut bytes)?;
         Ok(bytes)
-    }
-}
-
-/// Accepts any host with an Ed25519 key, because the test has started that host itself.
-#[derive(Debug)]
-struct AnyHost;
-
-impl ServerCertVerifier for AnyHost {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        unreachable!("only TLS 1.3 is offered")
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Ok(HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        vec![SignatureScheme::ED25519]
     }
 }

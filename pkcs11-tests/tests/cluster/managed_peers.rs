@@ -1,7 +1,7 @@
 //! Tests of the connections between hosts with a managed etcd. The relay's unit tests cover its rules in detail.
 
-use crate::support::client_tls;
 use pkcs11_tests::cli::assert_contains;
+use pkcs11_tests::host_tls;
 use pkcs11_tests::managed::{ManagedHost, start_cluster, wait_until_converged};
 use pkcs11_tests::wait::{WAIT_TIMEOUT, wait_until};
 use rustls::pki_types::ServerName;
@@ -16,7 +16,7 @@ use strongroom_base::codec::Writer;
 /// Asks a host for a tunnel with the certificate of an enrolled client. Returns all that the host sends until it closes
 /// the connection.
 fn request_tunnel_as_client(host: &ManagedHost, client: &Path, socket: &str) -> String {
-    let (mut config, pem) = client_tls::load(client);
+    let (mut config, pem) = host_tls::load_client(client);
     config.alpn_protocols = vec![b"strongroom-peer/1".to_vec()];
     let token = pem.lines().find_map(|line| line.strip_prefix("Token:")).expect("the token's ID").trim();
     let name = ServerName::try_from(format!("m0.t{token}")).expect("a name");

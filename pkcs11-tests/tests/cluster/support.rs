@@ -2,7 +2,6 @@
 //! replication agent (`strongroom agent`).
 
 mod client;
-pub mod client_tls;
 pub mod concurrent_writers;
 mod contents;
 pub mod managed_cluster;

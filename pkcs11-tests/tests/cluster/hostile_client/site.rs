@@ -2,9 +2,10 @@
 
 use super::wire::{Connection, Credential, Request, is_token_handle};
 use crate::support::served::ServedCluster;
-use crate::support::{A, B, C, client_tls};
+use crate::support::{A, B, C};
 use cryptoki_sys::*;
 use pkcs11_tests::fault_proxy::Direction;
+use pkcs11_tests::host_tls;
 use pkcs11_tests::wait::wait_until;
 use rusqlite::OpenFlags;
 use rustls::ClientConfig;
@@ -66,7 +67,7 @@ impl Site {
     fn start() -> Site {
         let cluster = ServedCluster::new(3, "");
         cluster.hosts.strongroom(A, &["user", "create", GUEST, "--role", "CU"], GUEST_PASSWORD);
-        let enroll = |name| (Arc::new(client_tls::load(&cluster.enroll(name)).0), Vec::new());
+        let enroll = |name| (Arc::new(host_tls::load_client(&cluster.enroll(name)).0), Vec::new());
         let clients = vec![enroll("web"), enroll("other")];
         let open = |host| {
             rusqlite::Connection::open_with_flags(cluster.hosts.file(host), OpenFlags::SQLITE_OPEN_READ_ONLY)

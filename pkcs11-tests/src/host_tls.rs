@@ -1,23 +1,29 @@
-//! TLS with an enrolled client's identity, for tests that connect to a host without the library.
+//! TLS for tests that connect to a host without the library.
 
+use rustls::client::WantsClientCert;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::{ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, SignatureScheme};
 use std::path::Path;
 use std::sync::Arc;
 
+/// Begins a TLS 1.3 configuration that accepts any host with an Ed25519 key.
+pub fn builder() -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .expect("TLS 1.3")
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyHost))
+}
+
 /// Reads the identity file beside a client's configuration. Returns the TLS configuration and the file's text.
-pub fn load(client: &Path) -> (ClientConfig, String) {
+pub fn load_client(client: &Path) -> (ClientConfig, String) {
     let files = std::fs::read_dir(client.parent().expect("a directory")).expect("list it").flatten();
     let mut texts = files.filter_map(|file| std::fs::read_to_string(file.path()).ok());
     let pem = texts.find(|text| text.contains("PRIVATE KEY")).expect("the identity file");
     let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).expect("a certificate");
-    let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()
-        .expect("TLS versions")
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(AnyHost))
+    let config = builder()
         .with_client_auth_cert(
             vec![certificate],
             PrivateKeyDer::from_pem_slice(pem.as_bytes()).expect("a key"),
