@@ -36,8 +36,8 @@ const JOIN_APPROVAL: u8 = 4;
 const CONNECTION: u8 = 5;
 
 /// A member; a removed host; a member that the fuzzed host does not know yet; and a host that never joined.
-const SENDERS: [&str; 4] = ["member", "removed", "new", "stranger"];
-/// A member whose removal the fuzzed host has not heard of.
+const SENDERS: [&str; 4] = ["member", "removed", "new", "unknown"];
+/// A member whose removal the fuzzed host has not received.
 const DEPARTED: &str = "departed";
 const INVITED: &str = "invited";
 const JOIN_APPROVAL_HPKE_INFO: &[u8] = b"strongroom cluster welcome 2";
@@ -134,7 +134,7 @@ fn converse(sender: &str, requests: &[u8]) {
     let (before, members) = (digest(), member_names());
     peer::fuzzing::answer(&TOKEN, pending_join(sender).request.member.signing_key, &split_messages(requests));
     if digest() != before {
-        assert_ne!(sender, "stranger", "an unknown host changed the token");
+        assert_ne!(sender, "unknown", "an unknown host changed the token");
         let may_change: &[&str] = if sender == "removed" { &[] } else { &["new", DEPARTED] };
         for name in member_names().symmetric_difference(&members) {
             assert!(may_change.contains(&&**name), "{sender} added or removed {name}");

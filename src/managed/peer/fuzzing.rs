@@ -47,7 +47,7 @@ pub fn answer(token: &'static Token, sender: PublicKey, requests: &[&[u8]]) {
         assert!(encoded.len() <= MAX_MESSAGE_LENGTH && decode(&encoded).as_ref() == Ok(&response));
         if response.standing == Standing::Unknown {
             let nothing = Update { list_number: response.list_number, ..Update::default() };
-            assert_eq!(response, nothing, "an unknown host was told something");
+            assert_eq!(response, nothing, "an unknown host received a response");
         }
     }
 }

@@ -71,7 +71,7 @@ fn recall<T: Clone>(items: &[Item<T>], name: Seen) -> Result<(T, Actor), Stop> {
     Ok((item.value.clone(), item.actor))
 }
 
-/// An application, and what its responses have told about its state.
+/// An application, and what its responses have shown of its state.
 struct ActorState {
     application: Application,
     user: Option<User>,

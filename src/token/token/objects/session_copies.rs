@@ -68,13 +68,13 @@ impl Token {
             let earlier = self.index.read().joined_copy(handle).cloned();
             match earlier.filter(|earlier| earlier.is_of(&copy, &original.key, is_owner)) {
                 Some(earlier) => Ok(earlier.key),
-                None => self.join_anew(handle, &copy, original.key, is_owner),
+                None => self.join_and_cache(handle, &copy, original.key, is_owner),
             }
         });
         joined.inspect_err(|_| self.index.write().set_joined_copy(handle, None))
     }
 
-    fn join_anew(
+    fn join_and_cache(
         &self,
         handle: Handle,
         copy: &Arc<Key>,

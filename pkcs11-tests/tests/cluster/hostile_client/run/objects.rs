@@ -115,8 +115,8 @@ impl Run<'_> {
         let is_step = matches!(self.step.action, Action::Read(_));
         let response = self.call(if is_step { request.with_prefetch(&[handle]) } else { request })?;
         let Some(value) = response.output() else { return Ok(()) };
-        let is_stranger = self.planted_secret(handle).is_some() && self.caller().user != Some(User::Owner);
-        require(!is_stranger, "only its owner reads a private key", || format!("{:?}", self.caller()))?;
+        let is_other_user = self.planted_secret(handle).is_some() && self.caller().user != Some(User::Owner);
+        require(!is_other_user, "only its owner reads a private key", || format!("{:?}", self.caller()))?;
         self.oracle.check_read(self.caller(), self.origin(handle), value)?;
         self.oracle.learn(value)
     }
