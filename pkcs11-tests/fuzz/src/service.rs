@@ -5,12 +5,12 @@
 use crate::fixture::{Fixture, KEY_LABELS, PASSWORD, access, scratch_directory};
 use crate::split_messages;
 use cryptoki_sys::CKA_LABEL;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use strongroom_admin::ServiceHook;
 use strongroom_model::config::{Config, ServiceConfig};
 use strongroom_model::object::text;
@@ -99,10 +99,12 @@ impl Client {
         split_messages(input).into_iter().try_for_each(|message| call(self, message).map(drop));
     }
 
-    /// Sends bytes without waiting for responses, and then discards all of those.
+    /// Sends bytes without waiting for responses, and then discards those. Some requests respond without end.
     pub fn send_raw(&mut self, bytes: &[u8]) {
         let _ = self.stream.write_all(bytes).and_then(|()| self.stream.shutdown(Shutdown::Write));
-        let _ = std::io::copy(&mut self.stream, &mut std::io::sink());
+        self.stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
+        while self.stream.read(&mut [0; 4096]).is_ok_and(|length| length > 0) && Instant::now() < deadline {}
     }
 }
 
