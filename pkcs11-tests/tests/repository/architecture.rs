@@ -266,6 +266,7 @@ const KEY_MATERIAL_EXITS: &[(&str, &[&str])] = &[
         &["model/object/closed.rs", "token/token/objects/sealed.rs", "token/token/objects/sharing.rs"],
     ),
     ("material::reveal(", &["model/object/rules/mod.rs"]),
+    ("read_borrowed(", &["model/object/rules/mod.rs", "model/object/search.rs", "model/object/template.rs"]),
     (
         "rules::read(",
         &["token/session/operation.rs", "token/token/objects/changes.rs", "token/token/objects/sharing.rs"],

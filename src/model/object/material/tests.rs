@@ -125,3 +125,14 @@ fn token_copy_of_a_session_copy_is_an_independent_key() {
     let stored = template::copy(&joined, flags(&[(CKA_TOKEN, true)]), CallerRole::User).unwrap();
     assert!(stored.has_material() && stored.original().is_none());
 }
+
+/// Hosts of different builds restore each other's sealed copies. Python computed the hash from docs/file-format.md.
+#[test]
+fn reference_to_an_original_has_the_documented_encoding() {
+    let mut key = changed(&token_key(7), &attribute::USAGES.map(|usage| (usage, false)));
+    key = changed(&key, &[(CKA_DECRYPT, true), (CKA_DERIVE, true), (CKA_TRUSTED, true)]);
+    let encoded = refer_to_original(&key, 5, HASH_KEY).encode();
+    let encoded = String::from_iter(encoded.iter().map(|byte| format!("{byte:02x}")));
+    let fingerprint = "5420165d9f33e36ba3ff3f9276af13fc1b8521c1eb768087df9d5f9cc79dd8b1";
+    assert_eq!(encoded, format!("0500000000000000{fingerprint}0209"));
+}
