@@ -118,7 +118,7 @@ fn resync_request_path(token: &Path) -> PathBuf {
 /// Atomically replaces a file next to the token file.
 pub(super) fn write_atomically(token: &Path, path: &Path, text: &[u8]) -> Result<()> {
     let temp_path = temp_path_for(path);
-    let written = create_file(&temp_path, 0o666, Some(token)).and_then(|mut file| file.write_all(text));
+    let written = create_file(&temp_path, 0o644, Some(token)).and_then(|mut file| file.write_all(text));
     let written = written.and_then(|()| std::fs::rename(&temp_path, path));
     written.map_err(|e| {
         let _ = std::fs::remove_file(&temp_path);
@@ -162,6 +162,7 @@ impl SyncLock {
         let Some(lock) = ProcessLock::try_acquire(&lock_path(token), token)? else { return Ok(None) };
         // Remove any status file that a killed replication process left behind.
         let _ = std::fs::remove_file(status_path(token));
+        super::sync_time::protect_sync_time_file(token);
         Ok(Some(SyncLock { _lock: lock, token: token.to_owned() }))
     }
 

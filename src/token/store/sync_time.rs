@@ -7,9 +7,9 @@
 use super::sync_lock::write_atomically;
 use rustix::fs::OFlags;
 use rustix::time::{ClockId, clock_gettime};
-use std::fs::OpenOptions;
+use std::fs::{OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use strongroom_base::error::Result;
@@ -44,6 +44,19 @@ pub fn write_sync_time(token: &Path, time: Duration) -> Result<()> {
     let flags = OFlags::NOFOLLOW.bits().cast_signed();
     let file = OpenOptions::new().write(true).custom_flags(flags).open(&path);
     file.and_then(|mut file| file.write_all(&record)).or_else(|_| write_atomically(token, &path, &record))
+}
+
+/// Takes from others the right to write the file, which release 0.4.0 created with the umask's permissions.
+pub(super) fn protect_sync_time_file(token: &Path) {
+    let flags = OFlags::NOFOLLOW.bits().cast_signed();
+    let Ok(file) = OpenOptions::new().read(true).custom_flags(flags).open(sync_time_path(token)) else {
+        return;
+    };
+    if let Some(mode) = file.metadata().ok().map(|metadata| metadata.mode()).filter(|mode| mode & 0o002 != 0)
+    {
+        // Only the file's owner can do this, and it is that account's turn sooner or later.
+        let _ = file.set_permissions(Permissions::from_mode(mode & 0o755));
+    }
 }
 
 /// Returns the last recorded time, or `None` if this host has not been in sync since it booted.
