@@ -72,15 +72,16 @@ pub(super) fn stop(pid: u32, what: &str) -> Result<(), Failure> {
         .next("stop it, and run this command again."))
 }
 
-/// Builds the command line of the service. It gets no password, and nothing else of root's environment.
+/// Builds the command line of the service. Of Strongroom's variables it gets only those that it reads, and of root's
+/// environment only [`SERVICE_VARIABLES`].
 pub(super) fn build_serve_command(config: &Path, account: &Account) -> io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("--config").arg(config).arg("serve");
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();
-        let is_secret =
-            text.starts_with("STRONGROOM_") && (text.ends_with("_PASSWORD") || text.ends_with("_PIN"));
-        if is_secret || account.is_assumed && !SERVICE_VARIABLES.contains(&&*text) {
+        let is_inherited =
+            !account.is_assumed && (!text.starts_with("STRONGROOM_") || text == "STRONGROOM_TRACE");
+        if !is_inherited && !SERVICE_VARIABLES.contains(&&*text) {
             command.env_remove(&name);
         }
     }
