@@ -19,6 +19,7 @@ use serde_json::json;
 use std::path::PathBuf;
 use strongroom_base::error::Error;
 use strongroom_model::key_store::KeyStoreSettings;
+use strongroom_model::object::attribute::CKA_STRONGROOM_APPROVERS;
 use strongroom_model::object::{Value, text};
 use strongroom_model::token::Handle;
 use strongroom_xks::credentials;
@@ -246,6 +247,7 @@ fn check_key_suitability(
         CKA_EXTRACTABLE,
         CKA_SENSITIVE,
         CKA_ALWAYS_AUTHENTICATE,
+        CKA_STRONGROOM_APPROVERS,
         CKA_ALLOWED_MECHANISMS,
     ];
     let values = attributes(&kinds)?;
@@ -258,6 +260,10 @@ fn check_key_suitability(
         Some("it can be exported from the token (CKA_EXTRACTABLE)")
     } else if is(6, Value::Bool(true)) {
         Some("it asks for the password at each use (CKA_ALWAYS_AUTHENTICATE)")
+    } else if values.get(7).is_some_and(|lines| {
+        lines.as_ref().is_ok_and(|lines| lines.bytes().is_some_and(|lines| !lines.is_empty()))
+    }) {
+        Some("it is a closed key, which the proxy can never open")
     } else if !operations::allows_gcm(values.last()) {
         Some("its CKA_ALLOWED_MECHANISMS lack CKM_AES_GCM")
     } else {
