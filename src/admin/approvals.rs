@@ -9,6 +9,7 @@ use strongroom_client::admin::requests::approvals::{
     RemoveApprover, ReplaceApprover, RequestList, RequestView, SetQuorum, ShowQuorum,
 };
 use strongroom_model::approval::{Approval, Approver, DEFAULT_LIFETIME};
+use strongroom_token::KeyMargin;
 use strongroom_token::approvals::{GivenApproval, PendingRequest, Progress, QuorumOutcome, Registry};
 
 impl Host<'_> {
@@ -62,11 +63,43 @@ impl Host<'_> {
         Ok(())
     }
 
+    /// Names the closed keys that have fewer registered approvers than `before`, and none to spare.
+    fn warn_about_weakened_keys(&self, before: &[KeyMargin]) -> Result<(), Failure> {
+        let now = self.token.closed_key_margins()?;
+        let is_weakened = |key: &&KeyMargin| key.registered <= key.needs && !before.contains(key);
+        for KeyMargin { id, owner, needs, registered, .. } in now.iter().filter(is_weakened) {
+            let state = match registered < needs {
+                true => "has too few other approvers, so it still accepts the former key",
+                false => "now needs all of its remaining approvers",
+            };
+            self.notice(format!(
+                "Warning: the closed key {id} of {owner} {state}. Its owner should run `strongroom key set-approvers`."
+            ));
+        }
+        Ok(())
+    }
+
+    /// Names the members that have not yet heard of the token's first approver, and so still decide without catching up.
+    fn warn_about_unaware_members(&self) -> Result<(), Failure> {
+        let is_first = self.token.registry()?.approvers.len() == 1;
+        let unaware =
+            if is_first { self.token.unconfirmed_members()?.unwrap_or_default() } else { Vec::new() };
+        if !unaware.is_empty() {
+            self.notice(format!(
+                "Warning: these members do not know yet that the token has approvers: {}. Until `strongroom cluster \
+                 status` shows them in sync, an officer with a shell there can act without approval.",
+                unaware.join(", ")
+            ));
+        }
+        Ok(())
+    }
+
     fn warn_if_all_are_needed(&self, needs: usize, approvers: usize) {
         if needs == approvers {
             self.notice(format!(
-                "The quorum needs all of its {needs} approvers. If one of them loses their key or passphrase, nobody \
-                 can administer this token again. Give it one more approver than it needs."
+                "Warning: the quorum needs all of its {needs} approvers. If one of them loses their key or passphrase, \
+                 nobody can administer this token until an officer on a host runs `strongroom emergency quorum-off`. \
+                 Give it one more approver than it needs."
             ));
         }
     }
@@ -102,6 +135,7 @@ impl Execute<AddApprover> for Host<'_> {
         self.token
             .add_approver(self.access(), &name, &key)
             .map_err(|error| self.map_registry_error(error, &format!("{name} was not added")))?;
+        self.warn_about_unaware_members()?;
         let fingerprint = key.fingerprint().to_string();
         let text = format!("{name} is an approver, with the key {fingerprint}.");
         Ok(Output::message(text, json!({ "name": name, "fingerprint": fingerprint })))
@@ -110,12 +144,14 @@ impl Execute<AddApprover> for Host<'_> {
 
 impl Execute<ReplaceApprover> for Host<'_> {
     fn execute(&mut self, ReplaceApprover { name, key }: ReplaceApprover) -> CommandResult {
+        let keys = self.token.closed_key_margins()?;
         self.token.replace_approver(self.access(), &name, &key).map_err(|error| {
             self.map_registry_error(error, &format!("The key of {name} was not replaced"))
         })?;
+        self.warn_about_weakened_keys(&keys)?;
         let fingerprint = key.fingerprint().to_string();
         let text = format!(
-            "{name} now has the key {fingerprint}. The former key approves nothing any more.\nA closed key that \
+            "{name} now has the key {fingerprint}. The former key is revoked, and can never be registered again.\nA closed key that \
              {name} could open accepts the new key only after `strongroom key set-approvers`."
         );
         Ok(Output::message(text, json!({ "name": name, "fingerprint": fingerprint })))
@@ -124,10 +160,12 @@ impl Execute<ReplaceApprover> for Host<'_> {
 
 impl Execute<RemoveApprover> for Host<'_> {
     fn execute(&mut self, RemoveApprover { name }: RemoveApprover) -> CommandResult {
+        let keys = self.token.closed_key_margins()?;
         self.token
             .remove_approver(self.access(), &name)
             .map_err(|error| self.map_registry_error(error, &format!("{name} was not removed")))?;
         self.warn_if_quorum_has_no_spare()?;
+        self.warn_about_weakened_keys(&keys)?;
         Ok(Output::message(format!("{name} is no longer an approver."), json!({ "name": name })))
     }
 }

@@ -129,6 +129,7 @@ impl Execute<ListClients> for Host<'_> {
         let row = |client: Client| {
             let state = match (client.invited_until, client.has_expired()) {
                 (_, true) => "expired",
+                (Some(_), false) if token.is_invitation_cancelled(&client)? => "cancelled",
                 (Some(_), false) => "invited",
                 (None, false) => "enrolled",
             };

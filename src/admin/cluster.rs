@@ -17,8 +17,10 @@ use serde::Serialize;
 use strongroom_base::error::{Error, without_error_logging};
 use strongroom_client::admin::outdated::{OutdatedMembers, Risk};
 use strongroom_client::admin::requests::cluster::{ListMembers, ListOutdatedMembers};
+use strongroom_client::admin::wording::format_timestamp;
 use strongroom_model::config::{ClusterConfig, SlotConfig};
 use strongroom_replication::{ReplicationError, join, versions};
+use strongroom_token::cluster::invitations::OpenInvitation;
 use strongroom_token::{JoinRequest, Token};
 
 /// Returns the etcd settings of this slot.
@@ -126,5 +128,29 @@ fn list_members(host: &Host<'_>) -> CommandResult {
         name: request.member.name,
     }));
     namesakes::describe_namesakes(token, etcd_config).into_iter().for_each(|text| host.notice(text));
-    Ok(Output::rows("members", rows))
+    Ok(add_invitations(Output::rows("members", rows), token.open_invitations()?))
+}
+
+#[derive(Serialize)]
+struct InvitationRow {
+    invited: String,
+    by: String,
+    at: String,
+    until: String,
+}
+
+/// Adds a table of the open invitations, if there are any.
+fn add_invitations(members: Output, invitations: Vec<OpenInvitation>) -> Output {
+    if invitations.is_empty() {
+        return members;
+    }
+    let row = |OpenInvitation { name, expires, officer, host }| InvitationRow {
+        invited: name,
+        by: officer,
+        at: host,
+        until: format_timestamp(expires),
+    };
+    let invitations = Output::rows("invitations", invitations.into_iter().map(row).collect());
+    let text = [members.render_text(), invitations.render_text()].join(&b'\n');
+    Output::bytes(text, members.with("invitations", invitations.data()["invitations"].clone()).data())
 }

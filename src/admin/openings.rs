@@ -6,7 +6,9 @@ use std::time::Duration;
 use strongroom_base::error::Error;
 use strongroom_base::lock::locked;
 use strongroom_client::admin::requests::approvals::RequestView;
-use strongroom_client::admin::requests::openings::{CloseKey, ClosedOpenings, RequestOpening};
+use strongroom_client::admin::requests::openings::{
+    CloseKey, ClosedOpenings, ListOpenings, ListOriginalHosts, OpeningView, RequestOpening,
+};
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_server::{Server, account};
@@ -107,9 +109,15 @@ impl Execute<RequestOpening> for Host<'_> {
     fn execute(&mut self, request: RequestOpening) -> Result<RequestView, Failure> {
         start_wiping_thread(self.service_with_openings()?)?;
         let (client, client_name) = self.resolve_opening_client(&request)?;
-        let RequestOpening { id, key, seconds, uses, digest, .. } = request;
-        let terms =
-            OpeningTerms { client, client_name, duration: Duration::from_secs(seconds), uses, digest };
+        let RequestOpening { id, key, seconds, uses, digest, command, .. } = request;
+        let terms = OpeningTerms {
+            client,
+            client_name,
+            duration: Duration::from_secs(seconds),
+            uses,
+            digest,
+            command,
+        };
         let request = self.explain_refusal("No request was made", || {
             self.token.request_opening(self.access(), key, terms, id)
         })?;
@@ -118,8 +126,21 @@ impl Execute<RequestOpening> for Host<'_> {
 }
 
 impl Execute<CloseKey> for Host<'_> {
-    fn execute(&mut self, CloseKey { key }: CloseKey) -> Result<ClosedOpenings, Failure> {
+    fn execute(&mut self, CloseKey { key, opening }: CloseKey) -> Result<ClosedOpenings, Failure> {
         self.service_with_openings()?;
-        self.explain_refusal("Nothing was closed", || self.token.close_key(self.access(), key))
+        self.explain_refusal("Nothing was closed", || self.token.close_key(self.access(), key, opening))
+    }
+}
+
+impl Execute<ListOpenings> for Host<'_> {
+    fn execute(&mut self, ListOpenings { key }: ListOpenings) -> Result<Vec<OpeningView>, Failure> {
+        self.service_with_openings()?;
+        self.explain_refusal("No openings were listed", || self.token.list_openings(self.access(), key))
+    }
+}
+
+impl Execute<ListOriginalHosts> for Host<'_> {
+    fn execute(&mut self, ListOriginalHosts { key }: ListOriginalHosts) -> Result<Vec<Id>, Failure> {
+        Ok(self.token.original_hosts(key)?)
     }
 }

@@ -7,23 +7,27 @@ use std::time::Duration;
 use strongroom_base::error::Error;
 use strongroom_client::admin::requests::backup::Chunk;
 use strongroom_client::admin::requests::encode;
+use strongroom_model::audit::AuditProcess;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Host<'_> {
     /// Runs `work` on another thread, and meanwhile sends the progress that it reports as [`Chunk`]s.
     ///
-    /// `work` must write no audit entry, because only the request's own thread attributes entries to the client. It runs to
-    /// its end even if the reader has gone.
+    /// Its audit entries name the client, but not the request's id. It runs to its end even if the reader has gone.
     pub(crate) fn with_progress<T: Send>(
         &mut self,
         work: impl FnOnce(&mut dyn FnMut(u64, u64)) -> T + Send,
     ) -> Result<T, Failure> {
         let progress = &Mutex::new((0, 0));
         let (sender, receiver) = mpsc::channel();
+        let client = AuditProcess::client();
         let run = move || {
-            let _ =
-                sender.send(notices::collect(|| work(&mut |done, total| *progress.lock() = (done, total))));
+            let work = || notices::collect(|| work(&mut |done, total| *progress.lock() = (done, total)));
+            let _ = sender.send(match client {
+                Some(client) => AuditProcess::on_behalf_of(client, work),
+                None => work(),
+            });
         };
         std::thread::scope(|scope| {
             std::thread::Builder::new()

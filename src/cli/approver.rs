@@ -8,18 +8,21 @@ pub(crate) use signer::Signer;
 
 use crate::Run;
 use crate::context::Context;
-use crate::identity::{password_from_file, prompt_new_password, secret_from_env};
+use crate::identity::{IdentityOptions, password_from_file, prompt_new_password, secret_from_env};
 use crate::output::{CommandResult, Failure, Output};
-use crate::output_file::{FileSensitivity, write_new};
+use crate::output_file::{FileSensitivity, replace_atomically, write_new};
 use clap::builder::RangedU64ValueParser;
 use key_source::KeySource;
 use serde_json::json;
 use signer::{PASSPHRASE_ALTERNATIVES, PASSPHRASE_VARIABLE};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
 use strongroom_model::approval::{ApproverKey, ApproverKeyFile, ApproverSecret, PassphraseCost};
 use strongroom_model::backup::MIN_PASSPHRASE_LENGTH;
+
+const NEW_PASSPHRASE_VARIABLE: &str = "STRONGROOM_APPROVER_NEW_PASSPHRASE";
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
@@ -32,6 +35,17 @@ pub(crate) enum Command {
         /// Also check that the passphrase opens the key file.
         #[arg(long)]
         check: bool,
+    },
+    /// Change the passphrase of a key file. Needs no token.
+    ///
+    /// The key stays the same, so copies of the file still open with the former passphrase. If one may be stolen, make a
+    /// new key and run `approver replace`.
+    ChangePassphrase {
+        /// An approver's key file.
+        file: PathBuf,
+        /// A file with the new passphrase [default: STRONGROOM_APPROVER_NEW_PASSPHRASE, or a prompt].
+        #[arg(long, value_name = "FILE")]
+        new_passphrase_file: Option<PathBuf>,
     },
     #[command(flatten)]
     Registry(crate::quorum::approvers::Command),
@@ -64,6 +78,9 @@ impl Run for Command {
                 let signer = Signer::load_one(file, &context.options.identity)?;
                 Ok(describe_key(file, signer.secret()?.public()).append_line("The passphrase is correct."))
             }
+            Command::ChangePassphrase { file, new_passphrase_file } => {
+                change_passphrase(file, new_passphrase_file.as_slice(), &context.options.identity)
+            }
             Command::Registry(command) => command.run(context),
         }
     }
@@ -76,7 +93,11 @@ impl Run for Keygen {
             return Err(Failure::new(format!("{} already exists, and was not overwritten.", file.display()))
                 .next("specify another file."));
         }
-        let passphrase = read_new_passphrase(file, &context.options.identity.approver_passphrase_file)?;
+        let passphrase = read_new_passphrase(
+            file,
+            &context.options.identity.approver_passphrase_file,
+            (PASSPHRASE_VARIABLE, PASSPHRASE_ALTERNATIVES),
+        )?;
         let cost = PassphraseCost { memory_kib: *memory_kib, passes: *passes };
         let contents = ApproverKeyFile::encrypt(&ApproverSecret::generate()?, &passphrase, cost)?;
         write_new(file, FileSensitivity::Secret, contents.to_string().as_bytes())?;
@@ -88,13 +109,38 @@ impl Run for Keygen {
     }
 }
 
-fn read_new_passphrase(key_file: &Path, passphrase_files: &[PathBuf]) -> Result<Secret, Failure> {
+fn change_passphrase(
+    file: &Path,
+    new_passphrase_files: &[PathBuf],
+    options: &IdentityOptions,
+) -> CommandResult {
+    let signer = Signer::load_one(file, options)?;
+    let (secret, cost) = (signer.secret()?, signer.passphrase_cost().ok_or(Error::GeneralError)?);
+    let alternatives = format!("{NEW_PASSPHRASE_VARIABLE}, or use --new-passphrase-file");
+    let passphrase =
+        read_new_passphrase(file, new_passphrase_files, (NEW_PASSPHRASE_VARIABLE, &alternatives))?;
+    let contents = ApproverKeyFile::encrypt(secret, &passphrase, cost)?.to_string();
+    replace_atomically(file, contents.as_bytes()).map_err(|error| {
+        Failure::new(format!("{} was not changed: {error}.", file.display()))
+            .next("copy the file into a directory that you can write, and change the copy.")
+    })?;
+    let text =
+        "The passphrase is changed. Copies of the file still open with the former one, so replace them.";
+    Ok(describe_key(file, secret.public()).append_line(text))
+}
+
+/// `variable` is the environment variable, and `alternatives` says how to do without the prompt.
+fn read_new_passphrase(
+    key_file: &Path,
+    passphrase_files: &[PathBuf],
+    (variable, alternatives): (&str, &str),
+) -> Result<Secret, Failure> {
     let prompt = || {
         let prompt = format!("Passphrase for {}", key_file.display());
-        prompt_new_password(&prompt, PASSPHRASE_ALTERNATIVES, MIN_PASSPHRASE_LENGTH..=usize::MAX)
+        prompt_new_password(&prompt, alternatives, MIN_PASSPHRASE_LENGTH..=usize::MAX)
     };
     let passphrase = match passphrase_files {
-        [] => secret_from_env(PASSPHRASE_VARIABLE).map_or_else(prompt, Ok)?,
+        [] => secret_from_env(variable).map_or_else(prompt, Ok)?,
         [path] => password_from_file(path)?,
         _ => {
             return Err(Failure::usage("A key file has only one passphrase.")
@@ -103,7 +149,7 @@ fn read_new_passphrase(key_file: &Path, passphrase_files: &[PathBuf]) -> Result<
     };
     if passphrase.len() < MIN_PASSPHRASE_LENGTH {
         return Err(Failure::new(format!(
-            "An approver's passphrase must be at least {MIN_PASSPHRASE_LENGTH} bytes long; no key was created."
+            "An approver's passphrase must be at least {MIN_PASSPHRASE_LENGTH} bytes long; no file was written."
         ))
         .next("choose a longer passphrase: anyone who has the key file can guess passphrases offline."));
     }

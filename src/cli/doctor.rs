@@ -19,6 +19,8 @@ mod records;
 #[cfg(unix)]
 mod reset_policy;
 mod services;
+#[cfg(unix)]
+mod two_person;
 
 use crate::Run;
 use crate::context::Context;

@@ -11,6 +11,7 @@
 //! | for the source token of `key import pkcs11` | | `STRONGROOM_FROM_PIN` |
 //! | of a key file | `--key-password-file`, `--key-password-fd` | `STRONGROOM_KEY_PASSWORD` |
 //! | the passphrase of an approver's key | `--approver-passphrase-file` | `STRONGROOM_APPROVER_PASSPHRASE` |
+//! | its new one | `--new-passphrase-file` | `STRONGROOM_APPROVER_NEW_PASSPHRASE` |
 //!
 //! Otherwise the password comes from `strongroom login` or a prompt. The user's name determines the role.
 
@@ -35,6 +36,8 @@ use strongroom_model::token::Role;
 use strongroom_token::MAX_PIN_LENGTH;
 
 pub(crate) use login::log_in;
+#[cfg(unix)]
+pub(crate) use login::read_officer_credential;
 pub(crate) use second_factor::{derive_factor, second_factor_of_login};
 pub(crate) use strongroom_client::admin::wording::role_description;
 

@@ -13,6 +13,7 @@ mod list;
 mod method;
 pub(crate) mod names;
 mod open;
+mod openings;
 mod refusal;
 #[cfg(unix)]
 mod replicate;
@@ -196,7 +197,7 @@ impl Command {
                     Some(class) => find_unique_key(&session, key, &[*class])?,
                     None => find_private_or_secret(&session, key)?,
                 };
-                describe::show_key_info(&session, found)
+                describe::show_key_info(context, &session, found)
             }
             Command::Share(sharing) => {
                 let (key, names) = (&sharing.key, sharing.names());

@@ -26,6 +26,8 @@ mod completion;
 mod context;
 mod crypto;
 mod doctor;
+#[cfg(unix)]
+mod emergency;
 mod enroll;
 mod expiring;
 mod explain;
@@ -173,6 +175,7 @@ impl Arguments {
     /// Runs the command, then warns about options that had no effect and about outdated cluster members.
     fn execute(&self, context: &mut Context) -> CommandResult {
         ignored::begin_command(&self.line);
+        output::set_typed_words(&self.words);
         context.check_member_option()?;
         context.command.clone_from(&self.line.command);
         let outcome = match &self.request {
@@ -252,6 +255,8 @@ commands! {
     /// Request and approve acts that need several people, and set the officers' quorum.
     #[command(subcommand)]
     Quorum(quorum::Command),
+    /// Regain control without approval, after key files were lost or an officer turned hostile. Runs only on a host.
+    Emergency(emergency::Emergency) if unix,
     /// Manage the key files, credentials and passphrases that unlock the token's file.
     #[command(subcommand)]
     Seal(seal::Command) if unix,

@@ -4,11 +4,13 @@
 
 mod advice;
 mod host_commands;
+mod line_breaks;
 #[cfg(unix)]
 pub(crate) mod service_log;
 
 pub(crate) use advice::set_token_options;
 pub(crate) use host_commands::set_slot_is_remote;
+pub(crate) use line_breaks::set_typed_words;
 #[cfg(unix)]
 pub(crate) use service_log::{log_line, start_service_log, start_service_log_with};
 pub(crate) use strongroom_base::path::quoted;
@@ -17,6 +19,7 @@ pub(crate) use strongroom_client::admin::wording::format_timestamp;
 
 use crate::suggestions;
 use advice::add_token_options;
+use line_breaks::escape_typed_words;
 use serde_json::{Value, json};
 use std::fmt::Display;
 use std::io::{ErrorKind, IsTerminal, Write};
@@ -76,12 +79,12 @@ fn localize(failure: &Failure) -> Problem {
 
 pub(crate) fn render_failure(failure: &Failure, reasons: &[String]) -> String {
     let problem = localize(failure);
-    let mut text = format!("strongroom: {}\n", problem.message);
+    let mut text = format!("strongroom: {}\n", escape_typed_words(problem.message.clone()));
     for reason in problem.causes.iter().chain(reasons) {
-        text += &format!("  {}\n", reason.trim_end().replace('\n', "\n  "));
+        text += &format!("  {}\n", escape_typed_words(reason.clone()).trim_end().replace('\n', "\n  "));
     }
     if let Some(next) = &problem.advice {
-        text += &format!("What to do: {next}\n");
+        text += &format!("What to do: {}\n", escape_typed_words(next.clone()));
     }
     // User-supplied text must not inject terminal control sequences.
     text.lines().map(|line| printable(line) + "\n").collect()
@@ -89,7 +92,7 @@ pub(crate) fn render_failure(failure: &Failure, reasons: &[String]) -> String {
 
 /// Renders an output as text, with its suggested commands adapted to this invocation.
 pub(crate) fn render_for_terminal(output: &Output) -> Vec<u8> {
-    output.render_text_with(add_token_options)
+    output.render_text_with(|message| add_token_options(escape_typed_words(message)))
 }
 
 /// Shows the outcome of a command, and returns the exit code.
@@ -104,7 +107,7 @@ pub(crate) fn print_command_result(outcome: &CommandResult, json: bool) -> ExitC
                 false => print(&render_for_terminal(output)),
             };
             for reason in reasons {
-                print_stderr(format_args!("strongroom: {reason}\n"));
+                print_stderr(format_args!("strongroom: {}\n", escape_typed_words(reason)));
             }
             exit_code(0)
         }

@@ -50,6 +50,18 @@ pub(crate) fn write_new(path: &Path, contents: FileSensitivity, bytes: &[u8]) ->
     })
 }
 
+/// Replaces the only copy of a secret. Unlike a [`PendingFile`], it is never written in place.
+pub(crate) fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let path = real_path(path)?;
+    let create = |path: &Path| FileSensitivity::Secret.options().create_new(true).open(path);
+    let temporary = Builder::new().prefix(".strongroom-").make_in(parent_directory(&path), create)?;
+    if !system::inherit(temporary.as_file(), &path.metadata()?)? {
+        return Err(io::Error::other("it belongs to another account, or has several names"));
+    }
+    let mut file = PendingFile::Temporary(temporary, path);
+    file.write_all(bytes).and_then(|()| file.commit())
+}
+
 /// Explains why an output file could not be written.
 pub(crate) fn build_write_error(path: &Path, error: &io::Error) -> Failure {
     let name = path.display();

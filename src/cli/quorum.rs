@@ -1,10 +1,11 @@
 //! `strongroom quorum`: the officers' quorum, and the requests that approvers sign.
 
+mod accepted_hosts;
 pub(crate) mod approve;
 pub(crate) mod approvers;
 pub(crate) mod hosts;
 pub(crate) mod request;
-mod shares;
+pub(crate) mod shares;
 
 use crate::Run;
 use crate::context::Context;
@@ -42,9 +43,11 @@ pub(crate) enum Command {
     Approve {
         /// The request's ID, or at least its first 8 characters.
         id: String,
-        /// Sign without asking for confirmation.
+        /// Sign without asking for confirmation. This never accepts a new host.
         #[arg(long)]
         yes: bool,
+        #[command(flatten)]
+        shares: approve::ShareOptions,
     },
     /// Withdraw a request, with its approvals. Needs its requester or an officer.
     Cancel {
@@ -71,7 +74,7 @@ impl Run for Command {
             Command::Show => context.administer(ShowQuorum {}),
             Command::Request(request) => request.run(context),
             Command::List => list(context),
-            Command::Approve { id, yes } => approve::approve(context, id, *yes),
+            Command::Approve { id, yes, shares } => approve::approve(context, id, *yes, shares),
             Command::Cancel { id } => cancel(context, id),
         }
     }

@@ -98,6 +98,15 @@ pub(crate) fn default_config_path() -> PathBuf {
     Config::default_path().or(own).unwrap_or(for_all)
 }
 
+/// Returns the directory for this account's own data.
+pub(crate) fn data_directory() -> Option<PathBuf> {
+    base_directory("XDG_DATA_HOME", ".local/share").map(|directory| directory.join("strongroom"))
+}
+
+pub(crate) fn create_private_directory(path: &Path) -> io::Result<()> {
+    std::os::unix::fs::DirBuilderExt::mode(std::fs::DirBuilder::new().recursive(true), 0o700).create(path)
+}
+
 /// Returns whether standard error goes to the systemd journal. `JOURNAL_STREAM` holds the device and inode of the
 /// journal's stream. They are compared with those of standard error, which may have been redirected.
 pub(crate) fn goes_to_journal() -> bool {

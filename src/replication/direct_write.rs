@@ -294,6 +294,10 @@ async fn send_batch(
 }
 
 impl PendingWrite for DirectWrite<'_> {
+    fn has_caught_up(&self) -> bool {
+        true
+    }
+
     fn await_outcome(
         &mut self,
         store: &Store,

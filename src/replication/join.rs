@@ -122,6 +122,7 @@ pub fn approve_join_request(
     access: Access<'_>,
     (request, as_clone): (&JoinRequest, bool),
 ) -> ReplicationResult<JoinApproval> {
+    token.catch_up_for_act()?;
     let mut host = Replica::new(token, &config.prefix)?;
     block_on(async {
         let mut client = EtcdClient::connect(config).await?;

@@ -18,6 +18,9 @@ use strongroom_token::session::Library;
 /// How long shutdown waits for calls in progress.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How many connections a client or account that names an officer can always have, whatever the others hold.
+const RESERVED_CONNECTIONS: usize = 4;
+
 struct ConnectedClient {
     caller: Arc<Caller>,
     is_privileged: bool,
@@ -109,8 +112,13 @@ impl ClientRegistry {
     }
 
     /// Registers a new connection, which the current thread will serve. Returns `None` if the service is shutting down,
-    /// or if a connection limit is reached (which is logged).
-    pub(crate) fn admit(&self, caller: Caller, socket: &Arc<Socket>) -> Option<AdmittedClient<'_>> {
+    /// or if a connection limit is reached (which is logged). `names_officer` gives the caller a reserve.
+    pub(crate) fn admit(
+        &self,
+        caller: Caller,
+        names_officer: bool,
+        socket: &Arc<Socket>,
+    ) -> Option<AdmittedClient<'_>> {
         let caller = Arc::new(caller);
         let Caller { account, process, .. } = &*caller;
         let is_privileged = account.is_privileged();
@@ -124,7 +132,9 @@ impl ClientRegistry {
         let same_class = state.clients.values().filter(|one| one.is_privileged == is_privileged);
         let (all, own) = same_class
             .fold((0, 0), |(all, own), one| (all + 1, own + usize::from(one.caller.account == *account)));
-        if all >= self.max_connections || own >= self.max_connections_per_account && !is_privileged {
+        let is_full =
+            all >= self.max_connections || own >= self.max_connections_per_account && !is_privileged;
+        if is_full && !(names_officer && own < RESERVED_CONNECTIONS) {
             log::warn!(
                 "{process} was rejected: the connection limit is reached, with {all} connections open in total, \
                  {own} of them from the same account as this process"
@@ -147,8 +157,11 @@ impl ClientRegistry {
             activity: Arc::clone(&activity),
         };
         state.clients.insert(id, client);
-        let quota =
-            if is_privileged { Arc::new(AccountQuota::privileged()) } else { state.quotas.of(account) };
+        let quota = if is_privileged {
+            Arc::new(AccountQuota::privileged())
+        } else {
+            state.quotas.of(account, names_officer)
+        };
         quota.charge_current_thread();
         Some(AdmittedClient { clients: self, id, caller, counts, quota, activity })
     }

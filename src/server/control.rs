@@ -105,7 +105,12 @@ impl Server {
         let mut command = [0];
         stream.read_exact(&mut command)?;
         let Some(command) = ControlCommand::from_byte(command[0]) else { return Ok(()) };
-        stream.write_all(&serde_json::to_vec(&self.control(command, process))?)
+        let state = self.control(command, process);
+        for token in self.tokens().iter().filter(|token| command != ControlCommand::Show && token.is_open()) {
+            // A host with a full disk must still be drained. The error has been logged.
+            let _ = token.audit_drain_at_socket(command == ControlCommand::Drain);
+        }
+        stream.write_all(&serde_json::to_vec(&state)?)
     }
 
     /// Executes a command for `process`, whose right to it has been checked, and returns the state afterwards.

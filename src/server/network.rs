@@ -84,7 +84,7 @@ pub async fn serve_remote_clients(
                     move || {
                         let mut stream = Stream::from_accepted_tls(socket?, *tls)?;
                         stream.set_time_limit(Some(HANDSHAKE_TIMEOUT))?;
-                        server.serve_remote_client(stream, enrolled, from)
+                        server.serve_remote_client(stream, *enrolled, from)
                     }
                 }),
                 Ok(Some(Caller::Host(protocol, accepted))) => {
@@ -114,7 +114,7 @@ async fn close_gracefully(wire: &mut LimitedTcpStream) -> io::Result<()> {
 
 /// The other end of a connection that remains to be served.
 enum Caller {
-    Client(EnrolledClient, Box<ServerConnection>),
+    Client(Box<EnrolledClient>, Box<ServerConnection>),
     /// Another host, which has not authenticated. Only its ClientHello has been read.
     Host(HostProtocol, Box<Accepted>),
 }
@@ -175,7 +175,10 @@ async fn handshake<'a>(
     let token = token.ok_or(ErrorKind::NotFound)?;
     if let Some(Ok(client)) = verifier.client.get() {
         let enrolled = EnrolledClient { slot: token.config().id, client: client.clone() };
-        return Ok(HandshakeOutcome::Caller(Caller::Client(enrolled, Box::new(tls.into_inner().1))));
+        return Ok(HandshakeOutcome::Caller(Caller::Client(
+            Box::new(enrolled),
+            Box::new(tls.into_inner().1),
+        )));
     }
     match read_anonymous_request(&mut tls).await? {
         AnonymousRequest::Enrol(code, key) => {

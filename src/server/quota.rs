@@ -6,7 +6,9 @@ use parking_lot::{Condvar, Mutex};
 use rustix::process::{Resource, getrlimit};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use strongroom_crypto::guarded::heap::quota::{self, EXEMPT_FROM_TOTAL, MAX_OWNER, QuotaOwner};
+use strongroom_crypto::guarded::heap::quota::{
+    self, EXEMPT_FROM_TOTAL, LAST_OWNER_WITH_RESERVE, MAX_OWNER, QuotaOwner,
+};
 use strongroom_crypto::memory_limit;
 
 /// The maximum number of concurrent calls per account and CPU. Further calls wait.
@@ -28,22 +30,28 @@ pub struct CallPermit<'a>(Option<&'a Semaphore>);
 
 /// The quotas of all accounts that have connected since startup.
 #[derive(Default)]
-pub(crate) struct AccountQuotas(BTreeMap<Account, Arc<AccountQuota>>);
+pub(crate) struct AccountQuotas {
+    ordinary: BTreeMap<Account, Arc<AccountQuota>>,
+    /// The accounts that name an officer. Each has a reserve of memory.
+    of_officers: BTreeMap<Account, Arc<AccountQuota>>,
+}
 
 impl AccountQuotas {
-    /// Returns an account's quota, creating it on first use. The heap can track only about 250 accounts separately; any
-    /// further accounts share one memory quota.
-    pub(crate) fn of(&mut self, account: &Account) -> Arc<AccountQuota> {
-        let next = QuotaOwner::try_from(self.0.len() + 1 + usize::from(EXEMPT_FROM_TOTAL))
-            .unwrap_or(MAX_OWNER)
-            .min(MAX_OWNER);
+    /// Returns an account's quota, creating it on first use. The heap can track only about 220 accounts separately, and
+    /// 32 that name an officer; any further accounts of either kind share one memory quota.
+    pub(crate) fn of(&mut self, account: &Account, names_officer: bool) -> Arc<AccountQuota> {
+        let (quotas, first, last) = match names_officer {
+            true => (&mut self.of_officers, EXEMPT_FROM_TOTAL + 1, LAST_OWNER_WITH_RESERVE),
+            false => (&mut self.ordinary, LAST_OWNER_WITH_RESERVE + 1, MAX_OWNER),
+        };
+        let next = (first..=last).nth(quotas.len()).unwrap_or(last);
         let new = || {
             let processors = std::thread::available_parallelism().map_or(1, usize::from);
             let permits =
                 Semaphore { free: Mutex::new(CONCURRENT_CALLS_PER_CPU * processors), freed: Condvar::new() };
             Arc::new(AccountQuota { owner: next, permits: Some(permits) })
         };
-        Arc::clone(self.0.entry(account.clone()).or_insert_with(new))
+        Arc::clone(quotas.entry(account.clone()).or_insert_with(new))
     }
 }
 
@@ -153,8 +161,9 @@ mod tests {
     #[test]
     fn concurrent_calls_are_limited_per_account() {
         let mut quotas = AccountQuotas::default();
-        let (busy, other) = (quotas.of(&Account::Unix(7)), quotas.of(&Account::Client("web1".into())));
-        assert!(Arc::ptr_eq(&busy, &quotas.of(&Account::Unix(7))));
+        let (busy, other) =
+            (quotas.of(&Account::Unix(7), false), quotas.of(&Account::Client("web1".into()), true));
+        assert!(Arc::ptr_eq(&busy, &quotas.of(&Account::Unix(7), false)));
         let permits = *busy.permits.as_ref().unwrap().free.lock();
         let (running, peak) = (AtomicUsize::new(0), AtomicUsize::new(0));
         std::thread::scope(|scope| {

@@ -160,7 +160,11 @@ impl Server {
         let (process, uid) = peer::peer_process_and_uid(&stream)?;
         let mut stream = Stream::plain(stream);
         let socket = Arc::clone(stream.socket());
-        let admit = || self.clients.admit(self.clients.identify_local_caller(process.clone(), uid)?, &socket);
+        let admit = || {
+            let caller = self.clients.identify_local_caller(process.clone(), uid)?;
+            let names_officer = self.tokens().iter().any(|token| token.has_officer_among(&caller.users));
+            self.clients.admit(caller, names_officer, &socket)
+        };
         // Apply the connection limit before reading anything, so that silent connections count towards it. Root and the
         // service's account are checked later, so that they can request the status even at the limit.
         let is_privileged = Account::Unix(uid).is_privileged();
@@ -189,7 +193,9 @@ impl Server {
                 return AuditProcess::on_behalf_of(process.clone(), || self.log_out(&mut stream));
             }
             CONTROL_REQUEST_BYTE if is_privileged => {
-                return self.serve_control_request(&mut stream, &process);
+                return AuditProcess::on_behalf_of(process.clone(), || {
+                    self.serve_control_request(&mut stream, &process)
+                });
             }
             STATUS_REQUEST_BYTE | LOGOUT_REQUEST_BYTE | CONTROL_REQUEST_BYTE => return Ok(()),
             _ => {}
@@ -210,10 +216,13 @@ impl Server {
         let (token, client) = (token.ok_or(io::ErrorKind::NotFound)?, enrolled.client.clone());
         let users = token.allowed_user_names(&client);
         let users = users.map_err(|error| io::Error::other(error.name()))?;
+        let names_officer = token.has_officer_among(&users);
         let caller = Caller::remote(enrolled, users, from);
         // A short connection may end before `watch_revocations` sees it.
         renewal::renew_if_due(token, &client, &caller.process);
-        let Some(admitted) = self.clients.admit(caller, stream.socket()) else { return Ok(()) };
+        let Some(admitted) = self.clients.admit(caller, names_officer, stream.socket()) else {
+            return Ok(());
+        };
         let Some(first) = self.answer_directory_requests(token, &mut stream)? else { return Ok(()) };
         if first != ADMIN_PROTOCOL_BYTE && negotiate_version(first).is_none() {
             return Err(io::Error::new(
@@ -362,6 +371,7 @@ impl Server {
             self.drain_before_stop();
         }
         self.clients.disconnect_all();
+        self.tokens().iter().for_each(Token::end_all_openings);
     }
 }
 

@@ -126,6 +126,7 @@ impl MonitoredToken {
 
     fn measure_approvals(&self, gauges: &Gauges) -> Result<()> {
         self.set(&gauges.open_keys, None, self.token.open_key_count() as u64);
+        self.set(&gauges.emergency_commands, None, self.token.emergency_count()?);
         self.set(&gauges.pending_requests, None, self.token.pending_requests()?.len() as u64);
         Ok(())
     }
@@ -165,6 +166,7 @@ struct Gauges {
     pending_rotations: GaugeFamily,
     open_keys: GaugeFamily,
     pending_requests: GaugeFamily,
+    emergency_commands: GaugeFamily,
     last_backup: GaugeFamily,
     backup_interval: GaugeFamily,
     next_expiry: GaugeFamily,
@@ -186,6 +188,11 @@ impl Gauges {
             "pending_requests",
             "Requests for approval that this host holds",
             self.pending_requests,
+        );
+        token.register(
+            "emergency_commands",
+            "How often an officer has bypassed approval, at any host",
+            self.emergency_commands,
         );
         for (name, help, family) in [
             (

@@ -200,7 +200,7 @@ fn closed_key_seeds() -> Vec<Vec<u8>> {
     ]);
     // Decoding moves the value among the key material.
     let open = Object::decode(&open.encode()).unwrap();
-    let key = closed::close(&open, key_approvers(), Some(Id([7; 16]))).unwrap();
+    let key = closed::close(&open, key_approvers()).unwrap();
     assert!(open_key(&key));
     let dealing = Dealing::of(&key).unwrap();
     vec![

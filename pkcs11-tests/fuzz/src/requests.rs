@@ -99,8 +99,19 @@ fn approval_samples() -> Vec<Sample> {
         sample(CancelRequest { id }),
         sample(BeginRequest {}),
         sample(FinishRequest { seconds: Some(600) }),
-        sample(RequestOpening { id, key, client: None, account: None, seconds: 600, uses, digest }),
-        sample(CloseKey { key }),
+        sample(RequestOpening {
+            id,
+            key,
+            client: None,
+            account: None,
+            seconds: 600,
+            uses,
+            digest,
+            command: Some("openssl".into()),
+        }),
+        sample(CloseKey { key, opening: None }),
+        sample(ListOpenings { key }),
+        sample(ListOriginalHosts { key: id }),
     ]
 }
 

@@ -16,6 +16,7 @@ mod first_week;
 mod host_removal;
 mod host_selection;
 mod hostile_client;
+mod hostile_officer;
 mod in_process_replication;
 mod interrupted_commands;
 mod managed_daemon;

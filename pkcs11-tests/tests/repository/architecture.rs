@@ -21,7 +21,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         KEY_COMMANDS,
         "create lifecycle open replicate transport wrap > import rotate > generate > describe > list > attributes \
-         > approvers refusal versions > find method result state > algorithm names",
+         > approvers refusal versions > find method openings result state > algorithm names",
     ),
 ];
 

@@ -4,6 +4,7 @@ mod acts;
 mod creation;
 mod encoding;
 mod programs;
+mod remedies;
 
 use pkcs11_tests::approvers::{Approvers, json_data};
 use pkcs11_tests::cli::{RunCommand, assert_contains};

@@ -288,10 +288,18 @@ fn guessing_default_so_pin_locks_out_only_that_client() {
 #[test]
 fn suggested_recovery_unlocks_the_only_officer() {
     let site = Deployment::new();
-    guess_officer_pin(&load_client_module(&site.enroll("admin", &["--users", "so"])));
+    let admin = load_client_module(&site.enroll("admin", &["--users", "so"]));
+    guess_officer_pin(&admin);
     let advice = run_expecting_failure(&site.config, &["serve", "revoke", "admin"]);
-    assert_contains(&advice, "max_failures = 6");
+    assert_contains(&advice, "emergency unlock");
     assert_contains(&advice, "user unlock so");
+    let label = site.run(&["status"])["label"].as_str().expect("a label").to_owned();
+    site.run(&["emergency", "unlock", "--confirm", &label]);
+    site.run(&["serve", "clients"]);
+
+    // The way that release 0.4.0 suggests still works.
+    guess_officer_pin(&admin);
+    run_expecting_failure(&site.config, &["serve", "revoke", "admin"]);
     let original = std::fs::read_to_string(&site.config).expect("configuration");
     let raised = site
         .write_file("raised.toml", original.replace("[slot.kdf]", "max_failures = 6\n[slot.kdf]").as_bytes());

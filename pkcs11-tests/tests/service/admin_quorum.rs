@@ -278,15 +278,18 @@ fn lost_key_is_replaced_and_a_needed_approver_stays() {
         assert_refused(desk, line, "would have only 1 without alice");
     }
 
-    // An approver outside the quorum approves nothing.
+    // A removed key stays removed, and an approver outside the quorum approves nothing.
+    let add_again = format!("quorum request approver add bob --public-key {}", people.public_key("bob"));
+    assert_refused(desk, &add_again, "can never be registered again");
+    let new = Approvers::generate(&["bob"]);
     people.run_approved(
         desk,
         &["alice", "dave"],
-        &["approver", "add", "bob", "--public-key", people.public_key("bob")],
+        &["approver", "add", "bob", "--public-key", new.public_key("bob")],
     );
     let id = request(desk, &words("user create web"));
     assert_contains(
-        &people.approve_command(desk, &id, &["bob"]).expect_failure(),
+        &new.approve_command(desk, &id, &["bob"]).expect_failure(),
         "bob is not among the approvers",
     );
 }

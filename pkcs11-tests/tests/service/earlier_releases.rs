@@ -2,6 +2,7 @@
 //! and the reverse, over the socket and over TLS. `ci/test earlier` builds them, and runs these tests.
 
 use cryptoki_sys::*;
+use pkcs11_tests::approvers::{Approvers, json_data};
 use pkcs11_tests::cli::{self, RunCommand, assert_contains};
 use pkcs11_tests::formats::{earlier_release, with_program};
 use pkcs11_tests::keys::{self, bytes, no, number, yes};
@@ -255,5 +256,71 @@ fn running_program_keeps_its_login_and_session_keys_through_an_upgrade_of_the_se
             assert_keys_survive((&module, session), &keys, &mut host, Current);
             assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
         }
+    }
+}
+
+/// Each build requests an opening of a key that 0.4.0 has made, and the other approves it, at either service.
+#[test]
+#[ignore = "needs TEST_EARLIER_RELEASES"]
+fn closed_keys_and_revocations_of_0_4_0_outlive_the_upgrade() {
+    let (mut host, approvers) =
+        (Host::start(Release0_4), Approvers::generate(&["alice", "bob", "carol", "dave"]));
+    let config = host.config.clone();
+    let at = |build: Build, config: PathBuf| {
+        move |arguments: &[&str]| build.command(&config, &arguments.join(" "))
+    };
+    let run = |build: Build, line: &str| build.command(&config, line).expect_success();
+    std::fs::write(config.with_file_name("passphrase"), "a passphrase for a backup").expect("a file");
+    approvers.register(&at(Release0_4, config.clone()));
+    for line in [
+        "key create root --approvers alice,bob,carol --needs 2",
+        "user create web",
+        "backup create --passphrase-file passphrase --out old.backup",
+        "approver remove carol",
+        "approver remove dave",
+        "user lock web",
+        "user set-password web",
+    ] {
+        run(Release0_4, line);
+    }
+    let [_, client] = host.configure_clients(Release0_4, Release0_4);
+    for service in [Release0_4, Current] {
+        host.restart(service);
+        for (requester, approver) in [(Release0_4, Current), (Current, Release0_4)] {
+            let request =
+                json_data(&mut requester.command(&client, "key open root --user user --json"))["request"]
+                    .take();
+            approvers.approve(
+                &at(approver, client.clone()),
+                request.as_str().expect("an ID"),
+                &["alice", "bob"],
+            );
+            // A command that fails leaves the opening alone.
+            let open = ["key", "open", "root", "--user", "user", "--", "true"];
+            assert_contains(
+                &approvers.command(&client, &["alice"], &open).expect_failure(),
+                "was not opened",
+            );
+            for line in ["crypto sign root --data text --out /dev/null", "key info root", "key close root"] {
+                requester.command(&client, &format!("{line} --user user")).expect_success();
+            }
+        }
+    }
+    assert_contains(
+        &cli::combined_output(&Current.command(&config, "doctor --quick").run()),
+        "a former approver",
+    );
+    run(Release0_4, "audit verify");
+    run(Current, "audit export --out all.jsonl");
+    run(Current, "audit prune --before 2999-01-01 --exported all.jsonl");
+    // An earlier release keeps the marks too.
+    run(Release0_4, "backup create --passphrase-file passphrase --out new.backup");
+    run(Release0_4, "backup restore new.backup --passphrase-file passphrase --force");
+    run(Current, "backup restore old.backup --passphrase-file passphrase --force");
+    assert_contains(&Current.command(&config, "key list --user web").expect_failure(), "is locked");
+    // Dave holds no share, so only his mark can show the removal.
+    for name in ["carol", "dave"] {
+        let add = format!("approver add old --public-key {}", approvers.public_key(name));
+        assert_contains(&Current.command(&config, &add).expect_failure(), "can never be registered again");
     }
 }

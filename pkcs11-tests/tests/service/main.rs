@@ -26,6 +26,7 @@ mod remote_commands;
 mod second_factor;
 mod session_objects;
 mod session_recovery;
+mod theft;
 mod token_metrics;
 mod transport;
 

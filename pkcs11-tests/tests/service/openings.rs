@@ -364,16 +364,116 @@ fn bad_requests_are_refused_with_the_reason() {
     assert_eq!(token.audited("key-opened"), [] as [Value; 0]);
 }
 
-/// The host resolves the name, so without a person to confirm, only the share can say which key it opens.
+/// The host resolves the name, so only the share can say which key it opens.
 #[test]
-fn unconfirmed_approval_sends_no_share_of_another_key() {
+fn share_names_its_key_by_the_hash_of_its_public_key() {
     let token = ClosedKeyToken::new();
+    token.create_key(&["create", "other", "--type", "P-256"]);
     let rename =
-        ["key", "set-attribute", "root", "--class", "private", "--name", "label", "--value", "harmless"];
+        ["key", "set-attribute", "root", "--class", "private", "--name", "label", "--value", "renamed"];
     token.approvers.run_approved(&token.config, TWO, &rename);
     let (_host, client) = token.serve();
+    let [own, other] = ["renamed", "other"]
+        .map(|key| run_for_json(&client, &["key", "info", key])["public_key_sha256"].take());
+    let open = |hash: &Value| {
+        token.approvers.command(
+            &client,
+            TWO,
+            &["key", "open", "renamed", "--expect-key", hash.as_str().expect("a hash")],
+        )
+    };
+    let program = Program::with_key(&client, "renamed", CKO_PRIVATE_KEY);
+    assert_contains(&open(&other).expect_failure(), "belong to another key");
+    assert_eq!(program.sign(), REFUSED);
+    open(&own).expect_success();
+    assert_eq!(program.sign(), CKR_OK);
+}
 
-    let refusal = token.approvers.command(&client, TWO, &["key", "open", "harmless"]).expect_failure();
-    assert_contains(&refusal, "not those of a key that was created as harmless");
-    assert_eq!(Program::with_key(&client, "harmless", CKO_PRIVATE_KEY).sign(), REFUSED);
+/// Threat model, "Two-person control": An opening for a command ends with it.
+#[test]
+fn opening_for_a_command_is_audited_and_ends_with_it_alone() {
+    let token = ClosedKeyToken::new();
+    let (_host, ca) = token.serve();
+    let (program, tool) = (Program::new(&ca), tool_path().canonicalize().expect("the command"));
+    let run = |people: &[&str], script: &str| {
+        let arguments = ["key", "open", "root", "--", "sh", "-c", script, tool.to_str().expect("a path")];
+        token.approvers.command(&ca, people, &arguments).env("STRONGROOM_CONFIG", &ca).run()
+    };
+    let openings = || run_for_json(&ca, &["key", "info", "root"])["openings"].take();
+    let sign = r#""$0" crypto sign root --data text --out /dev/null"#;
+
+    let killed = run(TWO, &format!(r#"{sign} && {sign} && "$0" key info root && kill -KILL $PPID"#));
+    assert_contains(&combined_output(&killed), "while sh runs (uses: 2, no limit)");
+    let closed = token.wait_for_closing(1);
+    assert_eq!((&closed["reason"], &closed["uses"]), (&"command-ended".into(), &"2".into()));
+    assert_eq!((program.sign(), openings()), (REFUSED, Value::Array(Vec::new())));
+    assert_eq!(token.audited("key-opened")[0]["command"], "sh");
+    assert_eq!(token.audited("use").iter().filter(|entry| entry["opening"] == closed["opening"]).count(), 2);
+
+    token.open(&ca, &["root", "--for", "300d"]);
+    let pending = run_for_json(&ca, &["key", "open", "root"])["request"].take();
+    assert!(!run(&["alice"], "true").status.success() && run(TWO, sign).status.success());
+    assert_eq!([(); 3].map(|()| program.sign()), [CKR_OK; 3]);
+    let requests = run_for_json(&ca, &["quorum", "list"])["requests"].take();
+    assert_eq!(
+        Vec::from_iter(requests.as_array().expect("requests").iter().map(|one| &one["id"])),
+        [&pending]
+    );
+
+    token.open(&ca, &["root", "--uses", "5"]);
+    assert_eq!((program.sign(), &token.wait_for_closing(3)["uses"]), (CKR_OK, &"3".into()));
+    let opening = openings()[0].take();
+    assert_eq!((&opening["uses"], &opening["remaining_uses"]), (&1.into(), &4.into()), "{opening}");
+    assert!(opening["client"].as_str().is_some_and(|client| client.starts_with("client ca (")), "{opening}");
+    assert_eq!(token.audited("use").len(), 4);
+}
+
+#[test]
+fn host_that_has_renewed_its_key_or_was_restored_must_be_accepted() {
+    let token = ClosedKeyToken::new();
+    let [passphrase, backup] =
+        ["passphrase", "backup"].map(|name| token.directory.path().join(name).display().to_string());
+    std::fs::write(&passphrase, "a passphrase for a backup").expect("a file");
+    run_for_json(&token.config, &["backup", "create", "--passphrase-file", &passphrase, "--out", &backup]);
+    let (_directory, restored) = cheap_config();
+    run_for_json(&restored, &["backup", "restore", &backup, "--passphrase-file", &passphrase]);
+    run_for_json(&token.config, &["serve", "host-key", "--renew"]);
+
+    for config in [&token.config, &restored] {
+        let host = Host::start(config);
+        let ca = enroll(&[&host], "ca", &[]);
+        let request = run_for_json(&ca, &["key", "open", "root"]);
+        let approve =
+            || token.approvers.approve_command(&ca, request["request"].as_str().expect("an ID"), TWO);
+        let fingerprint = run_for_json(config, &["serve", "host-key"])["fingerprint"].take();
+        let fingerprint = fingerprint.as_str().expect("a fingerprint");
+        assert_contains(&approve().expect_failure(), fingerprint);
+        assert_eq!(
+            run_for_json(&ca, &["quorum", "list"])["requests"][0]["approved_by"],
+            Value::Array(Vec::new())
+        );
+        approve().args(["--accept-host", fingerprint]).expect_success();
+        assert_eq!(Program::new(&ca).sign(), CKR_OK);
+    }
+}
+
+/// A host that one officer has added can say anything, so its word counts only at an approver's first use of a key.
+#[test]
+fn remembered_hosts_count_and_not_what_a_host_says() {
+    let token = ClosedKeyToken::new();
+    let (_host, ca) = token.serve();
+    token.open(&ca, &["root"]);
+    let file = ca.with_extension("data").join("strongroom/accepted-hosts");
+    let (remembered, other) =
+        (std::fs::read_to_string(&file).expect("the file"), "01010101-0101-0101-0101-010101010101");
+    let host = remembered.split_whitespace().last().expect("a host");
+    for (text, reason) in
+        [(remembered.replace(host, other), "--accept-host"), ("damaged".into(), "line 1 is malformed")]
+    {
+        std::fs::write(&file, text).expect("the file");
+        assert_contains(
+            &token.approvers.command(&ca, TWO, &["key", "open", "root"]).expect_failure(),
+            reason,
+        );
+    }
 }

@@ -4,6 +4,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::cli;
 use pkcs11_tests::keys::{Attribute, bytes, no, number, yes};
+use pkcs11_tests::network::{Host, enroll, load_client_module};
 use pkcs11_tests::params::{mechanism, with};
 use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::service::{Service, socket};
@@ -15,6 +16,8 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 use std::time::{Duration, Instant};
+use strongroom_client::admin::Session;
+use strongroom_model::config::Config;
 use tempfile::TempDir;
 
 const HEAVY_CLIENT_UID: u32 = 65534;
@@ -191,6 +194,34 @@ fn as_root_exhausted_memory_quota_does_not_affect_other_accounts() {
     assert_eq!(greedy.request(&format!("begin {}*40", socket(&config).display())), "0");
     assert!(service.resident_bytes() < 400 * MIB, "{}", service.resident_bytes());
     assert_eq!(modest.request("mac it"), "0");
+}
+
+/// Threat model, "Remote administration": two clients without a PIN
+#[test]
+fn officer_revokes_the_clients_that_hold_all_connections_and_memory() {
+    let (_directory, config) = cheap_config();
+    let slot = std::fs::read_to_string(&config).expect("the configuration");
+    std::fs::write(&config, format!("[service]\nconnections = 16\nmemory_mib = 256\n{slot}"))
+        .expect("the configuration");
+    cli::run_for_json(&config, &["init"]);
+    let host = Host::start(&config);
+    let desk = enroll(&[&host], "desk", &["--users", "so"]);
+    let greedy = ["web1", "web2"].map(|name| enroll(&[&host], name, &["--users", "user"]));
+    let programs = greedy.each_ref().map(|client| load_client_module(client));
+    assert!(programs.iter().all(|program| program.session(RW).is_ok()));
+    let connect = |client: &PathBuf| {
+        let slot = Config::read(client).expect("the configuration").remote.remove(0);
+        std::iter::from_fn(|| Session::connect(&slot).ok()).collect::<Vec<_>>()
+    };
+    let held = greedy.each_ref().map(connect);
+    assert!(held.iter().all(|sessions| !sessions.is_empty()));
+    for program in &programs {
+        assert!(fill_memory_quota(program, 200_000).expect("a session") > 100);
+    }
+    cli::run_expecting_failure(&greedy[1], &["status"]);
+    for name in ["web1", "web2"] {
+        cli::run_for_json(&desk, &["serve", "revoke", name]);
+    }
 }
 
 #[test]

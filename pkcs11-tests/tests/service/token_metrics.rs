@@ -233,6 +233,12 @@ fn open_keys_and_pending_requests_are_counted() {
     assert_eq!(counts(), [Some(1), Some(0)]);
     client.build_command(&["key", "close", "root"]).expect_success();
     assert_eq!(counts(), [Some(0), Some(0)]);
+
+    let emergencies = || token.value(r#"token_emergency_commands{slot="0"}"#);
+    assert_eq!(emergencies(), Some(0));
+    let id = token.run("key info root")["id"].as_str().expect("an ID").to_owned();
+    token.run(&format!("emergency destroy-key {id} --confirm {id}"));
+    assert_eq!(emergencies(), Some(1));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
 use strongroom_keyfile::ssh_signature::unpack_signature;
 use strongroom_model::approval::{
-    Approval, ApproverKey, ApproverKeyFile, ApproverSecret, SSH_NAMESPACE, Statement,
+    Approval, ApproverKey, ApproverKeyFile, ApproverSecret, PassphraseCost, SSH_NAMESPACE, Statement,
 };
 
 pub(super) const PASSPHRASE_VARIABLE: &str = "STRONGROOM_APPROVER_PASSPHRASE";
@@ -85,6 +85,11 @@ impl Signer {
 
     pub(crate) fn public(&self) -> &ApproverKey {
         self.source.public()
+    }
+
+    /// Returns `None` unless this is a key file.
+    pub(super) fn passphrase_cost(&self) -> Option<PassphraseCost> {
+        if let KeySource::KeyFile(file) = &self.source { Some(file.cost()) } else { None }
     }
 
     /// Signs a statement, which the caller must have shown to the approver.

@@ -63,6 +63,7 @@ pub(crate) fn check_slots(
         if opens {
             findings.extend(check_seals(name("seals"), token));
             findings.extend(super::reset_policy::describe_reset_policy(name("reset policy"), token));
+            findings.extend(super::two_person::check_two_person_control(name, token));
             if !quick {
                 findings.push(records::check_record_integrity(name("records"), token));
             }
@@ -73,6 +74,8 @@ pub(crate) fn check_slots(
             findings.extend(certificates::check_certificates(name("certificates"), token, SystemTime::now()));
             findings.extend(check_near_lockout(name("passwords"), token, slot.max_failures));
             findings.extend(super::enrolled::unrestricted(name("clients"), token));
+            findings.extend(super::enrolled::administering(name("officers' clients"), token));
+            findings.extend(super::enrolled::invited_hosts(name("invitations"), token));
             findings.extend(certificates::check_client_expiry(
                 name("client expiry"),
                 token,

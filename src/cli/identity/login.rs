@@ -166,7 +166,7 @@ pub(crate) fn log_in(
             let is_named = identity.explicit_user_name().is_some();
             build_wrong_password_error(&session, (&name, role), (is_named, source)).unwrap_or_else(Failure::from)
         }
-        Error::PinLocked if role == Role::Officer => build_locked_officer_error(&session, &name),
+        Error::PinLocked if role == Role::Officer => build_locked_officer_error(&name),
         Error::PinLocked => Failure::new(format!("{name} is locked, by too many wrong passwords or by an officer."))
             .next(format!("an officer can unlock the user: `strongroom user unlock {name}`; or set a new password: `strongroom \
              user set-password {name}`.")),
@@ -179,17 +179,24 @@ pub(crate) fn log_in(
     Ok(LoggedIn { session, user: User { name, role }, password })
 }
 
+/// Returns the acting officer's name and credential, without a login.
+#[cfg(unix)]
+pub(crate) fn read_officer_credential(context: &mut Context) -> Result<(String, Secret), Failure> {
+    let (session, identity) = (context.session()?, &context.options.identity);
+    let Actor { name, role, password } = resolve_actor(identity, &session, Some(Role::Officer), None)?;
+    let password = password.map_or_else(|| identity.password(role, &name, false), Ok)?;
+    identity.add_second_factor(&session, &name, password).map(|credential| (name, credential))
+}
+
 /// Builds the failure for a locked officer, with a recovery procedure that needs no other officer.
-fn build_locked_officer_error(session: &Session, name: &str) -> Failure {
-    let limit = session.rules().map_or(1, |rules| rules.max_failures + 1);
+fn build_locked_officer_error(name: &str) -> Failure {
     Failure::new(format!(
         "{name} is locked, by too many wrong passwords or by an officer. If you connect through a service, wrong \
          passwords may have locked out only this client or account."
     ))
     .next(format!(
-        "another officer can clear either lockout: `strongroom user unlock {name} --user OFFICER`. If wrong \
-         passwords have locked every officer, set max_failures = {limit} in the host's [[slot]], run that command \
-         on the host with the right password, and restore the setting."
+        "another officer can clear either lockout: `strongroom user unlock {name} --user OFFICER`. On a host, \
+         {name} can clear that of a client with the same command, and any other with `strongroom emergency unlock`."
     ))
 }
 

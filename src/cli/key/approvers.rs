@@ -6,16 +6,19 @@ use super::state::read_text_attribute;
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output, queue_notice};
-use crate::quorum::approve::{Consent, sign_request};
-use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID, CKO_PRIVATE_KEY, CKO_SECRET_KEY};
+use crate::quorum::approve::{Consent, ShareOptions, sign_request};
+use crate::quorum::shares::ExpectedKey;
+use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID, CKO_PRIVATE_KEY, CKO_SECRET_KEY};
 use serde_json::{Value as Json, json};
 use std::collections::BTreeSet;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_model::approval::{Approver, ApproverKey, acts};
-use strongroom_model::object::attribute::{CKA_STRONGROOM_APPROVALS_NEEDED, CKA_STRONGROOM_APPROVERS};
-use strongroom_model::object::closed::KeyApprovers;
-use strongroom_model::object::{Object, Template};
+use strongroom_model::object::attribute::{
+    CKA_STRONGROOM_APPROVALS_NEEDED, CKA_STRONGROOM_APPROVERS, CKA_STRONGROOM_VERSION,
+};
+use strongroom_model::object::closed::{KeyApprovers, public_key_hash};
+use strongroom_model::object::{Object, Template, version};
 use strongroom_model::token::Handle;
 
 /// The options that make a new key a closed key.
@@ -71,6 +74,14 @@ fn read_approvers(session: &Session, key: Handle) -> Result<Option<KeyApprovers>
     let values = kinds.into_iter().zip(session.attributes(key, kinds)?);
     let key = Object::new(values.filter_map(|(kind, value)| Some((kind, value.ok()?))).collect());
     Ok((!key.bytes(CKA_STRONGROOM_APPROVERS).is_empty()).then(|| KeyApprovers::of(&key)).transpose()?)
+}
+
+/// Reads what the shares of a key must say about it.
+pub(super) fn identify_key(session: &Session, key: Handle) -> Result<ExpectedKey, Failure> {
+    let kinds = [CKA_PUBLIC_KEY_INFO, CKA_STRONGROOM_VERSION];
+    let values = kinds.into_iter().zip(session.attributes(key, kinds)?);
+    let key = Object::new(values.filter_map(|(kind, value)| Some((kind, value.ok()?))).collect());
+    Ok(ExpectedKey { version: version::number(&key), public_key_hash: public_key_hash(&key) })
 }
 
 impl NamedApprovers {
@@ -140,7 +151,7 @@ impl NamedApprovers {
         let (needs, keys) = (self.approvers.needs(), self.approvers.keys());
         if needs == keys.len() {
             queue_notice(
-                "The key needs all its approvers: if one loses their key file, it is lost for good.".into(),
+                "Warning: the key needs all its approvers. If one loses their key file or passphrase, it is lost for good.".into(),
             );
         }
         let lines: String = self.describe_each().iter().map(|approver| format!("\n  {approver}")).collect();
@@ -175,6 +186,8 @@ pub(crate) struct SetApprovers {
     /// Do not ask the approvers who are present for confirmation.
     #[arg(long)]
     yes: bool,
+    #[command(flatten)]
+    shares: ShareOptions,
 }
 
 impl Run for SetApprovers {
@@ -189,7 +202,7 @@ impl Run for SetApprovers {
         let change = |session: &Session| session.set_key_approvers(key, self.needs, chosen.approvers.keys());
         // One key file alone can only be the caller's second factor.
         if !context.is_requesting && context.options.identity.approver_key_files().len() > 1 {
-            self.collect_approvals(context, change)?;
+            self.collect_approvals(context, key, change)?;
         } else if session.connection().is_none() {
             return Err(Failure::usage("On a local token, the key's approvers must be present; nothing was changed.")
                 .because("their shares exist only in the memory of this command")
@@ -209,6 +222,7 @@ impl SetApprovers {
     fn collect_approvals(
         &self,
         context: &mut Context,
+        key: Handle,
         change: impl Fn(&Session) -> Result<(), Error>,
     ) -> Result<(), Failure> {
         context.begin_requesting()?;
@@ -216,8 +230,14 @@ impl SetApprovers {
         let Some(request) = context.finish_requesting(None)? else {
             return Err(self.explain_error(intercepted.err().unwrap_or(Error::GeneralError)));
         };
-        let consent = Consent::from_yes_option(self.yes);
-        sign_request(context, &request.id().to_string(), Some(&acts::KEY_SET_APPROVERS), consent).map(drop)
+        let act = Some(&acts::KEY_SET_APPROVERS);
+        let consent = Consent {
+            is_given: self.yes,
+            act,
+            key: Some(identify_key(&*context.session()?, key)?),
+            options: &self.shares,
+        };
+        sign_request(context, &request.id().to_string(), &consent).map(drop)
     }
 
     fn explain_error(&self, error: Error) -> Failure {

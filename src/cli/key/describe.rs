@@ -1,9 +1,10 @@
 //! `key info` and `key generate-file`: show a key's attributes, and export its public key.
 
-use super::approvers::NamedApprovers;
+use super::approvers::{NamedApprovers, identify_key};
 use super::attributes;
 use super::find::{build_ambiguous_name_error, find_by_name};
 use super::list::{KeyRow, describe_key};
+use super::openings::{KnownOpenings, list_openings};
 use super::result::write_public_data;
 use crate::context::Context;
 use crate::mechanism::key_type_names;
@@ -12,7 +13,10 @@ use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
 use std::path::Path;
+use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
+use strongroom_client::admin::requests::openings::OpeningView;
+use strongroom_client::admin::wording::format_timestamp;
 use strongroom_crypto::{Curve, Edwards, Montgomery};
 use strongroom_keyfile::names::curve_name;
 use strongroom_keyfile::pem;
@@ -58,11 +62,44 @@ pub(crate) struct KeyDetails {
     end_date: String,
     allowed_mechanisms: String,
     check_value: String,
-    /// Only a closed key has this field.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    approvers: Option<Vec<String>>,
+    #[serde(flatten)]
+    closed: Option<ClosedKeyDetails>,
     /// The URI by which programs name the key (RFC 7512).
     uri: String,
+}
+
+/// What only a closed key has.
+#[derive(Serialize)]
+struct ClosedKeyDetails {
+    approvers: Vec<String>,
+    /// What the approvers' shares show, to identify the key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    public_key_sha256: Option<String>,
+    openings: String,
+}
+
+fn describe_openings(known: Option<&KnownOpenings>) -> String {
+    let Some(KnownOpenings { openings, missing_hosts }) = known else {
+        return "unknown: only a service of 0.5.0 or later can tell".to_owned();
+    };
+    let describe = |opening: &OpeningView| {
+        let OpeningView { client, host, until, uses, .. } = opening;
+        let command = opening.command.as_ref().map(|name| format!(", while {name} runs")).unwrap_or_default();
+        let left = opening.remaining_uses.map_or("no limit".to_owned(), |left| format!("{left} left"));
+        format!("for {client} at {host} until {}{command} (uses: {uses}, {left})", format_timestamp(*until))
+    };
+    let mut parts: Vec<_> = openings.iter().map(describe).collect();
+    parts.extend(openings.is_empty().then(|| "none".to_owned()));
+    parts.extend((!missing_hosts.is_empty()).then(|| format!("unknown at {}", missing_hosts.join(", "))));
+    parts.join("; ")
+}
+
+fn opening_to_json(opening: &OpeningView) -> serde_json::Value {
+    let OpeningView { id, host, client, until, uses, remaining_uses, command } = opening;
+    json!({
+        "id": id.to_string(), "client": client, "host": host, "until": format_timestamp(*until), "uses": uses,
+        "remaining_uses": remaining_uses, "command": command,
+    })
 }
 
 /// Builds a `pkcs11:` URI that identifies a key by token, label, id and class.
@@ -205,13 +242,20 @@ impl KeyAttributes<'_> {
     }
 }
 
-pub(crate) fn show_key_info(session: &Session, key: Handle) -> CommandResult {
+pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handle) -> CommandResult {
     let reader = KeyAttributes::read(session, key)?;
     let row = KeyRow { kind: "", key_id: None, ..describe_key(session, key)? };
     let approvers = if row.needs.is_some() { NamedApprovers::of_key(session, key)? } else { None };
+    let (mut closed, mut openings) = (None, None);
+    if let Some(approvers) = &approvers {
+        let public_key_sha256 = identify_key(session, key)?.public_key_hash.map(|hash| hex(&hash));
+        openings = list_openings(context, key)?;
+        let openings = describe_openings(openings.as_ref());
+        closed = Some(ClosedKeyDetails { approvers: approvers.describe_each(), public_key_sha256, openings });
+    }
     let output = Output::record(KeyDetails {
         row,
-        approvers: approvers.as_ref().map(NamedApprovers::describe_each),
+        closed,
         key_type: reader.key_type(),
         size: reader.size(),
         curve: reader.curve().map(curve_name),
@@ -240,7 +284,14 @@ pub(crate) fn show_key_info(session: &Session, key: Handle) -> CommandResult {
     Ok(match approvers {
         // JSON has names and fingerprints in separate fields, as for `key create`.
         Some(approvers) => {
-            Output::bytes(output.render_text(), output.with("approvers", approvers.to_json()).data())
+            let listed =
+                openings.as_ref().map(|known| Vec::from_iter(known.openings.iter().map(opening_to_json)));
+            let (text, output) = (output.render_text(), output.with("approvers", approvers.to_json()));
+            let output = output.with("openings", json!(listed));
+            Output::bytes(
+                text,
+                output.with("openings_unknown_at", json!(openings.map(|known| known.missing_hosts))).data(),
+            )
         }
         None => output,
     })

@@ -4,21 +4,24 @@
 mod private_service;
 mod program;
 
+use super::approvers::identify_key;
 use super::find::find_private_or_secret;
+use super::openings::KeyHost;
 use crate::Run;
-use crate::context::{Context, MemberHost};
+use crate::context::Context;
 use crate::output::{self, CommandResult, Failure, Output, print_stderr, queue_notice};
 use crate::parameters::{Bytes, hex};
 use crate::prompt;
-use crate::quorum::approve::{Consent, sign_request};
+use crate::quorum::approve::{Consent, ShareOptions, SignedRequest, sign_request};
 use serde_json::json;
 use std::ffi::OsString;
 use std::process::Command;
 use std::time::Duration;
 use strongroom_base::error::printable;
-use strongroom_client::admin::requests::AdminRequest;
-use strongroom_client::admin::requests::approvals::RequestView;
-use strongroom_client::admin::requests::openings::{CloseKey, MAX_OPENING_TIME, RequestOpening};
+use strongroom_client::admin::requests::approvals::{CancelRequest, RequestView};
+use strongroom_client::admin::requests::openings::{
+    CloseKey, ClosedOpenings, MAX_OPENING_TIME, RequestOpening,
+};
 use strongroom_client::admin::wording::format_count;
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
@@ -28,10 +31,10 @@ use strongroom_model::token::Handle;
 ///
 /// Each approver then runs `quorum approve`, and the last one opens the key. Programs use it like any other key, until
 /// the time or the uses run out, `key close`, any change to the key, or a restart of the service. The key is opened at all
-/// hosts; with --uses or --digest at one.
+/// hosts that the approvers accept; with --uses or --digest at one.
 ///
-/// With enough --approver-key options and a COMMAND, the key is open only while that command runs. This also works on a
-/// local token, without a service.
+/// With enough --approver-key options and a COMMAND, the key is open only while that command runs, and each use is
+/// audited. This also works on a local token, without a service.
 #[derive(clap::Args)]
 pub(crate) struct Open {
     /// The key's label or its id.
@@ -51,6 +54,8 @@ pub(crate) struct Open {
     /// Allow only signatures of the message with this SHA-256, SHA-384 or SHA-512. Each is audited.
     #[arg(long, value_name = "HEX", value_parser = hex)]
     digest: Option<Bytes>,
+    #[command(flatten)]
+    shares: ShareOptions,
     /// A program to run while the key is open, with its arguments. Its exit code is passed on.
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -71,26 +76,6 @@ fn parse_time(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// The result of a request at one host, with the host's name if the slot has several.
-type HostResult<T> = (Option<String>, Result<T, Failure>);
-
-/// Sends a request to every host of the slot, or to the one that `--member` names.
-fn ask_all_hosts<R: AdminRequest>(
-    context: &mut Context,
-    request: impl Fn() -> R,
-) -> Result<Vec<HostResult<R::Reply>>, Failure> {
-    let has_choice =
-        context.options.at_member.is_none() && context.remote_slot()?.is_some_and(|slot| slot.uses_tls());
-    let members = if has_choice { context.members()? } else { Vec::new() };
-    if members.len() < 2 {
-        return Ok(vec![(None, context.administer(request()))]);
-    }
-    let ask = |member: &MemberHost| {
-        (Some(member.label()), context.at_member(member, |context| context.administer(request())))
-    };
-    Ok(members.iter().map(ask).collect())
-}
-
 /// Logs in, and returns the handle of a key, which is the same at all hosts.
 fn find_key(context: &mut Context, name: &str) -> Result<Handle, Failure> {
     let login = context.authorize::<RequestOpening>(false)?;
@@ -108,7 +93,9 @@ impl Run for Open {
                 ));
             }
             let key = find_key(context, &self.key)?;
-            return self.request(context, key).map(|opening| opening.describe(&self.key));
+            let mut opening = self.request(context, key)?;
+            self.approve(context, key, &mut opening)?;
+            return Ok(opening.describe(&self.key));
         };
         if context.options.identity.approver_key.is_empty() || context.interactive {
             return Err(Failure::usage(
@@ -124,20 +111,56 @@ impl Run for Open {
     }
 }
 
+/// A request for an opening at one host.
+struct HeldOpening {
+    host: KeyHost,
+    request: RequestView,
+    /// Whether the host ends this opening with the connection. Release 0.4.0 cannot.
+    is_for_command: bool,
+}
+
 /// A request for an opening, at the hosts that have recorded it.
 struct RequestedOpening {
     id: Id,
-    requests: Vec<RequestView>,
+    held: Vec<HeldOpening>,
+    /// The ids of the hosts that the approvers have not accepted.
+    rejected_hosts: Vec<Id>,
     is_open: bool,
     /// What the request waits for.
     missing: Vec<String>,
 }
 
 impl Open {
-    /// Makes the request, and approves it with the keys of `--approver-key`.
+    /// Makes the request. Warns about the hosts that do not record it, and fails if none does.
     fn request(&self, context: &mut Context, key: Handle) -> Result<RequestedOpening, Failure> {
-        let id = Id::random()?;
-        let request = || RequestOpening {
+        // Hosts do not share a count.
+        let is_limited = self.uses.is_some() || self.digest.is_some();
+        let hosts = if is_limited { vec![KeyHost::current(context)?] } else { KeyHost::all(context)? };
+        let (id, mut held, mut failures) = (Id::random()?, Vec::new(), Vec::new());
+        for host in hosts {
+            match host.ask(context, |context| self.request_at_host(context, key, id)) {
+                Ok((request, is_for_command)) => held.push(HeldOpening { host, request, is_for_command }),
+                Err(failure) => failures.push((host.name().unwrap_or_default(), failure)),
+            }
+        }
+        for (host, failure) in failures {
+            if held.is_empty() {
+                return Err(failure);
+            }
+            queue_notice(format!("The key will stay closed at {host}. {}", failure.problem().message));
+        }
+        let missing = held.first().map(|held| held.request.missing.clone()).unwrap_or_default();
+        Ok(RequestedOpening { id, held, rejected_hosts: Vec::new(), is_open: false, missing })
+    }
+
+    /// Returns the host's request, and whether it belongs to the command.
+    fn request_at_host(
+        &self,
+        context: &mut Context,
+        key: Handle,
+        id: Id,
+    ) -> Result<(RequestView, bool), Failure> {
+        let request = |command| RequestOpening {
             id,
             key,
             client: self.client.clone(),
@@ -145,25 +168,47 @@ impl Open {
             seconds: self.time.as_secs(),
             uses: self.uses,
             digest: self.digest.clone().map(|Bytes(digest)| digest),
+            command,
         };
-        // Hosts do not share a count.
-        let requests = match self.uses.is_some() || self.digest.is_some() {
-            true => vec![context.administer(request())?],
-            false => keep_successes(ask_all_hosts(context, request)?)?,
-        };
-        let missing = requests.first().map(|request| request.missing.clone()).unwrap_or_default();
-        let mut opening = RequestedOpening { id, requests, is_open: false, missing };
-        if !context.options.identity.approver_key.is_empty() {
-            let consent = if prompt::is_interactive() { Consent::Prompt } else { Consent::ForKey(&self.key) };
-            let progress = sign_request(context, &id.to_string(), Some(&acts::KEY_OPEN), consent)?;
-            (opening.is_open, opening.missing) = (progress.is_approved, progress.missing);
+        // The program's arguments may hold a PIN, so only its name goes into the audit log.
+        let program = self.command.first().map(|program| program.to_string_lossy().into_owned());
+        match context.administer(request(program.clone())) {
+            Err(failure) if program.is_some() && failure.is_unsupported() => {
+                let request = context.administer(request(None))?;
+                queue_notice(format!(
+                    "The host {} runs 0.4.0: it does not audit this command's uses, and keeps the key open if the \
+                     command is killed.",
+                    request.statement.host.name
+                ));
+                Ok((request, false))
+            }
+            requested => Ok((requested?, program.is_some())),
         }
-        Ok(opening)
+    }
+
+    /// Approves the request with the keys of `--approver-key`, if there are any.
+    fn approve(
+        &self,
+        context: &mut Context,
+        key: Handle,
+        opening: &mut RequestedOpening,
+    ) -> Result<(), Failure> {
+        if context.options.identity.approver_key.is_empty() {
+            return Ok(());
+        }
+        let (act, key) = (Some(&acts::KEY_OPEN), Some(identify_key(&*context.session()?, key)?));
+        let consent = Consent { is_given: !prompt::is_interactive(), act, key, options: &self.shares };
+        let SignedRequest { request, rejected_hosts } =
+            sign_request(context, &opening.id.to_string(), &consent)?;
+        (opening.is_open, opening.missing, opening.rejected_hosts) =
+            (request.is_approved, request.missing, rejected_hosts);
+        Ok(())
     }
 
     fn run_program(&self, context: &mut Context, command: Command) -> CommandResult {
         let key = find_key(context, &self.key)?;
-        let ran = self.request(context, key).and_then(|opening| {
+        let mut opening = self.request(context, key)?;
+        let ran = self.approve(context, key, &mut opening).and_then(|()| {
             if !opening.is_open {
                 let missing = opening.missing.join(", and ");
                 return Err(Failure::new(format!("{} was not opened: it also needs {missing}.", self.key))
@@ -176,7 +221,8 @@ impl Open {
         if ran.is_ok() {
             print_notices();
         }
-        let closed = close(context, key, &self.key);
+        let ended = opening.held.iter().map(|held| (&held.host, held.end(context, key)));
+        let closed = sum_closings(&self.key, ended.collect());
         match (ran?, closed?) {
             (0, _) => Ok(Output::silent()),
             (code, _) => Err(Failure::reported().code(code)),
@@ -184,32 +230,29 @@ impl Open {
     }
 }
 
+impl HeldOpening {
+    /// Ends this opening or withdraws its request. Only a host of 0.4.0 that has opened the key ends others too.
+    fn end(&self, context: &mut Context, key: Handle) -> Result<ClosedOpenings, Failure> {
+        let id = self.request.id();
+        self.host.ask(context, |context| match self.is_for_command {
+            // If the host cannot be asked, it has ended the opening with the connection, or is about to.
+            true => Ok(context.administer(CloseKey { key, opening: Some(id) }).unwrap_or_default()),
+            false if context.administer(CancelRequest { id }).is_ok() => Ok(ClosedOpenings::default()),
+            false => context.administer(CloseKey { key, opening: None }),
+        })
+    }
+}
+
 fn print_notices() {
     output::reasons().iter().for_each(|notice| print_stderr(format_args!("strongroom: {notice}\n")));
 }
 
-/// Returns the replies of the hosts that have executed a request, and warns about the others. Fails if none has.
-fn keep_successes(results: Vec<HostResult<RequestView>>) -> Result<Vec<RequestView>, Failure> {
-    let has_success = results.iter().any(|(_, result)| result.is_ok());
-    let mut replies = Vec::new();
-    for (host, result) in results {
-        match result {
-            Ok(reply) => replies.push(reply),
-            Err(failure) if has_success => queue_notice(format!(
-                "The key will stay closed at {}. {}",
-                host.unwrap_or_default(),
-                failure.problem().message
-            )),
-            Err(failure) => return Err(failure),
-        }
-    }
-    Ok(replies)
-}
-
 impl RequestedOpening {
     fn describe(&self, key: &str) -> Output {
-        let RequestedOpening { id, requests, is_open, missing } = self;
-        let hosts: Vec<_> = requests.iter().map(|request| &request.statement.host.name).collect();
+        let RequestedOpening { id, held, rejected_hosts, is_open, missing } = self;
+        let hosts = held.iter().map(|held| &held.request.statement.host);
+        let hosts: Vec<_> =
+            hosts.filter(|host| !rejected_hosts.contains(&host.id)).map(|host| &host.name).collect();
         let text = match is_open {
             true => format!("{key} is open. `strongroom key close {key}` closes it early."),
             false => format!(
@@ -234,14 +277,27 @@ impl Run for Close {
             ));
         }
         let key = find_key(context, &self.key)?;
-        close(context, key, &self.key)
+        let (name, hosts) = (&self.key, KeyHost::all(context)?);
+        let close = |context: &mut Context| context.administer(CloseKey { key, opening: None });
+        let ClosedOpenings { openings, requests } =
+            sum_closings(name, hosts.iter().map(|host| (host, host.ask(context, close))).collect())?;
+        let text = format!(
+            "{name} is closed. Ended {}, and withdrew {}.",
+            format_count(openings, "opening"),
+            format_count(requests, "request")
+        );
+        Ok(Output::message(text, json!({ "key": name, "openings": openings, "requests": requests })))
     }
 }
 
-fn close(context: &mut Context, key: Handle, name: &str) -> CommandResult {
+/// Adds up what the hosts have ended. Fails if the key `name` may still be open at one.
+fn sum_closings(
+    name: &str,
+    results: Vec<(&KeyHost, Result<ClosedOpenings, Failure>)>,
+) -> Result<ClosedOpenings, Failure> {
     let (mut openings, mut requests, mut failures) = (0, 0, Vec::new());
-    for (host, result) in ask_all_hosts(context, || CloseKey { key })? {
-        match (result, host) {
+    for (host, result) in results {
+        match (result, host.name()) {
             (Ok(closed), _) => {
                 (openings, requests) = (openings + closed.openings, requests + closed.requests)
             }
@@ -257,10 +313,5 @@ fn close(context: &mut Context, key: Handle, name: &str) -> CommandResult {
              at each host as soon as it is in sync.",
         ));
     }
-    let text = format!(
-        "{name} is closed. Ended {}, and withdrew {}.",
-        format_count(openings, "opening"),
-        format_count(requests, "request")
-    );
-    Ok(Output::message(text, json!({ "key": name, "openings": openings, "requests": requests })))
+    Ok(ClosedOpenings { openings, requests })
 }

@@ -91,7 +91,7 @@ fn explain_invitation_refusal(joiner: &Joiner<'_>, refusal: InvitationRefusal) -
         ),
         InvitationRefusal::Expired => ("This line has expired.".into(), invite),
         InvitationRefusal::OfficerRevoked => {
-            ("The officer who issued this line has since been deleted or locked.".into(), invite)
+            ("The officer who issued this line has since been deleted, locked or logged out, or their client was revoked.".into(), invite)
         }
         InvitationRefusal::WrongName => (format!("This line was not issued for the name {name}."), invite),
         InvitationRefusal::NameInUse => (format!("A member is already called {name}."), replace),

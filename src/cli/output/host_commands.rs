@@ -17,6 +17,7 @@ const HOST_COMMANDS: &[&str] = &[
     "cluster init",
     "cluster migrate",
     "cluster resync",
+    "emergency",
     "init",
     "key replicate",
     "kms",

@@ -2,16 +2,20 @@
 //!
 //! The statement is rendered here, from this build's table of acts, so a host cannot choose its words.
 
-use super::hosts::{HeldRequest, at_host, find_request, requests_of_all_hosts};
-use super::shares;
+use super::accepted_hosts::{AcceptedHosts, RequestedKey, parse_host};
+use super::hosts::{HeldRequest, HostRequests, at_host, find_request, requests_of_all_hosts};
+use super::shares::{self, ExpectedKey};
 use crate::approver::Signer;
 use crate::context::Context;
 use crate::identity::second_factor_of_login;
 use crate::output::{CommandResult, Failure, Output, print_stderr, queue_notice};
 use crate::prompt;
+use strongroom_base::error::Error;
 use strongroom_client::admin::requests::approvals::{ApproveRequest, RequestView};
-use strongroom_model::approval::{ActKind, Statement, acts};
-use strongroom_model::object::closed::Dealing;
+use strongroom_model::Id;
+use strongroom_model::approval::{ActKind, Named, Statement, acts};
+use strongroom_model::object::closed::{Dealing, DealingSummary};
+use strongroom_model::token::member_id_of_key;
 
 /// One approver's approval of a request at one host, before it is signed.
 struct Task<'a> {
@@ -20,49 +24,48 @@ struct Task<'a> {
     attachment: Vec<u8>,
 }
 
-/// How the approvers agree to what is signed.
-#[derive(Clone, Copy)]
-pub(crate) enum Consent<'a> {
-    /// They are asked at the terminal.
-    Prompt,
-    /// They have agreed in advance.
-    Given,
-    /// They have agreed to open the key with this label. Only the share can prove that a host has not substituted another.
-    ForKey(&'a str),
+/// The options of the commands that send approvers' shares.
+#[derive(clap::Args, Clone, Default)]
+pub(crate) struct ShareOptions {
+    /// Trust a host that is newer than the key with your closed keys, now and later. `serve host-key` on that host prints
+    /// its fingerprint. May be repeated.
+    #[arg(long, value_name = "FINGERPRINT", value_parser = parse_host)]
+    accept_host: Vec<Id>,
+    /// Send a share only if it belongs to the key with this public key's SHA-256, or for a secret key this ID of its shares.
+    #[arg(long, value_name = "HEX")]
+    expect_key: Option<String>,
 }
 
-impl Consent<'_> {
-    pub(crate) fn from_yes_option(yes: bool) -> Self {
-        if yes { Consent::Given } else { Consent::Prompt }
-    }
+/// What the approvers have agreed to before they see the request.
+pub(crate) struct Consent<'a> {
+    /// Whether they sign without being asked. That never accepts a host.
+    pub(crate) is_given: bool,
+    /// The act and the key that the command has just requested, so that a host cannot have others signed in their place.
+    pub(crate) act: Option<&'static ActKind>,
+    pub(crate) key: Option<ExpectedKey>,
+    pub(crate) options: &'a ShareOptions,
+}
 
-    fn obtain(self, dealing: Option<&Dealing>) -> Result<(), Failure> {
-        match self {
-            Consent::Prompt => ask_for_confirmation(),
-            Consent::ForKey(label) if dealing.is_none_or(|dealing| dealing.summary.label != label) => {
-                Err(Failure::new(format!(
-                    "The approvers' shares are not those of a key that was created as {label}; nothing was signed."
-                ))
-                .next("if the key was renamed or is named by its ID, run this at a terminal, or use `strongroom quorum approve`."))
-            }
-            Consent::ForKey(_) | Consent::Given => Ok(()),
-        }
-    }
+/// A request after the approvers have signed it.
+pub(crate) struct SignedRequest {
+    pub(crate) request: RequestView,
+    /// The ids of the hosts that hold it, but that the approvers have not accepted.
+    pub(crate) rejected_hosts: Vec<Id>,
 }
 
 /// Approves a request with every key of `--approver-key`, at every host that holds it.
-pub(crate) fn approve(context: &mut Context, id: &str, yes: bool) -> CommandResult {
-    sign_request(context, id, None, Consent::from_yes_option(yes)).map(|request| describe_progress(&request))
+pub(crate) fn approve(context: &mut Context, id: &str, yes: bool, options: &ShareOptions) -> CommandResult {
+    let consent = Consent { is_given: yes, act: None, key: None, options };
+    sign_request(context, id, &consent).map(|signed| describe_progress(&signed.request))
 }
 
-/// Like [`approve`], but returns the request. A command that has just made it names the act that it has asked for as
-/// `expected`, so that a host cannot have another one signed in its place.
+/// Like [`approve`], but returns the request.
 pub(crate) fn sign_request(
     context: &mut Context,
     id: &str,
-    expected: Option<&ActKind>,
-    consent: Consent<'_>,
-) -> Result<RequestView, Failure> {
+    consent: &Consent<'_>,
+) -> Result<SignedRequest, Failure> {
+    let expected = consent.act;
     let mut signers = Signer::load_all(&context.options.identity)?;
     let second_factor = if expected.is_some() { second_factor_of_login(context)? } else { None };
     let hosts = requests_of_all_hosts(context)?;
@@ -81,12 +84,83 @@ pub(crate) fn sign_request(
         });
     }
     if let Some((_, request)) = holders.first().filter(|_| signers.is_empty()) {
-        return Ok((*request).clone());
+        return Ok(SignedRequest { request: (*request).clone(), rejected_hosts: Vec::new() });
     }
     print_stderr(describe_statements(&holders)?);
     let holders = shares::without_restarted_hosts(holders);
-    let tasks = prepare_tasks(&signers, &holders, dealing.as_ref())?;
-    consent.obtain(dealing.as_ref())?;
+    let mut tasks = prepare_tasks(&signers, &holders, dealing.as_ref())?;
+    let summary = dealing.as_ref().map(|dealing| &dealing.summary);
+    match (summary, consent.options.expect_key.as_deref()) {
+        (Some(summary), named) => shares::check_key(summary, consent.key, named)?,
+        (None, Some(_)) => {
+            return Err(Failure::new(
+                "This request takes no shares, so --expect-key cannot be checked; nothing was signed.",
+            ));
+        }
+        (None, None) => {}
+    }
+    let (accepted, rejected_hosts) = choose_hosts(context, (&hosts, &holders), (&signers, summary), consent)?;
+    tasks.retain(|task| !rejected_hosts.contains(&task.held.1.statement.host.id));
+    if tasks.is_empty() {
+        return Err(Failure::new(
+            "No host that still needs this approval is one that you have accepted; nothing was signed.",
+        )
+        .next(
+            "have the request made at a host that you trust, or accept one with --accept-host FINGERPRINT.",
+        ));
+    }
+    if !consent.is_given {
+        ask_for_confirmation()?;
+    }
+    accepted.into_iter().for_each(AcceptedHosts::remember);
+    let request = send_approvals(context, id, tasks, holders.len() > 1)?;
+    Ok(SignedRequest { request, rejected_hosts })
+}
+
+/// Decides which of the `holders` may get the approval, if it gives them a closed key: through shares, or because they
+/// generate its next version. Returns the decision to remember, and the ids of the other holders.
+///
+/// A local token or a socket is on the approver's own machine, which sees their key file anyway.
+fn choose_hosts(
+    context: &mut Context,
+    (hosts, holders): (&[HostRequests], &[HeldRequest<'_>]),
+    (signers, summary): (&[Signer], Option<&DealingSummary>),
+    consent: &Consent<'_>,
+) -> Result<(Option<AcceptedHosts>, Vec<Id>), Failure> {
+    let act = &holders.first().ok_or(Error::GeneralError)?.1.statement.act;
+    let gives_key = summary.is_some() || *act.kind() == acts::KEY_ROTATE;
+    if !gives_key || !context.remote_slot()?.is_some_and(|slot| slot.uses_tls()) {
+        return Ok((None, Vec::new()));
+    }
+    let key = act
+        .value("key")
+        .and_then(Named::parse)
+        .ok_or_else(|| Failure::new("The request names no key; nothing was signed."))?;
+    let approvers: Vec<_> = signers.iter().map(|signer| signer.public().fingerprint()).collect();
+    let key = RequestedKey { named: key, summary };
+    let mut accepted = AcceptedHosts::load(context, hosts, &approvers, &key, &consent.options.accept_host)?;
+    let (may_ask, mut rejected) = (!consent.is_given && prompt::is_interactive(), Vec::new());
+    for (host, request) in holders {
+        let Named { name, id } = &request.statement.host;
+        // A statement names its host by the host's own word, so that must agree with the key that it has proved.
+        let key = host.key.filter(|key| member_id_of_key(key) == *id).ok_or_else(|| {
+            Failure::new(format!(
+                "A host has sent a request in the name of another, {name}; nothing was signed."
+            ))
+            .next(shares::DISAGREEMENT_ADVICE)
+        })?;
+        rejected.extend((!accepted.accept(name, &key, may_ask)).then_some(*id));
+    }
+    Ok((Some(accepted), rejected))
+}
+
+/// Signs and sends each approval, and returns the request as the last host reports it.
+fn send_approvals(
+    context: &mut Context,
+    id: Id,
+    tasks: Vec<Task<'_>>,
+    has_several_hosts: bool,
+) -> Result<RequestView, Failure> {
     let (mut latest, mut failure, mut opened_at) = (None, None, Vec::new());
     for Task { signer, held: (host, request), attachment } in tasks {
         if opened_at.contains(&request.statement.host.id) {
@@ -102,7 +176,7 @@ pub(crate) fn sign_request(
             }
             // One host must not keep the approval from the others.
             Err(refusal) => {
-                if holders.len() > 1 {
+                if has_several_hosts {
                     queue_notice(format!(
                         "The host {} has not accepted the approval.",
                         request.statement.host.name
@@ -130,7 +204,7 @@ fn describe_statements(holders: &[HeldRequest<'_>]) -> Result<String, Failure> {
                 "The hosts {} and {} hold different requests with the same ID; nothing was signed.",
                 first.host.name, other.host.name
             ))
-            .next("ask the requester to cancel the request, and to make a new one."));
+            .next(shares::DISAGREEMENT_ADVICE));
         }
         text += &format!("The same at the host {}, until {}.\n", other.host, other.format_expiry());
     }
@@ -147,9 +221,8 @@ fn prepare_tasks<'a>(
     let mut tasks = Vec::new();
     for signer in signers {
         let share = dealing.map(|dealing| shares::decrypt_share(signer, dealing)).transpose()?;
-        if let Some((share, (_, request))) = share.as_ref().zip(holders.first()).filter(|_| tasks.is_empty())
-        {
-            print_stderr(shares::describe_key(&share.summary, &request.statement.act));
+        if let Some(share) = share.as_ref().filter(|_| tasks.is_empty()) {
+            print_stderr(shares::describe_key(&share.summary));
         }
         let has_signed =
             |(_, request): &HeldRequest<'_>| request.signed_with.contains(&signer.public().fingerprint());

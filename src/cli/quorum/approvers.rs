@@ -19,7 +19,7 @@ pub(crate) enum Command {
     ///
     /// If the approver belongs to the officers' quorum, the request also needs a signature by the new key.
     Replace(NameAndKey),
-    /// Remove an approver, unless the quorum or a closed key would have too few. Needs an officer.
+    /// Remove an approver and revoke their key for good, unless the quorum would have too few. Needs an officer.
     Remove {
         /// The approver's name.
         name: String,

@@ -5,6 +5,7 @@ use crate::output::{Failure, queue_notice};
 use strongroom_base::error::printable;
 use strongroom_client::admin::requests::approvals::{ListRequests, RequestList, RequestView};
 use strongroom_client::admin::wording::format_count;
+use strongroom_client::transport::tls::PublicKey;
 use strongroom_model::Id;
 
 /// The number of characters of a request's ID that must be given.
@@ -15,6 +16,8 @@ pub(crate) struct HostRequests {
     /// `None` for the host that the command uses anyway: that of a local token or a socket, or the one `--member` names.
     pub(crate) member: Option<MemberHost>,
     pub(crate) list: RequestList,
+    /// The key that the host proved on the connection over which it sent the list. `None` without TLS.
+    pub(crate) key: Option<PublicKey>,
 }
 
 /// A request, and a host that holds it.
@@ -26,12 +29,17 @@ pub(crate) fn requests_of_all_hosts(context: &mut Context) -> Result<Vec<HostReq
         context.options.at_member.is_none() && context.remote_slot()?.is_some_and(|slot| slot.uses_tls());
     let members = if has_choice { context.members()? } else { Vec::new() };
     let (mut hosts, mut failures) = (Vec::new(), Vec::new());
+    let ask = |context: &mut Context| {
+        let list = context.administer(ListRequests {})?;
+        let key = context.open_session().and_then(|session| session.connection()?.host_key());
+        Ok(HostRequests { member: None, list, key })
+    };
     if members.is_empty() {
-        hosts.push(HostRequests { member: None, list: context.administer(ListRequests {})? });
+        hosts.push(ask(context)?);
     }
     for member in members {
-        match context.at_member(&member, |context| context.administer(ListRequests {})) {
-            Ok(list) => hosts.push(HostRequests { member: Some(member), list }),
+        match context.at_member(&member, ask) {
+            Ok(host) => hosts.push(HostRequests { member: Some(member), ..host }),
             Err(failure) => failures.push((member.label(), failure)),
         }
     }

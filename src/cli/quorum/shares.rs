@@ -7,11 +7,13 @@ use super::hosts::HeldRequest;
 use crate::approver::Signer;
 use crate::output::{Failure, queue_notice};
 use strongroom_base::error::printable;
-use strongroom_base::format::hex;
 use strongroom_client::admin::requests::approvals::RequestView;
 use strongroom_client::admin::requests::openings::encrypt_share;
-use strongroom_model::approval::{Act, Named, acts};
+use strongroom_model::approval::{Act, acts};
 use strongroom_model::object::closed::{Dealing, DealingSummary, Share};
+
+pub(super) const DISAGREEMENT_ADVICE: &str = "ask the requester to cancel the request, and to make a new one. If this \
+    happens again, a host is lying: name one that you trust with --member, and have an officer remove the other.";
 
 /// Returns whether approving this act gives a host the approver's share. For any other act, no share is ever sent.
 fn collects_shares(act: &Act) -> bool {
@@ -47,8 +49,7 @@ pub(super) fn read_dealing(holders: &[HeldRequest<'_>]) -> Result<Option<Dealing
     } else {
         return Ok(Some(Dealing::decode(&first.attachment)?));
     };
-    Err(Failure::new(format!("{objection}; nothing was signed."))
-        .next("ask the requester to cancel the request, and to make a new one."))
+    Err(Failure::new(format!("{objection}; nothing was signed.")).next(DISAGREEMENT_ADVICE))
 }
 
 /// Decrypts an approver's share, and checks that it belongs to `dealing`.
@@ -63,23 +64,44 @@ pub(super) fn decrypt_share(signer: &Signer, dealing: &Dealing) -> Result<Share,
     Ok(dealing.decrypt_share(signer.secret()?)?)
 }
 
-/// Describes the key that the shares open. Warns if the statement calls it by another name.
-pub(super) fn describe_key(summary: &DealingSummary, act: &Act) -> String {
+/// Describes the key that the shares open.
+pub(super) fn describe_key(summary: &DealingSummary) -> String {
     let DealingSummary { label, version, needs, approvers, .. } = summary;
     let mut text = format!(
         "Approving gives the host your share of this key, as the share itself describes it:\n    \
          label at its creation: {}\n    version: {version}\n",
         printable(label)
     );
-    if let Some(hash) = &summary.public_key_hash {
-        text += &format!("    SHA-256 of its public key: {}\n", hex(hash));
-    }
+    let what =
+        if summary.public_key_hash.is_some() { "SHA-256 of its public key" } else { "ID of its shares" };
+    text += &format!("    {what}: {}\n", summary.key_identity());
     text += &format!("    needs {needs} of:\n");
     text.extend(approvers.iter().map(|fingerprint| format!("        {fingerprint}\n")));
-    if act.value("key").and_then(Named::parse).is_none_or(|key| key.name != Named::new(label, key.id).name) {
-        text += "WARNING: the request calls this key by another name. Approve only if you know that it was renamed.\n";
-    }
     text + "\n"
+}
+
+/// What a command that has looked a key up knows about it. Labels can change, and these cannot.
+#[derive(Clone, Copy)]
+pub(crate) struct ExpectedKey {
+    pub(crate) version: u64,
+    pub(crate) public_key_hash: Option<[u8; 32]>,
+}
+
+/// Fails unless the shares are those of the key that the command has found, and of the one that `--expect-key` names.
+pub(super) fn check_key(
+    summary: &DealingSummary,
+    found: Option<ExpectedKey>,
+    named: Option<&str>,
+) -> Result<(), Failure> {
+    let is_found =
+        |key: ExpectedKey| (key.version, key.public_key_hash) == (summary.version, summary.public_key_hash);
+    if found.is_none_or(is_found)
+        && named.is_none_or(|named| named.trim().eq_ignore_ascii_case(&summary.key_identity()))
+    {
+        return Ok(());
+    }
+    Err(Failure::new("The approvers' shares belong to another key than the expected one; nothing was signed.")
+        .next("after a rotation, update --expect-key. Otherwise the host has substituted a key, so do not trust it."))
 }
 
 /// Encrypts a share for one host's request.
@@ -93,4 +115,24 @@ pub(super) fn encrypt_for_host(share: &Share, request: &RequestView) -> Result<V
         .next("approve it through the service; after a restart, the requester makes a new request.")
     })?;
     Ok(encrypt_share(&recipient, &request.statement, share)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use strongroom_model::Id;
+
+    #[test]
+    fn shares_of_another_key_or_version_are_refused_whatever_their_label() {
+        let (id, label, public_key_hash) = (Id([1; 16]), "root.next".to_owned(), Some([0xab; 32]));
+        let summary =
+            DealingSummary { id, label, version: 2, public_key_hash, needs: 2, approvers: Vec::new() };
+        let key = ExpectedKey { version: 2, public_key_hash };
+        assert!(check_key(&summary, Some(key), Some(&"AB".repeat(32))).is_ok());
+        assert!(check_key(&summary, Some(ExpectedKey { version: 1, ..key }), None).is_err());
+        assert!(
+            check_key(&summary, Some(ExpectedKey { public_key_hash: Some([2; 32]), ..key }), None).is_err()
+        );
+        assert!(check_key(&summary, None, Some("ab")).is_err());
+    }
 }

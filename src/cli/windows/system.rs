@@ -105,3 +105,13 @@ impl FileExt for File {
         self.write_all(bytes)
     }
 }
+
+/// Returns the directory for this account's own data.
+pub(crate) fn data_directory() -> Option<PathBuf> {
+    Some(strongroom_model::config::windows::user_config_path()?.parent()?.to_owned())
+}
+
+/// A directory in the account's profile inherits its private permissions.
+pub(crate) fn create_private_directory(path: &Path) -> io::Result<()> {
+    std::fs::create_dir_all(path)
+}

@@ -98,8 +98,10 @@ impl Applicant {
             from_hex(&request.member).as_deref().and_then(JoinRequest::decode).ok_or_else(malformed)?;
         let version = EtcdVersion::parse(&request.etcd_version).ok_or_else(malformed)?;
         let checked = joining.clone();
+        let machine = move || AuditProcess { pid: 0, program: from.to_string(), account: None, client: None };
         run_blocking(move || {
-            token.check_invitation(&invitation, &checked)?.map_err(Refusal::Invitation)?;
+            AuditProcess::on_behalf_of(machine(), || token.check_invitation(&invitation, &checked))?
+                .map_err(Refusal::Invitation)?;
             if request.feature_level < token.level_required_to_join()? {
                 let reason = "the token uses two-person control: update Strongroom on the new host";
                 return Err(Refusal::Failed(reason.into()));
@@ -110,9 +112,8 @@ impl Applicant {
         // The check above has shown that this is the invited name.
         let target = Target::choose(&request.address, &joining.member.name, from, &request.resolved);
         target.ok_or_else(malformed)?.dial(dial_back_proof).await?;
-        let machine = AuditProcess { pid: 0, program: from.to_string(), account: None, client: None };
         run_blocking(move || {
-            AuditProcess::on_behalf_of(machine, || admit(token, &invitation, &joining, request.step))
+            AuditProcess::on_behalf_of(machine(), || admit(token, &invitation, &joining, request.step))
         })
         .await
     }

@@ -144,6 +144,7 @@ pub static NEVER_COVERED: &[(&[&str], &str)] = &[
         &["quorum request", "quorum approve", "reset request", "reset approve"],
         "It only prepares an act, which is checked when it is carried out",
     ),
+    (&["emergency"], "It needs the token's file, and is the remedy for an approval that cannot be had"),
     (
         &["user former-password", "user second-factor", "login", "logout"],
         "It concerns only the caller's own account",

@@ -108,6 +108,11 @@ impl ApproverKey {
             || self.encryption_key().is_some_and(|key| Some(key) == other.encryption_key())
     }
 
+    /// Returns the signing key, and the encryption key if there is one.
+    pub fn parts(&self) -> impl Iterator<Item = &[u8]> {
+        [self.signing_key()].into_iter().chain(self.encryption_key().map(|key| &key[..]))
+    }
+
     fn signing_key(&self) -> &[u8] {
         match &self.0 {
             Kind::KeyFile { signing, .. } => signing,
@@ -163,6 +168,13 @@ impl FromStr for ApproverKey {
             key.fingerprint().0.starts_with(checksum).then_some(key)
         };
         decode().ok_or("it is incomplete or mistyped")
+    }
+}
+
+impl Fingerprint {
+    /// Parses the output of `Display`.
+    pub fn parse(text: &str) -> Option<Fingerprint> {
+        STANDARD_NO_PAD.decode(text.strip_prefix("SHA256:")?).ok()?.try_into().ok().map(Fingerprint)
     }
 }
 

@@ -68,6 +68,10 @@ impl ApproverKeyFile {
         &self.public
     }
 
+    pub fn cost(&self) -> PassphraseCost {
+        self.cost
+    }
+
     /// Whether the text begins like a key file of any version.
     pub fn is_key_file(text: &str) -> bool {
         text.trim_start().starts_with(HEADER_PREFIX)

@@ -40,8 +40,9 @@ events! {
     /// A wrong name or password, or a login that is not allowed (CN_LOGIN). `counted` is false if it did not count
     /// towards lockout. Repeated identical failures are aggregated, and `more` counts those without an entry.
     LoginFailed = "login-failed",
-    /// A service refused an administrative request (`asked`), or a connection from a revoked or expired client. `reason`
-    /// is `not-named`, `role`, `no-login`, `revoked` or `expired`. Repeats are aggregated, as for `login-failed`.
+    /// A refusal that may show a stolen secret: of an administrative request or act (`asked`), a client's connection, a
+    /// login or an invitation. `reason` is `not-named`, `role`, `no-login`, `revoked`, `expired`, `not-approved` or
+    /// `invalid-invitation`. Repeats are aggregated, as for `login-failed`.
     AccessRefused = "access-refused",
     /// A user was locked out, after too many wrong passwords or by an officer. With `only=caller`, the lockout applies
     /// only to the remote client or operating system account that sent the passwords.
@@ -105,8 +106,10 @@ events! {
     ApprovalUsed = "approval-used",
     /// Approvers opened a closed key on this host, for one client and a limited time.
     KeyOpened = "key-opened",
-    /// The opening of a closed key ended.
+    /// The opening of a closed key ended, after so many `uses`.
     KeyClosed = "key-closed",
+    /// An officer on the host bypassed approval with `strongroom emergency`. The next entry has the change.
+    Emergency = "emergency",
     /// A key or passphrase that can open the token file was added.
     SealAdded = "seal-added",
     /// A key or passphrase was removed, and can no longer open the token file.
@@ -187,7 +190,7 @@ events! {
     ClientRenewed = "client-renewed",
     /// An officer revoked a client or its invitation.
     ClientRevoked = "client-revoked",
-    /// An officer began or ended a drain of this host's service, as `draining` says.
+    /// An officer, or root at the socket, began or ended a drain of this host's service, as `draining` says.
     Drain = "drain",
     /// A local change lost a conflict with another member's concurrent change, and was discarded.
     Overruled = "overruled",

@@ -195,6 +195,12 @@ impl Key {
         self.flag(CKA_STRONGROOM_AUDIT_USE)
     }
 
+    /// Whether a use is audited, or counted by an opening. This is one test of two bits.
+    #[inline]
+    pub fn records_use(&self) -> bool {
+        self.audits_use() | self.is_closed()
+    }
+
     /// Whether the key is suspended (CKA_STRONGROOM_SUSPENDED).
     pub fn is_suspended(&self) -> bool {
         self.flag(CKA_STRONGROOM_SUSPENDED)

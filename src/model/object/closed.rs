@@ -12,12 +12,11 @@ mod dealing;
 #[cfg(test)]
 mod tests;
 
-pub use dealing::{Dealing, DealingSummary, Share};
+pub use dealing::{Dealing, DealingSummary, Share, public_key_hash};
 
 use super::attribute::{CKA_STRONGROOM_APPROVALS_NEEDED, CKA_STRONGROOM_APPROVERS, CKA_STRONGROOM_CLOSED};
 use super::template::attribute_label;
 use super::{AttributeType, Object, Template, Value, text};
-use crate::Id;
 use crate::approval::ApproverKey;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -189,9 +188,8 @@ pub fn is_same_closed_key(one: &Object, other: &Object) -> bool {
     one.bytes(CKA_STRONGROOM_CLOSED_VALUE) == other.bytes(CKA_STRONGROOM_CLOSED_VALUE)
 }
 
-/// Returns the stored form of a key, under a new Q. `officers` is the ID of the officers' quorum that may destroy it.
-/// If the key was closed before, the dealing has the next generation.
-pub fn close(open: &Object, approvers: KeyApprovers, officers: Option<Id>) -> Result<Object> {
+/// Returns the stored form of a key, under a new Q. If the key was closed before, the dealing has the next generation.
+pub fn close(open: &Object, approvers: KeyApprovers) -> Result<Object> {
     if !open.has_material() {
         return Err(Error::GeneralError.because("a key without its secret values cannot be closed"));
     }
@@ -207,7 +205,7 @@ pub fn close(open: &Object, approvers: KeyApprovers, officers: Option<Id>) -> Re
     };
     approvers.to_attributes().into_iter().for_each(|(kind, value)| closed.set(kind, value));
     let (key, plain) = (Secret::random(32)?, enclosed.encode_with_material());
-    let dealing = Dealing::new(&key, open, approvers, generation, officers)?;
+    let dealing = Dealing::new(&key, open, approvers, generation)?;
     let mut sealed = vec![0; plain.len() + TAG_LENGTH];
     GcmKey::new(&key)?.seal(&NONCE, &dealing.summary.digest(), TAG_LENGTH, &plain, &mut sealed)?;
     closed.set(CKA_STRONGROOM_CLOSED, Value::Bool(true));

@@ -186,7 +186,12 @@ impl<T: Default> SessionTable<T> {
             (rows.get((index / CELLS_PER_ROW) as usize).ok_or(Error::SessionCount)?, CELLS_PER_ROW)
         };
         if cells.get().is_none() {
-            heap::check_allocation(MIN_FREE_MEMORY_BYTES)?;
+            // The first cells must fit into the small reserve with which an officer logs in to a service that is full.
+            heap::check_allocation(if index == 0 {
+                size_of::<SessionCell<T>>() * length as usize
+            } else {
+                MIN_FREE_MEMORY_BYTES
+            })?;
             cells.get_or_init(|| (0..length).map(|_| SessionCell::new()).collect());
         }
         free.used += 1;

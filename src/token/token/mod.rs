@@ -10,6 +10,7 @@ pub mod approvals;
 mod audit;
 pub mod backup;
 pub mod cluster;
+mod emergency;
 mod formats;
 pub mod inventory;
 mod objects;
@@ -31,6 +32,7 @@ pub use accounts::second_factor::NewSecondFactor;
 pub use audit::{AuditFilter, AuditUserFilter};
 pub use audit::{RecentRequests, RequestTrace};
 pub use cluster::members::{ApprovedJoin, JoinApproval, JoinRequest, Member, PendingJoin};
+pub use objects::closed::KeyMargin;
 pub use objects::idempotency;
 pub(crate) use objects::key_use::{KeyUse, UsableKey};
 pub(crate) use objects::openings::{Guardable, OpeningGuard};
@@ -53,7 +55,7 @@ use crate::store::{IntegrityReport, ReadRecords, Store};
 use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::ReadUsers;
 use accounts::{LocalFailures, PasswordCache};
-use approvals::RequestMode;
+use approvals::ApprovalState;
 use audit::PendingLoginCounts;
 use cluster::majority::{AgentOnlyWriter, MajorityWriter};
 use cryptoki_sys::*;
@@ -132,10 +134,12 @@ pub struct Token {
     served_account: RwLock<Option<u32>>,
     /// The closed keys that are open in this process.
     openings: Arc<RwLock<Openings>>,
+    /// The key and the request of each opening that ends with this application.
+    own_openings: RwLock<Vec<(Id, Id)>>,
     /// Whether this application is a service client that may not initialise the token.
     unprivileged_client: AtomicBool,
-    /// Whether this application requests covered acts instead of carrying them out.
-    request_mode: RequestMode,
+    /// What this application has done about approvals, such as requesting acts instead of carrying them out.
+    approval_state: ApprovalState,
     info: Arc<RwLock<Option<CachedTokenInfo>>>,
     /// When this process last polled the file for other processes' changes, in milliseconds.
     last_poll_ms: AtomicU64,
@@ -200,8 +204,9 @@ impl Token {
             enrolled_client: RwLock::new(Rank::Leaf, None),
             served_account: RwLock::new(Rank::Leaf, None),
             openings: Arc::new(RwLock::new(Rank::Leaf, Openings::default())),
+            own_openings: RwLock::new(Rank::Leaf, Vec::new()),
             unprivileged_client: AtomicBool::new(false),
-            request_mode: RequestMode::new(),
+            approval_state: ApprovalState::new(),
             info: Arc::new(RwLock::new(Rank::Login, None)),
             last_poll_ms: AtomicU64::new(0),
             rules_logged_for: AtomicU64::new(u64::MAX),
@@ -232,8 +237,9 @@ impl Token {
             enrolled_client: RwLock::new(Rank::Leaf, None),
             served_account: RwLock::new(Rank::Leaf, None),
             openings: Arc::clone(&self.openings),
+            own_openings: RwLock::new(Rank::Leaf, Vec::new()),
             unprivileged_client: AtomicBool::new(true),
-            request_mode: RequestMode::new(),
+            approval_state: ApprovalState::new(),
             info: Arc::clone(&self.info),
             last_poll_ms: AtomicU64::new(0),
             rules_logged_for: AtomicU64::new(u64::MAX),
@@ -245,10 +251,11 @@ impl Token {
     /// client. The token file stays open.
     pub(crate) fn reset_application_state(&self) {
         self.flush_login_counts();
+        self.end_own_openings();
         self.set_allowed_users(&[]);
         self.set_enrolled_client(None);
         self.set_served_account(None);
-        self.request_mode.reset();
+        self.approval_state.reset();
         self.unprivileged_client.store(true, Ordering::Relaxed);
         let mut index = self.lock_handles_for_change();
         *index = HandleTable::with_stable_handles(index.last_sequential_handle());

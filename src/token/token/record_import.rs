@@ -18,6 +18,7 @@ use crate::store::{ReadRecords, RecordKind, RecordRow, WriteTransaction};
 use crate::token::cluster::reconciliation::merge_discarded_version;
 use crate::token::objects::restrictions::{AllRestrictions, restored_marker_term};
 use crate::token::objects::{closed, trusted};
+use crate::token::records::marks::Mark;
 use crate::token::records::object::is_version_of;
 use crate::token::records::resets::ShareholderStatus;
 use crate::token::records::token::ReadTokenRecord;
@@ -101,7 +102,7 @@ pub(crate) struct RecordImporter<'a> {
 }
 
 impl<'a> RecordImporter<'a> {
-    /// Creates an importer. `distrusted` lists the keys that an officer marked as distrusted (`cluster/history.rs`).
+    /// Creates an importer. `distrusted` lists the keys that an officer marked as distrusted (`audit/history.rs`).
     /// The caller must store any imported restrictions first.
     pub(crate) fn new(
         change: &WriteTransaction<'_>,
@@ -187,7 +188,10 @@ impl<'a> RecordImporter<'a> {
         for grantee in grantees.into_iter().filter(|_| is_restored) {
             change.add_terms(id, grantee, &[restored_marker_term()])?;
         }
-        if self.distrusted.contains(&id) {
+        if closed::is_closed(change, row) {
+            closed::record_restored_key(change, id)?;
+        }
+        if self.distrusted.contains(&id) || Mark::Distrust(id).is_on(change)? {
             trusted::withdraw_trust(change, id, owner)?;
         }
         Ok(ImportOutcome::Imported)

@@ -81,7 +81,7 @@ impl Token {
             return Err(Error::ArgumentsBad
                 .because(format_args!("this secret already opens seal {}", opened.number())));
         }
-        self.write(&store, WriteDurability::OnDisk, |change| {
+        self.write_act(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             self.require_officers_approval(change, Some(officer), || act)?;
             let number = change.add_seal(&wrapping)?;
@@ -107,7 +107,7 @@ impl Token {
         let before = store.list_seals(in_use.as_ref())?;
         let removed = before.iter().find(|seal| seal.number == number);
         let provider = removed.and_then(|seal| seal.provider);
-        self.write(&store, WriteDurability::OnDisk, |change| {
+        self.write_act(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             change.remove_seal(number, in_use.as_ref(), &self.config.seal, force)?;
             self.require_officers_approval(change, Some(officer), || {
@@ -142,7 +142,7 @@ impl Token {
         self.check_officers_approval(Some(officer), &act)?;
         let rotation = SealRotation::begin(in_use, &self.config.seal, new)?;
         let number = self.add_replacement_seal(officer, &store, &rotation)?;
-        let finished = self.write(&store, WriteDurability::OnDisk, |change| {
+        let finished = self.write_act(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             self.require_officers_approval(change, Some(officer), || act)?;
             let (number, removed) = rotation.finish(change, &self.config.seal, number)?;

@@ -47,13 +47,17 @@ impl Token {
     ) -> Result<T> {
         let commit =
             if durable == WriteDurability::InOrder { CommitMode::Ordered } else { CommitMode::Durable };
-        match self.cluster_requiring_quorum(store, durable) {
+        let written = match self.cluster_requiring_quorum(store, durable) {
             Some(cluster) if matches!(durable, WriteDurability::Revocation(_)) => {
                 self.write_revocation(store, cluster, f)
             }
             Some(cluster) => self.write_to_majority(store, cluster, f),
             None => self.commit(store, commit, f).map(|(result, _)| result),
+        };
+        if written.is_err() {
+            self.audit_missing_approval();
         }
+        written
     }
 
     /// Returns the cluster whose majority must confirm the change, or `None` if local durability is enough.

@@ -2,9 +2,10 @@
 //!
 //! The insiders have every password, the token files, all backups, the key of one approver, the keys of removed
 //! approvers, and keys of their own. They attempt covered acts between approved ones, restores, clones, rotations,
-//! password resets and partitions. `facts` is the model, and the file to review.
+//! password resets and partitions. `facts` is the model, and the file to review. `hostile_officer` adds hosts and clients.
 
 mod facts;
+pub mod hostile_officer;
 mod runner;
 pub mod scenarios;
 mod steps;

@@ -2,7 +2,7 @@
 
 use super::{Office, TWO, words};
 use pkcs11_tests::approvers::{json_data, request};
-use pkcs11_tests::cli::{RunCommand, assert_contains};
+use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output};
 use pkcs11_tests::network::{Host, enroll};
 use pkcs11_tests::officer::Machine;
 use serde_json::json;
@@ -49,7 +49,7 @@ fn restricting_a_key_needs_nobody_but_lifting_the_restriction_does() {
     }
     office.local.run(&words("key set-attribute root --name destroyable --value false"));
     let refusal = office.local.run_expecting_failure(&words("quorum request key delete root"));
-    assert_contains(&refusal, "The change to the closed key root was refused");
+    assert_contains(&refusal, "CKA_DESTROYABLE of the key is false");
 }
 
 #[test]
@@ -79,6 +79,9 @@ fn new_versions_need_approval_and_are_closed_too() {
     assert_eq!(office.info("root.next")["state"], "waits");
     office.approvers.assert_covered(&office.local, "key-rotate", &words("key rotate root --finish"));
     office.assert_verifies("root");
+    let opened = office.while_open(TWO, "root", &["--version"]).run();
+    assert!(opened.status.success() && !combined_output(&opened).contains("WARNING"), "{opened:?}");
+    office.while_open(TWO, "root.v1", &["--version"]).expect_success();
     assert_eq!(office.info("root")["approvers"], office.info("root.v1")["approvers"]);
     office.assert_needs_approval(&words("key delete root.v1 --yes"));
     office.local.run(&words("key set-validity root --until 2090-01-01"));
@@ -135,24 +138,6 @@ fn approvers_hand_a_key_to_others_through_a_service() {
     office.assert_verifies("root");
 }
 
-#[test]
-fn a_key_keeps_as_many_approvers_as_it_needs() {
-    let office = Office::with_root();
-    office.local.run(&words("approver remove carol"));
-    assert_contains(&office.local.run_expecting_failure(&words("approver remove bob")), "would have only 1");
-    assert_contains(&office.local.run(&words("key info root")), "no longer an approver");
-    assert_contains(
-        &office.local.run_expecting_failure(&words("quorum request key rotate root")),
-        "key set-approvers",
-    );
-    office.set_approvers(TWO, "root", "alice,dave");
-    office.local.run(&words("approver remove bob"));
-    let replace = ["approver", "replace", "dave", "--public-key", office.approvers.public_key("bob")];
-    let refusal = office.local.run_expecting_failure(&replace);
-    assert_contains(&refusal, "would have only 1");
-    assert_contains(&refusal, "under a new name with `strongroom approver add`");
-}
-
 /// Threat model, "Two-person control": an officer's password
 #[test]
 fn one_officer_cannot_destroy_a_closed_key() {
@@ -167,17 +152,20 @@ fn one_officer_cannot_destroy_a_closed_key() {
     office.approvers.assert_covered(&office.local, "user-set-password", &reset);
 }
 
-/// Threat model, "Two-person control": an officer's password before the quorum is set
 #[test]
-fn only_a_quorum_that_is_older_than_a_key_can_destroy_it() {
+fn officers_quorum_destroys_no_key_without_its_approvers() {
     let office = Office::with_root();
     office.add_user("ca");
     let quorum = ["carol", "dave"];
     office.approvers.set_quorum(&office.local, 2, &quorum);
     office.local.run(&words("key create issuing --approvers alice,bob --needs 2 --user ca"));
-    office.approvers.run_approved(&office.local, &quorum, &words("user delete ca --destroy-objects"));
+    let delete = words("user delete ca --destroy-objects");
+    let id = request(&office.local, &delete);
+    office.approvers.approve(&office.local, &id, &quorum);
+    office.assert_needs_approval(&delete);
+    office.approvers.approve(&office.local, &id, TWO);
+    office.local.run(&delete);
 
-    // A version that is made under the quorum is as safe from it as the first one.
     office.approvers.run_approved(&office.local, TWO, &words("key rotate root --retire-now"));
     office.approvers.run_approved(&office.local, TWO, &words("key delete root.v1 --yes"));
     let delete = words("user delete user --destroy-objects");

@@ -27,10 +27,22 @@ requests! {
         seconds as "seconds": u64,
         uses as "uses": Option<u32>,
         digest as "digest": Option<Vec<u8>>,
+        /// The program for which the key is opened. The opening then ends with this connection, and audits each use.
+        command as "command": Option<String>,
     } -> RequestView, "key open", OwnAccount, Changes;
 
     /// Ends a key's openings at this host, and withdraws the requests for them. Only a service executes it.
-    CloseKey as "close_key" { key as "key": Handle } -> ClosedOpenings, "key close", OwnAccount, Changes;
+    CloseKey as "close_key" {
+        key as "key": Handle,
+        /// The ID of the only opening or request to end.
+        opening as "opening": Option<Id>,
+    } -> ClosedOpenings, "key close", OwnAccount, Changes;
+
+    /// Lists a key's openings at this host. Only a service executes it.
+    ListOpenings as "list_openings" { key as "key": Handle } -> Vec<OpeningView>, "key info", OwnAccount, Reads;
+
+    /// Returns the ids of the hosts that the token had when the closed key with this id was made.
+    ListOriginalHosts as "list_original_hosts" { key as "key": Id } -> Vec<Id>, "quorum approve", Anybody, Reads, NoLoginOnHost;
 }
 
 records! {
@@ -39,6 +51,19 @@ records! {
     ClosedOpenings {
         openings as "openings": usize,
         requests as "requests": usize,
+    }
+
+    /// An opening at one host.
+    OpeningView {
+        id as "id": Id,
+        host as "host": String,
+        /// The client or account, as the statement names it.
+        client as "client": String,
+        /// When the opening ends, in seconds since 1970.
+        until as "until": u64,
+        uses as "uses": u64,
+        remaining_uses as "remaining_uses": Option<u64>,
+        command as "command": Option<String>,
     }
 }
 

@@ -7,10 +7,14 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering::Relaxed};
 
 /// Identifies the account that heap allocations are charged to. Two IDs are special: [`UNMETERED`] is neither counted
-/// nor limited, and [`EXEMPT_FROM_TOTAL`] has only the per-owner limit, not the limit on all owners together.
+/// nor limited, and [`EXEMPT_FROM_TOTAL`] has only the per-owner limit, not the limit on all owners together. The IDs
+/// up to [`LAST_OWNER_WITH_RESERVE`] may exceed that limit while they use less than [`RESERVE_BYTES`].
 pub type QuotaOwner = u16;
 pub(crate) const UNMETERED: QuotaOwner = 0;
 pub const EXEMPT_FROM_TOTAL: QuotaOwner = 1;
+pub const LAST_OWNER_WITH_RESERVE: QuotaOwner = 33;
+/// Enough for a few administrative connections and their requests, each of which asks for 4 MiB of stack.
+const RESERVE_BYTES: isize = 12 << 20;
 /// The highest valid owner ID.
 pub const MAX_OWNER: QuotaOwner = 255;
 
@@ -63,7 +67,11 @@ fn is_within_quota(more: usize) -> bool {
     match owner {
         UNMETERED => true,
         EXEMPT_FROM_TOTAL => fits(&USED[usize::from(owner)], &PER_OWNER_LIMIT),
-        _ => fits(&USED[usize::from(owner)], &PER_OWNER_LIMIT) && fits(&USED[0], &TOTAL_LIMIT),
+        _ if fits(&USED[0], &TOTAL_LIMIT) => fits(&USED[usize::from(owner)], &PER_OWNER_LIMIT),
+        _ => {
+            owner <= LAST_OWNER_WITH_RESERVE
+                && fits(&USED[usize::from(owner)], &AtomicIsize::new(RESERVE_BYTES))
+        }
     }
 }
 

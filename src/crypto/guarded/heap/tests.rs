@@ -225,18 +225,19 @@ fn per_owner_quota_is_enforced() {
             quota::can_allocate(more * MIB) && check_allocation(more * MIB).is_ok()
         };
         let refuses = |owner, more| !has(owner, more) && check_allocation(more * MIB).is_err();
-        let fresh = has(2, 9) && refuses(2, 11) && has(quota::UNMETERED, 100);
-        has(2, 0);
+        let fresh = has(42, 9) && refuses(42, 11) && has(quota::UNMETERED, 100);
+        has(42, 0);
         let small: Vec<_> = (0..4096).map(|_| alloc_filled(1000, 1)).collect();
         let large = alloc_filled(3 * MIB, 1);
         // SAFETY: the block was allocated with this layout.
         let longer = unsafe { realloc(large, layout(3 * MIB), 4 * MIB) };
         let full =
-            refuses(2, 3) && has(2, 1) && has(3, 6) && refuses(3, 8) && has(quota::EXEMPT_FROM_TOTAL, 9);
-        has(3, 0);
+            refuses(42, 3) && has(42, 1) && has(43, 6) && refuses(43, 8) && has(quota::EXEMPT_FROM_TOTAL, 9);
+        let reserved = has(quota::LAST_OWNER_WITH_RESERVE, 9) && refuses(quota::LAST_OWNER_WITH_RESERVE, 13);
+        has(43, 0);
         small.into_iter().for_each(|start| free(start, 1000));
         free(longer, 4 * MIB);
-        eprintln!("{fresh} {full}");
-        fresh && full && has(2, 9) && refuses(2, 11) && has(3, 9)
+        eprintln!("{fresh} {full} {reserved}");
+        fresh && full && reserved && has(42, 9) && refuses(42, 11) && has(43, 9)
     });
 }

@@ -9,6 +9,7 @@ use crate::approval::{ApproverKey, ApproverSecret, Fingerprint};
 use crate::object::{Object, Value, version};
 use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO};
 use strongroom_base::error::{Error, Result};
+use strongroom_base::format::hex;
 use strongroom_crypto::{Hash, Secret, hpke, shamir};
 
 const SHARE_HPKE_INFO: &[u8] = b"strongroom closed key share";
@@ -27,6 +28,7 @@ const KEYS_FIELD: u64 = 9;
 const SHARES_FIELD: u64 = 10;
 const SHARE_HASHES_FIELD: u64 = 11;
 const GENERATION_FIELD: u64 = 12;
+/// Release 0.4.0 lets the officers' quorum with this id destroy the key. It is written empty, and is not read.
 const OFFICERS_FIELD: u64 = 13;
 
 /// Which key a share belongs to. Each share has a copy that no host can alter, so an approver can rely on that one.
@@ -57,8 +59,6 @@ pub struct Dealing {
     pub approvers: KeyApprovers,
     /// How often this version of the key has had its approvers changed.
     pub generation: u32,
-    /// The ID of the officers' quorum that was in force when the key's first version was made.
-    pub officers: Option<Id>,
     /// For each approver, the encrypted share and the SHA-256 of its plaintext.
     shares: Vec<(Vec<u8>, Vec<u8>)>,
 }
@@ -67,6 +67,11 @@ impl DealingSummary {
     /// Identifies the dealing in a request's authority.
     pub fn digest(&self) -> Vec<u8> {
         Hash::Sha256.digest(&self.encode())
+    }
+
+    /// Names the key by something that cannot change: the hash of its public key, or for a secret key the dealing's id.
+    pub fn key_identity(&self) -> String {
+        self.public_key_hash.map_or_else(|| hex(&self.id.0), |hash| hex(&hash))
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -114,19 +119,12 @@ impl Share {
 
 impl Dealing {
     /// Splits `q` among the approvers of `key`.
-    pub(super) fn new(
-        q: &Secret,
-        key: &Object,
-        approvers: KeyApprovers,
-        generation: u32,
-        officers: Option<Id>,
-    ) -> Result<Dealing> {
-        let info = Some(key.bytes(CKA_PUBLIC_KEY_INFO)).filter(|info| !info.is_empty());
+    pub(super) fn new(q: &Secret, key: &Object, approvers: KeyApprovers, generation: u32) -> Result<Dealing> {
         let summary = DealingSummary {
             id: Id::random()?,
             label: cut_label(key.bytes(CKA_LABEL)),
             version: version::number(key),
-            public_key_hash: info.and_then(|info| Hash::Sha256.digest(info).try_into().ok()),
+            public_key_hash: public_key_hash(key),
             needs: approvers.needs,
             approvers: approvers.keys.iter().map(ApproverKey::fingerprint).collect(),
         };
@@ -138,7 +136,7 @@ impl Dealing {
             let recipient = key.encryption_key().ok_or(Error::GeneralError)?;
             shares.push((hpke::seal(recipient, SHARE_HPKE_INFO, &[], &plain)?, Hash::Sha256.digest(&plain)));
         }
-        Ok(Dealing { summary, approvers, generation, officers, shares })
+        Ok(Dealing { summary, approvers, generation, shares })
     }
 
     /// Returns the dealing of a closed key, in its stored or its open form.
@@ -153,7 +151,7 @@ impl Dealing {
             (SHARES_FIELD, encode_list(self.shares.iter().map(|(sealed, _)| sealed.clone()))),
             (SHARE_HASHES_FIELD, encode_list(self.shares.iter().map(|(_, hash)| hash.clone()))),
             (GENERATION_FIELD, Value::Ulong(self.generation.into())),
-            (OFFICERS_FIELD, Value::Bytes(self.officers.map(|id| id.0.to_vec()).unwrap_or_default())),
+            (OFFICERS_FIELD, Value::Bytes(Vec::new())),
         ];
         Object::new(fields).encode().to_vec()
     }
@@ -174,7 +172,6 @@ impl Dealing {
         Some(Dealing {
             approvers: KeyApprovers::new(summary.needs, keys.collect::<Option<_>>()?).ok()?,
             generation: fields.number(GENERATION_FIELD)?.try_into().ok()?,
-            officers: fields.bytes(OFFICERS_FIELD).try_into().ok().map(Id),
             shares: list(SHARES_FIELD)?.into_iter().zip(list(SHARE_HASHES_FIELD)?).collect(),
             summary,
         })
@@ -207,6 +204,12 @@ impl Dealing {
                 .because(format_args!("{} is not one of this key's approvers", approver.fingerprint()))
         })
     }
+}
+
+/// Returns the SHA-256 of a key's SubjectPublicKeyInfo, or `None` for a secret key.
+pub fn public_key_hash(key: &Object) -> Option<[u8; 32]> {
+    let info = Some(key.bytes(CKA_PUBLIC_KEY_INFO)).filter(|info| !info.is_empty())?;
+    Hash::Sha256.digest(info).try_into().ok()
 }
 
 fn cut_label(label: &[u8]) -> String {

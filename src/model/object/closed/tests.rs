@@ -32,7 +32,7 @@ fn closed_key(needs: usize, people: &[ApproverSecret]) -> Object {
         CallerRole::User,
     );
     let open = builder.unwrap().complete([(CKA_VALUE, Value::Secret(VALUE[..].into()))]).unwrap();
-    close(&open, approvers, None).unwrap()
+    close(&open, approvers).unwrap()
 }
 
 fn shares(key: &Object, people: &[ApproverSecret]) -> Vec<Share> {
@@ -94,8 +94,7 @@ fn earlier_shares_do_not_open_a_key_that_was_dealt_again() {
     let people = people(3);
     let key = closed_key(2, &people[..2]);
     let earlier = shares(&key, &people[..2]);
-    let again =
-        close(&reconstruct(&key, &earlier).unwrap(), approvers(2, &people[1..]).unwrap(), None).unwrap();
+    let again = close(&reconstruct(&key, &earlier).unwrap(), approvers(2, &people[1..]).unwrap()).unwrap();
     assert_eq!(Dealing::of(&again).unwrap().generation, 1);
     assert_eq!(Dealing::of(&again).unwrap().decrypt_share(&people[0]).err(), Some(Error::ActionProhibited));
     assert!(reconstruct(&again, &earlier).is_err());

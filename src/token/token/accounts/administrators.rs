@@ -12,7 +12,7 @@ use crate::token::records::login::is_login_valid;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::{Login, Token};
 use std::sync::Arc;
-use strongroom_base::error::Result;
+use strongroom_base::error::{Result, without_error_logging};
 use strongroom_model::Id;
 use strongroom_model::token::Role;
 
@@ -42,7 +42,7 @@ pub enum Refusal {
 
 impl Refusal {
     /// The name in audit entries.
-    const fn name(self) -> &'static str {
+    pub(super) const fn name(self) -> &'static str {
         match self {
             Refusal::Revoked => "revoked",
             Refusal::Expired => "expired",
@@ -99,7 +99,7 @@ impl Token {
         if let Err(refusal) = admission {
             let actor = login.map(|login| login.audit_principal());
             let subject = actor.as_ref().map(|actor| actor.id.clone()).unwrap_or_default();
-            self.record_refusal(&subject, Some(request), refusal, |entry| entry.with_actor(actor));
+            self.record_refusal(&subject, Some(request), refusal.name(), |entry| entry.with_actor(actor));
         }
         Ok(admission)
     }
@@ -126,16 +126,25 @@ impl Token {
                 name.map(|name| AuditPrincipal { name: name.to_owned(), ..AuditPrincipal::default() });
             let person = person.as_ref().map(User::audit_principal).or(typed);
             // The caller chooses the name freely, so it must not select the rate limit.
-            self.record_refusal("", Some(request), refusal, |entry| {
+            self.record_refusal("", Some(request), refusal.name(), |entry| {
                 person.into_iter().fold(entry, PendingAuditEntry::user)
             });
         }
         Ok(admission)
     }
 
+    /// Returns whether one of these names is an officer's.
+    pub fn has_officer_among(&self, names: &[String]) -> bool {
+        let is_officer = |name: &String| {
+            let user = without_error_logging(|| self.store()?.user_named(name));
+            user.is_ok_and(|user| user.is_some_and(|user| user.role == Role::Officer))
+        };
+        names.iter().any(is_officer)
+    }
+
     /// Audits that the service refused a connection from the client that this thread acts for.
     pub fn record_refused_connection(&self, refusal: Refusal) {
-        self.record_refusal("", None, refusal, |entry| entry);
+        self.record_refusal("", None, refusal.name(), |entry| entry);
     }
 
     /// Runs `act`, and attributes its audit entries to `login` and to the request with this id.
@@ -158,16 +167,24 @@ impl Token {
         })
     }
 
+    /// Audits that a machine has presented an invitation that is unknown, used or no longer valid. `asked` is `join` or
+    /// `enroll`.
+    pub(in crate::token) fn record_refused_invitation(&self, asked: &str, name: Option<&str>) {
+        self.record_refusal(name.unwrap_or_default(), Some(asked), "invalid-invitation", |entry| {
+            name.into_iter().fold(entry, |entry, name| entry.detail("name", name))
+        });
+    }
+
     /// Writes a rate-limited entry. The refusal stands even if the entry cannot be written.
-    fn record_refusal(
+    pub(in crate::token) fn record_refusal(
         &self,
         person: &str,
         request: Option<&str>,
-        refusal: Refusal,
+        reason: &str,
         add_person: impl FnOnce(PendingAuditEntry) -> PendingAuditEntry,
     ) {
-        let subject = format!("refused {} {} {person}", request.unwrap_or_default(), refusal.name());
-        let entry = add_person(PendingAuditEntry::of(Event::AccessRefused).detail("reason", refusal.name()));
+        let subject = format!("refused {} {reason} {person}", request.unwrap_or_default());
+        let entry = add_person(PendingAuditEntry::of(Event::AccessRefused).detail("reason", reason));
         let entry = request.into_iter().fold(entry, |entry, request| entry.detail("asked", request));
         let _ = self.store().and_then(|store| self.record_rejection(&store, subject, entry));
     }

@@ -26,7 +26,7 @@ impl Token {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         let store = self.store()?;
         let policy = store.reset_policy()?;
-        let destroyed = self.write(&store, WriteDurability::AsConfigured, |change| {
+        let destroyed = self.write_act(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             let user = change.user_named(name)?.ok_or_else(|| build_no_such_user_error(name))?;
             let id = user.header.id;

@@ -5,10 +5,11 @@ use crate::store::{RecordKind, Store, WriteTransaction};
 use crate::token::policy::{Operation, may_manage};
 use crate::token::records::client::{Client, is_marked_as_revoked, mark_as_revoked};
 use crate::token::records::host;
+use crate::token::records::issuer::Issuer;
 use crate::token::records::login::check_login_valid;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::transaction::WriteDurability;
-use crate::token::{Access, Token};
+use crate::token::{Access, Login, Token};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
@@ -94,11 +95,12 @@ impl Token {
             renews: lifetime.is_some_and(|lifetime| lifetime.renews),
             officer_changes: 0,
             invited_by: host::load_host_identity(&store)?.map(|host| host.id),
+            issuer: Some(self.issuer(officer)),
             credential_digest: hash_invitation_code(&store, code)?,
             ticket_secret: Secret::random(32)?.to_vec(),
         };
         let act = build_enrolment_act(&client, &allowed);
-        self.write(&store, WriteDurability::AsConfigured, |change| {
+        self.write_act(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             for earlier in find_clients_by_name(change, name)? {
                 // One clock that is ahead must not delete a client that the other hosts still serve.
@@ -119,7 +121,7 @@ impl Token {
     }
 
     /// Redeems an invitation code, and returns the certificate issued by `certify`. Fails with `PinIncorrect` if this
-    /// host has no such invitation, and with `PinExpired` if it has expired.
+    /// host has no such invitation or it was cancelled, and with `PinExpired` if it has expired.
     pub fn enroll_client(
         &self,
         code: &EnrolmentCode,
@@ -128,13 +130,18 @@ impl Token {
         let store = self.store()?;
         let proof = hash_invitation_code(&store, code)?;
         // Unauthenticated callers can try codes, so reject a wrong one without taking the write lock.
-        let invited = Client::find_by_credential(&*store, &proof)?.ok_or(Error::PinIncorrect)?;
-        if invited.has_expired() {
-            return Err(Error::PinExpired);
-        }
+        let invited = match Client::find_by_credential(&*store, &proof)? {
+            Some(invited) if !invited.has_expired() && !self.is_invitation_cancelled(&invited)? => invited,
+            found => {
+                self.record_refused_invitation("enroll", found.as_ref().map(|client| &*client.name));
+                let has_expired = found.is_some_and(|client| client.has_expired());
+                return Err(if has_expired { Error::PinExpired } else { Error::PinIncorrect });
+            }
+        };
         let certificate = certify(&invited)?;
         let client = Client {
             invited_until: None,
+            issuer: None,
             credential_digest: Hash::Sha256.digest(&certificate).to_vec(),
             ..invited
         };
@@ -153,6 +160,17 @@ impl Token {
             Ok(()) | Err(Error::Pending) => Ok(certificate),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns whether a client's invitation has ended with its [`Issuer`].
+    pub fn is_invitation_cancelled(&self, client: &Client) -> Result<bool> {
+        let Some(issuer) = client.issuer else { return Ok(false) };
+        Ok(issuer.find_officer(&*self.store()?)?.is_none())
+    }
+
+    /// Describes the officer who is logged in at this application, as the issuer of an invitation.
+    pub(in crate::token) fn issuer(&self, officer: &Login) -> Issuer {
+        Issuer::new(officer, *self.enrolled_client.read())
     }
 
     /// Revokes a client or its invitation. Requires an officer. Fails with `ArgumentsBad` if no client has this name.

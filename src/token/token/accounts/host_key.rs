@@ -3,6 +3,7 @@
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::RecordKind;
+use crate::token::objects::closed;
 use crate::token::policy::{Operation, may_manage};
 use crate::token::records::client::Client;
 use crate::token::records::host;
@@ -26,6 +27,7 @@ impl Token {
             if change.member_id().is_some() {
                 return Err(Error::ActionProhibited.because("a cluster member's host key cannot be renewed"));
             }
+            closed::record_original_hosts(change)?;
             let (old, new) = (host::load_or_generate_identity(change)?, host::generate_identity(change)?);
             for mut client in Client::all(change)? {
                 if client.invited_until.is_some() {

@@ -10,12 +10,15 @@ use crate::token::approvals::Authority;
 use crate::token::policy::Operation;
 use crate::token::records::client;
 use crate::token::records::login::check_login_valid;
+use crate::token::records::marks::Mark;
 use crate::token::records::user::{ReadUsers, User, build_no_such_user_error};
+use crate::token::records::user_keys::UserKeys;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::approval::acts;
+use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;
 
 /// Loads the user whom an officer, or without one the approvers, may lock or unlock.
@@ -37,6 +40,17 @@ fn load_target(change: &mut WriteTransaction<'_>, officer: Option<&Arc<Login>>, 
 fn build_audit_entry(event: Event, officer: Option<&Arc<Login>>, user: &User) -> PendingAuditEntry {
     let entry = PendingAuditEntry::of(event).user(user.audit_principal());
     if officer.is_some() { entry } else { entry.detail("by", "approvers") }
+}
+
+/// Ends a lock of either kind, and the need to lock the user again after a restore.
+pub(in crate::token) fn unlock(change: &mut WriteTransaction<'_>, mut user: User) -> Result<()> {
+    let id = user.header.id;
+    if user.last_lock != Some(0) || Mark::Lock(id).is_on(change)? {
+        Mark::Lock(id).switch(change, false)?;
+    }
+    user.unlock();
+    user.save(change)?;
+    LocalFailures::clear(change, id)
 }
 
 impl Token {
@@ -79,6 +93,7 @@ impl Token {
                 })?,
             }
             client::increment_logout_counter(change, user.header.id)?;
+            Mark::Lock(user.header.id).switch(change, true)?;
             user.lock_by_officer();
             user.save(change)?;
             id = Some(user.header.id);
@@ -93,15 +108,30 @@ impl Token {
     }
 
     fn unlock(&self, officer: Option<&Arc<Login>>, name: &str) -> Result<()> {
-        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
-            let mut user = load_target(change, officer, name)?;
+        self.write_act(&*self.store()?, WriteDurability::AsConfigured, |change| {
+            let user = load_target(change, officer, name)?;
             self.require_officers_approval(change, officer, || {
                 acts::USER_UNLOCK.with(&[&user.name_and_id(), &user.role_name()])
             })?;
-            user.unlock();
-            user.save(change)?;
-            LocalFailures::clear(change, user.header.id)?;
-            change.audit(officer, build_audit_entry(Event::Unlocked, officer, &user))
+            change.audit(officer, build_audit_entry(Event::Unlocked, officer, &user))?;
+            unlock(change, user)
         })
+    }
+
+    /// Returns the locked officer whose credential this is. A wrong one is audited, but cannot be counted.
+    pub(in crate::token) fn verify_locked_officer(&self, name: &str, password: &[u8]) -> Result<User> {
+        let store = self.store()?;
+        let is_locked = |user: &User| user.role == Role::Officer && user.failures >= self.config.max_failures;
+        let officer = store.user_named(name)?.filter(is_locked);
+        let officer = officer
+            .ok_or_else(|| Error::ArgumentsBad.because(format_args!("{name} is not a locked officer")))?;
+        self.check_second_factor(&store, &officer, Credential::parse(password))?;
+        if UserKeys::can_unwrap(
+            &self.derive_password_kek(&store, &officer, password)?.kek,
+            &officer.wrapped_keys,
+        ) {
+            return Ok(officer);
+        }
+        self.reject_login(&store, &officer, Error::PinIncorrect)
     }
 }

@@ -8,7 +8,7 @@ pub(crate) mod enrolment;
 mod failures;
 mod host_key;
 pub(crate) mod key_renewal;
-mod locks;
+pub(crate) mod locks;
 mod login_audit;
 mod logouts;
 pub(crate) mod officers;

@@ -247,6 +247,7 @@ impl Token {
 
     /// Checks that this officer has the approval to erase the token, if it needs one. Erasing the token spends the request.
     fn check_initialization(&self, officer: &Arc<Login>, label: &str) -> Result<Option<Approved>> {
+        self.catch_up_for_act()?;
         let store = self.store()?;
         let closed_keys = closed::closed_keys(&*store)?;
         let authority = closed::with_approvers_of(&*store, Authority::officers(&*store)?, &closed_keys)?;
@@ -297,8 +298,14 @@ impl Token {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         let store = self.store()?;
         let (user, password) = self.split_pin(&store, pin)?;
-        let user = match user.filter(|user| user.role == Role::User) {
-            Some(user) => Some(user),
+        let user = match user {
+            Some(user) if user.role == Role::User => Some(user),
+            Some(other) => {
+                return Err(Error::PinInvalid.because(format_args!(
+                    "the PIN names {}, who is not a crypto user; use `strongroom user set-password`",
+                    other.name
+                )));
+            }
             None => store.user_named(&self.config.default_user)?,
         };
         let name = user.as_ref().map_or_else(|| self.config.default_user.clone(), |user| user.name.clone());
@@ -356,7 +363,7 @@ impl Token {
         let kdf_params = KdfParams::with_random_salt(self.config.kdf)?;
         let kek = kdf_params.derive_kek(password, &store.pepper())?;
         let event = if existing.is_some() { Event::PasswordReset } else { Event::UserCreated };
-        self.write(store, WriteDurability::AsConfigured, |change| {
+        self.write_act(store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             // Read the reset key (the escrow key for password resets) inside the transaction. The key is replaced when
             // an officer is deleted, which may have happened concurrently.
@@ -438,7 +445,7 @@ impl Token {
     pub fn rename_user(&self, access: Access<'_>, former: &str, name: &str) -> Result<()> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         validate_user_name(name)?;
-        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+        self.write_act(&*self.store()?, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             let mut user = change.user_named(former)?.ok_or_else(|| build_no_such_user_error(former))?;
             if change.user_named(name)?.is_some() {

@@ -3,6 +3,7 @@
 
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
 use crate::store::{ReadRecords, Store, WriteTransaction, sync_lock, without_disk_full_logging};
+use crate::token::accounts::administrators::Refusal;
 use crate::token::accounts::failures::{self, FailureCounter};
 use crate::token::accounts::login_audit::{AuthenticationMethod, build_login_failed_entry};
 use crate::token::records::login::{audit_principal, check_login_valid};
@@ -148,7 +149,10 @@ impl Token {
             None => match self.split_pin_for_login(&store, pin)? {
                 (Some(user), password) => (Some(user), password),
                 (None, password) => {
-                    let user = self.default_user(&store, role)?.ok_or(Error::UserPinNotInitialized)?;
+                    let Some(user) = self.default_user(&store, role)? else {
+                        self.record_unnamed_login(&store, pin)?;
+                        return Err(Error::UserPinNotInitialized);
+                    };
                     self.check_pin_with_unknown_name(&store, &user, password)?;
                     (Some(user), password)
                 }
@@ -163,6 +167,17 @@ impl Token {
         let logouts = self.cached_logout_count(&store, seen, user.header.id)?;
         let login = Login::new(store.token_id(), user, keys).with_logout_count(logouts);
         self.register_login_at_version(&store, Arc::new(login), Some(seen))
+    }
+
+    /// Audits a login from a client that names nobody with the wanted role. The password is not tested.
+    fn record_unnamed_login(&self, store: &Store, pin: &[u8]) -> Result<()> {
+        if !self.allowed_users.read().is_empty() {
+            let named = self.split_pin(store, pin)?.0.map(|user| user.audit_principal());
+            self.record_refusal("", Some("C_Login"), Refusal::NotNamed.name(), |entry| {
+                named.into_iter().fold(entry, PendingAuditEntry::user)
+            });
+        }
+        Ok(())
     }
 
     /// Registers a login, so that this process ends it when the user is deleted or gets new keys. Fails with

@@ -62,7 +62,7 @@ impl Token {
     ) -> Result<Client> {
         let officer = Self::require_officer(access, Operation::ManageMembers)?;
         let now = self.cluster_time().agreed();
-        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+        self.write_act(&*self.store()?, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             let mut clients = find_clients_by_name(change, name)?;
             clients.retain(|client| client.invited_until.is_none());

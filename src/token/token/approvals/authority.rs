@@ -8,15 +8,30 @@ use strongroom_client::admin::requests::encode;
 use strongroom_crypto::Hash;
 use strongroom_model::approval::{Approver, ApproverKey};
 
-/// Approvers of whom `needs` must sign. A key counts only while it is in the registry.
+/// Approvers of whom `needs` must sign. A key counts only while it is in the registry, or is indispensable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::token) struct ApproverGroup {
     /// How messages name the group, such as "the key root".
     pub title: String,
     pub needs: usize,
     pub keys: Vec<ApproverKey>,
+    /// Those of `keys` that were removed from the registry, but that a closed key cannot spare (`removals.rs`).
+    pub indispensable: Vec<ApproverKey>,
     /// What else the approvals depend on, such as the id of a closed key's dealing.
     pub binding: Vec<u8>,
+}
+
+/// The name of an indispensable key in messages and audit entries.
+const FORMER_APPROVER_NAME: &str = "a former approver";
+
+impl ApproverGroup {
+    /// Returns the name of the approver who has this key, if it counts in this group.
+    pub(super) fn name_member<'a>(&self, registry: &'a Registry, key: &ApproverKey) -> Option<&'a str> {
+        let registered = registry.with_key(key).filter(|_| self.keys.contains(key));
+        registered
+            .map(|approver| &*approver.name)
+            .or(self.indispensable.contains(key).then_some(FORMER_APPROVER_NAME))
+    }
 }
 
 /// The signatures that an act needs: enough from each group, and that of each new approver. One signature counts in every
@@ -45,6 +60,7 @@ impl Authority {
             title: "the officers' quorum".to_owned(),
             needs: quorum.needs,
             keys: members.map(|approver| approver.key.clone()).collect(),
+            indispensable: Vec::new(),
             binding: quorum.id.0.to_vec(),
         });
         let authority = Authority { groups: group.into_iter().collect(), ..Authority::default() };
@@ -90,18 +106,14 @@ impl Authority {
         self.officers.is_some() && self.officers != Authority::of_quorum(registry).officers
     }
 
-    /// Returns the approver who has this key, if their signature counts.
-    pub(super) fn find_signer<'a>(
-        &'a self,
-        registry: &'a Registry,
-        key: &ApproverKey,
-    ) -> Option<&'a Approver> {
-        let is_in_group = self.groups.iter().any(|group| group.keys.contains(key));
-        let registered = registry.with_key(key).filter(|_| is_in_group);
-        registered.or_else(|| self.new_approvers.iter().find(|new_approver| new_approver.key == *key))
+    /// Returns the name of the approver who has this key, if their signature counts.
+    pub(super) fn name_signer<'a>(&'a self, registry: &'a Registry, key: &ApproverKey) -> Option<&'a str> {
+        let new_approver = || self.new_approvers.iter().find(|new_approver| new_approver.key == *key);
+        let member = self.groups.iter().find_map(|group| group.name_member(registry, key));
+        member.or_else(|| Some(&new_approver()?.name))
     }
 
-    /// The digest that a statement contains. It covers neither titles nor the order of the groups.
+    /// The digest that a statement contains. It covers neither titles, indispensable keys nor the order of the groups.
     pub(super) fn digest(&self) -> [u8; 32] {
         let encode_group =
             |group: &ApproverGroup| encode(&((group.needs, group.keys.clone()), group.binding.clone()));
@@ -137,8 +149,14 @@ impl Field for Authority {
 
 impl Field for ApproverGroup {
     fn write(&self, to: &mut Writer) {
-        let ApproverGroup { title, needs, keys, binding } = self;
-        to.fields(&[("title", title), ("needs", needs), ("keys", keys), ("binding", binding)]);
+        let ApproverGroup { title, needs, keys, indispensable, binding } = self;
+        to.fields(&[
+            ("title", title),
+            ("needs", needs),
+            ("keys", keys),
+            ("indispensable", indispensable),
+            ("binding", binding),
+        ]);
     }
     fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         let mut fields = Fields::read(from)?;
@@ -146,6 +164,7 @@ impl Field for ApproverGroup {
             title: fields.take("title")?,
             needs: fields.take("needs")?,
             keys: fields.take("keys")?,
+            indispensable: fields.take::<Option<_>>("indispensable")?.unwrap_or_default(),
             binding: fields.take("binding")?,
         })
     }

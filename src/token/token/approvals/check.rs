@@ -4,8 +4,6 @@ use super::request::{load_requests, remove_request};
 use super::{Authority, GivenApproval, PendingRequest, Registry};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::WriteTransaction;
-use crate::store::sync_time::{boot_clock, read_sync_time};
-use crate::token::cluster::freshness::STALE_AFTER;
 use crate::token::records::user::ReadUsers;
 use crate::token::{Login, Token};
 use std::fmt::Display;
@@ -74,7 +72,7 @@ fn explain_absence(requests: &[PendingRequest], requester: Option<Id>, act: &Act
 
 impl Token {
     /// Checks that `authority` has approved this requester's act, and spends the request. If the transaction fails later,
-    /// the request is not spent. Returns `None`, and does nothing, if `authority` is empty.
+    /// the request is not spent. Returns `None` if `authority` is empty. An officer's act runs in [`Token::write_act`].
     ///
     /// Fails with `ActionProhibited` if there is no approved request, or this host is stale. It always fails between
     /// [`Token::begin_requesting`] and [`Token::finish_requesting`].
@@ -85,7 +83,10 @@ impl Token {
         authority: &Authority,
         act: &Act,
     ) -> Result<Option<Approved>> {
-        self.request_mode.intercept(requester, authority, act)?;
+        if authority.is_empty() && !authority.allows_stale_host {
+            self.check_not_behind(change)?;
+        }
+        self.approval_state.intercept(requester, authority, act)?;
         if authority.is_empty() {
             return Ok(None);
         }
@@ -99,7 +100,17 @@ impl Token {
                 }
             }
         }
+        *self.approval_state.refused.lock() =
+            Some((requester.map(|login| login.audit_principal()), act.kind().name));
         Err(refuse(objection.unwrap_or_else(|| explain_absence(&requests, requester_id, act))))
+    }
+
+    /// Audits the act that [`Token::require_approval`] has refused, if any. Call it outside the transaction.
+    #[cold]
+    pub(in crate::token) fn audit_missing_approval(&self) {
+        let Some((actor, act)) = self.approval_state.refused.lock().take() else { return };
+        let person = actor.as_ref().map(|actor| actor.id.clone()).unwrap_or_default();
+        self.record_refusal(&person, Some(act), "not-approved", |entry| entry.with_actor(actor));
     }
 
     /// Like [`Token::require_approval`], with the officers' quorum as the authority.
@@ -111,7 +122,7 @@ impl Token {
     ) -> Result<()> {
         let authority = Authority::officers(change)?;
         if authority.is_empty() && !self.is_requesting() {
-            return Ok(());
+            return self.check_not_behind(change);
         }
         self.require_approval(change, requester, &authority, &act()).map(drop)
     }
@@ -146,21 +157,15 @@ impl Token {
         request: &PendingRequest,
         authority: &Authority,
     ) -> Result<Approved> {
-        // `Token::freshness` takes locks that must not be taken inside a transaction.
-        let is_fresh = || read_sync_time(self.path()).is_some_and(|time| boot_clock() < time + STALE_AFTER);
-        if change.member_id().is_some() && !authority.allows_stale_host && !is_fresh() {
-            return Err(Error::ActionProhibited.because(format_args!(
-                "request {} is approved, but this host is out of sync with its cluster, and may have missed a change \
-                 of the approvers; its service or agent must run, and `strongroom cluster status` must show it in sync",
-                request.id()
-            )));
+        if !authority.allows_stale_host {
+            self.check_not_behind(change)?;
         }
         let (mut approvals, mut signatures) = (Vec::new(), Vec::new());
         for given in &request.approvals {
-            let Some(signer) = authority.find_signer(registry, &given.key) else { continue };
+            let Some(signer) = authority.name_signer(registry, &given.key) else { continue };
             let approval = given.without_attachment();
             approval.verify(&request.statement)?;
-            signatures.push((signer.name.as_str(), approval));
+            signatures.push((signer, approval));
             approvals.push(given.clone());
         }
         let details =

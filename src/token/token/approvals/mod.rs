@@ -5,10 +5,12 @@
 //! check that every covered act makes in its own transaction.
 
 mod authority;
+mod catch_up;
 mod check;
 mod preflight;
 mod registry;
 mod registry_changes;
+mod removals;
 mod request;
 mod requesting;
 mod signing;
@@ -18,6 +20,7 @@ pub use check::Approved;
 pub(in crate::token) use registry::REGISTRY_ID;
 pub use registry::{OfficerQuorum, Registry, is_registry_record};
 pub use registry_changes::QuorumOutcome;
+pub(in crate::token) use removals::{find_indispensable, record_earlier_removal};
 pub(in crate::token) use request::remove_request;
 pub use request::{GivenApproval, PendingRequest, Progress};
-pub(in crate::token) use requesting::RequestMode;
+pub(in crate::token) use requesting::ApprovalState;

@@ -12,6 +12,7 @@ use strongroom_model::approval::acts::NO_APPROVAL_NEEDED;
 impl Token {
     /// Fails as [`Token::require_approval`] would, but spends nothing. It is for an act that has effects outside the token
     /// file before its transaction, which must check again. It always fails while an act is being requested.
+    /// The host must have caught up before `authority` was read.
     pub(in crate::token) fn check_approval(
         &self,
         requester: Option<&Arc<Login>>,
@@ -35,6 +36,7 @@ impl Token {
         requester: Option<&Arc<Login>>,
         act: &Act,
     ) -> Result<()> {
+        self.catch_up_for_act()?;
         self.check_approval(requester, &Authority::officers(&*self.store()?)?, act).map(drop)
     }
 

@@ -61,7 +61,7 @@ impl Registry {
         Ok(Registry { generation: record.header.strictness(), ..registry })
     }
 
-    pub(super) fn save(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
+    pub(in crate::token) fn save(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
         let stored = change.load(RecordKind::Object, REGISTRY_ID)?.map(|record| record.header);
         let (version, flags) = stored.map_or((1, 0), |header| (header.version + 1, header.flags));
         let (kind, id, author, owner) = (RecordKind::Object, REGISTRY_ID, change.author(), REGISTRY_OWNER);

@@ -4,11 +4,9 @@
 //! therefore do not both change the registry, and a change that loses a conflict fails.
 
 use super::request::load_usable_requests;
-use super::{Authority, OfficerQuorum, PendingRequest, Registry};
+use super::{Authority, OfficerQuorum, PendingRequest, Registry, removals};
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::WriteTransaction;
 use crate::token::accounts::officers::validate_user_name;
-use crate::token::objects::closed;
 use crate::token::policy::Operation;
 use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;
@@ -170,17 +168,17 @@ impl Token {
     /// Registers an approver. Like the other changes here, it requires an officer, and the quorum's approval if there is a
     /// quorum. They fail with `ArgumentsBad` or `ActionProhibited`.
     pub fn add_approver(&self, access: Access<'_>, name: &str, key: &ApproverKey) -> Result<()> {
-        self.change_registry(access, |_, before| before.plan_addition(name, key))
+        self.change_registry(access, |before| before.plan_addition(name, key))
     }
 
     /// Gives an approver another key. The former key's signatures no longer count, not even those already given.
     pub fn replace_approver(&self, access: Access<'_>, name: &str, key: &ApproverKey) -> Result<()> {
-        self.change_registry(access, |_change, before| before.plan_replacement(name, key))
+        self.change_registry(access, |before| before.plan_replacement(name, key))
     }
 
-    /// Removes an approver, also from the quorum.
+    /// Removes an approver for good, also from the quorum.
     pub fn remove_approver(&self, access: Access<'_>, name: &str) -> Result<()> {
-        self.change_registry(access, |_change, before| before.plan_removal(name))
+        self.change_registry(access, |before| before.plan_removal(name))
     }
 
     /// Sets how many of which approvers must sign officers' acts, or turns the quorum off. Even the first quorum needs
@@ -199,7 +197,7 @@ impl Token {
         let is_requested = load_usable_requests(&*store)?
             .iter()
             .any(|request| request.statement.act == plan.act && request.requester_id() == Some(officer.user));
-        let carry_out = || self.change_registry(access, |_, before| before.plan_quorum(wanted));
+        let carry_out = || self.change_registry(access, |before| before.plan_quorum(wanted));
         if is_requested || self.is_requesting() {
             return carry_out().map(|()| QuorumOutcome::Done);
         }
@@ -214,14 +212,15 @@ impl Token {
     fn change_registry(
         &self,
         access: Access<'_>,
-        plan: impl FnOnce(&mut WriteTransaction<'_>, &Registry) -> Result<PlannedChange>,
+        plan: impl FnOnce(&Registry) -> Result<PlannedChange>,
     ) -> Result<()> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
-        self.write(&*self.store()?, WriteDurability::Majority, |change| {
+        self.mark_earlier_removals(&*self.store()?)?;
+        self.write_act(&*self.store()?, WriteDurability::Majority, |change| {
             check_login_valid(change, officer)?;
             let before = Registry::load(change)?;
-            let mut plan = plan(change, &before)?;
-            closed::check_keys_keep_approvers(change, &before, &plan.after)?;
+            let mut plan = plan(&before)?;
+            removals::record_change(change, &before, &plan.after)?;
             if plan.after.quorum.is_some() {
                 formats::raise_formats(change)?;
             }

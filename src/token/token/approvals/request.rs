@@ -78,16 +78,15 @@ impl PendingRequest {
     pub fn progress(&self, registry: &Registry) -> Progress {
         let has_signed = |key: &ApproverKey| self.approvals.iter().any(|approval| approval.key == *key);
         let signers =
-            self.approvals.iter().filter_map(|given| self.authority.find_signer(registry, &given.key));
-        let mut progress = Progress {
-            approved_by: signers.map(|signer| signer.name.clone()).collect(),
-            ..Progress::default()
-        };
+            self.approvals.iter().filter_map(|given| self.authority.name_signer(registry, &given.key));
+        let mut progress =
+            Progress { approved_by: signers.map(str::to_owned).collect(), ..Progress::default() };
         for group in &self.authority.groups {
-            let members = registry.approvers.iter().filter(|approver| group.keys.contains(&approver.key));
-            let (signed, unsigned): (Vec<_>, Vec<_>) = members.partition(|member| has_signed(&member.key));
+            let members = group.keys.iter().filter_map(|key| Some((key, group.name_member(registry, key)?)));
+            let (signed, unsigned): (Vec<_>, Vec<_>) = members.partition(|(key, _)| has_signed(key));
             if signed.len() < group.needs {
-                let names: Vec<_> = unsigned.iter().map(|member| member.name.clone()).collect();
+                let mut names: Vec<_> = unsigned.into_iter().map(|(_, name)| name.to_owned()).collect();
+                names.sort_unstable();
                 let count = group.needs - signed.len();
                 progress.missing.push(match names.len() < count {
                     true => format!(

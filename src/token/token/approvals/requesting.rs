@@ -4,6 +4,7 @@
 
 use super::request::{describe_source, load_usable_requests, remove_request};
 use super::{Authority, PendingRequest};
+use crate::audit::AuditPrincipal;
 use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Login, Token};
@@ -24,14 +25,23 @@ struct InterceptedAct {
 }
 
 /// The state of one application.
-pub(in crate::token) struct RequestMode {
-    is_on: AtomicBool,
+pub(in crate::token) struct ApprovalState {
+    is_requesting: AtomicBool,
     intercepted: Mutex<Option<InterceptedAct>>,
+    /// An act that lacked approval, with its requester. It is audited when its transaction has been rolled back.
+    pub(super) refused: Mutex<Option<(Option<AuditPrincipal>, &'static str)>>,
+    /// When this application last caught up with the cluster, on the boot clock.
+    pub(super) caught_up_at: Mutex<Option<Duration>>,
 }
 
-impl RequestMode {
-    pub(in crate::token) fn new() -> RequestMode {
-        RequestMode { is_on: AtomicBool::new(false), intercepted: Mutex::new(Rank::Leaf, None) }
+impl ApprovalState {
+    pub(in crate::token) fn new() -> ApprovalState {
+        ApprovalState {
+            is_requesting: AtomicBool::new(false),
+            intercepted: Mutex::new(Rank::Leaf, None),
+            refused: Mutex::new(Rank::Leaf, None),
+            caught_up_at: Mutex::new(Rank::Leaf, None),
+        }
     }
 
     /// Fails while the mode is on, and remembers the first act that needs approval.
@@ -41,7 +51,7 @@ impl RequestMode {
         authority: &Authority,
         act: &Act,
     ) -> Result<()> {
-        if !self.is_on.load(Ordering::Relaxed) {
+        if !self.is_requesting.load(Ordering::Relaxed) {
             return Ok(());
         }
         if authority.is_empty() {
@@ -56,29 +66,30 @@ impl RequestMode {
     }
 
     fn switch(&self, is_on: bool) -> Option<InterceptedAct> {
-        self.is_on.store(is_on, Ordering::Relaxed);
+        self.is_requesting.store(is_on, Ordering::Relaxed);
         self.intercepted.lock().take()
     }
 
     pub(in crate::token) fn reset(&self) {
         self.switch(false);
+        *self.caught_up_at.lock() = None;
     }
 }
 
 impl Token {
     /// Makes this application's covered acts fail with `ActionProhibited`, until [`Token::finish_requesting`].
     pub fn begin_requesting(&self) {
-        self.request_mode.switch(true);
+        self.approval_state.switch(true);
     }
 
     pub fn is_requesting(&self) -> bool {
-        self.request_mode.is_on.load(Ordering::Relaxed)
+        self.approval_state.is_requesting.load(Ordering::Relaxed)
     }
 
     /// Ends the mode, and stores a request for the first act that needed approval, if any did. If the requester has
     /// requested the same before, that request is returned with its approvals.
     pub fn finish_requesting(&self, lifetime: Duration) -> Result<Option<PendingRequest>> {
-        let Some(InterceptedAct { requester, authority, act }) = self.request_mode.switch(false) else {
+        let Some(InterceptedAct { requester, authority, act }) = self.approval_state.switch(false) else {
             return Ok(None);
         };
         let (requester, source) = (requester.as_ref(), describe_source(requester.as_ref()));
@@ -90,7 +101,9 @@ impl Token {
             match earlier.find(|request| request.source == source && request.statement.act == act) {
                 // Shares are encrypted for a key that a restart loses, so a request that collects them starts again.
                 Some(same)
-                    if same.statement.authority == authority.digest() && same.attachment().is_empty() =>
+                    if same.authority == authority
+                        && same.statement.authority == authority.digest()
+                        && same.attachment().is_empty() =>
                 {
                     return Ok(same);
                 }

@@ -36,8 +36,7 @@ fn examine(
     if let Some(obstacle) = request.find_obstacle(records, &registry)? {
         return reject(if request.has_expired() { "expired" } else { "outdated" }, obstacle);
     }
-    let Some(name) = request.authority.find_signer(&registry, &approval.key).map(|signer| &signer.name)
-    else {
+    let Some(name) = request.authority.name_signer(&registry, &approval.key) else {
         let reason = match registry.with_key(&approval.key) {
             Some(other) => format!("{} is not among the approvers of request {id}", other.name),
             None => {
@@ -66,7 +65,7 @@ fn examine(
             format!("the approval of {name} carries data that request {id} does not take"),
         );
     }
-    Ok(Ok(name.clone()))
+    Ok(Ok(name.to_owned()))
 }
 
 impl Token {

@@ -18,7 +18,9 @@ use strongroom_crypto::Secret;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::Object;
 
+mod earlier_revocations;
 mod entries;
+pub(in crate::token) mod history;
 mod login_counts;
 mod prune;
 mod read;
@@ -26,6 +28,7 @@ mod requests;
 mod rule_changes;
 mod service_acts;
 
+pub(in crate::token) use earlier_revocations::find_removed_approvers;
 pub(in crate::token) use entries::for_each_entry;
 pub(in crate::token) use login_counts::PendingLoginCounts;
 pub use read::{AuditFilter, AuditUserFilter};

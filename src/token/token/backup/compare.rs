@@ -49,6 +49,7 @@ const NON_MODIFYING_EVENTS: &[Event] = &[
     Event::ApprovalUsed,
     Event::KeyOpened,
     Event::KeyClosed,
+    Event::Emergency,
 ];
 
 /// Audit events that may be lost when the backup's audit log replaces the current one. None of them records a key use,

@@ -286,6 +286,9 @@ impl Token {
         if store.read_only() {
             return self.recheck_officer(store, access);
         }
+        if act.is_some() {
+            self.catch_up_for_act()?;
+        }
         self.write(store, WriteDurability::OnDisk, |change| {
             logged_in_officer(access).map_or(Ok(()), |officer| check_login_valid(change, officer))?;
             act.map_or(Ok(()), |act| self.require_officers_approval(change, access.login, || act))?;

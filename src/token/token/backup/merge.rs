@@ -11,13 +11,13 @@
 use super::contents::{BackupContents, BackupReadState, read_and_verify_backup};
 use super::partial::is_awaiting_quorum;
 use super::restore::{MergeCounts, RestoreOutcome, build_restore_act, build_restore_audit_entry};
-use super::revocations::raise_logout_counters;
+use super::revocations::take_logout_counters;
 use super::two_person;
 use crate::audit::hash_line;
 use crate::store::{ExportedRow, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
 use crate::token::approvals::{Authority, is_registry_record};
-use crate::token::cluster::history::find_distrusted_keys;
-use crate::token::objects::restrictions;
+use crate::token::audit::history::find_distrusted_keys;
+use crate::token::objects::{closed, restrictions};
 use crate::token::policy::Operation;
 use crate::token::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
 use crate::token::records::client;
@@ -224,37 +224,48 @@ impl MergeWriter<'_> {
     fn write_batch(&mut self, last: bool) -> Result<()> {
         let (batch, before) = (std::mem::take(&mut self.batch), self.restored.clone());
         let (mut restored, act) = (before.clone(), self.act.take());
-        let written = self.token.write(self.store, WriteDurability::AsConfigured, |change| {
-            restored = before.clone();
-            check_login_valid(change, self.officer)?;
-            if change.member_id().is_none() {
-                return Err(Error::ActionProhibited.because("this token left its cluster during the merge"));
-            }
-            two_person::raise_formats_for(change, &self.contents.header)?;
-            if let Some(act) = &act {
-                let authority = Authority::officers(change)?;
-                self.token.require_approval(change, Some(self.officer), &authority, act)?;
-            }
-            let mut audit_entry = build_restore_audit_entry("merge", self.path, &self.contents.header, false);
-            let origin = ImportSource::Backup(&self.contents.accounts);
-            let mut importer = RecordImporter::new(change, self.officer, origin, &self.distrusted)?;
-            for row in &batch {
-                if Self::write_record(change, &mut importer, row, &mut restored)? {
-                    audit_entry = audit_entry.object(row.record.header.id);
+        // Only the first batch decides about approval.
+        let write = if act.is_some() { Token::write_act } else { Token::write };
+        let written = write(
+            self.token,
+            self.store,
+            WriteDurability::AsConfigured,
+            |change: &mut WriteTransaction<'_>| {
+                restored = before.clone();
+                check_login_valid(change, self.officer)?;
+                if change.member_id().is_none() {
+                    return Err(
+                        Error::ActionProhibited.because("this token left its cluster during the merge")
+                    );
                 }
-            }
-            audit_entry = audit_entry.detail("users", restored.users - before.users);
-            audit_entry = audit_entry.detail("objects", restored.objects - before.objects);
-            audit_entry = audit_entry.detail("updated", restored.merged.updated - before.merged.updated);
-            audit_entry = audit_entry.detail("removed", restored.merged.removed - before.merged.removed);
-            if last {
-                raise_logout_counters(change, &self.contents.logout_counters)?;
-                let MergeCounts { newer, destroyed, unknown, .. } = restored.merged;
-                audit_entry = audit_entry.detail("newer_here", newer).detail("destroyed_here", destroyed);
-                audit_entry = audit_entry.detail("unknown", unknown).detail("left_out", restored.skipped);
-            }
-            change.audit(Some(self.officer), audit_entry)
-        });
+                two_person::raise_formats_for(change, &self.contents.header)?;
+                if let Some(act) = &act {
+                    closed::record_original_hosts(change)?;
+                    let authority = Authority::officers(change)?;
+                    self.token.require_approval(change, Some(self.officer), &authority, act)?;
+                }
+                let mut audit_entry =
+                    build_restore_audit_entry("merge", self.path, &self.contents.header, false);
+                let origin = ImportSource::Backup(&self.contents.accounts);
+                let mut importer = RecordImporter::new(change, self.officer, origin, &self.distrusted)?;
+                for row in &batch {
+                    if Self::write_record(change, &mut importer, row, &mut restored)? {
+                        audit_entry = audit_entry.object(row.record.header.id);
+                    }
+                }
+                audit_entry = audit_entry.detail("users", restored.users - before.users);
+                audit_entry = audit_entry.detail("objects", restored.objects - before.objects);
+                audit_entry = audit_entry.detail("updated", restored.merged.updated - before.merged.updated);
+                audit_entry = audit_entry.detail("removed", restored.merged.removed - before.merged.removed);
+                if last {
+                    take_logout_counters(change, self.contents)?;
+                    let MergeCounts { newer, destroyed, unknown, .. } = restored.merged;
+                    audit_entry = audit_entry.detail("newer_here", newer).detail("destroyed_here", destroyed);
+                    audit_entry = audit_entry.detail("unknown", unknown).detail("left_out", restored.skipped);
+                }
+                change.audit(Some(self.officer), audit_entry)
+            },
+        );
         let pending = is_awaiting_quorum(written)?;
         self.restored = restored;
         self.restored.merged.pending |= pending;

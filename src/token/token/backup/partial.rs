@@ -8,7 +8,7 @@ use super::restore::{
     build_restore_audit_entry, check_cluster_mode, drop_pending_password_reset_requests, restore_all_records,
 };
 use super::revocations::{
-    DistrustedObjects, UsersLockedSinceBackup, list_locked_users, raise_logout_counters, relock_users,
+    DistrustedObjects, UsersLockedSinceBackup, list_locked_users, relock_users, take_logout_counters,
 };
 use super::versions::{ObjectLookup, ObjectSelector};
 use super::{notices, public_objects, two_person};
@@ -22,6 +22,7 @@ use crate::token::objects::sharing::{remove_user_objects, shared_object_term};
 use crate::token::objects::{closed, restrictions};
 use crate::token::policy::Operation;
 use crate::token::record_import::{ImportOutcome, ImportSource, RecordImporter};
+use crate::token::records::client::raise_logout_counters;
 use crate::token::records::login::check_login_valid;
 use crate::token::records::object::record_owner;
 use crate::token::records::token::ReadTokenRecord;
@@ -121,8 +122,8 @@ impl Token {
             .ok_or_else(|| build_no_such_user_error(name))?;
         let (policy, log) = (store.reset_policy()?, RotationLog::read(&store)?);
         let mut restored = RestoreOutcome::default();
-        let locked_since = UsersLockedSinceBackup::read(&store, user_records.contents.header.sequence)?;
-        let written = self.write(&store, WriteDurability::AsConfigured, |change| {
+        let locked_since = UsersLockedSinceBackup::read(&store, &user_records.contents)?;
+        let written = self.write_act(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             let id = user.header.id;
             if user.role == Role::Officer {
@@ -165,7 +166,7 @@ impl Token {
             relock_users(change, &locked)?;
             locked_since.apply(change, |user| user == id)?;
             restored.notices.locked.extend(change.user(id)?.filter(User::is_locked_by_officer).map(|user| user.name));
-            raise_logout_counters(change, &user_records.contents.logout_counters)?;
+            take_logout_counters(change, &user_records.contents)?;
             restored.details.add_user(change, id, policy)?;
             let audit_entry = build_restore_audit_entry("user", from.0, &user_records.contents.header, present).user(user.audit_principal());
             let audit_entry = user_records.objects.iter().fold(audit_entry, |audit_entry, row| audit_entry.object(row.record.header.id));

@@ -12,7 +12,7 @@ use super::details::RestoreDetails;
 use super::notices::{self, RestoreNotices};
 use super::public_objects;
 use super::revocations::{
-    DistrustedObjects, UsersLockedSinceBackup, list_locked_users, raise_logout_counters, relock_users,
+    DistrustedObjects, UsersLockedSinceBackup, list_locked_users, relock_users, take_logout_counters,
 };
 use super::two_person;
 use crate::audit::{Event, PendingAuditEntry};
@@ -169,6 +169,10 @@ impl Token {
         }
         let member = self.member_id()?.is_some();
         check_cluster_mode(cluster, member, member)?;
+        // A host that leaves its cluster changes only its own file, and may be all that is left of that cluster.
+        if cluster != ClusterRestoreMode::New {
+            self.catch_up_for_act()?;
+        }
         match scope {
             RestoreScope::Whole if cluster == ClusterRestoreMode::Merge => {
                 self.merge_backup(access, from, unknown, progress)
@@ -246,7 +250,7 @@ impl Token {
         let audit_entry = build_restore_audit_entry("whole", path, &contents.header, forced)
             .with_actor(Some(officer.audit_principal()));
         let audit_entry = if with_clients { audit_entry.detail("clients", "kept") } else { audit_entry };
-        let locked_since = UsersLockedSinceBackup::read(&store, contents.header.sequence)?;
+        let locked_since = UsersLockedSinceBackup::read(&store, &contents)?;
         let revoked =
             with_clients.then(|| find_revoked_without_mark(&store)).transpose()?.unwrap_or_default();
         let is_new_cluster = cluster == ClusterRestoreMode::New;
@@ -268,10 +272,13 @@ impl Token {
             let audit_entry =
                 audit_entry.detail("over_sequence", tip.sequence).detail("over_hash", hex(&tip.hash));
             let keys = (closed::closed_keys(change)?, &closed_keys[..]);
-            let approved = self.require_restore_approval(change, officer, act, keys)?;
-            let before = PreRestoreState::read(change, &log)?;
             // Leave the cluster first: otherwise removing the records would destroy them on every member.
             change.leave_cluster()?;
+            let approved = self.require_restore_approval(change, officer, act, keys)?;
+            closed_keys
+                .iter()
+                .try_for_each(|key| closed::record_restored_key(change, key.record.header.id))?;
+            let before = PreRestoreState::read(change, &log)?;
             change.delete_all_records()?;
             if with_log {
                 change.delete_audit_log()?;
@@ -282,7 +289,7 @@ impl Token {
             let mut clients = read_clients_to_keep(change, with_clients)?;
             clients.retain(|client| !revoked.contains(&client.id));
             before.reapply(change, cluster, &mut restored)?;
-            raise_logout_counters(change, &contents.logout_counters)?;
+            take_logout_counters(change, &contents)?;
             keep_clients(change, clients)?;
             remove_revoked_clients(change)?;
             if let Some(approved) = approved.filter(|_| with_log) {
@@ -373,11 +380,7 @@ impl<'a> PreRestoreState<'a> {
         relock_users(change, &self.locked)?;
         restored.notices.locked = list_locked_users(change)?.into_iter().map(|user| user.name).collect();
         client::replace_client_rows(change, &self.clients)?;
-        if cluster == ClusterRestoreMode::New {
-            clone::leave_cluster(change)?;
-        }
-        let counters = self.clients.iter().filter_map(|row| client::parse_logout_counter(&row.record.header));
-        raise_logout_counters(change, &counters.collect::<Vec<_>>())
+        if cluster == ClusterRestoreMode::New { clone::leave_cluster(change) } else { Ok(()) }
     }
 }
 

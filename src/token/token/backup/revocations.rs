@@ -1,13 +1,12 @@
 //! Preserves revocations across a restore: users locked by an officer, withdrawn trust, and logouts.
 
 use super::active_versions::list_index_scopes;
-use super::contents::BackupReadState;
-use crate::audit::Event;
+use super::contents::{BackupContents, BackupReadState};
 use crate::store::{BodyKey, ExportedRow, ReadRecords, RecordKind, Store, WriteTransaction};
-use crate::token::audit::for_each_entry;
-use crate::token::cluster::history::find_distrusted_keys;
+use crate::token::audit::history::{find_distrusted_keys, find_locked_users};
 use crate::token::objects::trusted;
-use crate::token::records::client;
+use crate::token::records::client::raise_logout_counters;
+use crate::token::records::marks::{Mark, is_mark};
 use crate::token::records::user::{ReadUsers, User};
 use cryptoki_sys::{CKA_CLASS, CKA_TRUSTED, CKO_DATA};
 use std::collections::BTreeSet;
@@ -20,8 +19,8 @@ use strongroom_model::token::Role;
 pub(super) struct DistrustedObjects(pub BTreeSet<Id>);
 
 impl DistrustedObjects {
-    /// Reads the distrusted objects from the audit log and from the trust markers on private keys. The markers also
-    /// reflect changes made on other hosts.
+    /// Reads what releases up to 0.4.0 record of withdrawn trust: audit entries, and terms on private keys.
+    /// [`DistrustedObjects::process_row`] adds the objects that have a mark.
     pub(crate) fn read(store: &Store) -> Result<DistrustedObjects> {
         let (mut ids, scopes) = (find_distrusted_keys(store)?, list_index_scopes(store)?);
         ids.extend(
@@ -46,6 +45,9 @@ impl DistrustedObjects {
     ) -> Result<()> {
         let ExportedRow::Record(row) = row else { return Ok(()) };
         let header = row.record.header;
+        if header.kind == RecordKind::Object && Mark::Distrust(header.id).is_on(store)? {
+            self.0.insert(header.id);
+        }
         let is_data = || read_state.check.has_term(row, &(CKA_CLASS, CKO_DATA.to_le_bytes().to_vec()));
         if header.kind != RecordKind::Object || header.owner != Id::NONE || is_data() {
             return Ok(());
@@ -124,20 +126,19 @@ pub(super) fn relock_users(change: &mut WriteTransaction<'_>, locked: &[User]) -
 pub(super) struct UsersLockedSinceBackup(BTreeSet<Id>);
 
 impl UsersLockedSinceBackup {
-    pub(crate) fn read(store: &Store, sequence: u64) -> Result<UsersLockedSinceBackup> {
-        let mut users = BTreeSet::new();
-        for_each_entry(store, sequence + 1, &mut |_, entry| {
-            let Some(user) = entry.user.as_ref().and_then(|user| Id::parse(user.id.as_bytes())) else {
-                return true;
-            };
-            // Count only locks set by an officer. The entry for an automatic lockout after failed logins has no actor.
-            if entry.event == Event::Locked.name() && entry.actor.is_some() {
-                users.insert(user);
-            } else if entry.event == Event::Unlocked.name() {
-                users.remove(&user);
+    pub(crate) fn read(store: &Store, backup: &BackupContents) -> Result<UsersLockedSinceBackup> {
+        // Releases up to 0.4.0 record a lock only in the log.
+        let mut users = find_locked_users(store, backup.header.sequence + 1)?;
+        for (id, then) in &backup.accounts {
+            let mark = Mark::Lock(*id);
+            if mark.is_on(store)? && mark.read(store)? > mark.find_in(&backup.logout_counters) {
+                // The mark of a lock by 0.4.0 is younger than the lock itself, which the backup may have seen.
+                let last_lock = store.user(*id).ok().flatten().and_then(|now| now.last_lock);
+                if last_lock.filter(|time| *time > 0).is_none_or(|time| Some(time) != then.last_lock) {
+                    users.insert(*id);
+                }
             }
-            true
-        })?;
+        }
         Ok(UsersLockedSinceBackup(users))
     }
 
@@ -159,12 +160,9 @@ impl UsersLockedSinceBackup {
     }
 }
 
-/// Raises users' logout counters to at least these values, so that logins that were ended stay invalid after a restore.
-pub(super) fn raise_logout_counters(change: &mut WriteTransaction<'_>, counters: &[(Id, u64)]) -> Result<()> {
-    for (user, count) in counters {
-        for _ in client::logout_count(change, *user)?..*count {
-            client::increment_logout_counter(change, *user)?;
-        }
-    }
-    Ok(())
+/// Raises an existing token's logout counters to those of a backup, so that logins that were ended stay invalid. It takes
+/// no marks: an officer can set those as they like in a copy of the token, and back that up.
+pub(super) fn take_logout_counters(change: &mut WriteTransaction<'_>, backup: &BackupContents) -> Result<()> {
+    let counters = backup.logout_counters.iter().filter(|(subject, _)| !is_mark(*subject));
+    raise_logout_counters(change, &counters.copied().collect::<Vec<_>>())
 }

@@ -133,7 +133,7 @@ impl Token {
                 acts::BACKUP_SCHEDULE_OFF.with(&[]),
             ),
         };
-        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+        self.write_act(&*self.store()?, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             self.require_officers_approval(change, Some(officer), || act)?;
             change.set_token_field(BACKUP_SCHEDULE_FIELD_TAG, value.map(Value::Bytes))?;

@@ -3,6 +3,7 @@
 use crate::store::{ReadRecords, Record, RecordKind, RecordRow, WriteTransaction};
 use crate::token::approvals::{Approved, Authority, REGISTRY_ID, Registry};
 use crate::token::objects::closed;
+use crate::token::records::marks::Mark;
 use crate::token::{Login, Token, formats};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -34,7 +35,8 @@ pub(super) fn may_replace_registry(
         Some(approver) => Err(Error::ActionProhibited.because(format_args!(
             "the backup has an officers' quorum, and the approver {} ({}), whose key this token does not have. A \
              restore neither drops that quorum nor brings back a removed approver: if the key is still good, register \
-             it first with `strongroom approver add` or `strongroom approver replace`",
+             it first with `strongroom approver add` or `strongroom approver replace`; if it was removed, restore \
+             users and keys with --only-user or --only-key",
             approver.name,
             approver.key.fingerprint()
         ))),
@@ -62,26 +64,45 @@ impl Token {
         mut act: Act,
         (present, in_backup): (Vec<RecordRow>, &[RecordRow]),
     ) -> Result<Option<Approved>> {
+        for row in in_backup.iter().filter(|row| closed::is_closed(change, row)) {
+            check_has_last_approvers(change, row)?;
+        }
+        closed::record_original_hosts(change)?;
         let mut affected = Vec::new();
         for key in present.into_iter().filter(|row| closed::is_closed(change, row)) {
             let id = key.record.header.id;
             act = match in_backup.iter().find(|row| row.record.header.id == id) {
                 Some(row) if row.record == key.record => continue,
-                Some(row) if has_earlier_approvers(row, &key) => {
-                    return Err(Error::ActionProhibited.because(format_args!(
-                        "the approvers of the closed key {id} have changed since this backup, and a restore never \
-                         brings earlier ones back: use a newer backup, or restore other users and keys with \
-                         --only-user or --only-key"
-                    )));
-                }
                 Some(_) => act.with("closed key rolled back", id),
                 None => act.with("closed key destroyed", id),
             };
             affected.push(key);
         }
+        affected.iter().try_for_each(|key| closed::record_generation(change, &key.record.header))?;
         let authority = closed::with_approvers_of(change, Authority::officers(change)?, &affected)?;
         self.require_approval(change, Some(officer), &authority, &act)
     }
+}
+
+/// Fails if a closed key in a backup has had other approvers since, even if it was then destroyed.
+fn check_has_last_approvers(records: &impl ReadRecords, row: &RecordRow) -> Result<()> {
+    let id = row.record.header.id;
+    // A damaged record must not prevent its restore.
+    let present =
+        records.full_record(id).ok().flatten().filter(|present| closed::is_closed(records, present));
+    if present.is_some_and(|key| has_earlier_approvers(row, &key)) || is_superseded(records, row)? {
+        return Err(Error::ActionProhibited.because(format_args!(
+            "the approvers of the closed key {id} have changed since this backup, and a restore never brings earlier \
+             ones back: use a newer backup, or restore other users and keys with --only-user or --only-key"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns whether this token has seen the closed key of `row` with later approvers.
+fn is_superseded(records: &impl ReadRecords, row: &RecordRow) -> Result<bool> {
+    let header = &row.record.header;
+    Ok(u64::from(closed::generation(header)) < Mark::KeyGeneration(header.id).read(records)?)
 }
 
 fn has_earlier_approvers(row: &RecordRow, key: &RecordRow) -> bool {
@@ -98,6 +119,9 @@ pub(super) fn would_harm_closed_key(
     let header = row.record.header;
     if header.is_tombstone_of(RecordKind::User) {
         return Ok(!is_written_by_member && !closed::closed_keys_of(records, header.id)?.is_empty());
+    }
+    if closed::is_closed(records, row) && is_superseded(records, row)? {
+        return Ok(true);
     }
     let key = records.full_record(header.id)?.filter(|present| closed::is_closed(records, present));
     Ok(key.is_some_and(|key| {

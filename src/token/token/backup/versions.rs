@@ -6,16 +6,17 @@ use super::contents::BackupContents;
 use super::details::RestoreDetails;
 use super::partial::is_awaiting_quorum;
 use super::restore::{RestoreOutcome, RestoreScope, build_restore_act, build_restore_audit_entry};
-use super::revocations::{DistrustedObjects, raise_logout_counters};
+use super::revocations::{DistrustedObjects, take_logout_counters};
 use super::{public_objects, two_person};
 use crate::store::{
     BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, WriteTransaction,
 };
 use crate::token::approvals::is_registry_record;
-use crate::token::cluster::history::find_rotated_keys;
+use crate::token::audit::history::find_rotated_keys;
 use crate::token::objects::restrictions;
 use crate::token::policy::Operation;
 use crate::token::record_import::{Decryptability, ImportSource, RecordImporter};
+
 use crate::token::records::login::check_login_valid;
 use crate::token::records::object::{record_owner, series_term};
 use crate::token::records::user::ReadUsers;
@@ -152,10 +153,16 @@ impl Token {
             _ => format!("the key {id}, with all versions"),
         };
         let act = build_restore_act(&what, &contents.header, &[("--force", force)]);
-        let written = self.write(&store, WriteDurability::AsConfigured, |change| {
-            restored = versions.restore(change, officer, (path, secrets), force, |change, replaced| {
-                self.require_restore_approval(change, officer, act, (replaced, &versions.rows)).map(drop)
-            })?;
+        let written = self.write_act(&store, WriteDurability::AsConfigured, |change| {
+            restored = versions.restore(
+                change,
+                officer,
+                (path, secrets),
+                force,
+                |change, replaced, in_backup| {
+                    self.require_restore_approval(change, officer, act, (replaced, in_backup)).map(drop)
+                },
+            )?;
             Ok(())
         });
         restored.merged.pending = is_awaiting_quorum(written)?;
@@ -186,7 +193,7 @@ impl KeyRestore<'_> {
         officer: &Arc<Login>,
         from: (&Path, &BackupSecret),
         force: bool,
-        require_approval: impl FnOnce(&mut WriteTransaction<'_>, Vec<RecordRow>) -> Result<()>,
+        require_approval: impl FnOnce(&mut WriteTransaction<'_>, Vec<RecordRow>, &[RecordRow]) -> Result<()>,
     ) -> Result<RestoreOutcome> {
         check_login_valid(change, officer)?;
         let named = self.rows.iter().find(|row| row.record.header.id == self.id);
@@ -202,7 +209,8 @@ impl KeyRestore<'_> {
         }
         two_person::raise_formats_for(change, &self.contents.header)?;
         let present = self.load_present_versions(change, &ids)?;
-        require_approval(change, present)?;
+        let in_backup = self.rows.iter().filter(|row| ids.contains(&row.record.header.id));
+        require_approval(change, present, &in_backup.cloned().collect::<Vec<_>>())?;
         restrictions::merge_for_keys(change, &self.restriction_rows, self.rows.iter())?;
         let origin = ImportSource::Backup(&self.contents.accounts);
         let mut importer = RecordImporter::new(change, officer, origin, &self.distrusted.0)?;
@@ -239,7 +247,7 @@ impl KeyRestore<'_> {
         public_objects::update_for_restored_keys(change, from, self.contents, &changed)?;
         public_objects::add_labels_to_notices(change, &changed, &mut restored.notices)?;
         restored.notices.untrusted = self.distrusted.filter_restored(&ids);
-        raise_logout_counters(change, &self.contents.logout_counters)?;
+        take_logout_counters(change, self.contents)?;
         Ok(restored)
     }
 

@@ -7,6 +7,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{Store, WriteTransaction};
 use crate::token::Token;
 use crate::token::cluster::members::{add_first_member, remove_former_cluster_records, validate_member_name};
+use crate::token::objects::closed;
 use crate::token::records::{client, host};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -15,8 +16,14 @@ use strongroom_base::error::{Error, Result};
 pub(in crate::token) fn leave_cluster(change: &mut WriteTransaction<'_>) -> Result<()> {
     change.leave_cluster()?;
     remove_former_cluster_records(change)?;
+    let counters = client::load_logout_counters(change)?;
     client::replace_client_rows(change, &[])?;
+    client::raise_logout_counters(change, &counters)?;
     let host = host::generate_identity(change)?;
+    // No key is as old as the new identity.
+    closed::closed_keys(change)?
+        .iter()
+        .try_for_each(|key| closed::record_restored_key(change, key.record.header.id))?;
     change.append_audit_entry(
         PendingAuditEntry::of(Event::ApplianceMade).detail("appliance", host.fingerprint()),
     )

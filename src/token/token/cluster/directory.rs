@@ -9,6 +9,7 @@ use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::Token;
 use crate::token::accounts::enrolment::unix_time;
 use crate::token::cluster::members::load_members;
+use crate::token::objects::closed;
 use crate::token::records::directory::{self, DirectoryEntry, PublishedAddress};
 use crate::token::records::host::{self, HostIdentity};
 use crate::token::transaction::WriteDurability;
@@ -69,7 +70,7 @@ fn list_signatures(
 ) -> impl Iterator<Item = (&MemberList, &(PublicKey, Signature))> {
     entries.iter().filter_map(|(_, entry)| match entry {
         DirectoryEntry::List(signed) => Some((&signed.list, signed.signatures.first()?)),
-        DirectoryEntry::Address(_) => None,
+        DirectoryEntry::Address(_) | DirectoryEntry::Invitation(_) => None,
     })
 }
 
@@ -269,6 +270,7 @@ impl Token {
             return Ok(());
         }
         self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
+            closed::record_original_hosts(change)?;
             let (old, new) = (host::load_or_generate_identity(change)?, host::generate_identity(change)?);
             let entry = PendingAuditEntry::of(Event::ApplianceMade).detail("appliance", new.fingerprint());
             change.append_audit_entry(entry.detail("replaces", old.fingerprint()))

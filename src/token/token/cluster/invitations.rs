@@ -1,16 +1,18 @@
 //! Invitations for new members: an officer approves a host in advance, by its name and a one-time code.
 //!
 //! Invitations are stored in one local row of the inviting host's token file. They are neither replicated nor backed
-//! up, so a code can be redeemed at only one place, in one transaction.
+//! up, so a code can be redeemed at only one place, in one transaction. The other members only get an announcement.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ReadRecords, RecordKind, WriteTransaction};
+use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::accounts::enrolment::unix_time;
 use crate::token::cluster::members::{self, JoinRequest, load_members};
 use crate::token::policy::{Operation, may_manage};
+use crate::token::records::directory::{self, AnnouncedInvitation, DirectoryEntry};
+use crate::token::records::issuer::Issuer;
 use crate::token::records::login::{Login, audit_principal, check_login_valid};
-use crate::token::records::user::{ReadUsers, User};
-use crate::token::records::{directory, user_keys};
+use crate::token::records::user::User;
+use crate::token::records::user_keys;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use serde::{Deserialize, Serialize};
@@ -47,6 +49,26 @@ struct Invitation {
     officer_last_lock: u64,
     /// The id of the member that has joined with this invitation.
     used_by: Option<[u8; 16]>,
+    /// The rest of the [`Issuer`]. Release 0.4.0 stores neither.
+    officer_logouts: Option<u64>,
+    officer_client: Option<[u8; 16]>,
+}
+
+impl Invitation {
+    fn issuer(&self) -> Issuer {
+        let (officer, client) = (Id(self.officer), self.officer_client.map(Id));
+        Issuer { officer, last_lock: self.officer_last_lock, logouts: self.officer_logouts, client }
+    }
+}
+
+/// An invitation with which a host could join now.
+pub struct OpenInvitation {
+    pub name: String,
+    /// A Unix time.
+    pub expires: u64,
+    /// The names of the officer and of the host that have issued it.
+    pub officer: String,
+    pub host: String,
 }
 
 /// Why a host cannot join with an invitation. The names are part of the join protocol.
@@ -58,7 +80,7 @@ pub enum InvitationRefusal {
     /// Another host has joined with it.
     Used,
     Expired,
-    /// The officer who issued it was deleted or locked.
+    /// The officer who issued it was deleted, locked or logged out by force, or their client was revoked.
     OfficerRevoked,
     /// It is for another name.
     WrongName,
@@ -67,6 +89,17 @@ pub enum InvitationRefusal {
     JoinerRemoved,
     InviterRemoved,
     TooManyMembers,
+}
+
+impl InvitationRefusal {
+    fn suggests_theft(self) -> bool {
+        !matches!(
+            self,
+            InvitationRefusal::NameInUse
+                | InvitationRefusal::InviterRemoved
+                | InvitationRefusal::TooManyMembers
+        )
+    }
 }
 
 /// The result of presenting an invitation.
@@ -80,7 +113,46 @@ fn load(records: &impl ReadRecords) -> Result<Vec<Invitation>> {
     Ok(json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default())
 }
 
+/// Returns the announcements of those of this host's `invitations` that are neither used nor expired.
+fn describe_unused(invitations: &[Invitation], host: Id) -> Vec<AnnouncedInvitation> {
+    let unused = invitations.iter().filter(|one| one.used_by.is_none() && one.expires > unix_time());
+    let describe = |one: &Invitation| AnnouncedInvitation {
+        name: one.name.clone(),
+        expires: one.expires,
+        host,
+        issuer: one.issuer(),
+    };
+    unused.map(describe).collect()
+}
+
+fn load_announcements(records: &impl ReadRecords) -> Result<Vec<(RecordHeader, AnnouncedInvitation)>> {
+    let select = |(header, entry)| match entry {
+        DirectoryEntry::Invitation(announced) => Some((header, announced)),
+        _ => None,
+    };
+    Ok(directory::load_entries(records)?.into_iter().filter_map(select).collect())
+}
+
+/// Makes this host's announcements match its invitations. Their records are used again, so that they do not pile up.
+fn announce(change: &mut WriteTransaction<'_>, invitations: &[Invitation]) -> Result<()> {
+    let Some(host) = change.member_id() else { return Ok(()) };
+    let (mut missing, mut own) = (describe_unused(invitations, host), load_announcements(change)?);
+    own.retain(|(_, announced)| {
+        announced.host == host && missing.extract_if(.., |one| one == announced).count() == 0
+    });
+    for (header, outdated) in own {
+        let withdrawn = (outdated.expires > 0).then_some(AnnouncedInvitation { expires: 0, ..outdated });
+        if let Some(next) = missing.pop().or(withdrawn) {
+            directory::save(change, &DirectoryEntry::Invitation(next).encode(), Some(header))?;
+        }
+    }
+    missing
+        .into_iter()
+        .try_for_each(|new| directory::save(change, &DirectoryEntry::Invitation(new).encode(), None))
+}
+
 fn save(change: &mut WriteTransaction<'_>, invitations: &[Invitation]) -> Result<()> {
+    announce(change, invitations)?;
     let json = serde_json::to_vec(invitations).map_err(|error| Error::GeneralError.because(error))?;
     let key = change.derived_secret(INVITATIONS_ROW_NAME.as_bytes());
     change.set_local_value(INVITATIONS_ROW_NAME, &user_keys::wrap(&key, &change.token_id().0, &json)?)
@@ -89,7 +161,7 @@ fn save(change: &mut WriteTransaction<'_>, invitations: &[Invitation]) -> Result
 /// Stores an invitation, and replaces an unused one for the same name.
 pub(super) fn issue(
     change: &mut WriteTransaction<'_>,
-    officer: &Arc<Login>,
+    (officer, issuer): (&Arc<Login>, Issuer),
     line: &JoinLine,
     lifetime: Duration,
 ) -> Result<()> {
@@ -111,9 +183,11 @@ pub(super) fn issue(
         proof_key: line.proof_key().to_vec(),
         name: name.to_owned(),
         expires: unix_time() + lifetime.as_secs(),
-        officer: officer.user.0,
-        officer_last_lock: officer.last_lock,
+        officer: issuer.officer.0,
+        officer_last_lock: issuer.last_lock,
         used_by: None,
+        officer_logouts: issuer.logouts,
+        officer_client: issuer.client.map(|client| client.0),
     });
     save(change, &invitations)?;
     let entry = PendingAuditEntry::of(Event::MemberInvited).detail("name", name);
@@ -129,10 +203,7 @@ fn authorize(
 ) -> Result<Redemption<Option<User>>> {
     let Some(invitation) = invitation else { return Ok(Err(InvitationRefusal::Unknown)) };
     let members = load_members(records)?;
-    let officer = records.user(Id(invitation.officer))?.filter(|officer| {
-        !officer.is_locked_by_officer()
-            && officer.last_lock.unwrap_or_default() <= invitation.officer_last_lock
-    });
+    let officer = invitation.issuer().find_officer(records)?;
     Ok(Err(match invitation.used_by {
         Some(user) if user != member.id.0 => InvitationRefusal::Used,
         _ if member.name != invitation.name => InvitationRefusal::WrongName,
@@ -165,8 +236,9 @@ impl Token {
     ) -> Result<JoinLine> {
         may_manage(access, Operation::ManageMembers)?;
         let officer = access.login.ok_or(Error::UserNotLoggedIn)?;
+        let issuer = self.issuer(officer);
         let line = JoinLine { inviter, name: name.to_owned(), code: Id::random()?.0 };
-        self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
+        self.write_act(&*self.store()?, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             if !load_members(change)?.iter().any(|member| Some(member.id) == change.member_id()) {
                 return Err(Error::ActionProhibited.because("this token is not a member of a cluster"));
@@ -174,7 +246,7 @@ impl Token {
             self.require_officers_approval(change, Some(officer), || {
                 acts::MEMBER_INVITE.with(&[&name, &acts::format_seconds(lifetime.as_secs())])
             })?;
-            issue(change, officer, &line, lifetime)
+            issue(change, (officer, issuer), &line, lifetime)
         })?;
         Ok(line)
     }
@@ -185,14 +257,37 @@ impl Token {
         Ok(invitation.map(|invitation| Secret::from(invitation.proof_key)))
     }
 
-    /// Checks whether [`Token::redeem_invitation`] would succeed.
+    /// Checks whether [`Token::redeem_invitation`] would succeed, and audits a refusal that suggests a stolen line.
     pub fn check_invitation(&self, id: &InvitationId, request: &JoinRequest) -> Result<Redemption<()>> {
         if self.was_removed_from_cluster()? {
             return Ok(Err(InvitationRefusal::InviterRemoved));
         }
         let store = self.store()?;
         let invitation = load(&*store)?.into_iter().find(|invitation| invitation.id == *id);
-        Ok(authorize(&*store, invitation.as_ref(), request)?.map(drop))
+        let redemption = authorize(&*store, invitation.as_ref(), request)?.map(drop);
+        if redemption.is_err_and(InvitationRefusal::suggests_theft) {
+            self.record_refused_invitation("join", invitation.as_ref().map(|invitation| &*invitation.name));
+        }
+        Ok(redemption)
+    }
+
+    /// Returns the invitations of all members with which a host could join now, sorted by name.
+    pub fn open_invitations(&self) -> Result<Vec<OpenInvitation>> {
+        let store = self.store()?;
+        let Some(own) = store.member_id()? else { return Ok(Vec::new()) };
+        let (members, mut open) = (load_members(&*store)?, Vec::new());
+        let announced = load_announcements(&*store)?.into_iter().map(|(_, announced)| announced);
+        let of_others = announced.filter(|one| one.host != own && one.expires > unix_time());
+        for AnnouncedInvitation { name, expires, host, issuer } in
+            of_others.chain(describe_unused(&load(&*store)?, own))
+        {
+            let host = members.iter().find(|member| member.id == host);
+            if let Some((host, officer)) = host.zip(issuer.find_officer(&*store)?) {
+                open.push(OpenInvitation { name, expires, officer: officer.name, host: host.name.clone() });
+            }
+        }
+        open.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(open)
     }
 
     /// Adds a member, which must have proved that it has the invitation, and returns the encrypted response for it.
@@ -241,5 +336,5 @@ fn add_member(
         .detail("fingerprint", request.fingerprint())
         .detail("invitation", hex(invitation));
     change.append_audit_entry(entry)?;
-    request.member.write(change, 1)
+    request.member.admit(change)
 }

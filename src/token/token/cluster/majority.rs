@@ -37,6 +37,11 @@ pub trait MajorityWriter: Send + Sync {
 
 /// A change that is being replicated to a majority.
 pub trait PendingWrite {
+    /// Returns whether preparing the write has also applied every change that the cluster had.
+    fn has_caught_up(&self) -> bool {
+        false
+    }
+
     /// Waits for the replication outcome of a change that was committed locally. Returns `Pending` if the outcome is
     /// still unknown at the deadline `until`.
     fn await_outcome(

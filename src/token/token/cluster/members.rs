@@ -12,9 +12,11 @@ use crate::store::{
 };
 use crate::token::approvals::Authority;
 use crate::token::cluster::invitations::{self, JOINED_WITH_ROW_NAME};
+use crate::token::objects::closed;
 use crate::token::policy::{Operation, may_manage};
 use crate::token::records::directory;
 use crate::token::records::host::{self, HostIdentity};
+use crate::token::records::issuer::Issuer;
 use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token, formats};
@@ -57,6 +59,12 @@ pub struct Member {
 }
 
 impl Member {
+    /// Adds a host that joins the cluster.
+    pub(super) fn admit(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
+        closed::record_original_hosts(change)?;
+        self.write(change, 1)
+    }
+
     pub(super) fn write(&self, change: &mut WriteTransaction<'_>, version: u64) -> Result<()> {
         let author = change.author();
         let header = RecordHeader {
@@ -313,7 +321,8 @@ impl Token {
                 );
                 return Ok(());
             }
-            lines.iter().try_for_each(|line| invitations::issue(change, officer, line, lifetime))
+            let issuer = (officer, Issuer::new(officer, None));
+            lines.iter().try_for_each(|line| invitations::issue(change, issuer, line, lifetime))
         })
         .map(drop)
     }
@@ -362,7 +371,7 @@ impl Token {
                 let audit_entry = PendingAuditEntry::of(event).object(request.member.id);
                 change.audit(access.login, audit_entry.detail("fingerprint", request.fingerprint()))?;
                 if !clone {
-                    request.member.write(change, 1)?;
+                    request.member.admit(change)?;
                 }
             }
             encrypt_approval(change, &store, request, &change.list(RecordKind::Member)?)

@@ -7,7 +7,6 @@ pub mod directory;
 pub mod epochs;
 pub mod feature_levels;
 pub mod freshness;
-pub(in crate::token) mod history;
 pub mod invitations;
 pub mod majority;
 pub mod members;

@@ -15,7 +15,7 @@ pub use related_objects::{RelatedObject, RelatedObjectOutcome};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction, real_path};
 use crate::token::approvals::Authority;
-use crate::token::cluster::history::{find_distrusted_keys, find_rotated_keys};
+use crate::token::audit::history::{find_distrusted_keys, find_rotated_keys};
 use crate::token::objects::rotation::undecrypted::find_first_version_id;
 use crate::token::objects::{closed, restrictions, trusted};
 use crate::token::policy::{self, Operation};
@@ -409,6 +409,9 @@ impl Token {
         notes: impl Iterator<Item = PendingAuditEntry>,
     ) -> Result<()> {
         let to = transfer.to.audit_origin_name(&transfer.destination.0)?;
+        if transfer.from.1.role == Role::Officer {
+            self.catch_up_for_act()?;
+        }
         self.write(&transfer.from.0, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, transfer.from.1)?;
             if transfer.from.1.role == Role::Officer {
@@ -433,7 +436,7 @@ impl Token {
     ) -> Result<Option<ResetKey>> {
         let to = transfer.to.audit_origin_name(&transfer.destination.0)?;
         let note = PendingAuditEntry::of(Event::ReplicatedOut).user(user.audit_principal()).detail("to", &to);
-        self.write(&transfer.from.0, WriteDurability::AsConfigured, |change| {
+        self.write_act(&transfer.from.0, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             self.require_officers_approval(change, Some(officer), || {
                 acts::USER_REPLICATE.with(&[

@@ -39,7 +39,7 @@ pub(super) fn with_attribute_values(audit_entry: PendingAuditEntry, changes: &Te
             Value::Date(None) => "-".to_owned(),
             _ => return audit_entry,
         };
-        // A restore reads the `trusted` detail to find keys from which trust was withdrawn (`cluster/history.rs`).
+        // A restore reads the `trusted` detail to find keys from which trust was withdrawn (`audit/history.rs`).
         let audit_entry =
             if *kind == CKA_TRUSTED { audit_entry.detail("trusted", &text) } else { audit_entry };
         audit_entry.detail(&format_attribute_names(&vec![(*kind, value.clone())]), text)
@@ -312,7 +312,7 @@ impl Token {
         }
         let written = self.write(&*self.store()?, request.durability(access.session), |change| {
             check_login_valid(change, login)?;
-            self.require_approval_of_trust(change, login, (&found, &object))?;
+            self.apply_trust_rules(change, login, (&found, &object))?;
             self.require_change_approval(
                 change,
                 login,

@@ -1,35 +1,40 @@
 //! Closed keys in the token: dealing them, and the acts of their owners that their approvers must sign.
 //!
 //! `model::object::closed` has the cryptography. `terms` answers the questions of those who cannot decrypt a key's record,
-//! and `changes` decides which changes need approval. Opening a key is in `openings`.
+//! `changes` decides which changes need approval, and `hosts` knows which hosts are as old as a key. Opening a key is in `openings`.
 
 mod changes;
+mod hosts;
 mod terms;
 
+pub(in crate::token) use hosts::{record_original_hosts, record_restored_key};
+pub use terms::KeyMargin;
 pub(super) use terms::{GENERATION_SHIFT, index_terms};
 pub(in crate::token) use terms::{
-    check_keys_keep_approvers, closed_keys, closed_keys_of, generation, is_closed, with_approvers_of,
-    with_destroyed_keys,
+    closed_keys, closed_keys_of, generation, holds_earlier_share, is_closed, record_generation,
+    with_approvers_of, with_destroyed_keys,
 };
 
 use super::changes::load_stored_object;
 use super::rotation::Activation;
 use super::sharing;
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{RecordHeader, WriteTransaction};
-use crate::token::approvals::{ApproverGroup, Authority, Registry};
+use crate::store::{ReadRecords, RecordHeader, WriteTransaction};
+use crate::token::approvals::{ApproverGroup, Authority, Registry, find_indispensable};
 use crate::token::policy::Operation;
 use crate::token::records::login::check_login_valid;
+use crate::token::records::marks::Mark;
 use crate::token::records::object::DecryptedObject;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token, formats};
 use cryptoki_sys::CKA_LABEL;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
 use strongroom_model::approval::acts::{self, ActKind};
 use strongroom_model::approval::{Act, Approver, ApproverKey, Named};
 use strongroom_model::object::Object;
-use strongroom_model::object::closed::{Dealing, KeyApprovers, close};
+use strongroom_model::object::closed::{CKA_STRONGROOM_DEALING, Dealing, KeyApprovers, close};
 use strongroom_model::token::Handle;
 
 /// Returns a key as an argument of an act.
@@ -38,8 +43,13 @@ pub(in crate::token) fn key_name(key: &DecryptedObject) -> Named {
 }
 
 /// Returns the approvers of a closed key, as the authority over its owner's acts.
-pub(in crate::token) fn approver_group(key: &Object) -> Result<ApproverGroup> {
-    let Dealing { summary, approvers, .. } = Dealing::of(key)?;
+pub(in crate::token) fn approver_group(
+    records: &impl ReadRecords,
+    id: Id,
+    key: &Object,
+) -> Result<ApproverGroup> {
+    let dealing = Dealing::of(key)?;
+    let Dealing { summary, approvers, .. } = &dealing;
     let label = strongroom_base::text::printable(&String::from_utf8_lossy(key.bytes(CKA_LABEL)));
     Ok(ApproverGroup {
         title: format!(
@@ -48,8 +58,15 @@ pub(in crate::token) fn approver_group(key: &Object) -> Result<ApproverGroup> {
         ),
         needs: approvers.needs(),
         keys: approvers.keys().to_vec(),
+        indispensable: find_indispensable(records, id, &dealing)?,
         binding: summary.digest(),
     })
+}
+
+/// Like [`approver_group`], for an act that collects the approvers' shares.
+pub(super) fn authority_with_shares(records: &impl ReadRecords, id: Id, key: &Object) -> Result<Authority> {
+    Ok(Authority::of(approver_group(records, id, key)?)
+        .with_attachment(key.bytes(CKA_STRONGROOM_DEALING).to_vec()))
 }
 
 /// Returns the approvers with their names. Only those in the registry get shares, because only their signatures count.
@@ -71,24 +88,33 @@ fn find_registered<'a>(
 
 const ADD_APPROVER_ADVICE: &str = "an officer registers it with `strongroom approver add`";
 
-/// Replaces a new key that names approvers with its stored form. `predecessor` is the version that it succeeds.
-pub(super) fn close_new_key(
-    change: &mut WriteTransaction<'_>,
-    key: &mut Object,
-    predecessor: Option<&Object>,
-) -> Result<()> {
+/// Replaces a new key that names approvers with its stored form.
+pub(super) fn close_new_key(change: &mut WriteTransaction<'_>, (id, key): (Id, &mut Object)) -> Result<()> {
     if !key.is_closed() {
         return Ok(());
     }
-    let (registry, approvers) = (Registry::load(change)?, KeyApprovers::of(key)?);
-    find_registered(&registry, &approvers, ADD_APPROVER_ADVICE)?;
+    deal(change, key, KeyApprovers::of(key)?)?;
+    hosts::record_new_key(change, id, None)
+}
+
+/// Like [`close_new_key`], for the version with this `id` that succeeds `predecessor`. It is dealt to those who have
+/// approved the rotation, whatever the stored attributes say.
+pub(super) fn close_next_version(
+    change: &mut WriteTransaction<'_>,
+    (id, key): (Id, &mut Object),
+    predecessor: &DecryptedObject,
+) -> Result<()> {
+    if !predecessor.key.is_closed() {
+        return close_new_key(change, (id, key));
+    }
+    deal(change, key, Dealing::of(predecessor.key.object())?.approvers)?;
+    hosts::record_new_key(change, id, Some(predecessor.header.id))
+}
+
+fn deal(change: &mut WriteTransaction<'_>, key: &mut Object, approvers: KeyApprovers) -> Result<()> {
+    find_registered(&Registry::load(change)?, &approvers, ADD_APPROVER_ADVICE)?;
     formats::raise_formats(change)?;
-    // A quorum that was set up after the first version gets no power over later ones.
-    let officers = match predecessor {
-        Some(predecessor) => Dealing::of(predecessor)?.officers,
-        None => registry.quorum.map(|quorum| quorum.id),
-    };
-    *key = close(key, approvers, officers)?;
+    *key = close(key, approvers)?;
     Ok(())
 }
 
@@ -111,7 +137,8 @@ impl Token {
         keys.dedup_by_key(|key| key.header.id);
         let (mut authority, mut act) = (Authority::default(), Act::new(kind));
         for key in keys {
-            authority = authority.and(approver_group(key.key.object())?);
+            record_generation(change, &key.header)?;
+            authority = authority.and(approver_group(change, key.header.id, key.key.object())?);
             act = act.with_named("key", &key_name(key));
         }
         self.require_approval(change, Some(login), &authority, &describe(act)).map(drop)
@@ -127,7 +154,7 @@ impl Token {
     ) -> Result<()> {
         if old.key.is_closed() {
             let advice = "a new version gets no share for a former approver, so first run `strongroom key set-approvers`";
-            find_registered(&Registry::load(change)?, &KeyApprovers::of(old.key.object())?, advice)?;
+            find_registered(&Registry::load(change)?, &Dealing::of(old.key.object())?.approvers, advice)?;
         }
         let how = match activation {
             Activation::Pending => "make a pending version",
@@ -164,21 +191,17 @@ impl Token {
         let written = self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, login)?;
             let (registry, stored) = (Registry::load(change)?, load_stored_object(change, login, &found)?);
-            let (named, dealing) =
-                (find_registered(&registry, &approvers, ADD_APPROVER_ADVICE)?, Dealing::of(&stored)?);
+            let named = find_registered(&registry, &approvers, ADD_APPROVER_ADVICE)?;
             let act = Act::new(&acts::KEY_SET_APPROVERS).with_named("key", &key_name(&found));
             let act = act.with("needs", needs).with_each("approvers", &named);
-            let authority = Authority::of(approver_group(&stored)?).with_attachment(dealing.encode());
+            let authority = authority_with_shares(change, found.header.id, &stored)?;
             let approved = self.require_approval(change, Some(login), &authority, &act)?;
             let approved = approved.ok_or(Error::GeneralError)?;
             let open = self.reconstruct_approved(&approved, &stored)?;
             let header = RecordHeader { version: found.header.version + 1, ..found.header };
-            sharing::write_with_new_data_key(
-                change,
-                login,
-                header,
-                &close(&open, approvers, dealing.officers)?,
-            )?;
+            let closed = close(&open, approvers)?;
+            sharing::write_with_new_data_key(change, login, header, &closed)?;
+            Mark::KeyGeneration(header.id).raise(change, Dealing::of(&closed)?.generation.into())?;
             // The former approvers' shares must not stay in the WAL.
             change.purge_overwritten_data();
             let names: Vec<_> = named.iter().map(|approver| approver.name.as_str()).collect();

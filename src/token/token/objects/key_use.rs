@@ -86,10 +86,9 @@ pub(crate) struct UsableKey<'a> {
 }
 
 impl UsableKey<'_> {
-    /// Audits the use if the key has CKA_STRONGROOM_AUDIT_USE, and returns the key. A key whose opening counts uses has
-    /// that attribute.
+    /// Counts the use of a closed key, audits the use if the key has CKA_STRONGROOM_AUDIT_USE, and returns the key.
     pub(crate) fn record_use(&self) -> Result<&Arc<Key>> {
-        if self.key.audits_use() {
+        if self.key.records_use() {
             self.count_and_audit_use()?;
         }
         Ok(&self.key)
@@ -102,7 +101,7 @@ impl UsableKey<'_> {
             Some((_, CKA_SIGN | CKA_SIGN_RECOVER | CKA_VERIFY | CKA_ENCRYPT | CKA_DECRYPT)) | None => None,
             Some((opening, _)) => Some(opening.begin_use()?),
         };
-        self.token.record_audit_entry(self.audit_entry())
+        if self.key.audits_use() { self.token.record_audit_entry(self.audit_entry()) } else { Ok(()) }
     }
 
     /// Returns the guard that an operation with this key must have, if the key is a closed one.

@@ -49,6 +49,18 @@ fn format_attribute_names(template: &Template) -> String {
     template.iter().map(|(kind, _)| name(*kind)).collect::<Vec<_>>().join(" ")
 }
 
+#[cold]
+fn build_indestructible_error(key: &Key) -> Error {
+    if !key.is_closed() {
+        return Error::ActionProhibited;
+    }
+    Error::ActionProhibited.because(format_args!(
+        "CKA_DESTROYABLE of the key is false, which cannot be undone; an officer on a host can still run `strongroom \
+         emergency destroy-key {}`",
+        key.id()
+    ))
+}
+
 impl Token {
     /// Atomically stores complete objects, assigns their `CKA_UNIQUE_ID`s, and returns their handles. `note` builds the
     /// audit entry that describes how they were created; it is called only if there are token objects.
@@ -85,7 +97,7 @@ impl Token {
                 idempotency::finalize_record_ids(change, &mut new_objects)?;
                 new_objects
                     .iter_mut()
-                    .try_for_each(|(_, object, _)| closed::close_new_key(change, object, None))?;
+                    .try_for_each(|(id, object, _)| closed::close_new_key(change, (*id, object)))?;
                 let stored = new_objects.iter().filter(|(_, object, _)| object.is_token());
                 let (records, ids) = (stored.clone().count(), stored.clone().map(|(id, ..)| *id));
                 let is_already_applied = Self::is_already_applied(change, ids)?;
@@ -216,7 +228,7 @@ impl Token {
             for handle in handles {
                 let (found, key) = self.resolve_handle(access, *handle)?;
                 if !key.object().flag(CKA_DESTROYABLE) {
-                    return Err(Error::ActionProhibited);
+                    return Err(build_indestructible_error(&key));
                 }
                 policy::check_object_permission(access, Operation::Destroy, &key, found.as_ref())?;
                 records.extend(found);

@@ -7,6 +7,7 @@
 //! All of this is in memory only, so a restart closes every key. Sessions never cache an open key: each operation looks it
 //! up here, and each step checks its opening. Any change to the key's record or to its restrictions ends its openings.
 
+mod ending;
 mod guard;
 mod opening;
 mod shares;
@@ -16,11 +17,11 @@ pub(crate) use opening::Opening;
 pub use opening::{OpeningClient, OpeningTerms};
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::token::approvals::{Authority, PendingRequest, remove_request};
+use crate::token::approvals::PendingRequest;
 use crate::token::objects::closed;
 use crate::token::records::object::DecryptedObject;
 use crate::token::transaction::WriteDurability;
-use crate::token::{Access, Login, Token};
+use crate::token::{Access, Token};
 use cryptoki_sys::*;
 use opening::{EndReason, KeyRevision, build_closed_error};
 use shares::ShareRecipient;
@@ -29,14 +30,17 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
-use strongroom_client::admin::requests::openings::{ClosedOpenings, MAX_OPENING_TIME};
+use strongroom_client::admin::requests::openings::{MAX_OPENING_TIME, OpeningView};
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, DEFAULT_LIFETIME, Named, Statement, acts};
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::CKA_STRONGROOM_AUDIT_USE;
-use strongroom_model::object::closed::{Dealing, is_same_closed_key};
+use strongroom_model::object::closed::is_same_closed_key;
 use strongroom_model::token::Handle;
+
+/// The longest path on Linux.
+const MAX_COMMAND_NAME_LENGTH: usize = 4096;
 
 /// A token's openings, shared by all applications of a service.
 #[derive(Default)]
@@ -64,6 +68,8 @@ fn check_terms(key: &Key, terms: &OpeningTerms) -> Result<()> {
         "the digest must be a SHA-256, SHA-384 or SHA-512"
     } else if terms.digest.is_some() && !(key.class() == CKO_PRIVATE_KEY && key.has_usage(CKA_SIGN)) {
         "only a private key that signs can be opened for a digest"
+    } else if terms.command.as_ref().is_some_and(|name| name.len() > MAX_COMMAND_NAME_LENGTH) {
+        "the command's name is too long"
     } else {
         return Ok(());
     };
@@ -98,13 +104,15 @@ impl Token {
     ) -> Result<PendingRequest> {
         let (record, revision) = self.read_key_to_open(access, handle)?;
         check_terms(&record.key, &terms)?;
-        let object = record.key.object();
         let authority =
-            Authority::of(closed::approver_group(object)?).with_attachment(Dealing::of(object)?.encode());
+            closed::authority_with_shares(&*self.store()?, record.header.id, record.key.object())?;
         let act = build_act(&closed::key_name(&record), &terms);
         let request = self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
             self.create_request(change, access.login, &authority, &act, id, DEFAULT_LIFETIME)
         })?;
+        if terms.command.is_some() {
+            self.own_openings.write().push((record.header.id, id));
+        }
         let (statement, closed_key) = (request.statement.clone(), record.key);
         let mut openings = self.openings.write();
         openings.requested.retain(|other| other.statement.nonce != id);
@@ -140,12 +148,21 @@ impl Token {
                 return Err(Error::ActionProhibited.because("the request was altered in the token's file"));
             }
             let mut object = self.reconstruct_approved(&approved, requested.closed_key.object())?;
-            if requested.terms.is_limited() {
+            if requested.terms.is_audited() {
                 object.set(CKA_STRONGROOM_AUDIT_USE, Value::Bool(true));
             }
-            let opening = Opening::new(id, Key::new(object), requested.terms.clone(), requested.revision);
+            let opening = Opening::new(
+                &requested.statement,
+                Key::new(object),
+                requested.terms.clone(),
+                requested.revision,
+            );
             let until = humantime::format_rfc3339_seconds(opening.until);
-            change.audit(None, build_audit_entry(Event::KeyOpened, &opening).detail("until", until))?;
+            let entry = build_audit_entry(Event::KeyOpened, &opening).detail("until", until);
+            change.audit(
+                None,
+                opening.terms.command.iter().fold(entry, |entry, name| entry.detail("command", name)),
+            )?;
             Ok(Arc::new(opening))
         })?;
         {
@@ -158,6 +175,8 @@ impl Token {
             let is_replaced = |other: &&Arc<Opening>| {
                 (other.revision.key_id(), other.terms.client)
                     == (opening.revision.key_id(), opening.terms.client)
+                    && other.terms.command.is_none()
+                    && opening.terms.command.is_none()
             };
             openings.open.iter().filter(is_replaced).for_each(|other| other.end(EndReason::Replaced));
             openings.open.push(Arc::clone(&opening));
@@ -170,68 +189,16 @@ impl Token {
         self.openings.read().requested.iter().find(|requested| requested.statement.nonce == id).cloned()
     }
 
-    /// Closes a key at this host for all clients, and withdraws the requests to open it. Anybody who can see the key may
-    /// do so. The key is closed even if the audit log cannot be written.
-    pub fn close_key(&self, access: Access<'_>, handle: Handle) -> Result<ClosedOpenings> {
+    /// Describes a key's openings at this host, for anybody who can see the key.
+    pub fn list_openings(&self, access: Access<'_>, handle: Handle) -> Result<Vec<OpeningView>> {
         let key = self.resolve_stored_key(access, handle)?.header.id;
-        let (ended, requests) = {
-            let mut openings = self.openings.write();
-            let of_key = openings.requested.iter().filter(|requested| requested.revision.key_id() == key);
-            let requests: Vec<_> = of_key.map(|requested| requested.statement.nonce).collect();
-            requests.iter().for_each(|id| openings.forget_request(*id));
-            let ended = openings.open.extract_if(.., |opening| opening.revision.key_id() == key);
-            (ended.collect::<Vec<_>>(), requests)
-        };
-        let openings = ended.iter().filter(|opening| opening.end_reason().is_none()).count();
-        ended.iter().for_each(|opening| opening.end(EndReason::Closed));
-        self.audit_ended_openings(access.login, &ended)?;
-        if !requests.is_empty() {
-            self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
-                for id in &requests {
-                    if remove_request(change, *id)? {
-                        let entry = PendingAuditEntry::of(Event::ApprovalCanceled).detail("id", id);
-                        change.audit(access.login, entry.detail("act", acts::KEY_OPEN.name))?;
-                    }
-                }
-                Ok(())
-            })?;
-        }
-        Ok(ClosedOpenings { openings, requests: requests.len() })
-    }
-
-    /// Wipes the keys whose opening has ended, and the recipient keys of expired requests. A service calls this every
-    /// second. The limits of an opening do not depend on that: each use checks them.
-    pub fn remove_ended_openings(&self) {
-        let open = {
-            let mut openings = self.openings.write();
-            openings.forget_expired_requests();
-            openings.open.clone()
-        };
-        if open.is_empty() {
-            return;
-        }
-        if let Ok(store) = self.store() {
-            // An unreadable file has been logged, and also fails the key's next use.
-            for opening in &open {
-                let _ = opening.confirm_revision(&store, None);
-            }
-        }
-        let has_ended = |opening: &mut Arc<Opening>| opening.end_reason().is_some();
-        let ended: Vec<_> = self.openings.write().open.extract_if(.., has_ended).collect();
-        if let Err(error) = self.audit_ended_openings(None, &ended) {
-            log::warn!("a key was closed, but the audit log could not record that: {error}");
-        }
-    }
-
-    fn audit_ended_openings(&self, actor: Option<&Arc<Login>>, ended: &[Arc<Opening>]) -> Result<()> {
-        ended.iter().try_for_each(|opening| {
-            let reason = opening.end_reason().unwrap_or(EndReason::Closed).name();
-            let mut entry = build_audit_entry(Event::KeyClosed, opening).detail("reason", reason);
-            if opening.terms.is_limited() {
-                entry = entry.detail("uses", opening.counted_uses());
-            }
-            self.record_audit_entry(entry.with_actor(actor.map(|login| login.audit_principal())))
-        })
+        self.remove_ended_openings();
+        let open = self.openings.read().open.clone();
+        Ok(open
+            .iter()
+            .filter(|opening| opening.revision.key_id() == key)
+            .map(|opening| opening.describe())
+            .collect())
     }
 
     /// Returns the number of keys that are open in this process, for any client.
@@ -257,10 +224,13 @@ impl Token {
     pub(super) fn opening_of(&self, key: &Key) -> Result<Arc<Opening>> {
         let (client, id) = (self.served_client(), key.object().unique_id());
         let is_wanted = |opening: &&Arc<Opening>| {
-            Some(opening.terms.client) == client && opening.key.object().unique_id() == id
+            Some(opening.terms.client) == client
+                && opening.key.object().unique_id() == id
+                && opening.end_reason().is_none()
         };
-        // An opening that was replaced precedes its replacement.
-        let opening = self.openings.read().open.iter().rfind(is_wanted).cloned();
+        // An opening for a command can overlap others, and goes first so that its uses are audited. Then the newest does.
+        let is_for_command = |opening: &&Arc<Opening>| opening.terms.command.is_some();
+        let opening = self.openings.read().open.iter().filter(is_wanted).max_by_key(is_for_command).cloned();
         let opening = opening.ok_or_else(|| build_closed_error(key))?;
         let (file, position) = {
             let index = self.index.read();

@@ -479,7 +479,10 @@ impl ObjectRotation {
             rewrite_object(change, login, old, &next, &[])?;
         }
         let mut new = self.new.clone();
-        closed::close_new_key(change, &mut new, self.old.as_ref().map(|old| old.key.object()))?;
+        match &self.old {
+            Some(old) => closed::close_next_version(change, (self.id, &mut new), old)?,
+            None => closed::close_new_key(change, (self.id, &mut new))?,
+        }
         if !new.is_private() {
             new.set(CKA_STRONGROOM_OWNER, Value::Bytes(login.user.0.to_vec()));
         }

@@ -16,6 +16,7 @@ use crate::token::objects::session_copies::fingerprint_key;
 use crate::token::objects::sharing;
 use crate::token::policy::{self, Operation, attacks};
 use crate::token::records::login::check_login_valid;
+use crate::token::records::marks::Mark;
 use crate::token::records::object::DecryptedObject;
 use crate::token::records::user::ReadUsers;
 use crate::token::transaction::WriteDurability;
@@ -88,6 +89,11 @@ pub(crate) fn withdraw_trust(change: &mut WriteTransaction<'_>, id: Id, owner: I
     change.add_terms(id, owner, &[trust_index_term(false)])
 }
 
+/// Records a withdrawal of trust, or its end, so that no restore undoes it.
+fn record_trust(change: &mut WriteTransaction<'_>, id: Id, is_trusted: bool) -> Result<()> {
+    Mark::Distrust(id).switch(change, !is_trusted)
+}
+
 /// Returns whether an officer who turns `before` into `after`, or creates `after`, extends the trust in anything.
 fn extends_trust(login: Option<&Arc<Login>>, before: Option<&Object>, after: &Object) -> bool {
     if login.is_none_or(|login| login.role != Role::Officer) {
@@ -110,10 +116,11 @@ impl Token {
         after: &Object,
     ) -> Result<()> {
         let is_requestable = before.is_some() && after.is_token() && after.class() != CKO_TRUST;
-        if !extends_trust(access.login, before, after)
-            || is_requestable
-            || Authority::officers(&*self.store()?)?.is_empty()
-        {
+        if !extends_trust(access.login, before, after) {
+            return Ok(());
+        }
+        self.catch_up_for_act()?;
+        if is_requestable || Authority::officers(&*self.store()?)?.is_empty() {
             return Ok(());
         }
         Err(Error::ActionProhibited.because(
@@ -122,13 +129,17 @@ impl Token {
         ))
     }
 
-    /// Spends the approval that an officer needs to trust a public object, or to add a usage to a trusted one.
-    pub(super) fn require_approval_of_trust(
+    /// Spends the approval that an officer needs to trust a public object, or to add a usage to a trusted one. Also marks
+    /// a withdrawal of trust.
+    pub(super) fn apply_trust_rules(
         &self,
         change: &mut WriteTransaction<'_>,
         login: &Arc<Login>,
         (found, after): (&DecryptedObject, &Object),
     ) -> Result<()> {
+        if found.key.flag(CKA_TRUSTED) != after.flag(CKA_TRUSTED) {
+            record_trust(change, found.header.id, after.flag(CKA_TRUSTED))?;
+        }
         if !extends_trust(Some(login), Some(found.key.object()), after) {
             return Ok(());
         }
@@ -150,6 +161,9 @@ impl Token {
             Error::ArgumentsBad
                 .because(format_args!("there is no secret key with CKA_PRIVATE set and id {id}"))
         };
+        if trusted {
+            self.catch_up_for_act()?;
+        }
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, login)?;
             let record = change.load(RecordKind::Object, id)?.ok_or_else(not_found)?;
@@ -168,6 +182,7 @@ impl Token {
                 let authority = Authority::officers(change)?.for_content(&Hash::Sha256.digest(&record.body));
                 self.require_approval(change, Some(login), &authority, &act)?;
             }
+            record_trust(change, id, trusted)?;
             change.remove_term(id, owner, &trust_index_term(!trusted))?;
             change.add_terms(id, owner, &[trust_index_term(trusted)])?;
             change.bump_version(id)?;

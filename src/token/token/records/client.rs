@@ -11,7 +11,9 @@ use crate::store::{
     BodyKey, FORMAT_MARKER_ID, IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction,
 };
 use crate::token::records::directory::is_directory_record;
+use crate::token::records::issuer::Issuer;
 use strongroom_base::error::{Error, Result};
+use strongroom_client::admin::requests::{decode, encode};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 
@@ -34,6 +36,9 @@ const TICKET_SECRET_FIELD: u64 = 44;
 const INVITED_BY_FIELD: u64 = 45;
 const PERIOD_FIELD: u64 = 46;
 const RENEWS_FIELD: u64 = 47;
+const ISSUER_FIELD: u64 = 48;
+/// The maximum number of fields in an encoded [`Issuer`].
+const MAX_ISSUER_ITEMS: usize = 16;
 
 /// An enrolled or invited client machine. Times are Unix seconds.
 #[derive(Clone)]
@@ -55,6 +60,8 @@ pub struct Client {
     pub(in crate::token) officer_changes: u32,
     /// The host that invited the client, and the only one that can enrol it. `None` if that is unknown.
     pub invited_by: Option<Id>,
+    /// Who has invited the client. `None` once it is enrolled, or if an older build invited it.
+    pub(in crate::token) issuer: Option<Issuer>,
     /// The SHA-256 digest of the client's credential. Before enrolment the credential is the invitation code and host
     /// key; afterwards it is the certificate.
     pub(in crate::token) credential_digest: Vec<u8>,
@@ -100,6 +107,7 @@ impl Client {
             renews: fields.number(RENEWS_FIELD).is_some(),
             officer_changes: record.header.strictness(),
             invited_by: Some(invited_by).filter(|host| ![Id::NONE, records.token_id()].contains(host)),
+            issuer: fields.get(ISSUER_FIELD).and_then(|field| decode(field.bytes()?, MAX_ISSUER_ITEMS).ok()),
             credential_digest: fields.bytes(CREDENTIAL_DIGEST_FIELD).to_vec(),
             ticket_secret: fields.bytes(TICKET_SECRET_FIELD).to_vec(),
         }))
@@ -143,6 +151,7 @@ impl Client {
         ] {
             number.into_iter().for_each(|number| fields.set(field, Value::Ulong(number)));
         }
+        self.issuer.iter().for_each(|issuer| fields.set(ISSUER_FIELD, Value::Bytes(encode(issuer))));
         write_next_version(
             change,
             (CLIENT_OWNER, self.id),
@@ -161,11 +170,8 @@ fn write_next_version(
     body: &[u8],
     terms: &[IndexTerm],
 ) -> Result<()> {
-    let (version, author, key) = (
-        load_record_version(change, id)? + 1,
-        change.token_id(),
-        change.derived_secret(RECORD_KEY_DERIVATION_LABEL),
-    );
+    let version = load_record_version(change, id)? + 1;
+    let (author, key) = (change.token_id(), change.derived_secret(RECORD_KEY_DERIVATION_LABEL));
     let mut header =
         RecordHeader { kind: RecordKind::Object, id, version, epoch: 1, author, owner, flags: 0 };
     header.set_strictness(strictness);
@@ -198,6 +204,26 @@ pub(crate) fn parse_logout_counter(header: &RecordHeader) -> Option<(Id, u64)> {
 /// counter before that change.
 pub(in crate::token) fn increment_logout_counter(change: &mut WriteTransaction<'_>, user: Id) -> Result<()> {
     write_next_version(change, (LOGOUT_COUNTER_OWNER, flip_user_and_counter_id(user)), 0, &[], &[])
+}
+
+/// Raises logout counters to at least these values, so that logins that were ended stay invalid after a restore.
+pub(in crate::token) fn raise_logout_counters(
+    change: &mut WriteTransaction<'_>,
+    counters: &[(Id, u64)],
+) -> Result<()> {
+    for (user, count) in counters {
+        (logout_count(change, *user)?..*count).try_for_each(|_| increment_logout_counter(change, *user))?;
+    }
+    Ok(())
+}
+
+/// Returns all logout counters, and with them all marks (`marks.rs`).
+pub(in crate::token) fn load_logout_counters(records: &impl ReadRecords) -> Result<Vec<(Id, u64)>> {
+    Ok(records
+        .find(RecordKind::Object, &[LOGOUT_COUNTER_OWNER], &[])?
+        .iter()
+        .filter_map(parse_logout_counter)
+        .collect())
 }
 
 /// Returns the id whose logout counter marks a certificate as revoked: the first half of the certificate's digest.

@@ -1,4 +1,5 @@
-//! The records of a cluster's directory: hosts' signatures of member lists, and members' addresses.
+//! The records of a cluster's directory: hosts' signatures of member lists, members' addresses, and announcements of
+//! invitations.
 //!
 //! They have the owner id of logout counters, because older builds replicate such records without reading them, do not
 //! count them as objects, and drop them when a token leaves its cluster. Each has a random id and one writer, so hosts
@@ -6,6 +7,7 @@
 
 use crate::store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::records::client::{LOGOUT_COUNTER_OWNER, RECORD_KEY_DERIVATION_LABEL};
+use crate::token::records::issuer::Issuer;
 use strongroom_base::codec::{DecodeLimits, Fields, Reader, Writer};
 use strongroom_base::error::{Result, without_error_logging};
 use strongroom_client::cluster::directory::{MAX_MEMBERS, MemberAddress, SignedMemberList};
@@ -24,11 +26,24 @@ pub struct PublishedAddress {
     pub is_configured: bool,
 }
 
+/// Tells the other members of an invitation, so that each can list it. It has no secret, and admits nobody.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AnnouncedInvitation {
+    /// The invited host's name.
+    pub name: String,
+    /// A Unix time, or 0 once the invitation was used or replaced.
+    pub expires: u64,
+    /// The inviting host.
+    pub host: Id,
+    pub issuer: Issuer,
+}
+
 /// The content of one record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DirectoryEntry {
     List(SignedMemberList),
     Address(PublishedAddress),
+    Invitation(AnnouncedInvitation),
 }
 
 impl DirectoryEntry {
@@ -38,6 +53,9 @@ impl DirectoryEntry {
             DirectoryEntry::List(signed) => body.fields(&[("list", signed)]),
             DirectoryEntry::Address(PublishedAddress { signed, is_configured }) => {
                 body.fields(&[("address", signed), ("configured", is_configured)]);
+            }
+            DirectoryEntry::Invitation(AnnouncedInvitation { name, expires, host, issuer }) => {
+                body.fields(&[("invited", name), ("expires", expires), ("host", host), ("issuer", issuer)]);
             }
         }
         body.finish()
@@ -49,6 +67,11 @@ impl DirectoryEntry {
         let mut fields = Fields::read(&mut Reader::new(body, &limits)).ok()?;
         if let Ok(signed) = fields.take("list") {
             return Some(DirectoryEntry::List(signed));
+        }
+        if let Ok(name) = fields.take("invited") {
+            let (expires, host) = (fields.take("expires").ok()?, fields.take("host").ok()?);
+            let issuer = fields.take("issuer").ok()?;
+            return Some(DirectoryEntry::Invitation(AnnouncedInvitation { name, expires, host, issuer }));
         }
         let (signed, is_configured) = (fields.take("address").ok()?, fields.take("configured").ok()?);
         Some(DirectoryEntry::Address(PublishedAddress { signed, is_configured }))

@@ -1,13 +1,16 @@
-//! What a host knows about a closed key without its owner: that it is closed, how many of which approvers it needs, and
-//! which officers' quorum may destroy it. Each fact is a search term in the owner's scope, authenticated with the record.
+//! What a host knows about a closed key without its owner: that it is closed, and how many of which approvers it needs.
+//! Each fact is a search term in the owner's scope, authenticated with the record.
 
-use crate::store::{IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow};
+use crate::store::{IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
+use crate::token::Token;
 use crate::token::approvals::{ApproverGroup, Authority, Registry};
+use crate::token::audit::find_removed_approvers;
+use crate::token::records::marks::Mark;
 use crate::token::records::user::ReadUsers;
 use std::collections::BTreeSet;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
-use strongroom_model::approval::{Act, ApproverKey};
+use strongroom_model::approval::{Act, Fingerprint};
 use strongroom_model::object::closed::{CKA_STRONGROOM_DEALING, Dealing, MAX_APPROVERS};
 
 /// The position of a dealing's generation in its record's strictness. It is above every other bit, so that no concurrent
@@ -26,19 +29,20 @@ fn needs_term(needs: usize) -> IndexTerm {
     term("needs", &[needs as u8])
 }
 
-fn approver_term(key: &ApproverKey) -> IndexTerm {
-    term("approver", &key.fingerprint().0)
+/// Release 0.4.0 does not write this term.
+fn dealt_term(count: usize) -> IndexTerm {
+    term("dealt", &[count as u8])
 }
 
-fn officers_term(quorum: Id) -> IndexTerm {
-    term("officers", &quorum.0)
+fn approver_term(key: Fingerprint) -> IndexTerm {
+    term("approver", &key.0)
 }
 
 /// Returns the terms of a closed key, besides those that every key has.
 pub(in crate::token::objects) fn index_terms(dealing: &Dealing) -> Vec<IndexTerm> {
-    let approvers = dealing.approvers.keys().iter().map(approver_term);
-    let counts = [closed_term(), needs_term(dealing.approvers.needs())];
-    counts.into_iter().chain(approvers).chain(dealing.officers.map(officers_term)).collect()
+    let (needs, keys) = (dealing.approvers.needs(), dealing.approvers.keys());
+    let approvers = keys.iter().map(|key| approver_term(key.fingerprint()));
+    [closed_term(), needs_term(needs), dealt_term(keys.len())].into_iter().chain(approvers).collect()
 }
 
 fn has_term(records: &impl ReadRecords, row: &RecordRow, term: &IndexTerm) -> bool {
@@ -53,6 +57,14 @@ pub(in crate::token) fn is_closed(records: &impl ReadRecords, row: &RecordRow) -
 /// Returns how often the closed key with this header has had its approvers changed.
 pub(in crate::token) fn generation(header: &RecordHeader) -> u32 {
     header.strictness() >> GENERATION_SHIFT
+}
+
+/// Marks a key's generation, so that no restore brings back earlier approvers after the key is gone.
+pub(in crate::token) fn record_generation(
+    change: &mut WriteTransaction<'_>,
+    header: &RecordHeader,
+) -> Result<()> {
+    Mark::KeyGeneration(header.id).raise(change, generation(header).into())
 }
 
 /// Returns all closed keys, sorted by id.
@@ -73,6 +85,22 @@ pub(in crate::token) fn closed_keys_of(records: &impl ReadRecords, owner: Id) ->
     ids.into_iter().filter_map(|id| records.full_record(id).transpose()).collect()
 }
 
+/// Returns whether this approver's key holds a share of a closed key that release 0.4.0 has dealt.
+pub(in crate::token) fn holds_earlier_share(
+    records: &impl ReadRecords,
+    approver: Fingerprint,
+) -> Result<bool> {
+    let is_earlier =
+        |key: &RecordRow| !(2..=MAX_APPROVERS).any(|count| has_term(records, key, &dealt_term(count)));
+    Ok(closed_keys(records)?
+        .iter()
+        .any(|key| has_term(records, key, &approver_term(approver)) && is_earlier(key)))
+}
+
+fn name_owner(records: &impl ReadRecords, key: &RecordHeader) -> Result<String> {
+    Ok(records.user(key.owner)?.map_or_else(|| key.owner.to_string(), |user| user.name))
+}
+
 /// Returns those approvers of a closed key who are in `registry`.
 fn registered_group(
     records: &impl ReadRecords,
@@ -86,19 +114,19 @@ fn registered_group(
             .because(format_args!("the closed key {} does not say how many approvers it needs", header.id))
     })?;
     let keys = registry.approvers.iter().map(|approver| approver.key.clone());
-    let owner = records.user(header.owner)?.map_or_else(|| header.owner.to_string(), |user| user.name);
     Ok(ApproverGroup {
-        title: format!("the closed key {} of {owner}", header.id),
+        title: format!("the closed key {} of {}", header.id, name_owner(records, header)?),
         needs,
-        keys: keys.filter(|approver| has_term(records, key, &approver_term(approver))).collect(),
+        keys: keys
+            .filter(|approver| has_term(records, key, &approver_term(approver.fingerprint())))
+            .collect(),
+        indispensable: Vec::new(),
         binding: [&header.id.0[..], &generation(header).to_le_bytes()].concat(),
     })
 }
 
 /// Extends the authority over an officer's act by the approvers of each closed key among the `destroyed` rows.
-///
-/// The officers' quorum suffices for a key that was made while it was in force. A later quorum does not, because one officer
-/// can set up a quorum of invented people.
+/// The officers' quorum never suffices, because one officer can set up a quorum of invented people.
 pub(in crate::token) fn with_approvers_of(
     records: &impl ReadRecords,
     mut authority: Authority,
@@ -106,9 +134,7 @@ pub(in crate::token) fn with_approvers_of(
 ) -> Result<Authority> {
     let registry = Registry::load(records)?;
     for key in destroyed.iter().filter(|row| is_closed(records, row)) {
-        if !registry.quorum.as_ref().is_some_and(|quorum| has_term(records, key, &officers_term(quorum.id))) {
-            authority = authority.and(registered_group(records, &registry, key)?);
-        }
+        authority = authority.and(registered_group(records, &registry, key)?);
     }
     Ok(authority)
 }
@@ -118,23 +144,40 @@ pub(in crate::token) fn with_destroyed_keys(act: Act, keys: &[RecordRow]) -> Act
     act.with_each("closed key destroyed", keys.iter().map(|key| key.record.header.id))
 }
 
-/// Fails with `ActionProhibited` if a change of the registry takes an approver from a closed key that cannot spare one.
-pub(in crate::token) fn check_keys_keep_approvers(
-    records: &impl ReadRecords,
-    before: &Registry,
-    after: &Registry,
-) -> Result<()> {
-    for key in closed_keys(records)? {
-        let ApproverGroup { title, needs, keys, .. } = registered_group(records, before, &key)?;
-        let left = keys.iter().filter(|key| after.with_key(key).is_some()).count();
-        if left < needs.min(keys.len()) {
-            return Err(Error::ActionProhibited.because(format_args!(
-                "{title} needs {needs} approvers, and would have only {left}; its owner must first run `strongroom key \
-                 set-approvers`, or delete it. If too few key files are left for that, leave this approver registered: \
-                 register the new key under a new name with `strongroom approver add`, and put that name in place of \
-                 the old one with `strongroom quorum set`, and with `strongroom key set-approvers` on the other keys"
-            )));
+/// How many approvers a closed key has, and how many it needs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyMargin {
+    pub id: Id,
+    pub owner: String,
+    pub needs: usize,
+    /// The number of its approvers who are registered.
+    pub registered: usize,
+    /// The number of its shares that belong to keys that are no longer registered.
+    pub former: usize,
+}
+
+impl Token {
+    /// Describes all closed keys. This needs no login.
+    pub fn closed_key_margins(&self) -> Result<Vec<KeyMargin>> {
+        let store = self.store()?;
+        let (registry, mut logged_removals, mut margins) = (Registry::load(&*store)?, None, Vec::new());
+        for key in closed_keys(&*store)? {
+            let ApproverGroup { needs, keys, .. } = registered_group(&*store, &registry, &key)?;
+            let has = |term: IndexTerm| has_term(&*store, &key, &term);
+            let former = match (2..=MAX_APPROVERS).find(|count| has(dealt_term(*count))) {
+                Some(dealt) => dealt.saturating_sub(keys.len()),
+                None => {
+                    let removed =
+                        logged_removals.take().map_or_else(|| find_removed_approvers(&store), Ok)?;
+                    let is_former = |one: &&Fingerprint| {
+                        has(approver_term(**one)) && keys.iter().all(|key| key.fingerprint() != **one)
+                    };
+                    logged_removals.insert(removed).iter().filter(is_former).count()
+                }
+            };
+            let (id, owner) = (key.record.header.id, name_owner(&*store, &key.record.header)?);
+            margins.push(KeyMargin { id, owner, needs, registered: keys.len(), former });
         }
+        Ok(margins)
     }
-    Ok(())
 }

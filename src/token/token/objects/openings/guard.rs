@@ -103,7 +103,7 @@ impl OpeningGuard {
                 check.check(approved)?;
             }
         }
-        if (is_last || self.is_cipher) && self.opening.terms.is_limited() && self.counted.is_none() {
+        if (is_last || self.is_cipher) && self.counted.is_none() {
             self.counted = Some(self.opening.begin_use()?);
         }
         Ok(())

@@ -9,8 +9,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
+use strongroom_client::admin::requests::openings::OpeningView;
 use strongroom_client::protocol::CLOSED_KEY_REASON;
 use strongroom_model::Id;
+use strongroom_model::approval::Statement;
 use strongroom_model::mechanism::Key;
 
 /// The programs that may use an open key.
@@ -33,10 +35,18 @@ pub struct OpeningTerms {
     pub uses: Option<u32>,
     /// The only digest that the key may sign.
     pub digest: Option<Vec<u8>>,
+    /// The program of `key open -- COMMAND`. Such an opening ends with the requester's connection, and replaces no other.
+    /// This only narrows the terms, so the approvers do not sign it.
+    pub command: Option<String>,
 }
 
 impl OpeningTerms {
-    /// Returns whether each use is counted and audited.
+    /// Returns whether each use is audited.
+    pub(super) fn is_audited(&self) -> bool {
+        self.is_limited() || self.command.is_some()
+    }
+
+    /// Returns whether the approvers have limited the uses, so that none may escape the count.
     pub(super) fn is_limited(&self) -> bool {
         self.uses.is_some() || self.digest.is_some()
     }
@@ -92,6 +102,8 @@ pub(super) enum EndReason {
     Closed,
     Replaced,
     KeyChanged,
+    CommandEnded,
+    ServiceStopped,
 }
 
 impl EndReason {
@@ -103,13 +115,15 @@ impl EndReason {
             EndReason::Closed => "closed",
             EndReason::Replaced => "replaced",
             EndReason::KeyChanged => "key-changed",
+            EndReason::CommandEnded => "command-ended",
+            EndReason::ServiceStopped => "service-stopped",
         }
     }
 }
 
 #[derive(Default)]
 struct UseCounts {
-    begun: u32,
+    begun: u64,
     /// The uses among `begun` whose operation has not ended. The last permitted use may finish.
     running: u32,
 }
@@ -117,6 +131,8 @@ struct UseCounts {
 pub(crate) struct Opening {
     /// The id of the request that the approvers signed.
     pub(in crate::token::objects) id: Id,
+    /// The name of this host in that request.
+    host: String,
     /// The key with its secret values.
     pub(in crate::token::objects) key: Arc<Key>,
     pub(super) terms: OpeningTerms,
@@ -138,7 +154,7 @@ impl Drop for RunningUse {
     fn drop(&mut self) {
         let mut counts = self.0.counts.lock();
         counts.running -= 1;
-        if counts.running == 0 && Some(counts.begun) == self.0.terms.uses {
+        if counts.running == 0 && Some(counts.begun) == self.0.terms.uses.map(u64::from) {
             self.0.end(EndReason::UsedUp);
         }
     }
@@ -153,9 +169,10 @@ pub(super) fn build_closed_error(key: &Key) -> Error {
 }
 
 impl Opening {
-    pub(super) fn new(id: Id, key: Key, terms: OpeningTerms, revision: KeyRevision) -> Opening {
+    pub(super) fn new(request: &Statement, key: Key, terms: OpeningTerms, revision: KeyRevision) -> Opening {
         Opening {
-            id,
+            id: request.nonce,
+            host: request.host.name.clone(),
             key: Arc::new(key),
             revision,
             until: SystemTime::now() + terms.duration,
@@ -211,7 +228,7 @@ impl Opening {
     pub(in crate::token::objects) fn begin_use(self: &Arc<Opening>) -> Result<RunningUse> {
         self.check_open()?;
         let mut counts = self.counts.lock();
-        if Some(counts.begun) == self.terms.uses {
+        if Some(counts.begun) == self.terms.uses.map(u64::from) {
             drop(counts);
             return Err(build_closed_error(&self.key));
         }
@@ -219,7 +236,20 @@ impl Opening {
         Ok(RunningUse(Arc::clone(self)))
     }
 
-    pub(super) fn counted_uses(&self) -> u32 {
+    pub(super) fn counted_uses(&self) -> u64 {
         self.counts.lock().begun
+    }
+
+    pub(super) fn describe(&self) -> OpeningView {
+        let uses = self.counted_uses();
+        OpeningView {
+            id: self.id,
+            host: self.host.clone(),
+            client: self.terms.describe_client(),
+            until: self.until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs(),
+            uses,
+            remaining_uses: self.terms.uses.map(|limit| u64::from(limit).saturating_sub(uses)),
+            command: self.terms.command.clone(),
+        }
     }
 }

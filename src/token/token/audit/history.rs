@@ -1,9 +1,8 @@
-//! Audit log queries about keys that officers cannot decrypt: which keys were rotated, and which are marked as
-//! distrusted.
+//! Audit log queries: which keys were rotated or distrusted, and which users were locked.
 
+use super::for_each_entry;
 use crate::audit::Event;
 use crate::store::Store;
-use crate::token::audit::for_each_entry;
 use std::collections::BTreeSet;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
@@ -31,4 +30,22 @@ pub(in crate::token) fn find_distrusted_keys(store: &Store) -> Result<BTreeSet<I
         true
     })?;
     Ok(found)
+}
+
+/// Returns the users whom an officer has locked since the entry `first`, and whom nobody has explicitly unlocked.
+pub(in crate::token) fn find_locked_users(store: &Store, first: u64) -> Result<BTreeSet<Id>> {
+    let mut users = BTreeSet::new();
+    for_each_entry(store, first, &mut |_, entry| {
+        let Some(user) = entry.user.as_ref().and_then(|user| Id::parse(user.id.as_bytes())) else {
+            return true;
+        };
+        // Count only locks set by an officer. The entry for an automatic lockout after failed logins has no actor.
+        if entry.event == Event::Locked.name() && entry.actor.is_some() {
+            users.insert(user);
+        } else if entry.event == Event::Unlocked.name() {
+            users.remove(&user);
+        }
+        true
+    })?;
+    Ok(users)
 }

@@ -1,0 +1,72 @@
+//! `doctor` checks of two-person control: whether a lost key file would block a key or the quorum, and whether anybody
+//! has bypassed approval.
+
+use super::Finding;
+use strongroom_client::admin::wording::format_count;
+use strongroom_token::{KeyMargin, Token};
+
+/// The maximum number of keys that one finding names.
+const MAX_LISTED_KEYS: usize = 10;
+
+/// Returns nothing for a token that has never used two-person control.
+pub(super) fn check_two_person_control(name: impl Fn(&str) -> String, token: &Token) -> Vec<Finding> {
+    let mut findings = Vec::from_iter(check_quorum(name("quorum"), token));
+    match token.closed_key_margins() {
+        Ok(keys) => findings.extend(check_closed_keys(&name("closed keys"), &keys)),
+        Err(error) => {
+            findings.push(Finding::error(name("closed keys"), error.cause(), "Run `strongroom verify`."))
+        }
+    }
+    findings.extend(token.emergency_count().ok().filter(|count| *count > 0).map(|count| {
+        Finding::warning(
+            name("emergency"),
+            format!("an officer has bypassed approval {}", format_count(count as usize, "time")),
+            "Check that each use was agreed: `strongroom audit list --event emergency`, on every host.",
+        )
+    }));
+    findings
+}
+
+fn check_quorum(check: String, token: &Token) -> Option<Finding> {
+    let quorum = token.registry().ok()?.quorum?;
+    let found = format!("needs {} of {}", quorum.needs, quorum.approvers.join(", "));
+    Some(match quorum.needs < quorum.approvers.len() {
+        true => Finding::ok(check, found),
+        false => Finding::warning(
+            check,
+            format!("{found}: no spare approver, so one lost key file blocks every officer's act"),
+            "Add an approver to it, with `strongroom quorum set`.",
+        ),
+    })
+}
+
+fn check_closed_keys(check: &str, keys: &[KeyMargin]) -> Vec<Finding> {
+    let warn = |is_affected: fn(&KeyMargin) -> bool, problem: &str| {
+        let affected: Vec<_> = keys.iter().filter(|key| is_affected(key)).collect();
+        let listed = affected.iter().take(MAX_LISTED_KEYS).map(|key| format!("{} of {}", key.id, key.owner));
+        let more = (affected.len() > MAX_LISTED_KEYS)
+            .then(|| format!("and {} more", affected.len() - MAX_LISTED_KEYS));
+        let found = format!("{problem}: {}", listed.chain(more).collect::<Vec<_>>().join(", "));
+        (!affected.is_empty()).then(|| {
+            Finding::warning(check, found, "Have each key's owner run `strongroom key set-approvers`.")
+        })
+    };
+    let mut findings: Vec<_> = [
+        warn(
+            |key| key.registered < key.needs,
+            "too few approvers are registered, so a removed key file still counts",
+        ),
+        warn(|key| key.registered == key.needs, "no spare approver, so one lost key file loses the key"),
+        warn(|key| key.former > 0, "a former approver still holds a share"),
+    ]
+    .into_iter()
+    .flatten()
+    .collect();
+    if findings.is_empty() && !keys.is_empty() {
+        findings.push(Finding::ok(
+            check,
+            format!("{}, each with a spare approver", format_count(keys.len(), "key")),
+        ));
+    }
+    findings
+}

@@ -1,0 +1,134 @@
+//! `strongroom emergency`: regains control of a token without approval. It opens the token's file itself, and there is
+//! no administrative request for it.
+
+use crate::Run;
+use crate::context::Context;
+use crate::identity::read_officer_credential;
+use crate::output::{CommandResult, Failure, print_stderr};
+use crate::prompt;
+use serde_json::json;
+use strongroom_base::error::{Error, printable};
+use strongroom_client::admin::confirmation::Confirmation;
+use strongroom_model::Id;
+use strongroom_token::Token;
+
+#[derive(clap::Args)]
+pub(crate) struct Emergency {
+    #[command(subcommand)]
+    remedy: Remedy,
+    /// The confirmation, instead of a prompt: the key's ID if the command takes one, and otherwise the token's label.
+    #[arg(long, global = true, value_name = "TEXT")]
+    confirm: Option<String>,
+}
+
+#[derive(clap::Subcommand)]
+enum Remedy {
+    /// Turn off an officers' quorum whose key files are lost, or that one officer has invented.
+    QuorumOff,
+    /// Destroy one version of a closed key without its approvers.
+    DestroyKey {
+        /// The key's ID, as `key info` or `doctor` shows it.
+        #[arg(value_parser = parse_id)]
+        id: Id,
+    },
+    /// Let one version of a closed key accept its removed approvers again, until `key set-approvers`.
+    Readmit {
+        /// The key's ID, as `key info` or `doctor` shows it.
+        #[arg(value_parser = parse_id)]
+        id: Id,
+    },
+    /// Unlock your own account, after another officer has locked you out.
+    Unlock,
+}
+
+fn parse_id(text: &str) -> Result<Id, &'static str> {
+    Id::parse(text.trim().as_bytes()).ok_or("expected the key's ID; officers cannot see labels")
+}
+
+impl Run for Emergency {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        let token = context.require_ready_token()?;
+        let label = token.info()?.label;
+        let (changed, act, done) = match self.remedy {
+            Remedy::QuorumOff => {
+                let officer = context.log_in_officer(false)?;
+                self.confirm(
+                    "One officer will be able to do everything alone.",
+                    "the token's label",
+                    &label,
+                )?;
+                let done = "The quorum is off. Remove the approvers that you do not trust, and set it again.";
+                (token.force_quorum_off(officer.access()), "quorum-off", done.to_owned())
+            }
+            Remedy::DestroyKey { id } => {
+                let officer = context.log_in_officer(false)?;
+                let effect = format!("This destroys a closed key of {} for good.", find_owner(token, id)?);
+                self.confirm(&effect, "its ID", &id.to_string())?;
+                (
+                    token.force_destruction(officer.access(), id),
+                    "destroy-key",
+                    format!("Destroyed the closed key {id}."),
+                )
+            }
+            Remedy::Readmit { id } => {
+                let officer = context.log_in_officer(false)?;
+                let effect = format!(
+                    "Every removed key file, even a stolen one, will count again for a closed key of {}.",
+                    find_owner(token, id)?
+                );
+                self.confirm(&effect, "its ID", &id.to_string())?;
+                let done = "The key accepts its removed approvers. Have its owner run `strongroom key set-approvers` now.";
+                (token.force_readmission(officer.access(), id), "readmit", done.to_owned())
+            }
+            Remedy::Unlock => {
+                let (name, credential) = read_officer_credential(context)?;
+                self.confirm(&format!("This overrides the lock of {name}."), "the token's label", &label)?;
+                (token.force_unlock(&name, &credential), "unlock", format!("{name} is unlocked."))
+            }
+        };
+        let confirmation =
+            Confirmation::wait(&changed, || token.unconfirmed_members()).map_err(|error| match error {
+                Error::ArgumentsBad => Failure::new("There is nothing to remedy; nothing was changed."),
+                Error::PinIncorrect => {
+                    Failure::new("The password is wrong; nothing was changed.").next("try again.")
+                }
+                other => other.into(),
+            })?;
+        let output = confirmation.message(done, json!({ "act": act }));
+        confirmation.finish(output)
+    }
+}
+
+fn find_owner(token: &Token, id: Id) -> Result<String, Failure> {
+    let key = token.closed_key_margins()?.into_iter().find(|key| key.id == id).ok_or_else(|| {
+        Failure::new(format!("There is no closed key {id}; nothing was changed."))
+            .next("ask its owner for the ID that `strongroom key info` shows.")
+    })?;
+    Ok(key.owner)
+}
+
+impl Emergency {
+    /// Fails unless the officer types `expected`, which `what` names.
+    fn confirm(&self, effect: &str, what: &str, expected: &str) -> Result<(), Failure> {
+        let expected = printable(expected.trim());
+        let typed = match &self.confirm {
+            Some(typed) => typed.clone(),
+            None if prompt::is_interactive() => {
+                print_stderr(format_args!("{effect} The audit log, `doctor` and a metric will show that.\n"));
+                prompt::prompt_line(format_args!("To continue, type {what} ({expected}): "))
+            }
+            None => {
+                return Err(Failure::usage(format!(
+                    "{effect} There is no terminal to confirm on; nothing was changed."
+                ))
+                .next(format!("run the command again with --confirm and {what}, {expected}.")));
+            }
+        };
+        match typed.trim() == expected {
+            true => Ok(()),
+            false => {
+                Err(Failure::new(format!("The confirmation is not {what}, {expected}; nothing was changed.")))
+            }
+        }
+    }
+}
