@@ -288,6 +288,22 @@ tests:
           - {value: 1, labels: '{alertname="StrongroomUserLocked", job="strongroom", slot="0", role="officer"}'}
           - {value: 1, labels: '{alertname="StrongroomAllOfficersLocked", job="strongroom", slot="0"}'}
 
+  - name: an officer bypasses approval for the second time
+    interval: 1m
+    input_series:
+      - series: 'up{job="strongroom", instance="a"}'
+        values: 1x20
+      - series: 'strongroom_token_emergency_commands{job="strongroom", instance="a", slot="0"}'
+        values: 1x9 2x9
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 11m
+        exp_samples:
+          - {value: 1, labels: '{alertname="StrongroomEmergencyCommand", job="strongroom", slot="0"}'}
+
   - name: the scheduled backups of the only host that makes them stop
     interval: 1m
     input_series:

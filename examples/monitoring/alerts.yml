@@ -152,7 +152,16 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Every officer in slot {{ $labels.slot }} of {{ $labels.job }} is locked."
-          action: Raise max_failures by one on a host, run `strongroom user unlock OFFICER` there, and restore the setting.
+          action: Run `strongroom emergency unlock --user OFFICER` on a host.
+
+      - alert: StrongroomEmergencyCommand
+        expr: >-
+          max by (job, slot) (strongroom_token_emergency_commands)
+          > min by (job, slot) (min_over_time(strongroom_token_emergency_commands[1d]))
+        labels: {severity: critical}
+        annotations:
+          summary: "An officer has bypassed approval in slot {{ $labels.slot }} of {{ $labels.job }}."
+          action: Check that this was agreed, with `strongroom audit list --event emergency` on every host.
 
       # A backup of any host counts. It is due after two intervals of the schedule, or after a week without a schedule.
       - alert: StrongroomBackupOverdue
