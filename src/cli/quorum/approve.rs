@@ -8,6 +8,7 @@ use super::shares::{self, ExpectedKey};
 use crate::approver::Signer;
 use crate::context::Context;
 use crate::identity::second_factor_of_login;
+use crate::ignored::warn_unless_used;
 use crate::output::{CommandResult, Failure, Output, print_stderr, queue_notice};
 use crate::prompt;
 use strongroom_base::error::Error;
@@ -129,7 +130,9 @@ fn choose_hosts(
 ) -> Result<(Option<AcceptedHosts>, Vec<Id>), Failure> {
     let act = &holders.first().ok_or(Error::GeneralError)?.1.statement.act;
     let gives_key = summary.is_some() || *act.kind() == acts::KEY_ROTATE;
-    if !gives_key || !context.remote_slot()?.is_some_and(|slot| slot.uses_tls()) {
+    let has_choice = gives_key && context.remote_slot()?.is_some_and(|slot| slot.uses_tls());
+    warn_unless_used(has_choice, "--accept-host", "this approval gives no key to another machine");
+    if !has_choice {
         return Ok((None, Vec::new()));
     }
     let key = act

@@ -108,6 +108,7 @@ fn command_lines_in_the_source_and_the_help_parse() {
     // Remove comments. Doc comments that clap turns into help text are checked through `--help` below.
     let text = replace(&text, r"(?m)^ *//.*\n", "");
     let text = replace(&text, r"\\\n *", "").replace("\\\"", "\"");
+    let text = text.replace("{key_id}", "00000000-0000-4000-8000-000000000000");
     let mut lines = BTreeSet::new();
     for line in extract_command_lines(&text) {
         // Handle `{…}` format placeholders: drop those attached to a word (extra options), and replace the others with

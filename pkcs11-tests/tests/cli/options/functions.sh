@@ -67,6 +67,22 @@ make_closed_key() {
     strongroom key create root --approvers ann,ben --needs 2
 }
 
+# Creates the closed key `root`, which can do without one of its approvers.
+make_closed_key_with_spare() {
+    strongroom approver add cy --public-key cy.pub && strongroom key create root --approvers ann,ben,cy --needs 2
+}
+
+# Stores a key's ID in the file `id`.
+save_key_id() {
+    strongroom --json key info "$1" | grep -oE '"id":"[0-9a-f-]{36}"' | head -n 1 | cut -d'"' -f4 >id
+}
+
+# Lets a second officer lock the first.
+lock_first_officer() {
+    STRONGROOM_PASSWORD=$STRONGROOM_OFFICER_PASSWORD strongroom user create second --role CO &&
+        strongroom user lock so --user second
+}
+
 # Runs a command that makes a request, and stores the request's ID in the file `request`.
 make_request() {
     strongroom "$@" | grep -oE '[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}' | tail -n 1 >request

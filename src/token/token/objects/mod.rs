@@ -54,10 +54,10 @@ fn build_indestructible_error(key: &Key) -> Error {
     if !key.is_closed() {
         return Error::ActionProhibited;
     }
+    let key_id = key.id();
     Error::ActionProhibited.because(format_args!(
         "CKA_DESTROYABLE of the key is false, which cannot be undone; an officer on a host can still run `strongroom \
-         emergency destroy-key {}`",
-        key.id()
+         emergency destroy-key {key_id}`"
     ))
 }
 
