@@ -190,8 +190,9 @@ fn line_dies_with_its_officer() {
         .user_password(pkcs11_tests::SO_PIN)
         .expect_success();
     let invite = || a.run(&["cluster", "invite", "hsm-b", "--user", "olga"]);
-    let refused =
-        |line: &str| assert_refused(&b, &mut b.join_command(line), "deleted or locked", "cluster invite");
+    let refused = |line: &str| {
+        assert_refused(&b, &mut b.join_command(line), "deleted, locked or logged out", "cluster invite")
+    };
     let line = invite();
     a.run(&["user", "lock", "olga"]);
     a.run(&["user", "unlock", "olga"]);

@@ -173,12 +173,14 @@ fn restores_keep_the_quorum_and_bring_back_no_approver() {
 
     // A token that was rolled back to the time before the quorum gets it back, but never with a removed approver.
     let rolled_back = host.restore_elsewhere("rolled-back", &restore("before", ""));
-    let restore_quorum = restore("three", &format!("--force {rolled_back}"));
-    host.json(&format!("approver remove carol {rolled_back}"));
-    assert_contains(&host.command(&restore_quorum).expect_failure(), "the approver carol");
-    host.json(&format!("approver add carol --public-key {} {rolled_back}", host.people.public_key("carol")));
-    host.json(&restore_quorum);
+    host.json(&restore("three", &format!("--force {rolled_back}")));
     assert_eq!(host.rules(&rolled_back), of_three);
+    let without_carol = host.restore_elsewhere("without-carol", &restore("before", ""));
+    host.json(&format!("approver remove carol {without_carol}"));
+    let add = format!("approver add carol --public-key {} {without_carol}", host.people.public_key("carol"));
+    assert_contains(&host.command(&add).expect_failure(), "can never be registered again");
+    let restore_quorum = restore("three", &format!("--force {without_carol}"));
+    assert_contains(&host.command(&restore_quorum).expect_failure(), "the approver carol");
 }
 
 #[test]
