@@ -16,6 +16,7 @@ use std::net::SocketAddr;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
 use strongroom_managed::daemon::{Daemon, FailureCallback, host_connection_hook};
 use strongroom_model::config::{Config, parse_listen_address};
@@ -26,8 +27,14 @@ use strongroom_server::listeners;
 use strongroom_server::network;
 use strongroom_server::socket;
 use strongroom_server::undumpable;
+use strongroom_token::cluster::majority::{QuorumReachability, quorum_reachability};
 use strongroom_token::cluster::sync::cluster_sync;
+use strongroom_token::store::sync_time::{read_lease_start, revoke_lease};
 use tokio::sync::mpsc;
+
+/// How long a starting service waits for an agent that is already connected to renew the lease.
+const LEASE_RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Serve programs over a socket, and on other machines, until SIGTERM.
 ///
@@ -126,6 +133,7 @@ impl Serve {
         }
         let monitor = config.service.metrics;
         let admission = listeners::ConnectionAdmission::new(&mut config.service);
+        start_stale(&config);
         let server = Server::new(config.clone(), &accounts)?;
         server.set_administration(strongroom_admin::ServiceHook::new(config));
         let (failed, failure) = mpsc::channel(1);
@@ -176,6 +184,23 @@ fn resolve_client_uids(config: &Config) -> Result<Vec<u32>, Failure> {
         })
     });
     named.collect()
+}
+
+/// Revokes each token's lease, because the host may have missed changes since an earlier process earned it. An agent
+/// that kept running renews it within one read. Waiting for that spares the first clients a failover.
+fn start_stale(config: &Config) {
+    let paths = || config.slots.iter().map(|slot| slot.path.as_path());
+    for path in paths() {
+        if let Err(error) = revoke_lease(path) {
+            log::warn!("cannot tell other processes that {} starts stale: {}", path.display(), error.cause());
+        }
+    }
+    let deadline = Instant::now() + LEASE_RENEWAL_TIMEOUT;
+    let is_renewing =
+        |path| quorum_reachability(path) == QuorumReachability::Reachable && read_lease_start(path).is_none();
+    while paths().any(is_renewing) && Instant::now() < deadline {
+        std::thread::sleep(LEASE_POLL_INTERVAL);
+    }
 }
 
 /// Opens the tokens, so that errors are logged at startup, and starts replication for those in a cluster.

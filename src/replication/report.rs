@@ -14,6 +14,9 @@ const MAX_LOGGED_REJECTIONS: u64 = 20;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicationMetrics {
     pub connected: bool,
+    /// The id of the etcd cluster with which this host has caught up on the current connection, once it has also sent
+    /// every record that this etcd lacked. Records that etcd does not accept are left out.
+    pub complete_in: Option<u64>,
     /// This host has applied all changes up to this etcd revision to its token file.
     pub applied_revision: i64,
     /// The latest revision at which any host wrote a record, as far as this host has read.

@@ -20,8 +20,9 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::ClusterConfig;
 use strongroom_token::Token;
+use strongroom_token::store::OutboxMark;
 use strongroom_token::store::sync_lock::{self, AgentLock, DISK_FULL_ERROR, SyncLock};
-use strongroom_token::store::sync_time::{boot_clock, write_sync_time};
+use strongroom_token::store::sync_time::{boot_clock, revoke_lease, was_revoked_since, write_sync_time};
 use tokio::time::{MissedTickBehavior, sleep};
 
 /// How often this host checks that etcd has a quorum.
@@ -41,6 +42,8 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a starting replication daemon waits for another process to release the replication lock before it reports
 /// the delay. The handover is normally faster.
 const HANDOVER_WARNING_DELAY: Duration = Duration::from_secs(2);
+/// How often a host that is in doubt checks whether it still is.
+const DOUBT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Callbacks through which the replication loop reports its state, and learns when to stop.
 pub trait AgentHooks {
@@ -54,6 +57,14 @@ pub trait AgentHooks {
     /// Called while the replication daemon waits for a lock that another process holds. The argument is a message that
     /// names that process.
     fn on_lock_wait(&self, _reason: &str) {}
+    /// Returns why etcd may not have the cluster's newest state, as a clause. The host is then stale with this reason,
+    /// but keeps replicating. Only a read that begins after the doubt has ended makes it fresh again.
+    ///
+    /// This is called often, but not while a request to etcd is under way. Call [`revoke_lease`] after raising a doubt, so
+    /// that it takes effect at once.
+    fn doubt(&self) -> Option<String> {
+        None
+    }
     /// Completes when the process is to stop.
     fn stopped(&self) -> impl Future<Output = ()>;
 }
@@ -157,6 +168,8 @@ pub(crate) async fn replicate(
         transition,
         quota_monitor,
         sync_tracker: SyncTracker::new(0),
+        doubt_changed_at: Duration::ZERO,
+        queued_at_catch_up: OutboxMark::default(),
         sync_lock,
         commit_watch,
         agent,
@@ -168,6 +181,9 @@ pub(crate) async fn replicate(
             ended = state.run() => ended,
             () = &mut stopped => return Ok(()),
         };
+        state.host.report.metrics.complete_in = None;
+        agent.on_metrics(&state.host.report.metrics);
+        state.update_doubt();
         // Reconnecting cannot fix these membership errors, so local writers should fail at once instead of waiting for
         // a new connection.
         state.is_excluded = matches!(
@@ -222,6 +238,12 @@ pub(crate) async fn replicate(
     }
 }
 
+async fn wait_for_end_of_doubt(agent: &impl AgentHooks) {
+    while agent.doubt().is_some() {
+        sleep(DOUBT_POLL_INTERVAL).await;
+    }
+}
+
 /// The state of the replication loop.
 struct ReplicationLoop<'a, A> {
     host: Replica<'a>,
@@ -231,6 +253,10 @@ struct ReplicationLoop<'a, A> {
     transition: EpochTransition,
     quota_monitor: QuotaMonitor,
     sync_tracker: SyncTracker,
+    /// When a doubt last began or ended, on the boot clock.
+    doubt_changed_at: Duration,
+    /// The end of the outbox after the last catch-up, which has queued the records that etcd lacks.
+    queued_at_catch_up: OutboxMark,
     sync_lock: SyncLock,
     commit_watch: CommitWatch,
     agent: &'a A,
@@ -261,6 +287,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
             self.host.report.condition.last_error.clear();
             self.host.report.condition.returning = true;
         }
+        self.update_doubt();
         self.sync_lock.publish_status(&self.host.report.condition)?;
         self.host.etcd.needs_full_resync |= self.sync_lock.pending_resync_request().is_some();
         loop {
@@ -308,10 +335,14 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
                     self.host.report.condition.last_error.clear();
                 }
             }
-            let host = &mut self.host;
             // Only here is it known that this host is still a member, and has skipped no change that it could apply.
-            if let Some(time) = self.sync_tracker.take_sync_time() {
-                write_sync_time(host.member.token.path(), time)?;
+            self.renew_lease()?;
+            let host = &mut self.host;
+            // Under a steady load the outbox is never empty, so it is enough that the older changes have left it.
+            if host.report.metrics.complete_in.is_none()
+                && (!more || host.member.store.count_unreplicated_up_to(self.queued_at_catch_up)? == 0)
+            {
+                host.report.metrics.complete_in = Some(host.etcd.position.etcd_cluster_id);
             }
             (host.report.condition.connected, host.report.condition.returning) = (true, false);
             host.report.metrics.connected = true;
@@ -330,6 +361,10 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
                 // The next heartbeat publishes the status for which the author of a revocation is waiting.
                 heartbeat.reset_at((*at + MIN_CONFIRMATION_INTERVAL).into());
             }
+            let is_in_doubt = host.report.condition.doubt.is_some();
+            if !is_in_doubt && was_revoked_since(host.member.token.path(), self.sync_tracker.last_read) {
+                heartbeat.reset_immediately();
+            }
             tokio::select! {
                 // `biased` polls the heartbeat first, so that heavy traffic cannot starve it.
                 biased;
@@ -340,8 +375,31 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
                 }
                 changes = watch.next() => self.apply_watched_changes(changes?)?,
                 () = self.commit_watch.wait_for_commit() => {}
+                () = wait_for_end_of_doubt(self.agent), if is_in_doubt => {}
                 () = std::future::ready(()), if more || has_epoch_work => {}
             }
+        }
+    }
+
+    /// Copies the agent's doubt into the status. Revokes the lease when a doubt begins, and again when it ends.
+    fn update_doubt(&mut self) {
+        let (doubt, condition) = (self.agent.doubt(), &mut self.host.report.condition);
+        if doubt.is_some() != condition.doubt.is_some() {
+            self.doubt_changed_at = boot_clock();
+            // If this fails, other processes learn of the doubt from the status.
+            let _ = revoke_lease(self.host.member.token.path());
+        }
+        condition.doubt = doubt;
+    }
+
+    /// Records the time of the last confirmed read, unless this host has been in doubt since that read began.
+    fn renew_lease(&mut self) -> Result<()> {
+        self.update_doubt();
+        match self.sync_tracker.take_sync_time() {
+            Some(time) if self.host.report.condition.doubt.is_none() && time >= self.doubt_changed_at => {
+                write_sync_time(self.host.member.token.path(), time)
+            }
+            _ => Ok(()),
         }
     }
 
@@ -423,6 +481,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         let began = boot_clock();
         self.host.catch_up(client, &mut progress).await?;
         let host = &mut self.host;
+        self.queued_at_catch_up = host.member.store.outbox_mark()?;
         self.sync_tracker = SyncTracker::new(host.etcd.position.revision);
         self.sync_tracker.record_read(began, host.etcd.position.revision);
         host.report.metrics.last_contact = super::report::unix_time_now();

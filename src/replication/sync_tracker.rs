@@ -22,12 +22,14 @@ pub(crate) struct SyncTracker {
     /// The start time and revision of each read that has not been counted yet, oldest first.
     reads: VecDeque<(Duration, i64)>,
     reads_without_progress: u32,
+    /// When the last read began.
+    pub(crate) last_read: Duration,
 }
 
 impl SyncTracker {
     /// Starts after a catch-up that has applied all changes up to this revision.
     pub(crate) fn new(applied: i64) -> SyncTracker {
-        SyncTracker { applied, reads: VecDeque::new(), reads_without_progress: 0 }
+        SyncTracker { applied, reads: VecDeque::new(), reads_without_progress: 0, last_read: Duration::ZERO }
     }
 
     /// Records a linearizable read that began at `began`, and found etcd at `revision`.
@@ -37,6 +39,7 @@ impl SyncTracker {
             self.reads.pop_front();
         }
         self.reads.push_back((began, revision));
+        self.last_read = began;
     }
 
     /// Records that the watch has delivered, and this host has applied, all changes up to `revision`.

@@ -50,6 +50,9 @@ pub struct ReplicationStatus {
     pub members: Vec<MemberSyncStatus>,
     /// Whether the process records when it was last in sync (`sync_time`). Build 02bb76b does not.
     pub records_sync_time: bool,
+    /// Why this host's etcd may not have the cluster's newest state. The host is stale while this is set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub doubt: Option<String>,
 }
 
 /// The status of another cluster member. Times are Unix seconds by this host's clock; 0 means never.
@@ -163,6 +166,7 @@ impl SyncLock {
         // Remove any status file that a killed replication process left behind.
         let _ = std::fs::remove_file(status_path(token));
         super::sync_time::protect_sync_time_file(token);
+        super::sync_time::replace_future_revocation(token);
         Ok(Some(SyncLock { _lock: lock, token: token.to_owned() }))
     }
 

@@ -3,14 +3,18 @@
 //! The replicating process writes it about once a second. The time is on the boot clock, which is the same for all
 //! processes, cannot be set, and keeps running while the machine is suspended. The file outlives its writer, so a
 //! process that hangs, dies or cannot write simply leaves a time that grows older.
+//!
+//! Each such time grants a lease, during which the host is fresh. A second record in the file says when the lease was
+//! last revoked. The two are written separately, so they need no lock, and release 0.4.0 leaves the second alone.
 
-use super::sync_lock::write_atomically;
+use super::sync_lock::{self, write_atomically};
 use rustix::fs::OFlags;
 use rustix::time::{ClockId, clock_gettime};
 use std::fs::{OpenOptions, Permissions};
-use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
@@ -19,6 +23,12 @@ use strongroom_model::Id;
 const MAX_READ_ATTEMPTS: usize = 3;
 /// How long after its time a record may have been written. It is shorter than any reboot.
 const MAX_WRITE_DELAY: Duration = Duration::from_secs(5);
+const RECORD_LENGTH: usize = 32;
+const SYNC_TIME_OFFSET: usize = 0;
+const REVOCATION_OFFSET: usize = RECORD_LENGTH;
+
+/// The time of the last revocation that this process could not write, in milliseconds, or 0. It applies to all tokens.
+static UNWRITTEN_REVOCATION: AtomicU64 = AtomicU64::new(0);
 
 /// Returns the time since boot. This clock is unaffected by changes to the system time, and is the same for all
 /// processes.
@@ -39,11 +49,77 @@ fn sync_time_path(token: &Path) -> PathBuf {
 
 /// Records that this host has all changes that the cluster had at `time`, a reading of [`boot_clock`].
 pub fn write_sync_time(token: &Path, time: Duration) -> Result<()> {
+    write_record(token, SYNC_TIME_OFFSET, time)
+}
+
+/// Makes this host stale at once, until etcd has confirmed a read that began after this call. The time of the last
+/// sync stays, so `max_staleness` still counts from it. After an error, only this process sees the revocation.
+pub fn revoke_lease(token_path: &Path) -> Result<()> {
+    if !has_sync_time_file(token_path) && sync_lock::holder_pid(token_path).is_none() {
+        // There is no lease, and no read under way that could grant one.
+        return Ok(());
+    }
+    let now = boot_clock();
+    let written = write_revocation(token_path, now);
+    if written.is_err() {
+        UNWRITTEN_REVOCATION.fetch_max(now.as_millis() as u64, Relaxed);
+    }
+    // The replicating process then starts a read at once.
+    sync_lock::notify_changes(token_path);
+    written
+}
+
+/// Returns whether the lease was revoked at `time` or later, so that a read which began then grants none.
+pub fn was_revoked_since(token: &Path, time: Duration) -> bool {
+    let written = read_record(token, REVOCATION_OFFSET).map(|(_, at)| at).filter(|at| *at <= boot_clock());
+    let revoked = written.map_or(0, |at| at.as_millis()).max(UNWRITTEN_REVOCATION.load(Relaxed).into());
+    revoked > 0 && revoked >= time.as_millis()
+}
+
+/// Returns the time of the last sync, unless its lease was revoked.
+pub fn read_lease_start(token: &Path) -> Option<Duration> {
+    read_sync_time(token).filter(|time| !was_revoked_since(token, *time))
+}
+
+/// Replaces a revocation of an earlier boot, which would take effect again when the boot clock reaches its time. Boot
+/// ids cannot tell it apart, because the processes in a container may see different ones.
+pub(super) fn replace_future_revocation(token: &Path) {
+    if read_record(token, REVOCATION_OFFSET).is_some_and(|(_, at)| at > boot_clock()) {
+        let _ = write_revocation(token, boot_clock());
+    }
+}
+
+/// Keeps the file's modification time, which dates the last sync for [`was_modified_ago`].
+fn write_revocation(token: &Path, time: Duration) -> Result<()> {
+    let (path, synced) = (sync_time_path(token), read_record(token, SYNC_TIME_OFFSET));
+    let modified = std::fs::metadata(&path).and_then(|metadata| metadata.modified());
+    write_record(token, REVOCATION_OFFSET, time)?;
+    if read_record(token, SYNC_TIME_OFFSET) == synced {
+        let flags = OFlags::NOFOLLOW.bits().cast_signed();
+        let file = OpenOptions::new().read(true).custom_flags(flags).open(&path);
+        let _ = file.and_then(|file| file.set_modified(modified?));
+    }
+    Ok(())
+}
+
+fn write_record(token: &Path, offset: usize, time: Duration) -> Result<()> {
     let (path, record) = (sync_time_path(token), encode(boot_id().unwrap_or_default(), time));
     // Overwrite the file in place, which needs no free space and causes no flush, unlike a rename.
     let flags = OFlags::NOFOLLOW.bits().cast_signed();
     let file = OpenOptions::new().write(true).custom_flags(flags).open(&path);
-    file.and_then(|mut file| file.write_all(&record)).or_else(|_| write_atomically(token, &path, &record))
+    file.and_then(|file| file.write_all_at(&record, offset as u64)).or_else(|_| {
+        let choose = |at| match read_record(token, at) {
+            _ if at == offset => record.clone(),
+            Some((boot, time)) => encode(boot, time),
+            None => vec![0; RECORD_LENGTH],
+        };
+        write_atomically(token, &path, &[SYNC_TIME_OFFSET, REVOCATION_OFFSET].map(choose).concat())
+    })
+}
+
+fn read_record(token: &Path, offset: usize) -> Option<([u8; 16], Duration)> {
+    let read = || std::fs::read(sync_time_path(token)).ok().filter(|file| file.len() > offset);
+    std::iter::from_fn(read).take(MAX_READ_ATTEMPTS).find_map(|file| decode(&file[offset..]))
 }
 
 /// Takes from others the right to write the file, which release 0.4.0 created with the umask's permissions.
@@ -61,8 +137,7 @@ pub(super) fn protect_sync_time_file(token: &Path) {
 
 /// Returns the last recorded time, or `None` if this host has not been in sync since it booted.
 pub(crate) fn read_sync_time(token: &Path) -> Option<Duration> {
-    let read = || std::fs::read(sync_time_path(token)).ok();
-    let (boot, time) = std::iter::from_fn(read).take(MAX_READ_ATTEMPTS).find_map(|record| decode(&record))?;
+    let (boot, time) = read_record(token, SYNC_TIME_OFFSET).filter(|(_, time)| !time.is_zero())?;
     // A sandbox may hide the boot id from either process.
     let own_boot = boot_id().unwrap_or_default();
     let is_this_boot = boot == own_boot || [boot, own_boot].contains(&[0; 16]);
@@ -98,6 +173,34 @@ fn decode(record: &[u8]) -> Option<([u8; 16], Duration)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::Write;
+
+    #[test]
+    fn revocation_ends_the_lease_of_earlier_reads_and_keeps_their_time() {
+        let directory = tempfile::tempdir().unwrap();
+        let (token, time) = (directory.path().join("token.db"), Duration::from_millis(1_234));
+        revoke_lease(&token).unwrap();
+        assert!(!has_sync_time_file(&token), "outside a cluster");
+        let _agent = sync_lock::SyncLock::try_acquire(&token).unwrap();
+        revoke_lease(&token).unwrap();
+        assert_eq!(read_sync_time(&token), None);
+        write_sync_time(&token, time).unwrap();
+        assert_eq!((read_sync_time(&token), read_lease_start(&token)), (Some(time), None));
+        write_revocation(&token, time / 2).unwrap();
+        assert_eq!(read_lease_start(&token), Some(time));
+        // Release 0.4.0 decodes the whole file.
+        assert_eq!(decode(&std::fs::read(sync_time_path(&token)).unwrap()).unwrap().1, time);
+    }
+
+    #[test]
+    fn revocation_of_an_earlier_boot_never_comes_due() {
+        let directory = tempfile::tempdir().unwrap();
+        let token = directory.path().join("token.db");
+        write_revocation(&token, boot_clock() + Duration::from_secs(3_600)).unwrap();
+        assert!(!was_revoked_since(&token, Duration::ZERO));
+        let _agent = sync_lock::SyncLock::try_acquire(&token).unwrap();
+        assert!(read_record(&token, REVOCATION_OFFSET).unwrap().1 <= boot_clock());
+    }
 
     #[test]
     fn only_a_complete_past_time_of_this_boot_counts() {
@@ -128,6 +231,8 @@ mod tests {
         assert!(read_sync_time(&token).is_some());
         // The same reading of the boot clock, in the previous boot.
         file.set_modified(now - time - MAX_WRITE_DELAY).unwrap();
+        assert_eq!(read_sync_time(&token), None);
+        revoke_lease(&token).unwrap();
         assert_eq!(read_sync_time(&token), None);
     }
 }

@@ -60,7 +60,7 @@ impl Token {
         let until = Instant::now() + timeout.max(STALE_AFTER);
         loop {
             let freshness = self.freshness();
-            if freshness.synced_at.is_some_and(|time| time >= started) {
+            if freshness.stale_reason.is_none() && freshness.synced_at >= Some(started) {
                 break;
             }
             let build_error = || match &freshness.stale_reason {
@@ -89,13 +89,15 @@ impl Token {
     }
 
     fn has_caught_up_within(&self, age: Duration) -> bool {
-        self.approval_state.caught_up_at.lock().is_some_and(|time| boot_clock() < time + age)
+        let caught_up_at = *self.approval_state.caught_up_at.lock();
+        caught_up_at.is_some_and(|time| self.is_lease_valid(time, age))
     }
 
     /// Fails if this host is stale, and the token has approvers. Every decision about approval passes this check.
     pub(super) fn check_not_behind(&self, change: &WriteTransaction<'_>) -> Result<()> {
         // `Token::freshness` takes locks that must not be taken inside a transaction.
-        let is_fresh = || read_sync_time(self.path()).is_some_and(|time| boot_clock() < time + STALE_AFTER);
+        let is_fresh =
+            || read_sync_time(self.path()).is_some_and(|time| self.is_lease_valid(time, STALE_AFTER));
         if !must_catch_up(change, change.member_id())? || self.has_caught_up_within(STALE_AFTER) || is_fresh()
         {
             return Ok(());

@@ -1,8 +1,8 @@
 //! Decides whether this host is fresh or stale, and why (docs/cluster-design.md).
 //!
 //! A host is in sync as of the time at which it began the last read that etcd's majority confirmed, and whose revision
-//! it has applied. It is stale when that time is too long ago. Nothing has to work for a host to become stale; the
-//! status of the replicating process only supplies the reason.
+//! it has applied. It is stale when that time is too long ago, or its lease has been revoked since. Nothing has to work
+//! for a host to become stale; the status of the replicating process supplies the reason.
 
 use crate::store::sync_lock::{self, DISK_FULL_ERROR, MemberSyncState, ReplicationStatus};
 use crate::store::sync_time::{self, boot_clock};
@@ -32,6 +32,8 @@ pub enum StaleReason {
     Removed,
     NotRunning,
     DiskFull,
+    /// For this reason, the etcd that this host reads may not have the cluster's newest state.
+    InDoubt(String),
     /// The replicating process reports this error.
     Disconnected(String),
     Connecting,
@@ -46,6 +48,9 @@ impl StaleReason {
         let Some(status) = status else { return StaleReason::NotRunning };
         // While the process is connected, `last_error` is an old warning.
         let error = if status.connected { "" } else { &status.last_error };
+        if let Some(doubt) = status.doubt.as_ref().filter(|_| error != DISK_FULL_ERROR) {
+            return StaleReason::InDoubt(printable(doubt));
+        }
         match error {
             DISK_FULL_ERROR => StaleReason::DiskFull,
             "" if status.reading.is_some() => StaleReason::CatchingUp,
@@ -61,6 +66,7 @@ impl StaleReason {
             StaleReason::Removed => "removed",
             StaleReason::NotRunning => "not_running",
             StaleReason::DiskFull => "disk_full",
+            StaleReason::InDoubt(_) => "in_doubt",
             StaleReason::Disconnected(_) => "disconnected",
             StaleReason::Connecting => "connecting",
             StaleReason::CatchingUp => "catching_up",
@@ -75,7 +81,7 @@ impl fmt::Display for StaleReason {
             StaleReason::Removed => to.write_str("it was removed from its cluster"),
             StaleReason::NotRunning => to.write_str("replication is not running"),
             StaleReason::DiskFull => to.write_str(DISK_FULL_ERROR),
-            StaleReason::Disconnected(error) => to.write_str(error),
+            StaleReason::InDoubt(reason) | StaleReason::Disconnected(reason) => to.write_str(reason),
             StaleReason::Connecting => to.write_str("replication is still connecting to etcd"),
             StaleReason::CatchingUp => to.write_str("it is catching up with etcd"),
             StaleReason::Stalled(pid) => write!(
@@ -98,17 +104,27 @@ impl Token {
         let mut peers = status.iter().flat_map(|status| &status.members);
         let has_live_peer =
             peers.any(|peer| !matches!(peer.standing, MemberSyncState::Silent | MemberSyncState::Unheard));
-        if synced_at.is_some_and(|time| now < time + STALE_AFTER) {
+        let is_in_doubt = status.as_ref().is_some_and(|status| status.doubt.is_some());
+        if !is_in_doubt && synced_at.is_some_and(|time| self.is_lease_valid(time, STALE_AFTER)) {
             return Freshness { is_member: true, synced_at, stale_reason: None, has_live_peer };
         }
         if status.is_none() && !self.may_be_member() {
             return Freshness { is_member: false, synced_at: Some(now), stale_reason: None, has_live_peer };
         }
-        let reason = match without_error_logging(|| self.was_removed_from_cluster()) {
-            Ok(true) => StaleReason::Removed,
-            _ => StaleReason::from_status(status),
+        let was_just_revoked = || sync_time::was_revoked_since(self.path(), now.saturating_sub(STALE_AFTER));
+        let reason = match StaleReason::from_status(status) {
+            _ if without_error_logging(|| self.was_removed_from_cluster()) == Ok(true) => {
+                StaleReason::Removed
+            }
+            StaleReason::Stalled(_) if was_just_revoked() => StaleReason::CatchingUp,
+            reason => reason,
         };
         Freshness { is_member: true, synced_at, stale_reason: Some(reason), has_live_peer }
+    }
+
+    /// Returns whether a lease that began at `start` has neither expired nor been revoked. Takes no lock.
+    pub(in crate::token) fn is_lease_valid(&self, start: Duration, length: Duration) -> bool {
+        boot_clock() < start + length && !sync_time::was_revoked_since(self.path(), start)
     }
 
     /// Returns false if the token is known to be outside any cluster. Does not open a token that was never replicated.
