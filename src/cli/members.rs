@@ -6,6 +6,7 @@ mod create;
 mod join_command;
 mod join_refusals;
 mod migrate;
+mod reconnect;
 mod resync;
 mod setup;
 mod start;
@@ -58,6 +59,7 @@ pub(crate) enum Command {
     Admin(cluster_admin::Command),
     /// Read all records from etcd again, and send the records that etcd lacks. Needs no login.
     Resync(resync::Resync),
+    Reconnect(reconnect::Reconnect),
 }
 
 impl Run for Command {
@@ -73,6 +75,7 @@ impl Run for Command {
             }
             Command::Admin(command) => command.run(context),
             Command::Resync(resync) => resync.run(context),
+            Command::Reconnect(reconnect) => reconnect.run(context),
         }
     }
 }

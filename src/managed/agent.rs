@@ -1,6 +1,7 @@
 //! Replication inside the service, which is the agent of each token that has a managed etcd.
 
 use crate::daemon::PanicGuard;
+use crate::peer::Peers;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
@@ -23,6 +24,7 @@ pub(crate) struct AgentThread {
 }
 
 struct Hooks {
+    peers: Peers,
     metrics: Arc<Mutex<ReplicationMetrics>>,
     stop: watch::Receiver<()>,
 }
@@ -33,11 +35,12 @@ impl AgentThread {
         config: &ClusterConfig,
         lock: Arc<AgentLock>,
         metrics: Arc<Mutex<ReplicationMetrics>>,
+        peers: Peers,
         guard: PanicGuard,
     ) -> std::io::Result<AgentThread> {
         let ((stop, stopped), (wake, woken)) = (watch::channel(()), mpsc::channel());
         let (token, config) = (Token::new(slot.clone()), config.clone());
-        let hooks = Hooks { metrics, stop: stopped };
+        let hooks = Hooks { peers, metrics, stop: stopped };
         let thread = std::thread::Builder::new().name("strongroom-sync".into()).spawn(move || {
             let _guard = guard;
             while let Err(error) = run_with_lock(&token, &config, &hooks, &lock) {
@@ -72,6 +75,10 @@ impl AgentHooks for Hooks {
 
     fn on_metrics(&self, now: &ReplicationMetrics) {
         *self.metrics.lock() = *now;
+    }
+
+    fn doubt(&self) -> Option<String> {
+        self.peers.doubt()
     }
 
     fn on_lock_wait(&self, reason: &str) {

@@ -37,6 +37,7 @@ pub(crate) enum Request {
     View,
     Found,
     AnnounceRemovals,
+    Reconnect { address: String },
 }
 
 impl ControlClient {
@@ -59,6 +60,12 @@ impl ControlClient {
     /// Returns when each host has received them, or has not responded.
     pub fn announce_removals(&self) -> Result<(), ControlError> {
         self.call(&Request::AnnounceRemovals)
+    }
+
+    /// Makes the service exchange addresses with the member at `HOST:PORT`. Returns that member, once the hosts have had
+    /// time to dial each other.
+    pub fn reconnect(&self, address: &str) -> Result<HostView, ControlError> {
+        self.call(&Request::Reconnect { address: address.into() })
     }
 
     fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ControlError> {

@@ -27,12 +27,14 @@ use strongroom_token::Token;
 use strongroom_token::store::sync_lock::{self, AgentLock};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// How long a command may take to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long etcd may take to prove its quorum for a view.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long two hosts may take to dial each other at their new addresses.
+const RECONNECTION_TIMEOUT: Duration = Duration::from_secs(8);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Is called if one of a daemon's threads has panicked. The service must then exit.
@@ -52,7 +54,6 @@ pub struct DaemonState {
     token: &'static Token,
     member: Id,
     cluster: ClusterConfig,
-    report: watch::Receiver<HostReport>,
     peers: Peers,
     supervisor: SupervisorHandle,
     metrics: Arc<Mutex<ReplicationMetrics>>,
@@ -93,31 +94,30 @@ impl Daemon {
         let control = bind_socket(&layout.control_socket()).map_err(io_failed)?;
         let (publish, report) = watch::channel(HostReport::default());
         let (etcd, supervisor) = Supervisor::new(managed.clone(), token, member, publish);
-        let peers = Peers::start(token, report.clone()).map_err(token_failed)?;
+        let peers = Peers::start(token, report).map_err(token_failed)?;
         let (cluster, metrics) = (cluster.clone(), Arc::default());
-        let state = Arc::new(DaemonState {
-            token,
-            member,
-            cluster,
-            report,
-            peers: peers.clone(),
-            supervisor,
-            metrics,
-        });
+        let state =
+            Arc::new(DaemonState { token, member, cluster, peers: peers.clone(), supervisor, metrics });
         tokio::spawn(Arc::clone(&state).serve_control_socket(control));
         drop(entered);
 
         let guard = || PanicGuard(Arc::clone(on_failure));
-        let etcd_guard = guard();
+        let (etcd_guard, metrics) = (guard(), Arc::clone(&state.metrics));
         let etcd_thread = std::thread::Builder::new().name("strongroom-etcd".into()).spawn(move || {
             let _guard = etcd_guard;
-            runtime.block_on(etcd.run(peers));
+            runtime.block_on(etcd.run(peers, metrics));
             // A name lookup may still be running.
             runtime.shutdown_background();
         });
         let etcd_thread = etcd_thread.map_err(io_failed)?;
-        let agent =
-            AgentThread::spawn(slot, &state.cluster, Arc::clone(&lock), Arc::clone(&state.metrics), guard());
+        let agent = AgentThread::spawn(
+            slot,
+            &state.cluster,
+            Arc::clone(&lock),
+            Arc::clone(&state.metrics),
+            state.peers.clone(),
+            guard(),
+        );
         Ok(Some(Daemon { state, agent: agent.map_err(io_failed)?, etcd_thread, _lock: lock }))
     }
 
@@ -184,7 +184,7 @@ impl DaemonState {
             name: own.map(|member| member.name).unwrap_or_default(),
             address: address.map(|signed| signed.address),
             responds: true,
-            report: Some(self.report.borrow().clone()),
+            report: Some(self.peers.own_report()),
             error: None,
         };
         let peers = self.peers.list().into_iter().map(|peer| HostView {
@@ -223,6 +223,9 @@ impl DaemonState {
                 self.peers.announce_removals().await;
                 Ok(serde_json::Value::Null)
             }
+            Ok(Request::Reconnect { address }) => {
+                self.reconnect(&address).await.map(|host| serde_json::json!(host))
+            }
             Err(_) => Err("the service does not know this request: restart it after an upgrade".to_owned()),
         };
         write_message(&mut stream, &response).await
@@ -244,8 +247,16 @@ impl DaemonState {
     async fn found(&self) -> Result<Generation, String> {
         // The removals that made this necessary must be in effect before the other hosts see the new generation.
         self.peers.refresh().await;
-        let generation = self.supervisor.found().await.map_err(|problem| problem.to_line(&[]))?;
-        sync_lock::request_resync(self.token.path()).map_err(|error| error.cause().to_owned())?;
-        Ok(generation)
+        self.supervisor.found().await.map_err(|problem| problem.to_line(&[]))
+    }
+
+    async fn reconnect(&self, address: &str) -> Result<HostView, String> {
+        let member = self.peers.reconnect(address).await.map_err(|error| error.to_string())?;
+        let is_connected = || {
+            self.peers.list().iter().any(|peer| peer.id == member && peer.problem.is_none() && peer.responds)
+        };
+        let (mut changes, deadline) = (self.peers.changes(), Instant::now() + RECONNECTION_TIMEOUT);
+        while !is_connected() && timeout_at(deadline, changes.changed()).await.is_ok() {}
+        self.view().host(member).cloned().ok_or_else(|| "that host was removed".into())
     }
 }

@@ -5,6 +5,7 @@ pub mod control;
 pub mod daemon;
 pub mod etcd;
 pub mod join;
+mod json_file;
 pub mod layout;
 pub mod peer;
 pub mod report;

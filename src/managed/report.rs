@@ -3,6 +3,8 @@
 //! These types are sent between hosts as JSON. Their field names never change, and unknown fields are ignored.
 
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 /// Identifies one etcd cluster. `cluster create` starts the first generation, and each recovery starts another. The
 /// greatest generation wins, and etcd members of different generations are never connected to each other.
@@ -39,7 +41,7 @@ pub struct HostReport {
     pub etcd: EtcdState,
     /// The ID of the etcd member whose data the host has.
     pub etcd_member: Option<u64>,
-    /// An etcd member of this host whose data is missing or damaged. The leader removes it, and adds a new one.
+    /// An etcd member of this host whose data is missing, damaged or reverted. The leader replaces it.
     pub lost_member: Option<u64>,
     /// Whether the host's etcd knows a leader.
     pub has_leader: bool,
@@ -51,4 +53,34 @@ pub struct HostReport {
     pub defragmenting_member: Option<u64>,
     /// Why the host's etcd does not run as it should.
     pub problem: Option<String>,
+    /// Whether the host's disk has too little free space to start a new etcd member.
+    pub lacks_space: bool,
+    /// Whether the host was reverted to a snapshot, and has not received the newer state yet.
+    pub is_reverted: bool,
+    /// The members whose records the host must receive before it is fresh.
+    pub awaited: Vec<String>,
+    /// Whether this generation's etcd has received the host's records. Release 0.4.0 does not report it.
+    pub has_sent_records: Option<bool>,
+    /// Whether two hosts have reported to be the leader for longer than an election explains.
+    pub sees_two_leaders: bool,
+    /// The number of the member list that the host's records give.
+    pub list_number: u64,
+    /// The members with which the host has no connection. Release 0.4.0 does not report them.
+    pub silent: Option<Vec<String>>,
+    /// The members that connect to the host, but do not answer it at their published addresses.
+    pub inbound_only: Vec<String>,
+    /// The members that run twice, with the addresses of the older and of the newer process.
+    pub copies: BTreeMap<String, [IpAddr; 2]>,
+}
+
+impl HostReport {
+    /// Returns whether the host's etcd responds, and has a vote.
+    pub(crate) fn is_voter(&self) -> bool {
+        matches!(self.etcd, EtcdState::Follower | EtcdState::Leader)
+    }
+
+    /// Returns whether etcd may be waiting for a member that this host can no longer run.
+    pub fn has_lost_member(&self) -> bool {
+        self.lost_member.is_some() || self.is_reverted && self.etcd_member.is_none()
+    }
 }

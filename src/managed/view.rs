@@ -1,7 +1,8 @@
 //! The state of a managed etcd as one host's service sees it, and how many failures it tolerates.
 
-use crate::report::{EtcdState, HostReport};
+use crate::report::HostReport;
 use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
 use strongroom_model::Id;
 use strongroom_replication::etcd_client::EtcdMember;
 
@@ -69,17 +70,43 @@ impl ClusterView {
     /// Returns the voters whose hosts respond and report that they are running.
     pub fn live_voters(&self) -> impl Iterator<Item = &EtcdMemberView> {
         self.voters().filter(|voter| {
-            self.hosts().filter_map(HostView::current_report).any(|report| {
-                report.etcd_member == Some(voter.etcd_id)
-                    && matches!(report.etcd, EtcdState::Follower | EtcdState::Leader)
-            })
+            self.current_reports()
+                .any(|report| report.etcd_member == Some(voter.etcd_id) && report.is_voter())
         })
     }
 
-    /// Returns how many more voters can fail before etcd loses its quorum, or `None` if it has none now.
+    /// Returns how many more voters can fail before etcd loses its quorum, or `None` if it has none now. It counts the
+    /// voters as the host does that reaches the fewest of them, among the hosts whose etcd has a leader.
     pub fn tolerated_failures(&self) -> Option<usize> {
-        let majority = self.voters().count() / 2 + 1;
-        self.has_quorum.then(|| self.live_voters().count().saturating_sub(majority))
+        let count_reached = |from: &HostView| {
+            let is_cut = |id: &String| self.hosts().any(|to| to.id == *id && from.is_cut_off_from(to));
+            self.live_voters().filter(|voter| !voter.host.as_ref().is_some_and(is_cut)).count()
+        };
+        let working =
+            self.hosts().filter(|host| host.current_report().is_some_and(|report| report.has_leader));
+        let fewest = working.map(count_reached).fold(self.live_voters().count(), usize::min);
+        self.has_quorum.then(|| fewest.saturating_sub(self.voters().count() / 2 + 1))
+    }
+
+    /// Returns the pairs of responding hosts that have no connection with each other.
+    pub fn cut_links(&self) -> impl Iterator<Item = (&HostView, &HostView)> {
+        let pairs = self.hosts().flat_map(|one| self.hosts().map(move |other| (one, other)));
+        pairs.filter(|(one, other)| {
+            (&one.name, &one.id) < (&other.name, &other.id) && one.is_cut_off_from(other)
+        })
+    }
+
+    /// Returns the addresses of two processes that run as this member, the older first, if any host sees two.
+    pub fn copies_of(&self, host: &HostView) -> Option<[IpAddr; 2]> {
+        self.current_reports().find_map(|report| report.copies.get(&host.id).copied())
+    }
+
+    pub fn has_two_leaders(&self) -> bool {
+        self.current_reports().any(|report| report.sees_two_leaders)
+    }
+
+    pub fn current_reports(&self) -> impl Iterator<Item = &HostReport> {
+        self.hosts().filter_map(HostView::current_report)
     }
 }
 
@@ -98,5 +125,15 @@ impl HostView {
     /// Returns the host's report, if the host responds.
     pub fn current_report(&self) -> Option<&HostReport> {
         self.report.as_ref().filter(|_| self.responds)
+    }
+
+    /// Returns whether this host reports a connection with the other, or `None` if it does not tell.
+    pub fn reaches(&self, other: &HostView) -> Option<bool> {
+        Some(!self.current_report()?.silent.as_ref()?.contains(&other.id))
+    }
+
+    /// After a restart, one of the two reports is outdated. So neither may contradict the other.
+    fn is_cut_off_from(&self, other: &HostView) -> bool {
+        self.responds && other.responds && self.reaches(other).max(other.reaches(self)) == Some(false)
     }
 }

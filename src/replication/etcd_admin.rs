@@ -54,6 +54,16 @@ impl EtcdAlarm {
     }
 }
 
+/// A checksum of a member's keys and values, with their history. Two can be compared only if they begin at the same
+/// compaction.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct KeyValueHash {
+    #[prost(uint32, tag = "2")]
+    pub hash: u32,
+    #[prost(int64, tag = "3")]
+    pub compact_revision: i64,
+}
+
 impl EtcdClient {
     /// Returns the state of the connected member. It needs no quorum, and a learner responds too.
     pub async fn member_status(&mut self) -> Result<StatusResponse> {
@@ -106,6 +116,11 @@ impl EtcdClient {
             Ok(_) | Err(EtcdError::Compacted) => Ok(()),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns the connected voter's checksum up to a revision.
+    pub async fn hash_at(&mut self, revision: i64) -> Result<KeyValueHash> {
+        self.call("/etcdserverpb.Maintenance/HashKV", HashRequest { revision }).await
     }
 
     pub async fn alarms(&mut self) -> Result<Vec<EtcdAlarm>> {
@@ -170,4 +185,10 @@ struct AlarmRequest {
 struct AlarmResponse {
     #[prost(message, repeated, tag = "2")]
     alarms: Vec<EtcdAlarm>,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+struct HashRequest {
+    #[prost(int64, tag = "1")]
+    revision: i64,
 }

@@ -2,7 +2,7 @@
 //! replication needs. It deals in keys, values and revisions, not in records.
 
 use super::connection::{EtcdConnector, Route, TrafficCounters};
-pub use super::etcd_admin::{EtcdAlarm, EtcdMember};
+pub use super::etcd_admin::{EtcdAlarm, EtcdMember, KeyValueHash};
 pub use super::etcd_errors::EtcdError;
 use super::etcd_errors::{ErrorClass, error_class, to_etcd_error};
 pub use super::etcd_messages::StatusResponse;

@@ -3,6 +3,7 @@
 //! ```text
 //! TOKEN.etcd/
 //!     state.json              the generation, and the ID of this host's etcd member
+//!     counters.json           the counters by which the members detect a reverted host
 //!     control                 the service's control socket
 //!     voters/<member>         the relay's sockets, which lead to the client sockets of the other voters
 //!     work/                   etcd's working directory, and the only one that it may write to
@@ -50,6 +51,10 @@ impl EtcdLayout {
 
     pub fn state_file(&self) -> PathBuf {
         self.directory().join("state.json")
+    }
+
+    pub fn counters_file(&self) -> PathBuf {
+        self.directory().join("counters.json")
     }
 
     pub fn control_socket(&self) -> PathBuf {

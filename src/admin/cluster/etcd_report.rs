@@ -1,13 +1,14 @@
 //! The part of `cluster status` about a managed etcd: each host's role, and how many failures the cluster tolerates. The
 //! hosts exchange this directly, so it is also known while etcd has no quorum.
 
-use super::managed_etcd::{START_SERVICE_ADVICE, format_recover_command};
+use super::managed_etcd::{START_SERVICE_ADVICE, advise_recovery, list_silent_hosts};
 use crate::Output;
 use serde::Serialize;
 use serde_json::{Value, json};
+use std::net::IpAddr;
 use strongroom_client::admin::wording::format_count;
 use strongroom_managed::control::{ClusterView, ControlError, HostView};
-use strongroom_managed::report::EtcdState;
+use strongroom_managed::report::{EtcdState, HostReport};
 
 /// A host in the JSON output.
 #[derive(Serialize)]
@@ -22,6 +23,9 @@ struct HostJson<'a> {
     version: Option<&'a str>,
     confined: Option<bool>,
     problem: Option<&'a str>,
+    /// Why the host cannot be reached at its published address.
+    dial_error: Option<String>,
+    copies: Vec<IpAddr>,
 }
 
 #[derive(Serialize)]
@@ -55,10 +59,7 @@ pub(super) fn describe_etcd(view: &Result<ClusterView, ControlError>) -> (Vec<St
     let table = Output::rows("hosts", rows.collect()).render_text();
     let mut lines: Vec<String> =
         format!("\n{}\n", String::from_utf8_lossy(&table)).lines().map(From::from).collect();
-    lines.extend(hosts.iter().filter_map(|host| {
-        let subject = if host.responds { "'s etcd" } else { " does not respond" };
-        Some(format!("{}{subject}: {}", host.name, host.problem?))
-    }));
+    lines.extend(list_critical_problems(view).into_iter().chain(list_host_problems(view)));
     lines.push(describe_tolerance(view));
     let data = json!({
         "has_quorum": view.has_quorum, "voters": view.voters().count(), "live_voters": view.live_voters().count(),
@@ -100,23 +101,63 @@ fn build_host_json<'a>(view: &ClusterView, host: &'a HostView) -> HostJson<'a> {
         version: report.map(|report| &*report.etcd_version).filter(|version| !version.is_empty()),
         confined: report.map(|report| report.is_confined),
         problem: host.current_report().map_or(host.error.as_deref(), |report| report.problem.as_deref()),
+        dial_error: find_dial_error(view, host),
+        copies: view.copies_of(host).into_iter().flatten().collect(),
+    }
+}
+
+fn find_dial_error(view: &ClusterView, host: &HostView) -> Option<String> {
+    if !host.responds {
+        return host.error.clone();
+    }
+    let failing = name_hosts(view, |report| report.inbound_only.contains(&host.id))?;
+    host.error.clone().or(Some(format!("no answer to {failing}")))
+}
+
+/// Returns the names of the responding hosts whose reports match, if there are any.
+fn name_hosts(view: &ClusterView, matches: impl Fn(&HostReport) -> bool) -> Option<String> {
+    let hosts = view.hosts().filter(|host| host.current_report().is_some_and(&matches));
+    let mut names: Vec<&str> = hosts.map(|host| &*host.name).collect();
+    names.sort_unstable();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+/// Returns the mildest remedy that explains the lost quorum.
+fn advise_on_lost_quorum(view: &ClusterView) -> String {
+    let silent = list_silent_hosts(view, None);
+    let is_alive = |host: &&HostView| view.peers.iter().any(|peer| peer.reaches(host) == Some(true));
+    if view.hosts().any(|host| view.copies_of(host).is_some()) {
+        "Stop the second copy of the member.".into()
+    } else if !silent.iter().all(is_alive) {
+        format!(
+            "Start the hosts that are down, or repair the network. If they have moved, run `strongroom cluster \
+             reconnect ADDRESS`. {}",
+            advise_recovery(view)
+        )
+    } else if !silent.is_empty() || view.cut_links().next().is_some() {
+        "All hosts seem to be running: repair the network between them.".into()
+    } else if let Some(names) = name_hosts(view, |report| report.lacks_space) {
+        format!("Free some disk space on {names}.")
+    } else if !view.current_reports().any(HostReport::has_lost_member) {
+        "All hosts respond. If this lasts, read the services' logs. `strongroom cluster recover` replaces etcd.".into()
+    } else if view.peers.is_empty() {
+        "Run `strongroom cluster recover`: it fills a new etcd from the token, and loses nothing.".into()
+    } else {
+        "The hosts replace etcd by themselves. If this lasts for a minute, run `strongroom cluster recover` on one of \
+         them, which loses nothing."
+            .into()
     }
 }
 
 /// Says how many more hosts can fail before the cluster stops accepting changes, and why.
 pub fn describe_tolerance(view: &ClusterView) -> String {
     let (voters, live) = (view.voters().count(), view.live_voters().count());
-    let votes = format!("{live} of {voters} voters are up, and changes need {}", voters / 2 + 1);
+    let links = if view.cut_links().next().is_some() { " but not all hosts reach each other," } else { "" };
+    let votes = format!("{live} of {voters} voters are up,{links} and changes need {}", voters / 2 + 1);
     match (view.tolerated_failures(), view.hosts().count()) {
-        (None, _) if view.hosts().all(|host| host.responds) => {
-            "etcd has no quorum, although all hosts respond: keys can be used, but nothing can be changed. If this \
-             lasts, read the services' logs. `strongroom cluster recover` replaces etcd."
-                .into()
-        }
         (None, _) => format!(
-            "etcd has no quorum: keys can be used, but nothing can be changed. Start the hosts that are down. If they \
-             are lost for good, run {}.",
-            format_recover_command(view)
+            "etcd has no quorum: keys can be used, but nothing can be changed. {}",
+            advise_on_lost_quorum(view)
         ),
         (Some(0), 1) => "The cluster tolerates no failure: it has one host. Three hosts tolerate one.".into(),
         (Some(0), 2) => format!(
@@ -134,14 +175,53 @@ pub fn describe_tolerance(view: &ClusterView) -> String {
 
 /// Returns what an operator has to repair, as clauses.
 pub fn list_etcd_problems(view: &ClusterView) -> Vec<String> {
-    let describe = |host| match build_host_json(view, host) {
-        HostJson { name, responds: false, .. } => Some(format!("{name} does not respond")),
-        HostJson { name, problem: Some(problem), .. } => Some(format!("etcd on {name}: {problem}")),
-        HostJson { name, state: "down", .. } => Some(format!("etcd on {name} is down")),
-        _ => None,
-    };
     let no_quorum = (!view.has_quorum).then(|| "etcd has no quorum".to_owned());
-    no_quorum.into_iter().chain(view.hosts().filter_map(describe)).collect()
+    no_quorum.into_iter().chain(list_host_problems(view)).collect()
+}
+
+fn list_host_problems(view: &ClusterView) -> Vec<String> {
+    let mut problems = Vec::new();
+    for host in view.hosts() {
+        let HostJson { name, state, problem, dial_error, .. } = build_host_json(view, host);
+        let address = host.address.as_deref().unwrap_or("an unknown address");
+        let reason = dial_error.map(|error| format!(" ({error})"));
+        if !host.responds {
+            problems.push(format!("{name} does not respond at {address}{}", reason.unwrap_or_default()));
+            continue;
+        }
+        problems
+            .extend(reason.map(|reason| {
+                format!("{name} cannot be reached at its published address {address}{reason}")
+            }));
+        match problem {
+            Some(problem) => problems.push(format!("etcd on {name}: {problem}")),
+            None if state == "down" => problems.push(format!("etcd on {name} is down")),
+            None => {}
+        }
+    }
+    problems.extend(
+        view.cut_links()
+            .map(|(one, other)| format!("{} and {} cannot reach each other", one.name, other.name)),
+    );
+    problems
+}
+
+/// Returns the problems that endanger the cluster's consistency, as clauses.
+pub fn list_critical_problems(view: &ClusterView) -> Vec<String> {
+    let copies = view.hosts().filter_map(|host| {
+        let [older, newer] = view.copies_of(host)?;
+        Some(format!(
+            "two copies of {} are running, at {older} and (newer) at {newer}: stop one, or remove the member if you do \
+             not know both machines",
+            host.name
+        ))
+    });
+    let leaders =
+        name_hosts(view, |report| report.etcd == EtcdState::Leader).filter(|_| view.has_two_leaders());
+    let split = leaders.map(|names| {
+        format!("etcd has two leaders ({names}): if this lasts for a minute, run `strongroom cluster recover --force`")
+    });
+    copies.chain(split).collect()
 }
 
 #[cfg(test)]
@@ -162,5 +242,32 @@ mod tests {
             let text = describe_tolerance(&build_view(hosts));
             assert!(text.contains(expected), "{hosts}: {text}");
         }
+    }
+
+    #[test]
+    fn tolerance_is_that_of_the_worst_view() {
+        let mut view = build_view("VVV");
+        let ids = [1, 0].map(|other| vec![view.peers[other].id.clone()]);
+        for (silent, expected) in
+            [([Some(ids[0].clone()), Some(vec![])], 1), ([Some(ids[0].clone()), None], 0), (ids.map(Some), 0)]
+        {
+            for (peer, silent) in view.peers.iter_mut().zip(silent) {
+                peer.report = Some(HostReport { silent, has_leader: true, ..peer.report.take().unwrap() });
+            }
+            assert_eq!(view.tolerated_failures(), Some(expected));
+        }
+        assert_eq!(list_etcd_problems(&view), ["h1 and h2 cannot reach each other"]);
+    }
+
+    #[test]
+    fn recovery_is_not_advised_for_a_full_disk_or_a_cut_link_and_comes_with_its_warning() {
+        let advise = |hosts, change: fn(&mut HostReport)| {
+            let mut view = ClusterView { has_quorum: false, ..build_view(hosts) };
+            change(view.peers[0].report.as_mut().unwrap());
+            describe_tolerance(&view)
+        };
+        assert!(advise("VVV", |report| report.lacks_space = true).ends_with("disk space on h1."));
+        assert!(advise("VVv", |report| report.silent = Some(vec![])).ends_with("network between them."));
+        assert!(advise("Vvv", |_| ()).contains("second cluster"));
     }
 }

@@ -229,14 +229,18 @@ pub(super) fn format_recover_command(view: &ClusterView) -> String {
     }
 }
 
+/// Returns the advice to give up the hosts that do not respond, with its warning.
+pub(super) fn advise_recovery(view: &ClusterView) -> String {
+    format!(
+        "Only if they are lost for good, run {}: hosts that are merely partitioned would continue as a second cluster.",
+        format_recover_command(view)
+    )
+}
+
 fn build_no_quorum_error(view: &ClusterView, removed: Id) -> Failure {
     let silent: Vec<&str> = list_silent_hosts(view, Some(removed)).iter().map(|host| &*host.name).collect();
-    Failure::new(format!("etcd has no quorum, and there is no response from {}.", silent.join(", "))).next(
-        format!(
-            "start the hosts that are down. If they are lost for good, run {}.",
-            format_recover_command(view)
-        ),
-    )
+    Failure::new(format!("etcd has no quorum, and there is no response from {}.", silent.join(", ")))
+        .next(format!("start the hosts that are down. {}", advise_recovery(view)))
 }
 
 fn build_reconfiguration_error(view: &ClusterView) -> Failure {
@@ -248,7 +252,7 @@ fn build_reconfiguration_error(view: &ClusterView) -> Failure {
     ))
 }
 
-fn build_control_error(error: ControlError) -> Failure {
+pub fn build_control_error(error: ControlError) -> Failure {
     match error {
         ControlError::NotRunning => Failure::new("This host's service, which runs etcd, is not running.")
             .next(format!("{START_SERVICE_ADVICE}, and repeat this command.")),

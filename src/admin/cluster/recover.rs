@@ -2,7 +2,7 @@
 //! hosts fill from their tokens.
 
 use super::etcd_report::{describe_tolerance, generation_number};
-use super::managed_etcd::{ManagedCluster, format_recover_command, list_silent_hosts};
+use super::managed_etcd::{ManagedCluster, advise_recovery, format_recover_command, list_silent_hosts};
 use super::member_list::describe_steps_for_clients;
 use super::{etcd_config, map_not_a_member_error};
 use crate::{CommandResult, Execute, Failure, Host, Output};
@@ -102,7 +102,7 @@ impl Host<'_> {
                 "There is no response from {}, and a recovery removes every such host; nothing was changed.",
                 names.join(", ")
             ))
-            .next(format!("start the hosts that are down, which loses nothing. If they are lost for good, run {command}.")));
+            .next(format!("start the hosts that are down, which loses nothing. {}", advise_recovery(view))));
         }
         // An interrupted recovery has already removed some of the named hosts.
         for name in request.remove.iter().filter(|name| !lost.iter().any(|host| is_called(host, name))) {

@@ -97,13 +97,16 @@ pub(crate) enum AlertLevel {
     Critical = 2,
 }
 
-/// `etcd_problems` are the warnings about a managed etcd.
-pub(crate) fn build_cluster_report(overview: &ClusterOverview, etcd_problems: Vec<String>) -> ClusterReport {
+/// `etcd_problems` are those of a managed etcd.
+pub(crate) fn build_cluster_report(
+    overview: &ClusterOverview,
+    etcd_problems: Vec<(AlertLevel, String)>,
+) -> ClusterReport {
     let now = seconds_now();
     let rows: Vec<MemberJson> =
         overview.members.iter().map(|row| build_member_json(overview, row, now)).collect();
     let mut problems = find_persistent_problems(overview, now);
-    problems.extend(etcd_problems.into_iter().map(|what| (AlertLevel::Warning, what)));
+    problems.extend(etcd_problems);
     let level = match problems.iter().map(|(level, _)| *level).max() {
         None => "ok",
         Some(AlertLevel::Warning) => "warning",

@@ -1,10 +1,10 @@
 //! `strongroom cluster status`: shows each member's replication state and lag. For monitoring, it gives one line and an
 //! exit code.
 
-use super::etcd_report::{describe_etcd, list_etcd_problems};
+use super::etcd_report::{describe_etcd, list_critical_problems, list_etcd_problems};
 use super::member_list::describe_member_list;
 use super::namesakes::describe_namesakes;
-use super::report::{ClusterReport, build_cluster_report};
+use super::report::{AlertLevel, ClusterReport, build_cluster_report};
 use super::{etcd_config, map_not_a_member_error};
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use std::time::{Duration, Instant};
@@ -64,7 +64,10 @@ fn observe_cluster(
             etcd.managed().map(|managed| scope.spawn(|| ControlClient::of_token(&managed.token).view()));
         (overview(), view.and_then(|view| view.join().ok()))
     });
-    let problems = view.iter().flatten().flat_map(list_etcd_problems).collect();
+    let critical =
+        view.iter().flatten().flat_map(list_critical_problems).map(|what| (AlertLevel::Critical, what));
+    let warnings = view.iter().flatten().flat_map(list_etcd_problems).map(|what| (AlertLevel::Warning, what));
+    let problems = critical.chain(warnings).collect();
     let report = build_cluster_report(&overview.map_err(map_not_a_member_error)?, problems);
     Ok(match view {
         Some(view) => report.with_section("managed_etcd", describe_etcd(&view)),

@@ -5,7 +5,9 @@ use super::Finding;
 use crate::certificate::expiry;
 use crate::output::{Failure, FailureText};
 use std::time::SystemTime;
-use strongroom_admin::cluster::etcd_report::{describe_tolerance, list_etcd_problems};
+use strongroom_admin::cluster::etcd_report::{
+    describe_tolerance, list_critical_problems, list_etcd_problems,
+};
 use strongroom_admin::cluster::managed_etcd::START_SERVICE_ADVICE;
 use strongroom_client::admin::outdated::OUTDATED_MEMBER_ADVICE;
 use strongroom_managed::control::ControlClient;
@@ -49,6 +51,10 @@ fn check_etcd_program(check: String, token: &Token) -> Option<Finding> {
 fn check_tolerance(check: String, token: &Token) -> Option<Finding> {
     token.config().managed_etcd().filter(|_| token.was_removed_from_cluster() == Ok(false))?;
     let view = ControlClient::of_token(token.path()).view().ok()?;
+    let critical = list_critical_problems(&view);
+    if !critical.is_empty() {
+        return Some(Finding::error(check, critical.join("; "), "See docs/virtual-machines.md."));
+    }
     let problems = list_etcd_problems(&view);
     Some(match problems.is_empty() {
         true => Finding::ok(check, describe_tolerance(&view)),

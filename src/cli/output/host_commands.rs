@@ -16,6 +16,7 @@ const HOST_COMMANDS: &[&str] = &[
     "cluster info",
     "cluster init",
     "cluster migrate",
+    "cluster reconnect",
     "cluster resync",
     "emergency",
     "init",

@@ -91,6 +91,8 @@ impl MetricsSource for ClusterMetrics {
             "Voting members of etcd that are running",
             view.live_voters().count() as i64,
         );
+        let cloned = view.hosts().filter_map(|host| view.copies_of(host));
+        gauge("cloned_members", "Members that two processes are running as", cloned.count() as i64);
         gauge(
             "tolerated_failures",
             "How many more voters can fail before etcd loses its quorum; -1: this host reaches no quorum",

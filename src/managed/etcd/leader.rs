@@ -21,6 +21,8 @@ pub(super) struct Leader {
     suspect_since: BTreeMap<(u64, Suspicion), Instant>,
     /// The voter whose turn it is to defragment.
     pub(super) defragmenting: Option<u64>,
+    /// The host that this leader has last added as a learner.
+    added: Option<Id>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,6 +54,13 @@ impl Leader {
         // A new leader may not have applied its predecessor's last change yet.
         let members = confirmed_members(client).await?;
         let Some(step) = self.assess(cluster, &members).next_step() else { return Ok(true) };
+        let is_sole_voter = members.iter().filter(|member| !member.is_learner).count() == 1;
+        let step = match step {
+            // A sole voter may have been reverted unnoticed, and have overwritten entries that an older learner has.
+            Step::Promote(id) if is_sole_voter && host_of(&members, id) != self.added => Step::Remove(id),
+            Step::AddLearner(host) => Step::AddLearner(*self.added.insert(host)),
+            step => step,
+        };
         let (result, host, outcome) = match step {
             Step::AddLearner(host) => (client.add_learner(host).await, Some(host), "is now a learner"),
             Step::Promote(id) => (client.promote_member(id).await, host_of(&members, id), "is now a voter"),

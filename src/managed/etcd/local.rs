@@ -1,9 +1,10 @@
 //! This host's etcd member: starts and restarts its process, observes it, and joins or leaves etcd.
 
+use super::healing::ConditionTimer;
 use super::plan::{Hosts, OwnStep, own_step};
 use super::process::{Bootstrap, EtcdProcess, Launcher};
 use super::program::Program;
-use super::state::{self, State};
+use super::state::{self, Backlog, State};
 use super::{EtcdVersion, Result, cluster_version};
 use crate::layout::EtcdLayout;
 use crate::report::{EtcdState, Generation, HostReport};
@@ -19,10 +20,13 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
 const STABLE_UPTIME: Duration = Duration::from_secs(10);
 /// How long to wait for a starting etcd in each round. It accepts connections, but responds only once it has a quorum.
 const STARTUP_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// A process that has responded before is restarted after this much silence.
+/// A process that should respond is restarted after this much silence.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
-/// How many times in a row etcd must reject its data before the host reports it as lost.
+/// How many times in a row etcd must fail on its data before the host reports it as lost. The number doubles with each
+/// replacement that has not helped.
 const DAMAGE_CONFIRMATIONS: u32 = 3;
+/// A process that has run for this long shows that the last replacement has helped.
+const HEALED_UPTIME: Duration = Duration::from_secs(60);
 /// The size of the two segments of its write-ahead log that etcd allocates in advance.
 const MIN_FREE_BYTES: u64 = 128 << 20;
 /// A longer member list is not one that the plan has made.
@@ -38,6 +42,8 @@ pub(super) struct LocalMember {
     failures: Failures,
     /// The member that etcd lists for this host, and whose data is missing.
     missing_member: Option<u64>,
+    /// How many members in a row were replaced because they kept failing.
+    replacements: u32,
 }
 
 struct Running {
@@ -45,7 +51,8 @@ struct Running {
     client: Option<EtcdClient>,
     /// `None` if the last request failed.
     status: Option<StatusResponse>,
-    responded_at: Option<Instant>,
+    has_responded: bool,
+    silence: ConditionTimer,
 }
 
 /// The recent exits of the process.
@@ -84,6 +91,7 @@ impl LocalMember {
             running: None,
             failures: Failures::default(),
             missing_member: None,
+            replacements: 0,
         })
     }
 
@@ -115,7 +123,7 @@ impl LocalMember {
         let state = State::without_member(self.launcher.own, Some(generation));
         if self.state.generation.is_none() {
             // If the state file was lost, the data stays until etcd has removed its member.
-            return self.save(state);
+            return self.save(State { backlog: self.backlog().clone(), ..state });
         }
         log::warn!(
             "cluster: another host has started etcd generation {}, which this host joins",
@@ -129,10 +137,34 @@ impl LocalMember {
         self.reset(State::without_member(self.launcher.own, self.state.generation))
     }
 
+    /// Stops etcd for good. Its data stays until a majority has removed the member, or a new generation begins.
+    pub(super) fn distrust(&mut self) -> Result<()> {
+        self.kill();
+        // The member must stay stopped even if the disk is full.
+        (self.state.is_distrusted, self.state.is_founding) = (self.state.etcd_member.is_some(), false);
+        self.state.save(self.layout())
+    }
+
+    /// Kills etcd. The next call of `keep_running` starts it again.
+    pub(super) fn kill(&mut self) {
+        self.running = None;
+    }
+
+    pub(super) fn backlog(&self) -> &Backlog {
+        &self.state.backlog
+    }
+
+    pub(super) fn update_backlog(&mut self, update: impl FnOnce(&mut Backlog)) -> Result<()> {
+        let mut state = self.state.clone();
+        update(&mut state.backlog);
+        self.save(state)
+    }
+
     fn reset(&mut self, state: State) -> Result<()> {
+        self.replacements += u32::from(self.keeps_failing());
         (self.running, self.failures, self.missing_member) = (None, Failures::default(), None);
         state::delete_data(self.layout())?;
-        self.save(state)
+        self.save(State { backlog: self.backlog().clone(), ..state })
     }
 
     fn save(&mut self, state: State) -> Result<()> {
@@ -152,25 +184,42 @@ impl LocalMember {
 
     /// Starts etcd if it should run and does not, and reads its status. The error says why it cannot run.
     pub(super) async fn keep_running(&mut self, hosts: &Hosts) -> Result<()> {
-        self.check_exit().await;
-        if self.running.is_none() {
+        self.check_exit(hosts).await;
+        if self.running.is_none() && !self.state.is_distrusted {
             self.restart(hosts).await?;
         }
         self.read_status().await
     }
 
-    async fn check_exit(&mut self) {
+    async fn check_exit(&mut self, hosts: &Hosts) {
         let Some(running) = &mut self.running else { return };
-        let hangs =
-            running.status.is_none() && running.responded_at.is_some_and(|at| at.elapsed() > HANG_TIMEOUT);
-        let exit = running.process.check_exit().await.or(hangs.then(|| ("it did not respond".into(), false)));
-        if let Some((reason, is_data_damaged)) = exit {
-            let uptime = running.process.started.elapsed();
+        // A starting etcd responds only once it has a leader, and has received that leader's database.
+        let should_respond =
+            running.has_responded || hosts.values().flatten().any(|report| report.etcd == EtcdState::Leader);
+        let silence = running.silence.observe(should_respond && running.status.is_none(), Instant::now());
+        let attempts = if running.has_responded { 0 } else { self.failures.damage_count };
+        let hangs = silence > HANG_TIMEOUT.saturating_mul(2u32.saturating_pow(attempts));
+        let exit = running.process.check_exit().await.or(hangs.then(|| ("it did not respond".into(), true)));
+        if let Some((reason, has_failed)) = exit {
+            let uptime =
+                if running.has_responded { running.process.started.elapsed() } else { Duration::ZERO };
             self.running = None;
-            // On a full disk, a failed write can look like damage.
-            let has_space = state::check_free_space(self.layout(), MIN_FREE_BYTES).is_ok();
-            self.failures.record(reason, is_data_damaged && has_space, uptime);
+            // A disk that is full, over its quota or read-only explains any failure.
+            let is_data_damaged = has_failed
+                && state::has_data(self.layout()).unwrap_or(false)
+                && self.has_space()
+                && self.state.save(self.layout()).is_ok();
+            self.failures.record(reason, is_data_damaged, uptime);
         }
+    }
+
+    fn has_space(&self) -> bool {
+        state::check_free_space(self.layout(), MIN_FREE_BYTES).is_ok()
+    }
+
+    fn keeps_failing(&self) -> bool {
+        self.failures.damage_count
+            >= DAMAGE_CONFIRMATIONS.saturating_mul(2u32.saturating_pow(self.replacements))
     }
 
     async fn restart(&mut self, hosts: &Hosts) -> Result<()> {
@@ -206,7 +255,13 @@ impl LocalMember {
     fn start(&mut self, bootstrap: &Bootstrap) -> Result<()> {
         if let Some(program) = self.program.as_ref().filter(|_| self.failures.is_restart_due()) {
             let process = self.launcher.spawn(&program.path, bootstrap)?;
-            self.running = Some(Running { process, client: None, status: None, responded_at: None });
+            self.running = Some(Running {
+                process,
+                client: None,
+                status: None,
+                has_responded: false,
+                silence: <_>::default(),
+            });
         }
         Ok(())
     }
@@ -222,13 +277,16 @@ impl LocalMember {
             };
             client.member_status().await.ok().map(|status| (client, status))
         };
-        let response = match running.responded_at {
-            Some(_) => request.await,
-            None => tokio::time::timeout(STARTUP_STATUS_TIMEOUT, request).await.ok().flatten(),
+        let response = match running.has_responded {
+            true => request.await,
+            false => tokio::time::timeout(STARTUP_STATUS_TIMEOUT, request).await.ok().flatten(),
         };
         running.status = None;
         let Some((client, status)) = response else { return Ok(()) };
-        running.responded_at = Some(Instant::now());
+        running.has_responded = true;
+        if running.process.started.elapsed() > HEALED_UPTIME {
+            self.replacements = 0;
+        }
         self.save(State {
             is_founding: false,
             etcd_member: self.state.etcd_member.or(Some(status.member_id())),
@@ -254,7 +312,11 @@ impl LocalMember {
                 self.missing_member = Some(member);
                 Ok(())
             }
-            Some(OwnStep::Join(member)) if can_start && self.running.is_none() => self.join(member, members),
+            Some(OwnStep::Join(member))
+                if can_start && self.running.is_none() && !self.state.is_distrusted =>
+            {
+                self.join(member, members)
+            }
             Some(OwnStep::Join(_)) | None => Ok(()),
         }
     }
@@ -273,7 +335,7 @@ impl LocalMember {
     pub(super) fn report(&self) -> HostReport {
         let status = self.running.as_ref().and_then(|running| running.status.as_ref());
         let etcd_member = self.state.etcd_member.filter(|_| self.missing_member.is_none());
-        let is_damaged = status.is_none() && self.failures.damage_count >= DAMAGE_CONFIRMATIONS;
+        let is_damaged = self.state.is_distrusted || status.is_none() && self.keeps_failing();
         let lost_member = self.missing_member.or(etcd_member.filter(|_| is_damaged));
         HostReport {
             generation: self.state.generation,
@@ -293,6 +355,9 @@ impl LocalMember {
                 .map(|program| program.version.to_string())
                 .unwrap_or_default(),
             is_confined: self.config.confine,
+            lacks_space: !self.has_space(),
+            is_reverted: self.backlog().is_reverted,
+            awaited: self.backlog().awaited.iter().cloned().collect(),
             problem: self.describe_failure(lost_member.is_some()).map(|problem| problem.to_line(&[])),
             ..HostReport::default()
         }
@@ -301,10 +366,12 @@ impl LocalMember {
     fn describe_failure(&self, is_lost: bool) -> Option<Problem> {
         let reason = self.failures.last_reason.as_ref();
         if is_lost {
-            let problem = Problem::new("etcd's data on this host is missing or damaged.").next(
-                "Wait until the other hosts have added this host again. If they have no quorum without it, run \
-                 `strongroom cluster recover`.",
-            );
+            let problem = Problem::new(match self.state.is_distrusted {
+                true => {
+                    "etcd's data on this host has another history than the cluster's, and must be replaced."
+                }
+                false => "etcd's data on this host is missing or damaged.",
+            });
             return Some(reason.into_iter().fold(problem, Problem::because));
         }
         reason.map(|reason| Problem::new(format!("etcd has exited, and is being restarted ({reason}).")))

@@ -6,12 +6,15 @@
 //! | `supervisor` | the loop that observes the cluster, takes one step, and publishes this host's report |
 //! | `plan` | pure functions that choose the next change of membership |
 //! | `leader` | carries out the plan on the host whose etcd leads |
+//! | `healing`, `hashes` | find an etcd that has split or has lost its majority, and a voter with wrong contents |
 //! | `maintenance` | defragmentation and the NOSPACE alarm |
 //! | `local` | this host's etcd member: when it starts, restarts and discards its data |
 //! | `state` | the state file and the data directory |
 //! | `process`, `output`, `sandbox` | the child process, its log, and its confinement |
 //! | `program`, `version` | finds the program; the versions that work together |
 
+mod hashes;
+mod healing;
 mod leader;
 mod local;
 mod maintenance;

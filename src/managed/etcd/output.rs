@@ -1,4 +1,5 @@
-//! Copies etcd's warnings to the service's log, and finds out from them why etcd has exited. The output is untrusted.
+//! Copies etcd's warnings to the service's log, and finds the reason for its exit. The output is untrusted, and is only
+//! shown: no decision depends on it.
 
 use serde::Deserialize;
 use std::io::{BufRead, BufReader, Read};
@@ -26,67 +27,6 @@ const EXPECTED_WARNINGS: [&str; 13] = [
     "the desired permission to prevent unprivileged access",
     "rejecting promote learner",
 ];
-/// Parts of the fatal errors with which etcd and bbolt reject their files.
-const DAMAGE_ERRORS: [&str; 22] = [
-    "invalid database",
-    "checksum error",
-    "version mismatch",
-    "file size too small",
-    "invalid freelist page",
-    "invalid page type",
-    "failed to get all reachable pages",
-    "already freed",
-    "Page expected to be",
-    "unexpected fault address",
-    "crc mismatch",
-    "wal: ",
-    "proto: ",
-    "snap: ",
-    "unexpected EOF",
-    "failed to find database snapshot file",
-    "failed to recover v3 backend from snapshot",
-    "of the backend is missing",
-    "cannot use none as id",
-    "is out of range",
-    "slice bounds out of range",
-    "should never fail",
-];
-/// Parts of errors that the host causes. They say nothing about the data, whatever else etcd prints.
-const HOST_ERRORS: [&str; 9] = [
-    "no space left",
-    "quota exceeded",
-    "file too large",
-    "read-only file system",
-    "permission denied",
-    "input/output error",
-    "too many open files",
-    "cannot allocate memory",
-    "out of memory",
-];
-
-/// What the output of one etcd process says about its exit.
-#[derive(Debug, Default)]
-pub(super) struct Diagnosis {
-    /// The first fatal error, escaped.
-    pub(super) fatal_error: Option<String>,
-    has_damage_error: bool,
-    has_host_error: bool,
-}
-
-impl Diagnosis {
-    /// Whether etcd has rejected its data, and nothing points to another cause.
-    pub(super) fn is_data_damaged(&self) -> bool {
-        self.has_damage_error && !self.has_host_error
-    }
-
-    fn record(&mut self, message: &Message) {
-        self.has_host_error |= message.contains_any(&HOST_ERRORS);
-        if message.is_fatal {
-            self.has_damage_error |= message.contains_any(&DAMAGE_ERRORS);
-            self.fatal_error.get_or_insert_with(|| message.escaped());
-        }
-    }
-}
 
 struct Message {
     text: String,
@@ -140,12 +80,13 @@ impl RateLimit {
     }
 }
 
-/// Reads etcd's output to its end. A fatal error is not logged here, because it becomes the host's reported problem.
-pub(super) fn follow(output: impl Read, limit: &parking_lot::Mutex<RateLimit>) -> Diagnosis {
-    let (mut output, mut line, mut diagnosis) = (BufReader::new(output), Vec::new(), Diagnosis::default());
+/// Reads etcd's output to its end, and returns the first fatal error. That is not logged here, because it becomes the
+/// host's reported problem.
+pub(super) fn follow(output: impl Read, limit: &parking_lot::Mutex<RateLimit>) -> Option<String> {
+    let (mut output, mut line, mut fatal_error) = (BufReader::new(output), Vec::new(), None);
     while output.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line).is_ok_and(|length| length > 0) {
         if let Some(message) = Message::parse(&line) {
-            diagnosis.record(&message);
+            fatal_error = fatal_error.or_else(|| message.is_fatal.then(|| message.escaped()));
             let is_warning = !message.is_fatal && !message.contains_any(&EXPECTED_WARNINGS);
             if is_warning && limit.lock().allows(&message.escaped(), Instant::now()) {
                 log::warn!("etcd: {}", message.escaped());
@@ -153,7 +94,7 @@ pub(super) fn follow(output: impl Read, limit: &parking_lot::Mutex<RateLimit>) -
         }
         line.clear();
     }
-    diagnosis
+    fatal_error
 }
 
 #[cfg(test)]
@@ -165,25 +106,15 @@ mod tests {
         r#"{"level":"panic","msg":"failed to open database","error":"invalid database"}"#;
     const FULL_DISK: &str = r#"{"level":"warn","msg":"failed to save","error":"no space left on device"}"#;
 
-    fn diagnose(lines: &[&str]) -> Diagnosis {
+    fn diagnose(lines: &[&str]) -> Option<String> {
         follow(lines.join("\n").as_bytes(), &<_>::default())
     }
 
     #[test]
-    fn only_a_fatal_error_about_the_data_counts_as_damage() {
-        assert!(diagnose(&[BAD_DATABASE, "goroutine 1 [running]:"]).is_data_damaged());
-        assert!(diagnose(&["panic: tocommit(9) is out of range [lastIndex(0)]"]).is_data_damaged());
-        for lines in [
-            &[][..],
-            &[FULL_DISK, BAD_DATABASE],
-            &[r#"{"level":"warn","msg":"lost TCP streaming connection","error":"unexpected EOF"}"#],
-            &[
-                r#"{"level":"fatal","msg":"discovery failed","error":"cannot fetch cluster info from peer urls"}"#,
-            ],
-            &[r#"{"level":"panic","msg":"failed to open database","error":"open db: permission denied"}"#],
-        ] {
-            assert!(!diagnose(lines).is_data_damaged(), "{lines:?}");
-        }
+    fn first_fatal_error_is_the_reason() {
+        let reason = diagnose(&[FULL_DISK, BAD_DATABASE, "panic: again", "goroutine 1 [running]:"]);
+        assert_eq!(reason.as_deref(), Some("failed to open database: invalid database"));
+        assert_eq!(diagnose(&[FULL_DISK]), None);
     }
 
     #[test]
@@ -192,7 +123,7 @@ mod tests {
         let parts = ["panic: ", "\n", "\x1b[2J", "\r", "\"", "{", BAD_DATABASE, &long];
         for _ in 0..100 {
             let output: String = (0..6).map(|_| rng.choose(&parts)).collect();
-            let error = diagnose(&[&format!("panic: {output}")]).fatal_error;
+            let error = diagnose(&[&format!("panic: {output}")]);
             let is_safe =
                 |text: &str| text.chars().count() <= MAX_MESSAGE_CHARS && !text.contains(char::is_control);
             assert!(error.as_deref().is_none_or(is_safe), "{error:?}");

@@ -1,6 +1,6 @@
 //! One etcd child process: its arguments, and its exit.
 
-use super::output::{self, Diagnosis, RateLimit};
+use super::output::{self, RateLimit};
 use super::program::cannot_run;
 use super::{Result, sandbox};
 use crate::layout::{CLIENT_URL, EtcdLayout, etcd_name, peer_url};
@@ -99,17 +99,17 @@ impl Launcher {
 pub(super) struct EtcdProcess {
     child: Child,
     /// Arrives when the process closes its standard error.
-    diagnosis: oneshot::Receiver<Diagnosis>,
+    diagnosis: oneshot::Receiver<Option<String>>,
     pub(super) started: Instant,
 }
 
 impl EtcdProcess {
-    /// Returns `None` while the process runs, and then the reason for its exit and whether it has rejected its data.
+    /// Returns `None` while the process runs, and then the reason for its exit and whether it failed by itself,
+    /// rather than by a signal.
     pub(super) async fn check_exit(&mut self) -> Option<(String, bool)> {
         let status = self.child.try_wait().ok()??;
-        let diagnosis = self.wait_for_diagnosis().await;
-        let is_data_damaged = diagnosis.is_data_damaged();
-        Some((diagnosis.fatal_error.unwrap_or_else(|| status.to_string()), is_data_damaged))
+        let reason = self.wait_for_diagnosis().await.unwrap_or_else(|| status.to_string());
+        Some((reason, status.code().is_some_and(|code| code != 0)))
     }
 
     pub(super) async fn terminate(mut self) {
@@ -119,7 +119,7 @@ impl EtcdProcess {
         }
     }
 
-    async fn wait_for_diagnosis(&mut self) -> Diagnosis {
+    async fn wait_for_diagnosis(&mut self) -> Option<String> {
         let diagnosis = tokio::time::timeout(TERMINATION_TIMEOUT, &mut self.diagnosis).await;
         diagnosis.ok().and_then(std::result::Result::ok).unwrap_or_default()
     }

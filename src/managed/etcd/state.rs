@@ -4,11 +4,13 @@
 //! data of an earlier one.
 
 use super::Result;
+use crate::json_file;
 use crate::layout::EtcdLayout;
 use crate::report::Generation;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::path::Path;
 use strongroom_base::problem::Problem;
 use strongroom_model::Id;
@@ -26,6 +28,20 @@ pub(super) struct State {
     /// The version of the etcd that last responded as `etcd_member`. It is stored before the host reports a role, so it
     /// is set for every member that may have voted.
     pub(super) etcd_version: Option<String>,
+    /// Whether `etcd_member` must never run again, because its history is not that of the other members.
+    pub(super) is_distrusted: bool,
+    #[serde(flatten)]
+    pub(super) backlog: Backlog,
+}
+
+/// What a host may lack although it has all that etcd has. It outlasts the host's etcd member and the generation.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Backlog {
+    /// The members that have yet to send their records to etcd.
+    pub(super) awaited: BTreeSet<String>,
+    /// Whether some of them are awaited because this host was reverted.
+    pub(super) is_reverted: bool,
 }
 
 impl State {
@@ -50,11 +66,8 @@ impl State {
 
     /// Reads the file. A missing or malformed file means that the host has no etcd member; an unreadable one is an error.
     pub(super) fn load(layout: &EtcdLayout, host: Id) -> Result<State> {
-        let stored = match strongroom_base::text::read_small(&layout.state_file()) {
-            Ok(text) => serde_json::from_slice::<State>(&text).ok(),
-            Err(error) if error.kind() == ErrorKind::NotFound => None,
-            Err(error) => return Err(file_problem(&layout.state_file(), &error)),
-        };
+        let path = layout.state_file();
+        let stored = json_file::load::<State>(&path).map_err(|error| file_problem(&path, &error))?;
         let own = stored.filter(|state| state.host == host.to_string());
         Ok(own.unwrap_or_else(|| State::without_member(host, None)))
     }
@@ -62,21 +75,8 @@ impl State {
     /// Replaces the file atomically and durably.
     pub(super) fn save(&self, layout: &EtcdLayout) -> Result<()> {
         layout.create_directories()?;
-        let (path, temporary) = (layout.state_file(), layout.state_file().with_extension("new"));
-        let write = || {
-            let _ = std::fs::remove_file(&temporary);
-            let mut file = File::create_new(&temporary)?;
-            file.write_all(&serde_json::to_vec(self)?)?;
-            // A command that root runs writes this file for the service's account.
-            let directory = File::open(layout.directory())?;
-            let owner = rustix::fs::fstat(&directory)?;
-            let _ = std::os::unix::fs::fchown(&file, Some(owner.st_uid), Some(owner.st_gid));
-            rustix::fs::fchmod(&file, rustix::fs::Mode::from_raw_mode(owner.st_mode & 0o660))?;
-            file.sync_all()?;
-            std::fs::rename(&temporary, &path)?;
-            directory.sync_all()
-        };
-        write().map_err(|error| file_problem(&path, &error))
+        let path = layout.state_file();
+        json_file::save(&path, self).map_err(|error| file_problem(&path, &error))
     }
 }
 

@@ -2,20 +2,27 @@
 //! interrupted at any point.
 
 use super::Result;
+use super::hashes::HashCheck;
+use super::healing::{self, ConditionTimer};
 use super::leader::{ClusterFacts, Leader, confirmed_members};
 use super::local::LocalMember;
 use super::maintenance::Maintenance;
 use super::plan::Hosts;
-use crate::peer::Peers;
+use crate::peer::{Peers, Quarantine};
 use crate::report::{EtcdState, Generation, HostReport};
-use std::time::Duration;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 use strongroom_base::problem::Problem;
 use strongroom_model::Id;
 use strongroom_model::config::ManagedEtcd;
+use strongroom_replication::ReplicationMetrics;
 use strongroom_replication::etcd_client::{EtcdClient, EtcdMember};
+use strongroom_replication::salvage::salvage_changes;
 use strongroom_token::Token;
+use strongroom_token::store::{sync_lock, sync_time};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 /// The time between rounds while nothing changes, and for [`BUSY_PERIOD`] after a change.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,6 +32,10 @@ const BUSY_PERIOD: Duration = Duration::from_secs(3);
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(25);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the reports must show two etcds in one generation. A deposed leader steps down sooner.
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long each surviving etcd member is read before the supervisor founds a generation.
+const SALVAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 enum Command {
     Found(oneshot::Sender<Result<Generation>>),
@@ -82,7 +93,7 @@ impl Supervisor {
     }
 
     /// Supervises etcd until [`SupervisorHandle::stop`]. etcd is killed if the thread that runs this future ends.
-    pub async fn run(mut self, peers: Peers) {
+    pub async fn run(mut self, peers: Peers, replication: Arc<Mutex<ReplicationMetrics>>) {
         let Some(local) = self.load_state().await else { return };
         let Supervisor { token, own, report, members, mut commands, .. } = self;
         let mut rounds = Rounds {
@@ -95,6 +106,9 @@ impl Supervisor {
             leader: Leader::default(),
             maintenance: Maintenance::default(),
             voter: None,
+            replication,
+            previous_etcd: None,
+            checks: Checks::default(),
             membership_problem: None,
             started_at: Instant::now(),
             changed_at: Instant::now(),
@@ -145,13 +159,29 @@ struct Rounds {
     membership_problem: Option<String>,
     started_at: Instant,
     changed_at: Instant,
+    replication: Arc<Mutex<ReplicationMetrics>>,
+    /// The cluster ID of the previous generation's etcd, which replication may still report for a moment.
+    previous_etcd: Option<u64>,
+    checks: Checks,
+}
+
+/// The checks of one generation that span several rounds.
+#[derive(Default)]
+struct Checks {
+    hashes: HashCheck,
+    outnumbered: ConditionTimer,
+    two_leaders: ConditionTimer,
+    lost_quorum: ConditionTimer,
 }
 
 impl Rounds {
     async fn run_forever(&mut self) {
         let (mut changes, mut hosts) = (self.peers.changes(), Hosts::new());
         loop {
-            self.run_round().await;
+            tokio::select! {
+                () = wait_for_new_quarantine(&self.peers) => {}
+                () = self.run_round() => {}
+            }
             let is_busy = self.changed_at.elapsed() < BUSY_PERIOD;
             // The minimum pause also bounds the work that another host can cause by changing its report.
             sleep(BUSY_INTERVAL).await;
@@ -179,10 +209,12 @@ impl Rounds {
         if report.etcd != EtcdState::Leader {
             self.leader = Leader::default();
         }
-        if report.has_leader && report.etcd != EtcdState::Learner {
+        if report.has_leader && report.is_voter() {
             (self.voter, self.membership_problem) = (None, None);
-            self.act_as_voter(&report).await;
-        } else if let Some(members) = self.ask_leader().await {
+            return self.act_as_voter(&report).await;
+        }
+        (self.checks.hashes, self.checks.outnumbered) = <_>::default();
+        if let Some(members) = self.ask_leader().await {
             let followed = self.local.follow_members(&members, can_start);
             self.membership_problem = followed.err().map(|problem| problem.to_line(&[]));
             self.members.send_replace(members);
@@ -194,12 +226,18 @@ impl Rounds {
         if self.peers.is_removed() {
             return self.local.discard();
         }
+        self.obey_quarantine()?;
         if let Some(newest) =
             self.newest_generation().filter(|newest| Some(*newest) > self.local.generation())
         {
-            self.forget_generation();
+            self.leave_generation()?;
             self.local.adopt(newest)?;
         }
+        if self.is_founding_due() {
+            self.replace_etcd().await?;
+        }
+        // On a full disk the host stays stale, but its etcd must still run.
+        let _ = self.check_awaited_members();
         // The relay must know the generation before etcd connects to it.
         if self.report.borrow().generation != self.local.generation()
             && self.local.report().etcd == EtcdState::Down
@@ -220,16 +258,129 @@ impl Rounds {
         self.peers.list().into_iter().filter_map(|peer| peer.report?.generation).max()
     }
 
-    fn forget_generation(&mut self) {
-        (self.voter, self.membership_problem, self.leader) = (None, None, Leader::default());
+    fn obey_quarantine(&mut self) -> Result<()> {
+        if let Some(Quarantine::Reverted(witnesses)) = self.peers.quarantine() {
+            self.distrust_member()?;
+            self.local.update_backlog(|backlog| {
+                backlog.awaited.extend(witnesses.iter().map(Id::to_string));
+                backlog.is_reverted = true;
+            })?;
+            log::warn!(
+                "cluster: this host was reverted to an earlier state, and is stale until it has caught up"
+            );
+            self.publish(None);
+            self.peers.acknowledge_revert(&witnesses);
+        }
+        if self.peers.quarantine() == Some(Quarantine::Copy) {
+            self.local.kill();
+            sync_time::revoke_lease(self.token.path())?;
+            return Err(Problem::new(
+                "Another process runs as this member, so this one takes no part in the cluster.",
+            )
+            .next("If this lasts, stop one of the two."));
+        }
+        Ok(())
+    }
+
+    /// Gives up this host's etcd member, and whatever the host has concluded from it.
+    fn distrust_member(&mut self) -> Result<()> {
+        let stored = self.local.distrust();
         self.members.send_replace(Vec::new());
+        sync_time::revoke_lease(self.token.path())?;
+        // That member alone may have acknowledged some of this host's changes.
+        sync_lock::request_resync(self.token.path())?;
+        stored
+    }
+
+    /// Stops waiting for the members that have sent their records to this generation's etcd, or were removed.
+    fn check_awaited_members(&mut self) -> Result<()> {
+        if *self.local.backlog() == <_>::default() {
+            return Ok(());
+        }
+        let mut pending = self.hosts();
+        let has_sent = |report: &HostReport| report.has_sent_records.unwrap_or(report.has_leader);
+        pending.retain(|_, report| !report.as_ref().is_some_and(has_sent));
+        self.local.update_backlog(|backlog| {
+            backlog.awaited.retain(|member| pending.keys().any(|id| id.to_string() == *member));
+            backlog.is_reverted &= !backlog.awaited.is_empty() || pending.contains_key(&self.own);
+        })
+    }
+
+    fn is_founding_due(&mut self) -> bool {
+        let plan = healing::choose_founder(&self.hosts()).filter(|(founder, _)| {
+            let own_list = self.peers.own_report().list_number;
+            *founder == self.own
+                && !self.peers.has_outdated_list()
+                && self.peers.list().iter().all(|peer| peer.list_number <= own_list)
+        });
+        let lasted = self.checks.lost_quorum.observe(plan.is_some(), Instant::now());
+        plan.is_some_and(|(_, timeout)| lasted > timeout)
+    }
+
+    /// Founds the next generation without an operator, after copying what the running members of this one have.
+    async fn replace_etcd(&mut self) -> Result<()> {
+        let (token, sockets) =
+            (self.token, self.client_sockets(|report| super::plan::is_responding(report.etcd)));
+        if let Some(cluster) = &token.config().cluster {
+            let salvage = move || salvage_changes(token, cluster, &sockets, SALVAGE_TIMEOUT);
+            tokio::task::spawn_blocking(salvage).await.map_err(|error| Problem::new(error.to_string()))??;
+        }
+        // etcd may have had a member that this host did not know.
+        self.peers.refresh().await;
+        if self.is_founding_due() {
+            log::warn!("cluster: too few members of etcd are sound, so this host starts a new generation");
+            self.checks = Checks::default();
+            self.begin_generation().await?;
+        }
+        Ok(())
+    }
+
+    async fn begin_generation(&mut self) -> Result<()> {
+        self.leave_generation()?;
+        self.local.found(self.newest_generation()).await?;
+        Ok(sync_lock::request_resync(self.token.path()).map(drop)?)
+    }
+
+    /// A new etcd is empty, so this host is stale until the members that respond have filled it.
+    fn leave_generation(&mut self) -> Result<()> {
+        (self.voter, self.membership_problem, self.leader, self.checks) = <_>::default();
+        self.members.send_replace(Vec::new());
+        if self.local.generation().is_none() {
+            return Ok(());
+        }
+        let responding = self.peers.list().into_iter().filter(|peer| peer.responds);
+        self.local
+            .update_backlog(|backlog| backlog.awaited.extend(responding.map(|peer| peer.id.to_string())))
+    }
+
+    /// Returns the client sockets of the etcd members that this host can reach and `is_wanted` selects, its own first.
+    fn client_sockets(&self, is_wanted: impl Fn(&HostReport) -> bool) -> Vec<std::path::PathBuf> {
+        let (mut hosts, layout) = (self.hosts(), self.local.layout());
+        hosts.retain(|_, report| report.as_ref().is_some_and(&is_wanted));
+        let own = hosts.remove(&self.own).map(|_| layout.client_socket());
+        own.into_iter()
+            .chain(hosts.into_keys().map(|id| layout.voter_socket(id)).filter(|path| path.exists()))
+            .collect()
+    }
+
+    /// Returns why this voter cannot be part of the cluster's etcd, if that is so.
+    fn find_divergence(&mut self, hosts: &Hosts, members: &[EtcdMember]) -> Option<&'static str> {
+        let version = self.report.borrow().etcd_version.clone();
+        let voters = members.iter().filter(|member| !member.is_learner).count();
+        // Versions of etcd differ in what they hash.
+        let sockets = self.client_sockets(|report| report.is_voter() && report.etcd_version == version);
+        if self.checks.hashes.has_diverged(voters, sockets) {
+            return Some("has other contents than the majority");
+        }
+        let lasted = self.checks.outnumbered.observe(healing::is_outnumbered(hosts, members), Instant::now());
+        (lasted > SPLIT_TIMEOUT).then_some("is not the one in which the other hosts vote")
     }
 
     fn hosts(&self) -> Hosts {
         let generation = self.local.generation();
         let peers =
             self.peers.list().into_iter().map(|peer| (peer.id, peer.report.filter(|_| peer.responds)));
-        let hosts = peers.chain([(self.own, Some(self.report.borrow().clone()))]);
+        let hosts = peers.chain([(self.own, Some(self.peers.own_report()))]);
         hosts.map(|(id, report)| (id, report.filter(|report| report.generation == generation))).collect()
     }
 
@@ -237,6 +388,14 @@ impl Rounds {
         let mut report = self.local.report();
         let problem = problem.map(|problem| problem.to_line(&[]));
         report.problem = problem.or(self.membership_problem.clone()).or(report.problem);
+        let complete_in = self.replication.lock().complete_in;
+        if report.generation != self.report.borrow().generation {
+            self.previous_etcd = complete_in;
+        }
+        report.has_sent_records = Some(complete_in.is_some() && complete_in != self.previous_etcd);
+        let has_two_leaders = healing::has_two_leaders(&self.hosts());
+        report.sees_two_leaders =
+            self.checks.two_leaders.observe(has_two_leaders, Instant::now()) > SPLIT_TIMEOUT;
         report.defragmenting_member = self.leader.defragmenting;
         report.wants_defragmentation =
             self.local.connection().is_some_and(|(_, status)| self.maintenance.wants_defragmentation(status));
@@ -245,9 +404,15 @@ impl Rounds {
 
     async fn act_as_voter(&mut self, report: &HostReport) {
         let (hosts, layout) = (self.hosts(), self.local.layout().clone());
-        let Some((client, status)) = self.local.connection() else { return };
+        let Some((client, _)) = self.local.connection() else { return };
         let Ok(members) = client.member_list().await else { return };
         self.members.send_replace(members.clone());
+        if let Some(divergence) = self.find_divergence(&hosts, &members) {
+            log::warn!("cluster: this host's etcd {divergence}, and is replaced");
+            let problem = self.distrust_member().err();
+            return self.publish(problem);
+        }
+        let Some((client, status)) = self.local.connection() else { return };
         let has_turn =
             find_leader(&hosts).is_some_and(|(_, leader)| leader.defragmenting_member == report.etcd_member);
         if has_turn && self.maintenance.wants_defragmentation(status) {
@@ -282,8 +447,8 @@ impl Rounds {
                 Problem::new("This host was removed from its cluster.").next("Use one of the members.")
             );
         }
-        self.local.found(self.newest_generation()).await?;
-        self.forget_generation();
+        self.obey_quarantine()?;
+        self.begin_generation().await?;
         let (founded, deadline) = (self.local.generation(), Instant::now() + FOUNDING_TIMEOUT);
         loop {
             self.run_round().await;
@@ -318,6 +483,12 @@ impl Rounds {
         }
         self.local.stop().await;
     }
+}
+
+/// Completes when a quarantine begins after this call. It must not wait for a round that is waiting for etcd.
+fn wait_for_new_quarantine(peers: &Peers) -> impl Future<Output = ()> + use<> {
+    let (peers, was_free) = (peers.clone(), peers.quarantine().is_none());
+    async move { drop(peers.changes().wait_for(|()| was_free && peers.quarantine().is_some()).await) }
 }
 
 fn find_leader(hosts: &Hosts) -> Option<(Id, HostReport)> {

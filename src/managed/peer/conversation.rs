@@ -3,19 +3,23 @@
 //!
 //! | standing | this host tells it | this host accepts from it |
 //! |---|---|---|
-//! | member | its report, members and addresses; removal notices; an introduction | the same |
+//! | member | its report, counters, members and addresses; removal notices; an introduction | the same, unless it is a copy |
 //! | removed | the notice of its own removal; an introduction | its last signature of a member list |
 //! | unknown | only that it is unknown | an introduction that the signed member lists prove |
 
+use super::copies::Connection;
+use super::link::Link;
 use super::message::{self, Introduction, MAX_MESSAGE_LENGTH, MAX_UPDATE_ENTRIES, Standing, Update};
 use super::relay::Relay;
 use super::roster::Roster;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 use strongroom_base::error::Result;
 use strongroom_client::cluster::directory::{Directory, MAX_MEMBERS, SignedMemberList};
+use strongroom_client::cluster::trust::TrustedHosts;
 use strongroom_client::transport::tls::PublicKey;
 use strongroom_model::Id;
 use strongroom_replication::member_records;
@@ -37,12 +41,31 @@ pub(super) struct Conversation {
     /// The other host's last update.
     pub last: Option<Update>,
     has_leaving_signature: bool,
+    remote: IpAddr,
+    /// This connection's entry in the member's link, from the member's first report on.
+    entry: Option<(Arc<Link>, Connection)>,
+}
+
+impl Drop for Conversation {
+    fn drop(&mut self) {
+        if let Some((link, connection)) = &self.entry {
+            link.state.lock().connections.remove(connection);
+        }
+    }
 }
 
 impl Conversation {
-    pub(super) fn new(relay: &Arc<Relay>, key: PublicKey) -> Conversation {
+    pub(super) fn new(relay: &Arc<Relay>, key: PublicKey, remote: IpAddr) -> Conversation {
         let id = HostIdentity::from_public_key(key).id;
-        Conversation { relay: Arc::clone(relay), key, id, last: None, has_leaving_signature: false }
+        Conversation {
+            relay: Arc::clone(relay),
+            key,
+            id,
+            last: None,
+            has_leaving_signature: false,
+            remote,
+            entry: None,
+        }
     }
 
     /// Returns whether both hosts are members, according to this one.
@@ -56,6 +79,12 @@ impl Conversation {
     pub(super) fn is_established(&self) -> bool {
         let is_of_member = |last: &Update| last.standing == Standing::Member && last.report.is_some();
         self.is_trusted() && self.last.as_ref().is_some_and(is_of_member)
+    }
+
+    pub(super) fn is_with_copy(&self) -> bool {
+        self.entry.as_ref().is_some_and(|(link, connection)| {
+            link.state.lock().connections.is_of_copy(connection, Instant::now())
+        })
     }
 
     async fn standing(&self, roster: &Roster) -> io::Result<Standing> {
@@ -82,7 +111,9 @@ impl Conversation {
             update.introduction =
                 Some(Introduction { lists: select_lists(&roster, last.list_number), record });
         } else if standing == Standing::Member {
-            update.report = Some(self.relay.own_report.borrow().clone());
+            update.report = Some(self.relay.report());
+            (update.run, update.is_copy) = (Some(self.relay.run), self.is_with_copy());
+            update.counters = (!update.is_copy).then(|| self.relay.counters.lock().to_send(self.id));
             update.members = roster.members.keys().copied().take(MAX_MEMBERS).collect();
             update.addresses = self.relay.addresses();
             let mut others = self.last.as_ref().map_or(Vec::new(), |last| last.members.clone());
@@ -119,17 +150,26 @@ impl Conversation {
         Ok(())
     }
 
-    /// Stores the other host's member record if a majority of the members has signed a list with its key.
+    /// Stores the other host's member record if a majority of the members has signed a list with its key. A list
+    /// that this host has signed needs no majority: if its records lack that list, it was reverted.
     async fn apply_introduction(&self, Introduction { mut lists, record }: Introduction) -> io::Result<()> {
-        let (relay, key, roster) = (Arc::clone(&self.relay), self.key, self.relay.roster());
+        let (relay, key, id, roster) = (Arc::clone(&self.relay), self.key, self.id, self.relay.roster());
         if roster.is_removed() {
             return Ok(());
         }
         lists.retain(|signed| signed.list.token == roster.directory.token);
         let is_proved = self.relay.for_non_member(move |token| {
-            let list = relay.newest_list().follow([&Directory { lists, ..Directory::default() }]);
+            let known = relay.newest_list();
+            let own = find_own_list(&roster, &lists).filter(|own| own.number > known.number);
+            let stored = token.member_list()?.number;
+            let is_reverted = own.as_ref().is_some_and(|own| own.number > stored);
+            let list = own.unwrap_or(known).follow([&Directory { lists, ..Directory::default() }]);
             let is_proved = list.keys.contains(&key);
             *relay.proved_list.lock() = Some(list);
+            if is_reverted {
+                relay.counters.lock().witnesses.insert(id);
+                relay.enforce_quarantine();
+            }
             if is_proved {
                 member_records::apply_member_record(token, &key, &record)?;
             }
@@ -138,7 +178,7 @@ impl Conversation {
         if is_proved.await? { self.relay.refresh().await } else { Ok(()) }
     }
 
-    async fn apply_from_member(&self, update: &Update, requested_at: Option<Instant>) {
+    async fn apply_from_member(&mut self, update: &Update, requested_at: Option<Instant>) {
         if self.relay.roster().is_removed() {
             if update.has_leaving_signature {
                 self.relay.has_handed_over.store(true, Ordering::Relaxed);
@@ -146,6 +186,24 @@ impl Conversation {
             }
             return;
         }
+        let Some(link) = self.relay.link(self.id) else { return };
+        if self.entry.is_none() && update.report.is_some() {
+            let (is_inbound, opened_at) = (requested_at.is_none(), Instant::now());
+            let connection = Connection { remote: self.remote, is_inbound, run: update.run, opened_at };
+            link.state.lock().connections.add(connection);
+            self.entry = Some((Arc::clone(&link), connection));
+        }
+        if self.is_with_copy() {
+            return;
+        }
+        if let Some(counters) = update.counters {
+            self.relay.counters.lock().receive(self.id, counters);
+        }
+        // The sender of a request may not know yet which process answers.
+        if requested_at.is_some() {
+            link.state.lock().sees_original = update.is_copy;
+        }
+        self.relay.enforce_quarantine();
         if !update.removals.is_empty() {
             // A host that cannot store a removal, as when its disk is full, must still carry etcd's traffic.
             if let Err(error) = self.relay.apply_removals(update.removals.clone()).await {
@@ -155,7 +213,7 @@ impl Conversation {
         for link in self.relay.links() {
             update.addresses.iter().for_each(|address| link.learn_address(address));
         }
-        let Some((link, report)) = self.relay.link(self.id).zip(update.report.as_ref()) else { return };
+        let Some(report) = &update.report else { return };
         let mut state = link.state.lock();
         match requested_at {
             None => state.last_inbound = Some(Instant::now()),
@@ -163,9 +221,10 @@ impl Conversation {
             Some(_) if state.last_inbound > requested_at => return,
             Some(_) => {}
         }
-        let previous = state.report.replace((report.clone(), Instant::now()));
+        state.list_number = update.list_number;
+        let previous = state.report.replace(report.clone());
         drop(state);
-        if previous.is_none_or(|(previous, _)| previous != *report) {
+        if previous != update.report {
             self.relay.notify_change();
         }
     }
@@ -192,6 +251,17 @@ impl Conversation {
         self.relay.notify_change();
         Ok(())
     }
+}
+
+/// Returns the newest of these lists that this host has signed. Anybody can send lists, so only one is verified.
+fn find_own_list(roster: &Roster, lists: &[SignedMemberList]) -> Option<TrustedHosts> {
+    let own = roster.members.get(&roster.own)?.signing_key;
+    let signed = lists.iter().filter_map(|signed| {
+        Some((&signed.list, signed.signatures.iter().find(|(signer, _)| *signer == own)?.1))
+    });
+    let (list, signature) = signed.max_by_key(|(list, _)| list.number)?;
+    list.is_signed_by(&own, &signature)
+        .then(|| TrustedHosts { number: list.number, keys: list.hosts.clone() })
 }
 
 /// Returns the member lists after the one with this number, as far as they fit into an introduction.

@@ -94,7 +94,11 @@ impl Endpoint {
         let entered = idle.enter();
         let relay = Relay::new(token, watch::channel(report).1).unwrap();
         drop(entered);
-        Endpoint { conversation: Conversation::new(&relay, other), runtime, _idle: idle }
+        Endpoint {
+            conversation: Conversation::new(&relay, other, [127, 0, 0, 1].into()),
+            runtime,
+            _idle: idle,
+        }
     }
 
     fn apply(&mut self, update: Update) -> Option<()> {

@@ -10,6 +10,7 @@ use super::relay::Relay;
 use super::tls::{self, ServerStream, within};
 use super::{EXCHANGE_INTERVAL, Peers, RESPONSE_TIMEOUT, tunnel};
 use std::io::{self, ErrorKind};
+use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +32,7 @@ pub async fn accept(all: Vec<Peers>, connection: HostConnection) {
         .into_iter()
         .filter_map(|Peers(relay)| Some((relay.roster().match_server_name(server_name.as_deref()?)?, relay)));
     let Some((_, relay)) = matching.max_by_key(|(is_exact, _)| *is_exact) else { return };
-    match pending.within(HANDSHAKE_TIMEOUT, authenticate(&relay, hello)).await {
+    match pending.within(HANDSHAKE_TIMEOUT, authenticate(&relay, hello, from)).await {
         Some(Ok(Some((stream, conversation, request)))) => {
             relay.runtime.clone().spawn(async move {
                 if let Err(error) = serve_member(&relay, stream, conversation, request).await {
@@ -52,11 +53,12 @@ pub async fn accept(all: Vec<Peers>, connection: HostConnection) {
 async fn authenticate(
     relay: &Arc<Relay>,
     hello: HostHello,
+    from: IpAddr,
 ) -> io::Result<Option<(ServerStream, Conversation, Request)>> {
     let Some(identity) = relay.roster().identity.clone() else { return Ok(None) };
     let mut stream = tls::accept_peer(hello, identity).await?;
     let mut conversation =
-        Conversation::new(relay, peer_key(stream.get_ref().1).ok_or(ErrorKind::InvalidData)?);
+        Conversation::new(relay, peer_key(stream.get_ref().1).ok_or(ErrorKind::InvalidData)?, from);
     stream.get_mut().0.remaining = Some((MAX_UNTRUSTED_ROUNDS + 1) * MAX_MESSAGE_LENGTH);
     for _ in 0..MAX_UNTRUSTED_ROUNDS {
         match message::receive(&mut stream).await? {

@@ -1,10 +1,11 @@
 //! What this host knows about one other member, and the limits on that member's connections.
 
 use super::PeerStatus;
+use super::copies::Connections;
 use crate::report::HostReport;
 use parking_lot::Mutex;
 use std::net::SocketAddr;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use strongroom_client::cluster::directory::MemberAddress;
 use strongroom_model::config::Address;
 use strongroom_token::Member;
@@ -17,6 +18,8 @@ const MAX_OUTBOUND_TUNNELS: usize = 48;
 pub(super) const MAX_INBOUND_TUNNELS: usize = 128;
 /// The maximum number of connections on which one member exchanges updates. It needs one.
 const MAX_INBOUND_EXCHANGES: usize = 8;
+/// How long dialling must have failed before it is reported. After a start or a join, the first attempts often do.
+const DIAL_GRACE_PERIOD: Duration = Duration::from_secs(4);
 
 pub(super) struct Link {
     pub member: Member,
@@ -47,18 +50,37 @@ pub(super) struct LinkState {
     pub connected_to: Option<SocketAddr>,
     /// The number of connections on which the member is sending updates.
     pub inbound_exchanges: usize,
-    /// The member's last report, and when it arrived.
-    pub report: Option<(HostReport, Instant)>,
+    pub connections: Connections,
+    /// Whether the member's last response called this process a copy.
+    pub sees_original: bool,
+    /// The number of the newest member list that the member has accepted.
+    pub list_number: u64,
+    /// The member's last report.
+    pub report: Option<HostReport>,
     /// When the member last sent an update on a connection of its own.
     pub last_inbound: Option<Instant>,
     /// Why the last attempt to reach the member failed.
     pub problem: Option<String>,
+    /// When the first of the consecutive attempts failed.
+    pub failing_since: Option<Instant>,
     /// The member has received everything that this host knew at this time, or could not be reached.
     pub settled_at: Option<Instant>,
     /// When this host found that the member was removed.
     pub removed_at: Option<Instant>,
     /// Whether the removed member needs no further notice.
     pub has_left: bool,
+}
+
+impl LinkState {
+    pub(super) fn responds(&self) -> bool {
+        self.connected_to.is_some() || self.inbound_exchanges > 0
+    }
+
+    /// Returns whether the member keeps failing to answer at its published address.
+    pub(super) fn is_dial_failing(&self) -> bool {
+        let since = self.failing_since.and(self.failing_since.max(self.connections.inbound_since()));
+        since.is_some_and(|since| since.elapsed() > DIAL_GRACE_PERIOD)
+    }
 }
 
 impl TunnelGroup {
@@ -114,9 +136,9 @@ impl Link {
             id: self.member.id,
             name: self.member.name.clone(),
             address: state.address.as_ref().and_then(|signed| Address::tls(&signed.address)),
-            report: state.report.as_ref().map(|(report, _)| report.clone()),
-            report_age: state.report.as_ref().map(|(_, at)| at.elapsed()),
-            responds: state.connected_to.is_some() || state.inbound_exchanges > 0,
+            report: state.report.clone(),
+            list_number: state.list_number,
+            responds: state.responds(),
             problem: state.problem.clone(),
         })
     }

@@ -65,6 +65,12 @@ pub(super) struct Update {
     pub leaving: Option<SignedMemberList>,
     /// To a removed host: whether the sender has stored that signature.
     pub has_leaving_signature: bool,
+    /// A random number that identifies the sender's process.
+    pub run: Option<u64>,
+    /// The sender's counter for the receiver, and the greatest value that it has seen of the receiver's.
+    pub counters: Option<(u64, u64)>,
+    /// Whether another process with the receiver's key was connected to the sender first.
+    pub is_copy: bool,
 }
 
 /// The proof that the sender is a member, for a host that does not know it.
@@ -161,6 +167,9 @@ impl Field for Update {
             ("introduction", &self.introduction),
             ("leaving", &self.leaving),
             ("stored", &self.has_leaving_signature),
+            ("run", &self.run),
+            ("counters", &self.counters),
+            ("copy", &self.is_copy),
         ]);
     }
 
@@ -177,6 +186,9 @@ impl Field for Update {
             introduction: fields.take("introduction")?,
             leaving: fields.take("leaving")?,
             has_leaving_signature: fields.take("stored")?,
+            run: fields.take("run")?,
+            counters: fields.take("counters")?,
+            is_copy: fields.take::<Option<bool>>("copy")?.unwrap_or(false),
         };
         let is_bounded = update.members.len() <= MAX_MEMBERS
             && update.addresses.len().max(update.removals.len()) <= MAX_UPDATE_ENTRIES;
@@ -224,6 +236,9 @@ mod tests {
             introduction: Some(Introduction { lists: vec![list.clone()], record: vec![8; 300] }),
             leaving: Some(list),
             has_leaving_signature: true,
+            run: Some(u64::MAX),
+            counters: Some((9, 10)),
+            is_copy: true,
         }
     }
 

@@ -6,11 +6,14 @@
 //! | `relay` | the shared state; follows the token's members, and leaves the cluster after a removal |
 //! | `roster`, `link` | the members according to the token; what is known about each of the others |
 //! | `conversation` | what a member, a removed host and an unknown key are told, and are believed |
+//! | `counters`, `copies` | detect that this host was reverted, and that another runs twice |
 //! | `outbound`, `inbound` | the two ends of a connection |
 //! | `sockets`, `tunnel` | the Unix sockets that lead to the other hosts' etcd, and the tunnels behind them |
 //! | `message`, `frame`, `tls` | the wire format |
 
 mod conversation;
+mod copies;
+mod counters;
 pub(crate) mod frame;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -33,6 +36,7 @@ use crate::report::HostReport;
 pub use inbound::accept;
 pub use probe::find_managed_host;
 use relay::Relay;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
@@ -47,6 +51,8 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long [`Peers::announce_removals`] waits for the other hosts.
 const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a starting host stays stale at most, while it dials each member for the first time.
+const FIRST_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One token's connections to the other members of its cluster.
 #[derive(Clone)]
@@ -60,11 +66,21 @@ pub struct PeerStatus {
     pub address: Option<Address>,
     /// The member's last report, which is outdated unless it responds.
     pub report: Option<HostReport>,
-    pub report_age: Option<Duration>,
+    /// The number of the newest member list that the member has accepted.
+    pub list_number: u64,
     /// Whether the hosts exchange reports, on a connection of either one.
     pub responds: bool,
     /// Why this host cannot connect to the member.
     pub problem: Option<String>,
+}
+
+/// Why this host's etcd must not run, and the host has no tunnels.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Quarantine {
+    /// These members have seen a later state of this host.
+    Reverted(BTreeSet<Id>),
+    /// Another process runs as this member.
+    Copy,
 }
 
 impl Peers {
@@ -74,6 +90,7 @@ impl Peers {
         let relay = Relay::new(token, own_report)?;
         tokio::spawn(Arc::clone(&relay).follow_token());
         tokio::spawn(sockets::maintain(Arc::clone(&relay)));
+        tokio::spawn(counters::maintain(Arc::clone(&relay)));
         Ok(Peers(relay))
     }
 
@@ -90,6 +107,51 @@ impl Peers {
     /// Returns whether this host was removed from the cluster.
     pub fn is_removed(&self) -> bool {
         self.0.roster().is_removed()
+    }
+
+    /// Returns this host's report, as the other members get it.
+    pub(crate) fn own_report(&self) -> HostReport {
+        self.0.report()
+    }
+
+    pub(crate) fn quarantine(&self) -> Option<Quarantine> {
+        self.0.quarantine()
+    }
+
+    /// Ends the quarantine after a revert. The caller must have stored that the etcd member is never to run again.
+    pub(crate) fn acknowledge_revert(&self, witnesses: &BTreeSet<Id>) {
+        witnesses.iter().for_each(|witness| self.0.counters.lock().acknowledge(*witness));
+    }
+
+    /// Returns whether this host has verified a newer member list than its records give.
+    pub(crate) fn has_outdated_list(&self) -> bool {
+        self.0.newest_list().number > self.0.roster().list.number
+    }
+
+    /// Returns why this host may lack changes although it has all that its etcd has, as a clause.
+    pub(crate) fn doubt(&self) -> Option<String> {
+        // The supervisor publishes the awaited members before it ends a quarantine, so the order matters.
+        let (quarantine, awaited) = (self.quarantine(), self.0.own_report.borrow().awaited.clone());
+        let is_starting = self.0.started_at.elapsed() < FIRST_DIAL_TIMEOUT
+            && self.0.links().iter().any(|link| link.state.lock().settled_at.is_none());
+        Some(match quarantine {
+            Some(Quarantine::Reverted(_)) => "it was reverted to an earlier state".into(),
+            Some(Quarantine::Copy) => "another process runs as this member".into(),
+            None if !awaited.is_empty() => {
+                let peers = self.list().into_iter().filter(|peer| awaited.contains(&peer.id.to_string()));
+                let names: Vec<_> = peers.map(|peer| peer.name).collect();
+                format!("it is waiting for the records of {}", names.join(", "))
+            }
+            None if self.has_outdated_list() => "the other hosts have a newer member list".into(),
+            None if is_starting => "it is still dialling the other members".into(),
+            None => return None,
+        })
+    }
+
+    /// Exchanges signed addresses with whichever member answers at `HOST:PORT`, and returns its ID.
+    pub(crate) async fn reconnect(&self, address: &str) -> std::io::Result<Id> {
+        self.refresh().await;
+        outbound::exchange_once(&self.0, address).await
     }
 
     /// Reads the members from the token now, instead of at the next poll.

@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_client::transport::tls::peer_key;
+use strongroom_model::Id;
 use strongroom_server::host_connections::HostProtocol;
 use tokio::io::AsyncReadExt;
 use tokio::time::{sleep, timeout};
@@ -54,19 +55,15 @@ async fn dial(relay: &Relay, link: &Link, resolved: &mut Vec<SocketAddr>) -> io:
         Err(error) if resolved.is_empty() => return Err(io::Error::other(error)),
         Err(_) => {}
     }
-    connect(relay, link, resolved).await
+    connect(relay, link.member.id, resolved).await
 }
 
 /// Completes a handshake with whichever host answers for the member.
-pub(super) async fn connect(
-    relay: &Relay,
-    link: &Link,
-    addresses: &[SocketAddr],
-) -> io::Result<ClientStream> {
+pub(super) async fn connect(relay: &Relay, member: Id, addresses: &[SocketAddr]) -> io::Result<ClientStream> {
     let roster = relay.roster();
     let identity =
         roster.identity.clone().ok_or_else(|| io::Error::other("this host has left the cluster"))?;
-    tls::connect(addresses, &roster.server_name(link.member.id), HostProtocol::Peer, Some(identity)).await
+    tls::connect(addresses, &roster.server_name(member), HostProtocol::Peer, Some(identity)).await
 }
 
 /// Exchanges updates until the connection fails. Returns `Ok` if the member has moved to another address.
@@ -74,8 +71,7 @@ pub(super) async fn connect(
 /// Another host may answer at the address, such as the member's successor. It can then introduce itself.
 async fn exchange_updates(relay: &Arc<Relay>, link: &Link, mut stream: ClientStream) -> io::Result<()> {
     let (socket_address, address) = (stream.get_ref().0.peer_addr()?, link.state.lock().address.clone());
-    let mut conversation =
-        Conversation::new(relay, peer_key(stream.get_ref().1).ok_or(ErrorKind::InvalidData)?);
+    let mut conversation = begin_conversation(relay, &stream)?;
     let (mut own_report, mut untrusted_rounds) = (relay.own_report.clone(), 0);
     while link.state.lock().address == address {
         own_report.mark_unchanged();
@@ -84,9 +80,12 @@ async fn exchange_updates(relay: &Arc<Relay>, link: &Link, mut stream: ClientStr
         if !conversation.is_established() || conversation.id != link.member.id {
             untrusted_rounds += 1;
             if untrusted_rounds == MAX_UNTRUSTED_ROUNDS || conversation.is_established() {
-                return Err(io::Error::other(describe_distrust(link, &conversation)));
+                return Err(io::Error::other(describe_distrust(link.member.id, &conversation)));
             }
             continue;
+        }
+        if conversation.is_with_copy() {
+            return Err(io::Error::other("a second copy of the member answers at its address"));
         }
         mark_connected(relay, link, socket_address);
         // If the other host's members are news, the next update may have removal notices for it.
@@ -106,6 +105,32 @@ async fn exchange_updates(relay: &Arc<Relay>, link: &Link, mut stream: ClientStr
     Ok(())
 }
 
+/// Exchanges updates with the host at an address until both know each other as members, and returns its ID.
+pub(super) async fn exchange_once(relay: &Arc<Relay>, address: &str) -> io::Result<Id> {
+    let addresses: Vec<_> = tokio::net::lookup_host(address).await?.collect();
+    let mut stream = connect(relay, Id::NONE, &addresses).await?;
+    let mut conversation = begin_conversation(relay, &stream)?;
+    if conversation.id == relay.roster().own {
+        return Err(io::Error::other("that is this host"));
+    }
+    for _ in 0..MAX_UNTRUSTED_ROUNDS {
+        message_round(&mut stream, &mut conversation).await?;
+        if conversation.is_established() {
+            // After an introduction, this host has not sent its addresses yet.
+            return message_round(&mut stream, &mut conversation).await.map(|()| conversation.id);
+        }
+    }
+    Err(io::Error::other(match conversation.is_trusted() {
+        true => describe_distrust(conversation.id, &conversation),
+        false => "the host there is not a member of this cluster",
+    }))
+}
+
+fn begin_conversation(relay: &Arc<Relay>, stream: &ClientStream) -> io::Result<Conversation> {
+    let (socket, session) = stream.get_ref();
+    Ok(Conversation::new(relay, peer_key(session).ok_or(ErrorKind::InvalidData)?, socket.peer_addr()?.ip()))
+}
+
 async fn message_round(stream: &mut ClientStream, conversation: &mut Conversation) -> io::Result<()> {
     let request = Request::Exchange(Box::new(conversation.compose().await?));
     let requested_at = Instant::now();
@@ -116,9 +141,9 @@ async fn message_round(stream: &mut ClientStream, conversation: &mut Conversatio
     conversation.apply(response.await?, Some(requested_at)).await
 }
 
-fn describe_distrust(link: &Link, conversation: &Conversation) -> &'static str {
+fn describe_distrust(member: Id, conversation: &Conversation) -> &'static str {
     match conversation.last.as_ref().map(|last| last.standing) {
-        _ if conversation.id != link.member.id => "another host answers at its address",
+        _ if conversation.id != member => "another host answers at its address",
         Some(Standing::Removed) => "it has removed this host",
         Some(Standing::Member) => "it is leaving the cluster",
         _ => "it does not know this host as a member",
@@ -128,7 +153,7 @@ fn describe_distrust(link: &Link, conversation: &Conversation) -> &'static str {
 fn mark_connected(relay: &Relay, link: &Link, address: SocketAddr) {
     let mut state = link.state.lock();
     if state.connected_to.replace(address).is_none() {
-        state.problem = None;
+        (state.problem, state.failing_since) = (None, None);
         drop(state);
         log::info!("cluster: connected to {} at {address}", link.member.name);
         relay.notify_change();
@@ -151,6 +176,7 @@ fn mark_disconnected(relay: &Relay, link: &Link, error: Option<io::Error>) -> bo
     }
     if problem.is_some() {
         state.settled_at = Some(Instant::now());
+        state.failing_since = state.failing_since.or(state.settled_at);
     }
     state.problem = problem;
     drop(state);

@@ -1,5 +1,7 @@
 //! The state that all connections of one token share, and the task that keeps it in sync with the token.
 
+use super::Quarantine;
+use super::counters::Counters;
 use super::link::Link;
 use super::message::MAX_UPDATE_ENTRIES;
 use super::outbound;
@@ -33,6 +35,10 @@ pub(super) struct Relay {
     /// The runtime that carries the members' traffic. Handshakes of incoming connections run elsewhere.
     pub runtime: Handle,
     pub own_report: watch::Receiver<HostReport>,
+    /// A random number that identifies this process.
+    pub run: u64,
+    pub started_at: Instant,
+    pub counters: Mutex<Counters>,
     roster: Mutex<Arc<Roster>>,
     /// The other members, and removed ones that may not know of their removal yet.
     links: Mutex<BTreeMap<Id, Arc<Link>>>,
@@ -51,12 +57,17 @@ pub(super) struct Relay {
 
 impl Relay {
     pub(super) fn new(token: &'static Token, own_report: watch::Receiver<HostReport>) -> Result<Arc<Relay>> {
+        let (layout, roster, mut run) = (EtcdLayout::of_token(token.path()), Roster::load(token)?, [0; 8]);
+        strongroom_crypto::random::fill(&mut run)?;
         let relay = Arc::new(Relay {
             token,
-            layout: EtcdLayout::of_token(token.path()),
+            run: u64::from_be_bytes(run),
+            started_at: Instant::now(),
+            counters: Mutex::new(Counters::load(&layout, roster.own)),
+            layout,
             runtime: Handle::current(),
             own_report,
-            roster: Mutex::new(Arc::new(Roster::load(token)?)),
+            roster: Mutex::new(Arc::new(roster)),
             links: Mutex::default(),
             proved_list: Mutex::default(),
             has_handed_over: AtomicBool::new(false),
@@ -88,6 +99,44 @@ impl Relay {
 
     pub(super) fn notify_change(&self) {
         self.changes.send_replace(());
+    }
+
+    /// Returns the supervisor's report, completed by what the relay knows.
+    pub(super) fn report(&self) -> HostReport {
+        let (mut report, mut silent) = (self.own_report.borrow().clone(), Vec::new());
+        for link in self.member_links() {
+            let (state, id) = (link.state.lock(), || link.member.id.to_string());
+            report.copies.extend(state.connections.find_copies(Instant::now()).map(|copies| (id(), copies)));
+            if state.is_dial_failing() {
+                if state.responds() { report.inbound_only.push(id()) } else { silent.push(id()) }
+            }
+        }
+        HostReport { silent: Some(silent), list_number: self.roster().list.number, ..report }
+    }
+
+    fn member_links(&self) -> impl Iterator<Item = Arc<Link>> {
+        self.links().into_iter().filter(|link| link.state.lock().removed_at.is_none())
+    }
+
+    pub(super) fn quarantine(&self) -> Option<Quarantine> {
+        let witnesses = self.counters.lock().witnesses.clone();
+        if !witnesses.is_empty() {
+            return Some(Quarantine::Reverted(witnesses));
+        }
+        // The last response of a silent member counts only while no other member answers.
+        let verdicts = self.member_links().map(|link| {
+            let state = link.state.lock();
+            (state.connected_to.is_some(), state.sees_original)
+        });
+        verdicts.max().is_some_and(|(_, sees_original)| sees_original).then_some(Quarantine::Copy)
+    }
+
+    /// Cuts this host's etcd off from the others if it is quarantined, and tells the supervisor.
+    pub(super) fn enforce_quarantine(&self) {
+        if self.quarantine().is_some() {
+            self.links().iter().for_each(|link| link.close_all_tunnels());
+            self.notify_change();
+        }
     }
 
     /// Returns the list of this token's members, or a newer one that an introduction has proved.

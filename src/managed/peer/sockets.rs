@@ -6,7 +6,7 @@ use super::message::EtcdSocket;
 use super::relay::Relay;
 use super::tunnel;
 use crate::layout::bind_socket;
-use crate::report::{EtcdState, HostReport};
+use crate::report::HostReport;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,10 +33,6 @@ impl Drop for Entrance {
     }
 }
 
-fn is_voter(report: &HostReport) -> bool {
-    matches!(report.etcd, EtcdState::Follower | EtcdState::Leader)
-}
-
 /// Keeps the sockets in sync with the members and their reports. Never returns.
 pub(super) async fn maintain(relay: Arc<Relay>) {
     for stale in std::fs::read_dir(relay.layout.voters()).into_iter().flatten().flatten() {
@@ -54,7 +50,7 @@ pub(super) async fn maintain(relay: Arc<Relay>) {
             );
         }
         has_failed = result.is_err();
-        let is_serving = is_voter(&own) && own.has_leader;
+        let is_serving = own.is_voter() && own.has_leader;
         if !std::mem::replace(&mut was_serving, is_serving) && is_serving {
             // etcd's clients connect again, and prefer this host's etcd.
             relay.links().iter().for_each(|link| link.client_tunnels.close());
@@ -78,8 +74,8 @@ fn update_entrances(
         if is_removed || state.removed_at.is_some() {
             continue;
         }
-        let report = state.report.as_ref().map(|(report, _)| report).filter(|_| state.connected_to.is_some());
-        if report.is_some_and(|report| is_voter(report) && report.generation == own.generation) {
+        let report = state.report.as_ref().filter(|_| state.connected_to.is_some());
+        if report.is_some_and(|report| report.is_voter() && report.generation == own.generation) {
             wanted.insert(relay.layout.voter_socket(link.member.id), (Arc::clone(&link), EtcdSocket::Client));
         }
         wanted.insert(relay.layout.peer_socket(link.member.id), (Arc::clone(&link), EtcdSocket::Peer));

@@ -37,12 +37,12 @@ pub(super) async fn open(
         }
         let address = {
             let state = link.state.lock();
-            let has_generation =
-                state.report.as_ref().is_some_and(|(one, _)| one.generation == Some(generation));
+            let has_generation = state.report.as_ref().is_some_and(|one| one.generation == Some(generation));
             state.connected_to.filter(|_| has_generation).ok_or(ErrorKind::NotConnected)?
         };
         let remote = async {
-            request(outbound::connect(relay, link, &[address]).await?, link, socket, generation).await
+            request(outbound::connect(relay, link.member.id, &[address]).await?, link, socket, generation)
+                .await
         };
         copy(local, remote.await.inspect_err(|_| *group.failed_at.lock() = Some(Instant::now()))?).await
     };
@@ -103,7 +103,7 @@ async fn respond(remote: &mut ServerStream, error: Option<String>) -> io::Result
 }
 
 /// Runs a tunnel until its group is closed, or this host has another generation. Does not start it unless both hosts
-/// are members.
+/// are members, nor while this host is quarantined.
 async fn run_while_allowed(
     relay: &Relay,
     link: &Link,
@@ -114,7 +114,7 @@ async fn run_while_allowed(
     // Subscribe before the check, so that no removal falls between the two.
     let (closed, roster, mut own_report) =
         (group.closed.notified(), relay.roster(), relay.own_report.clone());
-    if roster.is_removed() || !roster.members.contains_key(&link.member.id) {
+    if roster.is_removed() || !roster.members.contains_key(&link.member.id) || relay.quarantine().is_some() {
         return Err(ErrorKind::PermissionDenied.into());
     }
     let outdated = async { drop(own_report.wait_for(|own| own.generation != Some(generation)).await) };

@@ -234,9 +234,18 @@ impl HostSetup {
         };
         let view = ControlClient::of_token(&self.slot.path).view().ok();
         let failure = Failure::new(format!("The service was started, but {what}.")).because(reason);
+        let is_alone = view
+            .as_ref()
+            .is_some_and(|view| view.peers.iter().map(|peer| peer.responds).max() == Some(false));
+        let reconnect = match is_alone {
+            true => {
+                "no other host responds: if they have moved too, run `strongroom cluster reconnect ADDRESS`. "
+            }
+            false => "",
+        };
         view.and_then(|view| view.this_host.report?.problem).into_iter().fold(failure, Failure::because).next(format!(
-            "{log} and `strongroom cluster status` show more. The service keeps trying; run this command again to \
-             wait for it."
+            "{reconnect}{log} and `strongroom cluster status` show more. The service keeps trying; run this command \
+             again to wait for it."
         ))
     }
 }
