@@ -153,6 +153,31 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="StrongroomQuorumLost", job="strongroom"}'}
 
+  - name: the worst view of a fresh host counts, and one host is enough to see a clone
+    interval: 1m
+    input_series:
+      - series: 'up{job="strongroom", instance="a"}'
+        values: 1x90
+      - series: 'strongroom_cluster_etcd_voters{job="strongroom", instance="a"}'
+        values: 3x12
+      - series: 'strongroom_cluster_tolerated_failures{job="strongroom", instance="a"}'
+        values: 1x12
+      - series: 'strongroom_cluster_tolerated_failures{job="strongroom", instance="b"}'
+        values: 0x12
+      - series: 'strongroom_cluster_fresh{job="strongroom", instance="b"}'
+        values: 0 1x11
+      - series: 'strongroom_cluster_cloned_members{job="strongroom", instance="a"}'
+        values: 0x4 1x7
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {value: 1, labels: '{alertname="StrongroomNoFailureTolerated", job="strongroom"}'}
+          - {value: 1, labels: '{alertname="StrongroomMemberCloned", job="strongroom"}'}
+
   - name: a cluster with one voter is not degraded
     interval: 1m
     input_series:

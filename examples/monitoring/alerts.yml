@@ -73,18 +73,28 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No host of {{ $labels.job }} reaches a quorum of etcd. Keys still work, but changes fail."
-          action: Start the hosts that are down, or run `strongroom cluster recover` if they are lost for good.
+          action: Start the hosts that are down, and follow the advice of `strongroom cluster status`.
 
-      # Fewer than three voters never tolerate a failure.
+      # The worst view among the fresh hosts counts. Fewer than three voters never tolerate a failure.
       - alert: StrongroomNoFailureTolerated
         expr: >-
-          max by (job) (strongroom_cluster_tolerated_failures) == 0
+          min by (job) (
+            strongroom_cluster_tolerated_failures >= 0 unless on (job, instance) strongroom_cluster_fresh == 0
+          ) == 0
           and max by (job) (strongroom_cluster_etcd_voters) >= 3
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} loses its quorum if one more voter fails."
-          action: Restart no other host, and start or replace the voter that `strongroom cluster status` shows as down.
+          action: Restart no other host, and repair the voter or the link that `strongroom cluster status` shows as down.
+
+      - alert: StrongroomMemberCloned
+        expr: max by (job) (strongroom_cluster_cloned_members) > 0
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "Two machines are running as one member of {{ $labels.job }}."
+          action: Run `strongroom cluster status` for both addresses. Stop one copy, or remove the member if you do not know both.
 
       # Hosts of release 0.3.0, which have no member_info, also report a difference while changes are in flight.
       - alert: StrongroomMembersDiffer
