@@ -101,6 +101,11 @@ impl ClusterView {
         self.current_reports().find_map(|report| report.copies.get(&host.id).copied())
     }
 
+    /// Returns a responding host whose records give a member list after the one with this number.
+    pub fn find_newer_list(&self, number: u64) -> Option<&HostView> {
+        self.peers.iter().find(|peer| peer.list_number() > number)
+    }
+
     pub fn has_two_leaders(&self) -> bool {
         self.current_reports().any(|report| report.sees_two_leaders)
     }
@@ -125,6 +130,11 @@ impl HostView {
     /// Returns the host's report, if the host responds.
     pub fn current_report(&self) -> Option<&HostReport> {
         self.report.as_ref().filter(|_| self.responds)
+    }
+
+    /// Returns the number of the host's member list, or 0 if it does not tell.
+    pub fn list_number(&self) -> u64 {
+        self.current_report().map_or(0, |report| report.list_number)
     }
 
     /// Returns whether this host reports a connection with the other, or `None` if it does not tell.

@@ -125,9 +125,18 @@ fn name_hosts(view: &ClusterView, matches: impl Fn(&HostReport) -> bool) -> Opti
 /// Returns the mildest remedy that explains the lost quorum.
 fn advise_on_lost_quorum(view: &ClusterView) -> String {
     let silent = list_silent_hosts(view, None);
-    let is_alive = |host: &&HostView| view.peers.iter().any(|peer| peer.reaches(host) == Some(true));
+    let list = view.this_host.list_number();
+    // A host with an older list may not know the member at all.
+    let is_alive = |host: &&HostView| {
+        view.peers.iter().any(|peer| peer.list_number() == list && peer.reaches(host) == Some(true))
+    };
     if view.hosts().any(|host| view.copies_of(host).is_some()) {
         "Stop the second copy of the member.".into()
+    } else if let Some(newer) = view.find_newer_list(list) {
+        format!(
+            "{} has a newer member list: follow the advice of `strongroom cluster status` on that host.",
+            newer.name
+        )
     } else if !silent.iter().all(is_alive) {
         format!(
             "Start the hosts that are down, or repair the network. If they have moved, run `strongroom cluster \
@@ -187,6 +196,10 @@ fn list_host_problems(view: &ClusterView) -> Vec<String> {
         let reason = dial_error.map(|error| format!(" ({error})"));
         if !host.responds {
             problems.push(format!("{name} does not respond at {address}{}", reason.unwrap_or_default()));
+            problems.extend(name_hosts(view, |report| report.awaited.contains(&host.id)).map(|names| {
+format!("{name} may have newer records than {names}: start it, or run `strongroom cluster remove {name}` if it is \
+                     lost for good")
+}));
             continue;
         }
         problems
@@ -211,8 +224,8 @@ pub fn list_critical_problems(view: &ClusterView) -> Vec<String> {
     let copies = view.hosts().filter_map(|host| {
         let [older, newer] = view.copies_of(host)?;
         Some(format!(
-            "two copies of {} are running, at {older} and (newer) at {newer}: stop one, or remove the member if you do \
-             not know both machines",
+            "two copies of {} are running, at {older} and (connected later) at {newer}: stop one, or remove the member \
+             if you do not know both machines",
             host.name
         ))
     });
@@ -268,6 +281,7 @@ mod tests {
         };
         assert!(advise("VVV", |report| report.lacks_space = true).ends_with("disk space on h1."));
         assert!(advise("VVv", |report| report.silent = Some(vec![])).ends_with("network between them."));
+        assert!(advise("VL", |report| report.list_number = 5).contains("h1 has a newer member list"));
         assert!(advise("Vvv", |_| ()).contains("second cluster"));
     }
 }

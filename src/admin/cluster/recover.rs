@@ -39,6 +39,14 @@ impl Execute<RecoverCluster> for Host<'_> {
                     "run `strongroom cluster status` to see whether it responds, and repeat this command.",
                 ));
         }
+        // The members that only that host knows may have a quorum among themselves.
+        if let Some(newer) = view.find_newer_list(token.member_list()?.number) {
+            return Err(Failure::new(format!(
+                "{} has a newer member list than this host; no host was removed.",
+                newer.name
+            ))
+            .next("run `strongroom cluster status` on that host, and recover there if it is needed."));
+        }
         token.begin_cluster_recovery(self.access(), &ids)?;
         cluster.announce_removals()?;
         cluster.replace_etcd()?;

@@ -44,9 +44,12 @@ pub(super) fn choose_founder(hosts: &Hosts) -> Option<(Id, Duration)> {
     let sound = count(|report| {
         report.etcd_member.is_some() && report.etcd != EtcdState::Learner && !report.has_lost_member()
     });
-    // Release 0.4.0 reports no list number, so it is never chosen.
+    let is_reachable =
+        |id: &Id| reports.iter().all(|(_, report)| !report.inbound_only.contains(&id.to_string()));
+    let candidates = reports.iter().filter(|(id, _)| is_reachable(id));
+    // Release 0.4.0 reports no list number, so it comes last.
     let (founder, _) =
-        reports.iter().min_by_key(|(id, report)| (Reverse(report.list_number), report.is_reverted, *id))?;
+        candidates.min_by_key(|(id, report)| (Reverse(report.list_number), report.is_reverted, *id))?;
     let timeout = if sound > lost { ELECTION_TIMEOUT } else { LOST_MAJORITY_TIMEOUT };
     (reports.len() > 1 && objections == 0 && lost > 0).then_some((*founder, timeout))
 }
@@ -70,7 +73,7 @@ mod tests {
     use super::*;
 
     /// One letter for each host: a `v`oter, a `L`eader, a `l`earner, `r`everted, `d`amaged, `f`ull, `c`ut off from
-    /// another, with another `p`roblem, of an `o`lder release, or silent (`-`).
+    /// another, with another `p`roblem, of an `o`lder release, `u`nable to dial the first host, or silent (`-`).
     fn build_hosts(letters: &str) -> Hosts {
         let build = |(index, letter): (usize, char)| {
             let report = HostReport {
@@ -87,6 +90,7 @@ mod tests {
                 is_reverted: letter == 'r',
                 lacks_space: letter == 'f',
                 silent: (letter == 'c').then(|| vec![String::new()]),
+                inbound_only: Vec::from_iter((letter == 'u').then(|| Id([0; 16]).to_string())),
                 list_number: u64::from(letter != 'o'),
                 ..HostReport::default()
             };
@@ -105,6 +109,7 @@ mod tests {
             ("dl", 0, LOST_MAJORITY_TIMEOUT),
             ("rrvl", 2, LOST_MAJORITY_TIMEOUT),
             ("orr", 1, LOST_MAJORITY_TIMEOUT),
+            ("vurr", 1, LOST_MAJORITY_TIMEOUT),
             ("rvv", 1, ELECTION_TIMEOUT),
         ] {
             assert_eq!(choose_founder(&build_hosts(hosts)), Some((Id([founder; 16]), timeout)), "{hosts}");

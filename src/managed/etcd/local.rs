@@ -154,6 +154,11 @@ impl LocalMember {
         &self.state.backlog
     }
 
+    /// Adds to the awaited members. They are stored with the next generation, after the old data has made room.
+    pub(super) fn await_members(&mut self, members: impl IntoIterator<Item = String>) {
+        self.state.backlog.awaited.extend(members);
+    }
+
     pub(super) fn update_backlog(&mut self, update: impl FnOnce(&mut Backlog)) -> Result<()> {
         let mut state = self.state.clone();
         update(&mut state.backlog);

@@ -34,6 +34,8 @@ const FOUNDING_TIMEOUT: Duration = Duration::from_secs(25);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the reports must show two etcds in one generation. A deposed leader steps down sooner.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a host of release 0.4.0, which does not say when it is done, gets to send its records to a working etcd.
+const OLDER_HOST_PERIOD: Duration = Duration::from_secs(5);
 /// How long each surviving etcd member is read before the supervisor founds a generation.
 const SALVAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -172,6 +174,7 @@ struct Checks {
     outnumbered: ConditionTimer,
     two_leaders: ConditionTimer,
     lost_quorum: ConditionTimer,
+    waiting: ConditionTimer,
 }
 
 impl Rounds {
@@ -230,7 +233,7 @@ impl Rounds {
         if let Some(newest) =
             self.newest_generation().filter(|newest| Some(*newest) > self.local.generation())
         {
-            self.leave_generation()?;
+            self.leave_generation();
             self.local.adopt(newest)?;
         }
         if self.is_founding_due() {
@@ -294,11 +297,14 @@ impl Rounds {
 
     /// Stops waiting for the members that have sent their records to this generation's etcd, or were removed.
     fn check_awaited_members(&mut self) -> Result<()> {
-        if *self.local.backlog() == <_>::default() {
+        let is_waiting = *self.local.backlog() != <_>::default();
+        let is_replicating = self.report.borrow().has_sent_records == Some(true);
+        let waited = self.checks.waiting.observe(is_waiting && is_replicating, Instant::now());
+        if !is_waiting {
             return Ok(());
         }
         let mut pending = self.hosts();
-        let has_sent = |report: &HostReport| report.has_sent_records.unwrap_or(report.has_leader);
+        let has_sent = |report: &HostReport| report.has_sent_records.unwrap_or(waited > OLDER_HOST_PERIOD);
         pending.retain(|_, report| !report.as_ref().is_some_and(has_sent));
         self.local.update_backlog(|backlog| {
             backlog.awaited.retain(|member| pending.keys().any(|id| id.to_string() == *member));
@@ -336,21 +342,21 @@ impl Rounds {
     }
 
     async fn begin_generation(&mut self) -> Result<()> {
-        self.leave_generation()?;
+        self.leave_generation();
         self.local.found(self.newest_generation()).await?;
         Ok(sync_lock::request_resync(self.token.path()).map(drop)?)
     }
 
-    /// A new etcd is empty, so this host is stale until the members that respond have filled it.
-    fn leave_generation(&mut self) -> Result<()> {
+    /// A new etcd is empty, so this host is stale until the members that respond, and those for which they wait, have
+    /// filled it.
+    fn leave_generation(&mut self) {
         (self.voter, self.membership_problem, self.leader, self.checks) = <_>::default();
         self.members.send_replace(Vec::new());
-        if self.local.generation().is_none() {
-            return Ok(());
+        let (own, is_joining) = (self.own.to_string(), self.local.generation().is_none());
+        for peer in self.peers.list().into_iter().filter(|peer| peer.responds) {
+            let awaited = peer.report.unwrap_or_default().awaited.into_iter().filter(|member| *member != own);
+            self.local.await_members(awaited.chain((!is_joining).then(|| peer.id.to_string())));
         }
-        let responding = self.peers.list().into_iter().filter(|peer| peer.responds);
-        self.local
-            .update_backlog(|backlog| backlog.awaited.extend(responding.map(|peer| peer.id.to_string())))
     }
 
     /// Returns the client sockets of the etcd members that this host can reach and `is_wanted` selects, its own first.
