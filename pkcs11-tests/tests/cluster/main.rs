@@ -19,6 +19,7 @@ mod hostile_client;
 mod hostile_officer;
 mod in_process_replication;
 mod interrupted_commands;
+mod lease;
 mod managed_daemon;
 mod managed_faults;
 mod managed_faults_in_commands;
