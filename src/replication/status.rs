@@ -14,8 +14,8 @@ use super::{etcd_messages, recognition, report, versions, wire};
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::error::Result;
 use strongroom_model::config::ClusterConfig;
-use strongroom_token::cluster::freshness::StaleReason;
-use strongroom_token::store::sync_lock::{self, MemberSyncState, MemberSyncStatus, ReplicationStatus};
+use strongroom_token::cluster::freshness::{Freshness, StaleReason, SyncVerdict};
+use strongroom_token::store::sync_lock::{MemberSyncState, MemberSyncStatus, ReplicationStatus};
 use strongroom_token::{Member, Token};
 
 /// The longest pause between two checkpoints of a host that has changes in transit.
@@ -42,6 +42,7 @@ pub struct ClusterOverview {
     pub is_managed: bool,
     /// Why this host is stale, or `None` if it is fresh.
     pub stale_reason: Option<StaleReason>,
+    pub verdict: SyncVerdict,
     /// This host's current status.
     pub local: HostStatus,
     /// Whether the token file has been replaced by an older copy. This is detected because etcd holds a status from
@@ -261,7 +262,7 @@ impl<'a> ClusterObserver<'a> {
             Ok(found) => (Some(found), None),
             Err(fault) => (None, Some(fault.to_string())),
         };
-        let agent = sync_lock::read_status(self.token.path());
+        let Freshness { agent, stale_reason, verdict, .. } = self.token.freshness();
         let mut local = HostStatus::collect(self.token, &membership.store)?;
         let values = found.as_ref().map_or(&[][..], |(all, _)| &all.kvs[..]);
         let mut members = Vec::new();
@@ -290,7 +291,8 @@ impl<'a> ClusterObserver<'a> {
         let mut overview = ClusterOverview {
             agent,
             is_managed: self.config.managed().is_some(),
-            stale_reason: self.token.freshness().stale_reason,
+            stale_reason,
+            verdict,
             local,
             is_older_copy,
             unreachable,

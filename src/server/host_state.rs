@@ -151,7 +151,8 @@ mod tests {
         let at = Duration::from_millis;
         let state = |synced_at: Option<u64>, stale_reason, limit: Option<u64>, now| {
             let synced_at = synced_at.map(at);
-            let freshness = Freshness { is_member: true, synced_at, stale_reason, has_live_peer: true };
+            let freshness =
+                Freshness { is_member: true, synced_at, stale_reason, ..Freshness::standalone(at(now)) };
             classify(&freshness, limit.map(at), at(now))
         };
         let stale = || Some(StaleReason::NotRunning);

@@ -5,7 +5,7 @@ mod calls;
 
 use crate::session::{Library, OperationOutput};
 use crate::store::create_file;
-use crate::token::cluster::majority::{QuorumReachability, quorum_reachability};
+use crate::token::cluster::freshness::SyncVerdict;
 use crate::token::{Access, Login, Token, UserInfo};
 use cryptoki_sys::CKU_CONTEXT_SPECIFIC;
 use std::cell::OnceCell;
@@ -171,9 +171,10 @@ impl LocalSession {
 pub fn describe_hosts(token: &Token) -> Result<HostsInfo> {
     let own = token.host_identity()?.ok_or(Error::TokenNotRecognized)?;
     let (this, others): (Vec<_>, _) = token.members()?.into_iter().partition(|member| member.id == own.id);
-    let stale_reason = match (token.freshness().stale_reason, quorum_reachability(token.path())) {
+    let freshness = token.freshness();
+    let stale_reason = match (freshness.stale_reason, freshness.verdict) {
         (Some(reason), _) => Some(reason.to_string()),
-        (None, QuorumReachability::Unreachable(reason)) => Some(reason),
+        (None, SyncVerdict::CutOff { reason, is_reconnecting: false }) => Some(reason),
         (None, _) => None,
     };
     let name: String = this.into_iter().map(|member| member.name).collect();

@@ -9,7 +9,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::Value;
 use strongroom_token::Token;
-use strongroom_token::store::sync_lock::{self, MemberSyncState, ReplicationStatus};
+use strongroom_token::cluster::freshness::SyncVerdict;
+use strongroom_token::store::sync_lock::MemberSyncState;
 
 /// The maximum number of hosts listed in a response.
 const MAX_LISTED_HOSTS: usize = 10;
@@ -37,15 +38,6 @@ pub(crate) fn check_account_health(account: &XksAccount) -> Result<()> {
         view.stores()?;
         run_self_test(view)
     })
-}
-
-/// Returns the XKS health status of this host, assuming that its self-test passed: `ACTIVE` if it is standalone or in
-/// sync with its cluster, otherwise `DEGRADED`.
-fn local_host_health_status(condition: Option<&ReplicationStatus>, in_cluster: bool) -> &'static str {
-    let is_in_sync = |condition: &ReplicationStatus| {
-        condition.connected && !condition.returning && condition.reading.is_none()
-    };
-    if !in_cluster || condition.is_some_and(is_in_sync) { "ACTIVE" } else { "DEGRADED" }
 }
 
 fn peer_host_health_status(sync_state: MemberSyncState) -> &'static str {
@@ -79,17 +71,17 @@ pub(crate) fn build_health_status_response(account: &XksAccount) -> Json {
 
 /// Returns the name and status of each host that has the token, starting with this one.
 fn collect_host_statuses(token: &Token, self_test_result: bool) -> Vec<(String, &'static str)> {
-    let in_cluster = token.config().cluster.is_some();
-    let condition = sync_lock::read_status(token.path());
-    let status = match self_test_result {
-        false => "UNAVAILABLE",
-        true if token.freshness().stale_reason.is_some() => "DEGRADED",
-        true => local_host_health_status(condition.as_ref(), in_cluster),
+    let freshness = token.freshness();
+    let has_yet_to_join = token.config().cluster.is_some() && !freshness.is_member;
+    let status = match freshness.verdict {
+        _ if !self_test_result => "UNAVAILABLE",
+        SyncVerdict::InSync if !has_yet_to_join => "ACTIVE",
+        _ => "DEGRADED",
     };
     let serial = token.info().map(|info| info.serial).unwrap_or_default();
     let own_id = token.host_identity().ok().flatten().map(|host| host.id.to_string());
     let mut host_statuses = Vec::new();
-    let members = condition.map(|condition| condition.members).unwrap_or_default();
+    let members = freshness.agent.map(|agent| agent.members).unwrap_or_default();
     for member in token.members().unwrap_or_default() {
         let id = member.id.to_string();
         if own_id.as_ref() == Some(&id) {

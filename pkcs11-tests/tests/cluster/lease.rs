@@ -69,6 +69,8 @@ fn check_doubt(hosts: &TestCluster) {
     hosts.strongroom(A, &["key", "create", "with-a-quorum"], "");
     let check = hosts.try_strongroom(A, &["cluster", "status", "--check"], "");
     assert_contains(&combined_output(&check), &format!("CRITICAL - this host is stale: {DOUBT}"));
+    assert_eq!(hosts.status(A)["in_sync"], false);
+    assert_contains(&combined_output(&hosts.try_strongroom(A, &["doctor"], "")), DOUBT);
     wait_until("etcd has confirmed another read", || metrics().last_contact > last_contact);
     assert_eq!(token.freshness().synced_at, synced_at);
 

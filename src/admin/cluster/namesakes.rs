@@ -1,6 +1,6 @@
 //! Members that share a name, as when a machine was rebuilt and joined again before its predecessor was removed.
 
-use super::report::{describe_member_state, display_state};
+use super::report::MemberState;
 use std::time::Duration;
 use strongroom_model::config::ClusterConfig;
 use strongroom_replication::status::ClusterObserver;
@@ -22,12 +22,7 @@ pub(super) fn describe_namesakes(token: &Token, etcd: &ClusterConfig) -> Option<
     let overview = ClusterObserver::new(token, etcd).ok()?.with_time_limit(STATUS_TIMEOUT).overview().ok()?;
     let rows = overview.members.iter().filter(|row| has_namesake(&row.member));
     let rows = rows.map(|row| {
-        format!(
-            "{} {} ({})",
-            row.member.name,
-            row.member.id,
-            display_state(&describe_member_state(&overview, row))
-        )
+        format!("{} {} ({})", row.member.name, row.member.id, MemberState::of(&overview, row).text())
     });
     Some(format!(
         "Warning: several members have the same name: {}. If one of them is gone for good, remove it with `strongroom \

@@ -10,16 +10,61 @@ use strongroom_client::admin::wording::format_timestamp;
 use strongroom_replication::HostStatus;
 use strongroom_replication::status::{ClusterOverview, MemberOverview};
 use strongroom_replication::versions::FEATURE_LEVEL;
-use strongroom_token::cluster::freshness::StaleReason;
+use strongroom_token::cluster::freshness::{StaleReason, SyncVerdict};
 use strongroom_token::store::sync_lock::{MemberSyncState, ReplicationStatus};
 
 /// How many seconds a cluster member must stay behind before `cluster status --check` raises an alert.
 const BEHIND_ALERT_SECONDS: u64 = 60;
 const DIVERGED_ALERT_SECONDS: u64 = 20;
 
-/// Two member states as the JSON output names them. Text output uses [`display_state`].
-const IN_SYNC: &str = "in step";
-const NOT_REPLICATING: &str = "not kept in step";
+/// A member's state of replication.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum MemberState {
+    NotReplicating,
+    Reading { done: u64, all: u64 },
+    CutOff,
+    Unknown,
+    Observed(MemberSyncState),
+}
+
+const IN_SYNC: MemberState = MemberState::Observed(MemberSyncState::InStep);
+const BEHIND: MemberState = MemberState::Observed(MemberSyncState::Behind);
+
+impl MemberState {
+    pub(super) fn of(overview: &ClusterOverview, row: &MemberOverview) -> MemberState {
+        match row.this_host.then_some(&overview.verdict) {
+            Some(SyncVerdict::NotRunning) => MemberState::NotReplicating,
+            Some(&SyncVerdict::Reading { done, all, .. }) => MemberState::Reading { done, all },
+            Some(SyncVerdict::Connecting | SyncVerdict::CutOff { .. }) => MemberState::CutOff,
+            Some(SyncVerdict::Unconfirmed(_)) if row.standing.is_some() => BEHIND,
+            _ => row.standing.map_or(MemberState::Unknown, MemberState::Observed),
+        }
+    }
+
+    pub(super) fn text(self) -> String {
+        let words = match self {
+            MemberState::NotReplicating => "not replicating",
+            MemberState::Reading { done, all } => return format!("reads {done} of {all}"),
+            MemberState::CutOff => "cut off",
+            MemberState::Unknown => "not known",
+            IN_SYNC => "in sync",
+            BEHIND => "behind",
+            MemberState::Observed(MemberSyncState::Differs) => "differs",
+            MemberState::Observed(MemberSyncState::Silent) => "silent",
+            MemberState::Observed(MemberSyncState::Unheard) => "never heard of",
+        };
+        words.into()
+    }
+
+    /// Returns the state's released value in JSON.
+    fn json_value(self) -> String {
+        match self {
+            IN_SYNC => "in step".into(),
+            MemberState::NotReplicating => "not kept in step".into(),
+            _ => self.text(),
+        }
+    }
+}
 
 /// A member's status in the JSON output.
 #[derive(Serialize)]
@@ -30,6 +75,8 @@ struct MemberJson {
     state: String,
     /// Whether the member keeps up with the changes. Text output and monitoring use this, because it is stable under load.
     in_sync: bool,
+    #[serde(skip)]
+    displayed_state: MemberState,
     /// When the member was last seen. The time comes from this host's clock if this host's replication process is
     /// running, and otherwise from the member's own clock.
     last_seen: String,
@@ -57,12 +104,6 @@ struct MemberJson {
     /// The member's feature level: a number that increases when a release enforces new access restrictions. It is 0 for
     /// a release that predates feature levels, and `None` if the member has published no status.
     feature_level: Option<u32>,
-}
-
-impl MemberJson {
-    fn displayed_state(&self) -> &str {
-        display_state(if self.in_sync { IN_SYNC } else { &self.state })
-    }
 }
 
 /// A member's status in the table.
@@ -151,7 +192,8 @@ impl ClusterReport {
         let word = self.data["state"].as_str().unwrap_or_default().to_uppercase();
         let in_sync = self.rows.iter().filter(|row| row.in_sync).count();
         let others = self.rows.iter().filter(|row| !row.in_sync);
-        let others: String = others.map(|row| format!(", {} {}", row.name, row.displayed_state())).collect();
+        let others: String =
+            others.map(|row| format!(", {} {}", row.name, row.displayed_state.text())).collect();
         let why = match self.problems.is_empty() {
             true => format!("{in_sync} of {} members in sync{others}", self.rows.len()),
             false => self.problems.iter().map(|(_, what)| what.as_str()).collect::<Vec<_>>().join("; "),
@@ -209,12 +251,13 @@ fn build_member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64)
     // process published, or this command's version if none is running.
     let build =
         if row.this_host && overview.agent.is_none() { Some(&overview.local) } else { row.status.as_ref() };
-    let state = describe_member_state(overview, row);
+    let state = MemberState::of(overview, row);
     let in_sync = state == IN_SYNC;
     MemberJson {
         name: row.member.name.clone(),
         here: row.this_host,
-        state: if in_sync && !has_every_change(overview, &published) { "behind".into() } else { state },
+        state: if in_sync && !has_every_change(overview, &published) { BEHIND } else { state }.json_value(),
+        displayed_state: state,
         in_sync,
         last_seen: heard.map_or(published.time.clone(), format_timestamp),
         revision: published.revision,
@@ -261,38 +304,6 @@ fn has_same_policy(overview: &ClusterOverview, row: &MemberOverview) -> bool {
     row.this_host || published.is_empty() || published == overview.local.policy
 }
 
-/// Returns a short description of a member's replication state, such as `behind`.
-pub(super) fn describe_member_state(overview: &ClusterOverview, row: &MemberOverview) -> String {
-    if row.this_host {
-        match &overview.agent {
-            None => return NOT_REPLICATING.into(),
-            Some(ReplicationStatus { reading: Some((done, all)), .. }) => {
-                return format!("reads {done} of {all}");
-            }
-            Some(agent) if !agent.connected => return "cut off".into(),
-            Some(_) => {}
-        }
-    }
-    let word = match row.standing {
-        None => "not known",
-        Some(MemberSyncState::InStep) => IN_SYNC,
-        Some(MemberSyncState::Behind) => "behind",
-        Some(MemberSyncState::Differs) => "differs",
-        Some(MemberSyncState::Silent) => "silent",
-        Some(MemberSyncState::Unheard) => "never heard of",
-    };
-    word.into()
-}
-
-/// Returns the words for a member's state in text output.
-pub(super) fn display_state(state: &str) -> &str {
-    match state {
-        IN_SYNC => "in sync",
-        NOT_REPLICATING => "not replicating",
-        other => other,
-    }
-}
-
 fn stale_file_warning(overview: &ClusterOverview) -> Option<String> {
     let what = "this host's file is an older copy: its audit log lacks entries that this host had reported to other members; \
      replication is catching up from that point";
@@ -335,13 +346,11 @@ fn seconds_in_state(row: &MemberOverview, now: u64) -> u64 {
 /// Returns why this host does not receive the cluster's changes.
 fn find_replication_problem(overview: &ClusterOverview) -> Option<(AlertLevel, String)> {
     let critical = |what| Some((AlertLevel::Critical, what));
-    match (&overview.agent, &overview.stale_reason) {
+    match (&overview.verdict, &overview.stale_reason) {
         (_, Some(reason @ StaleReason::Removed)) => critical(format!("this host is stale: {reason}")),
-        (None, _) => critical("replication is not running on this host".into()),
-        (Some(agent), _) if !agent.connected && !agent.last_error.is_empty() => {
-            critical(format!("this host is cut off: {}", agent.last_error))
-        }
-        (Some(agent), _) if !agent.connected && agent.reading.is_none() => {
+        (SyncVerdict::NotRunning, _) => critical("replication is not running on this host".into()),
+        (SyncVerdict::CutOff { reason, .. }, _) => critical(format!("this host is cut off: {reason}")),
+        (SyncVerdict::Connecting, _) => {
             critical(format!("this host is cut off: {}", StaleReason::Connecting))
         }
         // A catch-up ends by itself.
@@ -414,7 +423,7 @@ fn line(row: &MemberJson) -> MemberTableRow {
     let seen = seen.map(|at| SystemTime::now().duration_since(at).unwrap_or_default().as_secs());
     MemberTableRow {
         name: row.name.clone(),
-        state: row.displayed_state().into(),
+        state: row.displayed_state.text(),
         revision: row.revision,
         lag,
         records: row.records,
@@ -518,6 +527,7 @@ mod tests {
             agent: Some(ReplicationStatus { connected: true, ..<_>::default() }),
             is_managed: false,
             stale_reason: None,
+            verdict: SyncVerdict::InSync,
             local: HostStatus { revision, ..<_>::default() },
             is_older_copy: false,
             unreachable: None,
@@ -559,6 +569,7 @@ mod tests {
             let agent =
                 ReplicationStatus { last_error: last_error.into(), reading: Some((0, 5)), ..<_>::default() };
             let overview = ClusterOverview {
+                verdict: SyncVerdict::from_status(Some(&agent)),
                 agent: Some(agent),
                 is_managed: false,
                 stale_reason: None,
@@ -569,8 +580,10 @@ mod tests {
                 etcd_revision: None,
                 members: Vec::new(),
             };
-            find_persistent_problems(&overview, 1_000).len()
+            let own = MemberOverview { this_host: true, ..member_in_sync("a", <_>::default()) };
+            (find_persistent_problems(&overview, 1_000).len(), MemberState::of(&overview, &own).text())
         };
-        assert_eq!((problems(""), problems("not known as a member by c")), (0, 1));
+        assert_eq!(problems(""), (0, "reads 0 of 5".into()));
+        assert_eq!(problems("not known as a member by c"), (1, "cut off".into()));
     }
 }

@@ -14,6 +14,7 @@ use strongroom_managed::control::ControlClient;
 use strongroom_managed::etcd::{check_program, find_program};
 use strongroom_replication::versions;
 use strongroom_token::Token;
+use strongroom_token::cluster::freshness::SyncVerdict;
 use strongroom_token::store::sync_lock;
 
 /// Checks this host's connection to its cluster, its certificates for etcd and its clock, and reports members that run
@@ -88,29 +89,35 @@ fn check_cluster_connection(check: String, token: &Token) -> Option<Finding> {
     token.member_id().ok().flatten()?;
     let is_managed = token.config().managed_etcd().is_some();
     let status = "Run `strongroom cluster status` to see the state of all members.";
-    Some(match sync_lock::read_status(token.path()) {
+    let freshness = token.freshness();
+    Some(match freshness.verdict {
         _ if token.was_removed_from_cluster().unwrap_or(false) => Finding::warning(
             check,
             "this host was removed from its cluster, and continues to serve as a standalone host",
             if is_managed { "Stop and disable this host's service." } else { "Disable this host's agent." },
         ),
-        Some(now) if now.connected => match token.freshness().stale_reason {
-            None => Finding::ok(check, format!("connected to the cluster through {}", now.endpoint)),
-            Some(reason) => Finding::warning(check, format!("this host is stale: {reason}"), status),
-        },
-        Some(now) if !now.last_error.is_empty() => Finding::warning(
+        SyncVerdict::InSync | SyncVerdict::Reading { is_sending: true, .. }
+            if freshness.is_member && freshness.stale_reason.is_none() =>
+        {
+            Finding::ok(check, format!("connected to the cluster through {}", freshness.agent?.endpoint))
+        }
+        SyncVerdict::Unconfirmed(reason) => {
+            Finding::warning(check, format!("this host is stale: {reason}"), status)
+        }
+        SyncVerdict::CutOff { reason, .. } => Finding::warning(
             check,
-            format!("cut off: {}", now.last_error),
+            format!("cut off: {reason}"),
             "See docs/cluster-troubles.md, \"Why a host is cut off\".",
         ),
-        Some(now) if now.reading.is_some() => Finding::warning(check, "catching up with the cluster", status),
-        Some(_) => Finding::warning(check, "connecting to the cluster", status),
-        None if is_managed => Finding::warning(
+        SyncVerdict::Reading { .. } => Finding::warning(check, "catching up with the cluster", status),
+        SyncVerdict::Connecting => Finding::warning(check, "connecting to the cluster", status),
+        SyncVerdict::NotRunning if is_managed => Finding::warning(
             check,
             "the service is not running, so this host neither replicates nor votes",
             format!("To rejoin the others, {START_SERVICE_ADVICE}."),
         ),
-        None => Finding::warning(
+        // A member that has no `[slot.cluster]`, and was never replicated, counts as standalone.
+        SyncVerdict::NotRunning | SyncVerdict::InSync => Finding::warning(
             check,
             "no process is currently replicating this host's token",
             "Run `strongroom agent` as a service: `strongroom agent --print-unit`.",

@@ -25,6 +25,64 @@ pub struct Freshness {
     pub stale_reason: Option<StaleReason>,
     /// Whether another member was alive when this host last heard from etcd.
     pub has_live_peer: bool,
+    pub verdict: SyncVerdict,
+    /// The status of the replicating process on which the verdict rests, or `None` if there is no such process.
+    pub agent: Option<ReplicationStatus>,
+}
+
+/// Whether a host is in sync, and otherwise what its replication is doing. After an interruption the host stays fresh
+/// until its lease ends, so that a brief one moves no clients: [`Freshness::stale_reason`] tells whether it has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SyncVerdict {
+    /// The host is connected and fresh, or belongs to no cluster.
+    InSync,
+    NotRunning,
+    Connecting,
+    /// Writers wait while the host is reconnecting, and otherwise fail at once.
+    CutOff {
+        reason: String,
+        is_reconnecting: bool,
+    },
+    /// The host has read `done` of `all` records. If it was in sync before, it still sends its changes.
+    Reading {
+        done: u64,
+        all: u64,
+        is_sending: bool,
+    },
+    /// The host is connected, but has no lease.
+    Unconfirmed(StaleReason),
+}
+
+impl Freshness {
+    /// Returns the state of a token that belongs to no cluster.
+    pub fn standalone(now: Duration) -> Freshness {
+        let (synced_at, verdict) = (Some(now), SyncVerdict::InSync);
+        Freshness {
+            is_member: false,
+            synced_at,
+            stale_reason: None,
+            has_live_peer: false,
+            verdict,
+            agent: None,
+        }
+    }
+}
+
+impl SyncVerdict {
+    /// Returns the verdict on a member with this replicating process, provided that its lease is valid.
+    pub fn from_status(status: Option<&ReplicationStatus>) -> SyncVerdict {
+        let Some(status) = status else { return SyncVerdict::NotRunning };
+        match status.reading {
+            // While the process is connected, `last_error` is an old warning.
+            _ if !status.connected && !status.last_error.is_empty() => SyncVerdict::CutOff {
+                reason: printable(&status.last_error),
+                is_reconnecting: status.returning,
+            },
+            Some((done, all)) => SyncVerdict::Reading { done, all, is_sending: status.connected },
+            None if status.connected => SyncVerdict::InSync,
+            None => SyncVerdict::Connecting,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,19 +102,17 @@ pub enum StaleReason {
 
 impl StaleReason {
     /// Explains why a host with this replicating process is stale.
-    fn from_status(status: Option<ReplicationStatus>) -> StaleReason {
-        let Some(status) = status else { return StaleReason::NotRunning };
-        // While the process is connected, `last_error` is an old warning.
-        let error = if status.connected { "" } else { &status.last_error };
-        if let Some(doubt) = status.doubt.as_ref().filter(|_| error != DISK_FULL_ERROR) {
-            return StaleReason::InDoubt(printable(doubt));
-        }
-        match error {
-            DISK_FULL_ERROR => StaleReason::DiskFull,
-            "" if status.reading.is_some() => StaleReason::CatchingUp,
-            "" if status.connected => StaleReason::Stalled(status.pid),
-            "" => StaleReason::Connecting,
-            error => StaleReason::Disconnected(printable(error)),
+    fn from_status(status: Option<&ReplicationStatus>) -> StaleReason {
+        match (SyncVerdict::from_status(status), status.and_then(|status| status.doubt.as_ref())) {
+            (SyncVerdict::CutOff { reason, .. }, _) if reason == DISK_FULL_ERROR => StaleReason::DiskFull,
+            (_, Some(doubt)) => StaleReason::InDoubt(printable(doubt)),
+            (SyncVerdict::NotRunning, _) => StaleReason::NotRunning,
+            (SyncVerdict::Connecting, _) => StaleReason::Connecting,
+            (SyncVerdict::CutOff { reason, .. }, _) => StaleReason::Disconnected(reason),
+            (SyncVerdict::Reading { .. }, _) => StaleReason::CatchingUp,
+            (SyncVerdict::InSync | SyncVerdict::Unconfirmed(_), _) => {
+                StaleReason::Stalled(status.map_or(0, |status| status.pid))
+            }
         }
     }
 
@@ -105,21 +161,27 @@ impl Token {
         let has_live_peer =
             peers.any(|peer| !matches!(peer.standing, MemberSyncState::Silent | MemberSyncState::Unheard));
         let is_in_doubt = status.as_ref().is_some_and(|status| status.doubt.is_some());
-        if !is_in_doubt && synced_at.is_some_and(|time| self.is_lease_valid(time, STALE_AFTER)) {
-            return Freshness { is_member: true, synced_at, stale_reason: None, has_live_peer };
+        let is_fresh = !is_in_doubt && synced_at.is_some_and(|time| self.is_lease_valid(time, STALE_AFTER));
+        if !is_fresh && status.is_none() && !self.may_be_member() {
+            return Freshness::standalone(now);
         }
-        if status.is_none() && !self.may_be_member() {
-            return Freshness { is_member: false, synced_at: Some(now), stale_reason: None, has_live_peer };
+        let stale_reason = (!is_fresh).then(|| self.explain_staleness(status.as_ref(), now));
+        let verdict = match (SyncVerdict::from_status(status.as_ref()), &stale_reason) {
+            (SyncVerdict::InSync, Some(reason)) => SyncVerdict::Unconfirmed(reason.clone()),
+            (verdict, _) => verdict,
+        };
+        Freshness { is_member: true, synced_at, stale_reason, has_live_peer, verdict, agent: status }
+    }
+
+    fn explain_staleness(&self, status: Option<&ReplicationStatus>, now: Duration) -> StaleReason {
+        if without_error_logging(|| self.was_removed_from_cluster()) == Ok(true) {
+            return StaleReason::Removed;
         }
         let was_just_revoked = || sync_time::was_revoked_since(self.path(), now.saturating_sub(STALE_AFTER));
-        let reason = match StaleReason::from_status(status) {
-            _ if without_error_logging(|| self.was_removed_from_cluster()) == Ok(true) => {
-                StaleReason::Removed
-            }
+        match StaleReason::from_status(status) {
             StaleReason::Stalled(_) if was_just_revoked() => StaleReason::CatchingUp,
             reason => reason,
-        };
-        Freshness { is_member: true, synced_at, stale_reason: Some(reason), has_live_peer }
+        }
     }
 
     /// Returns whether a lease that began at `start` has neither expired nor been revoked. Takes no lock.
@@ -175,7 +237,7 @@ mod tests {
                 reading,
                 ..<_>::default()
             };
-            StaleReason::from_status(Some(status))
+            StaleReason::from_status(Some(&status))
         };
         assert_eq!(StaleReason::from_status(None), StaleReason::NotRunning);
         assert_eq!(reason(false, "", None), StaleReason::Connecting);

@@ -6,6 +6,7 @@
 //! change on the caller's thread.
 
 use crate::store::{RecordHeader, ReplicationOutcome, Store, sync_lock};
+use crate::token::cluster::freshness::SyncVerdict;
 use crate::token::{Member, Token};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
@@ -67,12 +68,13 @@ pub enum QuorumReachability {
 /// Returns whether a majority of the cluster is reachable, according to the replication agent's status file. Reading
 /// the file takes about 20 microseconds.
 pub fn quorum_reachability(path: &std::path::Path) -> QuorumReachability {
-    match sync_lock::read_status(path) {
-        Some(now) if now.connected => QuorumReachability::Reachable,
-        Some(now) if now.returning || now.last_error.is_empty() => QuorumReachability::Connecting,
-        Some(now) => QuorumReachability::Unreachable(now.last_error),
-        None if sync_lock::agent_pid(path).is_some() => QuorumReachability::Connecting,
-        None => QuorumReachability::NoAgent,
+    match SyncVerdict::from_status(sync_lock::read_status(path).as_ref()) {
+        SyncVerdict::InSync | SyncVerdict::Unconfirmed(_) | SyncVerdict::Reading { is_sending: true, .. } => {
+            QuorumReachability::Reachable
+        }
+        SyncVerdict::CutOff { reason, is_reconnecting: false } => QuorumReachability::Unreachable(reason),
+        SyncVerdict::NotRunning if sync_lock::agent_pid(path).is_none() => QuorumReachability::NoAgent,
+        _ => QuorumReachability::Connecting,
     }
 }
 
