@@ -317,8 +317,9 @@ codes! {
          with the file and the seal key.";
     TokenWriteProtected = CKR_TOKEN_WRITE_PROTECTED:
         "The token's file or directory cannot be written by this user, or this host is cut off from its cluster.",
-        "Give the program's user write access to the token's file and directory, or see `strongroom cluster \
-         status`; reading and signing work without write access.";
+        "If the host is cut off, use another one, or try again when `strongroom cluster status` shows it in sync. \
+         Otherwise give the program's user write access to the token's file and directory. Reading and signing \
+         still work.";
     UnwrappingKeyHandleInvalid = CKR_UNWRAPPING_KEY_HANDLE_INVALID:
         "There is no such unwrapping key, or you cannot access it.",
         "Log in and search for the object again.";
