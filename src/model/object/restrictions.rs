@@ -27,6 +27,7 @@ use super::{Object, Template, Value, version};
 use cryptoki_sys::*;
 use legacy_attributes::WRITTEN_TO_VERSIONS_MARKER;
 use std::collections::BTreeMap;
+use strongroom_crypto::Hash;
 
 /// The 16-byte ID of a user, a key version or a cluster host.
 pub(crate) type RawId = [u8; 16];
@@ -141,8 +142,8 @@ struct ActiveVersionRecord {
     ended_below: u64,
 }
 
-/// One entry of the restrictions CRDT: a value for a restriction, the host that wrote it, and a sequence number that
-/// increases monotonically on that host.
+/// One entry of the restrictions CRDT: a value for a restriction, its author (see [`StatementAuthor::id_for`]), and a
+/// sequence number that increases monotonically for that author.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct RestrictionStatement {
     subject: RestrictionTarget,
@@ -168,13 +169,28 @@ pub struct StatementAuthor {
     pub now: u64,
 }
 
+impl StatementAuthor {
+    /// Returns the id under which this host numbers its statements with this content.
+    ///
+    /// A number in the version vector claims knowledge of all earlier statements under that id. A host that was reverted
+    /// to a snapshot has forgotten some, so with one id its next statement would lift them all. This way, a statement
+    /// displaces only forgotten ones that say the same. Unlike random ids, these do not pile up when a change is repeated.
+    fn id_for(self, subject: RestrictionTarget, value: &[u8], except: &[RawId]) -> RawId {
+        let (kind, length) = (subject.kind.to_le_bytes(), [value.len() as u8]);
+        let parts =
+            [&self.host[..], &kind, &subject.user, &subject.version, &length, value, except.as_flattened()];
+        let hash = Hash::Sha256.digest(&parts.concat());
+        std::array::from_fn(|index| hash[index])
+    }
+}
+
 /// The replicated record (a CRDT) of the restrictions on one key and its versions, such as suspension, validity dates
 /// and revoked shares.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Restrictions {
     /// The CRDT entries, one for each restriction value that a host has written, in sorted order.
     statements: Vec<RestrictionStatement>,
-    /// The version vector: the highest statement sequence number received from each host.
+    /// The version vector: the highest statement sequence number received from each author.
     version_vector: BTreeMap<RawId, u64>,
 }
 
@@ -186,9 +202,10 @@ impl Restrictions {
         value: &[u8],
         except: Vec<RawId>,
     ) {
-        let last = self.version_vector.entry(writer.host).or_default();
+        let author = writer.id_for(subject, value, &except);
+        let last = self.version_vector.entry(author).or_default();
         *last = writer.now.max(*last + 1);
-        let (author, number, value) = (writer.host, *last, value.to_vec());
+        let (number, value) = (*last, value.to_vec());
         self.statements.push(RestrictionStatement { subject, author, number, value, except });
         self.statements.sort_unstable();
     }

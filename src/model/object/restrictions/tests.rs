@@ -58,6 +58,29 @@ fn concurrent_suspension_wins_over_resume() {
 }
 
 #[test]
+fn reverted_host_loses_neither_forgotten_nor_new_restrictions() {
+    // Its clock may have been reverted too.
+    for now in [1, 5, 9] {
+        let (mut forgotten, mut reverted) = (Restrictions::default(), Restrictions::default());
+        forgotten.record_changes(StatementAuthor { now: 5, ..author(1) }, &suspension_template(true), None);
+        reverted.record_sharing(StatementAuthor { now, ..author(1) }, BOB_USER_ID, false, None);
+        reverted.record_changes(StatementAuthor { now, ..author(1) }, &suspension_template(false), None);
+        let both = merge_and_assert_commutative(&forgotten, &reverted);
+        assert!(is_suspended(&both, 1) && both.is_share_revoked(BOB_USER_ID, VERSION_IDS[0]), "{now}");
+    }
+}
+
+#[test]
+fn repeated_changes_do_not_grow_the_record() {
+    let mut record = Restrictions::default();
+    let lengths = [true, false, true, false].map(|value| {
+        record.record_changes(author(1), &suspension_template(value), None);
+        record.encode().len()
+    });
+    assert_eq!(lengths[1], lengths[3]);
+}
+
+#[test]
 fn stricter_date_wins_a_conflict() {
     let (mut host_a, mut host_b) = (Restrictions::default(), Restrictions::default());
     let days = |from: &[u8; 8], until| {
