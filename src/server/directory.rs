@@ -8,7 +8,7 @@ use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_client::admin::frame;
 use strongroom_client::cluster::directory::{DIRECTORY_REQUEST_BYTE, Directory, DirectoryResponse};
@@ -59,18 +59,23 @@ struct AddressPublisher<'a> {
     lock_file: Option<File>,
     /// The member for which this service has published its address, or has found that it has none.
     published_for: Option<Id>,
-    /// Whether the directory has contained an address of this host since then.
-    was_listed: bool,
+    /// The version of this host's address in the directory, at the last check.
+    listed_version: Option<u64>,
+    /// When this service started, in Unix seconds, which is also the unit of versions.
+    started_at: u64,
 }
 
 impl AddressPublisher<'_> {
-    /// Publishes the address once, and again only if the directory has lost it. So two services cannot overwrite each
-    /// other's address in a loop, even if the lock does not work.
+    /// Publishes the address once. Does so again only if the directory has lost it, or has received one from before this
+    /// service started, as after a revert to a snapshot. So two services cannot overwrite each other's address in a loop,
+    /// even if the lock does not work.
     fn publish_if_due(&mut self, directory: &Directory) -> Result<()> {
         let Some(id) = self.token.member_id()? else { return Ok(()) };
-        let is_listed =
-            directory.addresses.iter().any(|address| HostIdentity::from_public_key(address.host).id == id);
-        let was_lost = std::mem::replace(&mut self.was_listed, is_listed) && !is_listed;
+        let listed =
+            directory.addresses.iter().find(|address| HostIdentity::from_public_key(address.host).id == id);
+        let version = listed.map(|address| address.version);
+        let has_changed = std::mem::replace(&mut self.listed_version, version) != version;
+        let was_lost = has_changed && version.is_none_or(|version| version <= self.started_at);
         self.published_for = self.published_for.filter(|_| !was_lost);
         if self.published_for == Some(id) || !self.try_lock() {
             return Ok(());
@@ -116,10 +121,19 @@ impl Server {
     /// Runs forever: keeps the digests in the notices up to date, and publishes this service's address.
     pub(crate) fn watch_directories(&self, listen: SocketAddr, advertise: Option<&Address>) -> ! {
         let start = |token| {
-            let (lock_file, published_for, was_listed) = (None, None, false);
+            let (lock_file, published_for, listed_version) = (None, None, None);
+            let started_at = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
             (
                 Instant::now(),
-                AddressPublisher { token, listen, advertise, lock_file, published_for, was_listed },
+                AddressPublisher {
+                    token,
+                    listen,
+                    advertise,
+                    lock_file,
+                    published_for,
+                    listed_version,
+                    started_at,
+                },
             )
         };
         let mut all: Vec<_> = self.tokens().iter().map(start).collect();

@@ -3,7 +3,7 @@
 
 use crate::support::served::ServedCluster;
 use crate::support::{A, B, C, PendingJoin, TestCluster, approval_code};
-use pkcs11_tests::cli::run_for_json;
+use pkcs11_tests::cli::{RunCommand, run_for_json};
 use pkcs11_tests::network::Host;
 use pkcs11_tests::wait::{poll_until_some, wait_until};
 use serde_json::{Value, json};
@@ -27,6 +27,35 @@ fn can_follow(list: &Value) -> bool {
 
 fn trust_line(hosts: &TestCluster) -> String {
     run(hosts, A, &["serve", "host-key"])["line"].as_str().expect("a line").to_owned()
+}
+
+#[test]
+fn reverted_host_replaces_the_address_that_it_has_forgotten() {
+    let mut hosts = TestCluster::with_first_host(&[]);
+    let serve_at = |hosts: &TestCluster, address: &str| {
+        // An address's version is the time in seconds, unless several are published within one.
+        let second = || std::time::UNIX_EPOCH.elapsed().expect("the time").as_secs();
+        let before = second();
+        wait_until("the next second begins", || second() > before);
+        let options = format!("background = false\n[service]\nadvertise = \"{address}\"");
+        let service = Host::start(&hosts.single_host_config(A, &options));
+        wait_until("the address is published", || trust_line(hosts).contains(address));
+        service
+    };
+    let (directory, snapshot) = (hosts.directory().join("host-0"), hosts.directory().join("snapshot"));
+    drop(serve_at(&hosts, "first.example:7"));
+    hosts.stop_agent(A);
+    std::process::Command::new("cp").arg("-a").args([&directory, &snapshot]).expect_success();
+    drop(serve_at(&hosts, "later.example:7"));
+    hosts.start_agent(A);
+    wait_until("etcd has the later address", || hosts.status(A)["pending"] == 0);
+    hosts.stop_agent(A);
+    std::fs::remove_dir_all(&directory)
+        .and_then(|()| std::fs::rename(&snapshot, &directory))
+        .expect("revert");
+    let _service = serve_at(&hosts, "first.example:7");
+    hosts.start_agent(A);
+    wait_until("the present address is back", || trust_line(&hosts).contains("first.example:7"));
 }
 
 #[test]
