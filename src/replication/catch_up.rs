@@ -15,7 +15,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_token::store::{ReadRecords, ReplicationPosition};
+use strongroom_token::store::{ReadRecords, RecordKind, ReplicationPosition};
 
 impl Replica<'_> {
     /// Reads and applies the changes in etcd since the last revision that this host has applied. `progress` receives
@@ -150,8 +150,11 @@ impl Replica<'_> {
     }
 
     fn resend_missing_records(&mut self, seen: &HashSet<Id>) -> Result<()> {
-        let missing: Vec<Id> =
-            self.member.store.all_ids()?.into_iter().filter(|id| !seen.contains(id)).collect();
+        // Members and epochs go first, because a host that was away needs them to verify and decrypt the rest.
+        let store = &self.member.store;
+        let first = [store.list(RecordKind::Member)?, store.list(RecordKind::Epoch)?].concat();
+        let all = first.iter().map(|header| header.id).chain(store.all_ids()?);
+        let missing: Vec<Id> = all.filter(|id| !seen.contains(id)).collect();
         if missing.is_empty() {
             return Ok(());
         }

@@ -19,9 +19,9 @@ pub(crate) struct EtcdView {
     pub(crate) record_revisions: HashMap<Id, i64>,
     /// `record_revisions` has every record that changed after this revision.
     pub(crate) tracked_since: i64,
-    /// Maps each member's id to the id of the host that signed its member record in etcd. Other hosts accept a member
-    /// only if they already trust that signer.
-    pub(crate) member_record_signers: BTreeMap<Id, Id>,
+    /// The host that has signed each member record and epoch record in etcd. Other hosts accept one only if they trust that
+    /// signer, and no re-encryption replaces its signature.
+    pub(crate) record_signers: BTreeMap<Id, Id>,
     /// The records that this host currently does not try to send. Either etcd has rejected them, or etcd holds a
     /// version that this host cannot verify yet.
     pub(crate) unsendable: HashSet<Id>,
@@ -57,7 +57,7 @@ impl EtcdView {
             newest: EtcdWitness::load(store)?,
             record_revisions: HashMap::new(),
             tracked_since: i64::MAX,
-            member_record_signers: BTreeMap::new(),
+            record_signers: BTreeMap::new(),
             unsendable: HashSet::new(),
             signed_by_removed: HashSet::new(),
             removal_revisions: HashMap::new(),
@@ -80,9 +80,19 @@ impl EtcdView {
         }
     }
 
+    /// Notes who has signed this record's value in etcd.
+    pub(crate) fn record_signer(&mut self, header: &RecordHeader, signer: Id) {
+        if matches!(header.kind, RecordKind::Member | RecordKind::Epoch) {
+            self.record_signers.insert(header.id, signer);
+        }
+    }
+
     /// Notes that etcd has this record at this revision.
     pub(crate) fn record_stored(&mut self, header: &RecordHeader, revision: i64) {
-        self.record_revisions.insert(header.id, revision);
+        if self.record_revisions.insert(header.id, revision).is_some() && header.kind == RecordKind::Epoch {
+            // Signing an epoch's record again begins no epoch.
+            return;
+        }
         if header.is_tombstone_of(RecordKind::Member) {
             self.removal_revisions.insert(header.id, revision);
         } else if header.kind == RecordKind::Epoch {

@@ -78,6 +78,8 @@ mod recognition;
 mod replica;
 mod report;
 mod restore_detection;
+#[cfg(test)]
+mod returning_host_tests;
 mod run;
 pub mod salvage;
 mod send;

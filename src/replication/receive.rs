@@ -31,7 +31,19 @@ struct IncomingRecord {
 
 impl Replica<'_> {
     /// Applies changes from etcd. Each is validated separately; an invalid one is skipped and reported.
-    pub(crate) fn apply_changes(&mut self, changes: Vec<KeyChange>) -> Result<()> {
+    pub(crate) fn apply_changes(&mut self, mut changes: Vec<KeyChange>) -> Result<()> {
+        // etcd lists values by key, so one may precede its signer's member record. Retry those while that helps.
+        let mut may_defer = true;
+        while !changes.is_empty() {
+            let count = changes.len();
+            changes = self.apply_or_defer(changes, may_defer)?;
+            may_defer = changes.len() < count;
+        }
+        Ok(())
+    }
+
+    /// With `may_defer`, returns the changes whose signer is unknown instead of rejecting them.
+    fn apply_or_defer(&mut self, changes: Vec<KeyChange>, may_defer: bool) -> Result<Vec<KeyChange>> {
         let newest = changes.iter().map(|one| one.revision).max();
         self.report.metrics.newest_revision =
             self.report.metrics.newest_revision.max(newest.unwrap_or_default());
@@ -43,7 +55,7 @@ impl Replica<'_> {
         changes.retain(|(id, one)| !is_known(*id, one));
         let all: Vec<_> = changes.iter().map(|(_, one)| one).collect();
         let signed = wire::batch_verify(&self.member.store, &self.member.signers, &all);
-        let mut incoming = Vec::new();
+        let (mut incoming, mut deferred) = (Vec::new(), Vec::new());
         for ((id, KeyChange { key, value, revision }), signed) in changes.into_iter().zip(signed) {
             let Some(id) = id else {
                 // Report a value under an unrecognised etcd key, but not the deletion of such a key.
@@ -68,6 +80,10 @@ impl Replica<'_> {
                 &value,
             );
             match record {
+                Err(ValueRejection::UnknownSigner(_)) if may_defer => {
+                    deferred.push(KeyChange { key, value: Some(value), revision });
+                    continue;
+                }
                 Err(ValueRejection::RemovedSigner(_)) => self.etcd.signed_by_removed.insert(id),
                 _ => self.etcd.signed_by_removed.remove(&id),
             };
@@ -81,10 +97,8 @@ impl Replica<'_> {
             }
             let is_barrier = record.as_ref().is_ok_and(|row| changes_trust_or_epoch(&row.record.header));
             let is_self_signed = value.get(..16) == Some(&id.0);
-            if let (Ok(row), Some(signer)) = (&record, value.first_chunk())
-                && row.record.header.kind == RecordKind::Member
-            {
-                self.etcd.member_record_signers.insert(id, Id(*signer));
+            if let (Ok(row), Some(signer)) = (&record, value.first_chunk()) {
+                self.etcd.record_signer(&row.record.header, Id(*signer));
             }
             incoming.push(IncomingRecord { id, revision, record, is_self_signed });
             if is_barrier {
@@ -93,7 +107,7 @@ impl Replica<'_> {
                 self.apply_incoming_records(std::mem::take(&mut incoming))?;
             }
         }
-        self.apply_incoming_records(incoming)
+        self.apply_incoming_records(incoming).map(|()| deferred)
     }
 
     fn apply_incoming_records(&mut self, incoming: Vec<IncomingRecord>) -> Result<()> {
@@ -178,9 +192,13 @@ impl Replica<'_> {
         {
             return;
         }
+        self.etcd.record_rejection(rejection);
+        // A member has signed this value. The host reads it again when it has that epoch, and is cut off until then.
+        if matches!(rejection, ValueRejection::UnknownEpoch(_)) {
+            return;
+        }
         self.report.condition.refused += 1;
         self.report.metrics.refused += 1;
-        self.etcd.record_rejection(rejection);
         let what = format!("{} was refused: {rejection}", String::from_utf8_lossy(key));
         if !self.report.should_log_rejection() {
             self.report.condition.last_error = printable(&what);
@@ -205,15 +223,14 @@ impl Replica<'_> {
         Ok(())
     }
 
-    /// Stops accepting a removed member's signatures. This host re-signs the member records that the removed member had
-    /// signed. Otherwise hosts that were offline would reject those records.
+    /// Stops accepting a removed member's signatures. This host re-signs the member and epoch records that the removed
+    /// member had signed. Otherwise hosts that were offline would reject those records.
     pub(crate) fn revoke_member(&mut self, member: Id) -> Result<()> {
         self.etcd.removed |= member == self.member.signer.id;
         if self.member.signers.remove(&member).is_some() {
             log::info!("cluster: host {member} was removed");
         }
-        let orphans =
-            self.etcd.member_record_signers.iter().filter(|(of, by)| **by == member && **of != member);
+        let orphans = self.etcd.record_signers.iter().filter(|(of, by)| **by == member && **of != member);
         let orphans: Vec<Id> = orphans.map(|(of, _)| *of).collect();
         if orphans.is_empty() || self.etcd.removed {
             return Ok(());

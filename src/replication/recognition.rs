@@ -23,10 +23,8 @@ pub(crate) fn members_rejecting_host(host: &Replica<'_>, statuses: &[KeyValue]) 
     let Some(recorded) = host.etcd.record_revisions.get(&me).copied().filter(|revision| *revision > 0) else {
         return Ok(Vec::new());
     };
-    let (refused, is_self_signed) = (
-        ValueRejection::UnknownSigner(me).to_string(),
-        host.etcd.member_record_signers.get(&me) == Some(&me),
-    );
+    let (refused, is_self_signed) =
+        (ValueRejection::UnknownSigner(me).to_string(), host.etcd.record_signers.get(&me) == Some(&me));
     let rejects_host = |status: &HostStatus| match status.members.is_empty() {
         true => is_self_signed && status.last_error.contains(&refused),
         false => status.revision >= recorded && !status.members.contains(&me.to_string()),

@@ -145,9 +145,7 @@ impl Replica<'_> {
             self.etcd.newest.as_ref().map_or(Ok(()), |newest| newest.save(change))?;
             records.iter().try_for_each(|row| change.mark_replicated(row))
         })?;
-        let members =
-            records.iter().map(|row| row.record.header).filter(|header| header.kind == RecordKind::Member);
-        self.etcd.member_record_signers.extend(members.map(|header| (header.id, self.member.signer.id)));
+        records.iter().for_each(|row| self.etcd.record_signer(&row.record.header, self.member.signer.id));
         records.iter().for_each(|row| self.etcd.record_stored(&row.record.header, revision));
         self.report.metrics.sent += records.len() as u64;
         self.report.metrics.newest_revision = self.report.metrics.newest_revision.max(revision);

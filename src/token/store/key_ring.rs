@@ -205,7 +205,7 @@ const OLD_EPOCH_SQL_CONDITION: &str = "epoch < ?1 AND (kind IN (1, 2) OR kind = 
 pub struct ReencryptCursor(i64);
 
 impl WriteTransaction<'_> {
-    fn ring(&self) -> Result<KeyRing> {
+    pub(crate) fn ring(&self) -> Result<KeyRing> {
         let row = read_meta(self.connection, KEY_RING_ROW_NAME)?.unwrap_or_default();
         decrypt_ring_row(self.keys.token, &self.keys.file, &row).ok_or_else(build_tampered_ring_error)
     }

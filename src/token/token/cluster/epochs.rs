@@ -93,17 +93,20 @@ pub struct EpochImportResult {
     pub missing: Option<u32>,
 }
 
-/// Decrypts and stores the secret of each epoch (cluster key generation) that this host does not have yet.
+/// Decrypts and stores the secret of each epoch (cluster key generation) that this host does not have yet, and has not
+/// closed. Epoch records arrive in any order, and values may still be encrypted under one that a later one has overtaken.
 pub fn import_epoch_secrets(change: &mut WriteTransaction<'_>) -> Result<EpochImportResult> {
     let (mut scan, mut found) = (EpochImportResult::default(), BTreeMap::new());
     let (token, present) = (change.token_id(), change.current_epoch());
+    let held = change.ring()?.epochs;
+    let is_wanted = |number: u32| !held.contains_key(&number) && held.keys().any(|open| *open < number);
     for header in change.list(RecordKind::Epoch)? {
         let Some(record) = change.load(RecordKind::Epoch, header.id)? else { continue };
         let body = change.decrypt_body(&record, BodyKey::Seal)?;
         let epoch_record = EpochRecord::decode(&body)
             .filter(|epoch_record| epoch_record_id(token, epoch_record.number) == header.id);
         let Some(EpochRecord { number, secrets }) =
-            epoch_record.filter(|epoch_record| epoch_record.number > present)
+            epoch_record.filter(|epoch_record| is_wanted(epoch_record.number))
         else {
             continue;
         };
@@ -117,8 +120,8 @@ pub fn import_epoch_secrets(change: &mut WriteTransaction<'_>) -> Result<EpochIm
         }
     }
     scan.new = found.keys().next_back().copied();
-    // A missing secret only matters if its epoch is later than the newest one that this host obtained.
-    scan.missing = scan.missing.filter(|missing| Some(*missing) > scan.new);
+    // A missing secret only matters if its epoch is later than the newest one that this host has.
+    scan.missing = scan.missing.filter(|missing| *missing > present && Some(*missing) > scan.new);
     for (number, (secret, by)) in found {
         change.add_epochs([(number, secret)])?;
         change.append_audit_entry(

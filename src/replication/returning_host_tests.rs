@@ -1,0 +1,78 @@
+//! Tests that a host which has missed joins, removals and epochs accepts etcd's values in any order, without an alarm.
+
+use super::etcd_client::KeyChange;
+use super::replica::Replica;
+use super::test_cluster::{TestCluster, access_for_login};
+use strongroom_model::Id;
+use strongroom_model::config::{ResetPolicy, SlotConfig};
+use strongroom_model::token::Role;
+use strongroom_token::store::ReadRecords;
+use strongroom_token::{PendingJoin, Token};
+
+fn open_replica(token: &Token) -> Replica<'_> {
+    Replica::new(token, "here/").unwrap()
+}
+
+/// Returns a record as this host would now write it to etcd.
+fn encode(token: &Token, id: Id) -> KeyChange {
+    let host = open_replica(token);
+    let (key, value) = host.encode_record(&host.member.store.full_record(id).unwrap().unwrap()).unwrap();
+    KeyChange { key, value: Some(value), revision: 1 }
+}
+
+/// Begins an epoch on the first host, and returns the id of its record.
+fn begin_epoch(hosts: &TestCluster) -> Id {
+    let (token, officer) = (&hosts.tokens[0], hosts.log_in_officer(0));
+    let epoch = token.propose_epoch(access_for_login(&officer)).unwrap();
+    token.store_epoch(access_for_login(&officer), &token.store().unwrap(), &epoch).unwrap();
+    epoch.row.record.header.id
+}
+
+#[test]
+fn epochs_may_arrive_in_any_order_and_altered_values_still_count() {
+    let hosts = TestCluster::new(ResetPolicy::Keeps);
+    let (first, mut returning) = (&hosts.tokens[0], open_replica(&hosts.tokens[2]));
+    let second_epoch = begin_epoch(&hosts);
+    first.create_user(access_for_login(&hosts.log_in_officer(0)), "carol", Role::User, b"pw-0").unwrap();
+    let unsent = first.store().unwrap().list_unreplicated_records(100, |id| id != second_epoch).unwrap();
+    let mut ids = unsent.iter().map(|row| row.record.header.id);
+    let user = ids.find(|id| !returning.member.store.contains(*id).unwrap()).unwrap();
+    let [early, value, mut altered] = [user; 3].map(|id| encode(first, id));
+    let third_epoch = begin_epoch(&hosts);
+
+    returning.apply_changes(vec![early]).unwrap();
+    assert!(returning.check_still_member_with_current_key().is_err());
+    returning.apply_changes(vec![encode(first, third_epoch), encode(first, second_epoch), value]).unwrap();
+    assert!(returning.member.store.contains(user).unwrap());
+    assert!(returning.check_still_member_with_current_key().is_ok());
+    assert_eq!(returning.report.metrics.refused, 0);
+
+    *altered.value.as_mut().unwrap().last_mut().unwrap() ^= 1;
+    returning.apply_changes(vec![KeyChange { revision: 2, ..altered }]).unwrap();
+    assert_eq!(returning.report.metrics.refused, 1);
+}
+
+#[test]
+fn value_may_precede_the_member_record_of_its_signer() {
+    let (hosts, directory) = (TestCluster::new(ResetPolicy::Keeps), tempfile::tempdir().unwrap());
+    let (first, config) = (&hosts.tokens[0], SlotConfig::for_test(directory.path()));
+    let joining = PendingJoin::new("new").unwrap();
+    let welcome = first.approve_join(access_for_login(&hosts.log_in_officer(0)), &joining.request).unwrap();
+    joining.decrypt_approval(&welcome.sealed).unwrap().create_token(&config).unwrap();
+    let new = Token::new(config);
+    let [first_id, new_id] = [first, &new].map(|token| token.member_id().unwrap().unwrap());
+    let [mut uninformed, mut returning] = [1, 2].map(|host| open_replica(&hosts.tokens[host]));
+    returning.apply_changes(vec![encode(&new, first_id), encode(first, new_id)]).unwrap();
+    uninformed.apply_changes(vec![encode(&new, first_id)]).unwrap();
+    assert_eq!([returning, uninformed].map(|host| host.report.metrics.refused), [0, 1]);
+}
+
+#[test]
+fn epoch_that_a_removed_host_began_is_signed_again() {
+    let hosts = TestCluster::new(ResetPolicy::Keeps);
+    let (epoch, mut remaining) = (begin_epoch(&hosts), open_replica(&hosts.tokens[1]));
+    remaining.apply_changes(vec![encode(&hosts.tokens[0], epoch)]).unwrap();
+    assert!(!remaining.member.store.is_awaiting_replication(epoch).unwrap());
+    remaining.revoke_member(hosts.tokens[0].member_id().unwrap().unwrap()).unwrap();
+    assert!(remaining.member.store.is_awaiting_replication(epoch).unwrap());
+}
