@@ -4,9 +4,11 @@
 //! It runs the same etcd program as the other tests: see [`etcd_program`].
 
 mod processes;
+mod snapshots;
 
 pub use crate::etcd::etcd_program;
 pub use processes::Process;
+pub use snapshots::DiskImage;
 
 use crate::cli::{self, RunCommand};
 use crate::wait::{poll_until_some, wait_until};

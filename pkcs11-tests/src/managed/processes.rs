@@ -1,7 +1,7 @@
 //! Finds and signals the processes of a managed host. They are not children of the test, because `cluster create` and
 //! `cluster join` start the daemon in the background.
 
-use crate::wait::WAIT_TIMEOUT;
+use crate::wait::{WAIT_TIMEOUT, wait_until};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -63,6 +63,18 @@ impl Process {
         let no_info = std::ptr::null::<libc::siginfo_t>();
         // SAFETY: the descriptor is open, and the signal information may be null.
         unsafe { libc::syscall(libc::SYS_pidfd_send_signal, self.pidfd.as_raw_fd(), signal, no_info, 0) };
+    }
+
+    /// Sends SIGSTOP, and waits until no thread of the process runs.
+    pub(super) fn pause(&self) {
+        self.signal(libc::SIGSTOP);
+        wait_until("the process has stopped", || {
+            let threads =
+                std::fs::read_dir(format!("/proc/{}/task", self.pid)).into_iter().flatten().flatten();
+            let mut states =
+                threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
+            self.has_exited() || states.all(|state| state.contains(") T "))
+        });
     }
 
     pub fn has_exited(&self) -> bool {

@@ -1,6 +1,7 @@
 //! Tests a cluster in which some hosts still run the real build of release 0.4.0. `ci/test earlier` builds it, and runs
 //! these tests.
 
+use crate::support::managed_cluster::{assert_healthy, print_statuses};
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::conversation::Player;
 use pkcs11_tests::formats::{earlier_release, with_program};
@@ -60,6 +61,41 @@ fn mixed_cluster_replicates_serves_clients_and_is_upgraded() {
     hosts[0].wait_for_key("upgraded");
     hosts[1].run(&["cluster", "remove", "hsm-a"]);
     wait_until_converged(&[&hosts[1], &hosts[2]]);
+}
+
+#[test]
+#[ignore = "needs TEST_EARLIER_RELEASES"]
+fn reverted_host_heals_beside_hosts_of_the_earlier_release() {
+    let hosts = start_mixed_cluster();
+    if let Err(panic) = std::panic::catch_unwind(|| revert_current_host(&hosts)) {
+        print_statuses(&hosts);
+        std::panic::resume_unwind(panic);
+    }
+}
+
+fn revert_current_host(hosts: &[ManagedHost; 3]) {
+    let [released, current, _] = hosts;
+    let sign = ["crypto", "sign", "suspended", "--data", "text"];
+    assert_healthy(&hosts.each_ref());
+    current.create_key("suspended");
+    current.run_for_json(&sign);
+    current.stop();
+    let image = current.copy_disk();
+    current.start();
+    assert_healthy(&hosts.each_ref());
+    current.create_key("before-the-revert");
+    released.run(&["key", "suspend", "suspended"]);
+    wait_until_converged(&hosts.each_ref());
+
+    current.restore_disk(&image);
+    // Otherwise, the host's last report could be mistaken for its recovery.
+    released.wait_for_status("a voter is down", |status| status["managed_etcd"]["live_voters"] == 2);
+    current.start();
+    current.wait_for_key("before-the-revert");
+    assert_healthy(&hosts.each_ref());
+    cli::assert_contains(&current.run_expecting_failure(&sign), "CKR_KEY_FUNCTION_NOT_PERMITTED");
+    current.create_key("after-the-revert");
+    released.wait_for_key("after-the-revert");
 }
 
 const ENROL: &str = r#"

@@ -3,7 +3,7 @@
 //! operator, and no acknowledged key may be lost.
 
 use crate::support::concurrent_writers::{AcknowledgedKeys, with_concurrent_writers};
-use crate::support::managed_cluster::ManagedCluster;
+use crate::support::managed_cluster::{ManagedCluster, fill_disk, free_disk, leader_first};
 use crate::support::managed_network::run_in_namespaces;
 use crate::support::{A, B, C, ThreeHosts};
 use cryptoki_sys::*;
@@ -46,7 +46,7 @@ fn role_faults() {
     };
     let mut cluster = ManagedCluster::start();
     for (name, fault) in faults {
-        let (begun, hosts) = (Instant::now(), cluster.leader_first());
+        let (begun, hosts) = (Instant::now(), leader_first(&cluster.hosts));
         // An application on a full disk gets other errors than those that the writers accept.
         let writers = if name.contains("disk") { &hosts[1..] } else { &hosts[..] };
         with_concurrent_writers(&mut cluster, name, writers, |cluster, acknowledged| {
@@ -185,11 +185,11 @@ fn fill_leading_disk(
     keys: &AcknowledgedKeys<'_>,
 ) {
     let daemon = cluster.hosts[leader].daemon().expect("a daemon");
-    cluster.fill_disk(leader);
+    fill_disk(&cluster.hosts[leader]);
     keys.wait_for_new_write(&[one, other]);
     cluster.hosts[leader].kill_etcd();
     keys.wait_for_new_write(&[one, other]);
     assert_keys_survive(cluster, [one, other], keys);
-    cluster.free_disk(leader);
+    free_disk(&cluster.hosts[leader]);
     assert!(!daemon.has_exited(), "the daemon should survive a full disk");
 }

@@ -9,6 +9,7 @@ pub mod managed_network;
 pub mod served;
 pub mod shared;
 pub mod storm;
+pub mod virtual_machines;
 
 pub use client::Pkcs11Client;
 use cryptoki_sys::*;

@@ -4,7 +4,7 @@
 use super::managed_network::Network;
 use super::{A, B, C, Pkcs11Client, ThreeHosts, in_parallel};
 use cryptoki_sys::*;
-use pkcs11_tests::cli::RunCommand;
+use pkcs11_tests::cli::{RunCommand, combined_output};
 use pkcs11_tests::managed::{ManagedHost, form_cluster, wait_until_converged};
 use pkcs11_tests::{PIN, RW, call, check};
 use serde_json::Value;
@@ -26,10 +26,7 @@ impl ManagedCluster {
     pub fn start() -> ManagedCluster {
         let network = Network::new(3);
         let hosts = [A, B, C].map(|host| network.new_host(host));
-        for host in &hosts {
-            mount_disk(host, &format!("mode=700,{DISK_SIZE}"));
-            host.write_initial_config();
-        }
+        hosts.iter().for_each(attach_disk);
         form_cluster(&hosts);
         let programs = Pkcs11Client::load();
         let config = hosts[A].directory().join("all-hosts.toml");
@@ -43,33 +40,6 @@ impl ManagedCluster {
         let cluster = ManagedCluster { hosts, network, programs, sessions };
         cluster.assert_recovered();
         cluster
-    }
-
-    /// Returns the host whose etcd leads, followed by the other two.
-    pub fn leader_first(&self) -> [usize; 3] {
-        let leader = |status: &Value| {
-            let members = status["managed_etcd"]["hosts"].as_array()?;
-            let name = &members.iter().find(|member| member["state"] == "leader")?["name"];
-            self.hosts.iter().position(|host| *name == host.name)
-        };
-        let status = self.hosts[A].wait_for_status("etcd has a leader", |status| leader(status).is_some());
-        [0, 1, 2].map(|offset| (leader(&status).expect("a leader") + offset) % 3)
-    }
-
-    /// Shrinks a host's disk to what is in use.
-    pub fn fill_disk(&self, host: usize) {
-        let disk = rustix::fs::statvfs(self.hosts[host].directory()).expect("the disk's size");
-        // The remount fails if the files have outgrown the new size, so it leaves some room for a filler to take.
-        let size = (disk.f_blocks - disk.f_bfree) * disk.f_frsize + (8 << 20);
-        mount_disk(&self.hosts[host], &format!("remount,size={size}"));
-        let mut filler = std::fs::File::create(self.hosts[host].directory().join("filler")).expect("a file");
-        let error = std::io::copy(&mut std::io::repeat(0), &mut filler).expect_err("the disk has an end");
-        assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
-    }
-
-    pub fn free_disk(&self, host: usize) {
-        mount_disk(&self.hosts[host], &format!("remount,{DISK_SIZE}"));
-        std::fs::remove_file(self.hosts[host].directory().join("filler")).expect("delete the filler");
     }
 }
 
@@ -100,6 +70,47 @@ pub fn assert_healthy(hosts: &[&ManagedHost]) {
         assert!(hosts[host].run(&["verify"]).contains(" 0 faults"));
         hosts[host].run(&["cluster", "verify"]);
     });
+}
+
+/// Prints the status of each running host, for a test that has failed. A host prints its log when it is dropped.
+pub fn print_statuses(hosts: &[ManagedHost]) {
+    for host in hosts.iter().filter(|host| host.daemon().is_some()) {
+        let text = combined_output(&host.command(&["cluster", "status"]).run());
+        eprintln!("--- the status of {}:\n{text}{}", host.name, host.status()["managed_etcd"]);
+    }
+}
+
+/// Returns the host whose etcd leads, followed by the other two.
+pub fn leader_first(hosts: &[ManagedHost]) -> [usize; 3] {
+    let leader = |status: &Value| {
+        let members = status["managed_etcd"]["hosts"].as_array()?;
+        let name = &members.iter().find(|member| member["state"] == "leader")?["name"];
+        hosts.iter().position(|host| *name == host.name)
+    };
+    let status = hosts[A].wait_for_status("etcd has a leader", |status| leader(status).is_some());
+    [0, 1, 2].map(|offset| (leader(&status).expect("a leader") + offset) % 3)
+}
+
+/// Shrinks a host's disk to what is in use.
+pub fn fill_disk(host: &ManagedHost) {
+    let disk = rustix::fs::statvfs(host.directory()).expect("the disk's size");
+    // The remount fails if the files have outgrown the new size, so it leaves some room for a filler to take.
+    let size = (disk.f_blocks - disk.f_bfree) * disk.f_frsize + (8 << 20);
+    mount_disk(host, &format!("remount,size={size}"));
+    let mut filler = std::fs::File::create(host.directory().join("filler")).expect("a file");
+    let error = std::io::copy(&mut std::io::repeat(0), &mut filler).expect_err("the disk has an end");
+    assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
+}
+
+pub fn free_disk(host: &ManagedHost) {
+    mount_disk(host, &format!("remount,{DISK_SIZE}"));
+    std::fs::remove_file(host.directory().join("filler")).expect("delete the filler");
+}
+
+/// Gives a new host a file system of its own, which can be filled.
+pub fn attach_disk(host: &ManagedHost) {
+    mount_disk(host, &format!("mode=700,{DISK_SIZE}"));
+    host.write_initial_config();
 }
 
 fn mount_disk(host: &ManagedHost, options: &str) {

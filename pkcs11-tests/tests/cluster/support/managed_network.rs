@@ -6,13 +6,17 @@ use pkcs11_tests::role;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
+use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-/// The hosts' addresses are this prefix and their index plus one.
+/// The hosts' first addresses are this prefix and their index plus one.
 const SUBNET: [u8; 3] = [10, 51, 0];
+/// What a host adds to the last byte of its address when it moves. It divides 256, so no two hosts ever get the same one.
+const RENUMBERING_STEP: u8 = 8;
+const PORT: u16 = 9466;
 const MTU: usize = 9000;
 
 /// Runs the ignored test `name` as root in private network, mount and PID namespaces. No process, mount or temporary
@@ -49,6 +53,7 @@ struct Faults {
 
 pub struct Network {
     namespaces: Vec<Arc<File>>,
+    addresses: Arc<Mutex<Vec<Ipv4Addr>>>,
     faults: Arc<Mutex<Faults>>,
 }
 
@@ -59,14 +64,45 @@ impl Network {
             |host| std::thread::spawn(move || enter_new_namespace(host)).join().expect("a namespace");
         let (namespaces, devices): (_, Vec<File>) = (0..host_count).map(create).unzip();
         let (devices, faults) = (Arc::new(devices), Arc::default());
-        (0..host_count).for_each(|source| start_routing(source, Arc::clone(&devices), Arc::clone(&faults)));
-        Network { namespaces, faults }
+        let addresses = Arc::new(Mutex::new((0..host_count).map(first_address).collect()));
+        (0..host_count).for_each(|source| {
+            start_routing(source, Arc::clone(&devices), Arc::clone(&addresses), Arc::clone(&faults))
+        });
+        Network { namespaces, addresses, faults }
     }
 
     /// Prepares a new host in the namespace with this index.
     pub fn new_host(&self, host: usize) -> ManagedHost {
-        let address = format!("{}:9466", ip_address(host));
+        let address = format!("{}:{PORT}", self.ip_address(host));
         ManagedHost::at(&host_name(host), &address, Some(Arc::clone(&self.namespaces[host])))
+    }
+
+    pub fn ip_address(&self, host: usize) -> Ipv4Addr {
+        self.addresses.lock().expect("lock the addresses")[host]
+    }
+
+    /// Gives a host another IP address, and returns its service's `IP:PORT`. Packets to the old address are dropped.
+    pub fn renumber(&self, host: usize) -> String {
+        let old = self.ip_address(host);
+        let new =
+            Ipv4Addr::new(SUBNET[0], SUBNET[1], SUBNET[2], old.octets()[3].wrapping_add(RENUMBERING_STEP));
+        self.run_on(host, || {
+            run_ip(&format!("address delete {old}/24 dev tun0"));
+            run_ip(&format!("address add {new}/24 dev tun0"));
+        });
+        self.addresses.lock().expect("lock the addresses")[host] = new;
+        format!("{new}:{PORT}")
+    }
+
+    /// Calls a function in a host's network namespace.
+    pub fn run_on<T: Send>(&self, host: usize, function: impl FnOnce() -> T + Send) -> T {
+        let enter_and_call = || {
+            // SAFETY: the descriptor is open, and the call affects only this thread.
+            let entered = unsafe { libc::setns(self.namespaces[host].as_raw_fd(), libc::CLONE_NEWNET) };
+            assert_eq!(entered, 0, "{}", std::io::Error::last_os_error());
+            function()
+        };
+        std::thread::scope(|scope| scope.spawn(enter_and_call).join().expect("the function's result"))
     }
 
     /// Silently drops the packets from one host to another.
@@ -94,7 +130,7 @@ impl Network {
     }
 }
 
-fn ip_address(host: usize) -> std::net::Ipv4Addr {
+fn first_address(host: usize) -> Ipv4Addr {
     [SUBNET[0], SUBNET[1], SUBNET[2], host as u8 + 1].into()
 }
 
@@ -109,16 +145,25 @@ fn enter_new_namespace(host: usize) -> (Arc<File>, File) {
     // SAFETY: the descriptor is open, and the request has the type that TUNSETIFF expects.
     let created = unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETIFF, &mut request) };
     assert_eq!(created, 0, "{}", std::io::Error::last_os_error());
-    let address = format!("address add {}/24 dev tun0", ip_address(host));
+    let address = format!("address add {}/24 dev tun0", first_address(host));
     for arguments in ["link set lo up", &address, &format!("link set tun0 mtu {MTU} up")] {
-        let status = Command::new("ip").args(arguments.split(' ')).status().expect("ip; ci/install iproute2");
-        assert!(status.success(), "ip {arguments}");
+        run_ip(arguments);
     }
     (Arc::new(File::open("/proc/thread-self/ns/net").expect("open the namespace")), device)
 }
 
+fn run_ip(arguments: &str) {
+    let status = Command::new("ip").args(arguments.split(' ')).status().expect("ip; ci/install iproute2");
+    assert!(status.success(), "ip {arguments}");
+}
+
 /// Starts the threads that deliver one host's packets, in the order in which it sent them.
-fn start_routing(source: usize, devices: Arc<Vec<File>>, faults: Arc<Mutex<Faults>>) {
+fn start_routing(
+    source: usize,
+    devices: Arc<Vec<File>>,
+    addresses: Arc<Mutex<Vec<Ipv4Addr>>>,
+    faults: Arc<Mutex<Faults>>,
+) {
     let (sender, receiver) = mpsc::channel::<(Instant, usize, Vec<u8>)>();
     let destinations = Arc::clone(&devices);
     std::thread::spawn(move || {
@@ -132,8 +177,12 @@ fn start_routing(source: usize, devices: Arc<Vec<File>>, faults: Arc<Mutex<Fault
         while let Ok(length) = (&devices[source]).read(&mut buffer) {
             let packet = &buffer[..length];
             let is_destination =
-                |host: &usize| packet[0] >> 4 == 4 && packet[16..20] == ip_address(*host).octets();
-            let Some(destination) = (0..devices.len()).find(is_destination) else { continue };
+                |address: &Ipv4Addr| packet[0] >> 4 == 4 && packet[16..20] == address.octets();
+            let Some(destination) =
+                addresses.lock().expect("lock the addresses").iter().position(is_destination)
+            else {
+                continue;
+            };
             let faults = faults.lock().expect("lock the faults");
             if !faults.blocked.contains(&(source, destination)) {
                 sender

@@ -1,0 +1,118 @@
+//! Random histories of a cluster of virtual machines. It starts with one host, grows and shrinks, and its hosts are
+//! reverted, cloned, renumbered and cut off from each other. [`VirtualMachines`] makes the checks after each event.
+//!
+//! `SOAK_SEED` determines a history's events, but not their timing. `SOAK_EVENTS` sets their number. Further histories,
+//! with the following seeds, start until `SOAK_SECONDS` have passed.
+
+use crate::support::A;
+use crate::support::managed_network::run_in_namespaces;
+use crate::support::virtual_machines::NetworkStart::{Early, Late};
+use crate::support::virtual_machines::{CloneAddress, MAX_MEMBERS, Snapshot, VirtualMachines};
+use pkcs11_tests::seeded_rng::{SeededRng, env_setting};
+use std::ops::RangeInclusive;
+use std::time::Instant;
+
+/// Grows to three hosts, reverts the first to its first snapshot with a late network, renumbers all, and removes one.
+const DEFAULT_SEED: u64 = 1639;
+const DEFAULT_EVENT_COUNT: u64 = 5;
+
+#[derive(Clone, Copy)]
+enum Event {
+    Join,
+    Remove,
+    TakeSnapshots,
+    /// Reverts a host to the oldest snapshot of all, with a late network. That is the likeliest cause of a second cluster.
+    RevertToOldest,
+    /// Reverts so many hosts. A revert of all hosts cannot be detected.
+    Revert(usize),
+    Clone,
+    RenumberOne,
+    RenumberAll,
+    CutLink,
+    Reset,
+    NewEpoch,
+    NewGeneration,
+}
+
+/// Each event with its weight, and the numbers of members to which that weight applies.
+const EVENTS: [(Event, usize, RangeInclusive<usize>); 14] = [
+    (Event::Join, 12, 1..=2),
+    (Event::Join, 1, 3..=MAX_MEMBERS - 1),
+    (Event::Remove, 4, 2..=MAX_MEMBERS),
+    (Event::TakeSnapshots, 2, 1..=MAX_MEMBERS),
+    (Event::RevertToOldest, 4, 2..=MAX_MEMBERS),
+    (Event::Revert(1), 4, 2..=MAX_MEMBERS),
+    (Event::Revert(2), 2, 3..=MAX_MEMBERS),
+    (Event::Clone, 2, 2..=MAX_MEMBERS),
+    (Event::RenumberOne, 1, 1..=MAX_MEMBERS),
+    (Event::RenumberAll, 2, 2..=MAX_MEMBERS),
+    (Event::CutLink, 2, 2..=MAX_MEMBERS),
+    (Event::Reset, 1, 1..=MAX_MEMBERS),
+    (Event::NewEpoch, 1, 1..=MAX_MEMBERS),
+    (Event::NewGeneration, 1, 1..=MAX_MEMBERS),
+];
+
+#[test]
+fn random_histories_lose_no_key_and_leave_one_cluster() {
+    run_in_namespaces("role_histories");
+}
+
+#[test]
+#[ignore = "a role of the cluster's tests"]
+fn role_histories() {
+    let (since, event_count) = (Instant::now(), env_setting("SOAK_EVENTS", DEFAULT_EVENT_COUNT));
+    for seed in env_setting("SOAK_SEED", DEFAULT_SEED).. {
+        println!(
+            "To replay: SOAK_SEED={seed} SOAK_EVENTS={event_count} TEST_ETCD={} \
+             cargo test --workspace --test cluster managed_model:: -- --nocapture",
+            pkcs11_tests::managed::etcd_program().display()
+        );
+        let (mut cluster, mut rng) = (VirtualMachines::start(1), SeededRng(seed));
+        let mut snapshots = vec![cluster.take_snapshot(A)];
+        (0..event_count).for_each(|_| run_random_event(&mut cluster, &mut snapshots, &mut rng));
+        cluster.verify();
+        if since.elapsed().as_secs() >= env_setting("SOAK_SECONDS", 0) {
+            return;
+        }
+    }
+}
+
+/// `snapshots` are in the order of their age. There is at least one of each member, and none of another host.
+fn run_random_event(cluster: &mut VirtualMachines, snapshots: &mut Vec<Snapshot>, rng: &mut SeededRng) {
+    let mut members = cluster.members.clone();
+    let possible = EVENTS.into_iter().filter(|(_, _, sizes)| sizes.contains(&members.len()));
+    let event = rng.choose(&Vec::from_iter(possible.flat_map(|(event, weight, _)| vec![event; weight])));
+    (1..members.len()).for_each(|index| members.swap(index, rng.next_below(index + 1)));
+    let host = members[0];
+    match event {
+        Event::Join => {
+            let new = (0..MAX_MEMBERS).find(|host| !members.contains(host)).expect("an unused machine");
+            cluster.join(new);
+            snapshots.push(cluster.take_snapshot(new));
+        }
+        Event::Remove => {
+            cluster.remove(host);
+            snapshots.retain(|snapshot| snapshot.host != host);
+        }
+        Event::TakeSnapshots => snapshots.extend(members.iter().map(|host| cluster.take_snapshot(*host))),
+        Event::RevertToOldest => cluster.revert(&[&snapshots[0]], Late),
+        Event::Revert(count) => {
+            let of_host = |host| Vec::from_iter(snapshots.iter().filter(|snapshot| snapshot.host == host));
+            let chosen = Vec::from_iter(members[..count].iter().map(|host| rng.choose(&of_host(*host))));
+            cluster.revert(&chosen, rng.choose(&[Early, Late]));
+        }
+        Event::Clone => cluster.run_clone(host, rng.choose(&[CloneAddress::Original, CloneAddress::Own])),
+        Event::RenumberOne => {
+            cluster.renumber(&[host]);
+            cluster.wait_until_healed();
+        }
+        Event::RenumberAll => {
+            cluster.renumber(&members);
+            cluster.reconnect(host);
+        }
+        Event::CutLink => cluster.interrupt_link(host, members[1]),
+        Event::Reset => cluster.reset(&members[..=rng.next_below(members.len())]),
+        Event::NewEpoch => cluster.run(host, &["cluster", "rotate"]),
+        Event::NewGeneration => cluster.run(host, &["cluster", "recover", "--force"]),
+    }
+}
