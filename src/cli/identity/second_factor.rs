@@ -66,6 +66,7 @@ fn build_missing_factor_error(name: &str, key: Fingerprint) -> Failure {
     ))
     .next(format!(
         "pass that file with --approver-key. If it is lost, an officer can remove the second factor with `strongroom user \
-         set-password {name}`."
+         set-password {name}`. Under the reset policy \"destroys\", that destroys a crypto user's private keys: to keep \
+         them, restore a backup from before the second factor on a host without a token."
     ))
 }

@@ -269,3 +269,26 @@ fn commands_that_risk_a_lockout_say_so() {
         "it is a closed key",
     );
 }
+
+#[test]
+fn earlier_backup_on_an_empty_host_recovers_a_key_from_a_lost_second_factor() {
+    let mut office = Office::with_policy("destroys");
+    office.create("root", "P-256");
+    let [backup, passphrase] =
+        ["backup", "passphrase"].map(|name| office.local.path(name).display().to_string());
+    std::fs::write(&passphrase, "a passphrase for a backup").unwrap();
+    std::fs::write(office.local.path("password"), PIN).unwrap();
+    office.local.run(&words("user change-password --new-password-file password"));
+    office.local.run(&["backup", "create", "--passphrase-file", &passphrase, "--out", &backup]);
+    office.approvers.command(&office.local, &["dave"], &words("user second-factor enable")).expect_success();
+
+    let restore = ["backup", "restore", &backup, "--passphrase-file", &passphrase];
+    office.approvers.run_approved(&office.local, TWO, &[&restore[..], &["--force"]].concat());
+    let refusal = office.while_open(TWO, "root", &["--version"]).expect_failure();
+    assert_contains(&refusal, "on a host without a token");
+
+    let (_directory, empty) = pkcs11_tests::cheap_config();
+    office.local = Machine::at(&empty);
+    office.local.run(&restore);
+    office.assert_signs_only_while_open(TWO, "root");
+}
