@@ -69,7 +69,7 @@ pub(crate) struct NamedApprovers {
 }
 
 /// Returns `None` for a key that is not closed. An older service knows neither attribute.
-fn read_approvers(session: &Session, key: Handle) -> Result<Option<KeyApprovers>, Failure> {
+pub(super) fn read_approvers(session: &Session, key: Handle) -> Result<Option<KeyApprovers>, Failure> {
     let kinds = [CKA_STRONGROOM_APPROVERS, CKA_STRONGROOM_APPROVALS_NEEDED];
     let values = kinds.into_iter().zip(session.attributes(key, kinds)?);
     let key = Object::new(values.filter_map(|(kind, value)| Some((kind, value.ok()?))).collect());

@@ -1,6 +1,7 @@
 //! `strongroom key rotate`: asks the token to create or activate a new version of a key, and prints the outcome. In the
 //! JSON, `key` is the new version and `old` the previous one.
 
+use super::approvers::read_approvers;
 use super::find::find_private_or_secret;
 use super::names::argument;
 use super::refusal::build_key_change_error;
@@ -54,7 +55,10 @@ impl Rotate {
             let _ = Error::ActionProhibited.because("a newer version has replaced this one");
         }
         let (reason, advice) = match outcome {
-            RotationOutcome::Rotated(report) => return Ok(format_rotation_report(&report)),
+            RotationOutcome::Rotated(report) => {
+                let is_closed = || matches!(read_approvers(session, handle), Ok(Some(_)));
+                return Ok(format_rotation_report(&report, is_closed));
+            }
             RotationOutcome::NeedsPublicKeyUse => {
                 let is_public_key_in_use = Some(self.ask_if_public_key_is_in_use()?);
                 return self.request_rotation(
@@ -117,10 +121,10 @@ impl Rotate {
     }
 }
 
-fn format_rotation_report(report: &RotationReport) -> Output {
+fn format_rotation_report(report: &RotationReport, is_closed: impl Fn() -> bool) -> Output {
     let RotationReport { old, new, version, .. } = report;
     let mut output = Output::message(
-        describe_new_version(report),
+        describe_new_version(report, is_closed),
         json!({
             "key": new.display_name, "version": version, "id": new.unique_id, "old": old.display_name,
             "waits": matches!(report.state, NewVersionState::Pending { .. }),
@@ -150,11 +154,15 @@ fn format_rotation_report(report: &RotationReport) -> Output {
 }
 
 /// Says whether the new version is pending or active, and what the user has to do next.
-fn describe_new_version(report: &RotationReport) -> String {
+fn describe_new_version(report: &RotationReport, is_closed: impl Fn() -> bool) -> String {
     let (label, old, version) = (&report.new.display_name, &report.old.display_name, report.version);
     let finish = format!("`strongroom key rotate {} --finish`", argument(old));
     let pending = format!("Version {version}, {label}, is pending: programs still use {old}.");
     match report.state {
+        NewVersionState::Pending { .. } if report.is_key_pair && is_closed() => format!(
+            "{pending}\nIts activation needs approval too: `strongroom quorum request key rotate {} --finish`.",
+            argument(old)
+        ),
         NewVersionState::Pending { has_certificate: true } => format!(
             "{pending}\nThe token has a certificate for it, which another user imported, or which was not valid \
              at import: `strongroom certificate list`. If that is the right one, {finish} activates both."
