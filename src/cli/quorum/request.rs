@@ -70,7 +70,7 @@ impl Request {
             }
             Some(request) => Ok(request.describe_as_new()),
             None if needs_no_approval => Err(Failure::new(format!(
-                "This `{command}` needs no approval, so no request was made; nothing was changed."
+                "This `{}` needs no approval, so no request was made; nothing was changed.", name_as_typed(arguments)
             ))
             .next("run it without `quorum request`. `strongroom quorum show` shows whether the officers have a quorum.")),
             None => {
@@ -78,6 +78,16 @@ impl Request {
                 outcome
             }
         }
+    }
+}
+
+/// Returns the command's name. The parser resolves aliases, but the manual presents this one as a command of its own.
+fn name_as_typed(arguments: &Arguments) -> &str {
+    match &*arguments.line.command {
+        "user change-password" if arguments.words.iter().any(|word| word == "set-password") => {
+            "user set-password"
+        }
+        command => command,
     }
 }
 
@@ -128,6 +138,7 @@ fn explain_missing_approval(arguments: &Arguments, refusal: &Failure) -> Failure
     let (command, problem) = (&*arguments.line.command, refusal.problem());
     let failure = if acts::is_requestable(command) {
         let line: Vec<_> = arguments.words.iter().map(|word| quoted(Path::new(word))).collect();
+        let command = name_as_typed(arguments);
         Failure::new(format!("`{command}` needs approval, and was not carried out.")).next(format!(
             "unless you have done so, run `strongroom quorum request {}`. Repeat this command when the request is \
              approved.",
@@ -186,8 +197,8 @@ mod tests {
     #[test]
     fn every_changing_request_is_covered_or_exempt() {
         for kind in requests::all().filter(|kind| kind.effect == Effect::Changes) {
-            let command = kind.command.replace("set-password", "change-password");
-            assert!(is_classified(&command), "add `{command}` to model/approval/acts.rs");
+            let command = kind.command;
+            assert!(is_classified(command), "add `{command}` to model/approval/acts.rs");
         }
     }
 
@@ -197,7 +208,7 @@ mod tests {
         let exempt = acts::NEVER_COVERED.iter().flat_map(|(commands, _)| commands.iter());
         for line in acts::all().flat_map(|kind| kind.commands).chain(exempt) {
             let name = find_command(&root, line).map(clap::Command::get_name);
-            assert_eq!(name, line.rsplit(' ').next(), "{line}");
+            assert_eq!(name, line.replace("set-password", "change-password").rsplit(' ').next(), "{line}");
         }
     }
 }

@@ -45,7 +45,7 @@ acts! {
         "Delete a user for good", ["user", "role", "objects destroyed", "closed key destroyed"];
     USER_RENAME = "user-rename", ["user rename"],
         "Rename a user", ["user", "new name"];
-    USER_SET_PASSWORD = "user-set-password", ["user change-password"],
+    USER_SET_PASSWORD = "user-set-password", ["user set-password", "user change-password"],
         "Give a user a password that the requester chooses, and can then log in with",
         ["user", "role", "objects destroyed", "end logins", "closed key destroyed"];
     USER_LOCK = "user-lock", ["user lock"],

@@ -150,6 +150,7 @@ fn one_officer_cannot_destroy_a_closed_key() {
     let asked = office.local.run(&[&["quorum", "request"], &delete[..]].concat());
     assert_contains(&asked, &format!("closed key destroyed {}", id.as_str().unwrap()));
     let reset = words("user set-password user --new-password-file password --destroy-objects --user so");
+    assert_contains(&office.local.run_expecting_failure(&reset), "`user set-password` needs approval");
     office.approvers.assert_covered(&office.local, "user-set-password", &reset);
 }
 
