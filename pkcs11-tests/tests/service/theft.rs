@@ -59,8 +59,11 @@ fn enrolment_line_ends_with_its_officers_logins_or_client() {
     }
     let line = invite(local, "honest");
     enrol("honest", &line).expect_success();
-    enrol("again", &line).expect_failure();
-    assert_eq!(refusals(local, "invalid-invitation").len(), 4);
+    // The first three attempts are audited.
+    for entries in [4, 5, 6, 6] {
+        enrol("again", &line).expect_failure();
+        assert_eq!(refusals(local, "invalid-invitation").len(), entries);
+    }
     assert_contains(
         &combined_output(&local.command(&words("doctor --quick")).run()),
         "can administer the token: honest (so)",

@@ -196,7 +196,12 @@ impl Token {
             None => None,
             // Each worker process of a forking server has its own counters, so also check the audit log for a
             // duplicate.
-            Some(0) if caller.is_none() && has_recent_duplicate_entry(&*self.store()?, &audit_entry)? => None,
+            Some(0)
+                if AuditProcess::client().is_none()
+                    && has_recent_duplicate_entry(&*self.store()?, &audit_entry)? =>
+            {
+                None
+            }
             Some(0) => Some(audit_entry),
             Some(suppressed) => Some(audit_entry.detail("more", suppressed)),
         })
