@@ -79,7 +79,7 @@ impl Host<'_> {
         Ok(())
     }
 
-    /// Names the members that have not yet heard of the token's first approver, and so still decide without catching up.
+    /// Names the members that have not yet received the token's first approver, and so still decide without catching up.
     fn warn_about_unaware_members(&self) -> Result<(), Failure> {
         let is_first = self.token.registry()?.approvers.len() == 1;
         let unaware =

@@ -204,7 +204,7 @@ fn backup_of_the_officers_own_copy_revives_no_stolen_file() {
 }
 
 #[test]
-fn destroyed_key_does_not_come_back_with_earlier_approvers() {
+fn destroyed_key_is_not_restored_with_earlier_approvers() {
     let office = Office::with_root();
     let id = office.info("root")["id"].as_str().expect("an ID").to_owned();
     std::fs::write(office.local.path("passphrase"), "a passphrase for a backup").unwrap();

@@ -51,7 +51,7 @@ pub(in crate::token) fn record_earlier_removal(
     Mark::RemovedApprover(&key.0).raise(change, EARLIEST_REMOVAL)
 }
 
-/// The parts of a key are marked too, so that it does not come back in another form.
+/// The parts of a key are marked too, so that it cannot be registered in another form.
 fn names_of(key: &ApproverKey) -> impl Iterator<Item = Vec<u8>> {
     [key.fingerprint().0.to_vec()].into_iter().chain(key.parts().map(Vec::from))
 }

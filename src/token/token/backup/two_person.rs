@@ -54,7 +54,7 @@ pub(super) fn keep_registry(change: &mut WriteTransaction<'_>, before: Option<&R
 
 impl Token {
     /// Spends the approval for a restore that removes the records `present`, and stores those `in_backup`. It needs the
-    /// officers' quorum, and the approvers of each closed key that does not come back unchanged.
+    /// officers' quorum, and the approvers of each closed key that is not restored unchanged.
     ///
     /// Fails with `ActionProhibited` if it lacks approval, or a closed key would get earlier approvers again.
     pub(super) fn require_restore_approval(
