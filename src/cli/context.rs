@@ -13,7 +13,7 @@ mod windows;
 pub(crate) use administer::accept_report;
 #[cfg(unix)]
 pub(crate) use local::{LocalLogin, build_unusable_token_error};
-pub(crate) use members::MemberHost;
+pub(crate) use members::{MemberHost, TargetHost};
 #[cfg(windows)]
 use windows as local;
 

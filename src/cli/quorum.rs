@@ -10,7 +10,7 @@ pub(crate) mod shares;
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
-use hosts::{HeldRequest, at_host, find_request, requests_of_all_hosts};
+use hosts::{HeldRequest, find_request, requests_of_all_hosts};
 use serde_json::json;
 use strongroom_client::admin::requests::approvals::{CancelRequest, RequestView, SetQuorum, ShowQuorum};
 use strongroom_model::approval::{Act, acts};
@@ -102,7 +102,7 @@ fn set(context: &mut Context, needs: Option<usize>, approvers: &[String]) -> Com
         .iter()
         .filter_map(|host| Some((host, host.list.requests.iter().find(|one| is_this_change(one))?)));
     match holders.max_by_key(|(_, request)| request.is_approved) {
-        Some((host, _)) => at_host(context, host, send),
+        Some((host, _)) => host.target.ask(context, send),
         None => send(context),
     }
 }
@@ -144,7 +144,7 @@ fn cancel(context: &mut Context, id: &str) -> CommandResult {
     }
     context.authorize::<CancelRequest>(false)?;
     for (host, _) in holders {
-        at_host(context, host, |context| context.administer(CancelRequest { id }))?;
+        host.target.ask(context, |context| context.administer(CancelRequest { id }))?;
     }
     Ok(Output::message(format!("Request {id} is cancelled."), json!({ "id": id.to_string() })))
 }

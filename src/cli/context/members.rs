@@ -39,6 +39,48 @@ impl MemberHost {
     }
 }
 
+/// The host to which a command sends a request. Its connection stays open as long as this value.
+pub(crate) struct TargetHost {
+    /// `None` for the host that the command uses anyway: that of a local token or a socket, or the one `--member` names.
+    pub(crate) member: Option<MemberHost>,
+}
+
+impl TargetHost {
+    /// Returns every host of the slot, or the one that `--member` names.
+    pub(crate) fn all(context: &mut Context) -> Result<Vec<TargetHost>, Failure> {
+        if context.options.at_member.is_some() || !context.remote_slot()?.is_some_and(|slot| slot.uses_tls())
+        {
+            return Ok(vec![TargetHost { member: None }]);
+        }
+        Ok(context.members()?.into_iter().map(|member| TargetHost { member: Some(member) }).collect())
+    }
+
+    /// Returns the host that has the command's session, and keeps the session there.
+    pub(crate) fn current(context: &mut Context) -> Result<TargetHost, Failure> {
+        if let Some(connection) = context.session()?.connection().filter(|_| !context.interactive) {
+            connection.set_placement(Placement::Inspect(connection.place()));
+        }
+        Ok(TargetHost { member: None })
+    }
+
+    /// The host's name, unless the command uses this host anyway.
+    pub(crate) fn name(&self) -> Option<String> {
+        self.member.as_ref().map(MemberHost::label)
+    }
+
+    /// Runs `f` with all administrative requests going to this host.
+    pub(crate) fn ask<T>(
+        &self,
+        context: &mut Context,
+        f: impl FnOnce(&mut Context) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        match &self.member {
+            Some(member) => context.at_member(member, f),
+            None => f(context),
+        }
+    }
+}
+
 impl Context {
     /// Connects to all hosts of the slot, without a login. Returns no host for a local slot.
     pub(crate) fn members(&mut self) -> Result<Vec<MemberHost>, Failure> {

@@ -6,9 +6,9 @@ mod program;
 
 use super::approvers::identify_key;
 use super::find::find_private_or_secret;
-use super::openings::KeyHost;
+use super::openings::find_key_hosts;
 use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, TargetHost};
 use crate::output::{self, CommandResult, Failure, Output, print_stderr, queue_notice};
 use crate::parameters::{Bytes, hex};
 use crate::prompt;
@@ -113,7 +113,7 @@ impl Run for Open {
 
 /// A request for an opening at one host.
 struct HeldOpening {
-    host: KeyHost,
+    host: TargetHost,
     request: RequestView,
     /// Whether the host ends this opening with the connection. Release 0.4.0 cannot.
     is_for_command: bool,
@@ -135,7 +135,7 @@ impl Open {
     fn request(&self, context: &mut Context, key: Handle) -> Result<RequestedOpening, Failure> {
         // Hosts do not share a count.
         let is_limited = self.uses.is_some() || self.digest.is_some();
-        let hosts = if is_limited { vec![KeyHost::current(context)?] } else { KeyHost::all(context)? };
+        let hosts = if is_limited { vec![TargetHost::current(context)?] } else { find_key_hosts(context)? };
         let (id, mut held, mut failures) = (Id::random()?, Vec::new(), Vec::new());
         for host in hosts {
             match host.ask(context, |context| self.request_at_host(context, key, id)) {
@@ -277,7 +277,7 @@ impl Run for Close {
             ));
         }
         let key = find_key(context, &self.key)?;
-        let (name, hosts) = (&self.key, KeyHost::all(context)?);
+        let (name, hosts) = (&self.key, find_key_hosts(context)?);
         let close = |context: &mut Context| context.administer(CloseKey { key, opening: None });
         let ClosedOpenings { openings, requests } =
             sum_closings(name, hosts.iter().map(|host| (host, host.ask(context, close))).collect())?;
@@ -293,7 +293,7 @@ impl Run for Close {
 /// Adds up what the hosts have ended. Fails if the key `name` may still be open at one.
 fn sum_closings(
     name: &str,
-    results: Vec<(&KeyHost, Result<ClosedOpenings, Failure>)>,
+    results: Vec<(&TargetHost, Result<ClosedOpenings, Failure>)>,
 ) -> Result<ClosedOpenings, Failure> {
     let (mut openings, mut requests, mut failures) = (0, 0, Vec::new());
     for (host, result) in results {

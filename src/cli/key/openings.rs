@@ -1,50 +1,14 @@
 //! Sends the requests about a key's openings to every host, because each has its own.
 
-use crate::context::{Context, MemberHost};
+use crate::context::{Context, TargetHost};
 use crate::output::Failure;
-use strongroom_client::admin::Placement;
 use strongroom_client::admin::requests::openings::{ListOpenings, OpeningView};
 use strongroom_model::token::{Handle, HostsInfo};
 
-/// A connection to one host, which stays open as long as this value.
-pub(super) struct KeyHost(Option<MemberHost>);
-
-impl KeyHost {
-    /// Returns every host of the slot, or the one that `--member` names.
-    pub(super) fn all(context: &mut Context) -> Result<Vec<KeyHost>, Failure> {
-        let has_choice =
-            context.options.at_member.is_none() && context.remote_slot()?.is_some_and(|slot| slot.uses_tls());
-        let members = if has_choice { context.members()? } else { Vec::new() };
-        if members.len() < 2 {
-            return KeyHost::current(context).map(|host| vec![host]);
-        }
-        Ok(members.into_iter().map(|member| KeyHost(Some(member))).collect())
-    }
-
-    /// Returns the host that has the command's session, and keeps the session there.
-    pub(super) fn current(context: &mut Context) -> Result<KeyHost, Failure> {
-        if let Some(connection) = context.session()?.connection().filter(|_| !context.interactive) {
-            connection.set_placement(Placement::Inspect(connection.place()));
-        }
-        Ok(KeyHost(None))
-    }
-
-    /// The host's name, if the slot has several.
-    pub(super) fn name(&self) -> Option<String> {
-        self.0.as_ref().map(MemberHost::label)
-    }
-
-    /// Runs `f` with all administrative requests going to this host.
-    pub(super) fn ask<T>(
-        &self,
-        context: &mut Context,
-        f: impl FnOnce(&mut Context) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        match &self.0 {
-            Some(member) => context.at_member(member, f),
-            None => f(context),
-        }
-    }
+/// Returns every host of the slot, or the one that `--member` names.
+pub(super) fn find_key_hosts(context: &mut Context) -> Result<Vec<TargetHost>, Failure> {
+    let hosts = TargetHost::all(context)?;
+    Ok(if hosts.len() < 2 { vec![TargetHost::current(context)?] } else { hosts })
 }
 
 /// What the hosts say about a closed key's openings.
@@ -62,9 +26,9 @@ pub(super) fn list_openings(context: &mut Context, key: Handle) -> Result<Option
     // Without the password, as in interactive mode, each other host would need a prompt.
     let has_password = context.authorize::<ListOpenings>(false).is_ok_and(|login| login.password.is_some());
     let hosts = if has_password || !context.interactive {
-        KeyHost::all(context)?
+        find_key_hosts(context)?
     } else {
-        vec![KeyHost::current(context)?]
+        vec![TargetHost::current(context)?]
     };
     let (mut openings, mut missing_hosts) = (None::<Vec<_>>, Vec::new());
     if hosts.len() == 1 {

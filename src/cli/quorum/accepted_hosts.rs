@@ -4,7 +4,7 @@
 //! remembers those on which all agree. From then on their word does not count, and for the key's next version it can
 //! only take hosts away. Any other host must be confirmed.
 
-use super::hosts::{HostRequests, at_host};
+use super::hosts::HostRequests;
 use crate::context::Context;
 use crate::output::{Failure, print_stderr, queue_notice};
 use crate::{prompt, system};
@@ -240,7 +240,7 @@ impl AcceptedHosts {
 fn ask_for_original_hosts(context: &mut Context, hosts: &[HostRequests], key: Id) -> BTreeSet<Id> {
     let (mut agreed, mut has_newer_release) = (None::<BTreeSet<Id>>, false);
     for host in hosts {
-        let answer = at_host(context, host, |context| context.administer(ListOriginalHosts { key }));
+        let answer = host.target.ask(context, |context| context.administer(ListOriginalHosts { key }));
         has_newer_release |= !answer.as_ref().is_err_and(Failure::is_unsupported);
         if let Ok(original) = answer.map(BTreeSet::from_iter) {
             agreed = Some(agreed.map_or_else(|| original.clone(), |agreed| &agreed & &original));
@@ -249,7 +249,8 @@ fn ask_for_original_hosts(context: &mut Context, hosts: &[HostRequests], key: Id
     if has_newer_release {
         return agreed.unwrap_or_default();
     }
-    let members = hosts.iter().flat_map(|host| &host.member).flat_map(|member| member.known_members.keys());
+    let members =
+        hosts.iter().flat_map(|host| &host.target.member).flat_map(|member| member.known_members.keys());
     members.chain(hosts.iter().flat_map(|host| &host.key)).map(member_id_of_key).collect()
 }
 

@@ -3,7 +3,7 @@
 //! The statement is rendered here, from this build's table of acts, so a host cannot choose its words.
 
 use super::accepted_hosts::{AcceptedHosts, RequestedKey, parse_host};
-use super::hosts::{HeldRequest, HostRequests, at_host, find_request, requests_of_all_hosts};
+use super::hosts::{HeldRequest, HostRequests, find_request, requests_of_all_hosts};
 use super::shares::{self, ExpectedKey};
 use crate::approver::Signer;
 use crate::context::Context;
@@ -170,9 +170,10 @@ fn send_approvals(
             continue;
         }
         let approval = signer.sign(&request.statement)?;
-        match at_host(context, host, |context| {
-            context.administer(ApproveRequest { id, approval, attachment })
-        }) {
+        match host
+            .target
+            .ask(context, |context| context.administer(ApproveRequest { id, approval, attachment }))
+        {
             Ok(approved) => {
                 opened_at.extend(has_opened_key(&approved).then_some(request.statement.host.id));
                 latest = Some(approved);

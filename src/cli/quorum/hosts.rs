@@ -1,6 +1,6 @@
 //! Finds requests for approval, each of which is kept by the host that will carry it out.
 
-use crate::context::{Context, MemberHost};
+use crate::context::{Context, TargetHost};
 use crate::output::{Failure, queue_notice};
 use strongroom_base::error::printable;
 use strongroom_client::admin::requests::approvals::{ListRequests, RequestList, RequestView};
@@ -13,8 +13,7 @@ const MIN_ID_LENGTH: usize = 8;
 
 /// The requests of one host.
 pub(crate) struct HostRequests {
-    /// `None` for the host that the command uses anyway: that of a local token or a socket, or the one `--member` names.
-    pub(crate) member: Option<MemberHost>,
+    pub(crate) target: TargetHost,
     pub(crate) list: RequestList,
     /// The key that the host proved on the connection over which it sent the list. `None` without TLS.
     pub(crate) key: Option<PublicKey>,
@@ -25,22 +24,16 @@ pub(crate) type HeldRequest<'a> = (&'a HostRequests, &'a RequestView);
 
 /// Asks every host of the slot, without a login. Warns about hosts that do not answer, and fails if none does.
 pub(crate) fn requests_of_all_hosts(context: &mut Context) -> Result<Vec<HostRequests>, Failure> {
-    let has_choice =
-        context.options.at_member.is_none() && context.remote_slot()?.is_some_and(|slot| slot.uses_tls());
-    let members = if has_choice { context.members()? } else { Vec::new() };
     let (mut hosts, mut failures) = (Vec::new(), Vec::new());
     let ask = |context: &mut Context| {
         let list = context.administer(ListRequests {})?;
         let key = context.open_session().and_then(|session| session.connection()?.host_key());
-        Ok(HostRequests { member: None, list, key })
+        Ok((list, key))
     };
-    if members.is_empty() {
-        hosts.push(ask(context)?);
-    }
-    for member in members {
-        match context.at_member(&member, ask) {
-            Ok(host) => hosts.push(HostRequests { member: Some(member), ..host }),
-            Err(failure) => failures.push((member.label(), failure)),
+    for target in TargetHost::all(context)? {
+        match target.ask(context, ask) {
+            Ok((list, key)) => hosts.push(HostRequests { target, list, key }),
+            Err(failure) => failures.push((target.name().unwrap_or_default(), failure)),
         }
     }
     for (label, failure) in failures {
@@ -55,18 +48,6 @@ pub(crate) fn requests_of_all_hosts(context: &mut Context) -> Result<Vec<HostReq
         queue_notice(format!("This version cannot read {count}. Upgrade Strongroom on this machine."));
     }
     Ok(hosts)
-}
-
-/// Runs `f` with all administrative requests going to this host.
-pub(crate) fn at_host<T>(
-    context: &mut Context,
-    host: &HostRequests,
-    f: impl FnOnce(&mut Context) -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    match &host.member {
-        Some(member) => context.at_member(member, f),
-        None => f(context),
-    }
 }
 
 /// Returns the ID that begins with `prefix`, and its request at each host that holds one. Only the opening of a closed key
