@@ -127,3 +127,8 @@ pub struct HostsInfo {
 pub fn member_id_of_key(key: &[u8; 32]) -> Id {
     Id(strongroom_crypto::Hash::Sha256.digest(key).first_chunk().copied().unwrap_or_default())
 }
+
+/// Formats the fingerprint of a host's public signing key, or of an audit key.
+pub fn format_fingerprint(key: &[u8; 32]) -> String {
+    format!("SHA256:{}", strongroom_base::format::hex(&strongroom_crypto::Hash::Sha256.digest(key)))
+}

@@ -20,7 +20,8 @@ use strongroom_crypto::Hash;
 use strongroom_model::Id;
 use strongroom_model::approval::{Fingerprint, Named};
 use strongroom_model::object::closed::DealingSummary;
-use strongroom_model::token::member_id_of_key;
+use strongroom_model::object::version::{strip_pending_suffix, strip_version_suffix};
+use strongroom_model::token::{format_fingerprint, member_id_of_key};
 
 const FILE_NAME: &str = "accepted-hosts";
 /// Stands for all keys in the line of a host that the approver has confirmed.
@@ -34,10 +35,6 @@ pub(super) fn parse_host(text: &str) -> Result<Id, &'static str> {
         .map(Id)
         .or_else(|| Id::parse(text.as_bytes()));
     id.ok_or("expected the fingerprint that `strongroom serve host-key` prints on that host; an officer chooses names")
-}
-
-fn format_fingerprint(host: &PublicKey) -> String {
-    format!("SHA256:{}", hex(&Hash::Sha256.digest(host)))
 }
 
 /// One line of the file: an approver's fingerprint, a key, and a host's id.
@@ -139,13 +136,9 @@ pub(super) struct RequestedKey<'a> {
 impl RequestedKey<'_> {
     /// Returns the key's names in the file, the most reliable one first. One is the same for all its versions on `token`.
     fn names(&self, token: Option<Id>) -> Vec<String> {
-        let label = self.summary.map_or(&self.named.name, |summary| &summary.label);
-        let is_suffix = |last: &str| {
-            ["v", "next", "next-"].contains(&last.trim_end_matches(|c: char| c.is_ascii_digit()))
-        };
-        let series =
-            label.rsplit_once('.').filter(|(_, last)| is_suffix(last)).map_or(&**label, |(series, _)| series);
-        let digest = Hash::Sha256.digest(&[&token.unwrap_or(Id::NONE).0, series.as_bytes()].concat());
+        let label = self.summary.map_or(&self.named.name, |summary| &summary.label).as_bytes();
+        let series = strip_version_suffix(label).or_else(|| strip_pending_suffix(label)).unwrap_or(label);
+        let digest = Hash::Sha256.digest(&[&token.unwrap_or(Id::NONE).0, series].concat());
         let series = (!series.is_empty()).then(|| format!("label-{}", hex(&digest[..16])));
         let id = self.named.id.to_string();
         match self.summary {

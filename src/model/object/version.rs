@@ -152,6 +152,13 @@ pub fn strip_version_suffix(name: &[u8]) -> Option<&[u8]> {
     (digits > 0 && !before.is_empty()).then_some(before)
 }
 
+/// Strips the suffix from a pending version's label (`KEY.next` or `KEY.next-N`). Returns `None` for other labels.
+pub fn strip_pending_suffix(label: &[u8]) -> Option<&[u8]> {
+    let digits = label.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
+    let suffix: &[u8] = if digits == 0 { b".next" } else { b".next-" };
+    label[..label.len() - digits].strip_suffix(suffix).filter(|label| !label.is_empty())
+}
+
 /// Copies the CKA_ID of a replaced key, if it has one, to its replacement.
 pub fn copy_cka_id_from_replaced_key(object: &mut Object, replaced: &Object) {
     let id = replaced.bytes(CKA_ID);

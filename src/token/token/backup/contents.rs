@@ -18,13 +18,11 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::Path;
 use strongroom_base::error::{Error, Result};
-use strongroom_base::format::hex;
-use strongroom_crypto::Hash;
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::Id;
 use strongroom_model::backup::{BackupFile, BackupHeader, BackupSecret};
 use strongroom_model::object::Object;
-use strongroom_model::token::Role;
+use strongroom_model::token::{Role, format_fingerprint};
 
 /// Counts of the users, objects and audit entries in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -94,7 +92,7 @@ impl BackupContents {
     /// Returns the SHA-256 fingerprint of the audit key. Anyone who knows a recovery public key can forge a backup for
     /// it, so operators compare this fingerprint with one that they recorded earlier.
     pub fn fingerprint(&self) -> Option<String> {
-        self.audit_key.map(|key| format!("SHA256:{}", hex(&Hash::Sha256.digest(&key))))
+        self.audit_key.as_ref().map(format_fingerprint)
     }
 
     /// Finds an account by name. As in a token, an auditor comes after another user of the same name.

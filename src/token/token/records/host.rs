@@ -16,10 +16,10 @@ use crate::token::Token;
 use crate::token::records::user_keys;
 use crate::token::transaction::{WriteDurability, ignore_disk_full};
 use strongroom_base::error::{Error, Result};
-use strongroom_base::format::hex;
 use strongroom_crypto::ed25519::PrivateKey;
-use strongroom_crypto::{Hash, Secret, derive, hpke};
+use strongroom_crypto::{Secret, derive, hpke};
 use strongroom_model::Id;
+use strongroom_model::token::format_fingerprint;
 
 /// The name of the row in the token file that stores the seed of the host's key, as nonce, AES-256-GCM ciphertext and
 /// tag. The seed is encrypted under a secret of the token, and bound to the token's id.
@@ -48,7 +48,7 @@ impl HostIdentity {
 
     /// Returns the SHA-256 of the public key, formatted for manual comparison.
     pub fn fingerprint(&self) -> String {
-        format!("SHA256:{}", hex(&Hash::Sha256.digest(&self.public)))
+        format_fingerprint(&self.public)
     }
 }
 

@@ -42,20 +42,15 @@ fn build_template_from_retired_key(retired: &Object) -> Object {
     key
 }
 
-/// Strips the suffix from a pending version's label (`KEY.next` or `KEY.next-N`). Returns `None` for other labels.
-fn strip_pending_suffix(label: &[u8]) -> Option<&[u8]> {
-    let digits = label.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
-    let suffix: &[u8] = if digits == 0 { b".next" } else { b".next-" };
-    label[..label.len() - digits].strip_suffix(suffix).filter(|label| !label.is_empty())
-}
-
 /// If the prototype `key` comes from a version that was retired while still pending, replaces its temporary label and
 /// `CKA_ID` with the key's real ones. The `CKA_ID` comes from the newest version in `family` that was once active.
 fn adopt_key_names(key: &mut Object, family: &[DecryptedObject]) {
-    let Some(label) = strip_pending_suffix(key.bytes(CKA_LABEL)).map(<[u8]>::to_vec) else { return };
+    let Some(label) = version::strip_pending_suffix(key.bytes(CKA_LABEL)).map(<[u8]>::to_vec) else { return };
     key.set(CKA_LABEL, Value::Bytes(label));
     let mut earlier = family.iter().rev().map(|object| build_template_from_retired_key(object.key.object()));
-    if let Some(active) = earlier.find(|object| strip_pending_suffix(object.bytes(CKA_LABEL)).is_none()) {
+    if let Some(active) =
+        earlier.find(|object| version::strip_pending_suffix(object.bytes(CKA_LABEL)).is_none())
+    {
         version::copy_cka_id_from_replaced_key(key, &active);
     }
 }
