@@ -32,9 +32,7 @@ impl Token {
     ///
     /// In a cluster, this and the other remedies take effect here even without the majority, and then fail with `Pending`.
     pub fn force_quorum_off(&self, access: Access<'_>) -> Result<()> {
-        let officer = Self::require_officer(access, Operation::ManageUsers)?;
-        self.write_remedy("quorum-off", officer.audit_principal(), |change| {
-            check_login_valid(change, officer)?;
+        self.write_remedy_as_officer("quorum-off", access, |change| {
             let mut registry = Registry::load(change)?;
             registry
                 .quorum
@@ -49,9 +47,7 @@ impl Token {
     /// Destroys one version of a closed key without its approvers. Requires an officer. Fails with `ArgumentsBad` if no
     /// closed key has this id.
     pub fn force_destruction(&self, access: Access<'_>, id: Id) -> Result<()> {
-        let officer = Self::require_officer(access, Operation::ManageUsers)?;
-        self.write_remedy("destroy-key", officer.audit_principal(), |change| {
-            check_login_valid(change, officer)?;
+        self.write_remedy_as_officer("destroy-key", access, |change| {
             closed::record_generation(change, &load_closed_key(change, id)?)?;
             change.remove(RecordKind::Object, id)?;
             Ok(PendingAuditEntry::of(Event::Destroy).object(id))
@@ -61,9 +57,7 @@ impl Token {
     /// Lets one version of a closed key accept its removed approvers again, until its approvers next change. Requires an
     /// officer, and fails like [`Token::force_destruction`].
     pub fn force_readmission(&self, access: Access<'_>, id: Id) -> Result<()> {
-        let officer = Self::require_officer(access, Operation::ManageUsers)?;
-        self.write_remedy("readmit", officer.audit_principal(), |change| {
-            check_login_valid(change, officer)?;
+        self.write_remedy_as_officer("readmit", access, |change| {
             let generation = closed::generation(&load_closed_key(change, id)?);
             Mark::Readmitted(id).raise(change, u64::from(generation) + 1)?;
             Ok(PendingAuditEntry::of(Event::Modify).object(id).detail("removed_approvers", "readmitted"))
@@ -95,6 +89,19 @@ impl Token {
             true => Err(Error::ActionProhibited.because("a service never carries out an emergency command")),
             false => Ok(()),
         }
+    }
+
+    fn write_remedy_as_officer(
+        &self,
+        name: &str,
+        access: Access<'_>,
+        remedy: impl FnOnce(&mut WriteTransaction<'_>) -> Result<PendingAuditEntry>,
+    ) -> Result<()> {
+        let officer = Self::require_officer(access, Operation::ManageUsers)?;
+        self.write_remedy(name, officer.audit_principal(), |change| {
+            check_login_valid(change, officer)?;
+            remedy(change)
+        })
     }
 
     /// Runs `remedy`, which returns the entry that describes its change.
