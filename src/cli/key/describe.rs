@@ -1,6 +1,6 @@
 //! `key info` and `key generate-file`: show a key's attributes, and export its public key.
 
-use super::approvers::{NamedApprovers, identify_key};
+use super::approvers::NamedApprovers;
 use super::attributes;
 use super::find::{build_ambiguous_name_error, find_by_name};
 use super::list::{KeyRow, describe_key};
@@ -17,7 +17,7 @@ use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
 use strongroom_client::admin::requests::openings::OpeningView;
 use strongroom_client::admin::wording::format_timestamp;
-use strongroom_crypto::{Curve, Edwards, Montgomery};
+use strongroom_crypto::{Curve, Edwards, Hash, Montgomery};
 use strongroom_keyfile::names::curve_name;
 use strongroom_keyfile::pem;
 use strongroom_model::object::Value;
@@ -149,7 +149,7 @@ impl AttributeReader<'_> {
 }
 
 /// The attributes that `key info` reads in one call, besides the [`KEY_USAGES`].
-const INFO_ATTRIBUTES: [AttributeType; 21] = [
+const INFO_ATTRIBUTES: [AttributeType; 22] = [
     CKA_ALLOWED_MECHANISMS,
     CKA_ALWAYS_SENSITIVE,
     CKA_CHECK_VALUE,
@@ -166,6 +166,7 @@ const INFO_ATTRIBUTES: [AttributeType; 21] = [
     CKA_MODULUS,
     CKA_NEVER_EXTRACTABLE,
     CKA_PRIVATE,
+    CKA_PUBLIC_KEY_INFO,
     CKA_SENSITIVE,
     CKA_START_DATE,
     CKA_TRUSTED,
@@ -248,7 +249,8 @@ pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handl
     let approvers = if row.needs.is_some() { NamedApprovers::of_key(session, key)? } else { None };
     let (mut closed, mut openings) = (None, None);
     if let Some(approvers) = &approvers {
-        let public_key_sha256 = identify_key(session, key)?.public_key_hash.map(|hash| hex(&hash));
+        let public_key = reader.bytes(CKA_PUBLIC_KEY_INFO);
+        let public_key_sha256 = (!public_key.is_empty()).then(|| hex(&Hash::Sha256.digest(&public_key)));
         openings = list_openings(context, key)?;
         let openings = describe_openings(openings.as_ref());
         closed = Some(ClosedKeyDetails { approvers: approvers.describe_each(), public_key_sha256, openings });
