@@ -49,7 +49,7 @@ pub(crate) struct Serve {
     /// Where programs connect [default: as the configuration says].
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
-    /// Where other machines connect, such as 0.0.0.0:9466 [default: as the configuration says].
+    /// Where other machines connect, such as `[::]:9466` [default: as the configuration says].
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     listen: Option<SocketAddr>,
     /// Print a unit file for systemd instead: the service, or its socket. The unit keeps the other options.
@@ -113,7 +113,11 @@ impl Serve {
             sockets.push(socket::create_listener(&config.service)?);
         }
         let inherited: &[UnixListener] = if is_activated { &sockets } else { &[] };
-        let port = config.service.listen.map(network::listen).transpose();
+        let port = config
+            .service
+            .listen
+            .map(|address| network::listen(address, config.service.dual_stack))
+            .transpose();
         let port = port.inspect_err(|_| socket::reject_clients(inherited))?;
         raise_open_file_limit();
         output::start_service_log_with(strongroom_server::logging::create_log_formatter(&config));

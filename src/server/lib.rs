@@ -36,6 +36,7 @@ mod requests;
 mod server;
 pub mod socket;
 pub mod supervision;
+pub mod tcp;
 mod token_metrics;
 pub mod undumpable;
 

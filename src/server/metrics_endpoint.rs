@@ -65,7 +65,7 @@ pub fn serve(address: SocketAddr, source: impl MetricsSource) -> Result<(), Prob
             .next("choose another address with --metrics, or stop the process that uses this one.");
         classify_bind_failure(failure, &error)
     };
-    TcpListener::bind(address).and_then(|listener| start(listener, source)).map_err(failed)
+    crate::tcp::bind(address, false).and_then(|listener| start(listener, source)).map_err(failed)
 }
 
 fn start(listener: TcpListener, source: impl MetricsSource) -> std::io::Result<()> {

@@ -48,8 +48,8 @@ const MAX_HANDSHAKE_BYTES: usize = 8 << 10;
 
 type LimitedTcpStream = ReadLimitedStream<TcpStream>;
 
-pub fn listen(address: SocketAddr) -> std::result::Result<TcpListener, Problem> {
-    TcpListener::bind(address).map_err(|error| {
+pub fn listen(address: SocketAddr, is_dual_stack: bool) -> std::result::Result<TcpListener, Problem> {
+    crate::tcp::bind(address, is_dual_stack).map_err(|error| {
         let is_sandboxed = error.raw_os_error() == Some(libc::EAFNOSUPPORT);
         let failure = Problem::new(format!("The service cannot listen on {address}: {error}.")).next(
             match is_sandboxed {

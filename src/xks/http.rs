@@ -176,7 +176,7 @@ impl XksProxy {
         };
         stream.get_mut().0.remaining = None;
         let is_known = self.tls.is_authorized(stream.get_ref().1);
-        let client: Arc<str> = client.ip().to_string().into();
+        let client: Arc<str> = client.ip().to_canonical().to_string().into();
         let signed = Arc::new(Notify::new());
         let service = service_fn(|request| {
             let (proxy, client, signed) = (Arc::clone(&self), Arc::clone(&client), Arc::clone(&signed));

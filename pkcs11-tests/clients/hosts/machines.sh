@@ -49,7 +49,7 @@ played_on() { # played_on N SECTION: the commands of the page. A unit stays in t
 }
 listen() { # listen N
     awk '/^```/ { code = $0 == "```toml"; next } code' "$root/examples/hosts/README.md" |
-        if [ "$kind" = loopback ]; then sed "s/0.0.0.0:9466/$(address "$1"):$service_port/"; else cat; fi
+        if [ "$kind" = loopback ]; then sed "s/\[::\]:9466/$(address "$1"):$service_port/"; else cat; fi
     echo "socket = \"$work/host-$1/socket\""
 }
 invited() { pin=from-the-officer played_on 1 "A client"; }

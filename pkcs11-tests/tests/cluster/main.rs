@@ -1,6 +1,7 @@
 //! Tests of replication between hosts, with real etcd servers.
 
 mod access_model;
+mod address_families;
 mod admin_hosts;
 mod agent_shutdown;
 mod audit_members;

@@ -43,7 +43,7 @@ fn own_address(
     configured.or(published).ok_or_else(|| match service.listen {
         Some(_) => build_invalid_name_error(&name),
         None => Failure::new("The service is not configured to listen for remote clients.").next(
-            "add listen = \"0.0.0.0:9466\" to [service] and restart the service, or specify the hosts with --hosts.",
+            "add listen = \"[::]:9466\" to [service] and restart the service, or specify the hosts with --hosts.",
         ),
     })
 }

@@ -7,7 +7,7 @@ use crate::output::{self, CommandResult, Failure, Output};
 use crate::systemd::metrics;
 use crate::systemd::{RawOptions, UnitCommand, mark_as_config_error};
 use std::io::Write;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use strongroom_base::error::Error;
@@ -183,7 +183,7 @@ fn serve(proxy: Arc<XksProxy>, address: SocketAddr) -> CommandResult {
         );
         Failure::from(classify_bind_failure(failure.into(), &error))
     };
-    let listener = TcpListener::bind(address).map_err(failed)?;
+    let listener = strongroom_server::tcp::bind(address, false).map_err(failed)?;
     let local_address =
         listener.set_nonblocking(true).and_then(|()| listener.local_addr()).map_err(failed)?;
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));

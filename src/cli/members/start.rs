@@ -135,6 +135,7 @@ impl Start {
                 first.name
             )));
         }
+        host.check_address_family(&own.address)?;
         let secret = self.read_join_secret()?;
         // A token that was restored, or whose creation was interrupted, cannot join.
         let line_file = self.line_file.as_deref().filter(|_| !token.file_exists());

@@ -21,7 +21,7 @@ pub(super) fn require_listen_address(config: &Config) -> Result<(), Failure> {
             "Slot {} has a managed etcd, but the service has no port for the other hosts.",
             slot.id
         ))
-        .next("set `listen` in the [service] table, for example to \"0.0.0.0:9466\".")),
+        .next("set `listen` in the [service] table, for example to \"[::]:9466\".")),
         _ => Ok(()),
     }
 }

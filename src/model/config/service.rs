@@ -18,6 +18,8 @@ pub struct ServiceConfig {
     /// `listen`: the address and port to which clients on other machines connect. If absent, only the Unix socket is
     /// served.
     pub listen: Option<SocketAddr>,
+    /// `dual_stack`: whether `[::]` in `listen` includes IPv4 even if the system's default is IPv6 only.
+    pub dual_stack: bool,
     /// `advertise`: the address at which clients reach this host, if it is not the default.
     pub advertise: Option<Address>,
     /// `connections`: the maximum number of concurrent connections, 1..=100000. Default 1000.
@@ -59,6 +61,7 @@ impl Default for ServiceConfig {
         ServiceConfig {
             socket,
             listen: None,
+            dual_stack: false,
             advertise: None,
             connections: 1000,
             request_mib: 16,
@@ -116,6 +119,8 @@ impl RawServiceAddresses {
 pub(super) struct RawServiceConfig {
     socket: Option<PathBuf>,
     listen: Option<ListenAddress>,
+    #[serde(default)]
+    dual_stack: bool,
     advertise: Option<String>,
     connections: Option<u32>,
     request_mib: Option<u32>,
@@ -150,6 +155,7 @@ impl RawServiceConfig {
         Ok(ServiceConfig {
             socket: self.socket.map_or(defaults.socket, |socket| resolve_path(directory, &socket)),
             listen: self.listen.map(|address| address.0),
+            dual_stack: self.dual_stack,
             advertise: self.advertise.map(parse_advertised).transpose()?,
             connections: validate_range_or_default(
                 "service.connections",

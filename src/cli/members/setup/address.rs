@@ -3,9 +3,10 @@
 use crate::members::map_invalid_name_error;
 use crate::output::{Failure, queue_notice};
 use std::io::ErrorKind;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs};
 use strongroom_model::config::Address;
 use strongroom_server::directory::default_address;
+use strongroom_server::tcp::Families;
 use strongroom_token::PendingJoin;
 
 pub(crate) fn parse_advertised_address(text: &str) -> Result<Address, String> {
@@ -53,4 +54,36 @@ pub(super) fn check(name: &str, listen: SocketAddr, advertise: Option<&Address>)
         queue_notice(format!("Only hosts and clients on this machine can connect to {address}."));
     }
     Ok(address)
+}
+
+/// Fails if `published` resolves only to addresses in a family on which the host does not listen.
+pub(super) fn check_family(
+    published: &Address,
+    listen: SocketAddr,
+    is_dual_stack: bool,
+) -> Result<(), Failure> {
+    let (families, published) = (Families::of_listener(listen, is_dual_stack), published.to_string());
+    let (own, other) = match families {
+        Families::Both => return Ok(()),
+        Families::Ipv4 => ("IPv4", "IPv6"),
+        Families::Ipv6 => ("IPv6", "IPv4"),
+    };
+    // Many hosts resolve their own name to a loopback address, which says nothing about what other machines find.
+    let is_literal = published.parse::<SocketAddr>().is_ok();
+    let resolved = published.to_socket_addrs().into_iter().flatten().map(|address| address.ip());
+    let resolved: Vec<_> =
+        resolved.filter(|ip| is_literal || !ip.is_loopback()).map(Families::of_address).collect();
+    if resolved.is_empty() || resolved.contains(&families) {
+        return Ok(());
+    }
+    let everywhere = SocketAddr::from((Ipv6Addr::UNSPECIFIED, listen.port()));
+    let remedy = match Families::of_listener(everywhere, is_dual_stack) {
+        Families::Both => format!("listen on {everywhere}, which has both families"),
+        Families::Ipv6 => format!("listen on {everywhere} with `dual_stack = true` in [service]"),
+        Families::Ipv4 => "enable IPv6 on this machine".to_owned(),
+    };
+    Err(Failure::new(format!(
+        "Other machines would connect to {published} with {other}, but {listen} accepts only {own}."
+    ))
+    .next(format!("{remedy}, or publish an {own} address.")))
 }

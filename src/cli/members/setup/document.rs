@@ -15,6 +15,7 @@ pub(super) struct Changes {
     pub(super) path: Option<String>,
     pub(super) socket: Option<String>,
     pub(super) listen: Option<String>,
+    pub(super) sets_dual_stack: bool,
     pub(super) advertise: Option<String>,
     pub(super) etcd: Option<String>,
     pub(super) prefix: Option<String>,
@@ -62,6 +63,9 @@ pub(super) fn apply(text: &str, changes: &Changes) -> Option<String> {
         [("listen", &changes.listen), ("advertise", &changes.advertise), ("socket", &changes.socket)]
     {
         value.iter().for_each(|value| set(service, key, value.into()));
+    }
+    if changes.sets_dual_stack {
+        set(service, "dual_stack", true.into());
     }
     let index = find_slot(&document, changes.slot)?.0;
     let slot = document.get_mut("slot")?.get_mut(index)?;

@@ -14,7 +14,7 @@ mod service;
 pub(super) use address::parse_advertised_address;
 
 use crate::context::Context;
-use crate::output::{Failure, queue_notice};
+use crate::output::{Failure, FailureText, queue_notice};
 use account::Account;
 use configuration::ConfigFile;
 use packaged_unit::PackagedUnit;
@@ -35,12 +35,13 @@ use strongroom_model::Id;
 use strongroom_model::config::{
     Address, ClusterConfig, PassphraseSource, SealConfig, ServiceConfig, SlotConfig, parse_listen_address,
 };
+use strongroom_server::tcp;
 use strongroom_token::store::{check_key_material, sync_lock};
 use strongroom_token::{Member, Token};
 
 #[derive(clap::Args, Clone, Default)]
 pub(crate) struct HostOptions {
-    /// Where other hosts and clients connect [default: as the configuration says, or 0.0.0.0:9466].
+    /// Where other hosts and clients connect [default: as the configuration says, or port 9466 with IPv6 and IPv4].
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     listen: Option<SocketAddr>,
     /// The address at which they reach this host [default: the address of --listen, or this host's name with its port].
@@ -268,7 +269,7 @@ impl HostSetup {
     }
 
     fn reserve_port(&mut self) -> Result<(), Failure> {
-        let bind = || TcpListener::bind(self.listen);
+        let bind = || tcp::bind(self.listen, self.service.dual_stack);
         // systemd lets the service bind a port below 1024.
         let is_by_systemd = self.unit.is_some() || self.options.no_start;
         let bound = if is_by_systemd { self.account.as_invoker(bind)? } else { bind() };
@@ -312,7 +313,22 @@ impl HostSetup {
 
     /// Validates the host's name, and returns the address that it will publish.
     pub(crate) fn check_address(&self, name: &str) -> Result<Address, Failure> {
-        address::check(name, self.listen, self.service.advertise.as_ref())
+        let address = address::check(name, self.listen, self.service.advertise.as_ref())?;
+        self.check_address_family(&address).map(|()| address)
+    }
+
+    /// Fails if the host does not listen in the family of the address that it will publish. A member whose addresses stay
+    /// the same gets only a warning, because a proxy may translate for it.
+    pub(crate) fn check_address_family(&self, address: &Address) -> Result<(), Failure> {
+        let Err(failure) = address::check_family(address, self.listen, self.service.dual_stack) else {
+            return Ok(());
+        };
+        let (old, new) = (&self.file.before.service, &self.service);
+        if self.cluster_before().is_none() || (old.listen, &old.advertise) != (new.listen, &new.advertise) {
+            return Err(failure);
+        }
+        queue_notice(format!("Warning: {}", failure.to_single_line()));
+        Ok(())
     }
 
     /// Returns whether the configuration sets the published address.
