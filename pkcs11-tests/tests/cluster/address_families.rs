@@ -45,7 +45,7 @@ fn role_ipv6_names() {
     set_up(&a, "create --name hsm-a --label ours").expect_success();
     assert!(!fs::read_to_string(&a.config).unwrap().contains("dual_stack"));
     let joined = set_up(&b, "join --listen [::]:9467").arg(a.invite("hsm-b")).expect_success();
-    assert_contains(&joined, "is in sync");
+    assert_contains(&joined, "of token ours and is in sync");
     let client = a.enroll_client("web");
     run_for_json(&client, &["key", "create", "signing"]);
     run_for_json(&client, &["crypto", "sign", "signing", "--data", "text"]);

@@ -241,14 +241,15 @@ fn start_service(context: &mut Context, host: &mut HostSetup, name: &str) -> Com
         view = control.view().map_err(|error| error.to_string())?;
         check_role(&view)
     })?;
-    let serial = token.info()?.serial;
+    let info = token.info()?;
+    let (label, serial) = (info.label, info.serial);
     let sentence = format!(
-        "{name} is a member of the cluster of token {serial} and is in sync. {}\n{}\nNext: keep a copy of this host's \
+        "{name} is a member of the cluster of token {label} and is in sync. {}\n{}\nNext: keep a copy of this host's \
          seal key in a safe place.",
         describe_tolerance(&view),
         started.describe()
     );
-    Ok(Output::message(sentence, data).with("serial", serial.into()))
+    Ok(Output::message(sentence, data).with("serial", serial.into()).with("label", label.into()))
 }
 
 /// Succeeds if this host's etcd has the role that it can get with the hosts that respond. The error says what is missing.

@@ -151,7 +151,7 @@ impl Start {
         found_cluster(context, &founder, &|access| {
             token.create_cluster_with_invitations(access, &own.name, &lines, INVITATION_LIFETIME)
         })?;
-        log_line(&format!("{} has created the cluster of token {}", own.name, token.info()?.serial));
+        log_line(&format!("{} has created the cluster of token {}", own.name, token.info()?.label));
         Ok(())
     }
 }
