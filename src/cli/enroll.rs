@@ -132,7 +132,8 @@ impl Enroll {
                 .next(HOST_LIST_ADVICE)
             })?;
         }
-        let identity = redeem_invitation(&line, &plan.slot)?;
+        let mut identity = redeem_invitation(&line, &plan.slot)?;
+        identity.resolve_names(&plan.slot);
         let written = plan.write(&identity)?;
         Ok(self.build_success_output(context, &file, &written))
     }

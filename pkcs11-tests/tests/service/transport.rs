@@ -3,7 +3,7 @@
 //! resolver `c/resolver.c`.
 
 use cryptoki_sys::*;
-use pkcs11_tests::cli::{self, run_for_json, strongroom};
+use pkcs11_tests::cli::{self, RunCommand, run_for_json, strongroom};
 use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::network::{Host, address, create_enrolment_string};
 use pkcs11_tests::role::{Role, serve_requests};
@@ -265,6 +265,32 @@ fn failover_and_workers_need_no_resolver_after_c_initialize() {
     wait_until("it returns to its host", || {
         program.request_number("call 1") == CKR_OK && site.hosts[first].calls() > 0
     });
+}
+
+#[test]
+fn program_starts_without_dns_from_the_saved_addresses() {
+    let mut site = Deployment::new(2, "");
+    let (client, environment) = (site.temp_dir.path().join("web/config.toml"), site.environment.clone());
+    let run = |words: &[&str]| strongroom(&client, words).envs(environment.clone()).expect_success();
+    site.set_dns_addresses("hsm.test", &[host_ip(&site.hosts[0])]);
+    run(&["enroll", &create_enrolment_string(&site.config, "web", &[&format!("hsm.test:{HOST_PORT}")], &[])]);
+    site.set_dns_addresses("hsm.test", &[]);
+    let mut program = site.start_client_process(&client);
+    assert_eq!(program.request_number("call 1"), CKR_OK);
+
+    // DNS takes precedence: at once in a new program, and in a running one when the saved address fails.
+    site.set_dns_addresses("hsm.test", &[host_ip(&site.hosts[1])]);
+    let mut later = site.start_client_process(&client);
+    assert_eq!(later.request_number("call 1"), CKR_OK);
+    assert!(site.hosts[1].calls() > 0);
+    site.hosts[0].kill();
+    assert_eq!(program.request_number("call 1"), CKR_OK);
+
+    // An update saves the new address silently, and one without DNS keeps it.
+    assert_eq!(run(&["enroll", "--update", "--all"]), "");
+    site.set_dns_addresses("hsm.test", &[]);
+    assert_eq!(run(&["enroll", "--update", "--all"]), "");
+    assert_eq!(site.start_client_process(&client).request_number("call 1"), CKR_OK);
 }
 
 #[test]

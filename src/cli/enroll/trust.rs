@@ -50,11 +50,12 @@ pub(super) fn trust(context: &mut Context, line: TrustLine, hosts: &[Address], f
         None if force => {}
         None => return Err(build_no_host_error(&reports)),
     }
-    write_identity_file(path, &identity).map_err(map_write_error(path))?;
 
     let service =
         if hosts.is_empty() { choose_addresses(&slot.service, &line, &reports) } else { hosts.to_vec() };
     let wanted = RemoteSlot { service, ..slot.clone() };
+    identity.resolve_names(&wanted);
+    write_identity_file(path, &identity).map_err(map_write_error(path))?;
     let current = if service_list::rewrite(&config_path(context), slot, &wanted) { &wanted } else { slot };
     let changes = HostChanges::between(&before, &identity);
     let mut sentence = format!("This client trusts the line's hosts: {changes}.");

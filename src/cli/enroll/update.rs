@@ -86,10 +86,14 @@ fn update(slot: &RemoteSlot, path: &Path, evidence: Evidence) -> Result<HostChan
     }
     identity.addresses.retain(|address| identity.hosts.keys.contains(&address.host));
     let mut changes = HostChanges::between(&before, &identity);
+    let has_changed = identity != before;
+    identity.resolve_names(slot);
     // Signed lists are valid whichever host they came from, so they are saved even if the update is incomplete.
     if identity != before {
         let has_new_members = changes.added + changes.removed > 0;
         match write_identity_file(path, &identity) {
+            // New IP addresses alone are only a fallback, so neither saving them nor failing to is reported.
+            _ if !has_changed => {}
             Ok(()) => changes.is_saved = true,
             Err(error)
                 if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) =>

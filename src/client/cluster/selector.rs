@@ -101,6 +101,9 @@ impl HostSelector {
 
     fn prefetch_names(&self) {
         dns_cache::prefetch(self.names(HostSet::MAX).iter().map(|(_, name)| name.as_str()));
+        if let Some(identity) = self.update(|table, _| table.identity.clone()) {
+            identity.resolved.iter().for_each(|(name, saved)| dns_cache::fall_back_to(name, saved));
+        }
     }
 
     /// The `HOST:PORT` of each of these places.

@@ -61,6 +61,8 @@ pub(crate) struct DnsCacheEntry {
     error: Option<String>,
     /// Whether [`prefetch`] has tried this name, or skipped it because DNS was down.
     is_prefetched: bool,
+    /// Whether the addresses come from an identity file, because no lookup has succeeded yet.
+    is_fallback: bool,
 }
 
 impl DnsCacheEntry {
@@ -76,6 +78,7 @@ impl DnsCacheEntry {
     fn update(&mut self, found: Result<Vec<SocketAddr>>) -> bool {
         self.error = found.as_ref().err().map(Error::to_string);
         let Some(found) = found.ok().filter(|found| !found.is_empty()) else { return false };
+        self.is_fallback = false;
         let new = interleave_address_families(
             found.iter().copied().filter(|address| !self.addresses.contains(address)),
         );
@@ -146,6 +149,15 @@ pub(crate) fn prefetch<'a>(hosts: impl Iterator<Item = &'a str>) {
     }
 }
 
+/// Gives a name the addresses that were saved for it, if [`prefetch`] has found none.
+pub(crate) fn fall_back_to(host: &str, saved: &[SocketAddr]) {
+    with_cache_entry(host, |name| {
+        if name.is_prefetched && name.addresses.is_empty() {
+            (name.addresses, name.is_fallback) = (interleave_address_families(saved.iter().copied()), true);
+        }
+    });
+}
+
 /// Returns the cached IP addresses of `HOST:PORT`, in the order in which to try them. Never performs a DNS lookup.
 pub(crate) fn cached_addresses(host: &str) -> Vec<SocketAddr> {
     with_cache_entry(host, |name| name.addresses.clone())
@@ -180,9 +192,10 @@ pub(crate) fn refresh(host: &str, urgency: LookupUrgency) -> bool {
         if is_due && !name.addresses.is_empty() {
             name.last_lookup = Some((Instant::now(), Duration::from_secs(1)));
         }
-        is_due
+        // A resolver that has never answered may need more than the short timeout.
+        is_due.then_some(!name.is_fallback || urgency == LookupUrgency::Optional)
     };
-    with_cache_entry(host, claim) && look_up_and_update_cache(host, true)
+    with_cache_entry(host, claim).is_some_and(|is_short| look_up_and_update_cache(host, is_short))
 }
 
 fn look_up_and_update_cache(host: &str, is_short: bool) -> bool {

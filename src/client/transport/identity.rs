@@ -6,6 +6,7 @@
 
 use crate::cluster::directory::MemberAddress;
 use crate::cluster::trust::TrustedHosts;
+use crate::transport::dns_cache;
 use crate::transport::tls::{self, PublicKey};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -13,13 +14,20 @@ use once_cell::race::OnceBox;
 use rustls::pki_types::pem::{PemObject, SectionKind};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use rustls::sign::CertifiedKey;
+use std::collections::BTreeMap;
 use std::io::{Error, ErrorKind, Result};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use strongroom_model::Id;
+use strongroom_model::config::{Address, RemoteSlot};
 
 const TOKEN_FIELD: &str = "Token";
 const MEMBER_LIST_FIELD: &str = "Member-List";
 const MEMBER_ADDRESS_FIELD: &str = "Member-Address";
+const RESOLVED_FIELD: &str = "Resolved";
+
+/// The maximum number of IP addresses that are saved for one name.
+const MAX_SAVED_ADDRESSES: usize = 8;
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClientIdentity {
@@ -31,6 +39,8 @@ pub struct ClientIdentity {
     pub hosts: TrustedHosts,
     /// The addresses that members have published. Reading the file does not verify their signatures.
     pub addresses: Vec<MemberAddress>,
+    /// The IP addresses that each `HOST:PORT` last resolved to, for programs that start while DNS is down.
+    pub(crate) resolved: BTreeMap<String, Vec<SocketAddr>>,
 }
 
 /// A cache of the client identity files that this process has read, as an append-only linked list. It uses no lock,
@@ -93,6 +103,7 @@ impl ClientIdentity {
                 TOKEN_FIELD => identity.token = Some(Id::parse(value.trim().as_bytes())?),
                 MEMBER_LIST_FIELD => identity.hosts.number = value.trim().parse().ok()?,
                 MEMBER_ADDRESS_FIELD => identity.addresses.push(parse_member_address(value)?),
+                RESOLVED_FIELD => identity.resolved.extend(parse_resolved_name(value)),
                 _ => {}
             }
         }
@@ -102,7 +113,29 @@ impl ClientIdentity {
     /// An identity that knows only its hosts' keys.
     pub(crate) fn new(key: Vec<u8>, certificate: Vec<u8>, keys: Vec<PublicKey>) -> ClientIdentity {
         let hosts = TrustedHosts { number: 0, keys };
-        ClientIdentity { key, certificate, token: None, hosts, addresses: Vec::new() }
+        ClientIdentity {
+            key,
+            certificate,
+            token: None,
+            hosts,
+            addresses: Vec::new(),
+            resolved: BTreeMap::new(),
+        }
+    }
+
+    /// Records the IP addresses of the names that this slot uses. A name that does not resolve keeps its earlier ones.
+    pub fn resolve_names(&mut self, slot: &RemoteSlot) {
+        let published = self.addresses.iter().filter(|_| slot.discovery).filter_map(MemberAddress::verified);
+        let hosts: Vec<_> = slot.service.iter().cloned().chain(published).collect();
+        let names = hosts.iter().filter_map(Address::host).filter(|host| host.parse::<SocketAddr>().is_err());
+        dns_cache::prefetch(names.clone());
+        let resolve = |name: &str| {
+            let mut found = dns_cache::cached_addresses(name);
+            found.truncate(MAX_SAVED_ADDRESSES);
+            found.sort_unstable();
+            Some((name.to_owned(), if found.is_empty() { self.resolved.get(name)?.clone() } else { found }))
+        };
+        self.resolved = names.filter_map(resolve).collect();
     }
 
     /// Encodes the identity as the content of its PEM file.
@@ -120,6 +153,10 @@ impl ClientIdentity {
             pem += &format!("{MEMBER_LIST_FIELD}: {}\n", self.hosts.number);
         }
         pem.extend(self.addresses.iter().filter_map(format_member_address));
+        for (name, addresses) in &self.resolved {
+            let addresses: Vec<_> = addresses.iter().map(SocketAddr::to_string).collect();
+            pem += &format!("{RESOLVED_FIELD}: {name} {}\n", addresses.join(" "));
+        }
         self.hosts
             .keys
             .iter()
@@ -153,6 +190,13 @@ fn parse_member_address(value: &str) -> Option<MemberAddress> {
         address: address.to_owned(),
         signature: BASE64_STANDARD.decode(signature).ok()?.try_into().ok()?,
     })
+}
+
+/// Returns `None` for a damaged line, which the caller skips: the client works without it.
+fn parse_resolved_name(value: &str) -> Option<(String, Vec<SocketAddr>)> {
+    let (name, addresses) = value.trim().split_once(' ')?;
+    let addresses = addresses.split_whitespace().map(|address| address.parse().ok());
+    Some((name.to_owned(), addresses.collect::<Option<_>>()?))
 }
 
 fn format_pem_section(tag: &str, der: &[u8]) -> String {
@@ -192,6 +236,7 @@ mod tests {
             token: Some(Id([9; 16])),
             hosts: TrustedHosts { number: 12, keys: vec![public, [1; 32]] },
             addresses: vec![signed_address("[2001:db8::1]:9466")],
+            resolved: parse_resolved_name("a:1 192.0.2.1:1 [2001:db8::1]:1").into_iter().collect(),
         }
     }
 
@@ -219,6 +264,7 @@ mod tests {
         let identity = identity();
         let parse = |line: &str| ClientIdentity::parse((identity.pem() + line).as_bytes());
         assert!(parse("Later-Field: 1\n") == Some(identity.clone()));
+        assert!(parse("Resolved: a:1 damaged\n") == Some(identity.clone()));
         for line in ["Token: 1\n", "Member-List: x\n", "Member-Address: a:1 1\n"] {
             assert!(parse(line).is_none(), "{line}");
         }
