@@ -74,7 +74,11 @@ impl HostHealth {
             session.rules().map_err(ConnectError::Refused)?;
             round_trip = round_trip.min(begun.elapsed());
         }
-        let hosts = session.hosts().map_err(ConnectError::Refused)?;
+        let mut hosts = session.hosts().map_err(ConnectError::Refused)?;
+        if selector.is_behind(place) {
+            hosts.is_partitioned = true;
+            hosts.stale_reason.get_or_insert_with(|| "it has an older member list than this client".into());
+        }
         Ok(HostHealth {
             hosts,
             availability: session.connection().and_then(Connection::availability),

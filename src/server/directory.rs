@@ -37,6 +37,7 @@ struct CachedDirectory {
     stamp: DirectoryStamp,
     directory: Directory,
     digest: u64,
+    list_number: Option<u64>,
 }
 
 /// Returns the address that a member publishes without the option `advertise`: the one on which it listens, or its
@@ -112,7 +113,9 @@ impl Server {
             return Ok(Arc::clone(cached));
         }
         let directory = token.directory()?;
-        let cached = Arc::new(CachedDirectory { stamp, digest: directory.digest(), directory });
+        let list_number =
+            token.member_id()?.map(|_| token.member_list()).transpose()?.map(|list| list.number);
+        let cached = Arc::new(CachedDirectory { stamp, list_number, digest: directory.digest(), directory });
         self.host_state(slot).into_iter().for_each(|state| state.set_directory_digest(cached.digest));
         cache.insert(slot, Arc::clone(&cached));
         Ok(cached)
@@ -187,7 +190,11 @@ impl Server {
     fn build_directory_response(&self, token: &Token, number: u64) -> Result<Vec<u8>> {
         let cached = self.current_directory(token)?;
         let notice = HostNotice { directory_digest: cached.digest, ..self.notice(token.config().id) };
-        let response = DirectoryResponse { notice, directory: cached.directory.after(number) };
+        let response = DirectoryResponse {
+            notice,
+            list_number: cached.list_number,
+            directory: cached.directory.after(number),
+        };
         frame::end(response.encode(frame::begin())).ok_or(Error::HostMemory)
     }
 }

@@ -254,7 +254,11 @@ fn copy_records(from: &Token, to: &Token) {
 pub fn seeds() -> Vec<Vec<u8>> {
     let notice = HostNotice { availability: Availability::Fresh, directory_digest: 1 };
     let (genuine, request) = (genuine_directory(), pending_join(INVITED).request);
-    let directories = [0, 3, 4].map(|number| DirectoryResponse { notice, directory: genuine.after(number) });
+    let directories = [0, 3, 4].map(|number| DirectoryResponse {
+        notice,
+        list_number: Some(4),
+        directory: genuine.after(number),
+    });
     let mut seeds = directories.map(|response| response.encode(vec![DIRECTORY])).to_vec();
     seeds.extend(
         join::fuzzing::sample_messages(&request).into_iter().map(|one| join_messages(JOIN_MESSAGE, &[one])),

@@ -3,10 +3,13 @@
 
 use crate::support::served::ServedCluster;
 use crate::support::{A, B, C, PendingJoin, TestCluster, approval_code};
-use pkcs11_tests::cli::{RunCommand, run_for_json};
+use pkcs11_tests::cli::{RunCommand, combined_output, run_for_json, strongroom};
+use pkcs11_tests::managed::ManagedHost;
 use pkcs11_tests::network::Host;
 use pkcs11_tests::wait::{poll_until_some, wait_until};
 use serde_json::{Value, json};
+use std::path::Path;
+use std::process::Command;
 
 fn run(hosts: &TestCluster, host: usize, args: &[&str]) -> Value {
     let output = hosts.strongroom(host, &[args, &["--json"]].concat(), "");
@@ -172,4 +175,39 @@ fn failed_join_and_replacement_under_the_same_name() {
     assert_eq!((&list["broken_after"], &list["line"]), (&json!(6), &json!(trust_line(&hosts))));
     let text = hosts.strongroom(A, &["cluster", "status"], "");
     assert!(text.contains(&format!("\nstrongroom enroll --trust {}", trust_line(&hosts))), "{text}");
+}
+
+#[test]
+fn client_avoids_a_host_from_before_a_join_that_no_member_reaches() {
+    let [a, b, reverted] = ["hsm-a", "hsm-b", "hsm-a"].map(ManagedHost::new);
+    let redirect = |config: &Path| {
+        let text = std::fs::read_to_string(config).expect("a configuration");
+        std::fs::write(config, text.replace(&a.address, &reverted.address)).expect("a configuration");
+    };
+    a.create();
+    let client = a.enroll_client("web");
+    a.stop();
+    Command::new("cp").arg("-aT").args([a.directory(), reverted.directory()]).expect_success();
+    redirect(&reverted.config);
+    for host in [&a, &reverted] {
+        host.start();
+        host.wait_until_connected();
+    }
+    b.join(&a);
+    b.create_key("new");
+    reverted.create_key("old");
+    wait_until("the client has the new list", || {
+        strongroom(&client, &["enroll", "--update", "--all"]).run();
+        std::fs::read_to_string(client.with_file_name("client-0.pem"))
+            .expect("the identity")
+            .contains(&b.address)
+    });
+    redirect(&client);
+
+    wait_until("the client uses the other host", || {
+        run_for_json(&client, &["key", "list"]).to_string().contains("\"new\"")
+    });
+    wait_until("the status names the cause", || {
+        combined_output(&strongroom(&client, &["serve", "status"]).run()).contains("older member list")
+    });
 }

@@ -147,6 +147,9 @@ impl RemoteSession {
         self.has_host_state = false;
         self.check_usable()?;
         let place = self.host.place;
+        if self.selector.is_behind(place) && self.move_away(1 << place, Availability::Stale)? {
+            return Ok(());
+        }
         let is_fresh = self.host.link.notice.is_some_and(|notice| notice.availability == Availability::Fresh);
         if is_fresh || !self.selector.has_better_host(place) {
             return Ok(());

@@ -66,6 +66,8 @@ pub struct Directory {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirectoryResponse {
     pub notice: HostNotice,
+    /// The number of the member list that the host's records give. `None` outside a cluster, and before release 0.5.0.
+    pub list_number: Option<u64>,
     /// The part of the host's directory that the client asked for.
     pub directory: Directory,
 }
@@ -130,11 +132,22 @@ impl Directory {
 }
 
 impl DirectoryResponse {
+    /// Whether the host lacks the member list with this number, as after it was reverted to a snapshot.
+    pub(super) fn is_behind(&self, number: u64) -> bool {
+        self.list_number.is_some_and(|own| own < number)
+    }
+
     /// Appends the response to `start`, such as a frame header.
     pub fn encode(&self, start: Vec<u8>) -> Vec<u8> {
         let (Directory { token, lists, addresses }, notice) = (&self.directory, self.notice.encode());
         let mut response = Writer::with_prefix(start);
-        response.fields(&[("notice", &notice), ("token", token), ("lists", lists), ("addresses", addresses)]);
+        response.fields(&[
+            ("notice", &notice),
+            ("token", token),
+            ("lists", lists),
+            ("addresses", addresses),
+            ("number", &self.list_number),
+        ]);
         response.finish()
     }
 
@@ -151,7 +164,7 @@ impl DirectoryResponse {
         if directory.lists.len() > MAX_LISTS_PER_RESPONSE || directory.addresses.len() > MAX_MEMBERS {
             return Err(DecodeError::Malformed);
         }
-        Ok(DirectoryResponse { notice, directory })
+        Ok(DirectoryResponse { notice, list_number: fields.take("number")?, directory })
     }
 }
 

@@ -45,6 +45,8 @@ impl From<Option<Availability>> for Standing {
 pub(super) struct HostState {
     /// What the host reported last.
     reported: Standing,
+    /// Whether the host had an older member list than the client when it was last surveyed. It then counts as stale.
+    pub(super) is_behind: bool,
     /// When the host last failed, if it has not responded since.
     pub(super) failed_at: Option<Instant>,
     /// From this time on, a host that is not known to be fresh is worth a probe.
@@ -65,6 +67,7 @@ impl HostState {
     pub(super) fn configured(now: Instant) -> HostState {
         HostState {
             reported: Standing::Unknown,
+            is_behind: false,
             failed_at: None,
             next_probe: now,
             legacy_probes: 0,
@@ -82,6 +85,7 @@ impl HostState {
         match self.failed_at {
             Some(_) if now < self.next_probe => Standing::Failed,
             Some(_) => Standing::Unknown,
+            None if self.is_behind => self.reported.max(Standing::Stale),
             None => self.reported,
         }
     }

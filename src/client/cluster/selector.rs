@@ -162,6 +162,15 @@ impl HostSelector {
         if self.is_socket() { Standing::Fresh } else { self.update(|table, now| table.standing(place, now)) }
     }
 
+    /// Whether the host has an older member list than this client, while another host is in sync.
+    pub fn is_behind(&self, place: usize) -> bool {
+        !self.is_socket()
+            && self.update(|table, now| {
+                table.places.get(place).is_some_and(|host| host.state.is_behind)
+                    && places_in(table.occupied).any(|other| table.standing(other, now) <= Standing::Legacy)
+            })
+    }
+
     /// The places whose standing is [`Standing::Failed`].
     pub fn failed_places(&self) -> HostSet {
         self.update(|table, now| {

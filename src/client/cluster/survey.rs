@@ -60,8 +60,14 @@ pub(super) struct Failure {
 }
 
 impl Answer {
-    pub(super) fn standing(&self) -> Standing {
-        self.response.as_ref().map(|response| response.notice.availability).into()
+    pub(super) fn is_behind(&self, list_number: u64) -> bool {
+        self.response.as_ref().is_some_and(|response| response.is_behind(list_number))
+    }
+
+    /// The host's standing for a client that has the member list with this number.
+    pub(super) fn standing(&self, list_number: u64) -> Standing {
+        let reported = Standing::from(self.response.as_ref().map(|response| response.notice.availability));
+        if self.is_behind(list_number) { reported.max(Standing::Stale) } else { reported }
     }
 
     /// The connection, at the point where the host expects the first byte of a protocol.
@@ -143,7 +149,7 @@ impl<'a> Survey<'a> {
                 Ok(None) => self.running.push(exchange),
                 Ok(Some((key, response))) => {
                     let answer = exchange.into_answer(key, response);
-                    match answer.standing() {
+                    match answer.standing(self.list_number) {
                         Standing::Fresh | Standing::Legacy if !self.asks_every_address => {
                             settled |= 1 << place
                         }

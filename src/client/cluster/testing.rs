@@ -83,6 +83,7 @@ pub(super) struct Behavior {
     /// `None` for a host of an older release.
     pub(super) availability: Option<Availability>,
     pub(super) directory: Directory,
+    pub(super) list_number: Option<u64>,
     /// Bytes to send instead of the directory.
     pub(super) raw_response: Option<Vec<u8>>,
     /// Bytes to send instead of the TLS handshake.
@@ -157,7 +158,8 @@ fn serve(mut socket: TcpStream, shared: &Mutex<Behavior>) -> io::Result<()> {
         tls.read_exact(&mut number)?;
         shared.lock().unwrap().directory_requests += 1;
         let directory = host.directory.after(u64::from_le_bytes(number));
-        let response = DirectoryResponse { notice: host.notice().unwrap(), directory };
+        let response =
+            DirectoryResponse { notice: host.notice().unwrap(), list_number: host.list_number, directory };
         let frame = crate::admin::frame::end(response.encode(crate::admin::frame::begin())).unwrap();
         std::thread::sleep(host.round_trip_time);
         tls.write_all(host.raw_response.as_ref().unwrap_or(&frame))?;

@@ -128,7 +128,7 @@ mod tests {
     fn response_round_trips_and_truncation_is_rejected() {
         let whole = directory(&ALL_REPLACED);
         let notice = HostNotice { availability: Availability::Stale, directory_digest: whole.digest() };
-        let response = DirectoryResponse { notice, directory: whole.after(7) };
+        let response = DirectoryResponse { notice, list_number: Some(9), directory: whole.after(7) };
         assert_eq!(response.directory, directory(&ALL_REPLACED[5..]));
         assert_ne!(response.directory.digest(), whole.digest());
         let encoded = response.encode(Vec::new());

@@ -274,7 +274,10 @@ impl HostSelector {
                 for (key, response) in responses() {
                     if table.is_trusted(&key) && response.directory.lists.len() < MAX_LISTS_PER_RESPONSE {
                         table.learn_token(response.directory.token);
-                        table.record_digest(response.notice.directory_digest);
+                        // An outdated directory stays unknown, so that any host that announces it is surveyed.
+                        if !response.is_behind(table.trusted.number) {
+                            table.record_digest(response.notice.directory_digest);
+                        }
                     }
                 }
             }
@@ -377,14 +380,21 @@ fn best_answer(table: &HostTable, survey: &Survey<'_>, place: usize) -> Option<u
     let is_candidate =
         |(_, answer): &(usize, &Answer)| answer.place == place && table.is_trusted(&answer.key);
     let answers = survey.answers.iter().enumerate().filter(is_candidate);
-    answers.min_by_key(|(_, answer)| answer.standing()).map(|(index, _)| index)
+    answers.min_by_key(|(_, answer)| answer.standing(table.trusted.number)).map(|(index, _)| index)
 }
 
 fn record_answers(table: &mut HostTable, survey: &Survey<'_>, now: Instant) {
     for place in places_in(set_of(survey.answers.iter().map(|answer| answer.place))) {
         if let Some(answer) = best_answer(table, survey, place).map(|index| &survey.answers[index]) {
             table.record_key(place, answer.key, now);
-            table.places[place].state.record_response(answer.standing(), now);
+            let (number, host) = (table.trusted.number, &mut table.places[place]);
+            host.state.is_behind = answer.is_behind(number);
+            host.state.record_response(answer.standing(number), now);
+            // One name may lead to several hosts, of which only the one in use is behind.
+            let mut in_use = survey.answers.iter().filter(|other| Some(other.address) == host.peer);
+            if answer.standing(number) < Standing::Stale && in_use.any(|other| other.is_behind(number)) {
+                host.superseded_peer = host.peer;
+            }
         }
     }
 }
@@ -406,7 +416,13 @@ fn report(table: &HostTable, survey: &mut Survey<'_>, place: usize, timed_out: b
     let address = table.places[place].address.clone();
     if let Some(answer) = best_answer(table, survey, place).map(|index| &survey.answers[index]) {
         let (key, round_trip_time) = (Some(answer.key), Some(answer.round_trip_time));
-        return Some(HostReport { place, address, key, outcome: Ok(answer.standing()), round_trip_time });
+        return Some(HostReport {
+            place,
+            address,
+            key,
+            outcome: Ok(answer.standing(table.trusted.number)),
+            round_trip_time,
+        });
     }
     if survey.pending() & 1 << place != 0 && !timed_out {
         return None;

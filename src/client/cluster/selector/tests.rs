@@ -205,6 +205,38 @@ fn host_that_conceals_its_removal_loses_its_clients_after_a_minute() {
 }
 
 #[test]
+fn host_with_an_older_list_is_stale_until_it_has_caught_up() {
+    let hosts = start(b"ab");
+    publish(&hosts[1..], &[(4, "ab", "ab")]);
+    hosts[0].behavior().list_number = Some(2);
+    let selector = selector(&hosts, trusted(2, "ab"));
+    selector.survey_all();
+    assert_eq!(selector.probe(0b01, LookupUrgency::Optional, Duration::from_secs(10)), 0b01);
+    assert_eq!((call(&selector), selector.is_behind(0)), ('b', true));
+    assert_eq!(selector.choose(0b10, |_| 0), Some(0), "it remains the last resort");
+    hosts[0].behavior().list_number = Some(4);
+    wait_until(|| selector.choose(0, |_| 0) == Some(0));
+}
+
+#[test]
+fn running_client_leaves_a_host_that_returns_to_a_directory_it_has_read() {
+    let hosts = start(b"ab");
+    let selector = selector(&hosts, trusted(2, "ab"));
+    for number in [2, 4] {
+        publish(&hosts, &[(number, "ab", "ab")]);
+        selector.survey_all();
+    }
+    let (_, to_a) = greet(&selector, 0).unwrap();
+    publish(&hosts, &[(2, "ab", "ab")]);
+    publish(&hosts[1..], &[(4, "ab", "ab")]);
+    hosts[0].behavior().list_number = Some(2);
+    wait_until(|| {
+        selector.record_response(0, &to_a, hosts[0].behavior().notice());
+        selector.has_better_host(0)
+    });
+}
+
+#[test]
 fn host_that_becomes_fresh_is_found_while_all_are_stale() {
     let hosts = start(b"abc");
     hosts.iter().for_each(|host| host.behavior().availability = Some(Availability::Stale));

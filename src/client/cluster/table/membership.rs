@@ -67,6 +67,10 @@ impl HostTable {
         addresses: impl IntoIterator<Item = &'a MemberAddress>,
         now: Instant,
     ) {
+        if list.number != self.trusted.number {
+            // A host that announces one of the earlier directories from now on may have been reverted.
+            self.known_digests.clear();
+        }
         self.trust(list, true, now);
         self.learn_addresses(addresses);
         self.update_places(now);
