@@ -133,7 +133,7 @@ fn confined_program_reaches_no_secret() {
         ("write", 1, format!("echo >{directory}/written")),
         ("symlink", 1, "ln -sf ../state.json link".into()),
         ("service environment", 1, "head -c1 /proc/$PPID/environ".into()),
-        ("tcp", 4, format!(": </dev/tcp/{port}")),
+        ("tcp", 1, format!(": </dev/tcp/{port}")),
         ("signal", 6, "kill -0 $PPID".into()),
     ];
     let probes: Vec<_> = probes.iter().filter(|(_, version, _)| landlock_version >= *version).collect();
@@ -155,6 +155,23 @@ fn confined_program_reaches_no_secret() {
         .unwrap();
     let all: Vec<_> = probes.iter().map(|(name, ..)| *name).chain(["done"]).collect();
     assert_eq!(run_probing_etcd(&host), all);
+}
+
+#[test]
+fn confined_program_has_only_unix_sockets_and_its_own_limits() {
+    let host = host_with_replaceable_etcd("hsm-a");
+    host.create();
+    host.stop();
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    fs::write(etcd_path(&host, "work/port"), listener.local_addr().unwrap().port().to_string()).unwrap();
+    install_program(&host, &pkcs11_tests::compile_c_program("confined_etcd", host.directory()));
+    host.spawn_daemon(&[]);
+    let results =
+        poll_until_some("the program has run", || fs::read_to_string(etcd_path(&host, "work/results")).ok());
+    let not_denied: Vec<_> = results.lines().filter(|line| !line.ends_with(": denied")).collect();
+    assert_eq!(not_denied, ["unix: allowed", "own limits: allowed"]);
+    listener.set_nonblocking(true).unwrap();
+    assert!(listener.accept().is_err());
 }
 
 #[test]

@@ -4,6 +4,10 @@
 //! processes in one domain can trace each other.
 #![allow(unsafe_code)]
 
+// seccompiler is empty on big-endian machines.
+#[cfg(target_endian = "little")]
+mod seccomp;
+
 use super::Result;
 use landlock::{
     ABI, Access, AccessFs, AccessNet, Ruleset, RulesetAttr, RulesetCreatedAttr, RulesetError, Scope,
@@ -36,6 +40,7 @@ pub fn check_confinement() -> Result<()> {
 /// spawns it ends. If `confine` is set, it has no network and no capability, and can write only in `work`.
 pub(super) fn command(program: &Path, work: Option<&Path>, confine: bool) -> Result<Command> {
     let ruleset = confine.then(|| create_ruleset(program, work)).transpose()?;
+    let filter = if confine { create_filter()? } else { Vec::new() };
     let parent = rustix::process::getpid();
     let mut command = Command::new(program);
     command.env_clear().current_dir(work.unwrap_or(Path::new("/")));
@@ -44,6 +49,7 @@ pub(super) fn command(program: &Path, work: Option<&Path>, confine: bool) -> Res
     unsafe {
         command.pre_exec(move || {
             ruleset.as_ref().map_or(Ok(()), enter_sandbox)?;
+            install_filter(&filter)?;
             detach_from(parent)
         })
     };
@@ -92,6 +98,30 @@ fn enter_sandbox(ruleset: &OwnedFd) -> io::Result<()> {
     }
     // SAFETY: the call takes an open descriptor and flags, and no pointer.
     match unsafe { libc::syscall(libc::SYS_landlock_restrict_self, ruleset.as_raw_fd(), 0) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Returns the seccomp filter, which is empty on an architecture for which none can be built.
+fn create_filter() -> Result<Vec<libc::sock_filter>> {
+    #[cfg(target_endian = "little")]
+    if let Ok(architecture) = std::env::consts::ARCH.try_into() {
+        return seccomp::build_filter(architecture)
+            .map_err(|error| Problem::new("The seccomp filter for etcd cannot be built.").because(error));
+    }
+    Ok(Vec::new())
+}
+
+/// Uses `prctl`, because systemd's `@system-service` lacks the `seccomp` call in version 252.
+fn install_filter(filter: &[libc::sock_filter]) -> io::Result<()> {
+    if filter.is_empty() {
+        return Ok(());
+    }
+    let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_ptr().cast_mut() };
+    let mode = libc::c_ulong::from(libc::SECCOMP_MODE_FILTER);
+    // SAFETY: `program` points to `len` instructions, which the kernel only copies.
+    match unsafe { libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
     }
