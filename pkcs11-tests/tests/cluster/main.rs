@@ -39,6 +39,7 @@ mod officer_quorum;
 mod openings;
 mod protocol_versions;
 mod raised_formats;
+mod record_size;
 mod remote_clients;
 mod replication;
 mod revocation;

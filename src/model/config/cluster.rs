@@ -8,6 +8,10 @@ use serde::Deserialize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+/// The default of etcd's `--max-request-bytes`, with which the managed etcd runs.
+const MANAGED_MAX_REQUEST_BYTES: u32 = 1536 << 10;
+const MIN_REQUEST_BYTES: u32 = 64 << 10;
+
 /// `[slot.cluster]`: the etcd connection settings, and the durability that a change needs before it is acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
@@ -50,6 +54,8 @@ pub struct ExternalEtcd {
     /// `user`, `password_file`: the user name and password file with which this host authenticates to etcd. If absent,
     /// no password is used.
     pub user: Option<(String, PathBuf)>,
+    /// `max_request_bytes`: etcd's `--max-request-bytes`. If absent, no record is refused for its size.
+    pub max_request_bytes: Option<u32>,
 }
 
 /// How the service runs etcd.
@@ -88,6 +94,11 @@ impl ClusterConfig {
         }
     }
 
+    /// Returns the size of the largest request that etcd accepts, if it is known.
+    pub fn max_request_bytes(&self) -> Option<u32> {
+        self.external().map_or(Some(MANAGED_MAX_REQUEST_BYTES), |external| external.max_request_bytes)
+    }
+
     /// Returns a test configuration whose etcd endpoint is unreachable.
     #[cfg(any(test, feature = "testing"))]
     pub fn for_test() -> ClusterConfig {
@@ -98,6 +109,7 @@ impl ClusterConfig {
                 certificate: "certificate".into(),
                 key: "key".into(),
                 user: None,
+                max_request_bytes: None,
             }),
             prefix: "strongroom/".into(),
             durability: Durability::Quorum,
@@ -121,6 +133,7 @@ pub(super) struct RawClusterConfig {
     key: Option<PathBuf>,
     user: Option<String>,
     password_file: Option<PathBuf>,
+    max_request_bytes: Option<u32>,
     prefix: Option<String>,
     durability: Option<Durability>,
     quorum_timeout_ms: Option<u64>,
@@ -160,6 +173,7 @@ impl RawClusterConfig {
             ("key", self.key.is_some()),
             ("user", self.user.is_some()),
             ("password_file", self.password_file.is_some()),
+            ("max_request_bytes", self.max_request_bytes.is_some()),
         ];
         if let Some((option, _)) = external_options.into_iter().find(|(_, is_set)| *is_set) {
             return Err(format!(
@@ -187,6 +201,9 @@ impl RawClusterConfig {
             (None, None) => None,
             _ => return Err("the etcd options `user` and `password_file` must be set together".into()),
         };
+        if self.max_request_bytes.is_some_and(|bytes| bytes < MIN_REQUEST_BYTES) {
+            return Err(format!("`max_request_bytes` must be at least {MIN_REQUEST_BYTES}"));
+        }
         let required = |option: &str, path: &Option<PathBuf>| match path {
             Some(path) => Ok(resolve_path(directory, path)),
             None => Err(format!("an external etcd requires the option `{option}`")),
@@ -197,6 +214,7 @@ impl RawClusterConfig {
             certificate: required("certificate", &self.certificate)?,
             key: required("key", &self.key)?,
             user,
+            max_request_bytes: self.max_request_bytes,
         })
     }
 }

@@ -7,6 +7,7 @@ use super::encryption::{self, StoreKeys};
 use super::format;
 use super::key_slot::KeySlotKey;
 use super::read_records::{ReadRecords, RecordSource};
+use super::record_size::SizeLimit;
 use super::replica;
 use super::{BodyKey, ChangeSet, Id, IndexTerm, Record, RecordHeader, RecordKind, RecordRow, select_record};
 use rusqlite::{Connection, OptionalExtension, TransactionBehavior, params};
@@ -40,6 +41,7 @@ pub struct WriteTransaction<'a> {
     pub(super) outgoing: bool,
     /// The headers of the records that this transaction queued for replication to the other cluster members.
     pub(super) pending: Vec<RecordHeader>,
+    pub(super) size_limit: Option<SizeLimit>,
     /// Whether this transaction may use the disk space that is set aside for writes on a full disk. See
     /// `Store::write_from_reserve`.
     pub(super) uses_reserve: bool,
@@ -106,6 +108,7 @@ pub(crate) fn run_in_transaction<T>(
         member: replica::member_id(connection)?,
         outgoing: true,
         pending: Vec::new(),
+        size_limit: None,
         uses_reserve: false,
         audit_lines: Vec::new(),
         has_act: false,
@@ -211,6 +214,9 @@ impl WriteTransaction<'_> {
             let old = stored
                 .as_ref()
                 .map_or(Ok(DigestSum::default()), |(_, element)| DigestSum::from_bytes(element))?;
+            if stored.is_some() {
+                self.note_record_size(kind, id)?;
+            }
             self.modified_records.push((kind, id, old));
             self.modified_buckets.insert(digest::bucket_number_of(id));
         }

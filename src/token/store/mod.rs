@@ -41,6 +41,7 @@ mod read_records;
 mod reader;
 mod real_path;
 mod record;
+mod record_size;
 mod replica;
 mod reserve;
 mod restored;

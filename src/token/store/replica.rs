@@ -267,6 +267,7 @@ impl WriteTransaction<'_> {
         if self.member.is_none() || !self.outgoing {
             return Ok(());
         }
+        self.check_record_size(header.kind, header.id)?;
         let mut forget =
             self.connection.prepare_cached("DELETE FROM overruled WHERE id = ?").map_err(sql_error)?;
         forget.execute([header.id.0]).map_err(sql_error)?;

@@ -110,7 +110,10 @@ impl WriteTransaction<'_> {
         let header = row.record.header;
         let bumped = self.with_new_version(&row, header.version + 1, header.restore_count())?;
         self.mark_modified(header.kind, id)?;
-        self.insert_record_row(&bumped.record.header, &bumped.record.body)
+        // The second encryption adds a few bytes, which must not let a large object block an officer.
+        self.check_record_size(header.kind, id)?;
+        self.insert_record_row(&bumped.record.header, &bumped.record.body)?;
+        self.note_record_size(header.kind, id)
     }
 
     /// Returns the record with a new version and restore count, decryptable by the same users as before.

@@ -31,6 +31,13 @@ pub(in crate::token) enum WriteDurability {
     InOrder,
 }
 
+impl WriteDurability {
+    /// Returns whether the state of the cluster may be a reason to refuse the change.
+    fn is_refusable(self) -> bool {
+        matches!(self, Self::AsConfigured | Self::ForSession(_) | Self::Majority)
+    }
+}
+
 impl Token {
     /// Runs one write transaction. After the commit, its audit entries are sent to syslog, and the replication agent is
     /// woken if the change must be replicated.
@@ -47,6 +54,13 @@ impl Token {
     ) -> Result<T> {
         let commit =
             if durable == WriteDurability::InOrder { CommitMode::Ordered } else { CommitMode::Durable };
+        let refusing_cluster = self.config.cluster.as_ref().filter(|_| durable.is_refusable());
+        let f = |change: &mut WriteTransaction<'_>| {
+            if let Some(limit) = refusing_cluster.and_then(ClusterConfig::max_request_bytes) {
+                change.limit_record_size(limit);
+            }
+            f(change)
+        };
         let written = match self.cluster_requiring_quorum(store, durable) {
             Some(cluster) if matches!(durable, WriteDurability::Revocation(_)) => {
                 self.write_revocation(store, cluster, f)

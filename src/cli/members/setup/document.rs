@@ -4,7 +4,8 @@
 use toml_edit::{DocumentMut, InlineTable, Item, Table, TableLike, Value};
 
 /// The options of an etcd that the operator runs, which `managed = true` excludes.
-const EXTERNAL_OPTIONS: [&str; 6] = ["endpoints", "ca", "certificate", "key", "user", "password_file"];
+const EXTERNAL_OPTIONS: [&str; 7] =
+    ["endpoints", "ca", "certificate", "key", "user", "password_file", "max_request_bytes"];
 
 /// The values to set. `None` leaves an option as it is.
 #[derive(Default)]

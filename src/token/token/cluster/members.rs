@@ -313,6 +313,11 @@ impl Token {
             // A restored backup may still list the members of its former cluster. They do not belong to the new one.
             remove_former_cluster_records(change)?;
             add_first_member(change, host, name)?;
+            if let Some(limit) = self.config.cluster.as_ref().and_then(|cluster| cluster.max_request_bytes()) {
+                for id in change.list_oversized_records(limit)? {
+                    log::warn!("object {id} is too large for etcd, so other hosts may never get it: delete it");
+                }
+            }
             change.audit(access.login, PendingAuditEntry::of(Event::ClusterFounded).object(host.id))?;
             if !lines.is_empty() && !Authority::officers(change)?.is_empty() {
                 log::warn!(
