@@ -3,6 +3,7 @@
 use crate::audit::syslog;
 use crate::store::{CommitMode, RecordHeader, ReplicationOutcome, Store, WriteTransaction, sync_lock};
 use crate::token::cluster::majority::{PendingWrite, QuorumReachability, quorum_reachability};
+use crate::token::cluster::write_fence::check_not_fenced;
 use crate::token::{Token, write_tokens};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result, without_error_logging};
@@ -59,7 +60,11 @@ impl Token {
             if let Some(limit) = refusing_cluster.and_then(ClusterConfig::max_request_bytes) {
                 change.limit_record_size(limit);
             }
-            f(change)
+            let result = f(change)?;
+            if refusing_cluster.is_some() {
+                check_not_fenced(change)?;
+            }
+            Ok(result)
         };
         let written = match self.cluster_requiring_quorum(store, durable) {
             Some(cluster) if matches!(durable, WriteDurability::Revocation(_)) => {
@@ -70,6 +75,8 @@ impl Token {
         };
         if written.is_err() {
             self.audit_missing_approval();
+        } else if matches!(durable, WriteDurability::Revocation(_)) {
+            self.check_revocation_precedes_fence(store)?;
         }
         written
     }

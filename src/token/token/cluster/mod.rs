@@ -13,3 +13,4 @@ pub mod members;
 pub mod reconciliation;
 pub mod replicate;
 pub mod sync;
+pub mod write_fence;
