@@ -38,6 +38,7 @@ pub(crate) enum Request {
     Found,
     AnnounceRemovals,
     Reconnect { address: String },
+    Drain { member: [u8; 16] },
 }
 
 impl ControlClient {
@@ -66,6 +67,11 @@ impl ControlClient {
     /// time to dial each other.
     pub fn reconnect(&self, address: &str) -> Result<HostView, ControlError> {
         self.call(&Request::Reconnect { address: address.into() })
+    }
+
+    /// Makes a member refuse changes, and returns whether this host got all its earlier ones within a few seconds.
+    pub fn drain(&self, member: strongroom_model::Id) -> Result<bool, ControlError> {
+        self.call(&Request::Drain { member: member.0 })
     }
 
     fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ControlError> {

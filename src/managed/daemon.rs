@@ -219,6 +219,7 @@ impl DaemonState {
         let response = match timeout(REQUEST_TIMEOUT, read_message(&mut stream)).await? {
             Ok(Request::View) => Ok(serde_json::to_value(self.query_view().await)?),
             Ok(Request::Found) => self.found().await.map(|generation| serde_json::json!(generation)),
+            Ok(Request::Drain { member }) => Ok(self.peers.drain(Id(member)).await.into()),
             Ok(Request::AnnounceRemovals) => {
                 self.peers.announce_removals().await;
                 Ok(serde_json::Value::Null)

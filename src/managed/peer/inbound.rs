@@ -64,6 +64,7 @@ async fn authenticate(
         match message::receive(&mut stream).await? {
             request if conversation.is_trusted() => return Ok(Some((stream, conversation, request))),
             Request::Exchange(update) => answer(&mut stream, &mut conversation, *update).await?,
+            Request::Drain => return Err(ErrorKind::PermissionDenied.into()),
             Request::Tunnel(..) => {
                 let reason = "only members of the cluster can reach its etcd";
                 message::send(&mut stream, &TunnelResponse { error: Some(reason.into()) }).await?;
@@ -96,6 +97,7 @@ async fn serve_member(
     wire.remaining = None;
     let link = relay.link(conversation.id).ok_or(ErrorKind::NotFound)?;
     match request {
+        Request::Drain => super::drain::serve(relay, &link, stream).await,
         Request::Tunnel(socket, generation) => tunnel::serve(relay, &link, stream, socket, generation).await,
         Request::Exchange(update) => {
             let _permit = link.inbound_exchanges.try_acquire().map_err(io::Error::other)?;
@@ -136,7 +138,7 @@ async fn answer_updates(
         sleep(MIN_UPDATE_INTERVAL).await;
         update = match within(SILENCE_TIMEOUT, message::receive(&mut stream)).await? {
             Request::Exchange(update) => *update,
-            Request::Tunnel(..) => return Err(ErrorKind::InvalidData.into()),
+            Request::Tunnel(..) | Request::Drain => return Err(ErrorKind::InvalidData.into()),
         };
     }
     Ok(())

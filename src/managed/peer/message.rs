@@ -24,6 +24,8 @@ pub(super) enum Request {
     Exchange(Box<Update>),
     /// Is answered by a [`TunnelResponse`], after which the connection carries etcd's bytes.
     Tunnel(EtcdSocket, Generation),
+    /// Makes the receiver refuse changes for a while, and is answered by the digest of its earlier ones.
+    Drain,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,6 +107,7 @@ impl Field for Request {
     fn write(&self, to: &mut Writer) {
         match self {
             Request::Exchange(update) => to.fields(&[("update", &**update)]),
+            Request::Drain => to.fields(&[("drain", &true)]),
             Request::Tunnel(socket, Generation { number, nonce }) => {
                 let socket = if *socket == EtcdSocket::Peer { "peer" } else { "client" };
                 to.fields(&[("tunnel", &socket.to_owned()), ("generation", &(*number, *nonce))]);
@@ -115,6 +118,7 @@ impl Field for Request {
     fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         let mut fields = Fields::read(from)?;
         let socket = match fields.take::<Option<String>>("tunnel")?.as_deref() {
+            None if fields.take::<Option<bool>>("drain")? == Some(true) => return Ok(Request::Drain),
             None => return Ok(Request::Exchange(Box::new(fields.take("update")?))),
             Some("peer") => EtcdSocket::Peer,
             Some("client") => EtcdSocket::Client,

@@ -9,11 +9,13 @@
 //! | `counters`, `copies` | detect that this host was reverted, and that another runs twice |
 //! | `outbound`, `inbound` | the two ends of a connection |
 //! | `sockets`, `tunnel` | the Unix sockets that lead to the other hosts' etcd, and the tunnels behind them |
+//! | `drain` | stops a member's changes before its removal |
 //! | `message`, `frame`, `tls` | the wire format |
 
 mod conversation;
 mod copies;
 mod counters;
+mod drain;
 pub(crate) mod frame;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;

@@ -1,0 +1,80 @@
+//! Drains a member before its removal: it stops accepting changes, and this host waits until it has the earlier ones.
+//!
+//! The records arrive by ordinary replication. Nothing in a response is stored, and it can only end the wait.
+
+use super::link::Link;
+use super::message::{self, Request};
+use super::relay::Relay;
+use super::tls::{ServerStream, within};
+use super::{Peers, RESPONSE_TIMEOUT, outbound};
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
+use strongroom_client::transport::tls::peer_key;
+use strongroom_model::Id;
+use strongroom_token::Token;
+use tokio::time::sleep;
+
+/// The longest time by which a member can delay its removal.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+struct DrainResponse {
+    /// The digest of the records that the member has written, or `None` while it has unsent ones.
+    digest: Option<[u8; 32]>,
+}
+
+impl Peers {
+    /// Returns whether the member refuses changes now, and this host's token has all that it has made.
+    pub async fn drain(&self, member: Id) -> bool {
+        let drained = within(DRAIN_TIMEOUT, async {
+            let link = self.0.link(member).ok_or(ErrorKind::NotFound)?;
+            loop {
+                if let Some(digest) = request(&self.0, &link).await?.digest
+                    && digest == self.0.with_token(move |token| token.digest_records_by(member)).await?
+                {
+                    return Ok(());
+                }
+                sleep(RETRY_INTERVAL).await;
+            }
+        });
+        drained
+            .await
+            .inspect_err(|error| log::info!("cluster: host {member} was not drained: {error}"))
+            .is_ok()
+    }
+}
+
+/// A host of release 0.4.0 closes the connection.
+async fn request(relay: &Relay, link: &Link) -> io::Result<DrainResponse> {
+    let address = link.state.lock().connected_to.ok_or(ErrorKind::NotConnected)?;
+    let mut stream = outbound::connect(relay, link.member.id, &[address]).await?;
+    if peer_key(stream.get_ref().1) != Some(link.member.signing_key) {
+        return Err(io::Error::other("another host answers at its address"));
+    }
+    message::send(&mut stream, &Request::Drain).await?;
+    message::receive(&mut stream).await
+}
+
+/// Serves a member's request to drain this host.
+pub(super) async fn serve(relay: &Relay, link: &Link, mut stream: ServerStream) -> io::Result<()> {
+    let _permit = link.inbound_exchanges.try_acquire().map_err(io::Error::other)?;
+    let (requester, own) = (link.member.id, relay.roster().own);
+    let fence = move |token: &Token| {
+        token.fence_writes(requester)?;
+        (token.store()?.count_unreplicated()? == 0).then(|| token.digest_records_by(own)).transpose()
+    };
+    let response = DrainResponse { digest: relay.with_token(fence).await? };
+    log::info!("cluster: {} is draining this host, which refuses changes meanwhile", link.member.name);
+    within(RESPONSE_TIMEOUT, message::send(&mut stream, &response)).await
+}
+
+impl Field for DrainResponse {
+    fn write(&self, to: &mut Writer) {
+        to.fields(&[("digest", &self.digest)]);
+    }
+
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
+        Ok(DrainResponse { digest: Fields::read(from)?.take("digest")? })
+    }
+}
