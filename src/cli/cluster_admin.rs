@@ -27,6 +27,9 @@ pub(crate) enum Command {
         /// Its name or id, as `cluster list` shows it.
         #[arg(value_name = "MEMBER")]
         member: String,
+        /// Do not first ask the host to hand over its last changes, which would warn an intruder. They may be lost.
+        #[arg(long)]
+        no_drain: bool,
     },
     Recover(Recover),
     /// Begin a new epoch (key generation): replace the keys that encrypt replicated data. Needs an officer.
@@ -101,9 +104,12 @@ impl Run for Command {
                     || InviteMember { name: name.clone(), seconds: lifetime.as_secs(), replace: *replace };
                 administer_elsewhere(context, replace.then(|| name.clone()).as_slice(), request)
             }
-            Command::Remove { member } => administer_elsewhere(context, std::slice::from_ref(member), || {
-                RemoveMember { member: member.clone() }
-            }),
+            Command::Remove { member, no_drain } => {
+                administer_elsewhere(context, std::slice::from_ref(member), || RemoveMember {
+                    member: member.clone(),
+                    drain: no_drain.then_some(false),
+                })
+            }
             Command::Recover(Recover { remove, force }) => {
                 check_remote_recovery(context, remove)?;
                 administer_elsewhere(context, remove, || RecoverCluster {

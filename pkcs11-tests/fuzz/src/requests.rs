@@ -145,7 +145,7 @@ fn host_samples() -> Vec<Sample> {
         sample(ListMembers {}),
         sample(VerifyCluster {}),
         sample(InviteMember { name: name(), seconds: 600, replace: false }),
-        sample(RemoveMember { member: name() }),
+        sample(RemoveMember { member: name(), drain: Some(false) }),
         sample(RecoverCluster { remove: vec![name()], force: false }),
         sample(RotateEpoch {}),
         sample(ListOutdatedMembers {}),

@@ -59,7 +59,7 @@ fn mixed_cluster_replicates_serves_clients_and_is_upgraded() {
     hosts[2].wait_until_connected();
     hosts[2].create_key("upgraded");
     hosts[0].wait_for_key("upgraded");
-    hosts[1].run(&["cluster", "remove", "hsm-a"]);
+    assert_eq!(hosts[1].run_for_json(&["cluster", "remove", "hsm-a"])["drained"], false);
     wait_until_converged(&[&hosts[1], &hosts[2]]);
 }
 

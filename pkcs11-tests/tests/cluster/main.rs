@@ -22,6 +22,7 @@ mod in_process_replication;
 mod interrupted_commands;
 mod lease;
 mod managed_daemon;
+mod managed_drain;
 mod managed_faults;
 mod managed_faults_in_commands;
 mod managed_join;

@@ -11,11 +11,11 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
-use strongroom_base::codec::Writer;
+use strongroom_base::codec::{Field, Writer};
 
-/// Asks a host for a tunnel with the certificate of an enrolled client. Returns all that the host sends until it closes
+/// Sends a host a request with the certificate of an enrolled client. Returns all that the host sends until it closes
 /// the connection.
-fn request_tunnel_as_client(host: &ManagedHost, client: &Path, socket: &str) -> String {
+fn request_as_client(host: &ManagedHost, client: &Path, fields: &[(&str, &dyn Field)]) -> String {
     let (mut config, pem) = host_tls::load_client(client);
     config.alpn_protocols = vec![b"strongroom-peer/1".to_vec()];
     let token = pem.lines().find_map(|line| line.strip_prefix("Token:")).expect("the token's ID").trim();
@@ -24,7 +24,7 @@ fn request_tunnel_as_client(host: &ManagedHost, client: &Path, socket: &str) -> 
     tcp.set_read_timeout(Some(WAIT_TIMEOUT)).expect("set a timeout");
     let mut stream = StreamOwned::new(ClientConnection::new(Arc::new(config), name).expect("TLS"), tcp);
     let mut request = Writer::with_prefix(Vec::new());
-    request.fields(&[("tunnel", &socket.to_owned()), ("generation", &(1_u32, 0_u32))]);
+    request.fields(fields);
     let (request, mut response) = (request.finish(), Vec::new());
     stream.write_all(&[&(request.len() as u32).to_le_bytes()[..], &request].concat()).expect("send");
     let _ = stream.read_to_end(&mut response);
@@ -42,9 +42,15 @@ fn client_certificate_gets_no_tunnel() {
     let [host] = start_cluster();
     let client = host.enroll_client("web1");
     for socket in ["peer", "client"] {
-        let response = request_tunnel_as_client(&host, &client, socket);
+        let response = request_as_client(
+            &host,
+            &client,
+            &[("tunnel", &socket.to_owned()), ("generation", &(1_u32, 0_u32))],
+        );
         assert_contains(&response, "only members of the cluster can reach its etcd");
     }
+    assert_eq!(request_as_client(&host, &client, &[("drain", &true)]), "");
+    host.create_key("not-drained");
 }
 
 /// Threat model, "etcd and cluster members": has a removed host

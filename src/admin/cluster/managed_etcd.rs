@@ -93,6 +93,11 @@ impl<'a> ManagedCluster<'a> {
         Ok(complete.map_err(map_not_a_member_error)? > 0)
     }
 
+    /// Makes a member refuse changes for a while, and returns whether this host then got all its earlier ones.
+    pub(super) fn drain(&self, member: Id) -> bool {
+        self.control.drain(member).unwrap_or(false)
+    }
+
     /// If this member's etcd leads, asks it to hand over to another voter. That spares the others an election, during
     /// which writes stall. It is not an error if the member does not comply.
     pub(super) fn move_leadership_from(&self, view: &ClusterView, member: Id) {

@@ -8,7 +8,7 @@ use super::member_list::describe_steps_for_clients;
 use super::{etcd_config, map_not_a_member_error};
 use crate::{CommandResult, Execute, Failure, Host};
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
 use strongroom_client::admin::confirmation::Confirmation;
 use strongroom_client::admin::requests::cluster::RemoveMember;
@@ -19,6 +19,7 @@ use strongroom_model::config::ClusterConfig;
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
 use strongroom_replication::{ReplicationError, epochs};
 use strongroom_token::cluster::majority::{QuorumReachability, quorum_reachability};
+use strongroom_token::cluster::write_fence::FENCE_DURATION;
 use strongroom_token::store::sync_lock::MemberSyncState;
 use strongroom_token::{Access, Client, Token};
 
@@ -35,13 +36,24 @@ struct CompletedRemoval {
     is_etcd_replaced: bool,
 }
 
-/// The inner error means that the member is removed on this host, but the new epoch has not begun.
-type RemovalResult = Result<Result<CompletedRemoval, Failure>, Failure>;
+/// An error means that the member is removed on this host, but the new epoch has not begun.
+type Removal = Result<CompletedRemoval, Failure>;
+
+/// What is known about the changes that the removed host has acknowledged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DrainOutcome {
+    /// This host has them all.
+    Drained,
+    /// The host was running, and may have acknowledged changes until its removal.
+    NotDrained,
+    /// The host does not respond, or etcd is external, so only its last status tells.
+    Unreachable,
+}
 
 impl Execute<RemoveMember> for Host<'_> {
     fn execute(&mut self, request: RemoveMember) -> CommandResult {
         etcd_config(self.token.config())?;
-        remove_member_as(self.token, self.access(), &request.member)
+        remove_member_as(self.token, self.access(), &request.member, request.drain.unwrap_or(true))
     }
 }
 
@@ -91,7 +103,7 @@ pub fn replace_members(
         ids.iter().try_for_each(|id| require_removable(&view, *id))?;
     }
     for id in ids {
-        let removed = remove_member_as(token, access, &id.to_string())?;
+        let removed = remove_member_as(token, access, &id.to_string(), true)?;
         notice(String::from_utf8_lossy(&removed.render_text()).trim_end().to_owned());
     }
     Ok(())
@@ -102,7 +114,7 @@ fn cluster_config(token: &Token) -> Result<&ClusterConfig, Failure> {
 }
 
 /// Removes the member with this name or id, for an officer who is logged in.
-fn remove_member_as(token: &Token, access: Access<'_>, name: &str) -> CommandResult {
+fn remove_member_as(token: &Token, access: Access<'_>, name: &str, may_drain: bool) -> CommandResult {
     let etcd = cluster_config(token)?;
     let own = token.member_id()?.ok_or_else(|| map_not_a_member_error(Error::ActionProhibited))?;
     let (member, name) = find_member(token, name)?;
@@ -112,15 +124,19 @@ fn remove_member_as(token: &Token, access: Access<'_>, name: &str) -> CommandRes
     }
     token.check_member_removal(access, member)?;
     let (overview, is_etcd_away) = observe_cluster(token, etcd)?;
-    let unreplicated_changes = overview.and_then(|overview| find_unreplicated_changes(overview, member));
-    let removal = match ManagedCluster::of(token, etcd) {
-        Some(cluster) => remove_from_managed_etcd(token, &cluster, access, member)?,
-        None => remove_from_external_etcd(token, etcd, access, member, is_etcd_away)?,
+    let (removal, drain) = match ManagedCluster::of(token, etcd) {
+        Some(cluster) => remove_from_managed_etcd(token, &cluster, access, member, may_drain)?,
+        None => {
+            (remove_from_external_etcd(token, etcd, access, member, is_etcd_away)?, DrainOutcome::Unreachable)
+        }
     };
+    let unreplicated_changes = overview
+        .filter(|_| drain != DrainOutcome::Drained)
+        .and_then(|overview| find_unreplicated_changes(overview, member));
     let confirmation = Confirmation::wait(&Ok(()), || token.unconfirmed_members())?;
     let completed = removal.as_ref().ok();
     let mut text = describe_outcome(&name, completed);
-    text += &describe_lost_changes(&name, unreplicated_changes.as_ref(), is_etcd_away);
+    text += &describe_lost_changes(&name, unreplicated_changes.as_ref(), drain, is_etcd_away);
     text += match etcd.managed() {
         Some(_) => "\nNext: stop and disable its service, if it still runs.",
         None => {
@@ -131,6 +147,7 @@ fn remove_member_as(token: &Token, access: Access<'_>, name: &str) -> CommandRes
     let (checklist, mut data) = describe_checklist(token, member, &name)?;
     text += &checklist;
     data["epoch"] = json!(completed.map(|removal| removal.epoch));
+    data["drained"] = json!(drain == DrainOutcome::Drained);
     data["last_seen"] = json!(unreplicated_changes.as_ref().map(|(last_seen, _)| last_seen));
     data["unsent_records"] = json!(unreplicated_changes.as_ref().map(|(_, unsent)| unsent));
     if let Some(CompletedRemoval { view: Some(view), is_etcd_replaced, .. }) = completed {
@@ -152,23 +169,34 @@ fn remove_from_managed_etcd(
     cluster: &ManagedCluster<'_>,
     access: Access<'_>,
     member: Id,
-) -> RemovalResult {
+    may_drain: bool,
+) -> Result<(Removal, DrainOutcome), Failure> {
+    let (view, began) = (cluster.view(), Instant::now());
+    let (mut drain, mut had_quorum) = (DrainOutcome::Unreachable, false);
     // Catch up first, because the member's changes are rejected from the removal on.
-    let had_quorum = match cluster.view() {
-        Ok(view) => {
-            cluster.move_leadership_from(&view, member);
-            cluster.salvage(&view, STATUS_TIMEOUT)? && view.has_quorum
+    if let Ok(view) = view {
+        if view.host(member).is_some_and(|host| host.responds) {
+            let is_drained = may_drain && view.has_quorum && cluster.drain(member);
+            drain = if is_drained { DrainOutcome::Drained } else { DrainOutcome::NotDrained };
         }
-        Err(_) => false,
-    };
+        if may_drain {
+            cluster.move_leadership_from(&view, member);
+        }
+        had_quorum = cluster.salvage(&view, STATUS_TIMEOUT)? && view.has_quorum;
+    }
     token.remove_member(access, member).map_err(map_not_a_member_error)?;
+    let announced = cluster.announce_removals();
+    // The member may accept changes again before it hears of its removal.
+    if drain == DrainOutcome::Drained && (announced.is_err() || began.elapsed() >= FENCE_DURATION) {
+        drain = DrainOutcome::NotDrained;
+    }
     let complete = || {
-        cluster.announce_removals()?;
+        announced?;
         let is_etcd_replaced = cluster.restore_quorum_without(member, had_quorum)?;
         let epoch = cluster.begin_epoch(access, member)?;
         Ok(CompletedRemoval { epoch, view: Some(cluster.wait_for_voters()?), is_etcd_replaced })
     };
-    Ok(complete().map_err(|failure: Failure| failure.because(INCOMPLETE_REMOVAL)))
+    Ok((complete().map_err(|failure: Failure| failure.because(INCOMPLETE_REMOVAL)), drain))
 }
 
 fn remove_from_external_etcd(
@@ -177,7 +205,7 @@ fn remove_from_external_etcd(
     access: Access<'_>,
     member: Id,
     is_etcd_away: bool,
-) -> RemovalResult {
+) -> Result<Removal, Failure> {
     // With etcd, `rotate_epoch` first checks that this host is still a member itself.
     if is_etcd_away {
         token.remove_member(access, member)?;
@@ -258,7 +286,12 @@ fn describe_outcome(name: &str, removal: Option<&CompletedRemoval>) -> String {
     text
 }
 
-fn describe_lost_changes(name: &str, unreplicated: Option<&(String, u64)>, is_etcd_away: bool) -> String {
+fn describe_lost_changes(
+    name: &str,
+    unreplicated: Option<&(String, u64)>,
+    drain: DrainOutcome,
+    is_etcd_away: bool,
+) -> String {
     let keep =
         "To keep them, create a backup there, and merge it here: `strongroom backup restore FILE --merge`.";
     match unreplicated {
@@ -266,7 +299,12 @@ fn describe_lost_changes(name: &str, unreplicated: Option<&(String, u64)>, is_et
             let unsent = if *unsent > 0 { format!(", nor {unsent} earlier records") } else { String::new() };
             format!("\nNo other member has the changes made on {name} after {last_seen}{unsent}. {keep}")
         }
-        None if is_etcd_away => format!("\n{name} may have changes that no other member has. {keep}"),
+        None if drain == DrainOutcome::Drained => {
+            format!("\n{name} was drained first: this host has every change that it acknowledged.")
+        }
+        None if is_etcd_away || drain == DrainOutcome::NotDrained => {
+            format!("\n{name} may have changes that no other member has. {keep}")
+        }
         None => String::new(),
     }
 }

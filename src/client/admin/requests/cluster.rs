@@ -30,7 +30,11 @@ requests! {
     } -> Output, "cluster invite", ManageMembers, Changes;
 
     /// Removes the member with this name or id.
-    RemoveMember as "remove_member" { member as "member": String } -> Output, "cluster remove", ManageMembers, Changes;
+    RemoveMember as "remove_member" {
+        member as "member": String,
+        /// Whether a member that responds is drained first. Default true.
+        drain as "drain": Option<bool>,
+    } -> Output, "cluster remove", ManageMembers, Changes;
 
     /// Removes the members with these names or ids, and replaces the managed etcd.
     RecoverCluster as "recover_cluster" {
