@@ -147,10 +147,7 @@ impl RemoteSession {
         self.has_host_state = false;
         self.check_usable()?;
         let place = self.host.place;
-        if self.selector.is_behind(place) && self.move_away(1 << place, Availability::Stale)? {
-            return Ok(());
-        }
-        let is_fresh = self.host.link.notice.is_some_and(|notice| notice.availability == Availability::Fresh);
+        let is_fresh = self.host.link.notice.is_some() && self.availability() == Availability::Fresh;
         if is_fresh || !self.selector.has_better_host(place) {
             return Ok(());
         }
@@ -272,7 +269,7 @@ impl RemoteSession {
     /// Leaves the host if it must not get these requests.
     fn check_host(&mut self, requests: &[Request]) -> Result<()> {
         self.check_usable()?;
-        let (availability, place) = (self.host.link.availability(), self.host.place);
+        let (availability, place) = (self.availability(), self.host.place);
         if availability == Availability::Refusing {
             return match self.move_to_better_host()? {
                 true => Ok(()),
@@ -317,6 +314,12 @@ impl RemoteSession {
         Err(self.close(&reason))
     }
 
+    /// What the host has reported, but at best stale if it has an older member list.
+    fn availability(&self) -> Availability {
+        let reported = self.host.link.availability();
+        if self.selector.is_behind(self.host.place) { reported.max(Availability::Stale) } else { reported }
+    }
+
     fn can_move(&self) -> bool {
         matches!(self.placement, Placement::Best { .. })
             && self.selector.slot().uses_tls()
@@ -334,6 +337,10 @@ impl RemoteSession {
     }
 
     fn move_to_better_host(&mut self) -> Result<bool> {
+        // Even a stale host is better than one with an older member list.
+        if self.selector.is_behind(self.host.place) && self.availability() == Availability::Stale {
+            return self.move_away(self.selector.places_behind(), Availability::Refusing);
+        }
         // A host that sends no notices has no state to compare with.
         let bound = self.host.link.notice.map_or(Availability::Stale, |notice| notice.availability);
         self.move_away(1 << self.host.place, bound)
@@ -342,6 +349,8 @@ impl RemoteSession {
     /// Moves to a host outside `excluded` whose state is better than `bound`, and returns whether it did. If that host
     /// rejects the login, the session is closed: it may know of a lock or a new password.
     fn move_away(&mut self, excluded: HostSet, bound: Availability) -> Result<bool> {
+        let excluded =
+            if bound <= Availability::Stale { excluded | self.selector.places_behind() } else { excluded };
         let open = || OpenHost::best(&self.selector, None, excluded, self.check_allocation).ok();
         let Some(mut host) = self.can_move().then(open).flatten().filter(|host| host.availability() < bound)
         else {

@@ -14,6 +14,8 @@ const MAX_UNREACHABLE_BACKOFF: Duration = Duration::from_secs(3600);
 /// How long other threads leave a host alone while one thread probes it. A flag would not work, because no thread would
 /// clear it in a forked child.
 const PROBE_CLAIM_TIME: Duration = Duration::from_secs(5);
+/// The maximum additional pause between the surveys of a host that stays behind.
+const MAX_SURVEY_BACKOFF: Duration = Duration::from_secs(10);
 
 /// A host's rank before its distance counts. The order is the client's preference, the best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,8 +47,8 @@ impl From<Option<Availability>> for Standing {
 pub(super) struct HostState {
     /// What the host reported last.
     reported: Standing,
-    /// Whether the host had an older member list than the client when it was last surveyed. It then counts as stale.
-    pub(super) is_behind: bool,
+    /// Since when every survey has found an older member list at the host than the client's. It then counts as stale.
+    behind_since: Option<Instant>,
     /// When the host last failed, if it has not responded since.
     pub(super) failed_at: Option<Instant>,
     /// From this time on, a host that is not known to be fresh is worth a probe.
@@ -67,7 +69,7 @@ impl HostState {
     pub(super) fn configured(now: Instant) -> HostState {
         HostState {
             reported: Standing::Unknown,
-            is_behind: false,
+            behind_since: None,
             failed_at: None,
             next_probe: now,
             legacy_probes: 0,
@@ -85,9 +87,22 @@ impl HostState {
         match self.failed_at {
             Some(_) if now < self.next_probe => Standing::Failed,
             Some(_) => Standing::Unknown,
-            None if self.is_behind => self.reported.max(Standing::Stale),
+            None if self.is_behind() => self.reported.max(Standing::Stale),
             None => self.reported,
         }
+    }
+
+    pub(super) fn is_behind(&self) -> bool {
+        self.behind_since.is_some()
+    }
+
+    pub(super) fn set_behind(&mut self, is_behind: bool, now: Instant) {
+        self.behind_since = is_behind.then_some(self.behind_since.unwrap_or(now));
+    }
+
+    /// The additional pause before the host's directory is read again. It grows while the host stays behind.
+    pub(super) fn survey_backoff(&self, now: Instant) -> Duration {
+        self.behind_since.map_or(Duration::ZERO, |since| ((now - since) / 4).min(MAX_SURVEY_BACKOFF))
     }
 
     /// Whether the host has responded, and has not failed since.

@@ -162,13 +162,23 @@ impl HostSelector {
         if self.is_socket() { Standing::Fresh } else { self.update(|table, now| table.standing(place, now)) }
     }
 
-    /// Whether the host has an older member list than this client, while another host is in sync.
+    /// Whether the host has an older member list than this client, while another responding host does not.
     pub fn is_behind(&self, place: usize) -> bool {
         !self.is_socket()
             && self.update(|table, now| {
-                table.places.get(place).is_some_and(|host| host.state.is_behind)
-                    && places_in(table.occupied).any(|other| table.standing(other, now) <= Standing::Legacy)
+                table.places.get(place).is_some_and(|host| host.state.is_behind())
+                    && places_in(table.occupied).any(|other| {
+                        let state = &table.places[other].state;
+                        state.is_responding()
+                            && !state.is_behind()
+                            && table.standing(other, now) != Standing::Failed
+                    })
             })
+    }
+
+    /// The places for which [`HostSelector::is_behind`] holds.
+    pub(crate) fn places_behind(&self) -> HostSet {
+        set_of(places_in(self.places()).filter(|place| self.is_behind(*place)))
     }
 
     /// The places whose standing is [`Standing::Failed`].
@@ -294,7 +304,7 @@ impl HostSelector {
                 .places
                 .get(place)
                 .is_some_and(|host| host.peer.is_some() && host.peer == host.superseded_peer);
-            is_superseded || table.standing(best, now) < table.standing(place, now)
+            is_superseded || table.rank(best, now) < table.rank(place, now)
         })
     }
 }

@@ -203,7 +203,8 @@ impl HostTable {
             self.first_survey == FirstSurvey::Skipped && self.standing(place, now) != Standing::Fresh
         };
         let unread = places_in(self.unread_directories & self.occupied);
-        set_of(unread.filter(|place| now >= self.next_survey || is_urgent(*place)))
+        let is_due = |place: usize| now >= self.next_survey + self.places[place].state.survey_backoff(now);
+        set_of(unread.filter(|place| is_due(*place) || is_urgent(*place)))
     }
 
     /// Whether it is time to ask a majority again. Otherwise a removed host could keep its clients for good, by claiming

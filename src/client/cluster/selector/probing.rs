@@ -73,7 +73,7 @@ impl HostSelector {
                 current.filter(|current| standing(best) < standing(current)).map(|one| one.address);
             host.state.record_probe(standing(best), best.round_trip_time, now);
             // Only its directory shows whether the host has caught up.
-            if host.state.is_behind && standing(best) < Standing::Stale {
+            if host.state.is_behind() && standing(best) <= Standing::Stale {
                 table.unread_directories |= 1 << place;
             }
         });

@@ -380,7 +380,10 @@ fn best_answer(table: &HostTable, survey: &Survey<'_>, place: usize) -> Option<u
     let is_candidate =
         |(_, answer): &(usize, &Answer)| answer.place == place && table.is_trusted(&answer.key);
     let answers = survey.answers.iter().enumerate().filter(is_candidate);
-    answers.min_by_key(|(_, answer)| answer.standing(table.trusted.number)).map(|(index, _)| index)
+    let number = table.trusted.number;
+    answers
+        .min_by_key(|(_, answer)| (answer.standing(number), answer.is_behind(number)))
+        .map(|(index, _)| index)
 }
 
 fn record_answers(table: &mut HostTable, survey: &Survey<'_>, now: Instant) {
@@ -388,11 +391,11 @@ fn record_answers(table: &mut HostTable, survey: &Survey<'_>, now: Instant) {
         if let Some(answer) = best_answer(table, survey, place).map(|index| &survey.answers[index]) {
             table.record_key(place, answer.key, now);
             let (number, host) = (table.trusted.number, &mut table.places[place]);
-            host.state.is_behind = answer.is_behind(number);
+            host.state.set_behind(answer.is_behind(number), now);
             host.state.record_response(answer.standing(number), now);
             // One name may lead to several hosts, of which only the one in use is behind.
             let mut in_use = survey.answers.iter().filter(|other| Some(other.address) == host.peer);
-            if answer.standing(number) < Standing::Stale && in_use.any(|other| other.is_behind(number)) {
+            if !answer.is_behind(number) && in_use.any(|other| other.is_behind(number)) {
                 host.superseded_peer = host.peer;
             }
         }

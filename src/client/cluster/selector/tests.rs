@@ -219,6 +219,18 @@ fn host_with_an_older_list_is_stale_until_it_has_caught_up() {
 }
 
 #[test]
+fn host_with_an_older_list_ranks_below_a_stale_one() {
+    let hosts = start(b"ab");
+    publish(&hosts[1..], &[(4, "ab", "ab")]);
+    hosts[0].behavior().list_number = Some(2);
+    hosts[1].behavior().availability = Some(Availability::Stale);
+    let selector = selector(&hosts, trusted(2, "ab"));
+    selector.survey_all();
+    assert_eq!((selector.ranking(), selector.places_behind()), (vec![1, 0], 0b01));
+    wait_until(|| selector.has_better_host(0));
+}
+
+#[test]
 fn running_client_leaves_a_host_that_returns_to_a_directory_it_has_read() {
     let hosts = start(b"ab");
     let selector = selector(&hosts, trusted(2, "ab"));

@@ -39,6 +39,12 @@ impl HostTable {
         }
     }
 
+    /// Orders hosts by standing. Among stale hosts, those with an older member list come last.
+    pub(in crate::cluster) fn rank(&self, place: usize, now: Instant) -> (Standing, bool) {
+        let standing = self.standing(place, now);
+        (standing, standing == Standing::Stale && self.places[place].state.is_behind())
+    }
+
     /// Whether the address has failed and cannot lead to a missing member, because all of them respond elsewhere. The
     /// configured address of a replaced host thus costs no time.
     pub(super) fn is_obsolete(&self, place: usize) -> bool {
@@ -61,13 +67,13 @@ impl HostTable {
     /// The places with the best standing. Those in `assumed_fresh` count as fresh.
     fn with_best_standing(&self, among: HostSet, assumed_fresh: HostSet, now: Instant) -> HostSet {
         let standing = |place: &usize| match assumed_fresh & 1 << place {
-            0 => self.standing(*place, now),
-            _ => Standing::Fresh,
+            0 => self.rank(*place, now),
+            _ => (Standing::Fresh, false),
         };
         let places = places_in(among & self.occupied);
         let best = places.clone().map(|place| standing(&place)).min();
         let equals = places_in(set_of(places.filter(|place| Some(standing(place)) == best)));
-        if best == Some(Standing::Failed) {
+        if best == Some((Standing::Failed, false)) {
             return set_of(equals.min_by_key(|place| self.places[*place].state.failed_at));
         }
         set_of(equals)
