@@ -158,6 +158,13 @@ pub(crate) fn fall_back_to(host: &str, saved: &[SocketAddr]) {
     });
 }
 
+/// Looks a name up if it has only saved addresses, because [`prefetch`] may have skipped it.
+pub(crate) fn refresh_fallback(host: &str) {
+    if with_cache_entry(host, |name| name.is_fallback) {
+        refresh(host, LookupUrgency::Optional);
+    }
+}
+
 /// Returns the cached IP addresses of `HOST:PORT`, in the order in which to try them. Never performs a DNS lookup.
 pub(crate) fn cached_addresses(host: &str) -> Vec<SocketAddr> {
     with_cache_entry(host, |name| name.addresses.clone())

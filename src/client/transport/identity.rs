@@ -130,6 +130,7 @@ impl ClientIdentity {
         let names = hosts.iter().filter_map(Address::host).filter(|host| host.parse::<SocketAddr>().is_err());
         dns_cache::prefetch(names.clone());
         let resolve = |name: &str| {
+            dns_cache::refresh_fallback(name);
             let mut found = dns_cache::cached_addresses(name);
             found.truncate(MAX_SAVED_ADDRESSES);
             found.sort_unstable();
@@ -236,7 +237,7 @@ mod tests {
             token: Some(Id([9; 16])),
             hosts: TrustedHosts { number: 12, keys: vec![public, [1; 32]] },
             addresses: vec![signed_address("[2001:db8::1]:9466")],
-            resolved: parse_resolved_name("a:1 192.0.2.1:1 [2001:db8::1]:1").into_iter().collect(),
+            resolved: parse_resolved_name("b:1 192.0.2.1:1 [2001:db8::1]:1").into_iter().collect(),
         }
     }
 
@@ -264,7 +265,7 @@ mod tests {
         let identity = identity();
         let parse = |line: &str| ClientIdentity::parse((identity.pem() + line).as_bytes());
         assert!(parse("Later-Field: 1\n") == Some(identity.clone()));
-        assert!(parse("Resolved: a:1 damaged\n") == Some(identity.clone()));
+        assert!(parse("Resolved: b:1 damaged\n") == Some(identity.clone()));
         for line in ["Token: 1\n", "Member-List: x\n", "Member-Address: a:1 1\n"] {
             assert!(parse(line).is_none(), "{line}");
         }
