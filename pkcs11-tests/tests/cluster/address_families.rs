@@ -72,7 +72,6 @@ fn role_kernel_settings() {
     // A configuration of an earlier release keeps its meaning, and its host still starts.
     fs::write(&host.config, fs::read_to_string(&host.config).unwrap().replace("dual_stack = true", ""))
         .unwrap();
-    assert_contains(&set_up(&host, "create --advertise 127.0.0.2:9466").expect_failure(), "dual_stack");
     assert_contains(&combined_output(&set_up(&host, "create").run()), "Warning: Other machines would");
     assert_eq!(accepted_families(), [false, true]);
     host.kill();

@@ -9,7 +9,7 @@ use crate::output::Failure;
 use rustix::process::geteuid;
 use std::fs::{DirBuilder, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use strongroom_base::path::parent_directory;
@@ -20,6 +20,8 @@ pub(super) const SYSTEM_CONFIG: &str = "/etc/strongroom/config.toml";
 /// Where the packaged units expect their tokens.
 pub(super) const SYSTEM_TOKEN_DIRECTORY: &str = "/var/lib/strongroom";
 const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 9466);
+/// The default of release 0.4.0. A host that has it keeps it, even if a template replaces its configuration.
+const LEGACY_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 9466);
 const BYTE_ORDER_MARKS: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
 
 /// A configuration file as it was read, and the text that it is to get.
@@ -166,6 +168,9 @@ impl ConfigFile {
         let listen =
             options.listen.filter(|listen| Some(*listen) != service.listen).map(|listen| listen.to_string());
         let uses_default = options.listen.or(service.listen).is_none();
+        let stored =
+            Config::parse(&self.stored_text, &self.path).ok().and_then(|config| config.service.listen);
+        let default_listen = if stored == Some(LEGACY_LISTEN) { LEGACY_LISTEN } else { DEFAULT_LISTEN };
         let changes = Changes {
             slot: id,
             keeps_default_slot: id != 0
@@ -173,9 +178,9 @@ impl ConfigFile {
                 && account.as_invoker(|| self.token_path(0).0.symlink_metadata().is_ok())?,
             path: is_new_path.then(|| format_path(&token)).transpose()?,
             socket: needs_socket.then(|| format_path(&token.with_extension("socket"))).transpose()?,
-            listen: listen.or_else(|| uses_default.then(|| DEFAULT_LISTEN.to_string())),
+            listen: listen.or_else(|| uses_default.then(|| default_listen.to_string())),
             // Older releases reject the option, so it is written only where it has an effect.
-            sets_dual_stack: uses_default && Families::of_listener(DEFAULT_LISTEN, false) == Families::Ipv6,
+            sets_dual_stack: uses_default && Families::of_listener(default_listen, false) == Families::Ipv6,
             advertise: options.advertise.as_ref().map(ToString::to_string),
             etcd: options.etcd.as_deref().map(format_path).transpose()?,
             // A host that has joined got the prefix from its cluster.

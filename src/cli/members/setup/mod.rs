@@ -317,14 +317,16 @@ impl HostSetup {
         self.check_address_family(&address).map(|()| address)
     }
 
-    /// Fails if the host does not listen in the family of the address that it will publish. A member whose addresses stay
-    /// the same gets only a warning, because a proxy may translate for it.
+    /// Fails if the host does not listen in the family of the address that it will publish. An explicit address, or a
+    /// member's unchanged one, gets only a warning, because a proxy may translate for it.
     pub(crate) fn check_address_family(&self, address: &Address) -> Result<(), Failure> {
         let Err(failure) = address::check_family(address, self.listen, self.service.dual_stack) else {
             return Ok(());
         };
         let (old, new) = (&self.file.before.service, &self.service);
-        if self.cluster_before().is_none() || (old.listen, &old.advertise) != (new.listen, &new.advertise) {
+        let is_new =
+            self.cluster_before().is_none() || (old.listen, &old.advertise) != (new.listen, &new.advertise);
+        if is_new && !self.advertises() {
             return Err(failure);
         }
         queue_notice(format!("Warning: {}", failure.to_single_line()));
