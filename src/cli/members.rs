@@ -238,7 +238,7 @@ fn run_initial_sync(context: &mut Context, etcd_config: &ClusterConfig) -> Comma
     let sentence = format!(
         "{name} is a member of the cluster of token {} and is in sync.\nNext: run `strongroom agent` on this \
          host, as a service, and keep a copy of its seal key in a safe place.",
-        info.serial
+        info.label
     );
     Ok(Output::message(sentence, json!({ "name": name, "serial": info.serial })))
 }
