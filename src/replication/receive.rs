@@ -219,7 +219,10 @@ impl Replica<'_> {
             log::info!("cluster: epoch {number} begins: re-encrypting {stale} local records");
             self.retry_skipped_values();
         }
-        self.etcd.missing_epoch = learned.missing;
+        // The record of an older epoch must not hide that values were skipped. After a new one, they are read again.
+        let current = self.member.store.ring().current_epoch();
+        let skipped = self.etcd.missing_epoch.filter(|number| learned.new.is_none() && *number > current);
+        self.etcd.missing_epoch = learned.missing.max(skipped);
         Ok(())
     }
 
