@@ -186,8 +186,11 @@ fn remove_from_managed_etcd(
     }
     token.remove_member(access, member).map_err(map_not_a_member_error)?;
     let announced = cluster.announce_removals();
-    // The member may accept changes again before it hears of its removal.
-    if drain == DrainOutcome::Drained && (announced.is_err() || began.elapsed() >= FENCE_DURATION) {
+    // The member accepts changes again after its fence. Records that it has restored keep their authors, so only the
+    // salvage covers them.
+    if drain == DrainOutcome::Drained
+        && (!had_quorum || announced.is_err() || began.elapsed() >= FENCE_DURATION)
+    {
         drain = DrainOutcome::NotDrained;
     }
     let complete = || {

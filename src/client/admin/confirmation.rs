@@ -57,8 +57,8 @@ impl Confirmation {
             "The change is in effect on one host, but the cluster's majority has not stored it.",
         )
         .next(
-            "that host replicates the change when it reaches etcd again. Until then, run this command on the \
-                 other hosts too.",
+            "run this command on the other hosts too. That host replicates the change when it reaches etcd again, unless \
+             it is being removed.",
         )
         .with_output(output))
     }

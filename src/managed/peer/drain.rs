@@ -65,7 +65,7 @@ pub(super) async fn serve(relay: &Relay, link: &Link, mut stream: ServerStream) 
         (token.store()?.count_unreplicated()? == 0).then(|| token.digest_records_by(own)).transpose()
     };
     let response = DrainResponse { digest: relay.with_token(fence).await? };
-    log::info!("cluster: {} is draining this host, which refuses changes meanwhile", link.member.name);
+    log::warn!("cluster: {} is draining this host, which refuses changes meanwhile", link.member.name);
     within(RESPONSE_TIMEOUT, message::send(&mut stream, &response)).await
 }
 

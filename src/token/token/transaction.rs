@@ -61,7 +61,7 @@ impl Token {
                 change.limit_record_size(limit);
             }
             let result = f(change)?;
-            if refusing_cluster.is_some() {
+            if durable.is_refusable() {
                 check_not_fenced(change)?;
             }
             Ok(result)

@@ -30,6 +30,7 @@ impl Token {
                 PendingAuditEntry::of(Event::Logout).user(user.audit_principal()).detail("logins", "all"),
             )
         })?;
+        self.check_revocation_precedes_fence(&store)?;
         self.refresh_cache(&store)
     }
 

@@ -75,7 +75,7 @@ impl Token {
 
     /// Fails with `Pending` if a revocation that was just committed may be lost with this host.
     pub(in crate::token) fn check_revocation_precedes_fence(&self, store: &Store) -> Result<()> {
-        if self.config.cluster.is_none() || !is_fenced(store)? {
+        if find_requester(store)?.is_none() {
             return Ok(());
         }
         // If this fails, the next poll of the token file applies the change to this process.
@@ -88,18 +88,22 @@ impl Token {
 
 /// Fails with `TokenWriteProtected`, at which remote clients fail over, if the fence forbids this transaction.
 pub(in crate::token) fn check_not_fenced(change: &WriteTransaction<'_>) -> Result<()> {
-    if change.has_outgoing_changes() && is_fenced(change)? {
-        return Err(Error::TokenWriteProtected
-            .because("this host is being removed from its cluster; nothing was changed"));
+    if change.has_outgoing_changes()
+        && let Some(requester) = find_requester(change)?
+    {
+        return Err(Error::TokenWriteProtected.because(format_args!(
+            "this host is being removed from its cluster by the member {requester}; nothing was changed"
+        )));
     }
     Ok(())
 }
 
-fn is_fenced(records: &impl ReadRecords) -> Result<bool> {
+/// Returns the member that has fenced this host, while the fence holds.
+fn find_requester(records: &impl ReadRecords) -> Result<Option<Id>> {
     match records.local_value(ROW_NAME)?.and_then(|row| serde_json::from_slice(&row).ok()) {
         Some(WriteFence { requester, since }) if since.distance(Moment::now()) < FENCE_DURATION => {
-            Ok(records.load(RecordKind::Member, Id(requester))?.is_some())
+            Ok(records.load(RecordKind::Member, Id(requester))?.map(|_| Id(requester)))
         }
-        _ => Ok(false),
+        _ => Ok(None),
     }
 }
