@@ -40,7 +40,7 @@ tests_in_namespaces! {
     reverted_follower_and_reverted_majority_vote_again: 3,
     reverted_voter_of_two_hosts_leaves_no_diverged_learner: 2,
     snapshots_may_predate_an_epoch_a_generation_and_a_removal: 3,
-    single_host_replaces_damaged_etcd_data: 1,
+    single_host_with_damaged_etcd_data_names_the_command_that_loses_nothing: 1,
     running_clone_is_critical_until_it_stops: 3,
     one_command_reunites_hosts_that_have_all_moved: 3,
     status_shows_a_cut_link_and_a_wrong_published_address: 3,
@@ -103,14 +103,18 @@ fn snapshots_may_predate_an_epoch_a_generation_and_a_removal(cluster: &mut Virtu
     assert_eq!(read_etcd_identities(cluster), identities);
 }
 
-fn single_host_replaces_damaged_etcd_data(cluster: &mut VirtualMachines) {
+fn single_host_with_damaged_etcd_data_names_the_command_that_loses_nothing(cluster: &mut VirtualMachines) {
     let host = &cluster.hosts[A];
     host.kill();
     let database = host.directory().join("token.etcd/work/data/member/snap/db");
     let database = std::fs::File::options().write(true).open(database).expect("etcd's database");
     database.write_all_at(&[0xff; 1 << 17], 0).expect("damage the database");
     host.start();
-    cluster.wait_until_healed();
+    poll_slowly("the status names the command", || {
+        let text = host.run(&["cluster", "status"]);
+        if text.contains("cluster recover`: it fills a new etcd") { Ok(()) } else { Err(text) }
+    });
+    cluster.run(A, &["cluster", "recover"]);
 }
 
 fn running_clone_is_critical_until_it_stops(cluster: &mut VirtualMachines) {
