@@ -23,8 +23,8 @@ pub(crate) struct EtcdView {
     /// signer, and no re-encryption replaces its signature.
     pub(crate) record_signers: BTreeMap<Id, Id>,
     /// The records that this host currently does not try to send. Either etcd has rejected them, or etcd holds a
-    /// version that this host cannot verify yet.
-    pub(crate) unsendable: HashSet<Id>,
+    /// version that this host cannot verify yet. Each has the header of the version that was tried.
+    pub(crate) unsendable: BTreeMap<Id, RecordHeader>,
     /// The records whose values in etcd were rejected because a removed host has signed them. The members sign them
     /// again when they re-encrypt them for the next epoch.
     pub(crate) signed_by_removed: HashSet<Id>,
@@ -58,7 +58,7 @@ impl EtcdView {
             record_revisions: HashMap::new(),
             tracked_since: i64::MAX,
             record_signers: BTreeMap::new(),
-            unsendable: HashSet::new(),
+            unsendable: BTreeMap::new(),
             signed_by_removed: HashSet::new(),
             removal_revisions: HashMap::new(),
             epoch_revision: 0,

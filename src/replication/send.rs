@@ -104,9 +104,11 @@ impl Replica<'_> {
     }
 
     fn pending_records(&mut self, in_flight: &[RecordRow]) -> Result<Vec<RecordRow>> {
+        // etcd may accept a later version, such as the tombstone of a record that was too large.
+        self.etcd.unsendable.retain(|id, tried| self.member.store.header(*id) == Ok(Some(*tried)));
         let mut bytes = 0;
         let in_flight: HashSet<Id> = in_flight.iter().map(|row| row.record.header.id).collect();
-        let waits = |id| !in_flight.contains(&id) && !self.etcd.unsendable.contains(&id);
+        let waits = |id| !in_flight.contains(&id) && !self.etcd.unsendable.contains_key(&id);
         let waiting = self.member.store.list_unreplicated_records(MAX_BATCH_RECORDS, waits)?.into_iter();
         let batch: Vec<RecordRow> = waiting
             .take_while(|row| {
@@ -200,7 +202,7 @@ impl Replica<'_> {
             }
             self.trust_member(Some(&row).filter(|_| header.kind == RecordKind::Member));
             self.send_record(client, row).await?;
-            if self.etcd.unsendable.contains(&id) && self.member.store.is_awaiting_replication(id)? {
+            if self.etcd.unsendable.contains_key(&id) && self.member.store.is_awaiting_replication(id)? {
                 break;
             }
         }
@@ -236,7 +238,7 @@ impl Replica<'_> {
                     false => continue,
                 },
                 Err(EtcdError::InvalidRequest(reason)) => {
-                    self.etcd.unsendable.insert(id);
+                    self.etcd.unsendable.insert(id, row.record.header);
                     self.report.warn(format!("etcd does not accept record {id}: {reason}"));
                     return Ok(());
                 }
@@ -275,7 +277,7 @@ impl Replica<'_> {
             }
             Err(refusal) => {
                 self.report_rejection(key, stored.mod_revision, &refusal, stored.value.get(..16));
-                self.etcd.unsendable.insert(id);
+                self.etcd.unsendable.insert(id, local.record.header);
                 Ok(true)
             }
         }

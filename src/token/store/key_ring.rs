@@ -327,7 +327,12 @@ impl Store {
 
     /// Returns whether a record of any kind has this id.
     pub fn contains(&self, id: Id) -> Result<bool> {
-        self.read(|connection| Ok(super::replica::load_header_by_id(connection, id)?.is_some()))
+        Ok(self.header(id)?.is_some())
+    }
+
+    /// Returns the header of the record with this id, of any kind, without verifying it.
+    pub fn header(&self, id: Id) -> Result<Option<RecordHeader>> {
+        self.read(|connection| super::replica::load_header_by_id(connection, id))
     }
 
     /// Counts the records that are still encrypted under an old epoch (generation of cluster keys).
