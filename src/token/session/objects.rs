@@ -3,39 +3,44 @@
 use super::keys::check_may_create;
 use super::library::Library;
 use crate::audit::{Event, PendingAuditEntry};
-use crate::token::SealedObject;
 use crate::token::policy::{self, attacks};
+use crate::token::{Access, SealedObject, Token};
 use strongroom_base::error::{Error, Result};
 use strongroom_client::protocol::Writer;
 use strongroom_model::mechanism::import;
 use strongroom_model::object::template::{ObjectBuilder, Origin};
-use strongroom_model::object::{AttributeType, Template, Value};
+use strongroom_model::object::{AttributeType, Object, Template, Value};
 use strongroom_model::token::Handle;
+
+/// Builds and validates the object that a template of C_CreateObject describes.
+fn build_object(token: &Token, access: Access<'_>, template: Template) -> Result<Object> {
+    let asker = policy::caller_role(access.login);
+    let new = |template| ObjectBuilder::new(Origin::Created, None, None, template, asker);
+    let validate = |template| {
+        attacks::check_new_object(
+            token.relaxed_rules(),
+            check_may_create(access, new(template))?.attributes(),
+        )
+    };
+    let builder = new(token.apply_slot_defaults(Origin::Created, (None, None), template, validate))?;
+    let material = import::validate_import(builder.attributes())?;
+    builder.complete(material)
+}
 
 impl Library {
     pub fn create_object(&self, session: u64, template: Template) -> Result<Handle> {
-        let created = self.create_objects(session, vec![template])?;
-        created.first().copied().ok_or(Error::GeneralError)
+        let session = self.session(session)?;
+        let login = session.slot.login.read().clone();
+        let object = build_object(&session.slot.token, session.access(&login), template)?;
+        session.insert_one(&login, object, &|| PendingAuditEntry::of(Event::Create))
     }
 
     /// Atomically creates several related objects, such as a key pair and its certificates.
     pub(crate) fn create_objects(&self, session: u64, templates: Vec<Template>) -> Result<Vec<Handle>> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
-        let (token, access, asker) =
-            (&session.slot.token, session.access(&login), policy::caller_role(login.as_ref()));
-        let new = |template| ObjectBuilder::new(Origin::Created, None, None, template, asker);
-        let validate = |template| {
-            attacks::check_new_object(
-                token.relaxed_rules(),
-                check_may_create(access, new(template))?.attributes(),
-            )
-        };
-        let created = templates.into_iter().map(|template| {
-            let builder = new(token.apply_slot_defaults(Origin::Created, (None, None), template, validate))?;
-            let material = import::validate_import(builder.attributes())?;
-            builder.complete(material)
-        });
+        let (token, access) = (&session.slot.token, session.access(&login));
+        let created = templates.into_iter().map(|template| build_object(token, access, template));
         session.insert(&login, created.collect::<Result<_>>()?, &|| PendingAuditEntry::of(Event::Create))
     }
 
