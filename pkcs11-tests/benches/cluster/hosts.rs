@@ -71,6 +71,7 @@ impl Hosts {
                 certificate: file("host.pem"),
                 key: file("host.key"),
                 user: Some((USER.into(), file("engine.pw"))),
+                max_request_bytes: None,
             }),
             ..ClusterConfig::for_test()
         });
