@@ -7,7 +7,7 @@ Usage: handshakes.py PORT CA.pem [--version 1.2|1.3] [--count N | --until FILE] 
 Every connection is new and resumes nothing, so that each one is a signature by the server's key. It ends
 after N connections, or when FILE appears. It prints `handshakes N, failed M`, each kind of failure once, and
 exits 1 when more failed than allowed. If SIGNS_OF_LIFE names a folder, each success makes a file there, named
-after the process.
+after the process. If OUTCOME_LOG names a file, each connection appends `NAME ok` or `NAME failed: REASON` to it.
 """
 import argparse
 import collections
@@ -21,6 +21,12 @@ import time
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n"
 VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
+
+
+def log_outcome(outcome):
+    if path := os.environ.get("OUTCOME_LOG"):
+        with open(path, "a") as log:
+            log.write(f"handshakes-{os.getpid()} {outcome}\n")
 
 
 class Load:
@@ -58,9 +64,11 @@ class Load:
             try:
                 self.connect()
             except Exception as error:
+                log_outcome(f"failed: {type(error).__name__}: {error}")
                 with self.lock:
                     self.failures[f"{type(error).__name__}: {error}"] += 1
             else:
+                log_outcome("ok")
                 with self.lock:
                     self.good += 1
                 if folder := os.environ.get("SIGNS_OF_LIFE"):

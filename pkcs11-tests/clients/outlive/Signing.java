@@ -1,5 +1,8 @@
+import java.io.IOException;
+import java.io.UncheckedIOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.nio.file.StandardOpenOption;
 import java.security.KeyStore;
 import java.security.KeyStoreException;
 import java.security.PrivateKey;
@@ -20,11 +23,13 @@ import javax.crypto.SecretKey;
  * is not there yet is waited for. Prints `signatures N, failed M` and each kind of failure; any failure is an exit code.
  * PAUSE_MS in the environment is the time that each thread waits after a signature. With SESSION_KEY, each thread also
  * encrypts after each signature, with a session key that was generated at the start, and compares the result.
+ * If OUTCOME_LOG names a file, each attempt appends `NAME ok` or `NAME failed: REASON` to it.
  */
 public final class Signing {
     private static final LongAdder signatures = new LongAdder();
     private static final Map<String, LongAdder> failures = new ConcurrentSkipListMap<>();
     private static final String signsOfLife = System.getenv("SIGNS_OF_LIFE");
+    private static final String outcomeLog = System.getenv("OUTCOME_LOG");
     private static final long pauseMillis = Long.parseLong(System.getenv().getOrDefault("PAUSE_MS", "0"));
     private static Provider provider;
     private static SecretKey sessionKey;
@@ -90,6 +95,7 @@ public final class Signing {
                         Check.same("the session key has changed", firstCiphertext, encryptWithSessionKey());
                     }
                     signatures.increment();
+                    logOutcome(alias, "ok");
                     if (signsOfLife != null) {
                         Files.write(Path.of(signsOfLife, "java-" + alias + "-" + Thread.currentThread().getName()), new byte[0]);
                     }
@@ -100,8 +106,21 @@ public final class Signing {
             } catch (Exception | AssertionError failure) {
                 Throwable reason = failure.getCause() == null ? failure : failure.getCause();
                 failures.computeIfAbsent(alias + ": " + reason, text -> new LongAdder()).increment();
+                logOutcome(alias, "failed: " + reason);
                 pause();
             }
+        }
+    }
+
+    private static void logOutcome(String alias, String outcome) {
+        if (outcomeLog == null) {
+            return;
+        }
+        String line = "java-" + alias + "-" + Thread.currentThread().getName() + " " + outcome + "\n";
+        try {
+            Files.writeString(Path.of(outcomeLog), line, StandardOpenOption.CREATE, StandardOpenOption.APPEND);
+        } catch (IOException failure) {
+            throw new UncheckedIOException(failure);
         }
     }
 

@@ -2,12 +2,14 @@
 //! reverted, cloned, renumbered and cut off from each other. [`VirtualMachines`] makes the checks after each event.
 //!
 //! `SOAK_SEED` determines a history's events, but not their timing. `SOAK_EVENTS` sets their number. Further histories,
-//! with the following seeds, start until `SOAK_SECONDS` have passed.
+//! with the following seeds, start until `SOAK_SECONDS` have passed. With `SOAK_WORKLOAD=1`, each history runs under a
+//! [`Workload`] of nginx and Java.
 
 use crate::support::A;
 use crate::support::managed_network::run_in_namespaces;
 use crate::support::virtual_machines::NetworkStart::{Early, Late};
 use crate::support::virtual_machines::{CloneAddress, MAX_MEMBERS, Snapshot, VirtualMachines};
+use crate::support::workload::{ClientImpact, Workload};
 use pkcs11_tests::seeded_rng::{SeededRng, env_setting};
 use std::ops::RangeInclusive;
 use std::time::Instant;
@@ -61,16 +63,23 @@ fn random_histories_lose_no_key_and_leave_one_cluster() {
 #[ignore = "a role of the cluster's tests"]
 fn role_histories() {
     let (since, event_count) = (Instant::now(), env_setting("SOAK_EVENTS", DEFAULT_EVENT_COUNT));
+    let workload_setting = env_setting("SOAK_WORKLOAD", 0);
     for seed in env_setting("SOAK_SEED", DEFAULT_SEED).. {
         println!(
-            "To replay: SOAK_SEED={seed} SOAK_EVENTS={event_count} TEST_ETCD={} \
+            "To replay: SOAK_SEED={seed} SOAK_EVENTS={event_count} SOAK_WORKLOAD={workload_setting} TEST_ETCD={} \
              cargo test --workspace --test cluster managed_model:: -- --nocapture",
             pkcs11_tests::managed::etcd_program().display()
         );
         let (mut cluster, mut rng) = (VirtualMachines::start(1), SeededRng(seed));
+        // Before the first snapshot, so that a reverted host still has the client and its keys.
+        let mut workload = (workload_setting != 0).then(|| Workload::start(&cluster));
         let mut snapshots = vec![cluster.take_snapshot(A)];
-        (0..event_count).for_each(|_| run_random_event(&mut cluster, &mut snapshots, &mut rng));
+        for _ in 0..event_count {
+            let impact = run_random_event(&mut cluster, &mut snapshots, &mut rng);
+            workload.iter_mut().for_each(|workload| workload.check_event(&cluster, impact));
+        }
         cluster.verify();
+        workload.iter_mut().for_each(|workload| workload.check_event(&cluster, ClientImpact::HostStaysUp));
         if since.elapsed().as_secs() >= env_setting("SOAK_SECONDS", 0) {
             return;
         }
@@ -78,17 +87,23 @@ fn role_histories() {
 }
 
 /// `snapshots` are in the order of their age. There is at least one of each member, and none of another host.
-fn run_random_event(cluster: &mut VirtualMachines, snapshots: &mut Vec<Snapshot>, rng: &mut SeededRng) {
+fn run_random_event(
+    cluster: &mut VirtualMachines,
+    snapshots: &mut Vec<Snapshot>,
+    rng: &mut SeededRng,
+) -> ClientImpact {
     let mut members = cluster.members.clone();
     let possible = EVENTS.into_iter().filter(|(_, _, sizes)| sizes.contains(&members.len()));
     let event = rng.choose(&Vec::from_iter(possible.flat_map(|(event, weight, _)| vec![event; weight])));
     (1..members.len()).for_each(|index| members.swap(index, rng.next_below(index + 1)));
     let host = members[0];
+    let mut impact = ClientImpact::HostStaysUp;
     match event {
         Event::Join => {
             let new = (0..MAX_MEMBERS).find(|host| !members.contains(host)).expect("an unused machine");
             cluster.join(new);
             snapshots.push(cluster.take_snapshot(new));
+            impact = ClientImpact::NewAddress;
         }
         Event::Remove => {
             cluster.remove(host);
@@ -105,14 +120,23 @@ fn run_random_event(cluster: &mut VirtualMachines, snapshots: &mut Vec<Snapshot>
         Event::RenumberOne => {
             cluster.renumber(&[host]);
             cluster.wait_until_healed();
+            impact = if members.len() == 1 { ClientImpact::AllHostsMove } else { ClientImpact::NewAddress };
         }
         Event::RenumberAll => {
             cluster.renumber(&members);
             cluster.reconnect(host);
+            impact = ClientImpact::AllHostsMove;
         }
         Event::CutLink => cluster.interrupt_link(host, members[1]),
-        Event::Reset => cluster.reset(&members[..=rng.next_below(members.len())]),
+        Event::Reset => {
+            let hosts = &members[..=rng.next_below(members.len())];
+            cluster.reset(hosts);
+            if hosts == members {
+                impact = ClientImpact::AllHostsRestart;
+            }
+        }
         Event::NewEpoch => cluster.run(host, &["cluster", "rotate"]),
         Event::NewGeneration => cluster.run(host, &["cluster", "recover", "--force"]),
     }
+    impact
 }

@@ -10,6 +10,7 @@ pub mod served;
 pub mod shared;
 pub mod storm;
 pub mod virtual_machines;
+pub mod workload;
 
 pub use client::Pkcs11Client;
 use cryptoki_sys::*;

@@ -22,6 +22,8 @@ use std::time::{Duration, Instant};
 pub const MAX_MEMBERS: usize = 4;
 /// The index of the machine that runs clones.
 const SPARE: usize = MAX_MEMBERS;
+/// The index of the network namespace for a remote client.
+pub const CLIENT: usize = SPARE + 1;
 /// Each machine has its own loopback interface.
 const METRICS_ADDRESS: &str = "127.0.0.1:9465";
 /// How long a host may call itself fresh after it could have known better.
@@ -69,7 +71,7 @@ pub struct VirtualMachines {
 impl VirtualMachines {
     /// Must run within [`run_in_namespaces`](super::managed_network::run_in_namespaces).
     pub fn start(member_count: usize) -> VirtualMachines {
-        let network = Network::new(SPARE + 1);
+        let network = Network::new(CLIENT + 1);
         let mut cluster = VirtualMachines {
             hosts: (0..=SPARE).map(|host| network.new_host(host)).collect(),
             network,
