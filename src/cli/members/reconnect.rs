@@ -63,7 +63,7 @@ impl Run for Reconnect {
         Err(Failure::new(errors.join(" "))
             .next(
                 "check the address, and that the service runs there. On that host, `strongroom cluster create \
-                 --advertise HOST:PORT` changes the address that it publishes.",
+                 --advertise ADDRESS` changes the address that it publishes.",
             )
             .with_output(output))
     }

@@ -173,6 +173,7 @@ pub static NEVER_COVERED: &[(&[&str], &str)] = &[
             "cluster start",
             "cluster migrate",
             "cluster resync",
+            "cluster reconnect",
             "slot rename",
             "slot share",
         ],
