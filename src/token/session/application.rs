@@ -59,10 +59,12 @@ impl ApplicationHost {
     pub fn log_out(&self, only_slot: Option<u64>, name: &str) -> Result<usize> {
         // End the in-memory logins before storing the logout. Otherwise a client could save its login in between and
         // resume it later.
-        let ended = self.end_logins(only_slot, &|login| login.name == name);
+        let mut ended = Ok(self.end_logins(only_slot, &|login| login.name == name));
         for token in self.tokens.iter().filter(|token| only_slot.is_none_or(|id| id == token.config().id)) {
             let Ok(Some(user)) = token.user(name) else { continue };
             match token.log_out_everywhere(user.id) {
+                // The logout is stored, but only on a host that is being removed.
+                Err(Error::Pending) => ended = Err(Error::Pending),
                 // If the logout cannot be stored but the token has no enrolled remote clients, only warn. Such a token
                 // has issued no login tickets, so no client can resume its login.
                 Err(error) if token.client_ids()?.is_empty() => log::warn!(
@@ -71,7 +73,7 @@ impl ApplicationHost {
                 stored => stored?,
             }
         }
-        Ok(ended)
+        ended
     }
 
     pub fn tokens(&self) -> &[Token] {
