@@ -89,7 +89,7 @@ impl ClusterOverview {
     /// observations over time, which only this host's replicating process has.
     fn peer_sync_state(&self, row: &MemberOverview) -> MemberSyncState {
         let Some(status) = &row.status else { return MemberSyncState::Unheard };
-        if is_silent(row, status) {
+        if is_silent(row, status, self.agent.as_ref().is_some_and(|agent| agent.connected)) {
             return MemberSyncState::Silent;
         }
         // While a process replicates the token, the file changes before its revision is known.
@@ -334,9 +334,12 @@ impl<'a> ClusterObserver<'a> {
 }
 
 /// Returns whether a member is unresponsive. Normally this host's replicating process detects that. If there is no such
-/// process, the timestamp in the member's status is used.
-fn is_silent(row: &MemberOverview, status: &HostStatus) -> bool {
+/// process, or it is not connected, the timestamp in the member's status is used.
+fn is_silent(row: &MemberOverview, status: &HostStatus, is_connected: bool) -> bool {
     let at = humantime::parse_rfc3339(&status.time).ok();
     let age = at.and_then(|at| SystemTime::now().duration_since(at).ok()).unwrap_or_default();
-    row.seen.as_ref().map_or(age >= SILENCE_TIMEOUT, |seen| seen.standing == MemberSyncState::Silent)
+    row.seen
+        .as_ref()
+        .filter(|_| is_connected)
+        .map_or(age >= SILENCE_TIMEOUT, |seen| seen.standing == MemberSyncState::Silent)
 }
