@@ -79,7 +79,7 @@ impl ClusterView {
     /// voters as the host does that reaches the fewest of them, among the hosts whose etcd has a leader.
     pub fn tolerated_failures(&self) -> Option<usize> {
         let count_reached = |from: &HostView| {
-            let is_cut = |id: &String| self.hosts().any(|to| to.id == *id && from.is_cut_off_from(to));
+            let is_cut = |id: &String| self.hosts().any(|to| to.id == *id && from.is_partitioned_from(to));
             self.live_voters().filter(|voter| !voter.host.as_ref().is_some_and(is_cut)).count()
         };
         let working =
@@ -92,7 +92,7 @@ impl ClusterView {
     pub fn cut_links(&self) -> impl Iterator<Item = (&HostView, &HostView)> {
         let pairs = self.hosts().flat_map(|one| self.hosts().map(move |other| (one, other)));
         pairs.filter(|(one, other)| {
-            (&one.name, &one.id) < (&other.name, &other.id) && one.is_cut_off_from(other)
+            (&one.name, &one.id) < (&other.name, &other.id) && one.is_partitioned_from(other)
         })
     }
 
@@ -143,7 +143,7 @@ impl HostView {
     }
 
     /// After a restart, one of the two reports is outdated. So neither may contradict the other.
-    fn is_cut_off_from(&self, other: &HostView) -> bool {
+    fn is_partitioned_from(&self, other: &HostView) -> bool {
         self.responds && other.responds && self.reaches(other).max(other.reaches(self)) == Some(false)
     }
 }

@@ -196,16 +196,17 @@ fn list_host_problems(view: &ClusterView) -> Vec<String> {
         let reason = dial_error.map(|error| format!(" ({error})"));
         if !host.responds {
             problems.push(format!("{name} does not respond at {address}{}", reason.unwrap_or_default()));
-            problems.extend(name_hosts(view, |report| report.awaited.contains(&host.id)).map(|names| {
-format!("{name} may have newer records than {names}: start it, or run `strongroom cluster remove {name}` if it is \
-                     lost for good")
-}));
+            if let Some(names) = name_hosts(view, |report| report.awaited.contains(&host.id)) {
+                problems.push(format!(
+                    "{name} may have newer records than {names}: start it. Only if it is lost for good, run \
+                     `strongroom cluster remove {name}`, which gives up those records"
+                ));
+            }
             continue;
         }
-        problems
-            .extend(reason.map(|reason| {
-                format!("{name} cannot be reached at its published address {address}{reason}")
-            }));
+        if let Some(reason) = reason {
+            problems.push(format!("{name} cannot be reached at its published address {address}{reason}"));
+        }
         match problem {
             Some(problem) => problems.push(format!("etcd on {name}: {problem}")),
             None if state == "down" => problems.push(format!("etcd on {name} is down")),

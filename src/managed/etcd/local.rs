@@ -154,7 +154,7 @@ impl LocalMember {
         &self.state.backlog
     }
 
-    /// Adds to the awaited members. They are stored with the next generation, after the old data has made room.
+    /// Adds to the awaited members. They are stored with the next generation, after the old data has been deleted.
     pub(super) fn await_members(&mut self, members: impl IntoIterator<Item = String>) {
         self.state.backlog.awaited.extend(members);
     }

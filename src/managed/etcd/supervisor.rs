@@ -7,10 +7,11 @@ use super::healing::{self, ConditionTimer};
 use super::leader::{ClusterFacts, Leader, confirmed_members};
 use super::local::LocalMember;
 use super::maintenance::Maintenance;
-use super::plan::Hosts;
+use super::plan::{Hosts, is_responding};
 use crate::peer::{Peers, Quarantine};
 use crate::report::{EtcdState, Generation, HostReport};
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_base::problem::Problem;
@@ -174,7 +175,8 @@ struct Checks {
     outnumbered: ConditionTimer,
     two_leaders: ConditionTimer,
     lost_quorum: ConditionTimer,
-    waiting: ConditionTimer,
+    /// For each host, how long it has been able to send its records while this one waits.
+    sending: BTreeMap<Id, ConditionTimer>,
 }
 
 impl Rounds {
@@ -297,15 +299,19 @@ impl Rounds {
 
     /// Stops waiting for the members that have sent their records to this generation's etcd, or were removed.
     fn check_awaited_members(&mut self) -> Result<()> {
-        let is_waiting = *self.local.backlog() != <_>::default();
-        let is_replicating = self.report.borrow().has_sent_records == Some(true);
-        let waited = self.checks.waiting.observe(is_waiting && is_replicating, Instant::now());
-        if !is_waiting {
+        if *self.local.backlog() == <_>::default() {
+            self.checks.sending.clear();
             return Ok(());
         }
-        let mut pending = self.hosts();
-        let has_sent = |report: &HostReport| report.has_sent_records.unwrap_or(waited > OLDER_HOST_PERIOD);
-        pending.retain(|_, report| !report.as_ref().is_some_and(has_sent));
+        let (mut pending, is_replicating) =
+            (self.hosts(), self.report.borrow().has_sent_records == Some(true));
+        pending.retain(|id, report| {
+            // A host that runs no etcd replicates through the voters.
+            let can_send = is_replicating
+                && report.as_ref().is_some_and(|report| report.has_leader || !is_responding(report.etcd));
+            let lasted = self.checks.sending.entry(*id).or_default().observe(can_send, Instant::now());
+            !report.as_ref().and_then(|report| report.has_sent_records).unwrap_or(lasted > OLDER_HOST_PERIOD)
+        });
         self.local.update_backlog(|backlog| {
             backlog.awaited.retain(|member| pending.keys().any(|id| id.to_string() == *member));
             backlog.is_reverted &= !backlog.awaited.is_empty() || pending.contains_key(&self.own);
@@ -325,8 +331,7 @@ impl Rounds {
 
     /// Founds the next generation without an operator, after copying what the running members of this one have.
     async fn replace_etcd(&mut self) -> Result<()> {
-        let (token, sockets) =
-            (self.token, self.client_sockets(|report| super::plan::is_responding(report.etcd)));
+        let (token, sockets) = (self.token, self.client_sockets(|report| is_responding(report.etcd)));
         if let Some(cluster) = &token.config().cluster {
             let salvage = move || salvage_changes(token, cluster, &sockets, SALVAGE_TIMEOUT);
             tokio::task::spawn_blocking(salvage).await.map_err(|error| Problem::new(error.to_string()))??;

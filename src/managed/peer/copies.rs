@@ -1,6 +1,6 @@
 //! Tells the processes apart that hold one member's key, as after a machine was cloned.
 //!
-//! The process with the oldest open connection is the member. Any other is a copy: it is told so, and is not believed.
+//! The process with the oldest open connection is the member. Any other is a copy: the responses say so, and its updates are ignored.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -34,11 +34,11 @@ impl Connections {
 
     pub(super) fn is_of_copy(&self, connection: &Connection, now: Instant) -> bool {
         // A clone of a machine's memory has the same number, but one process keeps only one connection to this host.
-        let is_twin = |older: &Connection| older.is_inbound && older.run == connection.run;
+        let is_same_run = |older: &Connection| older.is_inbound && older.run == connection.run;
         self.0.first().is_some_and(|oldest| oldest.run != connection.run)
             || connection.is_inbound
                 && connection.has_lasted(now)
-                && self.0.iter().take_while(|other| *other != connection).any(is_twin)
+                && self.0.iter().take_while(|other| *other != connection).any(is_same_run)
     }
 
     /// Returns the addresses of the member and of one copy, once both have lasted.
