@@ -11,6 +11,9 @@ use pkcs11_tests::wait::wait_until;
 use serde_json::Value;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
+use strongroom_managed::etcd::found_offline;
+use strongroom_managed::layout::EtcdLayout;
+use strongroom_model::Id;
 
 /// How long a test watches for a false alarm. The slowest alarm, that of a clone, takes about 10 seconds.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(13);
@@ -41,6 +44,7 @@ tests_in_namespaces! {
     reverted_voter_of_two_hosts_leaves_no_diverged_learner: 2,
     snapshots_may_predate_an_epoch_a_generation_and_a_removal: 3,
     single_host_with_damaged_etcd_data_names_the_command_that_loses_nothing: 1,
+    founder_that_is_killed_before_its_etcd_starts_fills_it_afterwards: 2,
     running_clone_is_critical_until_it_stops: 3,
     one_command_reunites_hosts_that_have_all_moved: 3,
     status_shows_a_cut_link_and_a_wrong_published_address: 3,
@@ -115,6 +119,18 @@ fn single_host_with_damaged_etcd_data_names_the_command_that_loses_nothing(clust
         if text.contains("cluster recover`: it fills a new etcd") { Ok(()) } else { Err(text) }
     });
     cluster.run(A, &["cluster", "recover"]);
+}
+
+fn founder_that_is_killed_before_its_etcd_starts_fills_it_afterwards(cluster: &mut VirtualMachines) {
+    let founder = &cluster.hosts[A];
+    let state = read_state_file(founder);
+    let member = Id::parse(state["host"].as_str().expect("the host").as_bytes()).expect("an ID");
+    founder.kill();
+    // A founder first stores this state.
+    found_offline(&EtcdLayout::of_token(&founder.token_file()), member).expect("found a generation");
+    founder.start();
+    cluster.wait_until_healed();
+    assert_ne!(read_etcd_identities(cluster)[B].generation, state["generation"]);
 }
 
 fn running_clone_is_critical_until_it_stops(cluster: &mut VirtualMachines) {
@@ -195,10 +211,14 @@ struct EtcdIdentity {
     member: u64,
 }
 
+fn read_state_file(host: &ManagedHost) -> Value {
+    let text = std::fs::read(host.directory().join("token.etcd/state.json")).expect("the state file");
+    serde_json::from_slice(&text).expect("JSON")
+}
+
 fn read_etcd_identities(cluster: &VirtualMachines) -> Vec<EtcdIdentity> {
     let read = |host: &ManagedHost| {
-        let text = std::fs::read(host.directory().join("token.etcd/state.json")).expect("the state file");
-        let mut state: Value = serde_json::from_slice(&text).expect("JSON");
+        let mut state = read_state_file(host);
         let member = state["etcd_member"].as_u64().expect("a member of etcd");
         EtcdIdentity { generation: state["generation"].take(), member }
     };

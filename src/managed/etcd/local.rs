@@ -13,6 +13,7 @@ use strongroom_base::problem::Problem;
 use strongroom_model::Id;
 use strongroom_model::config::ManagedEtcd;
 use strongroom_replication::etcd_client::{EtcdClient, EtcdMember, StatusResponse};
+use strongroom_token::store::sync_lock;
 
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(100);
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);
@@ -238,6 +239,8 @@ impl LocalMember {
             // An etcd that was killed during its first start may leave a log without members, and would never elect a
             // leader. No other host has used it yet, and this host sends its records again.
             state::delete_data(self.layout())?;
+            // Replication would otherwise take the empty etcd for that of another cluster.
+            sync_lock::request_resync(&self.config.token)?;
             return self.start(&Bootstrap::Found(generation));
         }
         if self.state.etcd_member.is_some() && state::has_data(self.layout())? {

@@ -348,8 +348,7 @@ impl Rounds {
 
     async fn begin_generation(&mut self) -> Result<()> {
         self.leave_generation();
-        self.local.found(self.newest_generation()).await?;
-        Ok(sync_lock::request_resync(self.token.path()).map(drop)?)
+        self.local.found(self.newest_generation()).await
     }
 
     /// A new etcd is empty, so this host is stale until the members that respond, and those for which they wait, have
