@@ -10,7 +10,6 @@ use super::{Peers, RESPONSE_TIMEOUT, outbound};
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
-use strongroom_client::transport::tls::peer_key;
 use strongroom_model::Id;
 use strongroom_token::Token;
 use tokio::time::sleep;
@@ -47,17 +46,17 @@ impl Peers {
 
 /// A host of release 0.4.0 closes the connection.
 async fn request(relay: &Relay, link: &Link) -> io::Result<DrainResponse> {
-    let address = link.state.lock().connected_to.ok_or(ErrorKind::NotConnected)?;
-    let mut stream = outbound::connect(relay, link.member.id, &[address]).await?;
-    if peer_key(stream.get_ref().1) != Some(link.member.signing_key) {
-        return Err(io::Error::other("another host answers at its address"));
-    }
+    let mut stream = outbound::connect_for_request(relay, link).await?;
     message::send(&mut stream, &Request::Drain).await?;
     message::receive(&mut stream).await
 }
 
 /// Serves a member's request to drain this host.
 pub(super) async fn serve(relay: &Relay, link: &Link, mut stream: ServerStream) -> io::Result<()> {
+    // A copy's records say nothing about those of the member, and a reverted host has forgotten some of its own.
+    if relay.quarantine().is_some() {
+        return Err(ErrorKind::PermissionDenied.into());
+    }
     let _permit = link.inbound_exchanges.try_acquire().map_err(io::Error::other)?;
     let (requester, own) = (link.member.id, relay.roster().own);
     let fence = move |token: &Token| {

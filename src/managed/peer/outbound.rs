@@ -58,8 +58,22 @@ async fn dial(relay: &Relay, link: &Link, resolved: &mut Vec<SocketAddr>) -> io:
     connect(relay, link.member.id, resolved).await
 }
 
+/// Opens a further connection to a member that answers this host's updates, for a tunnel or a drain. A quarantined host
+/// gets none, because it cannot speak for the member whose key it has.
+pub(super) async fn connect_for_request(relay: &Relay, link: &Link) -> io::Result<ClientStream> {
+    if relay.quarantine().is_some() {
+        return Err(ErrorKind::PermissionDenied.into());
+    }
+    let address = link.state.lock().connected_to.ok_or(ErrorKind::NotConnected)?;
+    let stream = connect(relay, link.member.id, &[address]).await?;
+    if peer_key(stream.get_ref().1) != Some(link.member.signing_key) {
+        return Err(io::Error::other("another host answers at its address"));
+    }
+    Ok(stream)
+}
+
 /// Completes a handshake with whichever host answers for the member.
-pub(super) async fn connect(relay: &Relay, member: Id, addresses: &[SocketAddr]) -> io::Result<ClientStream> {
+async fn connect(relay: &Relay, member: Id, addresses: &[SocketAddr]) -> io::Result<ClientStream> {
     let roster = relay.roster();
     let identity =
         roster.identity.clone().ok_or_else(|| io::Error::other("this host has left the cluster"))?;

@@ -59,6 +59,19 @@ async fn tunnels_carry_bytes_between_hosts_of_one_generation() {
 }
 
 #[tokio::test]
+async fn quarantined_host_neither_drains_nor_is_drained() {
+    let [a, b] = start_hosts().await;
+    wait_until("the hosts are connected", async || a.is_connected_to(&b) && b.is_connected_to(&a)).await;
+    let is_fenced = |host: &Host| host.token.store().unwrap().local_value("write-fence").unwrap().is_some();
+    a.peers().0.counters.lock().witnesses.insert(b.id);
+    assert!(!a.peers().drain(b.id).await && !b.peers().drain(a.id).await);
+    assert!(!is_fenced(&a) && !is_fenced(&b));
+    a.peers().acknowledge_revert(&[b.id].into());
+    a.peers().drain(b.id).await;
+    assert!(is_fenced(&b));
+}
+
+#[tokio::test]
 async fn unknown_key_and_removed_member_get_no_tunnel() {
     let [a, b, c] = create_hosts().await;
     a.start().await;

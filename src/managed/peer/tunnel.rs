@@ -1,7 +1,7 @@
 //! Tunnels, each of which carries one connection from a Unix socket on this host to a socket of another member's etcd.
 //! They connect only members that have the same generation of etcd.
 
-use super::link::{Link, TunnelGroup};
+use super::link::{Link, LinkState, TunnelGroup};
 use super::message::{self, EtcdSocket, Request, TunnelResponse};
 use super::relay::Relay;
 use super::tls::{ClientStream, ServerStream, within};
@@ -10,7 +10,6 @@ use crate::layout::connect_socket;
 use crate::report::Generation;
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
-use strongroom_client::transport::tls::peer_key;
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional_with_sizes};
 use tokio::net::UnixStream;
 
@@ -35,29 +34,26 @@ pub(super) async fn open(
         if let Some(failed_at) = failed_at.filter(|at| at.elapsed() < RETRY_INTERVAL) {
             tokio::time::sleep_until((failed_at + RETRY_INTERVAL).into()).await;
         }
-        let address = {
-            let state = link.state.lock();
-            let has_generation = state.report.as_ref().is_some_and(|one| one.generation == Some(generation));
-            state.connected_to.filter(|_| has_generation).ok_or(ErrorKind::NotConnected)?
+        let is_reachable = |state: &LinkState| {
+            state.connected_to.is_some()
+                && state.report.as_ref().is_some_and(|report| report.generation == Some(generation))
         };
-        let remote = async {
-            request(outbound::connect(relay, link.member.id, &[address]).await?, link, socket, generation)
-                .await
-        };
-        copy(local, remote.await.inspect_err(|_| *group.failed_at.lock() = Some(Instant::now()))?).await
+        if !is_reachable(&link.state.lock()) {
+            return Err(ErrorKind::NotConnected.into());
+        }
+        let remote = request(relay, link, socket, generation).await;
+        copy(local, remote.inspect_err(|_| *group.failed_at.lock() = Some(Instant::now()))?).await
     };
     run_while_allowed(relay, link, group, generation, tunnel).await
 }
 
 async fn request(
-    mut stream: ClientStream,
+    relay: &Relay,
     link: &Link,
     socket: EtcdSocket,
     generation: Generation,
 ) -> io::Result<ClientStream> {
-    if peer_key(stream.get_ref().1) != Some(link.member.signing_key) {
-        return Err(io::Error::other("another host answers at its address"));
-    }
+    let mut stream = outbound::connect_for_request(relay, link).await?;
     let response = within(RESPONSE_TIMEOUT, async {
         message::send(&mut stream, &Request::Tunnel(socket, generation)).await?;
         message::receive::<TunnelResponse>(&mut stream).await
