@@ -174,7 +174,7 @@ pub fn describe_hosts(token: &Token) -> Result<HostsInfo> {
     let freshness = token.freshness();
     let stale_reason = match (freshness.stale_reason, freshness.verdict) {
         (Some(reason), _) => Some(reason.to_string()),
-        (None, SyncVerdict::CutOff { reason, is_reconnecting: false }) => Some(reason),
+        (None, SyncVerdict::Partitioned { reason, is_reconnecting: false }) => Some(reason),
         (None, _) => None,
     };
     let name: String = this.into_iter().map(|member| member.name).collect();

@@ -22,7 +22,7 @@ const DIVERGED_ALERT_SECONDS: u64 = 20;
 pub(super) enum MemberState {
     NotReplicating,
     Reading { done: u64, all: u64 },
-    CutOff,
+    Partitioned,
     Unknown,
     Observed(MemberSyncState),
 }
@@ -35,7 +35,7 @@ impl MemberState {
         match row.this_host.then_some(&overview.verdict) {
             Some(SyncVerdict::NotRunning) => MemberState::NotReplicating,
             Some(&SyncVerdict::Reading { done, all, .. }) => MemberState::Reading { done, all },
-            Some(SyncVerdict::Connecting | SyncVerdict::CutOff { .. }) => MemberState::CutOff,
+            Some(SyncVerdict::Connecting | SyncVerdict::Partitioned { .. }) => MemberState::Partitioned,
             Some(SyncVerdict::Unconfirmed(_)) if row.standing.is_some() => BEHIND,
             _ => row.standing.map_or(MemberState::Unknown, MemberState::Observed),
         }
@@ -45,7 +45,7 @@ impl MemberState {
         let words = match self {
             MemberState::NotReplicating => "not replicating",
             MemberState::Reading { done, all } => return format!("reads {done} of {all}"),
-            MemberState::CutOff => "cut off",
+            MemberState::Partitioned => "cut off",
             MemberState::Unknown => "not known",
             IN_SYNC => "in sync",
             BEHIND => "behind",
@@ -349,7 +349,7 @@ fn find_replication_problem(overview: &ClusterOverview) -> Option<(AlertLevel, S
     match (&overview.verdict, &overview.stale_reason) {
         (_, Some(reason @ StaleReason::Removed)) => critical(format!("this host is stale: {reason}")),
         (SyncVerdict::NotRunning, _) => critical("replication is not running on this host".into()),
-        (SyncVerdict::CutOff { reason, .. }, _) => critical(format!("this host is cut off: {reason}")),
+        (SyncVerdict::Partitioned { reason, .. }, _) => critical(format!("this host is cut off: {reason}")),
         (SyncVerdict::Connecting, _) => {
             critical(format!("this host is cut off: {}", StaleReason::Connecting))
         }

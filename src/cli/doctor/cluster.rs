@@ -104,7 +104,7 @@ fn check_cluster_connection(check: String, token: &Token) -> Option<Finding> {
         SyncVerdict::Unconfirmed(reason) => {
             Finding::warning(check, format!("this host is stale: {reason}"), status)
         }
-        SyncVerdict::CutOff { reason, .. } => Finding::warning(
+        SyncVerdict::Partitioned { reason, .. } => Finding::warning(
             check,
             format!("cut off: {reason}"),
             "See docs/cluster-troubles.md, \"Why a host is cut off\".",

@@ -1,6 +1,7 @@
 //! Tells the processes apart that hold one member's key, as after a machine was cloned.
 //!
-//! The process with the oldest open connection is the member. Any other is a copy: the responses say so, and its updates are ignored.
+//! The process with the oldest open connection is the member. Any other is a copy: the responses say so, and its
+//! updates are ignored.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};

@@ -39,7 +39,7 @@ pub enum SyncVerdict {
     NotRunning,
     Connecting,
     /// Writers wait while the host is reconnecting, and otherwise fail at once.
-    CutOff {
+    Partitioned {
         reason: String,
         is_reconnecting: bool,
     },
@@ -74,7 +74,7 @@ impl SyncVerdict {
         let Some(status) = status else { return SyncVerdict::NotRunning };
         match status.reading {
             // While the process is connected, `last_error` is an old warning.
-            _ if !status.connected && !status.last_error.is_empty() => SyncVerdict::CutOff {
+            _ if !status.connected && !status.last_error.is_empty() => SyncVerdict::Partitioned {
                 reason: printable(&status.last_error),
                 is_reconnecting: status.returning,
             },
@@ -104,11 +104,13 @@ impl StaleReason {
     /// Explains why a host with this replicating process is stale.
     fn from_status(status: Option<&ReplicationStatus>) -> StaleReason {
         match (SyncVerdict::from_status(status), status.and_then(|status| status.doubt.as_ref())) {
-            (SyncVerdict::CutOff { reason, .. }, _) if reason == DISK_FULL_ERROR => StaleReason::DiskFull,
+            (SyncVerdict::Partitioned { reason, .. }, _) if reason == DISK_FULL_ERROR => {
+                StaleReason::DiskFull
+            }
             (_, Some(doubt)) => StaleReason::InDoubt(printable(doubt)),
             (SyncVerdict::NotRunning, _) => StaleReason::NotRunning,
             (SyncVerdict::Connecting, _) => StaleReason::Connecting,
-            (SyncVerdict::CutOff { reason, .. }, _) => StaleReason::Disconnected(reason),
+            (SyncVerdict::Partitioned { reason, .. }, _) => StaleReason::Disconnected(reason),
             (SyncVerdict::Reading { .. }, _) => StaleReason::CatchingUp,
             (SyncVerdict::InSync | SyncVerdict::Unconfirmed(_), _) => {
                 StaleReason::Stalled(status.map_or(0, |status| status.pid))

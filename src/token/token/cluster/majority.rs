@@ -72,7 +72,9 @@ pub fn quorum_reachability(path: &std::path::Path) -> QuorumReachability {
         SyncVerdict::InSync | SyncVerdict::Unconfirmed(_) | SyncVerdict::Reading { is_sending: true, .. } => {
             QuorumReachability::Reachable
         }
-        SyncVerdict::CutOff { reason, is_reconnecting: false } => QuorumReachability::Unreachable(reason),
+        SyncVerdict::Partitioned { reason, is_reconnecting: false } => {
+            QuorumReachability::Unreachable(reason)
+        }
         SyncVerdict::NotRunning if sync_lock::agent_pid(path).is_none() => QuorumReachability::NoAgent,
         _ => QuorumReachability::Connecting,
     }
