@@ -1,0 +1,175 @@
+//! The supervisor's steps when a history is in doubt: it replaces this host's etcd member, or etcd as a whole, and keeps
+//! the host stale until the others have sent their records. `healing` and `hashes` make the decisions.
+
+use super::Rounds;
+use crate::etcd::Result;
+use crate::etcd::hashes::HashCheck;
+use crate::etcd::healing::{self, ConditionTimer};
+use crate::etcd::plan::{Hosts, is_responding};
+use crate::peer::Quarantine;
+use crate::report::{Generation, HostReport};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use strongroom_base::problem::Problem;
+use strongroom_model::Id;
+use strongroom_replication::etcd_client::EtcdMember;
+use strongroom_replication::salvage::salvage_changes;
+use strongroom_token::store::{sync_lock, sync_time};
+
+/// How long the reports must show two etcds in one generation. A deposed leader steps down sooner.
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long a host of release 0.4.0, which does not say when it is done, gets to send its records to a working etcd.
+const OLDER_HOST_PERIOD: Duration = Duration::from_secs(5);
+/// How long each surviving etcd member is read before the supervisor founds a generation.
+const SALVAGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The checks of one generation that span several rounds.
+#[derive(Default)]
+pub(super) struct Checks {
+    hashes: HashCheck,
+    outnumbered: ConditionTimer,
+    two_leaders: ConditionTimer,
+    lost_quorum: ConditionTimer,
+    /// For each host, how long it has been able to send its records while this one waits.
+    sending: BTreeMap<Id, ConditionTimer>,
+}
+
+impl Checks {
+    /// Restarts the checks that only a working voter makes.
+    pub(super) fn forget_divergence(&mut self) {
+        (self.hashes, self.outnumbered) = <_>::default();
+    }
+}
+
+impl Rounds {
+    pub(super) fn newest_generation(&self) -> Option<Generation> {
+        self.peers.list().into_iter().filter_map(|peer| peer.report?.generation).max()
+    }
+
+    pub(super) fn obey_quarantine(&mut self) -> Result<()> {
+        if let Some(Quarantine::Reverted(witnesses)) = self.peers.quarantine() {
+            self.distrust_member()?;
+            self.local.update_backlog(|backlog| {
+                backlog.awaited.extend(witnesses.iter().map(Id::to_string));
+                backlog.is_reverted = true;
+            })?;
+            log::warn!(
+                "cluster: this host was reverted to an earlier state, and is stale until it has caught up"
+            );
+            self.publish(None);
+            self.peers.acknowledge_revert(&witnesses);
+        }
+        if self.peers.quarantine() == Some(Quarantine::Copy) {
+            self.local.kill();
+            sync_time::revoke_lease(self.token.path())?;
+            return Err(Problem::new(
+                "Another process runs as this member, so this one takes no part in the cluster.",
+            )
+            .next("If this lasts, stop one of the two."));
+        }
+        Ok(())
+    }
+
+    /// Gives up this host's etcd member, and whatever the host has concluded from it.
+    pub(super) fn distrust_member(&mut self) -> Result<()> {
+        let stored = self.local.distrust();
+        self.members.send_replace(Vec::new());
+        sync_time::revoke_lease(self.token.path())?;
+        // That member alone may have acknowledged some of this host's changes.
+        sync_lock::request_resync(self.token.path())?;
+        stored
+    }
+
+    /// Stops waiting for the members that have sent their records to this generation's etcd, or were removed.
+    pub(super) fn check_awaited_members(&mut self) -> Result<()> {
+        if *self.local.backlog() == <_>::default() {
+            self.checks.sending.clear();
+            return Ok(());
+        }
+        let (mut pending, is_replicating) =
+            (self.hosts(), self.report.borrow().has_sent_records == Some(true));
+        pending.retain(|id, report| {
+            // A host that runs no etcd replicates through the voters.
+            let can_send = is_replicating
+                && report.as_ref().is_some_and(|report| report.has_leader || !is_responding(report.etcd));
+            let lasted = self.checks.sending.entry(*id).or_default().observe(can_send, Instant::now());
+            !report.as_ref().and_then(|report| report.has_sent_records).unwrap_or(lasted > OLDER_HOST_PERIOD)
+        });
+        self.local.update_backlog(|backlog| {
+            backlog.awaited.retain(|member| pending.keys().any(|id| id.to_string() == *member));
+            backlog.is_reverted &= !backlog.awaited.is_empty() || pending.contains_key(&self.own);
+        })
+    }
+
+    pub(super) fn is_founding_due(&mut self) -> bool {
+        let plan = healing::choose_founder(&self.hosts()).filter(|(founder, _)| {
+            let own_list = self.peers.own_report().list_number;
+            *founder == self.own
+                && !self.peers.has_outdated_list()
+                && self.peers.list().iter().all(|peer| peer.list_number <= own_list)
+        });
+        let lasted = self.checks.lost_quorum.observe(plan.is_some(), Instant::now());
+        plan.is_some_and(|(_, timeout)| lasted > timeout)
+    }
+
+    /// Founds the next generation without an operator, after copying what the running members of this one have.
+    pub(super) async fn replace_etcd(&mut self) -> Result<()> {
+        let (token, sockets) = (self.token, self.client_sockets(|report| is_responding(report.etcd)));
+        if let Some(cluster) = &token.config().cluster {
+            let salvage = move || salvage_changes(token, cluster, &sockets, SALVAGE_TIMEOUT);
+            tokio::task::spawn_blocking(salvage).await.map_err(|error| Problem::new(error.to_string()))??;
+        }
+        // etcd may have had a member that this host did not know.
+        self.peers.refresh().await;
+        if self.is_founding_due() {
+            log::warn!("cluster: too few members of etcd are sound, so this host starts a new generation");
+            self.begin_generation().await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn begin_generation(&mut self) -> Result<()> {
+        self.leave_generation();
+        self.local.found(self.newest_generation()).await
+    }
+
+    /// A new etcd is empty, so this host is stale until the members that respond, and those for which they wait, have
+    /// filled it.
+    pub(super) fn leave_generation(&mut self) {
+        (self.voter, self.membership_problem, self.leader, self.checks) = <_>::default();
+        self.members.send_replace(Vec::new());
+        let (own, is_joining) = (self.own.to_string(), self.local.generation().is_none());
+        for peer in self.peers.list().into_iter().filter(|peer| peer.responds) {
+            let awaited = peer.report.unwrap_or_default().awaited.into_iter().filter(|member| *member != own);
+            self.local.await_members(awaited.chain((!is_joining).then(|| peer.id.to_string())));
+        }
+    }
+
+    /// Returns the client sockets of the etcd members that this host can reach and `is_wanted` selects, its own first.
+    fn client_sockets(&self, is_wanted: impl Fn(&HostReport) -> bool) -> Vec<std::path::PathBuf> {
+        let (mut hosts, layout) = (self.hosts(), self.local.layout());
+        hosts.retain(|_, report| report.as_ref().is_some_and(&is_wanted));
+        let own = hosts.remove(&self.own).map(|_| layout.client_socket());
+        own.into_iter()
+            .chain(hosts.into_keys().map(|id| layout.voter_socket(id)).filter(|path| path.exists()))
+            .collect()
+    }
+
+    /// Returns why this voter cannot be part of the cluster's etcd, if that is so.
+    pub(super) fn find_divergence(&mut self, hosts: &Hosts, members: &[EtcdMember]) -> Option<&'static str> {
+        let version = self.report.borrow().etcd_version.clone();
+        let voters = members.iter().filter(|member| !member.is_learner).count();
+        // Versions of etcd differ in what they hash.
+        let sockets = self.client_sockets(|report| report.is_voter() && report.etcd_version == version);
+        if self.checks.hashes.has_diverged(voters, sockets) {
+            return Some("has other contents than the majority");
+        }
+        let lasted = self.checks.outnumbered.observe(healing::is_outnumbered(hosts, members), Instant::now());
+        (lasted > SPLIT_TIMEOUT).then_some("is not the one in which the other hosts vote")
+    }
+
+    pub(super) fn sees_two_leaders(&mut self) -> bool {
+        let has_two_leaders = healing::has_two_leaders(&self.hosts());
+        self.checks.two_leaders.observe(has_two_leaders, Instant::now()) > SPLIT_TIMEOUT
+    }
+}
