@@ -89,7 +89,8 @@ impl ClusterOverview {
     /// observations over time, which only this host's replicating process has.
     fn peer_sync_state(&self, row: &MemberOverview) -> MemberSyncState {
         let Some(status) = &row.status else { return MemberSyncState::Unheard };
-        if is_silent(row, status, self.agent.as_ref().is_some_and(|agent| agent.connected)) {
+        let is_connected = self.agent.as_ref().is_some_and(|agent| agent.connected);
+        if is_silent(row, status, is_connected) {
             return MemberSyncState::Silent;
         }
         // While a process replicates the token, the file changes before its revision is known.
@@ -100,8 +101,8 @@ impl ClusterOverview {
             return if is_same { MemberSyncState::InStep } else { MemberSyncState::Differs };
         }
         // An older build, which publishes no `pending_seconds`, mistakes changes in transit for a difference.
-        let is_observed = self.agent.as_ref().is_some_and(|agent| agent.connected)
-            && self.agent_status().is_some_and(|own| own.pending_seconds.is_some());
+        let is_observed =
+            is_connected && self.agent_status().is_some_and(|own| own.pending_seconds.is_some());
         match row.seen.as_ref().filter(|_| is_observed).map(|seen| seen.standing) {
             Some(observed @ (MemberSyncState::InStep | MemberSyncState::Differs)) => observed,
             _ if status.has_all_changes(self.newest) => MemberSyncState::InStep,
