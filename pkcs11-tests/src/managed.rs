@@ -242,6 +242,14 @@ impl ManagedHost {
         self.daemon()?.find_etcd_child()
     }
 
+    /// Builds an `etcdctl` command for the host's own etcd.
+    pub fn etcdctl(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new("etcdctl");
+        command.current_dir(self.directory().join("token.etcd/work"));
+        command.args(["--endpoints=unix://client:0", "--command-timeout=30s"]).args(arguments);
+        command
+    }
+
     /// Starts `strongroom serve`, and waits until it accepts connections. It may not have reached etcd yet.
     pub fn start(&self) {
         self.spawn_daemon(&[]);

@@ -17,6 +17,7 @@ use strongroom_model::Id;
 
 /// How long a test watches for a false alarm. The slowest alarm, that of a clone, takes about 10 seconds.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(13);
+const ETCD_DATABASE: &str = "token.etcd/work/data/member/snap/db";
 
 /// Makes each function a test, which gets a cluster of so many hosts in namespaces of its own.
 macro_rules! tests_in_namespaces {
@@ -45,6 +46,7 @@ tests_in_namespaces! {
     snapshots_may_predate_an_epoch_a_generation_and_a_removal: 3,
     single_host_with_damaged_etcd_data_names_the_command_that_loses_nothing: 1,
     founder_that_is_killed_before_its_etcd_starts_fills_it_afterwards: 2,
+    voter_whose_contents_differ_is_replaced: 3,
     running_clone_is_critical_until_it_stops: 3,
     one_command_reunites_hosts_that_have_all_moved: 3,
     status_shows_a_cut_link_and_a_wrong_published_address: 3,
@@ -110,7 +112,7 @@ fn snapshots_may_predate_an_epoch_a_generation_and_a_removal(cluster: &mut Virtu
 fn single_host_with_damaged_etcd_data_names_the_command_that_loses_nothing(cluster: &mut VirtualMachines) {
     let host = &cluster.hosts[A];
     host.kill();
-    let database = host.directory().join("token.etcd/work/data/member/snap/db");
+    let database = host.directory().join(ETCD_DATABASE);
     let database = std::fs::File::options().write(true).open(database).expect("etcd's database");
     database.write_all_at(&[0xff; 1 << 17], 0).expect("damage the database");
     host.start();
@@ -131,6 +133,29 @@ fn founder_that_is_killed_before_its_etcd_starts_fills_it_afterwards(cluster: &m
     founder.start();
     cluster.wait_until_healed();
     assert_ne!(read_etcd_identities(cluster)[B].generation, state["generation"]);
+}
+
+/// etcd's database has no checksums, so the voter runs normally with the altered value.
+fn voter_whose_contents_differ_is_replaced(cluster: &mut VirtualMachines) {
+    const VALUE: &str = "a value that only this test writes";
+    let (mut expected, host) = (read_etcd_identities(cluster), &cluster.hosts[C]);
+    host.etcdctl(&["put", "marker", VALUE]).expect_success();
+    host.stop();
+    let path = host.directory().join(ETCD_DATABASE);
+    let mut database = std::fs::read(&path).expect("etcd's database");
+    for start in 0..database.len() {
+        if database[start..].starts_with(VALUE.as_bytes()) {
+            database[start] = b'A';
+        }
+    }
+    std::fs::write(&path, database).expect("alter the database");
+    host.start();
+    wait_until("the host finds the difference", || host.log().contains("other contents than the majority"));
+    cluster.wait_until_healed();
+    let identities = read_etcd_identities(cluster);
+    assert_ne!(identities[C].member, expected[C].member);
+    expected[C].member = identities[C].member;
+    assert_eq!(identities, expected, "the other voters keep their members");
 }
 
 fn running_clone_is_critical_until_it_stops(cluster: &mut VirtualMachines) {

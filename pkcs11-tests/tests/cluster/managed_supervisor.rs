@@ -81,20 +81,11 @@ fn wait_for_field(observer: &ManagedHost, host: &ManagedHost, field: &str, text:
     });
 }
 
-fn etcdctl(host: &ManagedHost, arguments: &[&str]) -> Command {
-    let mut command = Command::new("etcdctl");
-    command
-        .current_dir(etcd_path(host, "work"))
-        .args(["--endpoints=unix://client:0", "--command-timeout=30s"]);
-    command.args(arguments);
-    command
-}
-
 /// Overwrites one key with 1 MiB, which adds that much to etcd's history. Returns whether etcd has accepted it.
 fn write_filler(host: &ManagedHost) -> bool {
     let filler = host.directory().join("filler");
     fs::write(&filler, vec![b'x'; MIB as usize]).unwrap();
-    etcdctl(host, &["put", "filler"]).stdin(File::open(filler).unwrap()).run().status.success()
+    host.etcdctl(&["put", "filler"]).stdin(File::open(filler).unwrap()).run().status.success()
 }
 
 /// Starts the service with a secret in its environment and an open descriptor of the token, and returns the names of
@@ -249,21 +240,21 @@ fn voters_defragment_and_drop_a_member_of_no_host() {
     let size = |host| fs::metadata(database(host)).unwrap().len();
     wait_for_voters(&hosts[0], 3, &[]);
     let url = "--peer-urls=unix://m11111111-1111-1111-1111-111111111111:0";
-    etcdctl(&hosts[0], &["member", "add", "stray", "--learner", url]).expect_success();
+    hosts[0].etcdctl(&["member", "add", "stray", "--learner", url]).expect_success();
     assert!((0..20).all(|_| write_filler(&hosts[0])));
     wait_until("all databases have grown", || hosts.iter().all(|host| size(host) > 20 * MIB));
     let deleted: Value =
-        serde_json::from_str(&etcdctl(&hosts[0], &["del", "filler", "-w=json"]).expect_success()).unwrap();
-    etcdctl(&hosts[0], &["compact", &deleted["header"]["revision"].to_string()]).expect_success();
+        serde_json::from_str(&hosts[0].etcdctl(&["del", "filler", "-w=json"]).expect_success()).unwrap();
+    hosts[0].etcdctl(&["compact", &deleted["header"]["revision"].to_string()]).expect_success();
     poll_slowly("all databases have shrunk", || {
         // etcd counts pages as free only after later writes, of which an idle cluster has few.
-        etcdctl(&hosts[0], &["put", "filler", ""]).run();
+        hosts[0].etcdctl(&["put", "filler", ""]).run();
         let sizes = hosts.each_ref().map(size);
         // etcd 3.5 allocates 16 MiB in advance.
         sizes.iter().all(|size| *size < 18 * MIB).then_some(()).ok_or(format!("{sizes:?}"))
     });
     poll_slowly("etcd has dropped the stray member", || {
-        let members = etcdctl(&hosts[0], &["member", "list"]).expect_success();
+        let members = hosts[0].etcdctl(&["member", "list"]).expect_success();
         (members.lines().count() == 3).then_some(()).ok_or(members)
     });
     hosts[1].create_key("afterwards");

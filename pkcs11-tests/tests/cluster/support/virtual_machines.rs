@@ -442,9 +442,8 @@ pub fn set_service_option(host: &ManagedHost, option: &str, value: &str) {
 
 /// Reads all that a host's own etcd has at a revision. Revision 0 is the latest.
 fn read_etcd(host: &ManagedHost, revision: &Value) -> Result<Value, String> {
-    let mut command = Command::new("etcdctl");
-    command.current_dir(host.directory().join("token.etcd/work")).arg("--endpoints=unix://client:0");
-    command.args(["get", "", "--prefix", "--consistency=s", "-w=json", &format!("--rev={revision}")]);
+    let mut command =
+        host.etcdctl(&["get", "", "--prefix", "--consistency=s", "-w=json", &format!("--rev={revision}")]);
     Ok(serde_json::from_slice(&try_run(&mut command)?).expect("JSON"))
 }
 
