@@ -162,9 +162,14 @@ pub fn enroll(hosts: &[&Host], name: &str, extra_arguments: &[&str]) -> PathBuf 
 
 /// Loads and initialises a separate copy of the library, to act as an application on a client machine.
 pub fn load_client_module(client: &Path) -> Module {
+    load_module_copy(&module_path(), client)
+}
+
+/// Like [`load_client_module`], with another library than the one under test.
+pub fn load_module_copy(library: &Path, client: &Path) -> Module {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let copy = client.with_file_name(format!("library-{}.so", COUNT.fetch_add(1, Ordering::Relaxed)));
-    std::fs::copy(module_path(), &copy).expect("a copy of the library");
+    std::fs::copy(library, &copy).expect("a copy of the library");
     let module = Module::load_from(&copy);
     module.initialize(client).expect("C_Initialize");
     module

@@ -3,7 +3,8 @@
 //! ratios, and exits with 1 if a performance target is missed. A cluster with a managed etcd is compared with one that
 //! has an external etcd.
 //!
-//! Usage: `cluster MODULE.so [RECORDS]`. The `strongroom` executable must be in the same directory as the module.
+//! Usage: `cluster MODULE.so [RECORDS]`, or `cluster MODULE.so --against EARLIER.so` to compare two builds instead. The
+//! `strongroom` executable must be in the same directory as its module.
 
 mod bare;
 mod hosts;
@@ -18,7 +19,6 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1).filter(|argument| !argument.starts_with("--"));
     let module = arguments.next().expect("usage: cluster MODULE.so [RECORDS]");
-    let records: usize = arguments.next().map_or(100_000, |number| number.parse().expect("a number"));
     // For profiling: `ONLY=stream`, for example, runs only that benchmark and its prerequisites.
     let only = std::env::var("ONLY").unwrap_or_default();
     let is_selected = |name: &str| only.is_empty() || only.split(',').any(|one| one == name);
@@ -26,6 +26,12 @@ fn main() -> ExitCode {
     println!("Three hosts and three etcd members run on this machine.");
     // SAFETY: this process has no other thread yet.
     unsafe { std::env::set_var("STRONGROOM_MODULE", &module) };
+    if std::env::args().any(|argument| argument == "--against") {
+        let earlier = arguments.next().expect("the earlier build's module");
+        managed::compare_builds([module.as_ref(), earlier.as_ref()], &mut targets);
+        return targets.finish();
+    }
+    let records: usize = arguments.next().map_or(100_000, |number| number.parse().expect("a number"));
     if is_selected("managed") {
         managed::measure_setup_and_latency(module.as_ref(), &mut targets);
     }

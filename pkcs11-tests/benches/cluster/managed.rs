@@ -1,22 +1,25 @@
 //! Measures a cluster with a managed etcd: how long it takes to set up, and its write latency beside that of a cluster
-//! with an external etcd. Both run the same etcd program.
+//! with an external etcd, or of an earlier build. All run the same etcd program.
 
 use crate::hosts::{A, B, C, Hosts, wait_for};
 use cryptoki_sys::*;
 use pkcs11_tests::etcd::{Etcd, etcd_program};
 use pkcs11_tests::keys::{bytes, number, yes};
-use pkcs11_tests::managed::{ManagedHost, form_cluster, host_name};
-use pkcs11_tests::network::load_client_module;
+use pkcs11_tests::managed::{ManagedHost, form_cluster, host_name, wait_until_converged};
+use pkcs11_tests::network::{load_client_module, load_module_copy};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::statistics::interleave;
+use pkcs11_tests::statistics::{Samples, interleave};
 use pkcs11_tests::targets::Target::AtMost;
-use pkcs11_tests::targets::{PerformanceTargets, milliseconds};
+use pkcs11_tests::targets::{NO_REGRESSION, PerformanceTargets, milliseconds, process_cpu_time};
 use pkcs11_tests::{Module, call};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// In each round, each of the three hosts of each cluster creates one key.
 const ROUND_COUNT: usize = 200;
+const IDLE_ROUND_COUNT: usize = 12;
+/// An idle host publishes its status once in this time.
+const IDLE_ROUND_TIME: Duration = Duration::from_secs(5);
 
 pub fn measure_setup_and_latency(library: &Path, targets: &mut PerformanceTargets) {
     println!("\nA managed etcd, which runs {}:", etcd_program().display());
@@ -54,8 +57,6 @@ fn sign_with_only_key(client: &Module) {
     assert_eq!(call!(client, C_Finalize, std::ptr::null_mut()), CKR_OK);
 }
 
-/// Compares the time to create a key with durability `quorum`. The hosts take turns, because a write is faster on the
-/// host whose etcd is the leader.
 fn compare_latency(library: &Path, managed: &[ManagedHost; 3], targets: &mut PerformanceTargets) {
     let mut external = Hosts::new(library, Etcd::start_without_links);
     external.add_third_host();
@@ -64,14 +65,7 @@ fn compare_latency(library: &Path, managed: &[ManagedHost; 3], targets: &mut Per
         modules.each_ref().map(|module| (module, module.user())),
         [A, B, C].map(|host| (&external.module, external.open_user_session(host))),
     ];
-    let mut key_count = 0;
-    let [managed_ms, external_ms] = interleave(ROUND_COUNT, |cluster| {
-        let times = clusters[cluster].map(|(module, session)| {
-            key_count += 1;
-            time_key_creation(module, session, &format!("key-{key_count}"))
-        });
-        times.iter().sum::<f64>() / times.len() as f64
-    });
+    let [managed_ms, external_ms] = time_key_creations(clusters);
     let (managed, external) = (managed_ms.median(), external_ms.median());
     println!("  creating a key: median {managed:.2} ms, and {external:.2} ms with an external etcd");
     let ratio = managed_ms.ratio_to(&external_ms);
@@ -83,6 +77,77 @@ fn compare_latency(library: &Path, managed: &[ManagedHost; 3], targets: &mut Per
     for module in &modules {
         assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
     }
+}
+
+/// Compares a cluster of this build with one of an earlier build, whose command is beside its library.
+pub fn compare_builds(libraries: [&Path; 2], targets: &mut PerformanceTargets) {
+    let clusters = libraries.map(|library| {
+        let mut hosts = [A, B, C].map(|index| ManagedHost::new(&host_name(index)));
+        hosts.iter_mut().for_each(|host| host.program = Some(library.with_file_name("strongroom")));
+        form_cluster(&hosts);
+        wait_until_converged(&hosts.each_ref());
+        hosts
+    });
+    let [own, earlier] = measure_idle_load(&clusters);
+    println!(
+        "  three idle hosts use {:.2}% of a core, and {:.2}% with the earlier build",
+        own.median(),
+        earlier.median()
+    );
+    let extra = own.combine(&earlier, |own, earlier| own - earlier).estimate();
+    targets.check("Load of three idle hosts beyond the earlier build's, % of a core", extra, AtMost(0.5));
+
+    let modules = [0, 1]
+        .map(|build| clusters[build].each_ref().map(|host| load_module_copy(libraries[build], &host.config)));
+    let [own, earlier] = time_key_creations(
+        modules.each_ref().map(|hosts| hosts.each_ref().map(|module| (module, module.user()))),
+    );
+    println!(
+        "  creating a key: median {:.2} ms, and {:.2} ms with the earlier build",
+        own.median(),
+        earlier.median()
+    );
+    targets.check(
+        "Rate of creating keys, relative to the earlier build",
+        earlier.ratio_to(&own),
+        NO_REGRESSION,
+    );
+    for module in modules.iter().flatten() {
+        assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
+    }
+}
+
+/// Returns the processor time of each cluster's services and etcd members, in percent of one core.
+fn measure_idle_load(clusters: &[[ManagedHost; 3]; 2]) -> [Samples; 2] {
+    let pids = clusters.each_ref().map(|hosts| {
+        let processes = hosts.iter().flat_map(|host| [host.daemon(), host.etcd_process()]);
+        Vec::from_iter(processes.map(|process| process.expect("the service and its etcd run").pid))
+    });
+    let read = |cluster: usize| -> Duration {
+        pids[cluster].iter().map(|pid| process_cpu_time(*pid).expect("the process runs")).sum()
+    };
+    let mut loads = <[Samples; 2]>::default();
+    for _ in 0..IDLE_ROUND_COUNT {
+        let before = [0, 1].map(read);
+        std::thread::sleep(IDLE_ROUND_TIME);
+        for (cluster, load) in loads.iter_mut().enumerate() {
+            load.0.push(100.0 * (read(cluster) - before[cluster]).div_duration_f64(IDLE_ROUND_TIME));
+        }
+    }
+    loads
+}
+
+/// Returns each cluster's time to create a key with durability `quorum`, in milliseconds. The hosts take turns, because a
+/// write is faster on the host whose etcd is the leader.
+fn time_key_creations(clusters: [[(&Module, CK_SESSION_HANDLE); 3]; 2]) -> [Samples; 2] {
+    let mut key_count = 0;
+    interleave(ROUND_COUNT, |cluster| {
+        let times = clusters[cluster].map(|(module, session)| {
+            key_count += 1;
+            time_key_creation(module, session, &format!("key-{key_count}"))
+        });
+        times.iter().sum::<f64>() / times.len() as f64
+    })
 }
 
 /// Returns the time in milliseconds.
