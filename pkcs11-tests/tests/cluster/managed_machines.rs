@@ -46,6 +46,7 @@ tests_in_namespaces! {
     snapshots_may_predate_an_epoch_a_generation_and_a_removal: 3,
     single_host_with_damaged_etcd_data_names_the_command_that_loses_nothing: 1,
     founder_that_is_killed_before_its_etcd_starts_fills_it_afterwards: 2,
+    lost_majority_is_replaced_although_the_sound_member_has_exited_once: 3,
     voter_whose_contents_differ_is_replaced: 3,
     running_clone_is_critical_until_it_stops: 3,
     one_command_reunites_hosts_that_have_all_moved: 3,
@@ -133,6 +134,16 @@ fn founder_that_is_killed_before_its_etcd_starts_fills_it_afterwards(cluster: &m
     founder.start();
     cluster.wait_until_healed();
     assert_ne!(read_etcd_identities(cluster)[B].generation, state["generation"]);
+}
+
+fn lost_majority_is_replaced_although_the_sound_member_has_exited_once(cluster: &mut VirtualMachines) {
+    for host in &cluster.hosts[..C] {
+        host.kill();
+        std::fs::remove_dir_all(host.directory().join("token.etcd/work/data")).expect("delete etcd's data");
+    }
+    cluster.hosts[C].kill_etcd();
+    cluster.hosts[..C].iter().for_each(ManagedHost::start);
+    cluster.wait_until_healed();
 }
 
 /// etcd's database has no checksums, so the voter runs normally with the altered value.

@@ -202,6 +202,10 @@ impl LocalMember {
         // A starting etcd responds only once it has a leader, and has received that leader's database.
         let should_respond =
             running.has_responded || hosts.values().flatten().any(|report| report.etcd == EtcdState::Leader);
+        if !should_respond && running.process.started.elapsed() > STABLE_UPTIME {
+            // It only lacks a quorum. A reported problem would keep the hosts from founding a new generation.
+            self.failures.last_reason = None;
+        }
         let silence = running.silence.observe(should_respond && running.status.is_none(), Instant::now());
         let attempts = if running.has_responded { 0 } else { self.failures.damage_count };
         let hangs = silence > HANG_TIMEOUT.saturating_mul(2u32.saturating_pow(attempts));

@@ -200,11 +200,13 @@ impl Rounds {
             return self.act_as_voter(&report).await;
         }
         self.checks.forget_divergence();
-        if let Some(members) = self.ask_leader().await {
-            let followed = self.local.follow_members(&members, can_start);
-            self.membership_problem = followed.err().map(|problem| problem.to_line(&[]));
-            self.members.send_replace(members);
-        }
+        let Some(members) = self.ask_leader().await else {
+            self.membership_problem = None;
+            return;
+        };
+        let followed = self.local.follow_members(&members, can_start);
+        self.membership_problem = followed.err().map(|problem| problem.to_line(&[]));
+        self.members.send_replace(members);
     }
 
     /// Keeps this host's etcd in the newest generation, and running.
