@@ -1,6 +1,6 @@
 //! Decides from the hosts' reports when etcd as a whole has split or is beyond repair. These functions are pure.
 
-use super::plan::Hosts;
+use super::plan::{Hosts, is_responding};
 use crate::report::{EtcdState, HostReport};
 use std::cmp::Reverse;
 use std::time::{Duration, Instant};
@@ -52,6 +52,35 @@ pub(super) fn choose_founder(hosts: &Hosts) -> Option<(Id, Duration)> {
         candidates.min_by_key(|(id, report)| (Reverse(report.list_number), report.is_reverted, *id))?;
     let timeout = if sound > lost { ELECTION_TIMEOUT } else { LOST_MAJORITY_TIMEOUT };
     (reports.len() > 1 && objections == 0 && lost > 0).then_some((*founder, timeout))
+}
+
+/// Whether the etcd that this host reads has the records of a member for which it waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Delivery {
+    Pending,
+    /// It counts as complete if this lasts.
+    Likely,
+    Complete,
+}
+
+/// `is_witness` says that the member has shown this host to be reverted, and `is_replicating` that this host's own records
+/// have reached etcd.
+pub(super) fn judge_delivery(
+    report: Option<&HostReport>,
+    is_witness: bool,
+    is_replicating: bool,
+) -> Delivery {
+    let Some(report) = report else { return Delivery::Pending };
+    // A host that runs no etcd replicates through the voters.
+    let has_quorum = report.has_leader || !is_responding(report.etcd);
+    match report.has_sent_records {
+        Some(true) if !is_witness => Delivery::Complete,
+        // Its report may be about the etcd from before the revert, whose loss it has yet to notice.
+        Some(true) if has_quorum => Delivery::Likely,
+        // Release 0.4.0 does not say when it is done.
+        None if is_replicating && has_quorum && report.problem.is_none() => Delivery::Likely,
+        _ => Delivery::Pending,
+    }
 }
 
 /// Returns whether other hosts vote in an etcd of this generation that is not the one with these members, and are at
@@ -113,6 +142,25 @@ mod tests {
             ("rvv", 1, ELECTION_TIMEOUT),
         ] {
             assert_eq!(choose_founder(&build_hosts(hosts)), Some((Id([founder; 16]), timeout)), "{hosts}");
+        }
+    }
+
+    #[test]
+    fn delivery_is_complete_at_once_only_by_a_report_that_cannot_predate_a_revert() {
+        // The first host is the awaited one.
+        for (hosts, has_sent_records, is_witness, expected) in [
+            ("vL", Some(true), false, Delivery::Complete),
+            ("vL", Some(true), true, Delivery::Likely),
+            ("vv", Some(true), true, Delivery::Pending),
+            ("vL", Some(false), false, Delivery::Pending),
+            ("oL", None, false, Delivery::Likely),
+            ("ov", None, false, Delivery::Pending),
+            ("pL", None, false, Delivery::Pending),
+            ("-L", None, false, Delivery::Pending),
+        ] {
+            let report = build_hosts(hosts).into_values().next().flatten();
+            let report = report.map(|report| HostReport { has_sent_records, ..report });
+            assert_eq!(judge_delivery(report.as_ref(), is_witness, true), expected, "{hosts}, {is_witness}");
         }
     }
 

@@ -4,7 +4,7 @@
 use super::Rounds;
 use crate::etcd::Result;
 use crate::etcd::hashes::HashCheck;
-use crate::etcd::healing::{self, ConditionTimer};
+use crate::etcd::healing::{self, ConditionTimer, Delivery};
 use crate::etcd::plan::{Hosts, is_responding};
 use crate::peer::Quarantine;
 use crate::report::{Generation, HostReport};
@@ -18,8 +18,8 @@ use strongroom_token::store::{sync_lock, sync_time};
 
 /// How long the reports must show two etcds in one generation. A deposed leader steps down sooner.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a host of release 0.4.0, which does not say when it is done, gets to send its records to a working etcd.
-const OLDER_HOST_PERIOD: Duration = Duration::from_secs(5);
+/// How long a delivery must stay [likely](Delivery::Likely). Replication notices a lost quorum sooner.
+const DELIVERY_PERIOD: Duration = Duration::from_secs(6);
 /// How long each surviving etcd member is read before the supervisor founds a generation.
 const SALVAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -30,7 +30,7 @@ pub(super) struct Checks {
     outnumbered: ConditionTimer,
     two_leaders: ConditionTimer,
     lost_quorum: ConditionTimer,
-    /// For each host, how long it has been able to send its records while this one waits.
+    /// For each host, how long the delivery of its records has been likely.
     sending: BTreeMap<Id, ConditionTimer>,
 }
 
@@ -86,14 +86,14 @@ impl Rounds {
             self.checks.sending.clear();
             return Ok(());
         }
-        let (mut pending, is_replicating) =
-            (self.hosts(), self.report.borrow().has_sent_records == Some(true));
+        let is_replicating = self.report.borrow().has_sent_records == Some(true);
+        let (mut pending, is_reverted) = (self.hosts(), self.local.backlog().is_reverted);
         pending.retain(|id, report| {
-            // A host that runs no etcd replicates through the voters.
-            let can_send = is_replicating
-                && report.as_ref().is_some_and(|report| report.has_leader || !is_responding(report.etcd));
-            let lasted = self.checks.sending.entry(*id).or_default().observe(can_send, Instant::now());
-            !report.as_ref().and_then(|report| report.has_sent_records).unwrap_or(lasted > OLDER_HOST_PERIOD)
+            let is_witness = is_reverted && *id != self.own;
+            let delivery = healing::judge_delivery(report.as_ref(), is_witness, is_replicating);
+            let timer = self.checks.sending.entry(*id).or_default();
+            let lasted = timer.observe(delivery == Delivery::Likely, Instant::now());
+            delivery != Delivery::Complete && lasted <= DELIVERY_PERIOD
         });
         self.local.update_backlog(|backlog| {
             backlog.awaited.retain(|member| pending.keys().any(|id| id.to_string() == *member));
