@@ -35,8 +35,12 @@ impl Execute<LogOutUser> for Host<'_> {
 
 /// `code` is the name of the PKCS#11 error.
 pub fn build_unstored_logout_error(code: &str) -> Failure {
+    let advice = match code == Error::Pending.name() {
+        true => "this host is being removed from its cluster: repeat the command on another.",
+        false => "run `strongroom doctor` on the host to find out why the token cannot be written.",
+    };
     Failure::new(format!("The logins ended on this host, but remote clients can still resume them ({code})."))
-        .next("run `strongroom doctor` on the host to find out why the token cannot be written.")
+        .next(advice)
 }
 
 pub fn report_unknown_user(name: &str) -> Output {

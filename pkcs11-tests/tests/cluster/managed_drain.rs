@@ -61,6 +61,7 @@ fn abandoned_drain_expires_and_never_blocks_a_revocation() {
     wait_until_drained(&a, &b);
     assert_contains(&b.run_expecting_failure(&["key", "create", "second"]), "is being removed");
     assert_contains(&b.run_expecting_failure(&["key", "suspend", "first"]), "repeat it on another");
+    assert_contains(&b.run_expecting_failure(&["serve", "logout", "user"]), "repeat the command on another");
     let refusal = b.run_expecting_failure(&["crypto", "sign", "first", "--data", "text"]);
     assert_contains(&refusal, "CKR_KEY_FUNCTION_NOT_PERMITTED");
     poll_slowly("the host accepts changes again", || {
