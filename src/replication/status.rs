@@ -335,12 +335,13 @@ impl<'a> ClusterObserver<'a> {
 }
 
 /// Returns whether a member is unresponsive. Normally this host's replicating process detects that. If there is no such
-/// process, or it is not connected, the timestamp in the member's status is used.
+/// process, or it is not connected, an old timestamp in the member's status counts too.
 fn is_silent(row: &MemberOverview, status: &HostStatus, is_connected: bool) -> bool {
     let at = humantime::parse_rfc3339(&status.time).ok();
     let age = at.and_then(|at| SystemTime::now().duration_since(at).ok()).unwrap_or_default();
-    row.seen
-        .as_ref()
-        .filter(|_| is_connected)
-        .map_or(age >= SILENCE_TIMEOUT, |seen| seen.standing == MemberSyncState::Silent)
+    match &row.seen {
+        Some(seen) if seen.standing == MemberSyncState::Silent => true,
+        Some(_) if is_connected => false,
+        _ => age >= SILENCE_TIMEOUT,
+    }
 }
