@@ -271,7 +271,9 @@ fn delegate_resync(
     token: &Token,
     progress: &mut dyn FnMut(u64, u64),
 ) -> std::result::Result<ResyncSummary, ResyncError> {
-    let mut replicator = sync_lock::read_status(token.path()).map(|status| status.pid);
+    let before = sync_lock::read_status(token.path());
+    let mut replicator = before.as_ref().map(|status| status.pid);
+    let completed_before = before.map(|status| status.resynced).unwrap_or_default();
     let mut request = sync_lock::request_resync(token.path())?;
     let mut disconnected_since = None::<Instant>;
     loop {
@@ -283,6 +285,13 @@ fn delegate_resync(
         }
         match &now {
             Some(now) if now.resynced == request => break,
+            // A later request has replaced this one, and is complete.
+            Some(now)
+                if ![&*completed_before, ""].contains(&&*now.resynced)
+                    && sync_lock::pending_resync_request(token.path()).is_none() =>
+            {
+                break;
+            }
             Some(now) if now.connected || now.reading.is_some() => {
                 disconnected_since = None;
                 now.reading.iter().for_each(|(done, all)| progress(*done, *all));

@@ -2,7 +2,7 @@
 
 use pkcs11_tests::cli::{self, RunCommand, assert_contains, combined_output};
 use pkcs11_tests::managed::{ManagedHost, invitation_line, poll_slowly, start_cluster, wait_until_converged};
-use pkcs11_tests::wait::wait_until;
+use pkcs11_tests::wait::{poll_until_some, wait_until};
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -271,4 +271,22 @@ fn cluster_is_created_from_a_backup_after_a_total_loss() {
     cli::run_for_json(&client, &["enroll", "--trust", line.as_str().expect("a line")]);
     new.wait_for_key("after");
     ["before", "after"].iter().for_each(|key| assert_signs(&client, key));
+}
+
+#[test]
+fn resync_ends_although_a_later_request_has_replaced_its_own() {
+    let [host] = start_cluster();
+    let read_request = || std::fs::read_to_string(host.directory().join("token.sync-request")).ok();
+    wait_until("the first resync is complete", || read_request().is_none());
+    let daemon = host.daemon().unwrap();
+    daemon.signal(libc::SIGSTOP);
+    let commands = [(); 2].map(|()| {
+        let (before, command) = (read_request(), host.command(&["cluster", "resync"]).spawn().unwrap());
+        wait_until("the command has made its request", || read_request() != before);
+        command
+    });
+    daemon.signal(libc::SIGCONT);
+    for mut command in commands {
+        assert!(poll_until_some("the command ends", || command.try_wait().unwrap()).success());
+    }
 }

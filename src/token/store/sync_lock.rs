@@ -148,6 +148,11 @@ pub fn request_resync(token: &Path) -> Result<String> {
     Ok(name)
 }
 
+/// Returns the id of the pending resync request, if any. It stays pending until it is completed, or replaced by another.
+pub fn pending_resync_request(token: &Path) -> Option<String> {
+    std::fs::read_to_string(resync_request_path(token)).ok()
+}
+
 /// Notifies the replicating process of new changes by touching the lock file, which it watches. Watching the token's
 /// own files would not work: they change before a commit becomes visible, not after.
 pub fn notify_changes(token: &Path) {
@@ -191,9 +196,8 @@ impl SyncLock {
         })
     }
 
-    /// Returns the id of the pending resync request, if any. It stays pending until completed.
     pub fn pending_resync_request(&self) -> Option<String> {
-        std::fs::read_to_string(resync_request_path(&self.token)).ok()
+        pending_resync_request(&self.token)
     }
 
     /// Removes a completed resync request. A newer request is kept.
