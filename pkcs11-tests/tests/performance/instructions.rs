@@ -14,29 +14,32 @@ const ROUNDS: u64 = 200;
 const MAX_RETRIES: usize = 2;
 const REPEATED_GCM: &str = "encrypt_repeatedly";
 
-/// The maximum instruction count per call in the debug build, set 2% above the last measurement.
-///
-/// C_OpenSession and the first use of a key may poll the token file, so they cost more on a busy machine. Their limits
-/// are 20% above the highest measurement.
+/// The functions that poll the token file. Most calls reach them only once the last poll is 25 ms old, so the speed of
+/// the machine decides how often, and their instructions are left out.
+const POLLS: [&str; 2] = ["Token::refresh_and_get_store", "Token::check_ready"];
+/// A search always polls, so its ceiling limits the cost of a poll. That of [`REPEATED_GCM`] limits their frequency.
+const ALWAYS_POLLS: &str = "C_FindObjectsInit";
+
+/// The maximum instruction count per call in the debug build, set 2 to 4% above the last measurement.
 ///
 /// If you make a call cheaper, lower its limit. If you raise one, say why in the commit.
 const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
-    ("C_SignInit", 32_100),
+    ("C_SignInit", 17_200),
     ("C_Sign", 204_000),
-    ("C_EncryptInit", 25_400),
+    ("C_EncryptInit", 18_200),
     ("C_Encrypt", 5_100),
     ("C_FindObjectsInit", 225_000),
     ("C_FindObjects", 11_887),
-    ("C_OpenSession", 20_900),
+    ("C_OpenSession", 4_800),
     ("C_CloseSession", 6_335),
     ("C_GetSessionInfo", 3_346),
     ("C_CreateObject", 55_200),
     // The limit for C_DestroyObject is the total for four calls, because each benchmark round destroys four objects.
     ("C_DestroyObject", 48_300),
-    ("C_WrapKey", 40_000),
-    ("C_UnwrapKey", 80_000),
-    ("C_DeriveKey", 130_000),
-    ("C_EncapsulateKey", 490_000),
+    ("C_WrapKey", 26_300),
+    ("C_UnwrapKey", 49_600),
+    ("C_DeriveKey", 90_200),
+    ("C_EncapsulateKey", 380_000),
     // This measures repeated logins of a user, not the first login in the process.
     ("C_Login", 560_000),
     // This measures the generation of a token key, not a session key.
@@ -128,12 +131,24 @@ fn while_counting(round: &mut dyn FnMut()) {
     (0..ROUNDS).for_each(|_| round());
 }
 
-/// Returns the inclusive instruction count of one call, from the output of `callgrind_annotate`.
-fn instructions_per_call(list: &str, function: &str) -> u64 {
-    let ours = format!(":{function} [");
-    let line = list.lines().find(|line| line.contains(&ours)).unwrap_or_else(|| panic!("no {function}"));
+/// Returns the instruction count per round in a line of the output of `callgrind_annotate`.
+fn instructions_per_round(line: &str) -> u64 {
     let number: String = line.trim_start().chars().take_while(|c| *c != ' ').filter(|c| *c != ',').collect();
     number.parse::<u64>().expect("a number") / ROUNDS
+}
+
+/// Returns the inclusive instruction count of one call.
+fn instructions_per_call(list: &str, function: &str) -> u64 {
+    let ours = format!(":{function} [");
+    let line = list.lines().find(|line| line.contains(&ours));
+    instructions_per_round(line.unwrap_or_else(|| panic!("no {function}")))
+}
+
+/// Returns the instructions that one call spends in [`POLLS`], whose lines name their callers: `poll'caller'…`.
+fn polling_instructions_per_call(list: &str, function: &str) -> u64 {
+    let caller = format!("'{function}'");
+    let is_poll = |line: &&str| POLLS.iter().any(|poll| line.contains(&format!("{poll}'")));
+    list.lines().filter(is_poll).filter(|line| line.contains(&caller)).map(instructions_per_round).sum()
 }
 
 /// Runs [`work`] under callgrind, and returns the count for each row of [`INSTRUCTION_CEILINGS`].
@@ -152,10 +167,9 @@ fn measure_instruction_counts() -> Vec<u64> {
     let role = role.each_ref().map(String::as_str);
     let counts = "--toggle-collect=while_counting";
     let split = format!("--dump-before={REPEATED_GCM}");
-    run(
-        "valgrind",
-        &[&["--tool=callgrind", counts, &split, &to, this.to_str().expect("path")][..], &role].concat(),
-    );
+    let callers = POLLS.map(|poll| format!("--separate-callers40=*{poll}"));
+    let options = ["--tool=callgrind", counts, &split, &callers[0], &callers[1], &to];
+    run("valgrind", &[&options[..], &[this.to_str().expect("path")], &role].concat());
     let [mixed, repeated] = [out.with_extension("1"), out].map(|out| {
         run(
             "callgrind_annotate",
@@ -166,7 +180,8 @@ fn measure_instruction_counts() -> Vec<u64> {
         REPEATED_GCM => {
             ["C_EncryptInit", "C_Encrypt"].map(|name| instructions_per_call(&repeated, name)).iter().sum()
         }
-        _ => instructions_per_call(&mixed, name),
+        ALWAYS_POLLS => instructions_per_call(&mixed, name),
+        _ => instructions_per_call(&mixed, name) - polling_instructions_per_call(&mixed, name),
     };
     INSTRUCTION_CEILINGS.iter().map(|(name, _)| count(name)).collect()
 }
