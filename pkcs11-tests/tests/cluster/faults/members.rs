@@ -6,7 +6,7 @@ use crate::support::concurrent_writers::with_concurrent_writers;
 use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::links::MEMBER_COUNT;
-use pkcs11_tests::wait::poll_until_some;
+use pkcs11_tests::wait::{poll_until_some, wait_until};
 use std::time::Duration;
 
 fn wait_for_etcd_leader(hosts: &TestCluster) -> usize {
@@ -107,9 +107,11 @@ pub fn check_full_etcd_disks(hosts: &mut TestCluster) {
     with_concurrent_writers(hosts, "full-disks", &[A, B], |hosts, confirmed| {
         for members in [&[0][..], &[0, 1, 2]] {
             members.iter().for_each(|member| hosts.etcd.simulate_full_disk(*member));
-            for member in members {
-                poll_until_some("it ends", || hosts.etcd.has_member_exited(*member).then_some(()));
-            }
+            // A member exits at its next write. The last one may have nothing to write, once the others are gone.
+            let expected = members.len().min(MEMBER_COUNT - 1);
+            wait_until("the members exit", || {
+                members.iter().filter(|member| hosts.etcd.has_member_exited(**member)).count() >= expected
+            });
             if members.len() < MEMBER_COUNT {
                 confirmed.wait_for_new_write(&[A, B]);
             } else {
@@ -117,6 +119,7 @@ pub fn check_full_etcd_disks(hosts: &mut TestCluster) {
                 let user = hosts.user(C);
                 assert_eq!(hosts.sign(user, hosts.find(user, "constant")[0]), CKR_OK);
             }
+            members.iter().for_each(|member| hosts.etcd.kill_member(*member));
             members.iter().for_each(|member| hosts.etcd.start_member(*member));
             members.iter().for_each(|member| hosts.etcd.wait_for_member(*member));
             confirmed.wait_for_new_write(&[A, B]);
