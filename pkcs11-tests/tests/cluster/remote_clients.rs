@@ -7,11 +7,11 @@ use cryptoki_sys::*;
 use pkcs11_tests::cli::{RunCommand, run_for_json, strongroom};
 use pkcs11_tests::keys::sign;
 use pkcs11_tests::network::{RecordingProxy, load_client_module};
-use pkcs11_tests::wait::{poll_until_some, wait_until};
+use pkcs11_tests::wait::{WAIT_TIMEOUT, poll_until_some, wait_until};
 use pkcs11_tests::{PIN, RW};
 use serde_json::Value;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 fn read_config(config: &Path) -> String {
     std::fs::read_to_string(config).expect("a configuration")
@@ -33,7 +33,10 @@ fn client_reads_its_own_writes_on_every_host() {
             }
         })
     };
-    for round in 0..4 {
+    // On a busy machine, the other host may catch up too late, and the client then avoids it for 30 seconds.
+    let (start, has_other_served) = (Instant::now(), || cluster.services[1 - preferred].calls() > 20);
+    for round in (0..).take_while(|round| *round < 4 || !has_other_served()) {
+        assert!(start.elapsed() < 5 * WAIT_TIMEOUT, "the other host should have served calls too");
         let key = generate_key_pair(&module, session, "brief").expect("a pair");
         everywhere(key, &[CKR_OK]);
         if round == 2 {
@@ -45,7 +48,6 @@ fn client_reads_its_own_writes_on_every_host() {
         module.destroy(session, key).expect("C_DestroyObject");
         everywhere(key, &[CKR_KEY_HANDLE_INVALID, CKR_OBJECT_HANDLE_INVALID]);
     }
-    assert!(cluster.services[1 - preferred].calls() > 20, "the other host should have served calls too");
     let key = generate_key_pair(&module, session, "last").expect("a pair");
     cluster.services[preferred].kill();
     assert_eq!(
