@@ -4,12 +4,13 @@
 use super::etcd_client::{EtcdClient, EtcdError, Result};
 use super::etcd_layout::{EtcdLayout, connect_socket};
 use super::etcd_messages::{EmptyRequest, STATUS_PATH, StatusResponse};
+use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use strongroom_model::config::ManagedEtcd;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 /// The delay before the next socket is tried in parallel. A member without a quorum responds only after seconds.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(500);
@@ -24,20 +25,35 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 type Attempt = std::result::Result<EtcdClient, Option<EtcdError>>;
 
 impl EtcdClient {
+    /// Connects to whichever voter first proves that it has a quorum, with staggered attempts.
     pub(crate) async fn connect_managed(config: &ManagedEtcd, prefix: &str) -> Result<EtcdClient> {
         let (layout, deadline) = (EtcdLayout::of_token(&config.token), Instant::now() + STARTUP_TIMEOUT);
+        let mut attempts = Attempts::default();
         loop {
-            let failure = match connect_to_any_voter(&layout, prefix).await {
-                Ok(client) => return Ok(client),
-                Err(failure) => failure,
-            };
-            check_service_runs(&layout).await?;
-            if Instant::now() >= deadline {
-                let reason = "it is not running on this host, and no other voter responds";
-                return Err(failure.unwrap_or_else(|| EtcdError::Unavailable(reason.into())));
+            for socket in layout.client_sockets() {
+                if attempts.start(socket, prefix)
+                    && let Ok(Some(client)) = timeout(ATTEMPT_DELAY, attempts.wait_for_next()).await
+                {
+                    return Ok(client);
+                }
             }
-            sleep(RETRY_INTERVAL).await;
+            if Instant::now() >= deadline {
+                break;
+            }
+            let next_round = Instant::now() + RETRY_INTERVAL;
+            match timeout_at(next_round, attempts.wait_for_success()).await {
+                Ok(Some(client)) => return Ok(client),
+                Ok(None) => check_service_runs(&layout).await?,
+                Err(_) => {}
+            }
+            sleep_until(next_round).await;
         }
+        if let Some(client) = attempts.wait_for_success().await {
+            return Ok(client);
+        }
+        check_service_runs(&layout).await?;
+        let reason = "it is not running on this host, and no other voter responds";
+        Err(attempts.failure.unwrap_or_else(|| EtcdError::Unavailable(reason.into())))
     }
 
     /// Completes when the member has lost the leader that it had when the connection was opened. It sends nothing unless
@@ -73,25 +89,46 @@ async fn poll_until_leader_changes(socket: &Path, term: u64) -> Option<()> {
     }
 }
 
-/// Connects to whichever voter first proves that it has a quorum, with staggered attempts.
-async fn connect_to_any_voter(layout: &EtcdLayout, prefix: &str) -> Attempt {
-    let (mut sockets, mut attempts, mut failure) =
-        (layout.client_sockets().into_iter(), JoinSet::new(), None);
-    loop {
-        let ended = match sockets.next() {
-            Some(socket) => {
-                attempts.spawn(connect_to_voter(socket, prefix.to_owned()));
-                timeout(ATTEMPT_DELAY, attempts.join_next()).await
-            }
-            None => Ok(attempts.join_next().await),
-        };
-        match ended {
-            Ok(Some(Ok(Ok(client)))) => return Ok(client),
-            Ok(Some(Ok(Err(error)))) => failure = error.or(failure),
-            Ok(Some(Err(panic))) => failure = Some(EtcdError::Unavailable(panic.to_string())),
-            Ok(None) => return Err(failure),
-            Err(_) => {}
+/// The connection attempts that are in progress, at most one for each socket. An election fails those at the live
+/// voters, which must be tried again while the attempt at a frozen leader still waits.
+#[derive(Default)]
+struct Attempts {
+    tasks: JoinSet<(PathBuf, Attempt)>,
+    sockets: HashSet<PathBuf>,
+    failure: Option<EtcdError>,
+}
+
+impl Attempts {
+    /// Returns false if an attempt at this socket is already in progress.
+    fn start(&mut self, socket: PathBuf, prefix: &str) -> bool {
+        let is_new = self.sockets.insert(socket.clone());
+        if is_new {
+            let prefix = prefix.to_owned();
+            self.tasks.spawn(async move { (socket.clone(), connect_to_voter(socket, prefix).await) });
         }
+        is_new
+    }
+
+    /// Waits until an attempt ends, and returns its connection if it has one.
+    async fn wait_for_next(&mut self) -> Option<EtcdClient> {
+        let attempt = match self.tasks.join_next().await? {
+            Ok((socket, attempt)) => {
+                self.sockets.remove(&socket);
+                attempt
+            }
+            Err(panic) => Err(Some(EtcdError::Unavailable(panic.to_string()))),
+        };
+        attempt.map_err(|error| self.failure = error.or(self.failure.take())).ok()
+    }
+
+    /// Returns `None` once all attempts have failed.
+    async fn wait_for_success(&mut self) -> Option<EtcdClient> {
+        while !self.tasks.is_empty() {
+            if let Some(client) = self.wait_for_next().await {
+                return Some(client);
+            }
+        }
+        None
     }
 }
 
