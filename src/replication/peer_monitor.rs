@@ -83,6 +83,7 @@ impl PeerState {
         self.is_running =
             !is_first || clock.is_some_and(|clock| clock.abs_diff(time) < LAG_TOLERANCE.as_secs());
         (self.revision, self.last_update, self.public.heard) = (revision, now, time);
+        self.public.status_time = clock;
         self.public.build =
             Some((status.version.chars().take(MAX_VERSION_LENGTH).collect(), status.feature_level));
         if let Some(checkpoint) = status.exact_digest() {

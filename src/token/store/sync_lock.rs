@@ -73,6 +73,8 @@ pub struct MemberSyncStatus {
     pub boot_time: Option<u64>,
     /// When the member's digest was last compared with this host's.
     pub compared: u64,
+    /// The timestamp in the member's last status, by the member's clock.
+    pub status_time: Option<u64>,
     /// The version and the feature level in the member's last status. The version is empty for older builds.
     pub build: Option<(String, u32)>,
 }
