@@ -63,18 +63,18 @@ pub(super) enum Delivery {
     Complete,
 }
 
-/// `is_witness` says that the member has shown this host to be reverted, and `is_replicating` that this host's own records
-/// have reached etcd.
+/// `may_predate_revert` says that this host was reverted, perhaps after the report was made, and `is_replicating` that
+/// this host's own records have reached etcd.
 pub(super) fn judge_delivery(
     report: Option<&HostReport>,
-    is_witness: bool,
+    may_predate_revert: bool,
     is_replicating: bool,
 ) -> Delivery {
     let Some(report) = report else { return Delivery::Pending };
     // A host that runs no etcd replicates through the voters.
     let has_quorum = report.has_leader || !is_responding(report.etcd);
     match report.has_sent_records {
-        Some(true) if !is_witness => Delivery::Complete,
+        Some(true) if !may_predate_revert => Delivery::Complete,
         // Its report may be about the etcd from before the revert, whose loss it has yet to notice.
         Some(true) if has_quorum => Delivery::Likely,
         // Release 0.4.0 does not say when it is done.
@@ -148,7 +148,7 @@ mod tests {
     #[test]
     fn delivery_is_complete_at_once_only_by_a_report_that_cannot_predate_a_revert() {
         // The first host is the awaited one.
-        for (hosts, has_sent_records, is_witness, expected) in [
+        for (hosts, has_sent_records, may_predate_revert, expected) in [
             ("vL", Some(true), false, Delivery::Complete),
             ("vL", Some(true), true, Delivery::Likely),
             ("vv", Some(true), true, Delivery::Pending),
@@ -160,7 +160,11 @@ mod tests {
         ] {
             let report = build_hosts(hosts).into_values().next().flatten();
             let report = report.map(|report| HostReport { has_sent_records, ..report });
-            assert_eq!(judge_delivery(report.as_ref(), is_witness, true), expected, "{hosts}, {is_witness}");
+            assert_eq!(
+                judge_delivery(report.as_ref(), may_predate_revert, true),
+                expected,
+                "{hosts}, {may_predate_revert}"
+            );
         }
     }
 

@@ -48,6 +48,7 @@ impl Rounds {
 
     pub(super) fn obey_quarantine(&mut self) -> Result<()> {
         if let Some(Quarantine::Reverted(witnesses)) = self.peers.quarantine() {
+            self.checks.sending.clear();
             self.distrust_member()?;
             self.local.update_backlog(|backlog| {
                 backlog.awaited.extend(witnesses.iter().map(Id::to_string));
@@ -89,8 +90,8 @@ impl Rounds {
         let is_replicating = self.report.borrow().has_sent_records == Some(true);
         let (mut pending, is_reverted) = (self.hosts(), self.local.backlog().is_reverted);
         pending.retain(|id, report| {
-            let is_witness = is_reverted && *id != self.own;
-            let delivery = healing::judge_delivery(report.as_ref(), is_witness, is_replicating);
+            let may_predate_revert = is_reverted && *id != self.own;
+            let delivery = healing::judge_delivery(report.as_ref(), may_predate_revert, is_replicating);
             let timer = self.checks.sending.entry(*id).or_default();
             let lasted = timer.observe(delivery == Delivery::Likely, Instant::now());
             delivery != Delivery::Complete && lasted <= DELIVERY_PERIOD
