@@ -273,7 +273,7 @@ fn delegate_resync(
 ) -> std::result::Result<ResyncSummary, ResyncError> {
     let before = sync_lock::read_status(token.path());
     let mut replicator = before.as_ref().map(|status| status.pid);
-    let completed_before = before.map(|status| status.resynced).unwrap_or_default();
+    let mut completed_before = before.map(|status| status.resynced).unwrap_or_default();
     let mut request = sync_lock::request_resync(token.path())?;
     let mut disconnected_since = None::<Instant>;
     loop {
@@ -285,12 +285,13 @@ fn delegate_resync(
         }
         match &now {
             Some(now) if now.resynced == request => break,
-            // A later request has replaced this one, and is complete.
+            // Another request has taken the place of this one, and its resync may have begun earlier.
             Some(now)
                 if ![&*completed_before, ""].contains(&&*now.resynced)
                     && sync_lock::pending_resync_request(token.path()).is_none() =>
             {
-                break;
+                completed_before.clone_from(&now.resynced);
+                request = sync_lock::request_resync(token.path())?;
             }
             Some(now) if now.connected || now.reading.is_some() => {
                 disconnected_since = None;
