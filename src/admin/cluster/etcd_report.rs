@@ -194,9 +194,10 @@ fn list_host_problems(view: &ClusterView) -> Vec<String> {
         let HostJson { name, state, problem, dial_error, .. } = build_host_json(view, host);
         let address = host.address.as_deref().unwrap_or("an unknown address");
         let reason = dial_error.map(|error| format!(" ({error})"));
+        let awaiting = name_hosts(view, |report| report.awaited.contains(&host.id));
         if !host.responds {
             problems.push(format!("{name} does not respond at {address}{}", reason.unwrap_or_default()));
-            if let Some(names) = name_hosts(view, |report| report.awaited.contains(&host.id)) {
+            if let Some(names) = awaiting {
                 problems.push(format!(
                     "{name} may have newer records than {names}: start it. Only if it is lost for good, run \
                      `strongroom cluster remove {name}`, which gives up those records"
@@ -211,6 +212,11 @@ fn list_host_problems(view: &ClusterView) -> Vec<String> {
             Some(problem) => problems.push(format!("etcd on {name}: {problem}")),
             None if state == "down" => problems.push(format!("etcd on {name} is down")),
             None => {}
+        }
+        // Release 0.4.0 does not report whether it has sent its records, so only a working etcd ends the wait for it.
+        let is_blocking = |report: &HostReport| report.problem.is_some() && report.has_sent_records.is_none();
+        if let Some(names) = awaiting.filter(|_| host.report.as_ref().is_some_and(is_blocking)) {
+            problems.push(format!("{name} keeps {names} stale: repair its etcd, or upgrade it"));
         }
     }
     problems.extend(
@@ -271,6 +277,18 @@ mod tests {
             assert_eq!(view.tolerated_failures(), Some(expected));
         }
         assert_eq!(list_etcd_problems(&view), ["h1 and h2 cannot reach each other"]);
+    }
+
+    #[test]
+    fn awaited_host_of_an_earlier_release_is_named_while_its_etcd_fails() {
+        let mut view = build_view("VV");
+        view.this_host.report.as_mut().unwrap().awaited = [view.peers[0].id.clone()].into();
+        assert_eq!(list_etcd_problems(&view), [""; 0]);
+        view.peers[0].report.as_mut().unwrap().problem = Some("no program".into());
+        let expected = ["etcd on h1: no program", "h1 keeps h0 stale: repair its etcd, or upgrade it"];
+        assert_eq!(list_etcd_problems(&view), expected);
+        view.peers[0].report.as_mut().unwrap().has_sent_records = Some(false);
+        assert_eq!(list_etcd_problems(&view), expected[..1]);
     }
 
     #[test]
