@@ -14,9 +14,9 @@ const ROUNDS: u64 = 200;
 const MAX_RETRIES: usize = 2;
 const REPEATED_GCM: &str = "encrypt_repeatedly";
 
-/// The functions that poll the token file. Most calls reach them only once the last poll is 25 ms old, so the speed of
-/// the machine decides how often, and their instructions are left out.
-const POLLS: [&str; 2] = ["Token::refresh_and_get_store", "Token::check_ready"];
+/// The function that polls the token file. A use of a key reaches it only once the last poll is 25 ms old, so the speed
+/// of the machine decides how often, and its instructions are left out.
+const POLL: &str = "Token::refresh_and_get_store";
 /// A search always polls, so its ceiling limits the cost of a poll. That of [`REPEATED_GCM`] limits their frequency.
 const ALWAYS_POLLS: &str = "C_FindObjectsInit";
 
@@ -30,7 +30,8 @@ const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
     ("C_Encrypt", 5_100),
     ("C_FindObjectsInit", 225_000),
     ("C_FindObjects", 11_887),
-    ("C_OpenSession", 4_800),
+    // This includes polls of its own, which are frequent on a busy machine. One in every call exceeds the limit.
+    ("C_OpenSession", 20_900),
     ("C_CloseSession", 6_335),
     ("C_GetSessionInfo", 3_346),
     ("C_CreateObject", 55_200),
@@ -144,11 +145,13 @@ fn instructions_per_call(list: &str, function: &str) -> u64 {
     instructions_per_round(line.unwrap_or_else(|| panic!("no {function}")))
 }
 
-/// Returns the instructions that one call spends in [`POLLS`], whose lines name their callers: `poll'caller'…`.
+/// Returns the instructions that one call spends in [`POLL`], whose lines name its callers: `poll'caller'…`.
 fn polling_instructions_per_call(list: &str, function: &str) -> u64 {
-    let caller = format!("'{function}'");
-    let is_poll = |line: &&str| POLLS.iter().any(|poll| line.contains(&format!("{poll}'")));
-    list.lines().filter(is_poll).filter(|line| line.contains(&caller)).map(instructions_per_round).sum()
+    let (poll, caller) = (format!("{POLL}'"), format!("'{function}'"));
+    list.lines()
+        .filter(|line| line.contains(&poll) && line.contains(&caller))
+        .map(instructions_per_round)
+        .sum()
 }
 
 /// Runs [`work`] under callgrind, and returns the count for each row of [`INSTRUCTION_CEILINGS`].
@@ -167,8 +170,8 @@ fn measure_instruction_counts() -> Vec<u64> {
     let role = role.each_ref().map(String::as_str);
     let counts = "--toggle-collect=while_counting";
     let split = format!("--dump-before={REPEATED_GCM}");
-    let callers = POLLS.map(|poll| format!("--separate-callers40=*{poll}"));
-    let options = ["--tool=callgrind", counts, &split, &callers[0], &callers[1], &to];
+    let callers = format!("--separate-callers40=*{POLL}");
+    let options = ["--tool=callgrind", counts, &split, &callers, &to];
     run("valgrind", &[&options[..], &[this.to_str().expect("path")], &role].concat());
     let [mixed, repeated] = [out.with_extension("1"), out].map(|out| {
         run(
