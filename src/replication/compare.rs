@@ -283,16 +283,17 @@ fn delegate_resync(
             replicator = Some(now.pid);
             request = sync_lock::request_resync(token.path())?;
         }
-        match &now {
-            Some(now) if now.resynced == request => break,
+        if let Some(now) =
+            now.as_ref().filter(|now| ![&*completed_before, &request, ""].contains(&&*now.resynced))
+        {
+            completed_before.clone_from(&now.resynced);
             // Another request has taken the place of this one, and its resync may have begun earlier.
-            Some(now)
-                if ![&*completed_before, ""].contains(&&*now.resynced)
-                    && sync_lock::pending_resync_request(token.path()).is_none() =>
-            {
-                completed_before.clone_from(&now.resynced);
+            if sync_lock::pending_resync_request(token.path()).is_none() {
                 request = sync_lock::request_resync(token.path())?;
             }
+        }
+        match &now {
+            Some(now) if now.resynced == request => break,
             Some(now) if now.connected || now.reading.is_some() => {
                 disconnected_since = None;
                 now.reading.iter().for_each(|(done, all)| progress(*done, *all));
