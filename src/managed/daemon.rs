@@ -8,7 +8,7 @@ use crate::agent::AgentThread;
 use crate::control::{Request, read_message, write_message};
 use crate::etcd::{Supervisor, SupervisorHandle};
 use crate::layout::{EtcdLayout, bind_socket};
-use crate::peer::{self, Peers};
+use crate::peer::{self, Peers, Quarantine};
 use crate::report::{Generation, HostReport};
 use crate::view::{ClusterView, EtcdMemberView, HostView};
 use parking_lot::Mutex;
@@ -202,6 +202,7 @@ impl DaemonState {
             peers: peers.collect(),
             etcd_members: etcd_members.map(EtcdMemberView::of_members),
             has_quorum: self.replication_metrics().connected,
+            is_copy: self.peers.quarantine() == Some(Quarantine::Copy),
         }
     }
 

@@ -19,6 +19,8 @@ pub struct ClusterView {
     pub etcd_members: Option<Vec<EtcdMemberView>>,
     /// Whether a voter has just answered a linearizable read.
     pub has_quorum: bool,
+    /// Whether the other members keep to another process that runs as this member.
+    pub is_copy: bool,
 }
 
 /// One member of the cluster.

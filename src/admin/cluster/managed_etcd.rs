@@ -206,6 +206,18 @@ fn plan_removal(view: &ClusterView, removed: Id, had_quorum: bool) -> RemovalSte
     }
 }
 
+/// Refuses on a clone, which cannot complete a removal: the removed host would leave, and the others would still count it.
+pub(super) fn require_original(view: &ClusterView) -> Result<(), Failure> {
+    // Without a responding member, the verdict is outdated: the original may be lost with the others.
+    if view.is_copy && view.peers.iter().any(|peer| peer.responds) {
+        return Err(Failure::new("Another process runs as this member; nothing was changed.").next(
+            "stop one of the two, or use another member. To remove a compromised host from here, use \
+             `strongroom cluster remove NAME --no-drain`.",
+        ));
+    }
+    Ok(())
+}
+
 /// Fails if the removal of this member could not be completed now.
 pub(super) fn require_removable(view: &ClusterView, member: Id) -> Result<(), Failure> {
     match plan_removal(view, member, view.has_quorum) {

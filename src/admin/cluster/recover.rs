@@ -2,7 +2,9 @@
 //! hosts fill from their tokens.
 
 use super::etcd_report::{describe_tolerance, generation_number};
-use super::managed_etcd::{ManagedCluster, advise_recovery, format_recover_command, list_silent_hosts};
+use super::managed_etcd::{
+    ManagedCluster, advise_recovery, format_recover_command, list_silent_hosts, require_original,
+};
 use super::member_list::describe_steps_for_clients;
 use super::{etcd_config, map_not_a_member_error};
 use crate::{CommandResult, Execute, Failure, Host, Output};
@@ -29,6 +31,7 @@ impl Execute<RecoverCluster> for Host<'_> {
         let view = cluster.view_after_grace_period(|view| {
             view.has_quorum && (!request.force || list_silent_hosts(view, None).is_empty())
         })?;
+        require_original(&view)?;
         let lost = self.check_recovery(&request, &view)?;
         cluster.salvage(&view, SALVAGE_TIMEOUT)?;
         let ids: Vec<Id> = lost.iter().filter_map(|host| Id::parse(host.id.as_bytes())).collect();

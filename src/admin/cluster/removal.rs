@@ -3,7 +3,7 @@
 
 use super::epochs::map_rotation_error;
 use super::etcd_report::describe_tolerance;
-use super::managed_etcd::{ManagedCluster, require_removable};
+use super::managed_etcd::{ManagedCluster, require_original, require_removable};
 use super::member_list::describe_steps_for_clients;
 use super::{etcd_config, map_not_a_member_error};
 use crate::{CommandResult, Execute, Failure, Host};
@@ -175,6 +175,10 @@ fn remove_from_managed_etcd(
     let (mut drain, mut had_quorum) = (DrainOutcome::Unreachable, false);
     // Catch up first, because the member's changes are rejected from the removal on.
     if let Ok(view) = view {
+        // Any member can call this host a copy, and a compromised one must not prevent its own removal.
+        if may_drain {
+            require_original(&view)?;
+        }
         if view.host(member).is_some_and(|host| host.responds) {
             let is_drained = may_drain && view.has_quorum && cluster.drain(member);
             drain = if is_drained { DrainOutcome::Drained } else { DrainOutcome::NotDrained };

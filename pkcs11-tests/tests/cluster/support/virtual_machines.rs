@@ -8,7 +8,7 @@
 use super::A;
 use super::managed_cluster::{assert_healthy, attach_disk, print_statuses};
 use super::managed_network::Network;
-use pkcs11_tests::cli::{RunCommand, combined_output};
+use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output};
 use pkcs11_tests::managed::{DiskImage, ManagedHost, poll_slowly};
 use pkcs11_tests::metrics_endpoint::send_request;
 use pkcs11_tests::wait::wait_until;
@@ -196,6 +196,9 @@ impl VirtualMachines {
                 is_named(host) && is_named(SPARE) && self.run_check(observer).0 == 2 && has_metric(1)
             },
         );
+        for change in [["cluster", "remove", &self.hosts[observer].name], ["cluster", "recover", "--force"]] {
+            assert_contains(&clone.run_expecting_failure(&change), "as this member; nothing was changed");
+        }
         clone.kill();
         wait_until("the metric counts no clone", || has_metric(0));
         self.wait_until_healed();
