@@ -16,6 +16,7 @@ use crate::output::{Failure, queue_notice, reasons};
 use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
 use renewal::{FinishedRotation, Renewal};
+use std::collections::HashSet;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
@@ -220,7 +221,8 @@ impl<'a> ImportPlanner<'a> {
     /// Appends a number to the label if another key from the same source has it, because duplicate labels are
     /// ambiguous.
     fn unique_label(&self, label: String) -> String {
-        let is_free = |label: &String| self.processed_keys.iter().all(|(_, used, _)| used != label);
+        let used: HashSet<&String> = self.processed_keys.iter().map(|(_, label, _)| label).collect();
+        let is_free = |label: &String| !used.contains(label);
         let numbered = (2..).map(|number| format!("{label}-{number}"));
         std::iter::once(label.clone()).chain(numbered).find(is_free).unwrap_or_default()
     }
