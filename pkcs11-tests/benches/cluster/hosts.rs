@@ -20,6 +20,8 @@ pub const B: usize = 1;
 pub const C: usize = 2;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+/// Release 0.4.0 takes minutes to import a file of thousands of keys.
+const KEYS_PER_FILE: usize = 250;
 
 /// Polls `poll` every `pause` until it returns a value. Panics after [`WAIT_TIMEOUT`].
 pub fn wait_for<T>(what: &str, pause: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
@@ -200,11 +202,10 @@ impl Hosts {
         let directory = self.temp_dir.path().join(name);
         std::fs::create_dir(&directory).expect("create the directory");
         let mut random = std::fs::File::open("/dev/urandom").expect("random");
-        for (number, left) in
-            (0..record_count / 2).step_by(5_000).map(|done| (done / 5_000, record_count / 2 - done))
-        {
+        for (number, done) in (0..record_count / 2).step_by(KEYS_PER_FILE).enumerate() {
+            let left = record_count / 2 - done;
             let mut text = String::new();
-            (0..left.min(5_000)).for_each(|_| text.push_str(&random_ed25519_pem(&mut random)));
+            (0..left.min(KEYS_PER_FILE)).for_each(|_| text.push_str(&random_ed25519_pem(&mut random)));
             std::fs::write(directory.join(format!("{name}-{number}.pem")), text).expect("a file of keys");
         }
         self.strongroom(A, &["key", "import", "pem", directory.to_str().expect("path")]);

@@ -66,6 +66,8 @@ pub fn measure_latency(hosts: &mut Hosts, targets: &mut PerformanceTargets) {
 /// transactions. Host B's agent is stopped during the measurement.
 pub fn measure_send_throughput(hosts: &mut Hosts, count: usize, targets: &mut PerformanceTargets) {
     println!("\nHost A sends {count} records:");
+    // A record that is still unsent would be counted as one of the new ones.
+    hosts.wait_until_in_sync(B);
     hosts.stop_agent(B);
     hosts.stop_agent(A);
     let begun = Instant::now();
@@ -80,7 +82,7 @@ pub fn measure_send_throughput(hosts: &mut Hosts, count: usize, targets: &mut Pe
         hosts.pause_agent(A);
         let size = *size.get_or_insert_with(|| hosts.baseline.size_of_newest(&records));
         let before = hosts.baseline.count(&records);
-        if before == there + count {
+        if before >= there + count {
             break;
         }
         bare.push(hosts.baseline.measure_throughput(size, BATCH_SIZE, TIME_SLICE));
