@@ -14,11 +14,20 @@ const ROUNDS: u64 = 200;
 const MAX_RETRIES: usize = 2;
 const REPEATED_GCM: &str = "encrypt_repeatedly";
 
-/// The function that polls the token file. A use of a key reaches it only once the last poll is 25 ms old, so the speed
-/// of the machine decides how often, and its instructions are left out.
-const POLL: &str = "Token::refresh_and_get_store";
-/// A search always polls, so its ceiling limits the cost of a poll. That of [`REPEATED_GCM`] limits their frequency.
-const ALWAYS_POLLS: &str = "C_FindObjectsInit";
+/// The functions that poll the token file. Most calls reach them only once the last poll is 25 ms old, so the load of the
+/// machine decides how often.
+const POLLS: [&str; 2] = ["Token::refresh_and_get_store", "Token::check_ready"];
+
+/// Returns how many of a call's instructions in [`POLLS`] are left out of its count.
+fn polling_allowance(name: &str) -> u64 {
+    match name {
+        // A search always polls, so its ceiling limits the cost of a poll: about 22,000 instructions.
+        "C_FindObjectsInit" => 0,
+        // These run in short rounds, so their ceilings limit the frequency of polls.
+        "C_OpenSession" | "C_GetSessionInfo" | "C_CloseSession" | REPEATED_GCM => 5_000,
+        _ => u64::MAX,
+    }
+}
 
 /// The maximum instruction count per call in the debug build, set 2 to 4% above the last measurement.
 ///
@@ -30,8 +39,7 @@ const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
     ("C_Encrypt", 5_100),
     ("C_FindObjectsInit", 225_000),
     ("C_FindObjects", 11_887),
-    // This includes polls of its own, which are frequent on a busy machine. One in every call exceeds the limit.
-    ("C_OpenSession", 20_900),
+    ("C_OpenSession", 4_800),
     ("C_CloseSession", 6_335),
     ("C_GetSessionInfo", 3_346),
     ("C_CreateObject", 55_200),
@@ -83,10 +91,6 @@ fn work() {
         let (data, out) = (plain.as_mut_ptr(), sealed.as_mut_ptr());
         assert_eq!(call!(module, C_Encrypt, session, data, 64, out, &mut length), CKR_OK);
         assert_eq!(module.find(session, std::slice::from_ref(&label)).expect("a search").len(), 1);
-        let another = module.session(RW).expect("a session");
-        let mut info = CK_SESSION_INFO::default();
-        assert_eq!(call!(module, C_GetSessionInfo, another, &mut info), CKR_OK);
-        assert_eq!(call!(module, C_CloseSession, another), CKR_OK);
         let made = module.create(session, &secret).expect("a secret");
         module.destroy(session, made).expect("C_DestroyObject");
         module.wrap(session, mechanism(CKM_AES_KEY_WRAP), wrapping, inner).expect("wrapped");
@@ -96,6 +100,13 @@ fn work() {
         for made in [back.expect("unwrapped"), derived.expect("derived"), shared] {
             module.destroy(session, made).expect("C_DestroyObject");
         }
+    });
+    // Short rounds keep the polls of these calls rare, even on a busy machine.
+    while_counting(&mut || {
+        let another = module.session(RW).expect("a session");
+        let mut info = CK_SESSION_INFO::default();
+        assert_eq!(call!(module, C_GetSessionInfo, another, &mut info), CKR_OK);
+        assert_eq!(call!(module, C_CloseSession, another), CKR_OK);
     });
     // Measure logins and token key generation last, because C_Logout destroys the session keys used above.
     while_counting(&mut || {
@@ -145,13 +156,11 @@ fn instructions_per_call(list: &str, function: &str) -> u64 {
     instructions_per_round(line.unwrap_or_else(|| panic!("no {function}")))
 }
 
-/// Returns the instructions that one call spends in [`POLL`], whose lines name its callers: `poll'caller'…`.
+/// Returns the instructions that one call spends in [`POLLS`], whose lines name their callers: `poll'caller'…`.
 fn polling_instructions_per_call(list: &str, function: &str) -> u64 {
-    let (poll, caller) = (format!("{POLL}'"), format!("'{function}'"));
-    list.lines()
-        .filter(|line| line.contains(&poll) && line.contains(&caller))
-        .map(instructions_per_round)
-        .sum()
+    let caller = format!("'{function}'");
+    let is_poll = |line: &&str| POLLS.iter().any(|poll| line.contains(&format!("{poll}'")));
+    list.lines().filter(is_poll).filter(|line| line.contains(&caller)).map(instructions_per_round).sum()
 }
 
 /// Runs [`work`] under callgrind, and returns the count for each row of [`INSTRUCTION_CEILINGS`].
@@ -170,8 +179,8 @@ fn measure_instruction_counts() -> Vec<u64> {
     let role = role.each_ref().map(String::as_str);
     let counts = "--toggle-collect=while_counting";
     let split = format!("--dump-before={REPEATED_GCM}");
-    let callers = format!("--separate-callers40=*{POLL}");
-    let options = ["--tool=callgrind", counts, &split, &callers, &to];
+    let callers = POLLS.map(|poll| format!("--separate-callers40=*{poll}"));
+    let options = ["--tool=callgrind", counts, &split, &callers[0], &callers[1], &to];
     run("valgrind", &[&options[..], &[this.to_str().expect("path")], &role].concat());
     let [mixed, repeated] = [out.with_extension("1"), out].map(|out| {
         run(
@@ -179,12 +188,14 @@ fn measure_instruction_counts() -> Vec<u64> {
             &["--inclusive=yes", "--threshold=100", "--auto=no", out.to_str().expect("path")],
         )
     });
-    let count = |name: &str| match name {
-        REPEATED_GCM => {
-            ["C_EncryptInit", "C_Encrypt"].map(|name| instructions_per_call(&repeated, name)).iter().sum()
-        }
-        ALWAYS_POLLS => instructions_per_call(&mixed, name),
-        _ => instructions_per_call(&mixed, name) - polling_instructions_per_call(&mixed, name),
+    let count = |name: &str| {
+        let (list, functions) = match name {
+            REPEATED_GCM => (&repeated, &["C_EncryptInit", "C_Encrypt"][..]),
+            _ => (&mixed, &[name][..]),
+        };
+        let sum =
+            |of: fn(&str, &str) -> u64| functions.iter().map(|function| of(list, function)).sum::<u64>();
+        sum(instructions_per_call) - sum(polling_instructions_per_call).min(polling_allowance(name))
     };
     INSTRUCTION_CEILINGS.iter().map(|(name, _)| count(name)).collect()
 }
