@@ -25,7 +25,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use strongroom_base::error::Error;
 use strongroom_client::admin::requests::RequestKind;
-use strongroom_client::admin::{ConnectError, Session};
+use strongroom_client::admin::{ConnectError, Session, retry_while_hung};
 use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_crypto::Secret;
 use strongroom_model::config::{Config, Durability, RemoteSlot};
@@ -223,9 +223,9 @@ impl Context {
             }
             Some(remote) => match &self.options.at_member {
                 Some(member) => members::connect_to_member(&remote, member)?,
-                None => {
-                    Session::connect(&remote).map_err(|cause| build_connection_error(&remote, &cause))?.into()
-                }
+                None => retry_while_hung(|| Session::connect(&remote))
+                    .map_err(|cause| build_connection_error(&remote, &cause))?
+                    .into(),
             },
             None => local_session.ok_or(Error::GeneralError)?.into(),
         };

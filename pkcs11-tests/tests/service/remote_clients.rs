@@ -484,6 +484,24 @@ fn client_fails_over_when_a_host_dies_or_hangs() {
     });
 }
 
+#[test]
+fn commands_outlast_a_pause_of_the_last_host() {
+    let mut site = Deployment::new(2);
+    let client = site.enroll("web1", &[]);
+    site.hosts[0].kill();
+    let (dead, paused) = (&*site.hosts[0].address, &*site.hosts[1].address);
+    let line = create_enrolment_string(&site.config, "web2", &[paused, dead], &[]);
+    let new_client = site.machine_config("web2");
+    site.hosts[1].service().freeze();
+    std::thread::scope(|scope| {
+        scope.spawn(|| run_for_json(&client, &["key", "list"]));
+        scope.spawn(|| run_for_json(&new_client, &["enroll", &line]));
+        // Several times as long as a command waits before it tries the next host.
+        std::thread::sleep(std::time::Duration::from_secs(7));
+        site.hosts[1].service().signal(libc::SIGCONT);
+    });
+}
+
 /// Runs `work` repeatedly in several threads, each with its own session, until the client has spread its calls over all
 /// hosts and is logged in to each.
 fn run_on_all_hosts(site: &Deployment, module: &Module, work: impl Fn(CK_SESSION_HANDLE) + Sync) {

@@ -150,7 +150,12 @@ impl Link {
 
     /// Reads the response to a request that a host declines only if it refuses everybody.
     pub(crate) fn read_result<T>(&mut self, take: impl Fn(&mut Fields<'_>) -> DecodeResult<T>) -> Result<T> {
-        match self.read(take) {
+        let reply = self.read(take);
+        self.result_of(reply)
+    }
+
+    pub(super) fn result_of<T>(&self, reply: io::Result<Reply<T>>) -> Result<T> {
+        match reply {
             Ok(Reply::Executed(result)) => result,
             Ok(Reply::Declined) => Err(Error::TokenNotPresent),
             Ok(Reply::NotUnderstood(fault)) => Err(self.build_protocol_error(&fault)),

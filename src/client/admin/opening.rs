@@ -6,7 +6,7 @@ use crate::cluster::notice::Availability;
 use crate::cluster::{HostSelector, HostSet};
 use crate::transport::dial::AddressChoice;
 use crate::transport::dns_cache::LookupUrgency;
-use crate::transport::health;
+use crate::transport::health::{self, HungService};
 use crate::transport::stream::Stream;
 use crate::transport::tls::TlsAuthError;
 use std::cell::Cell;
@@ -53,12 +53,32 @@ impl ConnectError {
         }
     }
 
+    /// Whether the host has accepted the connection, and then stopped responding.
+    pub(crate) fn is_hung(&self) -> bool {
+        matches!(self, ConnectError::NoService(error) if HungService::is_cause_of(error))
+    }
+
     /// Orders the errors of several hosts: the lowest one explains best why none can be used.
     fn rank(&self) -> u8 {
         match self {
             _ if self.tls_auth_error() == Some(TlsAuthError::Revoked) => 0,
             ConnectError::TooStale => 1,
-            _ => 2,
+            _ if self.is_hung() => 2,
+            _ => 3,
+        }
+    }
+}
+
+/// Repeats `connect` while it fails at a hung host, for as long as an open session would wait for that host.
+///
+/// One attempt leaves a silent host within two seconds, in order to try the next. A caller with no host left and no retry
+/// loop of its own needs this to outlast a short pause, such as that of a virtual machine's snapshot.
+pub fn retry_while_hung<T>(connect: impl Fn() -> Result<T, ConnectError>) -> Result<T, ConnectError> {
+    let deadline = Instant::now() + health::HEALTH_CHECK_TIMEOUT;
+    loop {
+        match connect() {
+            Err(error) if error.is_hung() && Instant::now() < deadline => {}
+            result => return result,
         }
     }
 }
@@ -115,7 +135,10 @@ impl OpenHost {
             if has_connected.get() { error.into() } else { ConnectError::NoService(error) }
         })?;
         let mut link = Link::new(stream, address, check_allocation)?;
-        let opened = link.read_result(take_value);
+        let opened = match link.read(take_value) {
+            Err(error) if HungService::is_cause_of(&error) => return Err(error.into()),
+            reply => link.result_of(reply),
+        };
         if opened != Err(Error::DeviceRemoved) {
             selector.record_response(place, &link.stream, link.notice);
         }

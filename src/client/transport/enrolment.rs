@@ -10,7 +10,7 @@ pub mod line_parser;
 pub mod trust_line;
 
 use crate::admin::link::{self, Link};
-use crate::admin::{ConnectError, Request};
+use crate::admin::{ConnectError, Request, retry_while_hung};
 use crate::transport::dial::{AddressChoice, Dialer};
 use crate::transport::dns_cache::LookupUrgency;
 use crate::transport::health::HEALTH_CHECK_TIMEOUT;
@@ -109,16 +109,21 @@ impl Invitation {
         request: &Request,
         take: impl Fn(&mut Fields<'_>) -> DecodeResult<T>,
     ) -> Result<T, ConnectError> {
+        let mut link = retry_while_hung(|| self.connect_to_issuer())?;
+        // The host may wait for its cluster's majority.
+        link.set_time_limit(None)?;
+        link.write(std::slice::from_ref(request))?;
+        link.read_result(take).map_err(ConnectError::Refused)
+    }
+
+    fn connect_to_issuer(&self) -> Result<Link, ConnectError> {
         let dialer = self.dialer();
         let mut failure = ConnectError::ConnectionRejected;
         for (index, address) in self.hosts.iter().enumerate() {
             match connect(&dialer, address) {
-                Ok(mut link) => {
-                    // The host may wait for its cluster's majority.
-                    link.set_time_limit(None)?;
-                    link.write(std::slice::from_ref(request))?;
-                    return link.read_result(take).map_err(ConnectError::Refused);
-                }
+                Ok(link) => return Ok(link),
+                // The hung host may be the issuer.
+                Err(_) if failure.is_hung() => {}
                 // A TLS authentication error is expected here: only the issuing host's key is pinned, and the cluster's
                 // other hosts have different keys.
                 Err(cause) if index > 0 && cause.tls_auth_error().is_some() => {}
@@ -130,7 +135,7 @@ impl Invitation {
 
     /// Checks that a Strongroom host responds at this address, without sending the invitation's one-time code.
     pub fn probe(&self, address: &Address) -> std::io::Result<()> {
-        match connect(&self.dialer(), address) {
+        match retry_while_hung(|| connect(&self.dialer(), address)) {
             // An unknown TLS key still shows that a host responds. The invitation contains only the issuing host's key,
             // and the cluster's other hosts have different ones.
             Err(ConnectError::NoService(error))

@@ -119,6 +119,26 @@ pub fn normalize_timeout_error(error: Error) -> Error {
     if hangs { Error::new(ErrorKind::TimedOut, "the service did not respond in time") } else { error }
 }
 
+/// The cause of a timeout at a service that has accepted the connection, and then failed a health check.
+#[derive(Debug)]
+pub(crate) struct HungService;
+
+impl HungService {
+    pub(crate) fn is_cause_of(error: &Error) -> bool {
+        error.get_ref().is_some_and(|cause| cause.is::<HungService>())
+    }
+}
+
+impl std::fmt::Display for HungService {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        to.write_str(
+            "the service is hung: no response arrived, and it failed a health check on a separate connection",
+        )
+    }
+}
+
+impl std::error::Error for HungService {}
+
 /// Checks the health of the service at the other end of a connection.
 pub(crate) struct HealthMonitor {
     endpoint: Endpoint,
@@ -166,9 +186,7 @@ impl HealthMonitor {
             Endpoint::Socket(path) => !is_socket_unresponsive(path, timeout),
             Endpoint::Host(host, address) => is_address_responsive(host, *address, timeout, connection),
         };
-        let hangs =
-            "the service is hung: no response arrived, and it failed a health check on a separate connection";
-        if is_alive { Ok(()) } else { Err(Error::new(ErrorKind::TimedOut, hangs)) }
+        if is_alive { Ok(()) } else { Err(Error::new(ErrorKind::TimedOut, HungService)) }
     }
 }
 
