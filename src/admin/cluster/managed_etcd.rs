@@ -206,13 +206,13 @@ fn plan_removal(view: &ClusterView, removed: Id, had_quorum: bool) -> RemovalSte
     }
 }
 
-/// Refuses on a clone, which cannot complete a removal: the removed host would leave, and the others would still count it.
+/// Refuses on a clone, which cannot complete a removal, because the other members ignore it.
 pub(super) fn require_original(view: &ClusterView) -> Result<(), Failure> {
     // Without a responding member, the verdict is outdated: the original may be lost with the others.
     if view.is_copy && view.peers.iter().any(|peer| peer.responds) {
         return Err(Failure::new("Another process runs as this member; nothing was changed.").next(
-            "stop one of the two, or use another member. To remove a compromised host from here, use \
-             `strongroom cluster remove NAME --no-drain`.",
+            "stop one of the two, or use another member. If this host has no copy, a compromised member may be claiming \
+             so: remove it with `strongroom cluster remove NAME --no-drain`.",
         ));
     }
     Ok(())

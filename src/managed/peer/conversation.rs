@@ -7,6 +7,7 @@
 //! | removed | the notice of its own removal; an introduction | its last signature of a member list |
 //! | unknown | only that it is unknown | an introduction that the signed member lists prove |
 
+use super::Quarantine;
 use super::copies::Connection;
 use super::link::Link;
 use super::message::{self, Introduction, MAX_MESSAGE_LENGTH, MAX_UPDATE_ENTRIES, Standing, Update};
@@ -122,7 +123,8 @@ impl Conversation {
                 update.removals = self.relay.with_token(move |token| encode_removals(token, &others)).await?;
             }
         }
-        if standing == Standing::Removed {
+        // The other members ignore a copy, and would still count a host that left at its word.
+        if standing == Standing::Removed && self.relay.quarantine() != Some(Quarantine::Copy) {
             let id = self.id;
             update.removals = self.relay.for_non_member(move |token| encode_removals(token, &[id])).await?;
             update.has_leaving_signature = self.has_leaving_signature;
@@ -193,7 +195,9 @@ impl Conversation {
             link.state.lock().connections.add(connection);
             self.entry = Some((Arc::clone(&link), connection));
         }
-        if self.is_with_copy() {
+        // A removal notice comes without a report. The member itself would send it on its established connections too.
+        let may_be_copy = self.entry.is_none() && !link.state.lock().connections.is_empty();
+        if self.is_with_copy() || may_be_copy && !update.removals.is_empty() {
             return;
         }
         if let Some(counters) = update.counters {

@@ -33,6 +33,10 @@ impl Connections {
         self.0.retain(|other| other != connection);
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn is_of_copy(&self, connection: &Connection, now: Instant) -> bool {
         // A clone of a machine's memory has the same number, but one process keeps only one connection to this host.
         let is_same_run = |older: &Connection| older.is_inbound && older.run == connection.run;

@@ -169,6 +169,42 @@ async fn removal_reaches_all_hosts_without_etcd() {
 }
 
 #[tokio::test]
+async fn copy_tells_no_host_to_leave() {
+    let [copy, b, c] = create_hosts().await;
+    copy.start().await;
+    let set_verdict = |of: &Host| copy.peers().0.link(of.id).unwrap().state.lock().sees_original = true;
+    let count_notices = async || exchange(&copy, &c.identity(), Update::default()).await.removals.len();
+    set_verdict(&c);
+    copy.remove(&c);
+    copy.peers().refresh().await;
+    assert_eq!(count_notices().await, 1, "the removed host's own verdict must not count");
+    set_verdict(&b);
+    assert_eq!(count_notices().await, 0);
+}
+
+#[tokio::test]
+async fn host_ignores_its_removal_by_a_copy_while_the_original_is_connected() {
+    let [a, b] = create_hosts().await;
+    b.start().await;
+    a.remove(&b);
+    let removals = vec![(b.id, member_records::encode_removal_notice(a.token, b.id).unwrap().unwrap())];
+    let (identity, notice) =
+        (a.identity(), Update { standing: Standing::Removed, removals, ..Update::default() });
+    let is_obeyed = async || {
+        exchange(&b, &identity, notice.clone()).await;
+        b.peers().is_removed()
+    };
+
+    let mut original = b.connect_as(&identity).await;
+    let report = Update { standing: Standing::Member, report: Some(<_>::default()), ..Update::default() };
+    message::send(&mut original, &Request::Exchange(Box::new(report))).await.unwrap();
+    message::receive::<Update>(&mut original).await.unwrap();
+    assert!(!is_obeyed().await);
+    drop(original);
+    wait_until("the copy has replaced the original", is_obeyed).await;
+}
+
+#[tokio::test]
 async fn clients_can_follow_the_removal_from_two_hosts_to_one() {
     let [a, b] = start_hosts().await;
     let before = a.token.member_list().unwrap();
