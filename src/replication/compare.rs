@@ -271,29 +271,12 @@ fn delegate_resync(
     token: &Token,
     progress: &mut dyn FnMut(u64, u64),
 ) -> std::result::Result<ResyncSummary, ResyncError> {
-    let before = sync_lock::read_status(token.path());
-    let mut replicator = before.as_ref().map(|status| status.pid);
-    let mut completed_before = before.map(|status| status.resynced).unwrap_or_default();
-    let mut request = sync_lock::request_resync(token.path())?;
+    let request = sync_lock::request_resync(token.path())?;
     let mut disconnected_since = None::<Instant>;
-    loop {
+    // A request outlives the replicating process. If another replaces it, that one's resync begins later still.
+    while sync_lock::is_resync_pending(token.path())? {
         let now = sync_lock::read_status(token.path());
-        // A process that has died may have taken the request with it.
-        if let Some(now) = now.as_ref().filter(|now| replicator != Some(now.pid) && now.resynced != request) {
-            replicator = Some(now.pid);
-            request = sync_lock::request_resync(token.path())?;
-        }
-        if let Some(now) =
-            now.as_ref().filter(|now| ![&*completed_before, &request, ""].contains(&&*now.resynced))
-        {
-            completed_before.clone_from(&now.resynced);
-            // Another request has taken the place of this one, and its resync may have begun earlier.
-            if sync_lock::pending_resync_request(token.path()).is_none() {
-                request = sync_lock::request_resync(token.path())?;
-            }
-        }
         match &now {
-            Some(now) if now.resynced == request => break,
             Some(now) if now.connected || now.reading.is_some() => {
                 disconnected_since = None;
                 now.reading.iter().for_each(|(done, all)| progress(*done, *all));
@@ -313,11 +296,13 @@ fn delegate_resync(
         std::thread::sleep(RECHECK_INTERVAL / 4);
     }
     let start = Instant::now();
-    // Wait for the replicating process to send the records that etcd lacks. The wait has a timeout, because records
-    // that etcd rejects stay unsent.
+    // Wait for the replicating process to publish its status, and to send the records that etcd lacks. The wait has a
+    // timeout, because a replaced request is never published, and records that etcd rejects stay unsent.
+    let is_published =
+        || sync_lock::read_status(token.path()).is_some_and(|status| status.resynced == request);
     let lacking = membership.store.outbox_mark()?;
     let mut pending = membership.store.count_unreplicated_up_to(lacking)?;
-    while pending > 0 && start.elapsed() < DIFFERENCE_GRACE_PERIOD {
+    while (pending > 0 || !is_published()) && start.elapsed() < DIFFERENCE_GRACE_PERIOD {
         std::thread::sleep(RECHECK_INTERVAL / 4);
         pending = membership.store.count_unreplicated_up_to(lacking)?;
     }

@@ -150,9 +150,10 @@ pub fn request_resync(token: &Path) -> Result<String> {
     Ok(name)
 }
 
-/// Returns the id of the pending resync request, if any. It stays pending until it is completed, or replaced by another.
-pub fn pending_resync_request(token: &Path) -> Option<String> {
-    std::fs::read_to_string(resync_request_path(token)).ok()
+/// Returns whether the latest resync request is still incomplete.
+pub fn is_resync_pending(token: &Path) -> Result<bool> {
+    let path = resync_request_path(token);
+    path.try_exists().map_err(|e| io_error(&path, &e))
 }
 
 /// Notifies the replicating process of new changes by touching the lock file, which it watches. Watching the token's
@@ -198,14 +199,22 @@ impl SyncLock {
         })
     }
 
+    /// Returns the id of the pending resync request, if any. It stays pending until it is completed, or replaced by another.
     pub fn pending_resync_request(&self) -> Option<String> {
-        pending_resync_request(&self.token)
+        std::fs::read_to_string(resync_request_path(&self.token)).ok()
     }
 
     /// Removes a completed resync request. A newer request is kept.
     pub fn complete_resync_request(&self, request: &str) {
-        if self.pending_resync_request().is_some_and(|name| name == request) {
-            let _ = std::fs::remove_file(resync_request_path(&self.token));
+        let is_completed = |file: &Path| std::fs::read_to_string(file).is_ok_and(|name| name == request);
+        let path = resync_request_path(&self.token);
+        let removed = temp_path_for(&path);
+        // Check again after the rename, because a request may have arrived just before it.
+        if is_completed(&path) && std::fs::rename(&path, &removed).is_ok() {
+            let _ = match is_completed(&removed) {
+                true => std::fs::remove_file(&removed),
+                false => std::fs::rename(&removed, &path),
+            };
         }
     }
 }
