@@ -53,6 +53,13 @@ pub struct HostStatus {
 }
 
 impl HostStatus {
+    /// Returns [`HostStatus::time`] in Unix seconds, unless it is malformed.
+    pub(crate) fn unix_time(&self) -> Option<u64> {
+        Some(
+            humantime::parse_rfc3339(&self.time).ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs(),
+        )
+    }
+
     /// Collects this host's status from its token file and configuration.
     pub fn collect(token: &Token, store: &Store) -> Result<HostStatus> {
         let (digest, records) = store.digest_summary()?;

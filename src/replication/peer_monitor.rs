@@ -72,8 +72,7 @@ impl PeerState {
 
     /// Takes note of a status that this host has not seen before.
     fn accept_status(&mut self, revision: i64, status: &HostStatus, (now, time): (Instant, u64)) {
-        let clock = humantime::parse_rfc3339(&status.time).ok();
-        let clock = clock.map(|clock| clock.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+        let clock = status.unix_time();
         // The first status that this host can read may be old too.
         let is_first = self.revision == 0;
         let was_observed = self.last_observed.is_some_and(|at| now.duration_since(at) <= MAX_OBSERVATION_GAP);

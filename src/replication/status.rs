@@ -90,7 +90,7 @@ impl ClusterOverview {
     fn peer_sync_state(&self, row: &MemberOverview) -> MemberSyncState {
         let Some(status) = &row.status else { return MemberSyncState::Unheard };
         let is_connected = self.agent.as_ref().is_some_and(|agent| agent.connected);
-        if is_silent(row.seen.as_ref(), &status.time, is_connected) {
+        if is_silent(row.seen.as_ref(), status.unix_time(), is_connected) {
             return MemberSyncState::Silent;
         }
         // While a process replicates the token, the file changes before its revision is known.
@@ -336,14 +336,13 @@ impl<'a> ClusterObserver<'a> {
 
 /// Returns whether a member is unresponsive. Normally this host's replicating process detects that. If there is no such
 /// process, or it is not connected, its verdict lasts until the member's next status, whose timestamp then decides.
-fn is_silent(seen: Option<&MemberSyncStatus>, status_time: &str, is_connected: bool) -> bool {
-    let at = humantime::parse_rfc3339(status_time).ok();
-    let seconds = at.and_then(|at| at.duration_since(SystemTime::UNIX_EPOCH).ok()).map(|time| time.as_secs());
-    let age = at.and_then(|at| SystemTime::now().duration_since(at).ok()).unwrap_or_default();
+fn is_silent(seen: Option<&MemberSyncStatus>, status_time: Option<u64>, is_connected: bool) -> bool {
+    let age =
+        status_time.and_then(|time| (SystemTime::UNIX_EPOCH + Duration::from_secs(time)).elapsed().ok());
     match seen {
         Some(seen) if is_connected => seen.standing == MemberSyncState::Silent,
-        Some(seen) if seen.standing == MemberSyncState::Silent && seen.status_time == seconds => true,
-        _ => age >= SILENCE_TIMEOUT,
+        Some(seen) if seen.standing == MemberSyncState::Silent && seen.status_time == status_time => true,
+        _ => age >= Some(SILENCE_TIMEOUT),
     }
 }
 
@@ -353,9 +352,8 @@ mod tests {
 
     #[test]
     fn disconnected_host_shows_a_member_as_silent_until_its_next_status() {
-        let (past, ahead, later) = ("2001-01-01T00:00:00Z", "2100-01-01T00:00:00Z", "2100-01-01T00:00:05Z");
-        let seen =
-            |standing| MemberSyncStatus { standing, status_time: Some(4_102_444_800), ..<_>::default() };
+        let (past, ahead, later) = (Some(978_307_200), Some(4_102_444_800), Some(4_102_444_805));
+        let seen = |standing| MemberSyncStatus { standing, status_time: ahead, ..<_>::default() };
         let (silent, in_sync) = (seen(MemberSyncState::Silent), seen(MemberSyncState::InStep));
         assert!(is_silent(Some(&silent), ahead, false));
         assert!(!is_silent(Some(&silent), later, false));
