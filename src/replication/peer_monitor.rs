@@ -125,7 +125,7 @@ impl PeerState {
         if lag < MAX_MEASURED_LAG {
             self.public.in_step = self.public.in_step.max(time.saturating_sub(lag.as_secs()));
         }
-        if lag < LAG_TOLERANCE { MemberSyncState::InStep } else { MemberSyncState::Behind }
+        if lag < LAG_TOLERANCE { MemberSyncState::InSync } else { MemberSyncState::Behind }
     }
 }
 
@@ -186,7 +186,7 @@ impl PeerMonitor {
         }
         let before = std::mem::replace(&mut state.logged, standing);
         let away = (was_in_sync > 0).then(|| time.saturating_sub(was_in_sync));
-        Some((standing != MemberSyncState::InStep, format_state_change(peer, standing, before, away)))
+        Some((standing != MemberSyncState::InSync, format_state_change(peer, standing, before, away)))
     }
 
     /// Returns the members' checkpoints that are due for a comparison, when this host has applied all changes up to
@@ -246,10 +246,10 @@ fn format_state_change(
     let name = peer.name;
     let since = away.map(|away| format!(", {away} s after it was last in sync")).unwrap_or_default();
     match now {
-        MemberSyncState::InStep if before == MemberSyncState::Unheard => {
+        MemberSyncState::InSync if before == MemberSyncState::Unheard => {
             format!("{name} appeared, and is in sync")
         }
-        MemberSyncState::InStep => format!("{name} is in sync again{since}"),
+        MemberSyncState::InSync => format!("{name} is in sync again{since}"),
         MemberSyncState::Behind => format!("{name} is behind in replication{since}"),
         MemberSyncState::Silent => {
             format!("{name} went silent: no heartbeat for {} s", SILENCE_TIMEOUT.as_secs())

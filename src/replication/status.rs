@@ -80,7 +80,7 @@ impl ClusterOverview {
         let keeps_up =
             self.stale_reason.is_none() && send_lag.is_some_and(|lag| lag < LAG_TOLERANCE.as_secs());
         match keeps_up || self.local.has_all_changes(self.newest) {
-            true => MemberSyncState::InStep,
+            true => MemberSyncState::InSync,
             false => MemberSyncState::Behind,
         }
     }
@@ -98,14 +98,14 @@ impl ClusterOverview {
         let newest = self.newest.max(self.local.newest);
         if let Some(own) = own.filter(|own| own.has_all_changes(newest) && status.has_all_changes(newest)) {
             let is_same = [&own.digest, &self.local.digest].contains(&&status.digest);
-            return if is_same { MemberSyncState::InStep } else { MemberSyncState::Differs };
+            return if is_same { MemberSyncState::InSync } else { MemberSyncState::Differs };
         }
         // An older build, which publishes no `pending_seconds`, mistakes changes in transit for a difference.
         let is_observed =
             is_connected && self.agent_status().is_some_and(|own| own.pending_seconds.is_some());
         match row.seen.as_ref().filter(|_| is_observed).map(|seen| seen.standing) {
-            Some(observed @ (MemberSyncState::InStep | MemberSyncState::Differs)) => observed,
-            _ if status.has_all_changes(self.newest) => MemberSyncState::InStep,
+            Some(observed @ (MemberSyncState::InSync | MemberSyncState::Differs)) => observed,
+            _ if status.has_all_changes(self.newest) => MemberSyncState::InSync,
             _ => MemberSyncState::Behind,
         }
     }
@@ -354,7 +354,7 @@ mod tests {
     fn disconnected_host_shows_a_member_as_silent_until_its_next_status() {
         let (past, ahead, later) = (Some(978_307_200), Some(4_102_444_800), Some(4_102_444_805));
         let seen = |standing| MemberSyncStatus { standing, status_time: ahead, ..<_>::default() };
-        let (silent, in_sync) = (seen(MemberSyncState::Silent), seen(MemberSyncState::InStep));
+        let (silent, in_sync) = (seen(MemberSyncState::Silent), seen(MemberSyncState::InSync));
         assert!(is_silent(Some(&silent), ahead, false));
         assert!(!is_silent(Some(&silent), later, false));
         assert!(is_silent(Some(&in_sync), past, false));

@@ -42,7 +42,7 @@ pub(crate) fn check_account_health(account: &XksAccount) -> Result<()> {
 
 fn peer_host_health_status(sync_state: MemberSyncState) -> &'static str {
     match sync_state {
-        MemberSyncState::InStep => "ACTIVE",
+        MemberSyncState::InSync => "ACTIVE",
         MemberSyncState::Behind | MemberSyncState::Differs => "DEGRADED",
         MemberSyncState::Silent | MemberSyncState::Unheard => "UNAVAILABLE",
     }

@@ -27,7 +27,7 @@ pub(super) enum MemberState {
     Observed(MemberSyncState),
 }
 
-const IN_SYNC: MemberState = MemberState::Observed(MemberSyncState::InStep);
+const IN_SYNC: MemberState = MemberState::Observed(MemberSyncState::InSync);
 const BEHIND: MemberState = MemberState::Observed(MemberSyncState::Behind);
 
 impl MemberState {
@@ -236,7 +236,7 @@ fn build_member_json(overview: &ClusterOverview, row: &MemberOverview, now: u64)
     let lag = lag.then(|| (overview.newest - published.revision).max(0));
     let in_step = row.seen.as_ref().map(|seen| seen.in_step).filter(|at| *at > 0);
     let lag_seconds = match row.standing {
-        Some(MemberSyncState::InStep) => Some(0),
+        Some(MemberSyncState::InSync) => Some(0),
         _ => in_step.map(|at| now.saturating_sub(at)),
     };
     let last_error = match (&overview.agent, row.this_host) {
@@ -322,7 +322,7 @@ fn minority_digest_warning(overview: &ClusterOverview) -> Option<String> {
     let (differ, rest): (Vec<&MemberOverview>, Vec<&MemberOverview>) =
         others.partition(|row| row.standing == Some(MemberSyncState::Differs));
     let agree = differ.windows(2).all(|two| digest(&two[0]) == digest(&two[1]));
-    let with_this_host = 1 + rest.iter().filter(|row| row.standing == Some(MemberSyncState::InStep)).count();
+    let with_this_host = 1 + rest.iter().filter(|row| row.standing == Some(MemberSyncState::InSync)).count();
     let names: Vec<&str> = differ.iter().map(|row| row.member.name.as_str()).collect();
     (agree && differ.len() > with_this_host).then(|| {
         format!(
@@ -500,7 +500,7 @@ mod tests {
 
     #[test]
     fn state_change_resets_duration() {
-        let seen = MemberSyncStatus { standing: MemberSyncState::InStep, since: 10, ..<_>::default() };
+        let seen = MemberSyncStatus { standing: MemberSyncState::InSync, since: 10, ..<_>::default() };
         let row = |standing| MemberOverview {
             member: Member { id: Id::NONE, name: "b".into(), signing_key: [0; 32], encryption_key: [0; 32] },
             this_host: false,
@@ -508,7 +508,7 @@ mod tests {
             standing: Some(standing),
             seen: Some(seen.clone()),
         };
-        assert_eq!(seconds_in_state(&row(MemberSyncState::InStep), 1_000), 990);
+        assert_eq!(seconds_in_state(&row(MemberSyncState::InSync), 1_000), 990);
         assert_eq!(seconds_in_state(&row(MemberSyncState::Differs), 1_000), 0);
     }
 
@@ -517,7 +517,7 @@ mod tests {
             member: Member { id: Id::NONE, name: name.into(), signing_key: [0; 32], encryption_key: [0; 32] },
             this_host: false,
             status: Some(status),
-            standing: Some(MemberSyncState::InStep),
+            standing: Some(MemberSyncState::InSync),
             seen: None,
         }
     }

@@ -152,7 +152,7 @@ impl AgentMetricsSource {
             let id = member.id.to_string();
             let Some(seen) = condition.members.iter().find(|one| one.id == id) else { continue };
             let labels = [("peer", member.name)];
-            in_sync.get_or_create(&labels).set((seen.standing == MemberSyncState::InStep).into());
+            in_sync.get_or_create(&labels).set((seen.standing == MemberSyncState::InSync).into());
             differs.get_or_create(&labels).set((seen.standing == MemberSyncState::Differs).into());
             last_seen.get_or_create(&labels).set(seen.heard as i64);
             compared.get_or_create(&labels).set(seen.compared as i64);

@@ -1,7 +1,7 @@
 //! Tests of the member states, with simulated time.
 
 use super::*;
-use MemberSyncState::{Behind, Differs, InStep, Silent};
+use MemberSyncState::{Behind, Differs, InSync, Silent};
 
 const MEMBER: Id = Id([1; 16]);
 const START_TIME: u64 = 1_000;
@@ -76,26 +76,26 @@ fn busy(newest: i64, digest: &str) -> HostStatus {
 #[test]
 fn difference_is_found_and_cleared_while_hosts_keep_writing() {
     let mut observer = Observer::new();
-    assert_eq!(observer.under_load(0..200, |newest| busy(newest, "same")), [(0, InStep)]);
+    assert_eq!(observer.under_load(0..200, |newest| busy(newest, "same")), [(0, InSync)]);
     assert_eq!(
         observer.under_load(200..300, |newest| busy(newest, "other")),
-        [(200, InStep), (203, Differs)]
+        [(200, InSync), (203, Differs)]
     );
-    assert_eq!(observer.under_load(300..400, |newest| busy(newest, "same")), [(300, Differs), (301, InStep)]);
+    assert_eq!(observer.under_load(300..400, |newest| busy(newest, "same")), [(300, Differs), (301, InSync)]);
     assert!(observer.log.len() == 3 && observer.log[1].contains("different records"), "{:?}", observer.log);
 }
 
 #[test]
 fn older_build_is_compared_only_without_changes_in_transit() {
     let mut observer = Observer::new();
-    assert_eq!(observer.under_load(0..100, busy_older_build), [(0, InStep)]);
+    assert_eq!(observer.under_load(0..100, busy_older_build), [(0, InSync)]);
     // Its own changes are in etcd, but beyond the revision that it has applied.
     let ahead = |newest| HostStatus { newest, ..idle(newest - 5, "other") };
-    assert_eq!(observer.under_load(100..200, ahead), [(100, InStep)]);
+    assert_eq!(observer.under_load(100..200, ahead), [(100, InSync)]);
     assert_eq!(observer.monitor.member_states()[0].compared, 0);
     assert_eq!(
         observer.under_load(200..210, |newest| idle(newest - 5, "other")),
-        [(200, InStep), (203, Differs)]
+        [(200, InSync), (203, Differs)]
     );
 }
 
@@ -110,9 +110,9 @@ fn member_that_stops_receiving_or_sending_is_behind() {
     for stuck in cases {
         let mut observer = Observer::new();
         observer.under_load(0..10, busy_older_build);
-        assert_eq!(observer.under_load(10..500, stuck), [(10, InStep), (19, Behind)]);
+        assert_eq!(observer.under_load(10..500, stuck), [(10, InSync), (19, Behind)]);
         assert_eq!(observer.monitor.member_states()[0].in_step, START_TIME + 9);
-        assert_eq!(observer.under_load(500..510, |newest| busy(newest, "same")), [(500, InStep)]);
+        assert_eq!(observer.under_load(500..510, |newest| busy(newest, "same")), [(500, InSync)]);
         assert_eq!(observer.log[1], "b is behind in replication, 30 s after it was last in sync");
         assert_eq!(observer.log.len(), 3);
     }
@@ -129,7 +129,7 @@ fn old_status_that_lacks_changes_gets_no_tolerance() {
 #[test]
 fn one_unequal_status_is_no_difference() {
     let mut observer = Observer::new();
-    assert!((0..10).all(|second| observer.observe_published(second, 10, 0, idle(10, "other")) == InStep));
+    assert!((0..10).all(|second| observer.observe_published(second, 10, 0, idle(10, "other")) == InSync));
 }
 
 #[test]
@@ -147,8 +147,8 @@ fn audit_log_rollback_is_detected() {
 #[test]
 fn local_disconnection_does_not_count_as_peer_silence() {
     let mut observer = Observer::new();
-    assert_eq!(observer.observe(0, 1, idle(1, "same")), InStep);
+    assert_eq!(observer.observe(0, 1, idle(1, "same")), InSync);
     observer.monitor.restart_silence_timers(observer.start + Duration::from_secs(100));
-    assert_eq!(observer.observe_published(101, 1, 0, idle(1, "same")), InStep);
+    assert_eq!(observer.observe_published(101, 1, 0, idle(1, "same")), InSync);
     assert_eq!(observer.observe_published(115, 1, 0, idle(1, "same")), Silent);
 }

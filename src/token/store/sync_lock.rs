@@ -84,7 +84,8 @@ pub struct MemberSyncStatus {
 #[serde(rename_all = "kebab-case")]
 pub enum MemberSyncState {
     /// The member has received and sent all changes, except perhaps those of the last few seconds.
-    InStep,
+    #[serde(rename = "in-step")]
+    InSync,
     /// The member has not yet received or sent some older changes.
     Behind,
     /// The member and this host hold different records for the same etcd revision.

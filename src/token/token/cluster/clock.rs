@@ -77,7 +77,7 @@ mod tests {
 
     fn compare(own: u64, others: &[Option<u64>]) -> ClusterTime {
         let member = |time: &Option<u64>| MemberSyncStatus {
-            standing: MemberSyncState::InStep,
+            standing: MemberSyncState::InSync,
             boot_time: time.map(|time| time - 500),
             ..MemberSyncStatus::default()
         };
