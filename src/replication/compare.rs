@@ -271,12 +271,19 @@ fn delegate_resync(
     token: &Token,
     progress: &mut dyn FnMut(u64, u64),
 ) -> std::result::Result<ResyncSummary, ResyncError> {
-    let request = sync_lock::request_resync(token.path())?;
-    let mut disconnected_since = None::<Instant>;
-    // A request outlives the replicating process. If another replaces it, that one's resync begins later still.
-    while sync_lock::is_resync_pending(token.path())? {
+    let mut request = sync_lock::request_resync(token.path())?;
+    let (mut last_pending, mut disconnected_since) = (Instant::now(), None::<Instant>);
+    loop {
+        if sync_lock::is_resync_pending(token.path())? {
+            last_pending = Instant::now();
+        }
         let now = sync_lock::read_status(token.path());
         match &now {
+            Some(now) if now.resynced == request => break,
+            // Another request has replaced this one, or the process has died before it published the result.
+            _ if last_pending.elapsed() >= DIFFERENCE_GRACE_PERIOD => {
+                (request, last_pending) = (sync_lock::request_resync(token.path())?, Instant::now());
+            }
             Some(now) if now.connected || now.reading.is_some() => {
                 disconnected_since = None;
                 now.reading.iter().for_each(|(done, all)| progress(*done, *all));
@@ -296,13 +303,11 @@ fn delegate_resync(
         std::thread::sleep(RECHECK_INTERVAL / 4);
     }
     let start = Instant::now();
-    // Wait for the replicating process to publish its status, and to send the records that etcd lacks. The wait has a
-    // timeout, because a replaced request is never published, and records that etcd rejects stay unsent.
-    let is_published =
-        || sync_lock::read_status(token.path()).is_some_and(|status| status.resynced == request);
+    // Wait for the replicating process to send the records that etcd lacks. The wait has a timeout, because records
+    // that etcd rejects stay unsent.
     let lacking = membership.store.outbox_mark()?;
     let mut pending = membership.store.count_unreplicated_up_to(lacking)?;
-    while (pending > 0 || !is_published()) && start.elapsed() < DIFFERENCE_GRACE_PERIOD {
+    while pending > 0 && start.elapsed() < DIFFERENCE_GRACE_PERIOD {
         std::thread::sleep(RECHECK_INTERVAL / 4);
         pending = membership.store.count_unreplicated_up_to(lacking)?;
     }
