@@ -495,6 +495,7 @@ fn commands_outlast_a_pause_of_the_last_host() {
     site.hosts[1].service().freeze();
     std::thread::scope(|scope| {
         scope.spawn(|| run_for_json(&client, &["key", "list"]));
+        scope.spawn(|| run_for_json(&client, &["key", "list", "--member", paused]));
         scope.spawn(|| run_for_json(&new_client, &["enroll", &line]));
         // Several times as long as a command waits before it tries the next host.
         std::thread::sleep(std::time::Duration::from_secs(7));

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use strongroom_base::error::printable;
-use strongroom_client::admin::{ConnectError, Connection, Placement, Session};
+use strongroom_client::admin::{ConnectError, Connection, Placement, Session, retry_while, retry_while_hung};
 use strongroom_client::cluster::notice::Availability;
 use strongroom_client::cluster::{Affinity, HostSelector};
 use strongroom_client::transport::tls::PublicKey;
@@ -84,7 +84,7 @@ impl TargetHost {
 impl Context {
     /// Connects to all hosts of the slot, without a login. Returns no host for a local slot.
     pub(crate) fn members(&mut self) -> Result<Vec<MemberHost>, Failure> {
-        Ok(self.remote_slot()?.map(|slot| connect_to_all(&new_selector(&slot))).unwrap_or_default())
+        Ok(self.remote_slot()?.map(|slot| connect_to_all(&slot, |_| true)).unwrap_or_default())
     }
 
     /// Runs `f` with all requests going to one host. If the command has logged in already, the same person is logged in
@@ -141,16 +141,16 @@ impl Context {
 
 /// Opens a session at the host with this name or address.
 pub(super) fn connect_to_member(slot: &RemoteSlot, wanted: &str) -> Result<Rc<Session>, Failure> {
-    let selector = new_selector(slot);
     let has_address =
         |address: &Address| address.host() == Some(wanted.strip_prefix("tls:").unwrap_or(wanted));
     if let Some(place) = slot.service.iter().position(has_address) {
-        let session = Session::connect_with(&selector, Placement::Inspect(place));
+        let session =
+            retry_while_hung(|| Session::connect_with(&new_selector(slot), Placement::Inspect(place)));
         return session.map(Rc::new).map_err(|cause| build_host_error(slot, &slot.service[place], &cause));
     }
-    let members = connect_to_all(&selector);
     let is_wanted =
         |member: &&MemberHost| member.name.as_deref() == Some(wanted) || has_address(&member.address);
+    let members = connect_to_all(slot, |member| is_wanted(&member));
     let what = match members.iter().filter(is_wanted).collect::<Vec<_>>()[..] {
         [member] => return member.session(slot),
         [] => format!("No host that answers has the name or address {wanted}."),
@@ -169,8 +169,17 @@ fn new_selector(slot: &RemoteSlot) -> Arc<HostSelector> {
     Arc::new(HostSelector::new(slot.clone(), Affinity::ConfiguredOrder))
 }
 
+/// Connects to all hosts. Waits for those that hang only while no wanted host has answered.
+fn connect_to_all(slot: &RemoteSlot, is_wanted: impl Fn(&MemberHost) -> bool) -> Vec<MemberHost> {
+    let needs_hung_host = |members: &Vec<MemberHost>| {
+        members.iter().any(|member| member.session.as_ref().is_err_and(ConnectError::is_hung))
+            && !members.iter().any(|member| member.session.is_ok() && is_wanted(member))
+    };
+    retry_while(|| try_all_hosts(&new_selector(slot)), needs_hung_host)
+}
+
 /// Connects to all hosts in parallel. A host that answers at several addresses is returned once.
-fn connect_to_all(selector: &Arc<HostSelector>) -> Vec<MemberHost> {
+fn try_all_hosts(selector: &Arc<HostSelector>) -> Vec<MemberHost> {
     let connected = crate::hosts::visit_all(selector, |place| {
         let session = Session::connect_with(selector, Placement::Inspect(place));
         let described =

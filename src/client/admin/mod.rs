@@ -37,7 +37,7 @@ pub(crate) use calls::Request;
 pub use calls::{Calls, dispatch, read_default_user_record};
 pub use connection::Connection;
 pub use failover::Placement;
-pub use opening::{ConnectError, retry_while_hung};
+pub use opening::{ConnectError, retry_while, retry_while_hung};
 pub use pipeline::{Operation, OperationInput};
 pub use rotation::decide_and_rotate;
 pub use session::{Backend, Session};

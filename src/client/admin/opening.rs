@@ -54,7 +54,7 @@ impl ConnectError {
     }
 
     /// Whether the host has accepted the connection, and then stopped responding.
-    pub(crate) fn is_hung(&self) -> bool {
+    pub fn is_hung(&self) -> bool {
         matches!(self, ConnectError::NoService(error) if HungService::is_cause_of(error))
     }
 
@@ -62,8 +62,8 @@ impl ConnectError {
     fn rank(&self) -> u8 {
         match self {
             _ if self.tls_auth_error() == Some(TlsAuthError::Revoked) => 0,
-            ConnectError::TooStale => 1,
-            _ if self.is_hung() => 2,
+            _ if self.is_hung() => 1,
+            ConnectError::TooStale => 2,
             _ => 3,
         }
     }
@@ -74,11 +74,16 @@ impl ConnectError {
 /// One attempt leaves a silent host within two seconds, in order to try the next. A caller with no host left and no retry
 /// loop of its own needs this to outlast a short pause, such as that of a virtual machine's snapshot.
 pub fn retry_while_hung<T>(connect: impl Fn() -> Result<T, ConnectError>) -> Result<T, ConnectError> {
+    retry_while(connect, |result| result.as_ref().is_err_and(ConnectError::is_hung))
+}
+
+/// Like [`retry_while_hung`], for a result of which only the caller can tell whether it depends on a hung host.
+pub fn retry_while<T>(connect: impl Fn() -> T, needs_hung_host: impl Fn(&T) -> bool) -> T {
     let deadline = Instant::now() + health::HEALTH_CHECK_TIMEOUT;
     loop {
-        match connect() {
-            Err(error) if error.is_hung() && Instant::now() < deadline => {}
-            result => return result,
+        let result = connect();
+        if !needs_hung_host(&result) || Instant::now() >= deadline {
+            return result;
         }
     }
 }
