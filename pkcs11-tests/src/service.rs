@@ -3,6 +3,8 @@
 
 use crate::network::{self, Host};
 use crate::tool_path;
+use std::io::Read;
+use std::net::{Shutdown, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -69,8 +71,15 @@ fn start_until_exit(config: &Path, socket: &Path, extra_arguments: &[&str]) {
     std::mem::forget(shell.spawn().expect("a service"));
 }
 
+/// Waits until the service has closed an empty connection. Its port accepts connections before it has opened its tokens.
 fn wait_for_port(address: &str) {
-    crate::wait::wait_until("the service listens", || std::net::TcpStream::connect(address).is_ok());
+    let probe = || {
+        let mut stream = TcpStream::connect(address)?;
+        stream.set_read_timeout(Some(Duration::from_secs(1)))?;
+        stream.shutdown(Shutdown::Write)?;
+        stream.read(&mut [0])
+    };
+    crate::wait::wait_until("the service responds", || probe().is_ok());
 }
 
 /// Returns the path of the Unix socket on which the service with this configuration listens.
