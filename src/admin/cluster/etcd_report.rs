@@ -140,7 +140,7 @@ fn advise_on_lost_quorum(view: &ClusterView) -> String {
     } else if !silent.iter().all(is_alive) {
         format!(
             "Start the hosts that are down, or repair the network. If they have moved, run `strongroom cluster \
-             reconnect ADDRESS`. {}",
+             reconnect ADDRESS` with the new address of each. {}",
             advise_recovery(view)
         )
     } else if !silent.is_empty() || view.cut_links().next().is_some() {

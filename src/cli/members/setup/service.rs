@@ -239,7 +239,8 @@ impl HostSetup {
             .is_some_and(|view| view.peers.iter().map(|peer| peer.responds).max() == Some(false));
         let reconnect = match is_alone {
             true => {
-                "no other host responds: if they have moved too, run `strongroom cluster reconnect ADDRESS`. "
+                "no other host responds: if they have moved too, run `strongroom cluster reconnect ADDRESS` with \
+                 the new address of each. "
             }
             false => "",
         };
