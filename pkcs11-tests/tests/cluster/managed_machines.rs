@@ -95,6 +95,7 @@ fn snapshots_may_predate_an_epoch_a_generation_and_a_removal(cluster: &mut Virtu
     cluster.run(B, &["cluster", "recover", "--force"]);
     cluster.revert(&[&a], Late);
     cluster.remove(C);
+    assert_eq!(cluster.hosts[A].status()["managed_etcd"]["voters"], 2, "no voter is demoted");
     cluster.revert(&[&b], Early);
 
     // A revert does not bring the removed host back.

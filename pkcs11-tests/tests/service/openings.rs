@@ -425,6 +425,8 @@ fn opening_for_a_command_is_audited_and_ends_with_it_alone() {
     let opening = openings()[0].take();
     assert_eq!((&opening["uses"], &opening["remaining_uses"]), (&1.into(), &4.into()), "{opening}");
     assert!(opening["client"].as_str().is_some_and(|client| client.starts_with("client ca (")), "{opening}");
+    let end = humantime::parse_rfc3339(opening["until"].as_str().expect("an end")).expect("a time");
+    assert!(end > std::time::SystemTime::now(), "{opening}");
     assert_eq!(token.audited("use").len(), 4);
 }
 

@@ -280,6 +280,15 @@ mod tests {
     }
 
     #[test]
+    fn two_leaders_are_critical_once_a_host_has_confirmed_them() {
+        let mut view = build_view("VVV");
+        view.peers.iter_mut().for_each(|peer| peer.report.as_mut().unwrap().etcd = EtcdState::Leader);
+        assert_eq!(list_critical_problems(&view), [""; 0]);
+        view.peers[0].report.as_mut().unwrap().sees_two_leaders = true;
+        assert!(list_critical_problems(&view).concat().starts_with("etcd has two leaders (h1"));
+    }
+
+    #[test]
     fn awaited_host_of_an_earlier_release_is_named_while_its_etcd_fails() {
         let mut view = build_view("VV");
         view.this_host.report.as_mut().unwrap().awaited = [view.peers[0].id.clone()].into();

@@ -83,6 +83,13 @@ mod tests {
     }
 
     #[test]
+    fn only_etcd_3_4_and_3_5_are_supported() {
+        let verdicts =
+            ["3.3.27", "3.4.23", "3.5.16", "3.6.0"].map(|text| version(text).check_supported().is_ok());
+        assert_eq!(verdicts, [false, true, true, false]);
+    }
+
+    #[test]
     fn only_the_same_or_the_next_minor_version_follows() {
         for (old, new, is_allowed) in [
             ("3.4.23", "3.4.1", true),

@@ -28,6 +28,8 @@ pub const CLIENT: usize = SPARE + 1;
 const METRICS_ADDRESS: &str = "127.0.0.1:9465";
 /// How long a host may call itself fresh after it could have known better.
 const STALENESS_BOUND: Duration = Duration::from_secs(5);
+/// How long the cluster may take to heal after a reverted host has reached another.
+const HEALING_BOUND: Duration = Duration::from_secs(60);
 /// A revert by less than about 3 seconds need not be detected.
 const MIN_SNAPSHOT_AGE: Duration = Duration::from_secs(6);
 /// How long a late network stays down, which is enough for an election among the reverted hosts.
@@ -146,8 +148,10 @@ impl VirtualMachines {
                     .any(|other| log.contains(&format!("connected to {} at", self.hosts[*other].name)))
             });
         }
+        let reached_at = Instant::now();
         sleep(STALENESS_BOUND);
         poll_slowly("the cluster heals after the revert", || {
+            assert!(reached_at.elapsed() < HEALING_BOUND, "the cluster has not healed in time");
             snapshots.iter().for_each(|snapshot| self.assert_stale_or_refusing(snapshot.host, &snapshot.key));
             self.check_one_cluster()
         });
@@ -196,6 +200,9 @@ impl VirtualMachines {
                 is_named(host) && is_named(SPARE) && self.run_check(observer).0 == 2 && has_metric(1)
             },
         );
+        wait_until("the clone is stale, and runs no etcd", || {
+            !self.is_fresh(SPARE) && clone.etcd_process().is_none()
+        });
         for change in [["cluster", "remove", &self.hosts[observer].name], ["cluster", "recover", "--force"]] {
             assert_contains(&clone.run_expecting_failure(&change), "as this member; nothing was changed");
         }
