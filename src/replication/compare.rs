@@ -271,7 +271,7 @@ fn delegate_resync(
     token: &Token,
     progress: &mut dyn FnMut(u64, u64),
 ) -> std::result::Result<ResyncSummary, ResyncError> {
-    let mut request = sync_lock::request_resync(token.path())?;
+    let mut requests = vec![sync_lock::request_resync(token.path())?];
     let (mut last_pending, mut disconnected_since) = (Instant::now(), None::<Instant>);
     loop {
         if sync_lock::is_resync_pending(token.path())? {
@@ -279,10 +279,11 @@ fn delegate_resync(
         }
         let now = sync_lock::read_status(token.path());
         match &now {
-            Some(now) if now.resynced == request => break,
-            // Another request has replaced this one, or the process has died before it published the result.
+            Some(now) if requests.contains(&now.resynced) => break,
+            // Another request may have replaced this one, or the process may have died before it published the result.
             _ if last_pending.elapsed() >= DIFFERENCE_GRACE_PERIOD => {
-                (request, last_pending) = (sync_lock::request_resync(token.path())?, Instant::now());
+                requests.push(sync_lock::request_resync(token.path())?);
+                last_pending = Instant::now();
             }
             Some(now) if now.connected || now.reading.is_some() => {
                 disconnected_since = None;
