@@ -4,7 +4,7 @@
 //! A member's id follows from the key that it has proved in the TLS handshake. Its name is only what hosts say before the
 //! login, so a host is avoided if any of them gives it that name, or if its address has it.
 
-use crate::context::Context;
+use crate::context::{Context, MemberHost};
 use crate::output::{CommandResult, Failure, Output};
 use crate::quorum::request::lacks_approval;
 use crate::serve_admin::require_named_host;
@@ -26,10 +26,10 @@ pub(super) fn administer_elsewhere<R: AdminRequest<Reply = Output>>(
         check_named_host(context, removed)?;
         return context.administer(request());
     }
-    let members = context.members()?;
-    let remaining = members
-        .iter()
-        .filter(|host| !is_among(removed, host.key.as_ref(), &host.address, &host.claimed_names));
+    let remains =
+        |host: &MemberHost| !is_among(removed, host.key.as_ref(), &host.address, &host.claimed_names);
+    let members = context.members_awaiting(remains)?;
+    let remaining = members.iter().filter(|host| remains(host));
     let Some(host) = remaining.clone().min_by_key(|host| (host.key.is_none(), host.availability)) else {
         return Err(Failure::new(format!(
             "This client knows no host other than {}, and a host cannot remove itself; nothing was changed.",

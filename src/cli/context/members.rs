@@ -84,7 +84,15 @@ impl TargetHost {
 impl Context {
     /// Connects to all hosts of the slot, without a login. Returns no host for a local slot.
     pub(crate) fn members(&mut self) -> Result<Vec<MemberHost>, Failure> {
-        Ok(self.remote_slot()?.map(|slot| connect_to_all(&slot, |_| true)).unwrap_or_default())
+        self.members_awaiting(|_| true)
+    }
+
+    /// Like [`Context::members`], for a command that needs one of the wanted hosts.
+    pub(crate) fn members_awaiting(
+        &mut self,
+        is_wanted: impl Fn(&MemberHost) -> bool,
+    ) -> Result<Vec<MemberHost>, Failure> {
+        Ok(self.remote_slot()?.map(|slot| connect_to_all(&slot, is_wanted)).unwrap_or_default())
     }
 
     /// Runs `f` with all requests going to one host. If the command has logged in already, the same person is logged in
@@ -172,7 +180,8 @@ fn new_selector(slot: &RemoteSlot) -> Arc<HostSelector> {
 /// Connects to all hosts. Waits for those that hang only while no wanted host has answered.
 fn connect_to_all(slot: &RemoteSlot, is_wanted: impl Fn(&MemberHost) -> bool) -> Vec<MemberHost> {
     let needs_hung_host = |members: &Vec<MemberHost>| {
-        members.iter().any(|member| member.session.as_ref().is_err_and(ConnectError::is_hung))
+        let mut candidates = members.iter().filter(|member| member.name.is_none() || is_wanted(member));
+        candidates.any(|member| member.session.as_ref().is_err_and(ConnectError::is_hung))
             && !members.iter().any(|member| member.session.is_ok() && is_wanted(member))
     };
     retry_while(|| try_all_hosts(&new_selector(slot)), needs_hung_host)
