@@ -17,7 +17,9 @@ use std::time::{Duration, Instant};
 
 /// In each round, each of the three hosts of each cluster creates one key.
 const ROUND_COUNT: usize = 200;
-const IDLE_ROUND_COUNT: usize = 12;
+/// Two builds are compared with a much narrower margin.
+const BUILD_ROUND_COUNT: usize = 1000;
+const IDLE_ROUND_COUNT: usize = 60;
 /// An idle host publishes its status once in this time.
 const IDLE_ROUND_TIME: Duration = Duration::from_secs(5);
 
@@ -65,7 +67,7 @@ fn compare_latency(library: &Path, managed: &[ManagedHost; 3], targets: &mut Per
         modules.each_ref().map(|module| (module, module.user())),
         [A, B, C].map(|host| (&external.module, external.open_user_session(host))),
     ];
-    let [managed_ms, external_ms] = time_key_creations(clusters);
+    let [managed_ms, external_ms] = time_key_creations(ROUND_COUNT, clusters);
     let (managed, external) = (managed_ms.median(), external_ms.median());
     println!("  creating a key: median {managed:.2} ms, and {external:.2} ms with an external etcd");
     let ratio = managed_ms.ratio_to(&external_ms);
@@ -100,6 +102,7 @@ pub fn compare_builds(libraries: [&Path; 2], targets: &mut PerformanceTargets) {
     let modules = [0, 1]
         .map(|build| clusters[build].each_ref().map(|host| load_module_copy(libraries[build], &host.config)));
     let [own, earlier] = time_key_creations(
+        BUILD_ROUND_COUNT,
         modules.each_ref().map(|hosts| hosts.each_ref().map(|module| (module, module.user()))),
     );
     println!(
@@ -139,9 +142,9 @@ fn measure_idle_load(clusters: &[[ManagedHost; 3]; 2]) -> [Samples; 2] {
 
 /// Returns each cluster's time to create a key with durability `quorum`, in milliseconds. The hosts take turns, because a
 /// write is faster on the host whose etcd is the leader.
-fn time_key_creations(clusters: [[(&Module, CK_SESSION_HANDLE); 3]; 2]) -> [Samples; 2] {
+fn time_key_creations(rounds: usize, clusters: [[(&Module, CK_SESSION_HANDLE); 3]; 2]) -> [Samples; 2] {
     let mut key_count = 0;
-    interleave(ROUND_COUNT, |cluster| {
+    interleave(rounds, |cluster| {
         let times = clusters[cluster].map(|(module, session)| {
             key_count += 1;
             time_key_creation(module, session, &format!("key-{key_count}"))
