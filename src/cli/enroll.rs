@@ -207,7 +207,7 @@ fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientId
     let slot = RemoteSlot { service: line.invitation.hosts.clone(), ..slot.clone() };
     line.invitation.accept().map_err(|cause| match cause {
         ConnectError::Refused(Error::PinIncorrect) => Failure::new(format!(
-            "This enrolment line was already used, or was replaced by a newer one.{or_typo}"
+            "This enrolment line was already used, was cancelled, or was replaced by a newer one.{or_typo}"
         ))
         .next(another),
         ConnectError::Refused(Error::PinExpired) => {

@@ -80,7 +80,7 @@ struct ClosedKeyDetails {
 
 fn describe_openings(known: Option<&KnownOpenings>) -> String {
     let Some(KnownOpenings { openings, missing_hosts }) = known else {
-        return "unknown: only a service of 0.5.0 or later can tell".to_owned();
+        return "unknown: only a service can tell (0.5.0 or later), not a token's file".to_owned();
     };
     let describe = |opening: &OpeningView| {
         let OpeningView { client, host, until, uses, .. } = opening;
