@@ -150,9 +150,10 @@ impl Replica<'_> {
     }
 
     fn resend_missing_records(&mut self, seen: &HashSet<Id>) -> Result<()> {
-        // Members and epochs go first, because a host that was away needs them to verify and decrypt the rest.
+        // Members, epochs and removals go first, because a host that was away needs them to verify and decrypt the rest.
         let store = &self.member.store;
-        let first = [store.list(RecordKind::Member)?, store.list(RecordKind::Epoch)?].concat();
+        let removed = store.list_tombstones(RecordKind::Member)?;
+        let first = [store.list(RecordKind::Member)?, store.list(RecordKind::Epoch)?, removed].concat();
         let all = first.iter().map(|header| header.id).chain(store.all_ids()?);
         let missing: Vec<Id> = all.filter(|id| !seen.contains(id)).collect();
         if missing.is_empty() {

@@ -163,21 +163,7 @@ impl Replica<'_> {
         &mut self,
         client: &mut EtcdClient,
     ) -> std::result::Result<(), ReplicationError> {
-        let gone = self
-            .member
-            .store
-            .list(RecordKind::Gone)?
-            .into_iter()
-            .filter(|header| header.is_tombstone_of(RecordKind::Member));
-        let members: Vec<Id> = self
-            .member
-            .store
-            .list(RecordKind::Member)?
-            .into_iter()
-            .chain(gone)
-            .map(|header| header.id)
-            .collect();
-        for id in members {
+        for id in self.member.store.list_present_and_removed_members()? {
             self.send_member_record(client, id).await?;
         }
         Ok(())

@@ -107,12 +107,21 @@ impl AddressPublisher<'_> {
 impl Server {
     /// Returns a token's directory. It is verified again only if its records have changed.
     fn current_directory(&self, token: &Token) -> Result<Arc<CachedDirectory>> {
-        let (slot, stamp) = (token.config().id, token.directory_stamp()?);
+        let slot = token.config().id;
+        let cached = self.directories.0.lock().get(&slot).cloned();
+        if let Some(cached) = cached
+            && token.is_directory_current(&cached.stamp)?
+        {
+            return Ok(cached);
+        }
+        // Holding the lock keeps an older directory from replacing a newer one.
         let mut cache = self.directories.0.lock();
-        if let Some(cached) = cache.get(&slot).filter(|cached| cached.stamp == stamp) {
+        if let Some(cached) = cache.get(&slot)
+            && token.is_directory_current(&cached.stamp)?
+        {
             return Ok(Arc::clone(cached));
         }
-        let directory = token.directory()?;
+        let (stamp, directory) = (token.directory_stamp()?, token.directory()?);
         let list_number =
             token.member_id()?.map(|_| token.member_list()).transpose()?.map(|list| list.number);
         let cached = Arc::new(CachedDirectory { stamp, list_number, digest: directory.digest(), directory });

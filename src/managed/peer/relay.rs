@@ -196,7 +196,7 @@ impl Relay {
         let _guard = self.membership_lock.lock().await;
         let known = self.roster();
         let load = move |token: &Token| {
-            let is_unchanged = token.directory_stamp()? == known.stamp;
+            let is_unchanged = token.is_directory_current(&known.stamp)?;
             (!is_unchanged).then(|| Roster::load(token)).transpose()
         };
         self.with_token(load).await?.into_iter().for_each(|roster| self.set_roster(roster));

@@ -149,9 +149,14 @@ impl Host {
 
     /// Stores those records of another host that this one lacks, or has in an older version.
     fn copy_records(&self, from: &Host) {
+        self.copy_records_if(from, |_| true);
+    }
+
+    pub(super) fn copy_records_if(&self, from: &Host, is_wanted: impl Fn(Id) -> bool) {
         let (source, store) = (from.token.store().unwrap(), self.token.store().unwrap());
         let rows = source.all_ids().unwrap().into_iter().filter_map(|id| source.full_record(id).unwrap());
         let mut rows: Vec<_> = rows.collect();
+        rows.retain(|row| is_wanted(row.record.header.id));
         rows.retain(|row| {
             let known = store.full_record(row.record.header.id).unwrap();
             known.is_none_or(|known| known.record.header.version < row.record.header.version)

@@ -248,6 +248,20 @@ async fn host_that_was_away_learns_the_new_members_from_them() {
 }
 
 #[tokio::test]
+async fn tombstone_of_an_unknown_member_may_arrive_after_the_member_lists() {
+    let [a, away] = create_hosts().await;
+    let c = a.admit().await;
+    a.remove(&c);
+    replicate(&[&a]);
+    away.copy_records_if(&a, |id| id != c.id);
+    away.start().await;
+    assert_eq!(away.peers().0.roster().list.number, 2);
+    away.copy_records_if(&a, |id| id == c.id);
+    away.peers().refresh().await;
+    assert_eq!(away.peers().0.roster().list.number, 4);
+}
+
+#[tokio::test]
 async fn host_that_has_moved_finds_a_successor_at_an_old_address() {
     let [away, a, d, _e] = replace_all_but_one().await;
     // The members know only the old address, at which nothing answers.

@@ -57,6 +57,19 @@ pub trait ReadRecords: RecordSource {
         self.with_connection(|connection| list_headers(connection, kind))
     }
 
+    /// The headers of all deleted records of a kind. It reads the tombstones of every kind.
+    fn list_tombstones(&self, kind: RecordKind) -> Result<Vec<RecordHeader>> {
+        let mut tombstones = self.list(RecordKind::Gone)?;
+        tombstones.retain(|header| header.is_tombstone_of(kind));
+        Ok(tombstones)
+    }
+
+    /// The IDs of the cluster's present members, and then those of the removed ones.
+    fn list_present_and_removed_members(&self) -> Result<Vec<Id>> {
+        let all = [self.list(RecordKind::Member)?, self.list_tombstones(RecordKind::Member)?];
+        Ok(all.iter().flatten().map(|header| header.id).collect())
+    }
+
     /// Returns the headers of the records of a kind that have all search `terms` in one of the `scopes` (per-user
     /// indexes). With no terms, returns all records in those scopes. Put the most selective term first. The index holds
     /// only hashes, so the caller must check the terms again on the decrypted object.

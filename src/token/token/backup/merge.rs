@@ -55,14 +55,9 @@ struct MergePlan<'a> {
 
 impl<'a> MergePlan<'a> {
     fn new(store: &'a Store, include_unknown: bool) -> Result<MergePlan<'a>> {
-        let present = store.list(RecordKind::Member)?.into_iter();
-        let former = store
-            .list(RecordKind::Gone)?
-            .into_iter()
-            .filter(|header| header.is_tombstone_of(RecordKind::Member));
         Ok(MergePlan {
             store,
-            members: present.chain(former).map(|header| header.id).collect(),
+            members: store.list_present_and_removed_members()?.into_iter().collect(),
             include_unknown,
             selected: HashMap::new(),
             merged: MergeCounts::default(),

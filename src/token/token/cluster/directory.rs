@@ -26,9 +26,14 @@ use strongroom_model::config::Address;
 /// The maximum length of a published address: a DNS name, a colon and a port.
 const MAX_ADDRESS_LENGTH: usize = 260;
 
-/// Changes whenever [`Token::directory`] may have changed, and is much cheaper to read.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct DirectoryStamp(Vec<RecordHeader>);
+/// Tells whether [`Token::directory`] may have changed, through the much cheaper [`Token::is_directory_current`].
+#[derive(Clone, Debug, Default)]
+pub struct DirectoryStamp {
+    headers: Vec<RecordHeader>,
+    /// This host's list number, if it stores a later list. It may then lack only the tombstone of a member that it never
+    /// knew, whose arrival changes none of the headers. A token has too many tombstones to read them at every check.
+    outdated_number: Option<u64>,
+}
 
 /// The present and former members, according to this host's records.
 struct MemberHistory {
@@ -40,9 +45,8 @@ impl MemberHistory {
     fn load(records: &impl ReadRecords) -> Result<MemberHistory> {
         let mut hosts: Vec<_> = load_members(records)?.iter().map(|member| member.signing_key).collect();
         hosts.sort_unstable();
-        let tombstones = records.list(RecordKind::Gone)?.into_iter();
-        let removed = tombstones.filter(|header| header.is_tombstone_of(RecordKind::Member));
-        let removed: BTreeSet<Id> = removed.map(|header| header.id).collect();
+        let tombstones = records.list_tombstones(RecordKind::Member)?;
+        let removed: BTreeSet<Id> = tombstones.iter().map(|header| header.id).collect();
         let number = (hosts.len() + 2 * removed.len()) as u64;
         Ok(MemberHistory { present: MemberList { number, token: records.token_id(), hosts }, removed })
     }
@@ -174,12 +178,27 @@ impl Token {
         Ok(directory)
     }
 
+    /// Take the stamp before reading the directory, so that a change between the two is not missed.
     pub fn directory_stamp(&self) -> Result<DirectoryStamp> {
+        let (headers, store) = (self.list_directory_headers()?, self.store()?);
+        let number = MemberHistory::load(&*store)?.present.number;
+        let is_outdated = store.member_id()?.is_some()
+            && list_signatures(&directory::load_entries(&*store)?).any(|(list, _)| list.number > number);
+        Ok(DirectoryStamp { headers, outdated_number: is_outdated.then_some(number) })
+    }
+
+    /// Returns whether the directory and the member list are as they were when `stamp` was taken.
+    pub fn is_directory_current(&self, stamp: &DirectoryStamp) -> Result<bool> {
+        let number = stamp.outdated_number.map(|_| self.member_list()).transpose()?.map(|list| list.number);
+        Ok(number == stamp.outdated_number && self.list_directory_headers()? == stamp.headers)
+    }
+
+    fn list_directory_headers(&self) -> Result<Vec<RecordHeader>> {
         let store = self.store()?;
         if store.member_id()?.is_none() {
-            return Ok(DirectoryStamp(store.list(RecordKind::Token)?));
+            return store.list(RecordKind::Token);
         }
-        Ok(DirectoryStamp([store.list(RecordKind::Member)?, directory::list_headers(&*store)?].concat()))
+        Ok([store.list(RecordKind::Member)?, directory::list_headers(&*store)?].concat())
     }
 
     /// Returns the addresses that the present members have published, in the order of their keys.

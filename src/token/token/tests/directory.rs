@@ -155,7 +155,7 @@ fn address_is_written_only_when_it_changes_and_a_clone_starts_without_a_director
         let stamp = one.directory_stamp().unwrap();
         one.publish_address(&Address::tls(address).unwrap(), false).unwrap();
         assert_eq!(drain_outbox(&one).len(), expected_records);
-        assert_eq!(one.directory_stamp().unwrap() == stamp, expected_records == 0);
+        assert_eq!(one.is_directory_current(&stamp).unwrap(), expected_records == 0);
         let [published] = <[_; 1]>::try_from(one.directory().unwrap().addresses).unwrap();
         assert_eq!(published.verified(), Address::tls(address));
         versions.push(published.version);
