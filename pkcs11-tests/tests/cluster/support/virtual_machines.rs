@@ -166,8 +166,9 @@ impl VirtualMachines {
         }
         sleep(NETWORK_DELAY);
         for snapshot in snapshots {
-            // A host that knows of no other cannot tell that it was reverted. What it acknowledges must survive.
-            if snapshot.member_count == 1 {
+            // A host that knows of no other, and hears from none, cannot tell that it was reverted. What it acknowledges
+            // must survive.
+            if snapshot.member_count == 1 && snapshots.len() == 1 {
                 self.create_key(snapshot.host);
             } else if self.is_fresh(snapshot.host) {
                 let _ = self.try_create_key(snapshot.host);
