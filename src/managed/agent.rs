@@ -81,6 +81,10 @@ impl AgentHooks for Hooks {
         self.peers.doubt()
     }
 
+    fn lacks_member_records(&self) -> bool {
+        self.peers.has_outdated_list()
+    }
+
     fn on_lock_wait(&self, reason: &str) {
         log::warn!("cluster: {reason}");
     }

@@ -65,6 +65,11 @@ pub trait AgentHooks {
     fn doubt(&self) -> Option<String> {
         None
     }
+    /// Returns whether a newer member list is proven than this host's records give. The host then signs no list, because
+    /// a part of the records can give one that never existed. Other doubts must not delay signatures: clients need them.
+    fn lacks_member_records(&self) -> bool {
+        false
+    }
     /// Completes when the process is to stop.
     fn stopped(&self) -> impl Future<Output = ()>;
 }
@@ -320,7 +325,9 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         loop {
             // Send one batch per iteration, so that a host that writes continuously still receives changes.
             self.host.check_still_member_with_current_key()?;
-            self.host.sign_member_list();
+            if !self.agent.lacks_member_records() {
+                self.host.sign_member_list();
+            }
             let more = self.host.send_outbox(client).await?;
             let has_epoch_work = self.transition.step(&mut self.host, client).await?;
             if self.host.etcd.needs_full_resync {

@@ -1,9 +1,10 @@
 //! Tests what ends a host's lease early: the start of a service, and an agent's doubt about its etcd.
 
-use crate::support::{A, TestCluster};
+use crate::support::{A, B, TestCluster};
 use pkcs11_tests::cli::{assert_contains, combined_output};
 use pkcs11_tests::network::Host;
 use pkcs11_tests::wait::wait_until;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use strongroom_model::config::Config;
 use strongroom_replication::{AgentHooks, ReplicationMetrics};
@@ -15,6 +16,7 @@ const DOUBT: &str = "another host has a newer member list";
 #[derive(Default)]
 struct Agent {
     doubt: Mutex<Option<String>>,
+    lacks_member_records: AtomicBool,
     metrics: Mutex<ReplicationMetrics>,
     stop: tokio::sync::Notify,
 }
@@ -30,6 +32,10 @@ impl AgentHooks for Agent {
         self.doubt.lock().expect("the doubt").clone()
     }
 
+    fn lacks_member_records(&self) -> bool {
+        self.lacks_member_records.load(SeqCst)
+    }
+
     async fn stopped(&self) {
         self.stop.notified().await;
     }
@@ -40,7 +46,7 @@ fn host_is_stale_after_a_start_and_while_in_doubt() {
     let mut hosts = TestCluster::with_first_host(&[]);
     check_service_starts_stale(&hosts);
     hosts.kill_agent(A);
-    check_doubt(&hosts);
+    check_doubt(&mut hosts);
 }
 
 fn check_service_starts_stale(hosts: &TestCluster) {
@@ -53,7 +59,7 @@ fn check_service_starts_stale(hosts: &TestCluster) {
     wait_until("the running agent renews the lease", || state() == "fresh");
 }
 
-fn check_doubt(hosts: &TestCluster) {
+fn check_doubt(hosts: &mut TestCluster) {
     let slot = Config::read(&hosts.config).expect("the configuration").slots.remove(A);
     let (token, agent) = (Token::new(slot.clone()), Arc::new(Agent::default()));
     let (hooks, cluster) = (Arc::clone(&agent), slot.cluster.clone().expect("a cluster"));
@@ -73,6 +79,22 @@ fn check_doubt(hosts: &TestCluster) {
     assert_contains(&combined_output(&hosts.try_strongroom(A, &["doctor"], "")), DOUBT);
     wait_until("etcd has confirmed another read", || metrics().last_contact > last_contact);
     assert_eq!(token.freshness().synced_at, synced_at);
+
+    agent.lacks_member_records.store(true, SeqCst);
+    hosts.join(B, "b");
+    hosts.start_agent(B);
+    let count_signatures = || {
+        let lists = token.directory().expect("the directory").lists;
+        lists.iter().find(|signed| signed.list.number == 2).map(|signed| signed.signatures.len())
+    };
+    wait_until("the new member's signature has arrived", || count_signatures().is_some());
+    for _ in 0..2 {
+        let last_contact = metrics().last_contact;
+        wait_until("etcd has confirmed another read", || metrics().last_contact > last_contact);
+    }
+    assert_eq!(count_signatures(), Some(1), "a host that lacks member records signs no list");
+    agent.lacks_member_records.store(false, SeqCst);
+    wait_until("the host has signed the list despite its doubt", || count_signatures() == Some(2));
 
     let ended = boot_clock();
     *agent.doubt.lock().expect("the doubt") = None;
