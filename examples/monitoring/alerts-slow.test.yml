@@ -69,6 +69,47 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="StrongroomRotationUnfinished", job="strongroom", slot="0"}'}
 
+  - name: a missed scrape restarts no wait
+    interval: 1h
+    input_series:
+      - series: 'up{job="strongroom", instance="a"}'
+        values: 1x170
+      - series: 'strongroom_token_pending_rotations{job="strongroom", instance="a", slot="0"}'
+        values: 1x159 stale 1x7 0
+      - series: 'strongroom_token_last_backup_timestamp_seconds{job="strongroom", instance="a", slot="0"}'
+        values: 0x159 stale 0x7 608000
+      - series: 'strongroom_cluster_member_info{job="strongroom", instance="a", member="a", version="0.4.0"}'
+        values: 1x159 stale 1x10
+      - series: 'strongroom_cluster_member_info{job="strongroom", instance="a", member="b", version="0.5.0"}'
+        values: 1x159 stale 1x10
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7d
+        exp_samples:
+          - {value: 1, labels: '{alertname="StrongroomMixedVersions", job="strongroom"}'}
+          - {value: 1, labels: '{alertname="StrongroomNoBackup", job="strongroom", slot="0"}'}
+          - {value: 1, labels: '{alertname="StrongroomRotationUnfinished", job="strongroom", slot="0"}'}
+      - expr: *firing
+        eval_time: 7d1h
+        exp_samples:
+          - {value: 1, labels: '{alertname="StrongroomMixedVersions", job="strongroom"}'}
+
+  - name: a host keeps waiting for its token
+    interval: 1h
+    input_series:
+      - series: 'up{job="strongroom", instance="a"}'
+        values: 1x50
+      - series: 'strongroom_service_ready{job="strongroom", instance="a"}'
+        values: 0x50
+      - series: 'strongroom_token_up{job="strongroom", instance="a", slot="0"}'
+        values: 0x50
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2d
+        exp_samples:
+          - {value: 1, labels: '{alertname="StrongroomAllHostsDown", job="strongroom"}'}
+          - {value: 1, labels: '{alertname="StrongroomTokenUnavailable", job="strongroom", instance="a", slot="0"}'}
+
   - name: a user stays locked on purpose
     interval: 1h
     input_series:

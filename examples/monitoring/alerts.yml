@@ -2,6 +2,8 @@
 #
 # Give each cluster or standalone host a job of its own, with "strongroom" in its name. Rules about replicated data
 # aggregate over the job, so that one cause raises one alert rather than one for each host.
+#
+# A missed scrape restarts the wait of `for`. Rules that wait an hour or more bridge such gaps with last_over_time.
 groups:
   - name: strongroom-hosts
     rules:
@@ -22,10 +24,17 @@ groups:
           action: Start its service, or read the service's log to learn why it stopped.
 
       # The second half covers services that have left service discovery, and jobs in which only an agent still answers.
+      # A host that waits for its token is no service, and has no availability.
       - alert: StrongroomAllHostsDown
         expr: >-
           max by (job) (up{job=~".*strongroom.*"}) == 0
-          or (group by (job) (last_over_time(strongroom_service_ready[1d])) unless group by (job) (strongroom_service_ready))
+          or (
+            group by (job) (last_over_time(strongroom_service_ready[1d]))
+            unless group by (job) (
+              strongroom_service_ready
+              unless on (job, instance) (strongroom_token_up == 0 unless on (job, instance) strongroom_service_availability)
+            )
+          )
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -37,8 +46,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} cannot open the token in slot {{ $labels.slot }}."
-          action: Run `strongroom doctor` on the host, and put back the token's files or its seal key.
+          summary: "{{ $labels.instance }} cannot open the token in slot {{ $labels.slot }}, or waits for one."
+          action: Read in the host's log what it waits for, or run `strongroom doctor`, and put back the token's files or its seal key.
 
       # Without the label `reason`, whose changes would restart the wait.
       - alert: StrongroomHostStale
@@ -58,7 +67,7 @@ groups:
           action: Run `strongroom serve status` on the host, and remove the cause that it names.
 
       - alert: StrongroomHostLeftDraining
-        expr: strongroom_service_availability{state="draining"} == 1
+        expr: last_over_time(strongroom_service_availability{state="draining"}[5m]) == 1
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -133,7 +142,7 @@ groups:
           action: Read the warning in `strongroom cluster status`, and free disk space, or compact an external etcd.
 
       - alert: StrongroomMixedVersions
-        expr: count by (job) (count by (job, version) (strongroom_cluster_member_info)) > 1
+        expr: count by (job) (count by (job, version) (last_over_time(strongroom_cluster_member_info[2h]))) > 1
         for: 1d
         labels: {severity: info}
         annotations:
@@ -188,7 +197,7 @@ groups:
           action: Run `strongroom backup create`, and check the timer and the log of strongroom-backup.
 
       - alert: StrongroomNoBackup
-        expr: max by (job, slot) (strongroom_token_last_backup_timestamp_seconds) == 0
+        expr: max by (job, slot) (last_over_time(strongroom_token_last_backup_timestamp_seconds[2h])) == 0
         for: 1d
         labels: {severity: warning}
         annotations:
@@ -212,7 +221,7 @@ groups:
           action: Replace the file that this option of [slot.cluster] names, and restart the agent.
 
       - alert: StrongroomRotationUnfinished
-        expr: max by (job, slot) (strongroom_token_pending_rotations) > 0
+        expr: max by (job, slot) (last_over_time(strongroom_token_pending_rotations[2h])) > 0
         for: 7d
         labels: {severity: info}
         annotations:

@@ -1,7 +1,7 @@
 //! The service's Prometheus metrics, labelled by each client's account and program.
 
 use crate::host_state::availability_name;
-use crate::readiness::Readiness;
+use crate::readiness::{NotReady, Readiness};
 use crate::token_metrics::TokenMetrics;
 use crate::{Account, Server, UsageGroup, UsageTotals, account, metrics_endpoint as metrics};
 use parking_lot::Mutex;
@@ -134,11 +134,32 @@ impl metrics::MetricsSource for ServiceMetrics {
         }
         service.register_with_unit("processor", "CPU time spent on calls", Unit::Seconds, busy);
         self.server.clients.call_statistics().register(service);
-        let is_ready = ConstGauge::new(i64::from(self.readiness().is_ready()));
-        service.register("ready", "Whether /ready answers 200", is_ready);
+        register_readiness(service, &self.readiness());
         self.register_availability(service);
         self.register_client_expiry(service);
         self.tokens.register(registry);
         Ok(())
     }
+}
+
+/// The metrics of a host that waits for the token of this slot, and has no service yet. Alerts ignore a series that is
+/// absent, so it reports what a service without its token would.
+pub struct WaitingHostMetrics {
+    pub slot: u64,
+}
+
+impl metrics::MetricsSource for WaitingHostMetrics {
+    fn readiness(&self) -> Readiness {
+        NotReady::TokenMissing.into()
+    }
+
+    fn register(&self, registry: &mut Registry) -> Result<(), String> {
+        register_readiness(registry.sub_registry_with_prefix("service"), &self.readiness());
+        TokenMetrics::register_missing(registry, self.slot);
+        Ok(())
+    }
+}
+
+fn register_readiness(service: &mut Registry, readiness: &Readiness) {
+    service.register("ready", "Whether /ready answers 200", ConstGauge::new(i64::from(readiness.is_ready())));
 }

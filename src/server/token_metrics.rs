@@ -81,6 +81,13 @@ impl TokenMetrics {
         }
         gauges.register(registry.sub_registry_with_prefix("token"));
     }
+
+    /// Adds the metrics of a slot that has no token yet.
+    pub(crate) fn register_missing(registry: &mut Registry, slot: u64) {
+        let gauges = Gauges::default();
+        gauges.up.get_or_create(&vec![("slot", slot.to_string())]).set(0);
+        gauges.register(registry.sub_registry_with_prefix("token"));
+    }
 }
 
 impl MonitoredToken {

@@ -4,15 +4,14 @@
 use crate::members::join_command::{RedeemError, read_line_file, redeem};
 use crate::members::setup::HostSetup;
 use crate::output::{Failure, FailureText, log_line};
-use prometheus_client::registry::Registry;
 use std::net::TcpListener;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use strongroom_client::transport::enrolment::join_line::JoinLine;
 use strongroom_managed::join::{JoinError, JoinSecret, NamedHost, Refusal, RollCall, Unconfirmed};
-use strongroom_server::metrics_endpoint::{self, MetricsSource};
-use strongroom_server::readiness::{NotReady, Readiness};
+use strongroom_server::metrics::WaitingHostMetrics;
+use strongroom_server::metrics_endpoint;
 
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(3);
@@ -39,19 +38,6 @@ pub(super) enum Outcome {
 /// Ends the wait, or says why it goes on.
 type Attempt = ControlFlow<Outcome, String>;
 
-/// The health of a host that has no service yet: it is alive, but not ready.
-struct NoService;
-
-impl MetricsSource for NoService {
-    fn register(&self, _: &mut Registry) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn readiness(&self) -> Readiness {
-        NotReady::TokenMissing.into()
-    }
-}
-
 impl<'a> WaitingHost<'a> {
     pub(super) fn new(
         host: &'a mut HostSetup,
@@ -60,8 +46,9 @@ impl<'a> WaitingHost<'a> {
         line_file: Option<&'a Path>,
     ) -> Result<WaitingHost<'a>, Failure> {
         let listener = host.take_listener()?;
+        let metrics = WaitingHostMetrics { slot: host.slot.id };
         // The port is closed when this process becomes the service.
-        host.metrics_address().map(|address| metrics_endpoint::serve(address, NoService)).transpose()?;
+        host.metrics_address().map(|address| metrics_endpoint::serve(address, metrics)).transpose()?;
         Ok(WaitingHost {
             host,
             own,
