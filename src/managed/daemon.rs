@@ -23,6 +23,7 @@ use strongroom_model::config::{ClusterConfig, SlotConfig};
 use strongroom_replication::ReplicationMetrics;
 use strongroom_replication::etcd_client::EtcdClient;
 use strongroom_server::host_connections::{HostConnection, HostConnectionHook, HostProtocol};
+use strongroom_server::readiness::{NotReady, Readiness};
 use strongroom_token::Token;
 use strongroom_token::store::sync_lock::{self, AgentLock};
 use tokio::net::{UnixListener, UnixStream};
@@ -170,6 +171,13 @@ impl DaemonState {
 
     pub fn replication_metrics(&self) -> ReplicationMetrics {
         *self.metrics.lock()
+    }
+
+    /// Adds the reasons why this host could not take over from another one that stops now.
+    pub fn check_takeover(&self, readiness: Readiness) -> Readiness {
+        readiness
+            .with_cause_if(!self.peers.is_reachable(), NotReady::Unreachable)
+            .with_cause_if(self.view().lacks_own_vote(), NotReady::NotVoting)
     }
 
     /// Returns the view without asking etcd. It counts as having a quorum while replication is connected.

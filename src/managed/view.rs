@@ -1,5 +1,6 @@
 //! The state of a managed etcd as one host's service sees it, and how many failures it tolerates.
 
+use crate::etcd::voter_target;
 use crate::report::HostReport;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
@@ -88,6 +89,16 @@ impl ClusterView {
             self.hosts().filter(|host| host.current_report().is_some_and(|report| report.has_leader));
         let fewest = working.map(count_reached).fold(self.live_voters().count(), usize::min);
         self.has_quorum.then(|| fewest.saturating_sub(self.voters().count() / 2 + 1))
+    }
+
+    /// Returns whether this host does not vote, although etcd counts it as a voter or has too few. A host can be in sync
+    /// without voting, through the etcd of the others.
+    pub fn lacks_own_vote(&self) -> bool {
+        let is_own = |voter: &EtcdMemberView| voter.host.as_ref() == Some(&self.this_host.id);
+        let is_needed =
+            self.voters().any(is_own) || self.voters().count() < voter_target(self.hosts().count());
+        let has_leader = self.this_host.current_report().is_some_and(|report| report.has_leader);
+        is_needed && !(has_leader && self.live_voters().any(is_own))
     }
 
     /// Returns the pairs of responding hosts that have no connection with each other.

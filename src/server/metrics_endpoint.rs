@@ -38,13 +38,18 @@ const MAX_HEADER_SIZE: usize = 16 << 10;
 const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PLAIN_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 
-/// What a process tells its monitoring. Both methods may block.
+/// What a process tells its monitoring. All methods may block.
 pub trait MetricsSource: Send + Sync + 'static {
     /// Adds the current metrics to `registry`, or returns the reason why they are unavailable.
     fn register(&self, registry: &mut Registry) -> Result<(), String>;
 
     /// Checks whether the process should get new requests.
     fn readiness(&self) -> Readiness;
+
+    /// Checks whether the process is ready, and could also take over from another host that stops now.
+    fn rollout_readiness(&self) -> Readiness {
+        self.readiness()
+    }
 }
 
 impl<T: MetricsSource> MetricsSource for Arc<T> {
@@ -54,6 +59,10 @@ impl<T: MetricsSource> MetricsSource for Arc<T> {
 
     fn readiness(&self) -> Readiness {
         T::readiness(self)
+    }
+
+    fn rollout_readiness(&self) -> Readiness {
+        T::rollout_readiness(self)
     }
 }
 
@@ -137,7 +146,7 @@ impl Endpoint {
             // A liveness probe restarts the process, which cures neither a lost quorum nor a missing file. The
             // process exits by itself if it can no longer accept connections.
             "/health" => text_response(StatusCode::OK, "ok\n"),
-            "/ready" => self.check_readiness().await,
+            "/ready" => self.check_readiness(request.uri().query() == Some("rollout")).await,
             _ => text_response(StatusCode::NOT_FOUND, "the paths are /metrics, /health and /ready\n"),
         }
     }
@@ -151,10 +160,10 @@ impl Endpoint {
         }
     }
 
-    async fn check_readiness(&self) -> HttpResponse {
+    async fn check_readiness(&self, is_for_rollout: bool) -> HttpResponse {
         let source = Arc::clone(&self.source);
-        let checked =
-            tokio::time::timeout(READINESS_TIMEOUT, self.checks.run(move || source.readiness())).await;
+        let check = move || if is_for_rollout { source.rollout_readiness() } else { source.readiness() };
+        let checked = tokio::time::timeout(READINESS_TIMEOUT, self.checks.run(check)).await;
         let readiness = checked.ok().flatten().unwrap_or_else(|| NotReady::Unresponsive.into());
         let status = if readiness.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         text_response(status, readiness.to_string())

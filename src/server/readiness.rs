@@ -16,6 +16,8 @@ pub enum NotReady {
     Stale,
     Draining,
     Unresponsive,
+    Unreachable,
+    NotVoting,
 }
 
 impl NotReady {
@@ -35,6 +37,12 @@ impl NotReady {
             NotReady::Draining => "draining: this process is draining or shutting down",
             NotReady::Unresponsive => {
                 "unresponsive: the check did not finish in time; check the token's disk"
+            }
+            NotReady::Unreachable => {
+                "unreachable: a member has not reached this host at its published address"
+            }
+            NotReady::NotVoting => {
+                "not_voting: the cluster needs this host's vote, but its etcd has none yet"
             }
         }
     }

@@ -304,6 +304,24 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn own_vote_is_needed_unless_the_other_voters_are_enough() {
+        for (hosts, has_leader, expected) in [
+            ("VVV", true, false),
+            ("VVV", false, true),
+            ("vVV", true, true),
+            ("LVV", true, true),
+            ("LVVV", true, false),
+            ("LVVVV", true, true),
+            ("LVVVVV", false, false),
+        ] {
+            let mut view = build_view(hosts);
+            view.this_host.report.as_mut().unwrap().has_leader = has_leader;
+            assert_eq!(view.lacks_own_vote(), expected, "{hosts}");
+            assert!(ClusterView { etcd_members: None, ..view }.lacks_own_vote());
+        }
+    }
+
+    #[test]
     fn etcd_is_replaced_only_if_no_other_hosts_can_have_a_quorum() {
         use RemovalStep::*;
         // The second host is removed.

@@ -41,8 +41,8 @@ pub(super) fn serve_metrics(
 ) -> Result<(), Failure> {
     let cluster_metrics = |daemon: &Daemon| ClusterMetrics(Arc::clone(daemon.state()));
     if let Some(address) = address {
-        let cluster = daemons.first().map(cluster_metrics);
-        metrics_endpoint::serve(address, AllMetrics { service: ServiceMetrics::start(server)?, cluster })?;
+        let clusters = daemons.iter().map(cluster_metrics).collect();
+        metrics_endpoint::serve(address, AllMetrics { service: ServiceMetrics::start(server)?, clusters })?;
     }
     for (index, daemon) in daemons.iter().enumerate() {
         let own = daemon.state().token().config().cluster.as_ref().and_then(|cluster| cluster.metrics);
@@ -55,7 +55,7 @@ pub(super) fn serve_metrics(
 
 struct AllMetrics {
     service: ServiceMetrics,
-    cluster: Option<ClusterMetrics>,
+    clusters: Vec<ClusterMetrics>,
 }
 
 impl MetricsSource for AllMetrics {
@@ -63,9 +63,13 @@ impl MetricsSource for AllMetrics {
         self.service.readiness()
     }
 
+    fn rollout_readiness(&self) -> Readiness {
+        self.clusters.iter().fold(self.readiness(), |readiness, cluster| cluster.0.check_takeover(readiness))
+    }
+
     fn register(&self, registry: &mut Registry) -> Result<(), String> {
         // The service's metrics matter most when the token cannot be read, so they are served without the cluster's.
-        let _ = self.cluster.as_ref().map(|cluster| cluster.register(registry));
+        let _ = self.clusters.first().map(|cluster| cluster.register(registry));
         self.service.register(registry)
     }
 }
@@ -75,6 +79,10 @@ struct ClusterMetrics(Arc<DaemonState>);
 impl MetricsSource for ClusterMetrics {
     fn readiness(&self) -> Readiness {
         Readiness::of_tokens([self.0.token()])
+    }
+
+    fn rollout_readiness(&self) -> Readiness {
+        self.0.check_takeover(self.readiness())
     }
 
     fn register(&self, registry: &mut Registry) -> Result<(), String> {

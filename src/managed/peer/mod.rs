@@ -130,6 +130,18 @@ impl Peers {
         self.0.newest_list().number > self.0.roster().list.number
     }
 
+    /// Returns whether each running member has dialled this process since it started. Members dial its published address,
+    /// as clients do, so this fails while their DNS caches have an earlier one.
+    pub(crate) fn is_reachable(&self) -> bool {
+        let responding = self.list().into_iter().filter(|peer| peer.responds);
+        let silent_lists: Vec<_> = responding.filter_map(|peer| peer.report?.silent).collect();
+        self.0.member_links().all(|link| {
+            let (state, id) = (link.state.lock(), link.member.id.to_string());
+            let is_running = state.responds() || silent_lists.iter().any(|silent| !silent.contains(&id));
+            state.last_inbound.is_some() || !is_running
+        })
+    }
+
     /// Returns why this host may lack changes although it has all that its etcd has, as a clause.
     pub(crate) fn doubt(&self) -> Option<String> {
         // The supervisor publishes the awaited members before it ends a quarantine, so the order matters.

@@ -114,7 +114,7 @@ impl Relay {
         HostReport { silent: Some(silent), list_number: self.roster().list.number, ..report }
     }
 
-    fn member_links(&self) -> impl Iterator<Item = Arc<Link>> {
+    pub(super) fn member_links(&self) -> impl Iterator<Item = Arc<Link>> {
         self.links().into_iter().filter(|link| link.state.lock().removed_at.is_none())
     }
 
