@@ -178,11 +178,12 @@ impl Serve {
     }
 }
 
-/// Resolves the Unix account of each `[[service.client]]` entry to its UID.
+/// Resolves the Unix account of each `[[service.client]]` entry to its UID. `@self` is the service's own account.
 fn resolve_client_uids(config: &Config) -> Result<Vec<u32>, Failure> {
     let named = config.service.clients.iter().map(|client| {
         let account = &client.account;
-        account::uid(account).ok_or_else(|| {
+        let own = (account == "@self").then(|| rustix::process::geteuid().as_raw());
+        own.or_else(|| account::uid(account)).ok_or_else(|| {
             Failure::new(format!("There is no account {account} on this machine."))
                 .next("correct [[service.client]] in the configuration.")
         })

@@ -146,7 +146,16 @@ fn directory(check: String, path: &Path) -> Finding {
         Ok(found) if found.mode() & 0o022 != 0 && found.mode() & 0o1000 == 0 => Finding::error(
             check,
             format!("{} can be written by others ({:o})", directory.display(), found.mode() & 0o7777),
-            format!("chmod go-w {}", directory.display()),
+            match found.mode() & 0o002 != 0
+                && ![0, found.uid()].contains(&rustix::process::geteuid().as_raw())
+            {
+                true => format!(
+                    "Have its owner run chmod go-w {}. For a volume of the Helm chart, see \"From the chart of 0.4.0\" \
+                     in the chart's README.",
+                    directory.display()
+                ),
+                false => format!("chmod go-w {}", directory.display()),
+            },
         ),
         Ok(_) => Finding::ok(check, directory.display().to_string()),
     }

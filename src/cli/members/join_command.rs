@@ -160,7 +160,7 @@ pub(super) fn redeem(
     address: &Address,
     listener: &TcpListener,
 ) -> Result<(), RedeemError> {
-    let salt_file = &salt_path(host);
+    let salt_file = &salt_path(&host.slot.path);
     let stored_salt = read_salt(salt_file)?;
     let is_repeated = stored_salt.is_some();
     let salt = stored_salt.map_or_else(|| Secret::random(SALT_LENGTH), Ok)?;
@@ -201,13 +201,13 @@ pub(super) fn redeem(
     })
 }
 
-fn salt_path(host: &HostSetup) -> PathBuf {
-    host.slot.path.with_extension("join")
+pub(super) fn salt_path(token: &Path) -> PathBuf {
+    token.with_extension("join")
 }
 
 /// Must be called once the token has this host's key. The salt and the line together would be a copy of that key.
 pub(super) fn remove_salt(host: &HostSetup) {
-    let _ = std::fs::remove_file(salt_path(host));
+    let _ = std::fs::remove_file(salt_path(&host.slot.path));
 }
 
 fn read_salt(path: &Path) -> Result<Option<Secret>, Failure> {

@@ -21,7 +21,7 @@ const PACKAGED_ACCOUNT: &str = "strongroom";
 /// The kernel's limit on the symbolic links in one path.
 const MAX_LINKS: usize = 40;
 const GROUP_WRITABLE: u32 = 0o020;
-const WORLD_WRITABLE: u32 = 0o002;
+pub(super) const WORLD_WRITABLE: u32 = 0o002;
 const STICKY: u32 = 0o1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

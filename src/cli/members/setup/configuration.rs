@@ -1,10 +1,11 @@
 //! Finds a host's configuration file, decides what it must say, and writes it.
 
-use super::account::Account;
+use super::account::{Account, WORLD_WRITABLE};
 use super::document::{self, Changes};
 use super::{HostOptions, check_writable};
 use crate::context::Context;
 use crate::enroll::files::{encode_like_file, replace_content};
+use crate::members::join_command::salt_path;
 use crate::output::Failure;
 use rustix::process::geteuid;
 use std::fs::{DirBuilder, Permissions};
@@ -52,6 +53,28 @@ fn choose_path(context: &Context) -> PathBuf {
     let own = base_directory("XDG_CONFIG_HOME", ".config").filter(|_| is_unused);
     let path = own.map_or(path, |directory| directory.join("strongroom/config.toml"));
     std::path::absolute(&path).unwrap_or(path)
+}
+
+/// Returns the token's path in the subdirectory `private` if it is there, or if the token is new and everybody may write
+/// to its directory. A container cannot change the mode of such a volume. An existing token is never moved.
+fn choose_private_path(token: &Path) -> Result<Option<PathBuf>, Failure> {
+    let directory = parent_directory(token);
+    let private = directory.join("private").join(token.file_name().unwrap_or_default());
+    // Neither a token that cannot be examined nor an interrupted join may be taken for an empty volume.
+    let is_used = |path: &Path| [path, &salt_path(path)].iter().any(|file| file.try_exists().unwrap_or(true));
+    let is_open = directory.metadata().is_ok_and(|found| found.mode() & WORLD_WRITABLE != 0);
+    match (is_used(token), is_used(&private)) {
+        (true, true) => Err(Failure::new(format!(
+            "This volume has two tokens, {} and {}, or cannot be read; nothing was changed.",
+            token.display(),
+            private.display()
+        ))
+        .next(
+            "check the volume's permissions, or move away the files of the token that is no longer a member.",
+        )),
+        (true, false) => Ok(None),
+        (false, is_private) => Ok((is_private || is_open).then_some(private)),
+    }
 }
 
 fn read_if_present(path: &Path) -> io::Result<Option<Vec<u8>>> {
@@ -162,6 +185,8 @@ impl ConfigFile {
         }
         let ((token, is_new_path), service) =
             (account.as_invoker(|| self.token_path(id))?, &self.before.service);
+        let private = if options.uses_private_directory { choose_private_path(&token)? } else { None };
+        let (is_new_path, token) = (is_new_path || private.is_some(), private.unwrap_or(token));
         let has_template = options.template.is_some();
         let needs_socket = !document::has_socket(&self.text)
             && (has_template || !self.keeps_default_socket(&token, account));

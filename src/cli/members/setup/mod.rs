@@ -34,6 +34,7 @@ use strongroom_managed::layout::EtcdLayout;
 use strongroom_model::Id;
 use strongroom_model::config::{
     Address, ClusterConfig, PassphraseSource, SealConfig, ServiceConfig, SlotConfig, parse_listen_address,
+    variable,
 };
 use strongroom_server::tcp;
 use strongroom_token::store::{check_key_material, sync_lock};
@@ -65,6 +66,9 @@ pub(crate) struct HostOptions {
     /// Whether the password files may be missing until they are needed. They are then read as the service's account.
     #[arg(skip)]
     defers_passwords: bool,
+    /// Whether a new token goes into a subdirectory if everybody may write to the directory that the template names.
+    #[arg(skip)]
+    uses_private_directory: bool,
 }
 
 impl HostOptions {
@@ -73,6 +77,8 @@ impl HostOptions {
         let advertise = Some(advertise);
         HostOptions {
             advertise,
+            // A variable rather than a flag, so that one pod specification also runs the image of 0.4.0.
+            uses_private_directory: template.is_some() && variable("STRONGROOM_PRIVATE_DIRECTORY").is_some(),
             template,
             foreground: true,
             defers_passwords: true,
@@ -117,11 +123,13 @@ fn check_writable(path: &Path) -> io::Result<()> {
 }
 
 /// Takes back the access that Kubernetes' `fsGroup` gives the group to every file of a volume, at every start.
-fn undo_group_access(seal_key: &Path) {
-    if seal_key.metadata().is_ok_and(|file| file.mode() & 0o777 == 0o660 && file.uid() == geteuid().as_raw())
+fn undo_group_access(path: &Path, mode: u32) {
+    if path
+        .metadata()
+        .is_ok_and(|file| file.mode() & 0o777 == mode | 0o060 && file.uid() == geteuid().as_raw())
     {
-        // If this fails, the key is refused with an explanation.
-        let _ = std::fs::set_permissions(seal_key, Permissions::from_mode(0o600));
+        // If this fails, a seal key is refused with an explanation, and `doctor` reports a configuration.
+        let _ = std::fs::set_permissions(path, Permissions::from_mode(mode));
     }
 }
 
@@ -225,7 +233,7 @@ impl HostSetup {
             })?;
             if path.exists() {
                 if self.options.foreground {
-                    undo_group_access(path);
+                    undo_group_access(path, 0o600);
                 }
                 check_key_material(&self.slot.seal)?;
             }
@@ -366,6 +374,9 @@ impl HostSetup {
     pub(crate) fn write_configuration(&self) -> Result<(), Failure> {
         if self.was_external() {
             self.discard_etcd_state()?;
+        }
+        if self.options.template.is_some() {
+            undo_group_access(&self.file.path, 0o644);
         }
         self.file.write(&self.account)
     }
