@@ -1,6 +1,7 @@
 //! The subcommands of `strongroom cluster` that set up a host, and therefore run on it. `init`, `approve`, and `join` with an
 //! external etcd are here, and the others in `members/`.
 
+mod check_rollout;
 mod confirmation_code;
 mod create;
 mod join_command;
@@ -31,6 +32,7 @@ use strongroom_token::{ApprovedJoin, JoinRequest, Member, PendingJoin};
 pub(crate) enum Command {
     Create(create::Create),
     Start(start::Start),
+    CheckRollout(check_rollout::CheckRollout),
     /// Make this token the first member of a cluster with an etcd of your own. Needs an officer.
     ///
     /// `cluster create` needs no etcd of your own.
@@ -67,6 +69,7 @@ impl Run for Command {
         match self {
             Command::Create(create) => create.run(context),
             Command::Start(start) => start.run(context),
+            Command::CheckRollout(check) => check.run(context),
             Command::Migrate(migrate) => migrate.run(context),
             Command::Init { name } => init_cluster(context, name.clone()),
             Command::Join(join) => join.run(context),

@@ -2,7 +2,7 @@
 
 use pkcs11_tests::cli::{self, RunCommand, assert_contains};
 use pkcs11_tests::managed::{ManagedHost, host_name, invitation_line, poll_slowly, wait_until_converged};
-use pkcs11_tests::metrics_endpoint::not_ready_causes;
+use pkcs11_tests::metrics_endpoint::{not_ready_causes, scrape_checked_by_promtool, send_request};
 use pkcs11_tests::steps::{Countdown, build_fault_injection_library, first_step_and_stride};
 use pkcs11_tests::wait::{poll_until_some, wait_until};
 use pkcs11_tests::{PIN, SO_PIN, network};
@@ -137,6 +137,9 @@ fn hosts_form_one_cluster_and_a_lost_volume_needs_an_officer() {
     b.start();
     b.wait_for_log("Waiting to join");
     assert_eq!(not_ready_causes(&b.metrics), ["token_missing"]);
+    let metrics = scrape_checked_by_promtool(&b.metrics);
+    assert_contains(&metrics, "\nstrongroom_service_ready 0\n");
+    assert_contains(&metrics, "\nstrongroom_token_up{slot=\"0\"} 0\n");
     a.spawn(a.command().args(["--label", "pods", "--reset-policy", "destroys"]));
     a.wait_for_log("no token: hsm-c does not respond");
     c.mount("join-secret", &JOIN_SECRET.replace('0', "x"));
@@ -176,6 +179,71 @@ fn hosts_form_one_cluster_and_a_lost_volume_needs_an_officer() {
     a.mount("line", &invitation_line(&line));
     a.wait_until_ready();
     a.host.wait_for_key("signing");
+}
+
+fn check_rollout(pods: &[&Pod]) -> Command {
+    let hosts = Vec::from_iter(pods.iter().map(|pod| format!("{}={}", pod.host.name, pod.metrics)));
+    let mut command = cli::program();
+    command.args(["cluster", "check-rollout", "--hosts", &hosts.join(","), "--hint", "Or skip this."]);
+    command
+}
+
+#[test]
+fn rollout_drops_no_member_and_waits_for_a_host_that_others_cannot_reach() {
+    let mut pods = create_pods::<3>();
+    pods.iter_mut().for_each(Pod::start);
+    pods.iter_mut().for_each(Pod::wait_until_ready);
+    let readiness = |pod: &Pod| send_request(&pod.metrics, "GET /ready?rollout", &[]).1;
+    wait_until("each host can take over", || pods.iter().all(|pod| readiness(pod) == "ready\n"));
+    let [mut a, b, c] = pods;
+
+    // The others now dial an address at which the host does not listen, as with an outdated DNS cache.
+    a.kill();
+    a.hosts = a.hosts.replace(&a.host.address, &network::address());
+    let template = fs::read_to_string(a.path("template")).expect("the template");
+    a.mount("template", &template.replace(&a.host.address, &network::address()));
+    a.start();
+    a.wait_until_ready();
+    wait_until("the host knows that it is unreachable", || readiness(&a).starts_with("unreachable: "));
+    let refusal = check_rollout(&[&a, &b, &c]).expect_failure();
+    assert_contains(&refusal, "hsm-a: unreachable");
+    assert_contains(&refusal, "Or skip this.");
+
+    a.kill();
+    wait_until("the last host may be down", || check_rollout(&[&b, &c, &a]).run().status.success());
+    assert_contains(&check_rollout(&[&b, &c]).expect_failure(), "drop members of the cluster: hsm-a.");
+    b.host.run(&["cluster", "remove", "hsm-a"]);
+    wait_until("the removed host no longer counts", || {
+        check_rollout(&[&b, &c]).expect_failure().contains("fewer than three")
+    });
+}
+
+#[test]
+fn only_a_new_token_on_a_world_writable_volume_gets_a_private_directory() {
+    let set_mode = |pod: &Pod, mode| {
+        fs::set_permissions(pod.host.directory(), Permissions::from_mode(mode)).expect("chmod");
+    };
+    let mut pods = create_pods::<2>();
+    // The second start finds each token again, although the volumes' modes have changed.
+    for modes in [[0o755, 0o777], [0o777, 0o755]] {
+        for (pod, mode) in pods.iter_mut().zip(modes) {
+            pod.kill();
+            set_mode(pod, mode);
+            pod.write_template("[[service.client]]\naccount = '@self'\n");
+            pod.spawn(pod.command().env("STRONGROOM_PRIVATE_DIRECTORY", "1"));
+        }
+        pods.iter_mut().for_each(Pod::wait_until_ready);
+        let have = |path: &str| pods.each_ref().map(|pod| pod.host.directory().join(path).exists());
+        assert_eq!((have("token.db"), have("private/token.db")), ([true, false], [false, true]));
+    }
+    let private = fs::metadata(pods[1].host.directory().join("private")).expect("the directory");
+    assert_eq!(private.permissions().mode() & 0o777, 0o700);
+    pods[1].host.run(&["serve", "status"]);
+
+    let [_, b] = &mut pods;
+    b.kill();
+    fs::write(b.host.token_file(), "").expect("a second token");
+    assert_contains(&b.command().env("STRONGROOM_PRIVATE_DIRECTORY", "1").expect_failure(), "two tokens");
 }
 
 /// By default there is one round, whose step changes daily. `STEPS=all` tries every step.
@@ -312,6 +380,10 @@ fn first_process_of_a_container_obeys_sigterm_and_survives_fs_group() {
     pod.start_container();
     pod.wait_until_ready();
     assert!(pod.host.has_key("signing") && !pod.log().contains("can also write"));
+    assert_eq!(
+        fs::metadata(&pod.host.config).expect("the configuration").permissions().mode() & 0o777,
+        0o644
+    );
 }
 
 #[test]

@@ -54,7 +54,7 @@ pub(crate) struct Start {
     token: TokenOptions,
 }
 
-fn parse_host(text: &str) -> Result<NamedHost, String> {
+pub(super) fn parse_host(text: &str) -> Result<NamedHost, String> {
     let (name, address) = text.split_once('=').filter(|(name, _)| JoinLine::is_valid_name(name)).ok_or(
         "expected a name of up to 64 letters, digits and the characters -._, and an address, such as \
          hsm-a=hsm-a.example.com:9466",
