@@ -11,8 +11,12 @@ imagePullSecrets: []
 # Required: the Secret with the keys seal-key, join-secret, officer-password and user-password.
 existingSecret: ""
 
-# The number of hosts. Three tolerate one failure, and five tolerate two.
+# The number of hosts. Three tolerate one failure, and five tolerate two. Each needs a node.
 replicas: 3
+
+# The upgrade that creates this revision of the release skips the checks that protect the quorum. A refusal names the
+# number. Later upgrades are checked again, even with --reuse-values.
+repairRevision: 0
 
 # Read only when the token is created.
 token:
@@ -42,6 +46,10 @@ resources:
   requests:
     cpu: 250m
     memory: 1Gi
+
+# Replaces the default, {runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001}. Set {} where the platform assigns these IDs,
+# as OpenShift does. A pod needs an fsGroup to read its Secret. Do not change the IDs after the installation.
+podSecurityContext: null
 
 networkPolicy:
   enabled: true

@@ -3,11 +3,17 @@
 {{- if not (regexMatch "^[a-z]([-a-z0-9]{0,50}[a-z0-9])?$" .Release.Name) }}
   {{- fail "The release's name also names the Service and the pods. Use up to 52 lowercase letters, digits and hyphens, and begin with a letter." }}
 {{- end }}
+{{- if and .Release.IsUpgrade (not (and .Values.image.repository .Values.existingSecret)) }}
+  {{- fail "image.repository or existingSecret is not set. Add --reuse-values, or pass all values of the release again." }}
+{{- end }}
 {{- if not .Values.image.repository }}
   {{- fail "image.repository is not set. Push the Strongroom image to your registry, and name it here." }}
 {{- end }}
 {{- if not .Values.existingSecret }}
   {{- fail "existingSecret is not set. Create a Secret with the keys seal-key, join-secret, officer-password and user-password, and name it here." }}
+{{- end }}
+{{- if and (include "strongroom.isLegacyImage" .) (not (include "strongroom.podSecurityContext" . | fromYaml).runAsUser) }}
+  {{- fail "podSecurityContext needs a runAsUser with the image of 0.4.0. Set one, or clear image.tag." }}
 {{- end }}
 {{- if gt (len .Values.token.label) 32 }}
   {{- fail "token.label is longer than 32 bytes. Choose a shorter one." }}
@@ -20,8 +26,7 @@
     {{- fail (printf "config.allow.%s allows what config.slot.approved_only forbids. Remove one of them." $switch) }}
   {{- end }}
 {{- end }}
-{{- /* Without an API server, as in `helm template`, every lookup is empty. */}}
-{{- if lookup "v1" "ServiceAccount" .Release.Namespace "default" }}
+{{- if include "strongroom.hasApiServer" . }}
   {{- include "strongroom.validateSecret" . }}
 {{- end }}
 {{- end }}
@@ -31,7 +36,7 @@
 {{- $prefix := printf "existingSecret: the Secret %s in the namespace %s" .Values.existingSecret .Release.Namespace }}
 {{- $secret := lookup "v1" "Secret" .Release.Namespace .Values.existingSecret }}
 {{- if not $secret }}
-  {{- fail (printf "%s does not exist. Create it first." $prefix) }}
+  {{- fail (printf "%s does not exist. Create the namespace and the Secret first." $prefix) }}
 {{- end }}
 {{- $data := $secret.data | default dict }}
 {{- if not (regexMatch "^(#.*\n|\n)*[0-9a-fA-F]{64}(\n|$)" (get $data "seal-key" | b64dec)) }}

@@ -18,13 +18,15 @@ spec:
         {{- with .Values.networkPolicy.clients }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
-    {{- /* A rule with an empty `from` would admit everybody. */}}
-    {{- with .Values.networkPolicy.monitoring }}
     - ports:
         - port: 9465
       from:
+        - podSelector:
+            matchLabels:
+              {{- include "strongroom.checkSelector" . | nindent 14 }}
+        {{- with .Values.networkPolicy.monitoring }}
         {{- toYaml . | nindent 8 }}
-    {{- end }}
+        {{- end }}
   egress:
     - ports:
         - port: 9466
@@ -32,10 +34,25 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "strongroom.selector" . | nindent 14 }}
-    # DNS, at any address, because clusters run their resolvers in different places.
+    {{- include "strongroom.dnsRule" . | nindent 4 }}
+---
+# Lets the hook's pod reach the hosts, also in a namespace that denies all traffic by default.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Release.Name }}-check
+  namespace: {{ .Release.Namespace | quote }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "strongroom.checkSelector" . | nindent 6 }}
+  policyTypes: [Egress]
+  egress:
     - ports:
-        - port: 53
-          protocol: UDP
-        - port: 53
-          protocol: TCP
+        - port: 9465
+      to:
+        - podSelector:
+            matchLabels:
+              {{- include "strongroom.selector" . | nindent 14 }}
+    {{- include "strongroom.dnsRule" . | nindent 4 }}
 {{- end }}

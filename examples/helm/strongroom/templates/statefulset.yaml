@@ -8,7 +8,7 @@ spec:
   replicas: {{ .Values.replicas }}
   # The first pod creates the token only after all others have answered, and no pod is ready without a quorum.
   podManagementPolicy: Parallel
-  # Lets a restarted pod's etcd catch up before the next pod stops.
+  # Lets clients find a restarted pod before the next one stops. `cluster check-rollout` must outlast this pause.
   minReadySeconds: 10
   selector:
     matchLabels:
@@ -23,26 +23,17 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
+      {{- include "strongroom.podSettings" . | nindent 6 }}
       # The service drains for up to 20 seconds, and then stops etcd.
       terminationGracePeriodSeconds: 60
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        seccompProfile:
-          type: RuntimeDefault
       containers:
         - name: strongroom
-          image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "strongroom.containerSettings" . | nindent 10 }}
           args:
             - cluster
             - start
             - --name=$(POD_NAME)
-            - --hosts={{ include "strongroom.hosts" . }}
+            - --hosts=$(HOSTS)
             - --config-template=/etc/strongroom/template/config.toml
             - --join-secret-file=/run/secrets/strongroom/join-secret
             - --line-file=/run/secrets/invitations/$(POD_NAME)
@@ -60,6 +51,15 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
+            # From the ConfigMap, so that a change of size restarts no pod.
+            - name: HOSTS
+              valueFrom:
+                configMapKeyRef:
+                  name: {{ .Release.Name | quote }}
+                  key: hosts
+            # For volumes of mode 0777, as those of k3s and kind.
+            - name: STRONGROOM_PRIVATE_DIRECTORY
+              value: "1"
             # Each start writes this file: the template, with the pod's own address.
             - name: STRONGROOM_CONFIG
               value: /var/lib/strongroom/config.toml
@@ -85,17 +85,11 @@ spec:
             failureThreshold: 6
           readinessProbe:
             httpGet:
-              path: /ready
+              path: /ready?rollout
               port: metrics
-            periodSeconds: 5
+            periodSeconds: 2
             timeoutSeconds: 3
-            failureThreshold: 2
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
-          terminationMessagePolicy: FallbackToLogsOnError
+            failureThreshold: 4
           {{- with .Values.resources }}
           resources:
             {{- toYaml . | nindent 12 }}
@@ -141,11 +135,6 @@ spec:
           preferredDuringSchedulingIgnoredDuringExecution:
             {{- list (dict "weight" 100 "podAffinityTerm" $term) | toYaml | nindent 12 }}
           {{- end }}
-      {{- range $name := list "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" }}
-      {{- with get $.Values $name }}
-      {{- dict $name . | toYaml | nindent 6 }}
-      {{- end }}
-      {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
