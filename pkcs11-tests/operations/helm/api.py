@@ -20,10 +20,7 @@ class Api:
         authority = base64.b64decode(cluster["certificate-authority-data"]).decode()
         context = ssl.create_default_context(cadata=authority)
         self.connection = http.client.HTTPSConnection(urlsplit(cluster["server"]).netloc, context=context)
-        self.headers = {
-            "Authorization": f"Bearer {config['users'][0]['user']['token']}",
-            "Content-Type": "application/merge-patch+json",
-        }
+        self.token = config["users"][0]["user"]["token"]
         self.namespace = namespace
 
     def list(self, kind: str, group: str = "api/v1") -> dict[str, Object]:
@@ -35,6 +32,13 @@ class Api:
         patch = {"metadata": {"uid": pod["metadata"]["uid"]}, "status": status}
         self._request("PATCH", "api/v1", f"pods/{pod['metadata']['name']}/status", json.dumps(patch))
 
+    def confirm_deletion(self, pod: Object) -> None:
+        options = {"gracePeriodSeconds": 0, "preconditions": {"uid": pod["metadata"]["uid"]}}
+        self._request("DELETE", "api/v1", f"pods/{pod['metadata']['name']}", json.dumps(options))
+
     def _request(self, method: str, group: str, path: str, body: str | None = None) -> Object:
-        self.connection.request(method, f"/{group}/namespaces/{self.namespace}/{path}", body, self.headers)
+        scope = "" if path == "nodes" else f"namespaces/{self.namespace}/"
+        content_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
+        headers = {"Authorization": f"Bearer {self.token}", "Content-Type": content_type}
+        self.connection.request(method, f"/{group}/{scope}{path}", body, headers)
         return json.load(self.connection.getresponse())

@@ -1,8 +1,9 @@
-"""Stands in for a Kubernetes node: kubelet.py DIRECTORY NAMESPACE
+"""Stands in for the kubelets of all nodes. options.py has its arguments.
 
 It runs the namespace's pods in Linux namespaces, probes them, and reports their status to the API server. Commands,
 environment, mounts, users and probes all come from the pods' objects. Unlike a kubelet, it restarts no container: a
 container that ends, or fails its startup or liveness probe, ends its pod. It logs every such event.
+A node with the taint `unreachable` is dead: its pods are killed, and nobody confirms their deletion.
 
 DIRECTORY/images/NAME has an image's `rootfs` and `config.json`. DIRECTORY/pods/NAME is a link to a pod's files.
 """
@@ -18,14 +19,16 @@ import time
 from datetime import UTC, datetime
 from pathlib import Path
 
+import logs
 import network
 import volumes
 from api import Api, Object
+from options import OPTIONS
 from volumes import Objects
 
-NODE = Path(sys.argv[1])
+NODE = OPTIONS.directory
 POLL_SECONDS = 0.5
-KINDS = ("pods", "secrets", "configmaps", "services", "persistentvolumeclaims")
+KINDS = ("pods", "nodes", "secrets", "configmaps", "services", "persistentvolumeclaims")
 
 
 class Pod:
@@ -37,8 +40,11 @@ class Pod:
         self.directory.mkdir(parents=True)
         (self.directory / "hostname").write_text(self.name + "\n")
         self.sandbox = network.Sandbox(pod)
-        (self.directory / "address").write_text(self.sandbox.address)
-        self.group = spec["securityContext"].get("fsGroup")
+        (self.directory / "address").write_text(f"[{self.sandbox.address}]" if OPTIONS.ipv6 else self.sandbox.address)
+        assigned = {"runAsUser": OPTIONS.assigned_id, "runAsGroup": 0, "fsGroup": OPTIONS.assigned_id}
+        self.security = (assigned if OPTIONS.assigned_id else {}) | spec["securityContext"]
+        self.group = self.security.get("fsGroup")
+        spec.setdefault("volumes", [])
         self.volumes = {
             volume["name"]: volumes.prepare(NODE, self.directory, volume, objects, self.group) for volume in spec["volumes"]
         }
@@ -47,6 +53,9 @@ class Pod:
         self.container: Object = {}
         self.process: subprocess.Popen[bytes] | None = None
         self.phase, self.is_ready, self.has_started, self.last_alive = "Pending", False, False, 0.0
+        self.stop_deadline: float | None = None
+        self.is_host = "subdomain" in spec
+        print(f"{self.name}: created", flush=True)
         (self.directory / "link").symlink_to(self.directory)
         (self.directory / "link").rename(NODE / "pods" / self.name)
 
@@ -58,6 +67,8 @@ class Pod:
                 return self.name
             case {"valueFrom": {"secretKeyRef": {"name": name, "key": key}}}:
                 return volumes.read_secret(objects, name)[key].decode()
+            case {"valueFrom": {"configMapKeyRef": {"name": name, "key": key}}}:
+                return objects["configmaps"][name]["data"][key]
         raise NotImplementedError(variable)
 
     def describe_process(self, objects: Objects) -> Object:
@@ -69,10 +80,11 @@ class Pod:
         subprocess.run(["cp", "--archive", "--link", image / "rootfs", root], check=True)
         env = {variable["name"]: self.read_variable(variable, objects) for variable in container.get("env", [])}
         command = container.get("command", config["entrypoint"]) + container.get("args", [])
-        security = self.pod["spec"]["securityContext"] | container["securityContext"]
+        security = self.security | container["securityContext"]
         mounts = [(path, path, True) for path in config.get("host_paths", [])]
         mounts += [(str(NODE / "hosts"), "/etc/hosts", True), (str(self.directory / "hostname"), "/etc/hostname", True)]
-        mounts += [(str(self.volumes[m["name"]]), m["mountPath"], m.get("readOnly", False)) for m in container["volumeMounts"]]
+        for mount in container.get("volumeMounts", []):
+            mounts.append((str(self.volumes[mount["name"]]), mount["mountPath"], mount.get("readOnly", False)))
         return {
             "root": str(root),
             "read_only": security.get("readOnlyRootFilesystem", False),
@@ -126,7 +138,9 @@ class Pod:
             volumes.project(self.volumes[volume["name"]], volume, objects, self.group)
         code = self.process.poll() if self.process else 0
         if code == 0 and self.waiting:
-            self.start_container(objects)
+            # An image that cannot be pulled leaves the pod pending.
+            if (NODE / "images" / self.waiting[0]["image"]).exists():
+                self.start_container(objects)
         elif code is not None:
             print(f"{self.name}: exited with {code}", flush=True)
             self.phase, self.is_ready = "Failed" if code else "Succeeded", False
@@ -138,13 +152,26 @@ class Pod:
         for child in Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().split():
             os.kill(int(child), number)
 
-    def stop(self) -> None:
-        """Fails if the container outlasts its grace period."""
+    def stop(self) -> bool:
+        """Returns whether the container has ended. Fails if it outlasts its grace period."""
+        self.is_ready = False
         if self.process and self.process.poll() is None:
-            self.send_signal(signal.SIGTERM)
-            code = self.process.wait(self.pod["spec"]["terminationGracePeriodSeconds"])
-            print(f"{self.name}: stopped with {code}", flush=True)
+            if self.stop_deadline is None:
+                self.stop_deadline = time.monotonic() + self.pod["spec"]["terminationGracePeriodSeconds"]
+                self.send_signal(signal.SIGTERM)
+            assert time.monotonic() < self.stop_deadline, f"{self.name} has outlasted its grace period"
+            return False
+        if self.process and self.stop_deadline:
+            print(f"{self.name}: stopped with {self.process.returncode}", flush=True)
         self.sandbox.close()
+        return True
+
+    def lose_power(self) -> None:
+        self.is_ready = False
+        if self.process and self.process.poll() is None:
+            subprocess.run([*self.sandbox.enter, "ip", "link", "set", "eth0", "down"], check=True)
+            self.send_signal(signal.SIGKILL)
+            self.process.wait()
 
     def report(self, api: Api, current: Object) -> None:
         ready = {"type": "Ready", "status": str(self.is_ready)}
@@ -155,34 +182,55 @@ class Pod:
 
 def has_claims(pod: Object, objects: Objects) -> bool:
     claims = {name for name, claim in objects["persistentvolumeclaims"].items() if "deletionTimestamp" not in claim["metadata"]}
-    return all(v["persistentVolumeClaim"]["claimName"] in claims for v in pod["spec"]["volumes"] if "persistentVolumeClaim" in v)
+    used = [volume["persistentVolumeClaim"] for volume in pod["spec"].get("volumes", []) if "persistentVolumeClaim" in volume]
+    return all(claim["claimName"] in claims for claim in used)
 
 
-def synchronize(api: Api, running: dict[str, Pod]) -> None:
+def has_live_node(pod: Object, objects: Objects) -> bool:
+    node = objects["nodes"].get(pod["spec"].get("nodeName"))
+    return node is not None and all(taint["key"] != "node.kubernetes.io/unreachable" for taint in node["spec"].get("taints", []))
+
+
+def synchronize(api: Api, running: dict[str, Pod], names: network.NameCache) -> None:
     objects = {kind: api.list(kind) for kind in KINDS}
-    wanted = {pod["metadata"]["uid"]: pod for pod in objects["pods"].values()}
-    for uid in running.keys() - wanted.keys():
-        running.pop(uid).stop()
-    for uid, pod in wanted.items():
-        if uid not in running and has_claims(pod, objects):
-            running[uid] = Pod(pod, objects)
+    listed = {pod["metadata"]["uid"]: pod for pod in objects["pods"].values()}
+    live = {uid: pod for uid, pod in listed.items() if has_live_node(pod, objects)}
+    wanted = {uid for uid, pod in live.items() if "deletionTimestamp" not in pod["metadata"]}
+    for uid in running.keys() - wanted:
+        if uid in listed and uid not in live:
+            running[uid].lose_power()
+            continue
+        if running[uid].is_ready and running[uid].is_host:
+            for other in (pod for pod in running.values() if pod.is_host and not pod.is_ready):
+                print(f"{running[uid].name}: stopping while {other.name} is not ready", flush=True)
+        if running[uid].stop():
+            del running[uid]
+    for uid in live.keys() - running.keys():
+        if uid not in wanted:
+            api.confirm_deletion(live[uid])
+        elif has_claims(live[uid], objects):
+            running[uid] = Pod(live[uid], objects)
     sandboxes = [pod.sandbox for pod in running.values()]
     policies = list(api.list("networkpolicies", "apis/networking.k8s.io/v1").values())
     for sandbox in sandboxes:
         sandbox.apply_policies(policies, sandboxes)
-    network.write_hosts(NODE / "hosts", objects["services"], sandboxes, [p.sandbox for p in running.values() if p.is_ready])
-    for uid, started in running.items():
-        started.advance(objects)
-        started.report(api, wanted[uid]["status"])
+    names.update(network.find_records(objects["services"], sandboxes, [p.sandbox for p in running.values() if p.is_ready]))
+    for uid in running.keys() & listed.keys():
+        pod, was_ready = running[uid], running[uid].is_ready
+        if uid in wanted:
+            pod.advance(objects)
+        if pod.is_ready and not was_ready and names.is_outdated(pod.sandbox.address):
+            print(f"{pod.name}: ready before its name resolves", flush=True)
+        pod.report(api, listed[uid]["status"])
 
 
 def main() -> None:
-    api = Api(sys.argv[2])
+    api, names = Api(OPTIONS.namespace), network.NameCache()
     running: dict[str, Pod] = {}
     network.create_bridge()
-    (NODE / "hosts").touch()
+    logs.serve()
     while True:
-        synchronize(api, running)
+        synchronize(api, running, names)
         time.sleep(POLL_SECONDS)
 
 

@@ -7,6 +7,7 @@ import tempfile
 from pathlib import Path
 
 from api import Object
+from options import OPTIONS
 
 Objects = dict[str, dict[str, Object]]
 
@@ -56,6 +57,11 @@ def prepare(node: Path, pod: Path, volume: Object, objects: Objects, group: int 
     directory.mkdir(parents=True, exist_ok=True)
     if "emptyDir" in volume:
         directory.chmod(0o777)
+    if claim and OPTIONS.open_volumes:
+        directory.chmod(directory.stat().st_mode | 0o777)
+        # The provisioner of k3s and kind makes volumes of type local or hostPath. The kubelet leaves the latter alone.
+        if claim["claimName"].endswith("-0"):
+            return directory
     if group is not None and (claim or "emptyDir" in volume):
         apply_fs_group(directory, group)
     project(directory, volume, objects, group)

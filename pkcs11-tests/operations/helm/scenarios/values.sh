@@ -35,8 +35,14 @@ config.allow.triple_des=true,config.slot.approved_only=true
 persistence.size=10m
 networkPolicy.clients[0].podSelecter.app=web
 antiAffinity.topologyKey=
+repairRevision=true
+podSecurityContext=none
 END
     fails "helm install refuses a name that no Service can have" "release's name" helm install 1st "$chart" --namespace values
+    fails "--create-namespace does not hide a missing Secret" "existingSecret: .*does not exist" \
+        install_with --namespace absent --create-namespace
+    refused "that creates no namespace" kubectl get namespace absent
+    fails "the image of 0.4.0 needs a user ID" "needs a runAsUser" install_with --set image.tag=0.4.0 --set-json 'podSecurityContext={}'
 
     create_secret short-seal "${key:1}" "$key" "${passwords[@]}"
     create_secret short-join "$key" "${key::31}" "${passwords[@]}"
@@ -69,6 +75,7 @@ nodeSelector: { pool: hsm }
 tolerations: [{ key: hsm, operator: Exists }]
 priorityClassName: system-cluster-critical
 podAnnotations: { owner: pki }
+podSecurityContext: { runAsUser: 1000650000, fsGroup: 1000650000 }
 END
     step "helm installs the chart with other values" install_with --values "$work/values.yaml" --set existingSecret=no-user
     step "Pod Security admits all five pods" kubectl wait pod/trial-4 --namespace values --for create --timeout 1m
@@ -76,6 +83,7 @@ END
     # A command that needs no token, and fails on a configuration that is not valid.
     step "Strongroom accepts the rendered configuration" "$strongroom" --config "$work/rendered.toml" slot list
     step "helm uninstalls it" helm uninstall trial --namespace values
+    fails "installing it again with three pods is refused" "trial-3, .*may still be a member" install_with
 }
 
 check_values() {
@@ -88,6 +96,12 @@ check_values() {
     step "helm lint accepts the chart" helm lint --strict "$chart" --set image.repository=strongroom,existingSecret=good
     step "the chart has the version of the command" \
         grep -x "appVersion: $("$strongroom" --version | cut -d' ' -f2)" "$chart/Chart.yaml"
+    step "helm template needs no API server" env KUBECONFIG=/dev/null \
+        helm template trial "$chart" --is-upgrade --set image.repository=strongroom,existingSecret=absent --output-dir "$work/rendered"
+    step "the API server accepts its output" kubectl apply --dry-run=server --recursive --filename "$work/rendered"
+    refused "it has no hook" grep -r helm.sh/hook "$work/rendered"
     check_bad_values
     check_other_values
 }
+
+check_values
