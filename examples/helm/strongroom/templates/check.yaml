@@ -29,9 +29,9 @@ spec:
         - check-rollout
         - --hosts={{ include "strongroom.hosts" (list . 9465) }}
         - >-
-          --hint=For a repair, Helm's --no-hooks skips this check. Helm leaves a refused rollback pending, and accepts
-          no upgrade until you run `kubectl delete secret --namespace {{ .Release.Namespace }}
-          --selector owner=helm,name={{ .Release.Name }},status=pending-rollback`.
+          --hint=Helm leaves a refused rollback pending. Before any other Helm command, run `kubectl delete secret
+          --namespace {{ .Release.Namespace }} --selector owner=helm,name={{ .Release.Name }},status=pending-rollback`.
+          For a repair, Helm's --no-hooks then skips this check.
       resources:
         limits:
           cpu: 100m
