@@ -53,6 +53,7 @@ class Pod:
         self.container: Object = {}
         self.process: subprocess.Popen[bytes] | None = None
         self.phase, self.is_ready, self.has_started, self.last_alive = "Pending", False, False, 0.0
+        self.last_ready = 0.0
         self.stop_deadline: float | None = None
         self.is_host = "subdomain" in spec
         print(f"{self.name}: created", flush=True)
@@ -126,10 +127,16 @@ class Pod:
         kind = "livenessProbe" if self.has_started else "startupProbe"
         if self.passes(kind):
             self.has_started, self.last_alive = True, time.monotonic()
-        elif time.monotonic() - self.last_alive > self.container[kind]["periodSeconds"] * self.container[kind]["failureThreshold"]:
+        elif self.has_failed(kind, self.last_alive):
             print(f"{self.name}: failed its {kind}", flush=True)
             self.send_signal(signal.SIGKILL)
-        self.is_ready = self.has_started and self.passes("readinessProbe")
+        if self.has_started and self.passes("readinessProbe"):
+            self.is_ready, self.last_ready = True, time.monotonic()
+        elif self.is_ready and self.has_failed("readinessProbe", self.last_ready):
+            self.is_ready = False
+
+    def has_failed(self, kind: str, last_success: float) -> bool:
+        return time.monotonic() - last_success > self.container[kind]["periodSeconds"] * self.container[kind]["failureThreshold"]
 
     def advance(self, objects: Objects) -> None:
         if self.phase in ("Succeeded", "Failed"):

@@ -17,11 +17,11 @@ def read_secret(objects: Objects, name: str) -> dict[str, bytes]:
 
 
 def project(directory: Path, volume: Object, objects: Objects, group: int | None) -> None:
-    """Creates or updates the volume of a Secret or a ConfigMap. It leaves other kinds alone."""
+    """Creates or updates the volume of a Secret or a ConfigMap. It leaves other kinds, and a deleted ConfigMap, alone."""
     if source := volume.get("secret"):
         is_absent = source.get("optional") and source["secretName"] not in objects["secrets"]
         files = {} if is_absent else read_secret(objects, source["secretName"])
-    elif source := volume.get("configMap"):
+    elif (source := volume.get("configMap")) and source["name"] in objects["configmaps"]:
         files = {key: value.encode() for key, value in objects["configmaps"][source["name"]]["data"].items()}
     else:
         return

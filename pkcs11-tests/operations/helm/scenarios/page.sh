@@ -67,8 +67,10 @@ step "four members are in sync" eventually saying "4 of 4" kubectl exec strongro
 step "that has restarted no other pod" test "$ids" = "$(pod_ids)"
 step "an upgrade begins to restart the four" upgrade --set config.slot.max_failures=8
 step "it replaces the last pod" kubectl wait statefulset/strongroom --for 'jsonpath={.status.updatedReplicas}=1' --timeout 1m
+kill -STOP "$controllers" # so that the pause lasts on a slow machine, too
 step "all pods are ready in the pause that follows" kubectl wait pod/strongroom-3 --for condition=Ready --timeout 1m
 changes_nothing "a second upgrade is refused nevertheless" "still restarting pods" upgrade --set config.slot.max_failures=7
+kill -CONT "$controllers"
 changes_nothing "and so is a rollback" "not all members are ready" helm rollback strongroom
 step "the rollout ends" roll_out play_block "Upgrade or change options" 2
 check_one_host_at_a_time

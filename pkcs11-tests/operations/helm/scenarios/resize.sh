@@ -7,7 +7,7 @@ step "the page creates the Secret" play_block "Install the chart" 1
 step "helm install names an image that does not exist" helm install strongroom ./strongroom "${values[@]}" --set image.tag=absent
 changes_nothing "the correction is refused" "repairRevision=2 and then delete these pods" upgrade --set image.tag=
 step "the override applies it" upgrade --set image.tag=,repairRevision=2
-step "the new pods form a cluster" roll_out kubectl delete pod strongroom-{0,1,2} --ignore-not-found
+step "the new pods form a cluster" roll_out kubectl delete pod strongroom-{0,1} --timeout 1m
 step "it has three voters" eventually is_healthy strongroom-2
 step "doctor accepts a volume of mode 0777" kubectl exec strongroom-0 -- strongroom doctor
 step "and one of mode 2777" kubectl exec strongroom-1 -- strongroom doctor
@@ -38,6 +38,7 @@ step "kubectl drops it regardless" kubectl scale statefulset/strongroom --replic
 changes_nothing "the next upgrade finds the member without a pod" "drop members of the cluster: strongroom-4\." upgrade --set replicas=4
 
 for pod in strongroom-{4,3}; do step "an officer removes $pod" as_officer cluster remove "$pod"; done
+step "the others are in sync" eventually saying "3 of 3" kubectl exec strongroom-0 -- strongroom cluster status --check
 step "the rollback to three now succeeds" roll_out helm rollback strongroom 2 --force-conflicts
 step "three hosts vote" eventually is_healthy strongroom-0
 step "no change of size has restarted them" test "$ids" = "$(pod_ids)"

@@ -82,6 +82,8 @@ END
     kubectl get configmap trial --namespace values --output 'jsonpath={.data.config\.toml}' >"$work/rendered.toml"
     # A command that needs no token, and fails on a configuration that is not valid.
     step "Strongroom accepts the rendered configuration" "$strongroom" --config "$work/rendered.toml" slot list
+    fails "without ready pods, a refusal still says that the size would change" "would drop pods .*replicas=5" \
+        helm upgrade trial "$chart" --namespace values --reuse-values --set replicas=3
     step "helm uninstalls it" helm uninstall trial --namespace values
     fails "installing it again with three pods is refused" "trial-3, .*may still be a member" install_with
 }
