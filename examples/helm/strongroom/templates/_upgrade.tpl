@@ -37,7 +37,8 @@ from a member that is down. If that matters, it prints "true", and the hook asks
       {{- $isRolling = true }}
     {{- end }}
   {{- end }}
-  {{- if $dropped }}
+  {{- /* The pod of a host that was just removed stays ready for some seconds, so the hook decides about a single one. */}}
+  {{- if gt (len $dropped) 1 }}
     {{- fail (printf "replicas=%d would drop members of the cluster: %s. To keep them, add --reuse-values or --set replicas=%d. Otherwise run `strongroom cluster remove NAME` for each, and wait until its pod is not ready. For a repair, %s skips this check once." $new (join ", " $dropped) $old $override) }}
   {{- else if and (lt $new $old) (or $down $isRolling) }}
     {{- /* The advice below would drop the surplus pods without saying so. */}}

@@ -29,9 +29,10 @@ spec:
         - check-rollout
         - --hosts={{ include "strongroom.hosts" (list . 9465) }}
         - >-
-          --hint=Helm leaves a refused rollback pending. Before any other Helm command, run `kubectl delete secret
+          --hint=An upgrade keeps its size with --reuse-values.
+          A refused rollback stays pending: before any other Helm command, run `kubectl delete secret
           --namespace {{ .Release.Namespace }} --selector owner=helm,name={{ .Release.Name }},status=pending-rollback`.
-          For a repair, Helm's --no-hooks then skips this check.
+          For a repair, Helm's --no-hooks skips this check.
       resources:
         limits:
           cpu: 100m

@@ -31,6 +31,7 @@ changes_nothing "so is one that forgets the size" "strongroom-3, strongroom-4\. 
     helm upgrade strongroom ./strongroom "${values[@]}"
 changes_nothing "so is a rollback to three" "drop members of the cluster: strongroom-3, strongroom-4\." helm rollback strongroom 2
 step "the page ends the pending rollback" play_block "Upgrade or change options" 2
+changes_nothing "an upgrade drops no single member either" "drop members of the cluster: strongroom-4\." upgrade --set replicas=4
 step "a member drains" kubectl exec strongroom-4 -- strongroom serve drain
 step "its pod is not ready, like that of a removed host" kubectl wait pod/strongroom-4 --for condition=Ready=false
 changes_nothing "an upgrade still does not drop it" "drop members of the cluster: strongroom-4\." upgrade --set replicas=4
