@@ -32,7 +32,7 @@ spec:
           --hint=An upgrade keeps its size with --reuse-values.
           A refused rollback stays pending: before any other Helm command, run `kubectl delete secret
           --namespace {{ .Release.Namespace }} --selector owner=helm,name={{ .Release.Name }},status=pending-rollback`.
-          For a repair, Helm's --no-hooks skips this check.
+          For a repair, Helm's --no-hooks skips this check, at the risk of the quorum.
       resources:
         limits:
           cpu: 100m

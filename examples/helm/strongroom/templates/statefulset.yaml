@@ -89,8 +89,8 @@ spec:
               port: metrics
             periodSeconds: 2
             timeoutSeconds: 3
-            # Outlasts the seconds in which a member that joins has not reached this pod yet.
-            failureThreshold: 5
+            # Outlasts the seconds in which a member that joins has not reached this pod yet, but not minReadySeconds.
+            failureThreshold: 4
           {{- with .Values.resources }}
           resources:
             {{- toYaml . | nindent 12 }}
