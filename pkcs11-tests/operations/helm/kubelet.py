@@ -53,7 +53,7 @@ class Pod:
         self.container: Object = {}
         self.process: subprocess.Popen[bytes] | None = None
         self.phase, self.is_ready, self.has_started, self.last_alive = "Pending", False, False, 0.0
-        self.last_ready = 0.0
+        self.last_ready, self.passed_last_probe = 0.0, False
         self.stop_deadline: float | None = None
         self.is_host = "subdomain" in spec
         print(f"{self.name}: created", flush=True)
@@ -130,7 +130,8 @@ class Pod:
         elif self.has_failed(kind, self.last_alive):
             print(f"{self.name}: failed its {kind}", flush=True)
             self.send_signal(signal.SIGKILL)
-        if self.has_started and self.passes("readinessProbe"):
+        self.passed_last_probe = self.has_started and self.passes("readinessProbe")
+        if self.passed_last_probe:
             self.is_ready, self.last_ready = True, time.monotonic()
         elif self.is_ready and self.has_failed("readinessProbe", self.last_ready):
             self.is_ready = False
@@ -208,7 +209,7 @@ def synchronize(api: Api, running: dict[str, Pod], names: network.NameCache) -> 
             running[uid].lose_power()
             continue
         if running[uid].is_ready and running[uid].is_host:
-            for other in (pod for pod in running.values() if pod.is_host and not pod.is_ready):
+            for other in (pod for pod in running.values() if pod.is_host and not (pod.is_ready and pod.passed_last_probe)):
                 print(f"{running[uid].name}: stopping while {other.name} is not ready", flush=True)
         if running[uid].stop():
             del running[uid]

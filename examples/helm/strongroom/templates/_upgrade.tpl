@@ -39,10 +39,10 @@ from a member that is down. If that matters, it prints "true", and the hook asks
   {{- end }}
   {{- /* The pod of a host that was just removed stays ready for some seconds, so the hook decides about a single one. */}}
   {{- if gt (len $dropped) 1 }}
-    {{- fail (printf "replicas=%d would drop members of the cluster: %s. To keep them, add --reuse-values or --set replicas=%d. Otherwise run `strongroom cluster remove NAME` for each, and wait until its pod is not ready. For a repair, %s skips this check once." $new (join ", " $dropped) $old $override) }}
+    {{- fail (printf "replicas=%d would drop members of the cluster: %s. To keep them, add --reuse-values or --set replicas=%d. Otherwise run `strongroom cluster remove NAME` for each, and wait until its pod is not ready. For a repair, %s skips this check once, at the risk of the quorum." $new (join ", " $dropped) $old $override) }}
   {{- else if and (lt $new $old) (or $down $isRolling) }}
     {{- /* The advice below would drop the surplus pods without saying so. */}}
-    {{- fail (printf "replicas=%d would drop pods that may be members, while others are restarting or not ready. Keep the size with --reuse-values or --set replicas=%d until the remaining pods are ready. For a repair, %s skips this check once, at the risk of the quorum." $new $old $override) }}
+    {{- fail (printf "replicas=%d would drop pods that may be members, while others are restarting or not ready. Keep the size with --reuse-values or --set replicas=%d until the remaining pods are ready. If the surplus pods are no members, %s skips this check once, at the risk of the quorum." $new $old $override) }}
   {{- else if $down }}
     {{- fail (printf "An upgrade could cost the quorum, because these pods are not ready: %s. Wait for them, or find the cause with `kubectl describe pod`, `kubectl logs` and `strongroom cluster status`. If this upgrade is their repair, add %s and then delete these pods." (join ", " $down) $override) }}
   {{- else if $isRolling }}

@@ -9,7 +9,7 @@ spec:
   # The first pod creates the token only after all others have answered, and no pod is ready without a quorum.
   podManagementPolicy: Parallel
   # Lets clients find a restarted pod before the next one stops. `cluster check-rollout` must outlast this pause.
-  minReadySeconds: 10
+  minReadySeconds: 12
   selector:
     matchLabels:
       {{- include "strongroom.selector" . | nindent 6 }}
@@ -88,8 +88,9 @@ spec:
               path: /ready?rollout
               port: metrics
             periodSeconds: 2
-            timeoutSeconds: 3
-            # Outlasts the seconds in which a member that joins has not reached this pod yet, but not minReadySeconds.
+            timeoutSeconds: 2
+            # Outlasts the seconds in which a member that joins has not reached this pod yet. It ends before
+            # minReadySeconds, even if every attempt times out.
             failureThreshold: 4
           {{- with .Values.resources }}
           resources:
