@@ -7,6 +7,7 @@
 use super::etcd_client::{EtcdClient, EtcdError};
 use super::etcd_messages::KeyValue;
 use super::replica::Replica;
+use super::run::AgentHooks;
 use super::wire::EtcdKeys;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
@@ -54,10 +55,11 @@ fn leaving_prefix(keys: &EtcdKeys) -> Vec<u8> {
 
 impl Replica<'_> {
     /// Signs the member list if it may have changed. The host must have caught up.
-    pub(crate) fn sign_member_list(&mut self) {
+    pub(crate) fn sign_member_list(&mut self, agent: &impl AgentHooks) {
         let DirectoryProgress { is_signed, failed_at, .. } = self.etcd.directory;
         if is_signed
             || failed_at.is_some_and(|at| at.elapsed() < RETRY_INTERVAL)
+            || agent.lacks_member_records()
             || !self.has_majority_started()
         {
             return;

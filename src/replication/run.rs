@@ -325,9 +325,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         loop {
             // Send one batch per iteration, so that a host that writes continuously still receives changes.
             self.host.check_still_member_with_current_key()?;
-            if !self.agent.lacks_member_records() {
-                self.host.sign_member_list();
-            }
+            self.host.sign_member_list(self.agent);
             let more = self.host.send_outbox(client).await?;
             let has_epoch_work = self.transition.step(&mut self.host, client).await?;
             if self.host.etcd.needs_full_resync {

@@ -166,7 +166,7 @@ impl VirtualMachines {
         }
         sleep(NETWORK_DELAY);
         for snapshot in snapshots {
-            // A host that knows of no other, and hears from none, cannot tell that it was reverted. What it acknowledges
+            // A host that knows of no other, and is contacted by none, cannot tell that it was reverted. What it acknowledges
             // must survive.
             if snapshot.member_count == 1 && snapshots.len() == 1 {
                 self.create_key(snapshot.host);

@@ -181,13 +181,17 @@ impl Token {
     /// Take the stamp before reading the directory, so that a change between the two is not missed.
     pub fn directory_stamp(&self) -> Result<DirectoryStamp> {
         let (headers, store) = (self.list_directory_headers()?, self.store()?);
+        if store.member_id()?.is_none() {
+            return Ok(DirectoryStamp { headers, outdated_number: None });
+        }
         let number = MemberHistory::load(&*store)?.present.number;
-        let is_outdated = store.member_id()?.is_some()
-            && list_signatures(&directory::load_entries(&*store)?).any(|(list, _)| list.number > number);
+        let is_outdated =
+            list_signatures(&directory::load_entries(&*store)?).any(|(list, _)| list.number > number);
         Ok(DirectoryStamp { headers, outdated_number: is_outdated.then_some(number) })
     }
 
-    /// Returns whether the directory and the member list are as they were when `stamp` was taken.
+    /// Returns whether the directory and the member list are as they were when `stamp` was taken. If the tombstone of an
+    /// unknown member arrives before any later list, it shows only with the next record of the directory.
     pub fn is_directory_current(&self, stamp: &DirectoryStamp) -> Result<bool> {
         let number = stamp.outdated_number.map(|_| self.member_list()).transpose()?.map(|list| list.number);
         Ok(number == stamp.outdated_number && self.list_directory_headers()? == stamp.headers)
