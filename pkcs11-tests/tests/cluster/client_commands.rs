@@ -7,7 +7,7 @@ use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output, run_for_js
 use pkcs11_tests::keys::sign;
 use pkcs11_tests::network::{Host, load_client_module};
 use pkcs11_tests::service::unprivileged_command;
-use pkcs11_tests::wait::{WAIT_TIMEOUT, wait_until};
+use pkcs11_tests::wait::{HOST_RETURN_TIMEOUT, WAIT_TIMEOUT, wait_at_most, wait_until};
 use pkcs11_tests::{call, tool_path};
 use serde_json::{Value, json};
 use std::fs;
@@ -216,6 +216,7 @@ fn replicas_with_one_read_only_identity_follow_the_cluster() {
         batch.sign();
     };
     all_sign();
+    wait_for_conditions(&client, &["fresh"; 2]);
     assert!(secret.run(&["enroll", "--update"]).status.success(), "nothing needs to be written");
 
     cluster.add_host(C, "c");
@@ -231,17 +232,25 @@ fn replicas_with_one_read_only_identity_follow_the_cluster() {
     // A program that has logged in at C can only have learned of it from the cluster.
     [A, B].into_iter().for_each(|host| drop(cluster.services[host].run_serve_command(&["drain"])));
     let logins = |host: &Host| host.connections().iter().filter(|row| row["users"] != "").count();
-    wait_until("all programs use C", || {
+    wait_at_most(HOST_RETURN_TIMEOUT, "all programs use C", || {
         all_sign();
         logins(&cluster.services[C]) > replicas.len()
     });
     cluster.services[B].run_serve_command(&["drain", "--undo"]);
     cluster.hosts.strongroom(B, &["cluster", "remove", "a"], "");
-    wait_until("the list without A is signed", || status(&client)["members"] == 2);
+    wait_until("the list without A is signed", || {
+        let now = status(&client);
+        let fresh = now["hosts"].as_array().expect("rows").iter().filter(|row| row["condition"] == "fresh");
+        now["member_list"] == 4 && now["members"] == 2 && fresh.count() == 2
+    });
     let updated = run_for_json(&client, &["enroll", "--update"]);
     assert_eq!([&updated["hosts"], &updated["added"], &updated["removed"]], [2, 1, 1]);
     secret.update(&client, "..2");
-    assert_eq!(run_for_json(&secret.config(), &["serve", "status"])["member_list_warning"], Value::Null);
+    // The new epoch keeps the hosts busy, so that one may be stale for a moment.
+    wait_until("all hosts are in order", || {
+        strongroom(&secret.config(), &["serve", "status"]).run().status.success()
+    });
+    assert_eq!(status(&secret.config())["member_list_warning"], Value::Null);
 
     // No configured address responds any more, so a new replica depends on the refreshed secret.
     [A, B].into_iter().for_each(|host| cluster.services[host].kill());

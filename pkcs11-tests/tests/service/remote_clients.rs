@@ -14,7 +14,7 @@ use pkcs11_tests::network::{
 };
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::service::Service;
-use pkcs11_tests::wait::wait_until;
+use pkcs11_tests::wait::{HOST_RETURN_TIMEOUT, wait_at_most, wait_until};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check, create_crypto_user};
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -506,7 +506,7 @@ fn commands_outlast_a_pause_of_the_last_host() {
 /// Runs `work` repeatedly in several threads, each with its own session, until the client has spread its calls over all
 /// hosts and is logged in to each.
 fn run_on_all_hosts(site: &Deployment, module: &Module, work: impl Fn(CK_SESSION_HANDLE) + Sync) {
-    wait_until("all hosts work", || {
+    wait_at_most(HOST_RETURN_TIMEOUT, "all hosts work", || {
         std::thread::scope(|scope| {
             for _ in 0..8 {
                 let (session, work) = (module.session(RW).expect("a session"), &work);

@@ -240,7 +240,7 @@ impl HostTable {
         let (hosts, reach) = if needs_fresh_host {
             (set_of(places), times.max())
         } else {
-            self.measurement_interval = (self.measurement_interval * 4).min(MAX_MEASUREMENT_INTERVAL);
+            self.measurement_interval = (self.measurement_interval * 2).min(MAX_MEASUREMENT_INTERVAL);
             self.next_measurement = now + self.measurement_interval;
             let alive = places.filter(|place| self.places[*place].state.failed_at.is_none());
             if alive.clone().count() < 2 || alive.clone().all(|place| self.is_certainly_near(place)) {

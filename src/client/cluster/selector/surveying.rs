@@ -240,6 +240,10 @@ impl HostSelector {
                 let timeout = (GRACE_PERIOD + 3 * times.max().unwrap_or_default()).min(SURVEY_TIMEOUT);
                 return elapsed < timeout && !has_majority(table, survey);
             }
+            // A host that has accepted the connection may merely be busy, and a report without it would mislead.
+            Purpose::Report if survey.progressing(SURVEY_TIMEOUT) != 0 => {
+                return elapsed < REQUIRED_HOST_TIMEOUT;
+            }
             Purpose::ReadDirectories(_) | Purpose::Report => return elapsed < SURVEY_TIMEOUT,
         };
         if survey.pending() & required != 0 {

@@ -131,7 +131,7 @@ fn distant_hosts_are_measured_at_growing_intervals() {
     let mut process = Process::first();
     process.measure([20, 1, 1]);
     let is_due = |second: &u32| process.table.claim_sweep(false, process.now + *second * SECOND).is_some();
-    assert_eq!((0..1000).filter(is_due).collect::<Vec<_>>(), [1, 5, 21, 85, 341, 941]);
+    assert_eq!((0..1000).filter(is_due).collect::<Vec<_>>(), [1, 3, 7, 15, 31, 63, 127, 255, 511]);
 }
 
 #[test]
