@@ -10,7 +10,8 @@ mod unit;
 
 use crate::Run;
 use crate::context::{Context, LocalLogin};
-use crate::key::{names, state};
+use crate::key::names;
+use crate::key::state::{self, KeyState};
 use crate::output::{CommandResult, Failure, Output};
 use crate::output_file::{FileSensitivity, write_new};
 use cryptoki_sys::*;
@@ -279,9 +280,9 @@ fn check_key_suitability(
         )
     };
     Ok(match state::compute_key_state(&attributes(&state::STATE_ATTRIBUTES)?, state::date_days_from_now(0)) {
-        "suspended" => Some(("it is suspended", state::format_suspension_advice(name))),
-        "not yet valid" => Some(("it is not valid yet", dates())),
-        "expired" => Some(("it has expired", dates())),
+        KeyState::Suspended => Some(("it is suspended", state::format_suspension_advice(name))),
+        KeyState::NotYetValid => Some(("it is not valid yet", dates())),
+        KeyState::Expired => Some(("it has expired", dates())),
         _ => None,
     })
 }

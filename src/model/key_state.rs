@@ -20,25 +20,36 @@ pub fn date_days_from_now(days: u32) -> [u8; 8] {
 pub const STATE_ATTRIBUTES: [AttributeType; 4] =
     [CKA_STRONGROOM_SUSPENDED, CKA_STRONGROOM_RETIRED, CKA_START_DATE, CKA_END_DATE];
 
-/// The state of a key that is currently valid, and neither suspended nor retired.
-pub const STATE_IN_USE: &str = "in use";
-/// The state shown instead of [`STATE_IN_USE`] for a pending key version (created by rotation, but not yet active).
-/// Scripts read this value.
-pub const STATE_PENDING: &str = "waits";
+/// A key's lifecycle state. Scripts read the serialized names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum KeyState {
+    /// Currently valid, and neither suspended nor retired.
+    #[serde(rename = "in use")]
+    InUse,
+    /// Shown instead of [`KeyState::InUse`] for a key version that was created by rotation, but is not yet active.
+    #[serde(rename = "waits")]
+    Pending,
+    Suspended,
+    #[serde(rename = "not yet valid")]
+    NotYetValid,
+    Replaced,
+    Expired,
+}
 
 /// Returns a key's state on the date `today`. If several states apply, returns the most restrictive. `values` holds the
 /// values of [`STATE_ATTRIBUTES`], in the same order.
-pub fn compute_key_state(values: &[Result<Value, Error>], today: [u8; 8]) -> &'static str {
+pub fn compute_key_state(values: &[Result<Value, Error>], today: [u8; 8]) -> KeyState {
     let is_true = |at: usize| values.get(at) == Some(&Ok(Value::Bool(true)));
     let date = |at: usize| match values.get(at) {
         Some(Ok(Value::Date(date))) => *date,
         _ => None,
     };
     match (date(2), date(3)) {
-        _ if is_true(0) => "suspended",
-        (Some(first), _) if first > today => "not yet valid",
-        _ if is_true(1) => "replaced",
-        (_, Some(last)) if last < today => "expired",
-        _ => STATE_IN_USE,
+        _ if is_true(0) => KeyState::Suspended,
+        (Some(first), _) if first > today => KeyState::NotYetValid,
+        _ if is_true(1) => KeyState::Replaced,
+        (_, Some(last)) if last < today => KeyState::Expired,
+        _ => KeyState::InUse,
     }
 }

@@ -13,10 +13,11 @@ use serde_json::{Value as Json, json};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, Secret, random};
+use strongroom_model::Purpose;
+use strongroom_model::key_state::{self, KeyState};
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::Value;
 use strongroom_model::token::Handle;
-use strongroom_model::{Purpose, key_state};
 use strongroom_token::session::{Library, OperationOutput};
 
 const TAG_LENGTH: usize = 16;
@@ -180,9 +181,9 @@ impl<'a> RequestedKey<'a> {
             Error::KeyFunctionNotPermitted => {
                 let values = self.attributes(key, &key_state::STATE_ATTRIBUTES).unwrap_or_default();
                 match key_state::compute_key_state(&values, key_state::date_days_from_now(0)) {
-                    "suspended" => XksErrorKind::InvalidState.because("the key is suspended"),
-                    "not yet valid" => XksErrorKind::InvalidState.because("the key is not valid yet"),
-                    "expired" => {
+                    KeyState::Suspended => XksErrorKind::InvalidState.because("the key is suspended"),
+                    KeyState::NotYetValid => XksErrorKind::InvalidState.because("the key is not valid yet"),
+                    KeyState::Expired => {
                         XksErrorKind::InvalidState.because("the key has expired: it can only decrypt")
                     }
                     _ => XksErrorKind::InvalidKeyUsage.because("the key does not permit this operation"),
@@ -301,7 +302,8 @@ impl<'a> RequestedKey<'a> {
             })
             .map(|((_, name), _)| *name)
             .collect();
-        let status = if state == "in use" && self.key.active.is_some() { "ENABLED" } else { "DISABLED" };
+        let status =
+            if state == KeyState::InUse && self.key.active.is_some() { "ENABLED" } else { "DISABLED" };
         Ok(json!({ "keySpec": "AES_256", "keyUsage": uses, "keyStatus": status }))
     }
 }

@@ -5,7 +5,7 @@ use super::default_mechanism::KeyProfile;
 use super::versions;
 use crate::context::Context;
 use crate::key::names::argument;
-use crate::key::state;
+use crate::key::state::{self, KeyState};
 use crate::output::{Failure, queue_notice, reasons};
 use crate::parameters::PreparedParams;
 use cryptoki_sys::*;
@@ -57,14 +57,14 @@ pub(crate) fn build_start_error(session: &Session, key: u64, error: Error) -> Fa
     }
     let values = session.attributes(key, state::STATE_ATTRIBUTES).unwrap_or_default();
     let next = match state::compute_key_state(&values, state::date_days_from_now(0)) {
-        "suspended" => {
+        KeyState::Suspended => {
             return Failure::from(error).next(state::format_suspension_advice("KEY"));
         }
-        "not yet valid" | "expired" => {
+        KeyState::NotYetValid | KeyState::Expired => {
             "the key's owner can change its validity period: `strongroom key set-validity KEY --from DATE --until \
              DATE`."
         }
-        "replaced" => "use the newer version: `strongroom key versions KEY`.",
+        KeyState::Replaced => "use the newer version: `strongroom key versions KEY`.",
         _ => return error.into(),
     };
     Failure::from(error).next(next)

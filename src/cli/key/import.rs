@@ -19,7 +19,7 @@ use crate::key::import::options::{Encoding, KeyPassword};
 use crate::output::{CommandResult, Failure, FailureText, Output, queue_notice};
 use crate::progress::Progress;
 use cryptoki_sys::*;
-use plan::{ImportError, ImportOptions, ImportResult, is_private_or_secret};
+use plan::{ImportError, ImportOptions, ImportResult};
 use serde_json::{Value as Json, json};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -133,16 +133,29 @@ pub(crate) enum SecretType {
 const KEY_FILE_EXTENSIONS: [&str; 13] =
     ["pem", "key", "der", "crt", "cer", "p12", "pfx", "p7b", "p7c", "p8", "ppk", "pub", "jwk"];
 
-const OUTCOME_IMPORTED: &str = "imported";
-const OUTCOME_WOULD_BE_IMPORTED: &str = "would be imported";
-const OUTCOME_NOT_EXTRACTABLE: &str = "not extractable";
+#[derive(Default, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Outcome {
+    Imported,
+    #[serde(rename = "would be imported")]
+    WouldBeImported,
+    #[serde(rename = "there already")]
+    Present,
+    #[serde(rename = "not extractable")]
+    NotExtractable,
+    Failed,
+    #[default]
+    #[serde(rename = "not tried")]
+    NotTried,
+}
 
 #[derive(Default)]
 struct ImportRow {
     source: String,
-    outcome: &'static str,
+    outcome: Outcome,
     label: String,
     objects: Vec<String>,
+    has_new_key: bool,
     key_id: String,
     dates: Option<[String; 2]>,
     finished: Vec<Json>,
@@ -151,12 +164,13 @@ struct ImportRow {
 
 impl ImportRow {
     fn from_result(source: &str, import_result: ImportResult, is_dry_run: bool) -> ImportRow {
-        let imported = if is_dry_run { OUTCOME_WOULD_BE_IMPORTED } else { OUTCOME_IMPORTED };
+        let imported = if is_dry_run { Outcome::WouldBeImported } else { Outcome::Imported };
         ImportRow {
             source: source.into(),
-            outcome: if import_result.present { "there already" } else { imported },
+            outcome: if import_result.present { Outcome::Present } else { imported },
             label: import_result.label,
             objects: import_result.created,
+            has_new_key: import_result.has_new_key,
             key_id: hex(&import_result.id),
             dates: import_result.dates,
             finished: import_result.finished.iter().map(|rotation| json!(rotation)).collect(),
@@ -261,7 +275,7 @@ fn import_each<T>(
     let session = context.user_session()?;
     // Fail once, and not for each source.
     placing.closing.resolve(&session)?;
-    let has_key = |row: &ImportRow| row.objects.iter().any(|object| is_private_or_secret(object));
+    let has_key = |row: &ImportRow| row.has_new_key;
     let with_approvers = |has_key: bool, output| match has_key && !is_dry_run {
         true => placing.closing.add_to_output(&session, output),
         false => Ok(output),
@@ -287,14 +301,14 @@ fn import_each<T>(
             ImportRow { source: name.clone(), outcome, ..ImportRow::default() }
         };
         rows.push(match stopped {
-            true => ImportRow { source: name.clone(), outcome: "not tried", ..ImportRow::default() },
+            true => ImportRow { source: name.clone(), outcome: Outcome::NotTried, ..ImportRow::default() },
             false => match import(source, &session) {
                 Ok(import_result) => ImportRow::from_result(name, import_result, is_dry_run),
-                Err(ImportError::Source(failure)) => failed("failed", failure),
-                Err(ImportError::NotExtractable(failure)) => failed(OUTCOME_NOT_EXTRACTABLE, failure),
+                Err(ImportError::Source(failure)) => failed(Outcome::Failed, failure),
+                Err(ImportError::NotExtractable(failure)) => failed(Outcome::NotExtractable, failure),
                 Err(ImportError::Token(error)) => {
                     stopped = is_fatal_to_all_imports(error);
-                    failed("failed", error.into())
+                    failed(Outcome::Failed, error.into())
                 }
             },
         });
@@ -320,7 +334,7 @@ fn output(noun: &str, rows: Vec<ImportRow>) -> Output {
 /// reported.
 fn warn_duplicate_labels(session: &Session, rows: &[ImportRow]) -> Result<(), Failure> {
     let labels: BTreeSet<_> =
-        rows.iter().filter(|row| row.outcome == OUTCOME_IMPORTED).map(|row| &row.label).collect();
+        rows.iter().filter(|row| row.outcome == Outcome::Imported).map(|row| &row.label).collect();
     labels.into_iter().try_for_each(|label| find::warn_duplicate_label(session, label))
 }
 
@@ -332,8 +346,9 @@ fn summarize_imports(
     is_dry_run: bool,
 ) -> CommandResult {
     let all = rows.len();
-    let fixable = rows.iter().filter(|row| matches!(row.outcome, "failed" | "not tried")).count();
-    let failed = fixable + rows.iter().filter(|row| row.outcome == OUTCOME_NOT_EXTRACTABLE).count();
+    let fixable =
+        rows.iter().filter(|row| matches!(row.outcome, Outcome::Failed | Outcome::NotTried)).count();
+    let failed = fixable + rows.iter().filter(|row| row.outcome == Outcome::NotExtractable).count();
     let output = output(noun, rows);
     if failed == 0 {
         return Ok(output);

@@ -6,8 +6,7 @@ use super::names::argument;
 use super::refusal::explain_key_change_error;
 use super::rotate::Rotate;
 use super::state::{
-    STATE_ATTRIBUTES, STATE_IN_USE, STATE_PENDING, compute_key_state, date_days_from_now, format_date,
-    read_attribute,
+    KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now, format_date, read_attribute,
 };
 use super::versions::{SelectedVersions, VersionScope};
 use crate::confirmation::Confirmation;
@@ -134,7 +133,7 @@ impl Command {
 struct VersionRow {
     version: u64,
     label: String,
-    state: &'static str,
+    state: KeyState,
     /// The creation time, in RFC 3339 format and UTC.
     made_at: String,
     id: String,
@@ -185,7 +184,7 @@ fn build_version_rows(session: &Session, key: Handle) -> Result<Vec<VersionRow>,
                 values.get(kinds.len()..).unwrap_or_default(),
                 date_days_from_now(0),
             ) {
-                STATE_IN_USE if is_pending => STATE_PENDING,
+                KeyState::InUse if is_pending => KeyState::Pending,
                 other => other,
             },
             made_at: text(3)?,

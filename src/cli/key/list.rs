@@ -1,7 +1,7 @@
 //! Implements `key list`, and defines the table row that other commands also use to describe a key.
 
 use super::find::{KEY_CLASSES, format_id_as_name};
-use super::state::{STATE_ATTRIBUTES, STATE_IN_USE, STATE_PENDING, compute_key_state, date_days_from_now};
+use super::state::{KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now};
 use super::{algorithm, attributes, names};
 use crate::mechanism::key_type_names;
 use crate::output::{self, CommandResult, Failure, Output};
@@ -23,11 +23,14 @@ use strongroom_model::token::{AttributeResults, Handle};
 pub(crate) struct KeyRow {
     pub(crate) label: String,
     pub(crate) class: &'static str,
+    /// The `CKA_CLASS`. `None` if the object is not a key.
+    #[serde(skip)]
+    pub(crate) key_class: Option<u64>,
     pub(crate) owner: String,
     /// The users with whom the key is shared. Empty unless the current user owns the key.
     pub(crate) shared_with: Vec<String>,
     pub(crate) id: String,
-    pub(crate) state: &'static str,
+    pub(crate) state: KeyState,
     /// The key type. It is omitted from `key info`, which has a more precise field.
     #[serde(rename = "type", skip_serializing_if = "str::is_empty")]
     pub(crate) kind: &'static str,
@@ -158,6 +161,7 @@ fn build_key_row(values: &[Result<Value, Error>], today: [u8; 8], active: &Activ
     KeyRow {
         label: text(0),
         class: class.map_or("", |(name, _)| name),
+        key_class: class.map(|(_, class)| *class),
         kind,
         algorithm: algorithm::name(|attribute| lookup_row_attribute(values, attribute))
             .unwrap_or_else(|| kind.into()),
@@ -171,7 +175,7 @@ fn build_key_row(values: &[Result<Value, Error>], today: [u8; 8], active: &Activ
         shared_with: text(3).lines().map(str::to_owned).collect(),
         id: text(4),
         state: match compute_key_state(values.get(STATE_INDEX..).unwrap_or_default(), today) {
-            STATE_IN_USE if active.is_pending(values) => STATE_PENDING,
+            KeyState::InUse if active.is_pending(values) => KeyState::Pending,
             state => state,
         },
     }
@@ -183,7 +187,7 @@ fn fill_in_display_names(session: &Session, rows: &mut [(KeyRow, Vec<u8>)]) -> R
     if rows.iter().all(|(row, _)| !row.label.is_empty()) {
         return Ok(());
     }
-    let is_private = |row: &KeyRow| row.class == KEY_CLASSES[0].0;
+    let is_private = |row: &KeyRow| row.key_class == Some(CKO_PRIVATE_KEY);
     let java_made_some = rows.iter().any(|(row, _)| is_private(row) && row.label.is_empty());
     let certificates = names::CertificateLabels::of(session)?;
     let mut hidden = Vec::new();
@@ -232,7 +236,7 @@ pub(crate) fn list_keys(
     };
     let active = ActiveVersions::compute(session, &found, filter.is_empty() && more == 0)?;
     let rows = found.iter().map(|values| (build_key_row(values, today, &active), id(values)));
-    let mut rows: Vec<_> = rows.filter(|(row, _)| !row.class.is_empty()).collect();
+    let mut rows: Vec<_> = rows.filter(|(row, _)| row.key_class.is_some()).collect();
     fill_in_display_names(session, &mut rows)?;
     if let Some(search) = search.map(str::to_lowercase) {
         rows.retain(|(row, _)| row.label.to_lowercase().contains(&search));
@@ -247,7 +251,7 @@ pub(crate) fn list_keys(
             row.needs.get_or_insert_default();
         }
     }
-    let class_order = |row: &KeyRow| KEY_CLASSES.iter().position(|(name, _)| *name == row.class);
+    let class_order = |row: &KeyRow| KEY_CLASSES.iter().position(|(_, class)| Some(*class) == row.key_class);
     rows.sort_by(|(a, _), (b, _)| (class_order(a), &a.label, &a.id).cmp(&(class_order(b), &b.label, &b.id)));
     // Omit the `CKA_ID` from output for scripts. Existing scripts extract unique IDs with `grep -oE '[0-9a-f-]{36}'`,
     // which would also match a `CKA_ID`.
@@ -263,7 +267,6 @@ pub(crate) fn list_keys(
 /// Builds the compact table shown on a terminal: each key pair becomes one row, and the type column is dropped. Piped
 /// output keeps the full table, because scripts count and match its rows.
 fn merge_pairs(rows: Vec<KeyRow>) -> Vec<KeyRow> {
-    let (private, public) = (KEY_CLASSES[0].0, KEY_CLASSES[2].0);
     // A private and a public key are merged into one row only if all these fields match.
     let mut groups: HashMap<_, Vec<usize>> = HashMap::new();
     for (index, row) in rows.iter().enumerate() {
@@ -273,7 +276,8 @@ fn merge_pairs(rows: Vec<KeyRow>) -> Vec<KeyRow> {
     let mut classes: Vec<_> = rows.iter().map(|row| Some(row.class)).collect();
     for indexes in groups.into_values() {
         if let [first, second] = indexes[..]
-            && (rows[first].class, rows[second].class) == (private, public)
+            && (rows[first].key_class, rows[second].key_class)
+                == (Some(CKO_PRIVATE_KEY), Some(CKO_PUBLIC_KEY))
         {
             (classes[first], classes[second]) = (Some("pair"), None);
         }

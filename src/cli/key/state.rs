@@ -1,7 +1,7 @@
 //! Reads a key's attributes, and derives its current lifecycle state from them.
 
 pub(crate) use strongroom_model::key_state::{
-    STATE_ATTRIBUTES, STATE_IN_USE, STATE_PENDING, compute_key_state, date_days_from_now,
+    KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now,
 };
 
 use super::names::argument;

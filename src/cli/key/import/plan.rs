@@ -98,6 +98,8 @@ pub(crate) struct ImportResult {
     pub(crate) id: Vec<u8>,
     /// Descriptions of the created objects: `private RSA-3072`, `certificate`.
     pub(crate) created: Vec<String>,
+    /// Whether a private or secret key is among the created objects.
+    pub(crate) has_new_key: bool,
     /// Whether the token already had every object of the imported file, so that nothing was created.
     pub(crate) present: bool,
     /// The start and end of the validity period of the source's first certificate, in RFC 3339 format.
@@ -121,6 +123,9 @@ struct ImportPlanner<'a> {
     /// objects, to detect a concurrent import of the same keys.
     absent_templates: Vec<Template>,
     created: Vec<String>,
+    /// Whether a private or secret key is among the new objects.
+    has_new_key: bool,
+    has_new_public_key: bool,
     /// The public keys planned so far, each as (SubjectPublicKeyInfo, label, `CKA_ID`).
     processed_keys: Vec<(Vec<u8>, String, Vec<u8>)>,
     /// The labels of the file's private and secret keys that the token already has.
@@ -173,6 +178,8 @@ impl<'a> ImportPlanner<'a> {
             new_objects: Vec::new(),
             absent_templates: Vec::new(),
             created: Vec::new(),
+            has_new_key: false,
+            has_new_public_key: false,
             processed_keys: Vec::new(),
             existing_key_labels: Vec::new(),
             existing_public_labels: Vec::new(),
@@ -284,6 +291,7 @@ impl<'a> ImportPlanner<'a> {
                 let base = Self::base_template(CKO_PRIVATE_KEY, validated_key.key_type, &label, &id);
                 let base = [&base[..], &material, restrictions].concat();
                 self.new_objects.push(self.options.key_template(self.session, base)?);
+                self.has_new_key = true;
                 self.created.push(format!("private {}", validated_key.description));
                 self.report_if_first(&label, &id, None);
             }
@@ -313,6 +321,7 @@ impl<'a> ImportPlanner<'a> {
                 ]
                 .concat();
                 self.new_objects.push(template(base, overrides, &[]));
+                self.has_new_public_key = true;
                 self.created.push(format!("public {}", validated_key.description));
                 if self.existing_key_labels.is_empty() {
                     self.report_if_first(&label, &id, None);
@@ -435,11 +444,6 @@ fn certificates(items: &[KeyFileItem]) -> impl Iterator<Item = (&[u8], Option<&S
     })
 }
 
-/// Returns whether one of the descriptions in [`ImportResult::created`] is that of a private or secret key.
-pub(crate) fn is_private_or_secret(description: &str) -> bool {
-    description.starts_with("private") || description.starts_with("secret")
-}
-
 fn has_no_private_or_secret_key(items: &[KeyFileItem]) -> bool {
     items.iter().all(|item| matches!(item.kind, KeyFileContent::Public(_) | KeyFileContent::Certificate(_)))
 }
@@ -478,16 +482,14 @@ impl ImportPlanner<'_> {
         }
         let file: Vec<_> = certificates(items).map(|(der, _)| der).collect();
         certificates(items).try_for_each(|(der, name)| self.plan_certificate(der, name, &file))?;
-        let has = |class: &str| self.created.iter().any(|object| object.starts_with(class));
-        let has_key = self.created.iter().any(|object| is_private_or_secret(object));
-        let has_lone_public_key = has("public") && has_no_private_or_secret_key(items);
+        let has_lone_public_key = self.has_new_public_key && has_no_private_or_secret_key(items);
         let no_key = "no private or secret key was imported";
-        ignored::warn_unless_used(has_key, "--share-with", no_key);
+        ignored::warn_unless_used(self.has_new_key, "--share-with", no_key);
         for option in ["--approvers", "--needs"] {
             ignored::warn_unless_used(!has_no_private_or_secret_key(items), option, no_key);
         }
         ignored::warn_unless_used(
-            has_key || has_lone_public_key,
+            self.has_new_key || has_lone_public_key,
             "--attributes",
             "the import created no key to which the attributes could apply",
         );
@@ -502,8 +504,9 @@ impl ImportPlanner<'_> {
         let (label, id) = named.or_else(|| self.first_object.clone()).unwrap_or_default();
         let dates = reported.and_then(|reported| reported.dates.clone());
         let dates = dates.or_else(|| self.renewals.first().map(|renewal| renewal.dates.clone()));
-        let (created, notes) = (self.created.clone(), self.notes.clone());
-        let mut imported = ImportResult { label, id, created, dates, notes, ..ImportResult::default() };
+        let (created, notes, has_new_key) = (self.created.clone(), self.notes.clone(), self.has_new_key);
+        let mut imported =
+            ImportResult { label, id, created, has_new_key, dates, notes, ..ImportResult::default() };
         let activates_certificate = |renewal: &Renewal| renewal.activates_stored_certificate(self.session);
         let has_work = !self.new_objects.is_empty() || self.renewals.iter().any(activates_certificate);
         match (self.existing_key_labels.first(), self.existing_public_labels.first()) {

@@ -30,6 +30,7 @@ impl ImportPlanner<'_> {
             Some(existing) => self.existing_key_labels.push(existing),
             None => {
                 self.new_objects.push(self.options.key_template(self.session, attributes)?);
+                self.has_new_key = true;
                 self.created.push(format!("secret {} bits", value.len() * 8));
                 self.report_if_first(&label, &id, None);
             }
