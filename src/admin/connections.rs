@@ -14,6 +14,9 @@ use strongroom_server::account;
 pub struct ConnectedClient {
     pub since: String,
     pub account: String,
+    /// Whether `account` names an enrolled remote client.
+    #[serde(skip)]
+    pub is_remote: bool,
     pub process: u32,
     pub program: String,
     pub calls: u64,
@@ -34,6 +37,7 @@ pub(crate) fn parse_client_list(list: &str) -> Vec<ConnectedClient> {
         let mut parts = line.split('\t');
         let since = parts.next()?.to_owned();
         let (account, process) = (parts.next()?, parts.next()?.parse().ok()?);
+        let is_remote = account.starts_with("client ");
         let account = match account.parse() {
             Ok(number) => names.entry(number).or_insert_with(|| account::name(number)).clone(),
             Err(_) => account.to_owned(),
@@ -42,7 +46,7 @@ pub(crate) fn parse_client_list(list: &str) -> Vec<ConnectedClient> {
         // An older service may not report call counts.
         let calls = parts.next().and_then(|calls| calls.parse().ok()).unwrap_or_default();
         let users = parts.next().unwrap_or_default().to_owned();
-        Some(ConnectedClient { since, account, process, program, calls, users })
+        Some(ConnectedClient { since, account, is_remote, process, program, calls, users })
     };
     list.lines().filter_map(client).collect()
 }

@@ -128,18 +128,19 @@ fn build_certificate_rows(values: &AttributeResults) -> (CertificateRow, Certifi
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     let parsed = Certificate::parse_prefix(value);
     let now = SystemTime::now();
+    let state = parsed.as_ref().map(|parsed| validity::validity_state(parsed, now));
     let row = CertificateRow {
         label: text(label),
         subject: parsed.as_ref().map(|parsed| names::format_rfc4514(&parsed.subject)).unwrap_or_default(),
         issuer: parsed.as_ref().map(|parsed| names::format_rfc4514(&parsed.issuer)).unwrap_or_default(),
         not_after: parsed.as_ref().map(expiry_date).unwrap_or_default(),
-        state: parsed.as_ref().map(|parsed| validity::validity_state(parsed, now)).unwrap_or_default().into(),
+        state: state.map_or("", validity::ValidityState::name).into(),
         key_id: hex(key_id),
         id: text(id),
     };
     let state = match expiry::Lifetime::from_certificate(value).filter(|lifetime| lifetime.expires_soon(now))
     {
-        Some(lifetime) if row.state == validity::EXPIRES_SOON => {
+        Some(lifetime) if state == Some(validity::ValidityState::ExpiresSoon) => {
             format!("{}, {}", row.state, lifetime.format_relative_expiry(now))
         }
         Some(lifetime) => format!("{}, expires {}", row.state, lifetime.format_relative_expiry(now)),

@@ -205,7 +205,7 @@ impl ClusterReport {
     }
 }
 
-#[derive(Clone, Serialize)]
+#[derive(Serialize)]
 struct HostRow {
     host: String,
     /// The host's member name in its cluster.
@@ -223,10 +223,10 @@ impl HostRow {
         HostRow {
             host: report.address.to_string(),
             member: health.map(|host| host.hosts.name.clone()).unwrap_or_default(),
-            state: match report.condition() {
-                "stale" | "refusing" => "cut off",
-                _ if health.is_some() => "answers",
-                _ => "no answer",
+            state: match &report.health {
+                Ok(host) if !host.is_stale() => "answers",
+                Ok(_) | Err(ConnectError::TooStale) => "cut off",
+                Err(_) => "no answer",
             },
             milliseconds: health.map(HostHealth::milliseconds),
             condition: report.condition(),
@@ -235,9 +235,14 @@ impl HostRow {
     }
 
     /// In JSON, `state` has only the three values that scripts know.
-    fn for_table(&self) -> HostRow {
-        let state = if self.condition.starts_with("client") { "refuses" } else { self.state };
-        HostRow { state, ..self.clone() }
+    fn for_table(report: &HostReport) -> HostRow {
+        let row = HostRow::of(report);
+        match report.health.as_ref().err().and_then(ConnectError::tls_auth_error) {
+            Some(TlsAuthError::Revoked | TlsAuthError::Expired | TlsAuthError::UnknownClient) => {
+                HostRow { state: "refuses", ..row }
+            }
+            _ => row,
+        }
     }
 }
 
@@ -255,7 +260,7 @@ pub(crate) fn show_hosts_status(slot: &RemoteSlot) -> CommandResult {
     let warning = report.member_list_warning().map(|warning| warning.to_single_line());
     remarks.iter().chain(&warning).for_each(|warning| queue_notice(format!("Warning: {warning}")));
     let rows: Vec<_> = report.hosts.iter().map(HostRow::of).collect();
-    let table = rows.iter().map(HostRow::for_table).collect();
+    let table = report.hosts.iter().map(HostRow::for_table).collect();
     let trusted = report.membership.as_ref().map(|membership| &membership.trusted);
     let response = Output::rows_with_table("hosts", rows, table)
         .with("members", trusted.map(|trusted| trusted.keys.len()).into())

@@ -20,6 +20,8 @@ struct HostJson<'a> {
     responds: bool,
     role: &'static str,
     state: &'static str,
+    #[serde(skip)]
+    is_down: bool,
     version: Option<&'a str>,
     confined: Option<bool>,
     problem: Option<&'a str>,
@@ -74,15 +76,20 @@ pub(super) fn generation_number(view: &ClusterView) -> Option<u32> {
 
 fn build_host_json<'a>(view: &ClusterView, host: &'a HostView) -> HostJson<'a> {
     let mut members = view.etcd_members.iter().flatten();
-    let role = match members.find(|member| member.host.as_ref() == Some(&host.id)) {
+    let member = members.find(|member| member.host.as_ref() == Some(&host.id));
+    let has_no_role = member.is_none() && view.etcd_members.is_some();
+    let is_down = host.current_report().is_some_and(|report| {
+        report.etcd == EtcdState::Down || (report.etcd == EtcdState::Absent && !has_no_role)
+    });
+    let role = match member {
         Some(member) if member.is_learner => "learner",
         Some(_) => "voter",
-        None if view.etcd_members.is_some() => "none",
+        None if has_no_role => "none",
         None => "not known",
     };
     let state = match host.current_report().map(|report| (report.etcd, report.has_leader)) {
         None => "no response",
-        Some((EtcdState::Absent, _)) if role == "none" => "not needed",
+        Some((EtcdState::Absent, _)) if !is_down => "not needed",
         Some((EtcdState::Absent | EtcdState::Down, _)) => "down",
         Some((EtcdState::Unknown, _)) => "not known",
         Some((_, false)) => "no leader",
@@ -98,6 +105,7 @@ fn build_host_json<'a>(view: &ClusterView, host: &'a HostView) -> HostJson<'a> {
         responds: host.responds,
         role,
         state,
+        is_down,
         version: report.map(|report| &*report.etcd_version).filter(|version| !version.is_empty()),
         confined: report.map(|report| report.is_confined),
         problem: host.current_report().map_or(host.error.as_deref(), |report| report.problem.as_deref()),
@@ -191,7 +199,7 @@ pub fn list_etcd_problems(view: &ClusterView) -> Vec<String> {
 fn list_host_problems(view: &ClusterView) -> Vec<String> {
     let mut problems = Vec::new();
     for host in view.hosts() {
-        let HostJson { name, state, problem, dial_error, .. } = build_host_json(view, host);
+        let HostJson { name, is_down, problem, dial_error, .. } = build_host_json(view, host);
         let address = host.address.as_deref().unwrap_or("an unknown address");
         let reason = dial_error.map(|error| format!(" ({error})"));
         let awaiting = name_hosts(view, |report| report.awaited.contains(&host.id));
@@ -210,7 +218,7 @@ fn list_host_problems(view: &ClusterView) -> Vec<String> {
         }
         match problem {
             Some(problem) => problems.push(format!("etcd on {name}: {problem}")),
-            None if state == "down" => problems.push(format!("etcd on {name} is down")),
+            None if is_down => problems.push(format!("etcd on {name} is down")),
             None => {}
         }
         // Release 0.4.0 does not report whether it has sent its records, so only a working etcd ends the wait for it.

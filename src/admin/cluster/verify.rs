@@ -77,6 +77,8 @@ impl Execute<VerifyCluster> for Host<'_> {
         let overview = ClusterObserver::new(token, etcd)?.overview().map_err(map_not_a_member_error)?;
         let digests = compare_member_digests(&overview);
         let (records, revision) = (compared.compared, compared.revision);
+        let all_refused =
+            compared.findings.iter().all(|one| matches!(one.difference, RecordDifference::Refused(_)));
         let findings: Vec<FindingRow> = compared.findings.into_iter().map(build_finding_row).collect();
         let named = |wanted: Option<bool>| -> Vec<String> {
             let those = digests.iter().filter(|row| row.same_digest == wanted);
@@ -97,7 +99,7 @@ impl Execute<VerifyCluster> for Host<'_> {
         if findings.is_empty() && other.is_empty() {
             return Ok(Output::message(sentence, data));
         }
-        let next = match findings.iter().all(|one| one.difference == "refused") && !findings.is_empty() {
+        let next = match all_refused && !findings.is_empty() {
             true => {
                 "find out who writes to etcd besides the members; a member that has the record overwrites the \
                  altered copy."

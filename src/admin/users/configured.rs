@@ -5,8 +5,9 @@ use crate::Host;
 use strongroom_model::config::Config;
 use strongroom_token::UserInfo;
 
-/// Returns the names of the configuration settings that mention this user name, such as the slot's `default_user`.
-fn references(config: &Config, slot: u64, name: &str) -> Vec<String> {
+/// Returns the names of the configuration settings that mention this user name, and whether the slot's `default_user`
+/// or `default_officer` is among them.
+fn references(config: &Config, slot: u64, name: &str) -> (Vec<String>, bool) {
     let mut references = Vec::new();
     for slot in config.slots.iter().filter(|one| one.id == slot) {
         for (option, default) in
@@ -17,6 +18,7 @@ fn references(config: &Config, slot: u64, name: &str) -> Vec<String> {
             }
         }
     }
+    let is_default = !references.is_empty();
     for client in &config.service.clients {
         if client.users.iter().any(|user| user == name) {
             references.push(format!("users in [[service.client]] of the account {}", client.account));
@@ -25,15 +27,14 @@ fn references(config: &Config, slot: u64, name: &str) -> Vec<String> {
     if config.kms.users.iter().any(|user| user.name == name) {
         references.push("name in [[kms.user]]".into());
     }
-    references
+    (references, is_default)
 }
 
 /// Returns the configuration settings that still mention a renamed or deleted user, and a warning to print. The warning
 /// is empty if there are no such settings.
 pub(super) fn find_stale_references(host: &Host<'_>, former: Option<UserInfo>) -> (Vec<String>, String) {
     let name = former.map_or_else(String::new, |user| user.name);
-    let references = references(host.config, host.token.config().id, &name);
-    let is_default = references.iter().any(|reference| reference.starts_with("default_"));
+    let (references, is_default) = references(host.config, host.token.config().id, &name);
     let until_then =
         if is_default { " Until then, logins with a PIN that has no user name fail." } else { "" };
     let sentence = match references[..] {

@@ -79,7 +79,7 @@ fn list_users(host: &Host<'_>, explains: bool) -> CommandResult {
     });
     let mut rows: Vec<_> = users.chain(appliance).collect();
     rows.sort_by(|a, b| a.username.cmp(&b.username));
-    if explains && rows.iter().any(|row| row.password == "given") {
+    if explains && all.iter().any(|user| user.has_temporary_password) {
         host.notice("\"given\": an officer or `strongroom init` set the password. `strongroom user change-password` makes it the user's own.".into());
     }
     Ok(Output::rows("users", rows))

@@ -31,9 +31,7 @@ pub(super) fn list_programs_using_token(host: &Host<'_>) -> Option<Vec<String>> 
         None => Vec::new(),
     };
     let command = host.caller().map_or_else(std::process::id, |caller| caller.process.pid);
-    let here = connected
-        .into_iter()
-        .filter(|client| !client.account.starts_with("client ") && client.process != command);
+    let here = connected.into_iter().filter(|client| !client.is_remote && client.process != command);
     all.extend(here.map(|client| (client.program, client.process)));
     // List every enrolled client, because its programs may be connected to another host, where we cannot see them.
     let clients = host.token.clients().unwrap_or_default();

@@ -3,7 +3,7 @@
 
 use super::file;
 use super::names::format_rfc4514;
-use super::validity::{EXPIRED, EXPIRES_SOON, EXPIRY_WARNING_SECONDS};
+use super::validity::{EXPIRY_WARNING_SECONDS, ValidityState};
 use crate::output::{Failure, format_timestamp};
 use crate::wording::format_count;
 use cryptoki_sys::*;
@@ -268,7 +268,10 @@ pub(crate) fn format_expiry_warning(items: &[ExpiringItem], now: SystemTime) -> 
         let names = abridge_names(names.collect());
         (!names.is_empty()).then(|| format!("{state}: {names}"))
     };
-    let groups = [group(EXPIRED, Lifetime::has_expired), group(EXPIRES_SOON, Lifetime::expires_soon)];
+    let groups = [
+        group(ValidityState::Expired.name(), Lifetime::has_expired),
+        group(ValidityState::ExpiresSoon.name(), Lifetime::expires_soon),
+    ];
     Some(groups.into_iter().flatten().collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty())
 }
 

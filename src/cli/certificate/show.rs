@@ -106,7 +106,7 @@ fn describe_certificate(der: &[u8]) -> Option<CertificateDetails> {
         names: certificate.format_alternative_names(),
         valid_from: validity::format_time(certificate.not_before),
         valid_until: validity::format_time(certificate.not_after),
-        state: validity::validity_state(&certificate, SystemTime::now()),
+        state: validity::validity_state(&certificate, SystemTime::now()).name(),
         key: verify::describe_key(&certificate.public_key_info),
         key_usage: key_usages.map(|(_, name)| name).collect(),
         used_for: describe_extended_key_usages(&certificate),

@@ -10,23 +10,38 @@ use strongroom_model::object::certificate::{CertificateStatus, parse_validity_pe
 /// third of its lifetime. Automatic renewal tools normally renew it earlier than that.
 pub(crate) const EXPIRY_WARNING_SECONDS: i64 = 30 * 24 * 60 * 60;
 
-pub(crate) const EXPIRED: &str = "expired";
-pub(crate) const EXPIRES_SOON: &str = "expires soon";
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ValidityState {
+    NotYetValid,
+    Valid,
+    ExpiresSoon,
+    Expired,
+}
+
+impl ValidityState {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            ValidityState::NotYetValid => "not yet valid",
+            ValidityState::Valid => "valid",
+            ValidityState::ExpiresSoon => "expires soon",
+            ValidityState::Expired => "expired",
+        }
+    }
+}
 
 /// Formats a certificate's `not_before` or `not_after` as RFC 3339. Times before 1970 are shown as 1970-01-01.
 pub(crate) fn format_time(unix_seconds: i64) -> String {
     format_timestamp(unix_seconds.try_into().unwrap_or_default())
 }
 
-/// Returns the certificate's validity state: `valid`, `not yet valid`, [`EXPIRES_SOON`] or [`EXPIRED`].
-pub(crate) fn validity_state(certificate: &Certificate, now: SystemTime) -> &'static str {
+pub(crate) fn validity_state(certificate: &Certificate, now: SystemTime) -> ValidityState {
     let now = now.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs().cast_signed());
     let (start, end) = (certificate.not_before, certificate.not_after);
     match end - now {
-        _ if now < start => "not yet valid",
-        ..0 => EXPIRED,
-        remaining if remaining < EXPIRY_WARNING_SECONDS.min((end - start) / 3) => EXPIRES_SOON,
-        _ => "valid",
+        _ if now < start => ValidityState::NotYetValid,
+        ..0 => ValidityState::Expired,
+        remaining if remaining < EXPIRY_WARNING_SECONDS.min((end - start) / 3) => ValidityState::ExpiresSoon,
+        _ => ValidityState::Valid,
     }
 }
 

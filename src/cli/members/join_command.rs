@@ -239,7 +239,7 @@ fn start_service(context: &mut Context, host: &mut HostSetup, name: &str) -> Com
         // Soon after a removal, etcd may have the token's record only with the removed host's signature.
         without_error_logging(|| token.info()).map_err(|_| "it has not received the token's record")?;
         view = control.view().map_err(|error| error.to_string())?;
-        check_role(&view)
+        check_role(&view).map_err(Into::into)
     })?;
     let info = token.info()?;
     let (label, serial) = (info.label, info.serial);

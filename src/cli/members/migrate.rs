@@ -3,7 +3,7 @@
 //! No data is copied between the two. Each host first reads all that the old etcd has, and then sends the new one what it
 //! lacks, so the new etcd has every record once the last host has moved.
 
-use super::setup::{HostOptions, HostSetup, find_own_member};
+use super::setup::{HostOptions, HostSetup, WaitReason, find_own_member};
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
@@ -138,7 +138,7 @@ fn wait_until_sent(host: &HostSetup, token: &Token) -> Result<(), Failure> {
     host.wait_until("the new etcd does not have all records of this host yet", || {
         match store.count_unreplicated_up_to(mark).map_err(|error| error.cause().to_owned())? {
             0 => Ok(()),
-            count => Err(format!("it lacks {count} records")),
+            count => Err(WaitReason { text: format!("it lacks {count} records"), shows_progress: true }),
         }
     })
 }

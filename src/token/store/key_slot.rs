@@ -341,7 +341,10 @@ fn explain_unseal_failure(rows: &[KeySlotRow], config: &SlotConfig) -> Error {
         Some(other) if others.len() == rows.len() => format!(
             "this token is sealed by a {}, but the configuration specifies a {}",
             kind(*other),
-            described.split(' ').next().map_or("", |word| if word == "key" { "key file" } else { word })
+            match config.seal {
+                SealConfig::Credential { .. } => "credential",
+                _ => kind(wanted),
+            }
         ),
         _ => format!(
             "the seal key ({described}) does not open {}: use the key that the token was created with, or the one \

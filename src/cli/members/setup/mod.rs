@@ -12,6 +12,7 @@ mod process;
 mod service;
 
 pub(super) use address::parse_advertised_address;
+pub(super) use service::WaitReason;
 
 use crate::context::Context;
 use crate::output::{Failure, FailureText, queue_notice};

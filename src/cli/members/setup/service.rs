@@ -23,6 +23,19 @@ use strongroom_token::store::sync_time::boot_clock;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Why [`HostSetup::wait_until`] has to keep waiting.
+pub(crate) struct WaitReason {
+    pub(crate) text: String,
+    /// Whether the numbers in the text show progress. Those in an error may change with each attempt.
+    pub(crate) shows_progress: bool,
+}
+
+impl<T: Into<String>> From<T> for WaitReason {
+    fn from(text: T) -> WaitReason {
+        WaitReason { text: text.into(), shows_progress: false }
+    }
+}
+
 /// How the service runs.
 pub(crate) enum Started {
     Unit,
@@ -182,13 +195,16 @@ impl HostSetup {
             let status = sync_lock::read_status(token.path()).unwrap_or_default();
             if let Some((done, all)) = status.reading {
                 progress.update(done, all);
-                return Err(format!("it has read {done} of {all} records"));
+                return Err(WaitReason {
+                    text: format!("it has read {done} of {all} records"),
+                    shows_progress: true,
+                });
             }
             let is_confirmed = status.connected && (!is_new || freshness.synced_at >= Some(began));
             match freshness.stale_reason {
                 None if is_confirmed => Ok(()),
                 None => Err("etcd has not confirmed its state yet".into()),
-                Some(reason) => Err(reason.to_string()),
+                Some(reason) => Err(reason.to_string().into()),
             }
         });
         progress.finish();
@@ -200,7 +216,7 @@ impl HostSetup {
     pub(crate) fn wait_until(
         &self,
         what: &str,
-        mut check: impl FnMut() -> Result<(), String>,
+        mut check: impl FnMut() -> Result<(), WaitReason>,
     ) -> Result<(), Failure> {
         /// Reasons may alternate while nothing advances, so only one that is new counts as progress.
         const REMEMBERED_REASONS: usize = 64;
@@ -213,15 +229,14 @@ impl HostSetup {
                     .because(last_words)
                     .next("correct that, and run this command again; it continues where it stopped."));
             }
-            // Numbers in an error may change with each attempt; only a count of records shows progress.
             let kind: String =
-                reason.chars().filter(|c| reason.ends_with("records") || !c.is_ascii_digit()).collect();
+                reason.text.chars().filter(|c| reason.shows_progress || !c.is_ascii_digit()).collect();
             if !seen.contains(&kind) {
                 seen.truncate(REMEMBERED_REASONS);
                 seen.push_front(kind);
                 deadline = Instant::now() + WAIT_TIMEOUT;
             } else if Instant::now() >= deadline {
-                return Err(self.build_timeout_error(what, &reason));
+                return Err(self.build_timeout_error(what, &reason.text));
             }
             std::thread::sleep(POLL_INTERVAL);
         }
