@@ -18,8 +18,8 @@ use strongroom_model::config::Address;
 const IO_TIMEOUT: Duration = Duration::from_secs(3);
 /// No refusal comes sooner. A network policy can take seconds to admit a new pod, and a removal to reach all hosts.
 const RETRY_PERIOD: Duration = Duration::from_secs(5);
-/// How long a safe state must last. During a rollout, all hosts are ready in the chart's pause of 10 s between two restarts.
-const STABLE_PERIOD: Duration = Duration::from_secs(15);
+/// How long a safe state must last. During a rollout, all hosts are ready in the chart's pause of 12 s between two restarts.
+const STABLE_PERIOD: Duration = Duration::from_secs(17);
 const MAX_DURATION: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A smaller cluster loses its quorum whenever a voter restarts.
@@ -33,7 +33,7 @@ const MEMBER_SAMPLES: [&str; 2] =
 ///
 /// It fails if a member is not listed or not ready, or if there are fewer than three. The last listed member may be down:
 /// the restarts must begin with it, and wait until it is ready, as those of a StatefulSet do. It watches the hosts for
-/// 15 seconds, to notice restarts that are still under way.
+/// 17 seconds, to notice restarts that are still under way.
 #[derive(clap::Args)]
 pub(crate) struct CheckRollout {
     /// The hosts that are to remain, each with the address of its metrics.
