@@ -12,6 +12,7 @@ pub mod format;
 pub mod lock;
 pub mod path;
 pub mod problem;
+pub mod released_words;
 #[cfg(any(test, feature = "testing"))]
 pub mod seeded_rng;
 pub mod text;

@@ -212,9 +212,9 @@ pub(crate) fn queue_notice(text: String) {
     locked(&LOGGED_MESSAGES).push(text);
 }
 
-/// Returns whether a message that begins with `start` is waiting to be shown.
-pub(crate) fn has_logged(start: &str) -> bool {
-    locked(&LOGGED_MESSAGES).iter().any(|message| message.starts_with(start))
+/// Returns whether such a message is waiting to be shown.
+pub(crate) fn has_logged(matches: impl Fn(&str) -> bool) -> bool {
+    locked(&LOGGED_MESSAGES).iter().any(|message| matches(message))
 }
 
 /// Drains the messages logged since the last call, without consecutive duplicates.

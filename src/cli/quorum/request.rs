@@ -9,8 +9,9 @@ use crate::{Arguments, Run};
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
+use strongroom_base::released_words::Cause;
 use strongroom_client::admin::requests::approvals::MAX_REQUEST_LIFETIME;
-use strongroom_model::approval::acts::{self, APPROVAL_NEEDED, NO_APPROVAL_NEEDED};
+use strongroom_model::approval::acts;
 
 /// The commands of the table of acts that make their own requests.
 const SELF_REQUESTING_COMMANDS: [&str; 2] = ["quorum set", "key open"];
@@ -61,7 +62,7 @@ impl Request {
         context.begin_requesting()?;
         let outcome = arguments.command.run(context);
         let needs_no_approval =
-            outcome.as_ref().err().is_none_or(|failure| has_reason(failure, NO_APPROVAL_NEEDED));
+            outcome.as_ref().err().is_none_or(|failure| has_reason(failure, Cause::NoApprovalNeeded));
         // Whatever the command has logged about the act's failure is void if that has become a request.
         let reasons = output::reasons();
         match context.finish_requesting(self.lifetime)? {
@@ -99,10 +100,14 @@ fn build_not_covered_error(command: &str) -> Failure {
         .next("run it without `quorum request`.")
 }
 
-/// Returns whether the token has refused with a reason that begins with `start`.
-fn has_reason(failure: &Failure, start: &str) -> bool {
-    let (reason, problem) = (format!("CKR_ACTION_PROHIBITED: {start}"), failure.problem());
-    output::has_logged(&reason) || problem.causes.iter().any(|cause| cause.starts_with(&reason))
+/// Returns whether the token has refused for this cause.
+fn has_reason(failure: &Failure, cause: Cause) -> bool {
+    output::has_logged(|message| is_refusal(message, cause))
+        || failure.problem().causes.iter().any(|message| is_refusal(message, cause))
+}
+
+fn is_refusal(message: &str, cause: Cause) -> bool {
+    message.strip_prefix("CKR_ACTION_PROHIBITED: ").is_some_and(|reason| cause.is_stated_by(reason))
 }
 
 /// Returns whether a command has failed because the token has no approved request for it.
@@ -112,7 +117,7 @@ pub(crate) fn lacks_approval<T>(outcome: &Result<T, Failure>) -> bool {
 
 /// Like [`lacks_approval`], for a failure that is not yet a command's outcome.
 pub(crate) fn is_refusal_for_approval(failure: &Failure) -> bool {
-    has_reason(failure, APPROVAL_NEEDED)
+    has_reason(failure, Cause::ApprovalNeeded)
 }
 
 /// Runs a command that is not being requested. If it lacks approval, says how to get it.
@@ -150,7 +155,11 @@ fn explain_missing_approval(arguments: &Arguments, refusal: &Failure) -> Failure
             .because(&problem.message)
             .next("carry out that step by itself, with the command that the reason names.")
     };
-    problem.causes.iter().filter(|cause| cause.contains(APPROVAL_NEEDED)).fold(failure, Failure::because)
+    problem
+        .causes
+        .iter()
+        .filter(|cause| is_refusal(cause, Cause::ApprovalNeeded))
+        .fold(failure, Failure::because)
 }
 
 #[cfg(all(test, unix))]

@@ -10,6 +10,7 @@ use crate::token::Token;
 use std::fmt;
 use std::time::Duration;
 use strongroom_base::error::{Error, printable, without_error_logging};
+use strongroom_base::released_words::Cause;
 
 /// How long a host stays fresh after it was last in sync. Clients are promised 5 s. A healthy host confirms its state
 /// once a second, so it can be delayed by 3.5 s without turning stale.
@@ -104,7 +105,7 @@ impl StaleReason {
     /// Explains why a host with this replicating process is stale.
     fn from_status(status: Option<&ReplicationStatus>) -> StaleReason {
         match (SyncVerdict::from_status(status), status.and_then(|status| status.doubt.as_ref())) {
-            (SyncVerdict::Partitioned { reason, .. }, _) if reason == DISK_FULL_ERROR => {
+            (SyncVerdict::Partitioned { reason, .. }, _) if Cause::DiskFull.is_stated_by(&reason) => {
                 StaleReason::DiskFull
             }
             (_, Some(doubt)) => StaleReason::InDoubt(printable(doubt)),
