@@ -308,6 +308,8 @@ pub fn run(build: BuildInfo) -> ExitCode {
     BUILD_INFO.get_or_init(|| build);
     #[cfg(unix)]
     strongroom_replication::register();
+    #[cfg(unix)]
+    strongroom_token::store::assume_descriptors_stay_open();
     output::install_collecting_logger();
     #[cfg(unix)]
     completion::complete_if_requested();

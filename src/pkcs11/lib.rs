@@ -31,9 +31,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
 use strongroom_base::error::{Error, Result};
+use strongroom_client::pkcs11::function::{Class, Function};
 use strongroom_crypto::guarded::heap;
 use strongroom_model::config;
 use strongroom_token::session::{Library, tracer};
+use strongroom_token::store::with_one_descriptor_check;
 
 pub use general::{C_Finalize, C_Initialize, MANUFACTURER};
 pub use tables::{C_GetFunctionList, C_GetInterface, C_GetInterfaceList, LIST_3_2};
@@ -93,6 +95,13 @@ fn call_with_library(
     })
 }
 
+/// Lets a call check the token's descriptors only once. The calls of an operation rarely read the file, and are too short
+/// to pay for that arrangement.
+#[inline(always)]
+fn run_body(function: Function, body: impl FnOnce() -> Result<()>) -> Result<()> {
+    if matches!(function.class(), Class::Operation(..)) { body() } else { with_one_descriptor_check(body) }
+}
+
 /// Expands to `Some(hSession)` if that is a function's first argument, and to `None` otherwise. The arguments are
 /// passed twice: first as names to match, then as the values to return.
 macro_rules! session_of {
@@ -114,7 +123,7 @@ macro_rules! c_functions {
                 $crate::session_of!($($argument)*; $($argument)*),
                 // SAFETY: PKCS#11 requires of a C caller that each pointer is NULL or valid for its type and length.
                 // `memory` requires no more than that: pointers may be unaligned, and buffers may overlap.
-                |$library| unsafe { $body },
+                |$library| $crate::run_body(strongroom_client::pkcs11::function::Function::$name, || unsafe { $body }),
             )
         }
     )*};

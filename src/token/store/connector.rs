@@ -202,9 +202,7 @@ impl Connector {
         let as_writer = if may_write { self.open_reader_with_write_access()? } else { None };
         self.is_reader_read_only.store(as_writer.is_none(), Ordering::Relaxed);
         let reader = as_writer.map_or_else(|| self.open_read_only_reader(), Ok)?;
-        // Limit the page cache to 16,000 KiB, which is enough for ten thousand keys. Ignore errors: if the file is
-        // unreadable, the later format check reports that more clearly.
-        let _ = reader.connection().pragma_update(None, "cache_size", -16_000);
+        super::reader::limit_page_cache(reader.connection(), super::reader::PAGE_CACHE_KIB);
         Ok(reader)
     }
 

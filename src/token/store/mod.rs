@@ -92,6 +92,7 @@ pub(crate) use temp_file::{create_anonymous_file, sync_parent_directory};
 pub use unlinked_wal::is_sole_user_of_unlinked_wal;
 #[cfg(test)]
 pub(crate) use vfs::work_counter::WorkCounter;
+pub use vfs::{assume_descriptors_stay_open, with_one_descriptor_check};
 
 use connector::Connector;
 use digest::DigestSum;
@@ -188,6 +189,8 @@ pub struct Store {
     /// Whether a long run of commits is expected, so that the WAL is checkpointed less often. Set by
     /// [`Store::set_bulk_mode`].
     bulk_mode: AtomicBool,
+    /// Whether [`Store::list_private_objects`] has run.
+    has_listed_objects: AtomicBool,
     /// This field is declared after the connections so that it is dropped after them. Dropping the connector releases
     /// this process's claim on the token file.
     connector: Connector,
@@ -298,7 +301,12 @@ impl Store {
         own_length: usize,
         shared: &IndexTerm,
     ) -> Result<(Vec<Id>, Vec<Id>)> {
-        self.read(|connection| search::list_private_objects(connection, &self.keys, user, own_length, shared))
+        // Most programs list once. Fresh memory for all pages would take them longer than reading the pages.
+        let is_first = !self.has_listed_objects.swap(true, Ordering::Relaxed);
+        self.read(|connection| {
+            let list = || search::list_private_objects(connection, &self.keys, user, own_length, shared);
+            if is_first { reader::with_small_page_cache(connection, list) } else { list() }
+        })
     }
 
     /// Returns the IDs of the records that have all the search `terms` in one of the `scopes` (per-user indexes). For
@@ -307,10 +315,13 @@ impl Store {
         self.read(|connection| find(connection, &self.keys, kind, scopes, terms))
     }
 
-    /// Returns a value that changes whenever any process commits to the token file, and after a fork. It takes about 2
-    /// microseconds.
+    /// Returns a value that changes whenever any process commits to the token file, and after a fork.
     pub(crate) fn data_version(&self) -> Result<i64> {
-        let version = self.with_reader(Reader::data_version)?;
+        let unchanged = {
+            let _gate = FORK_LOCK.read();
+            self.reader.lock().as_ref().and_then(Reader::unchanged_data_version)
+        };
+        let version = unchanged.map_or_else(|| self.with_reader(Reader::data_version), Ok)?;
         // SQLite's `data_version` counter restarts with each connection, so a value could repeat after a fork. The
         // connection's serial number in the upper 32 bits prevents that.
         Ok((i64::from(self.reader_serial.load(Ordering::Relaxed)) << 32) | version)

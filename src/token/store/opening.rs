@@ -133,6 +133,7 @@ impl Store {
             confirmed_version: AtomicI64::new(NO_DATA_VERSION),
             wal_residue: AtomicU8::new(WAL_MAY_HOLD_DELETED_DATA),
             bulk_mode: AtomicBool::new(false),
+            has_listed_objects: AtomicBool::new(false),
         }
     }
 }

@@ -6,9 +6,11 @@
 
 use super::connection::sql_error;
 use super::location::{FileId, file_id};
+use super::vfs::WalIndexHeader;
 use rusqlite::Connection;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
+use std::cell::Cell;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -21,6 +23,22 @@ const TIMESTAMP_GRANULARITY: Duration = Duration::from_millis(20);
 /// The file name suffixes of SQLite's WAL and WAL index.
 pub(crate) const WAL_SUFFIX: &str = "-wal";
 const WAL_INDEX_SUFFIX: &str = "-shm";
+
+/// The size of a reader's page cache, which is enough for ten thousand keys.
+pub(super) const PAGE_CACHE_KIB: i32 = 16_000;
+const SMALL_PAGE_CACHE_KIB: i32 = 256;
+
+/// Ignores errors: if the file is unreadable, the next read reports that more clearly.
+pub(super) fn limit_page_cache(connection: &Connection, kib: i32) {
+    let _ = connection.pragma_update(None, "cache_size", -kib);
+}
+
+pub(super) fn with_small_page_cache<T>(connection: &Connection, read: impl FnOnce() -> T) -> T {
+    limit_page_cache(connection, SMALL_PAGE_CACHE_KIB);
+    let result = read();
+    limit_page_cache(connection, PAGE_CACHE_KIB);
+    result
+}
 
 pub(crate) fn sidecar_path(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.to_owned().into_os_string();
@@ -126,12 +144,38 @@ pub(crate) fn build_unreadable_wal_error(path: &Path, unreadable: &Path) -> Erro
 /// How a reader detects commits by other connections.
 enum ChangeDetection {
     /// Commits are detected through the WAL index, which this process can create itself.
-    OwnWalIndex,
+    OwnWalIndex(VersionCache),
     /// Commits are detected through a WAL index that other processes maintain. Holds the device and inode numbers that
     /// the token file and the index had when the reader was opened.
     SharedWalIndex([Option<FileId>; 2]),
     /// Commits are detected by comparing file metadata with this snapshot, taken when the reader was opened.
     FileMetadata(TokenFilesSnapshot),
+}
+
+/// Spares a read transaction while the header of the WAL index is unchanged.
+#[derive(Default)]
+struct VersionCache {
+    /// Whether the connection has read the file in WAL mode. Nobody can change the mode while it is open.
+    is_in_wal_mode: Cell<bool>,
+    /// A data version, and the header as it was before that was read.
+    known: Cell<Option<(i64, WalIndexHeader)>>,
+}
+
+impl VersionCache {
+    fn data_version(&self, connection: &Connection) -> rusqlite::Result<i64> {
+        let header = self.is_in_wal_mode.get().then(|| WalIndexHeader::read(connection)).flatten();
+        let version = query_data_version(connection)?;
+        self.known.set(header.map(|header| (version, header)));
+        if header.is_none() {
+            let mode: String = connection.query_row("PRAGMA journal_mode", [], |row| row.get(0))?;
+            self.is_in_wal_mode.set(mode == "wal");
+        }
+        Ok(version)
+    }
+}
+
+fn query_data_version(connection: &Connection) -> rusqlite::Result<i64> {
+    connection.prepare_cached("PRAGMA data_version")?.query_row([], |row| row.get(0))
 }
 
 /// A read connection to the token file.
@@ -143,7 +187,11 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub(crate) fn with_write_access(path: &Path, connection: Connection) -> Reader {
-        Reader { connection, path: path.to_owned(), detection: ChangeDetection::OwnWalIndex }
+        Reader {
+            connection,
+            path: path.to_owned(),
+            detection: ChangeDetection::OwnWalIndex(VersionCache::default()),
+        }
     }
 
     pub(crate) fn with_shared_index(path: &Path, connection: Connection) -> Reader {
@@ -183,7 +231,7 @@ impl Reader {
     /// commits and must be reopened.
     pub(crate) fn is_up_to_date(&self) -> bool {
         match &self.detection {
-            ChangeDetection::OwnWalIndex => true,
+            ChangeDetection::OwnWalIndex(_) => true,
             ChangeDetection::SharedWalIndex(opened) => token_and_index_ids(&self.path) == *opened,
             ChangeDetection::FileMetadata(files) => TokenFilesSnapshot::of(&self.path) == *files,
         }
@@ -206,13 +254,20 @@ impl Reader {
         self.is_up_to_date().then_some(result)
     }
 
+    /// Returns the last result of [`Reader::data_version`], if the WAL index shows that it still holds.
+    pub(crate) fn unchanged_data_version(&self) -> Option<i64> {
+        let ChangeDetection::OwnWalIndex(cache) = &self.detection else { return None };
+        let (version, header) = cache.known.get().filter(|_| super::vfs::holds_locks(&self.connection))?;
+        (WalIndexHeader::read(&self.connection)? == header).then_some(version)
+    }
+
     /// Returns SQLite's `data_version`, which changes with each commit by another connection. Returns `None` if this
     /// connection is out of date and must be reopened.
     pub(crate) fn data_version(&self) -> Option<Result<i64>> {
-        let version = (|| {
-            let mut statement = self.connection.prepare_cached("PRAGMA data_version")?;
-            statement.query_row([], |row| row.get(0))
-        })();
+        let version = match &self.detection {
+            ChangeDetection::OwnWalIndex(cache) => cache.data_version(&self.connection),
+            _ => query_data_version(&self.connection),
+        };
         match &self.detection {
             ChangeDetection::SharedWalIndex(_) if version.is_err() => None,
             _ => self.is_up_to_date().then(|| version.map_err(sql_error)),

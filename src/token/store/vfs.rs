@@ -18,15 +18,18 @@ mod frames;
 mod marker_locks;
 mod shared_wal;
 mod wal_hooks;
+mod wal_index;
 #[cfg(test)]
 pub(crate) mod work_counter;
 
+pub use descriptors::{assume_descriptors_stay_open, with_one_descriptor_check};
 pub(crate) use descriptors::{
-    is_revoked, revoke_all as revoke_descriptors, revoke_all_if_any_closed as check_descriptors,
+    holds_locks, is_revoked, revoke_all as revoke_descriptors, revoke_all_if_any_closed as check_descriptors,
 };
 pub(crate) use marker_locks::is_used_by_others;
 pub(crate) use shared_wal::{find_unlinked_wal, is_only_user_of_unlinked_wal};
 pub(crate) use wal_hooks::last_wal_conflict;
+pub(crate) use wal_index::WalIndexHeader;
 
 use rusqlite::ffi;
 use std::ffi::{CStr, c_int, c_void};
@@ -76,6 +79,17 @@ fn register_vfs() -> bool {
     // SAFETY: the name and the structure are never freed, and from here on only SQLite modifies the structure
     // (`pNext`).
     unsafe { ffi::sqlite3_vfs_register(Box::leak(Box::new(overridden)), 0) == ffi::SQLITE_OK }
+}
+
+/// Returns a connection's database file, if the "unix" VFS has opened it.
+fn database_file(connection: &rusqlite::Connection) -> Option<*mut ffi::sqlite3_file> {
+    let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
+    // SAFETY: the connection is open, and `to` can hold the file pointer.
+    unsafe {
+        let to = (&raw mut file).cast();
+        ffi::sqlite3_file_control(connection.handle(), std::ptr::null(), ffi::SQLITE_FCNTL_FILE_POINTER, to);
+        (!file.is_null() && !(*file).pMethods.is_null()).then_some(file)
+    }
 }
 
 /// `xOpen`: calls SQLite's implementation, then installs our I/O methods on database and WAL files.

@@ -2,7 +2,9 @@
 //!
 //! A daemon that closes all its descriptors also closes the token's, which releases the process's POSIX locks. SQLite
 //! would then lock, write, truncate and close whichever files now have those numbers. So each of its system calls first
-//! checks that the descriptor is still the one that it opened.
+//! checks that the descriptor is still the one that it opened. Within one call of the application, reads rely on
+//! the first check ([`with_one_descriptor_check`]). Writes never do, and neither does the library's own thread, beside
+//! which the application keeps running.
 //!
 //! A descriptor is recognised by its file offset, which is set to a unique value; SQLite uses only `pread` and
 //! `pwrite`. Device and inode are not enough: another process may delete an unlocked WAL, and the application's next
@@ -15,9 +17,11 @@
 use super::wal_hooks;
 use rusqlite::{Connection, ffi};
 use rustix::fs::{Mode, OFlags};
+use std::cell::Cell;
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use strongroom_crypto::random;
 
@@ -34,6 +38,8 @@ struct TrackedDescriptor {
     offset: Option<i64>,
     /// A hash of the token file's path, shared by the database, its WAL and its WAL index.
     token: u64,
+    /// A WAL has no locks, so its descriptor matters only when it is used.
+    is_wal: bool,
 }
 
 struct DescriptorTable {
@@ -50,6 +56,40 @@ struct DescriptorTable {
 static DESCRIPTORS: RwLock<DescriptorTable> =
     RwLock::new(DescriptorTable { open: Vec::new(), opened: 0, generation: 0 });
 
+static DESCRIPTORS_STAY_OPEN: AtomicBool = AtomicBool::new(false);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CheckScope {
+    OutsideCall,
+    Unchecked,
+    /// This call has checked the descriptors of the token with this hash.
+    Checked {
+        token: u64,
+        includes_wal: bool,
+    },
+}
+
+thread_local! {
+    static SCOPE: Cell<CheckScope> = const { Cell::new(CheckScope::OutsideCall) };
+}
+
+/// Turns the checks off, for a program that closes only descriptors of its own.
+pub fn assume_descriptors_stay_open() {
+    DESCRIPTORS_STAY_OPEN.store(true, Ordering::Relaxed);
+}
+
+/// Runs one call of the application, in which the descriptors are checked only before the first read.
+pub fn with_one_descriptor_check<T>(call: impl FnOnce() -> T) -> T {
+    struct RestoreScope(CheckScope);
+    impl Drop for RestoreScope {
+        fn drop(&mut self) {
+            SCOPE.set(self.0);
+        }
+    }
+    let _outer = RestoreScope(SCOPE.replace(CheckScope::Unchecked));
+    call()
+}
+
 fn read_descriptor_table() -> RwLockReadGuard<'static, DescriptorTable> {
     DESCRIPTORS.read().unwrap_or_else(PoisonError::into_inner)
 }
@@ -59,7 +99,21 @@ fn write_descriptor_table() -> RwLockWriteGuard<'static, DescriptorTable> {
 }
 
 impl TrackedDescriptor {
+    fn is_valid_for_reading(&self) -> bool {
+        match SCOPE.get() {
+            CheckScope::Checked { token, includes_wal }
+                if token == self.token && (includes_wal || !self.is_wal) =>
+            {
+                self.offset.is_some()
+            }
+            _ => self.still_refers_to_sqlite_file(),
+        }
+    }
+
     fn still_refers_to_sqlite_file(&self) -> bool {
+        if DESCRIPTORS_STAY_OPEN.load(Ordering::Relaxed) {
+            return self.offset.is_some();
+        }
         // SAFETY: the call takes no pointers. It only reads the offset, so it is harmless even on an application's
         // descriptor.
         self.offset == Some(unsafe { libc::lseek(self.fd, 0, libc::SEEK_CUR) })
@@ -141,15 +195,23 @@ pub(crate) fn is_not_revoked(fd: RawFd) -> bool {
 /// Returns whether the descriptors of a token's database, WAL and WAL index are all still open, and so still hold their
 /// locks. `fd` is any one of them. If the application has closed one, all of SQLite's descriptors are invalidated.
 pub(crate) fn are_token_descriptors_valid(fd: RawFd) -> bool {
+    check_token_descriptors(fd, true, TrackedDescriptor::still_refers_to_sqlite_file)
+}
+
+fn check_token_descriptors(fd: RawFd, includes_wal: bool, is_valid: fn(&TrackedDescriptor) -> bool) -> bool {
     let table = read_descriptor_table();
-    let Some(this) = table.find(fd) else { return true };
-    if this.offset.is_none() {
+    let Some(&TrackedDescriptor { offset, token, .. }) = table.find(fd) else { return true };
+    if offset.is_none() {
         return false;
     }
-    let is_lost = |other: &TrackedDescriptor| {
-        other.token == this.token && other.offset.is_some() && !other.still_refers_to_sqlite_file()
-    };
-    let lost = table.open.iter().any(is_lost);
+    let mut open = table.open.iter().filter(|other| other.token == token && other.offset.is_some());
+    let lost = open.any(|other| (includes_wal || !other.is_wal) && !is_valid(other));
+    if !lost
+        && ![CheckScope::OutsideCall, CheckScope::Checked { token, includes_wal: true }]
+            .contains(&SCOPE.get())
+    {
+        SCOPE.set(CheckScope::Checked { token, includes_wal });
+    }
     drop(table);
     if lost {
         revoke_all_if_any_closed();
@@ -160,16 +222,19 @@ pub(crate) fn are_token_descriptors_valid(fd: RawFd) -> bool {
 /// Returns whether a SQLite connection's file descriptors are invalid, for example because the application closed one.
 /// Such a connection can only be closed, which then touches no file.
 pub(crate) fn is_revoked(connection: &Connection) -> bool {
-    let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
-    // SAFETY: the connection is open, and `to` can hold the file pointer. A file with methods was opened by the "unix"
-    // VFS.
-    unsafe {
-        let to = (&raw mut file).cast();
-        ffi::sqlite3_file_control(connection.handle(), std::ptr::null(), ffi::SQLITE_FCNTL_FILE_POINTER, to);
-        !file.is_null()
-            && !(*file).pMethods.is_null()
-            && !are_token_descriptors_valid(wal_hooks::raw_descriptor_of(file))
-    }
+    !check_connection(connection, true)
+}
+
+/// Returns whether the process still holds a connection's locks on the database and the WAL index.
+pub(crate) fn holds_locks(connection: &Connection) -> bool {
+    check_connection(connection, false)
+}
+
+fn check_connection(connection: &Connection, includes_wal: bool) -> bool {
+    let Some(file) = super::database_file(connection) else { return true };
+    // SAFETY: the "unix" VFS has opened the file.
+    let fd = unsafe { wal_hooks::raw_descriptor_of(file) };
+    check_token_descriptors(fd, includes_wal, TrackedDescriptor::is_valid_for_reading)
 }
 
 /// Calls `open` on SQLite's behalf and tracks the new descriptor. `name` is the path that SQLite requested.
@@ -195,7 +260,8 @@ pub(crate) fn open_and_track(name: &Path, open: impl FnOnce() -> RawFd) -> RawFd
     // SQLite also briefly opens directories and /dev/urandom, which are not tracked.
     // SAFETY: the call takes no pointers, and the descriptor was opened above.
     if is_regular_file(fd) && unsafe { libc::lseek(fd, offset, libc::SEEK_SET) } == offset {
-        table.open.push(TrackedDescriptor { fd, offset: Some(offset), token: token_path_hash(name) });
+        let is_wal = name.as_os_str().as_encoded_bytes().ends_with(b"-wal");
+        table.open.push(TrackedDescriptor { fd, offset: Some(offset), token: token_path_hash(name), is_wal });
     }
     fd
 }
@@ -226,12 +292,17 @@ fn fail_with_errno<T: From<i8>>(error: c_int) -> T {
 
 /// Runs a system call on one of SQLite's descriptors, or fails with `EBADF` if the descriptor is no longer valid.
 pub(crate) fn call_if_descriptor_valid<T: From<i8>>(fd: RawFd, call: impl FnOnce() -> T) -> T {
-    call_with_generation_if_valid(fd, |_| call())
+    call_if(TrackedDescriptor::still_refers_to_sqlite_file, fd, |_| call())
 }
 
-fn call_with_generation_if_valid<T: From<i8>>(fd: RawFd, call: impl FnOnce(u32) -> T) -> T {
+/// `call` gets the table's generation.
+fn call_if<T: From<i8>>(
+    is_valid: fn(&TrackedDescriptor) -> bool,
+    fd: RawFd,
+    call: impl FnOnce(u32) -> T,
+) -> T {
     let table = read_descriptor_table();
-    if table.find(fd).is_none_or(TrackedDescriptor::still_refers_to_sqlite_file) {
+    if table.find(fd).is_none_or(is_valid) {
         let (result, error) = (call(table.generation), errno());
         drop(table);
         fail_with_errno::<c_int>(error);
@@ -264,7 +335,7 @@ fn tag_device_with_generation(file: &mut libc::stat, generation: u32) {
 
 unsafe extern "C" fn fstat(fd: c_int, file: *mut libc::stat) -> c_int {
     // SAFETY: SQLite's arguments are forwarded unchanged. The structure is read only after a successful call.
-    call_with_generation_if_valid(fd, |generation| unsafe {
+    call_if(TrackedDescriptor::is_valid_for_reading, fd, |generation| unsafe {
         let result = libc::fstat(fd, file);
         if result == 0 {
             tag_device_with_generation(&mut *file, generation);
@@ -288,7 +359,12 @@ unsafe extern "C" fn stat(path: *const c_char, file: *mut libc::stat) -> c_int {
 /// argument in the same way as a fixed one.
 unsafe extern "C" fn fcntl(fd: c_int, command: c_int, argument: *mut c_void) -> c_int {
     // SAFETY: SQLite's arguments are forwarded unchanged.
-    call_if_descriptor_valid(fd, || unsafe { libc::fcntl(fd, command, argument) })
+    call_if(TrackedDescriptor::is_valid_for_reading, fd, |_| unsafe { libc::fcntl(fd, command, argument) })
+}
+
+unsafe extern "C" fn pread(fd: c_int, to: *mut c_void, length: usize, at: i64) -> isize {
+    // SAFETY: SQLite's arguments are forwarded unchanged.
+    call_if(TrackedDescriptor::is_valid_for_reading, fd, |_| unsafe { libc::pread(fd, to, length, at) })
 }
 
 unsafe extern "C" fn mmap(
@@ -319,7 +395,6 @@ macro_rules! guarded_calls {
 }
 
 guarded_calls! {
-    pread(to: *mut c_void, length: usize, at: i64) -> isize;
     pwrite(from: *const c_void, length: usize, at: i64) -> isize;
     ftruncate(length: i64) -> c_int;
     fchmod(mode: libc::mode_t) -> c_int;
