@@ -19,14 +19,13 @@ use strongroom_model::config::ClusterConfig;
 use strongroom_token::Token;
 use strongroom_token::cluster::majority::{self, PendingWrite, QuorumReachability, build_no_quorum_error};
 use strongroom_token::store::sync_lock::{self, SyncLock};
-use strongroom_token::store::{RecordHeader, ReplicationOutcome, Store};
+use strongroom_token::store::{RecordHeader, ReplicationOutcome, ReplicationWait, Store};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout, timeout_at};
 
 /// How long a writer waits for this program's background thread to start replicating. After that, the writer sends its
 /// change to etcd itself.
 const BACKGROUND_START_TIMEOUT: Duration = Duration::from_millis(300);
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The delay before retrying to reach etcd.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -43,7 +42,7 @@ pub(crate) fn prepare_majority_write<'a>(
     cluster: &'a ClusterConfig,
     until: Instant,
 ) -> Result<Box<dyn PendingWrite + 'a>> {
-    let mut woken_at = None;
+    let (mut woken_at, mut wait) = (None, ReplicationWait::new(token.path()));
     loop {
         match majority::quorum_reachability(token.path()) {
             QuorumReachability::Reachable => return Ok(Box::new(DelegatedWrite { token, cluster })),
@@ -64,12 +63,11 @@ pub(crate) fn prepare_majority_write<'a>(
                 }
             }
         }
-        if Instant::now() >= until {
+        if !wait.pause(until) {
             return Err(build_no_quorum_error(
                 "the process that replicates this token did not reach etcd in time",
             ));
         }
-        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -98,7 +96,8 @@ impl PendingWrite for DelegatedWrite<'_> {
             let mut abandoned = || {
                 majority::quorum_reachability(path) == QuorumReachability::NoAgent && !background::wake(path)
             };
-            let outcome = majority::wait_for_replication_outcome(store, changed, until, &mut abandoned)?;
+            let outcome =
+                majority::wait_for_replication_outcome(self.token, store, changed, until, &mut abandoned)?;
             if outcome != ReplicationOutcome::Pending || Instant::now() >= until {
                 return Ok(outcome);
             }

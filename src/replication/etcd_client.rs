@@ -288,6 +288,13 @@ impl EtcdClient {
         self.range(request).await
     }
 
+    /// Returns etcd's current revision, by a linearizable read of a key that need not exist.
+    pub(crate) async fn read_revision(&mut self, key: &[u8]) -> Result<i64> {
+        let response = self.range(RangeRequest { key: key.to_vec(), ..RangeRequest::default() }).await?;
+        let no_header = || EtcdError::Unavailable("its response has no header".into());
+        response.header.map(|header| header.revision).ok_or_else(no_header)
+    }
+
     /// Whether there is a key that begins with `prefix`.
     pub(crate) async fn has_prefix(&mut self, prefix: &[u8]) -> Result<bool> {
         let (key, range_end) = (prefix.to_vec(), prefix_range_end(prefix));

@@ -22,13 +22,17 @@ use strongroom_model::config::ClusterConfig;
 use strongroom_token::Token;
 use strongroom_token::store::OutboxMark;
 use strongroom_token::store::sync_lock::{self, AgentLock, DISK_FULL_ERROR, SyncLock};
-use strongroom_token::store::sync_time::{boot_clock, revoke_lease, was_revoked_since, write_sync_time};
+use strongroom_token::store::sync_time::{
+    boot_clock, read_request_time, revoke_lease, was_revoked_since, write_sync_time,
+};
 use tokio::time::{MissedTickBehavior, sleep};
 
 /// How often this host checks that etcd has a quorum.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a host publishes its status when nothing has changed.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
+/// Limits how often searches, which need no login, make this host write its status to an etcd that has other users.
+const MIN_REQUESTED_WRITE_INTERVAL: Duration = Duration::from_millis(150);
 /// The maximum backoff between two attempts to reach etcd.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// If a connection breaks and etcd last responded within this many seconds, etcd itself is assumed to be still
@@ -249,6 +253,19 @@ async fn wait_for_end_of_doubt(agent: &impl AgentHooks) {
     }
 }
 
+/// Completes when a read is due for the sync that was last requested. A later request wakes the [`CommitWatch`].
+async fn wait_for_requested_read(token: &Token, tracker: &SyncTracker, published_at: Option<Instant>) {
+    match read_request_time(token.path()).and_then(|time| tracker.delay_of_requested_read(time, boot_clock()))
+    {
+        None => std::future::pending().await,
+        Some(delay) if tracker.is_behind() => {
+            let pause = published_at.map(|at| MIN_REQUESTED_WRITE_INTERVAL.saturating_sub(at.elapsed()));
+            sleep(delay.max(pause.unwrap_or_default())).await;
+        }
+        Some(_) => {}
+    }
+}
+
 /// The state of the replication loop.
 struct ReplicationLoop<'a, A> {
     host: Replica<'a>,
@@ -378,6 +395,10 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
                     // On a slow link the next heartbeat is already due, and must not starve the watch either.
                     self.apply_watched_changes(watch.take_arrived(Vec::new()).await?)?;
                 }
+                () = wait_for_requested_read(self.host.member.token, &self.sync_tracker, published.as_ref().map(|(at, _)| *at)) => {
+                    self.read_on_request(client, &mut published).await?;
+                    self.apply_watched_changes(watch.take_arrived(Vec::new()).await?)?;
+                }
                 changes = watch.next() => self.apply_watched_changes(changes?)?,
                 () = self.commit_watch.wait_for_commit() => {}
                 () = wait_for_end_of_doubt(self.agent), if is_in_doubt => {}
@@ -438,6 +459,21 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
                 EtcdError::Unavailable("its watch delivers no changes, although reads work".into()).into()
             );
         }
+        Ok(())
+    }
+
+    /// Learns etcd's current revision, as cheaply as the watch allows.
+    async fn read_on_request(
+        &mut self,
+        client: &mut EtcdClient,
+        published: &mut Option<(Instant, HostStatus)>,
+    ) -> std::result::Result<(), ReplicationError> {
+        if self.sync_tracker.is_behind() {
+            return self.exchange_statuses(client, published).await;
+        }
+        let began = boot_clock();
+        let revision = client.read_revision(&self.host.member.etcd_keys.statuses_prefix()).await?;
+        self.sync_tracker.record_read(began, revision);
         Ok(())
     }
 

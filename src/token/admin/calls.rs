@@ -83,7 +83,8 @@ impl Calls for LocalSession {
     }
 
     fn find(&self, template: Template) -> Result<Vec<Handle>> {
-        self.run_with_access(|token, access| token.find(access, &template))
+        let search = || self.run_with_access(|token, access| token.find(access, &template));
+        self.token()?.search_with_catch_up(&template, search, Vec::is_empty)
     }
 
     fn attributes(&self, object: Handle, kinds: Vec<AttributeType>) -> Result<AttributeResults> {
@@ -97,9 +98,10 @@ impl Calls for LocalSession {
         after: Id,
         most: usize,
     ) -> Result<ObjectPage> {
-        self.run_with_access(|token, access| {
-            token.list_objects(access, &template, &kinds, (after, most.min(self.page_size)))
-        })
+        let range = (after, most.min(self.page_size));
+        let list =
+            || self.run_with_access(|token, access| token.list_objects(access, &template, &kinds, range));
+        self.token()?.search_with_catch_up(&template, list, |page| after == Id::NONE && page.rows.is_empty())
     }
 
     fn modify(&self, object: Handle, changes: Template) -> Result<()> {

@@ -123,8 +123,11 @@ impl Library {
         if session.state()?.search.is_some() {
             return Err(Error::OperationActive);
         }
-        let login = session.slot.login.read().clone();
-        let mut found = session.slot.token.find(session.access(&login), &template)?;
+        let search = || {
+            let login = session.slot.login.read().clone();
+            session.slot.token.find(session.access(&login), &template)
+        };
+        let mut found = session.slot.token.search_with_catch_up(&template, search, Vec::is_empty)?;
         found.reverse();
         session.state()?.search = Some(found);
         Ok(())

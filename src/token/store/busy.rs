@@ -2,9 +2,12 @@
 //!
 //! Only one process can write at a time. A writer that is stopped mid-transaction (SIGSTOP, a debugger, a frozen
 //! container) blocks all others for as long as it is stopped. A write therefore times out after ten seconds, with an
-//! error that names the blocking process.
+//! error that names the blocking process. It waits longer for a writer that is making progress, as when a user with
+//! 100,000 objects is deleted in one transaction.
 
 use super::connection::sql_error;
+use super::new_file::touch;
+use super::reader::{WAL_SUFFIX, sidecar_path};
 use rusqlite::{Connection, ErrorCode};
 use std::cell::Cell;
 use std::os::unix::fs::MetadataExt;
@@ -16,6 +19,10 @@ use strongroom_base::error::Error;
 const DEFAULT_BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The busy timeout for writes that can be postponed.
 const SHORT_BUSY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a write waits for a writer that is making progress.
+const MAX_WAIT_FOR_ACTIVE_WRITER: Duration = Duration::from_secs(300);
+/// A transaction shows its progress after this many records, which take about a tenth of a second.
+const RECORDS_PER_PROGRESS_SIGN: usize = 1024;
 
 thread_local! {
     // These thread-locals must have no destructors, because a thread may exit after this library is unloaded.
@@ -43,9 +50,45 @@ pub fn with_short_busy_timeout<T>(change: impl FnOnce() -> T) -> T {
     change()
 }
 
+/// Shows waiting writers that a transaction is making progress, now and then. It writes nothing before its commit.
+pub(super) fn show_progress(connection: &Connection, records_done: usize) {
+    if (records_done + 1).is_multiple_of(RECORDS_PER_PROGRESS_SIGN)
+        && let Some(path) = connection.path()
+    {
+        touch(&sidecar_path(Path::new(path), WAL_SUFFIX));
+    }
+}
+
+/// Returns whether the token file or its WAL was modified in the second half of the wait that has just timed out.
+fn has_active_writer(connection: &Connection) -> bool {
+    let age = |suffix| {
+        sidecar_path(Path::new(connection.path()?), suffix).metadata().ok()?.modified().ok()?.elapsed().ok()
+    };
+    ["", WAL_SUFFIX].into_iter().filter_map(age).any(|age| age < BUSY_TIMEOUT.get() / 2)
+}
+
+/// Runs `begin`, and repeats it while the holder of the write lock is making progress.
+pub(super) fn wait_for_write_lock(
+    connection: &Connection,
+    begin: impl Fn() -> rusqlite::Result<()>,
+) -> Result<(), Error> {
+    let mut waited = Duration::ZERO;
+    loop {
+        let Err(error) = begin() else { return Ok(()) };
+        waited += BUSY_TIMEOUT.get();
+        let may_wait = BUSY_TIMEOUT.get() > SHORT_BUSY_TIMEOUT && waited < MAX_WAIT_FOR_ACTIVE_WRITER;
+        if error.sqlite_error_code() != Some(ErrorCode::DatabaseBusy)
+            || !may_wait
+            || !has_active_writer(connection)
+        {
+            return Err(map_begin_error(connection, error));
+        }
+    }
+}
+
 /// Converts an error from SQLite's `BEGIN` into a PKCS#11 error. `SQLITE_BUSY` becomes `FunctionFailed`, with a message
 /// that names the process holding the write lock.
-pub(crate) fn map_begin_error(connection: &Connection, error: rusqlite::Error) -> Error {
+fn map_begin_error(connection: &Connection, error: rusqlite::Error) -> Error {
     if error.sqlite_error_code() != Some(ErrorCode::DatabaseBusy) {
         return sql_error(error);
     }

@@ -217,6 +217,7 @@ impl WriteTransaction<'_> {
             if stored.is_some() {
                 self.note_record_size(kind, id)?;
             }
+            super::busy::show_progress(self.connection, self.modified_records.len());
             self.modified_records.push((kind, id, old));
             self.modified_buckets.insert(digest::bucket_number_of(id));
         }
@@ -465,7 +466,8 @@ impl WriteTransaction<'_> {
         }
         self.modified_ids.clear();
         self.modified_buckets.clear();
-        for (kind, id, old) in std::mem::take(&mut self.modified_records) {
+        for (done, (kind, id, old)) in std::mem::take(&mut self.modified_records).into_iter().enumerate() {
+            super::busy::show_progress(self.connection, done);
             let new = match select_record(self.connection, kind, id)? {
                 Some((record, _)) => {
                     let new = digest::compute_element(self.connection, self.keys, &record)?;

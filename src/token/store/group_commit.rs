@@ -89,9 +89,8 @@ impl Writer {
         &mut self,
         f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
     ) -> Result<AppliedWrite<T>> {
-        let begun =
-            self.execute_sql(if self.open_group.is_none() { "BEGIN IMMEDIATE" } else { "SAVEPOINT one" });
-        begun.map_err(|error| busy::map_begin_error(&self.connection, error))?;
+        let begin = if self.open_group.is_none() { "BEGIN IMMEDIATE" } else { "SAVEPOINT one" };
+        busy::wait_for_write_lock(&self.connection, || self.execute_sql(begin))?;
         let mut guard = RollbackGuard { writer: self, succeeded: false };
         let (result, effects) = f(&guard.writer.connection)?;
         if guard.writer.open_group.is_some() {
@@ -159,6 +158,7 @@ impl WriterGuard<'_> {
         let Some(group) = writer.open_group.take() else { return };
         let commit_result = writer.execute_sql("COMMIT").map_err(sql_error);
         if commit_result.is_ok() {
+            super::events::announce();
             self.store.finish_committed_group(&mut writer.connection, &group);
         } else {
             let _ = writer.execute_sql("ROLLBACK");
@@ -278,7 +278,11 @@ impl Store {
             return;
         }
         let _gate = FORK_LOCK.read();
-        if let Some(writer) = self.writer.lock().as_mut().filter(|writer| writer.open_group.is_none()) {
+        // Another thread may be waiting for a long writer. It purges after its own commit.
+        let mut slot = if wait.is_zero() { self.writer.try_lock() } else { Some(self.writer.lock()) };
+        if let Some(writer) =
+            slot.as_mut().and_then(|slot| slot.as_mut()).filter(|writer| writer.open_group.is_none())
+        {
             self.purge_deleted_data_with(&mut writer.connection, wait);
         }
     }

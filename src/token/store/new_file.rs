@@ -56,3 +56,10 @@ fn grant_group_access(path: &Path) {
     // Ignore a failure to change the permissions, which happens if another user owns the file.
     let _ = fs::set_permissions(path, Permissions::from_mode(mode | (mode & 0o700) >> 3));
 }
+
+/// Sets a file's times to the present, if it exists. It is not opened, because closing it would release POSIX locks.
+pub(super) fn touch(path: &Path) {
+    use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
+    let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+    let _ = utimensat(CWD, path, &Timestamps { last_access: now, last_modification: now }, AtFlags::empty());
+}

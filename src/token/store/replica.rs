@@ -371,6 +371,16 @@ impl Store {
         })
     }
 
+    /// Returns the range of the outbox's sequence numbers, or `None` if it is empty.
+    pub(crate) fn outbox_range(&self) -> Result<Option<std::ops::Range<i64>>> {
+        self.read(|connection| {
+            let bounds = "SELECT (SELECT min(number) FROM outbox), (SELECT max(number) + 1 FROM outbox)";
+            let mut bounds = connection.prepare_cached(bounds).map_err(sql_error)?;
+            let bounds = bounds.query_row([], |row| Ok(Option::zip(row.get(0)?, row.get(1)?)));
+            Ok(bounds.map_err(sql_error)?.map(|(start, end)| start..end))
+        })
+    }
+
     /// Counts the records that were queued for replication at or before `mark` and have not been replicated yet. Later
     /// writes are not counted, so the count reaches zero even under continuous load.
     pub fn count_unreplicated_up_to(&self, mark: OutboxMark) -> Result<u64> {
@@ -392,7 +402,9 @@ impl Store {
             let mut lost = connection
                 .prepare_cached("SELECT 1 FROM overruled WHERE id = ? AND version >= ?")
                 .map_err(sql_error)?;
-            for header in changed {
+            // The last record is sent last. Without this, each check of a large change would read all that were sent.
+            let last = changed.last().filter(|_| changed.len() > 1000);
+            for header in last.into_iter().chain(changed) {
                 if lost.exists(params![header.id.0, header.version as i64]).map_err(sql_error)? {
                     return Ok(ReplicationOutcome::Overruled);
                 }

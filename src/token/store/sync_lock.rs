@@ -19,9 +19,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_base::error::{Error, Result};
+use strongroom_base::released_words::Cause;
 
 /// The value of [`ReplicationStatus::last_error`] while the token's disk has no space.
-pub const DISK_FULL_ERROR: &str = "the disk is full";
+pub const DISK_FULL_ERROR: &str = Cause::DiskFull.words();
 
 /// The status of the process that replicates the token.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,7 +100,7 @@ pub enum MemberSyncState {
 
 /// The lock held by the process that replicates a token. Released on drop, or by the kernel when the process exits.
 pub struct SyncLock {
-    _lock: ProcessLock,
+    lock: Option<ProcessLock>,
     token: PathBuf,
 }
 
@@ -160,11 +161,7 @@ pub fn is_resync_pending(token: &Path) -> Result<bool> {
 /// Notifies the replicating process of new changes by touching the lock file, which it watches. Watching the token's
 /// own files would not work: they change before a commit becomes visible, not after.
 pub fn notify_changes(token: &Path) {
-    use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, UTIME_NOW, utimensat};
-    let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
-    let times = Timestamps { last_access: now, last_modification: now };
-    // Ignore the error: the lock file does not exist if the token has never been replicated.
-    let _ = utimensat(CWD, lock_path(token), &times, AtFlags::empty());
+    super::new_file::touch(&lock_path(token));
 }
 
 impl SyncLock {
@@ -176,7 +173,7 @@ impl SyncLock {
         let _ = std::fs::remove_file(status_path(token));
         super::sync_time::protect_sync_time_file(token);
         super::sync_time::replace_future_revocation(token);
-        Ok(Some(SyncLock { _lock: lock, token: token.to_owned() }))
+        Ok(Some(SyncLock { lock: Some(lock), token: token.to_owned() }))
     }
 
     /// Publishes this process's status for other processes to read. If that fails, they read that this process is
@@ -184,7 +181,7 @@ impl SyncLock {
     pub fn publish_status(&self, status: &ReplicationStatus) -> Result<()> {
         let text = serde_json::to_vec(status).map_err(|e| Error::GeneralError.because(e))?;
         let path = status_path(&self.token);
-        write_atomically(&self.token, &path, &text).inspect_err(|error| {
+        let written = write_atomically(&self.token, &path, &text).inspect_err(|error| {
             let reason = if *error == Error::DeviceMemory { DISK_FULL_ERROR } else { error.cause() };
             let failed = ReplicationStatus {
                 connected: false,
@@ -197,7 +194,9 @@ impl SyncLock {
                 // Nobody must read the outdated status.
                 let _ = std::fs::remove_file(&path);
             }
-        })
+        });
+        super::events::announce();
+        written
     }
 
     /// Returns the id of the pending resync request, if any. It stays pending until it is completed, or replaced by another.
@@ -223,6 +222,9 @@ impl SyncLock {
 impl Drop for SyncLock {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(status_path(&self.token));
+        // A waiting thread may now replicate its change itself.
+        self.lock = None;
+        super::events::announce();
     }
 }
 

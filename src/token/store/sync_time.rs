@@ -5,7 +5,8 @@
 //! process that hangs, dies or cannot write simply leaves a time that grows older.
 //!
 //! Each such time grants a lease, during which the host is fresh. A second record in the file says when the lease was
-//! last revoked. The two are written separately, so they need no lock, and release 0.4.0 leaves the second alone.
+//! last revoked, and a third when a sync was last requested. They are written separately, so they need no lock, and release
+//! 0.4.0 knows only the first.
 
 use super::sync_lock::{self, write_atomically};
 use rustix::fs::OFlags;
@@ -16,7 +17,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use strongroom_base::error::Result;
+use strongroom_base::error::{Result, succeeds_without_logging};
 use strongroom_model::Id;
 
 /// How often a reader tries to get a record that is not being overwritten.
@@ -26,6 +27,7 @@ const MAX_WRITE_DELAY: Duration = Duration::from_secs(5);
 const RECORD_LENGTH: usize = 32;
 const SYNC_TIME_OFFSET: usize = 0;
 const REVOCATION_OFFSET: usize = RECORD_LENGTH;
+const REQUEST_OFFSET: usize = 2 * RECORD_LENGTH;
 
 /// The time of the last revocation that this process could not write, in milliseconds, or 0. It applies to all tokens.
 static UNWRITTEN_REVOCATION: AtomicU64 = AtomicU64::new(0);
@@ -49,7 +51,42 @@ fn sync_time_path(token: &Path) -> PathBuf {
 
 /// Records that this host has all changes that the cluster had at `time`, a reading of [`boot_clock`].
 pub fn write_sync_time(token: &Path, time: Duration) -> Result<()> {
-    write_record(token, SYNC_TIME_OFFSET, time)
+    write_record(token, SYNC_TIME_OFFSET, time).inspect(|()| super::events::announce())
+}
+
+/// Asks the replicating process to confirm now, and not at its next heartbeat, that this host is in sync.
+pub(crate) struct SyncRequest<'a> {
+    token: &'a Path,
+    time: Duration,
+}
+
+impl SyncRequest<'_> {
+    /// Waits for the next whole millisecond, which is the unit of the file. All requests until then share one read.
+    pub(crate) fn new(token: &Path) -> SyncRequest<'_> {
+        let now = boot_clock();
+        let time = Duration::from_millis(now.as_millis() as u64 + 1);
+        std::thread::sleep(time - now);
+        SyncRequest { token, time }
+    }
+
+    /// Does nothing if this or a later request is recorded. Repeat it while waiting, because an earlier one may overwrite
+    /// it. If it cannot be written, the heartbeat serves it.
+    pub(crate) fn send(&self) {
+        if read_request_time(self.token) < Some(self.time)
+            && succeeds_without_logging(|| write_note(self.token, REQUEST_OFFSET, self.time))
+        {
+            sync_lock::notify_changes(self.token);
+        }
+    }
+
+    pub(crate) fn is_met_by(&self, synced_at: Option<Duration>) -> bool {
+        synced_at >= Some(self.time)
+    }
+}
+
+/// Returns when a sync was last requested.
+pub fn read_request_time(token: &Path) -> Option<Duration> {
+    read_record(token, REQUEST_OFFSET).map(|(_, at)| at).filter(|at| *at <= boot_clock())
 }
 
 /// Makes this host stale at once, until etcd has confirmed a read that began after this call. The time of the last
@@ -60,7 +97,7 @@ pub fn revoke_lease(token_path: &Path) -> Result<()> {
         return Ok(());
     }
     let now = boot_clock();
-    let written = write_revocation(token_path, now);
+    let written = write_note(token_path, REVOCATION_OFFSET, now);
     if written.is_err() {
         UNWRITTEN_REVOCATION.fetch_max(now.as_millis() as u64, Relaxed);
     }
@@ -85,15 +122,15 @@ pub fn read_lease_start(token: &Path) -> Option<Duration> {
 /// ids cannot tell it apart, because the processes in a container may see different ones.
 pub(super) fn replace_future_revocation(token: &Path) {
     if read_record(token, REVOCATION_OFFSET).is_some_and(|(_, at)| at > boot_clock()) {
-        let _ = write_revocation(token, boot_clock());
+        let _ = write_note(token, REVOCATION_OFFSET, boot_clock());
     }
 }
 
-/// Keeps the file's modification time, which dates the last sync for [`was_modified_ago`].
-fn write_revocation(token: &Path, time: Duration) -> Result<()> {
+/// Writes a revocation or a request. Keeps the file's modification time, which dates the last sync for [`was_modified_ago`].
+fn write_note(token: &Path, offset: usize, time: Duration) -> Result<()> {
     let (path, synced) = (sync_time_path(token), read_record(token, SYNC_TIME_OFFSET));
     let modified = std::fs::metadata(&path).and_then(|metadata| metadata.modified());
-    write_record(token, REVOCATION_OFFSET, time)?;
+    write_record(token, offset, time)?;
     if read_record(token, SYNC_TIME_OFFSET) == synced {
         let flags = OFlags::NOFOLLOW.bits().cast_signed();
         let file = OpenOptions::new().read(true).custom_flags(flags).open(&path);
@@ -107,7 +144,11 @@ fn write_record(token: &Path, offset: usize, time: Duration) -> Result<()> {
     // Overwrite the file in place, which needs no free space and causes no flush, unlike a rename.
     let flags = OFlags::NOFOLLOW.bits().cast_signed();
     let file = OpenOptions::new().write(true).custom_flags(flags).open(&path);
-    file.and_then(|file| file.write_all_at(&record, offset as u64)).or_else(|_| {
+    file.and_then(|file| file.write_all_at(&record, offset as u64)).or_else(|error| {
+        if offset == REQUEST_OFFSET {
+            // Replacing the file could lose a concurrent revocation, and a request is not worth that.
+            return Err(super::connection::io_error(&path, &error));
+        }
         let choose = |at| match read_record(token, at) {
             _ if at == offset => record.clone(),
             Some((boot, time)) => encode(boot, time),
@@ -186,7 +227,7 @@ mod tests {
         assert_eq!(read_sync_time(&token), None);
         write_sync_time(&token, time).unwrap();
         assert_eq!((read_sync_time(&token), read_lease_start(&token)), (Some(time), None));
-        write_revocation(&token, time / 2).unwrap();
+        write_note(&token, REVOCATION_OFFSET, time / 2).unwrap();
         assert_eq!(read_lease_start(&token), Some(time));
         // Release 0.4.0 decodes the whole file.
         assert_eq!(decode(&std::fs::read(sync_time_path(&token)).unwrap()).unwrap().1, time);
@@ -196,7 +237,7 @@ mod tests {
     fn revocation_of_an_earlier_boot_never_comes_due() {
         let directory = tempfile::tempdir().unwrap();
         let token = directory.path().join("token.db");
-        write_revocation(&token, boot_clock() + Duration::from_secs(3_600)).unwrap();
+        write_note(&token, REVOCATION_OFFSET, boot_clock() + Duration::from_secs(3_600)).unwrap();
         assert!(!was_revoked_since(&token, Duration::ZERO));
         let _agent = sync_lock::SyncLock::try_acquire(&token).unwrap();
         assert!(read_record(&token, REVOCATION_OFFSET).unwrap().1 <= boot_clock());

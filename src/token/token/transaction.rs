@@ -11,6 +11,8 @@ use strongroom_model::config::{ClusterConfig, Durability};
 
 /// How long a revocation waits for this host to catch up with the cluster, before it is committed regardless.
 const REVOCATION_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How many records the majority must store within one quorum timeout, for the writes behind them to keep waiting.
+const MIN_BACKLOG_PROGRESS: i64 = 500;
 
 /// How durable a change must be before the call returns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,8 +104,10 @@ impl Token {
         cluster: &ClusterConfig,
         f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
     ) -> Result<T> {
-        let until = Instant::now() + Duration::from_millis(cluster.quorum_timeout_ms);
+        let timeout = Duration::from_millis(cluster.quorum_timeout_ms);
+        let mut until = Instant::now() + timeout;
         let mut pending_write = self.majority_writer.prepare_write(self, cluster, until);
+        let prepared_at = Instant::now();
         let (result, pending) = self.commit(store, CommitMode::Durable, |change| {
             let result = f(change)?;
             // A change that is not replicated needs no quorum.
@@ -113,7 +117,9 @@ impl Token {
             Ok(result)
         })?;
         if let (Ok(pending_write), false) = (&mut pending_write, pending.is_empty()) {
-            await_majority(pending_write.as_mut(), store, &pending, until)?;
+            // Waiting for another writer of this file says nothing about the majority.
+            until += prepared_at.elapsed();
+            check_replicated(await_backlog(pending_write.as_mut(), store, &pending, until, timeout)?)?;
         }
         Ok(result)
     }
@@ -125,19 +131,22 @@ impl Token {
         f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
     ) -> Result<T> {
         let started = Instant::now();
-        let until = started + Duration::from_millis(cluster.quorum_timeout_ms);
+        let timeout = Duration::from_millis(cluster.quorum_timeout_ms);
+        let until = started + timeout;
         // The errors of `prepare_write` say that nothing was changed, so they are not logged.
         let prepare =
             |until| without_error_logging(|| self.majority_writer.prepare_write(self, cluster, until));
         // A host without an agent catches up here, so that it revokes the current version of a record.
         let prepared = prepare(until.min(started + REVOCATION_CATCH_UP_TIMEOUT));
+        let prepared_at = Instant::now();
         let (result, pending) = self.commit(store, CommitMode::Durable, f)?;
+        let until = until + prepared_at.elapsed();
         // Apply the change to this process before waiting. If that fails, the next poll of the token file does it.
         let _ = self.refresh_cache(store);
         if !pending.is_empty() {
             let mut pending_write =
                 prepared.or_else(|_| prepare(until)).map_err(|_| self.build_unsent_error())?;
-            await_majority(pending_write.as_mut(), store, &pending, until)?;
+            check_replicated(await_backlog(pending_write.as_mut(), store, &pending, until, timeout)?)?;
         }
         Ok(result)
     }
@@ -195,14 +204,32 @@ impl Token {
     }
 }
 
-/// Waits until the majority has stored the `pending` records. Fails as [`Token::write`] describes.
-fn await_majority(
+/// Waits for the outcome of the `pending` records. Records are sent in order, so the deadline moves by `timeout` whenever
+/// the majority has meanwhile stored many that were ahead.
+fn await_backlog(
     write: &mut (dyn PendingWrite + '_),
     store: &Store,
     pending: &[RecordHeader],
-    until: Instant,
-) -> Result<()> {
-    match write.await_outcome(store, pending, until)? {
+    mut until: Instant,
+    timeout: Duration,
+) -> Result<ReplicationOutcome> {
+    let Some(mut queued) = store.outbox_range()? else { return write.await_outcome(store, pending, until) };
+    loop {
+        let outcome = write.await_outcome(store, pending, until)?;
+        if outcome != ReplicationOutcome::Pending {
+            return Ok(outcome);
+        }
+        let sent_up_to = store.outbox_range()?.map_or(queued.end, |now| now.start.min(queued.end));
+        if sent_up_to - queued.start < MIN_BACKLOG_PROGRESS {
+            return Ok(outcome);
+        }
+        (queued.start, until) = (sent_up_to, Instant::now() + timeout);
+    }
+}
+
+/// Fails as [`Token::write`] describes.
+fn check_replicated(outcome: ReplicationOutcome) -> Result<()> {
+    match outcome {
         ReplicationOutcome::Replicated => Ok(()),
         ReplicationOutcome::Overruled => {
             Err(Error::FunctionFailed.because("another host made a conflicting change first"))

@@ -2,8 +2,7 @@
 //! which waits until it has replicated that change.
 
 use super::Token;
-use super::cluster::majority::poll_interval;
-use crate::store::{ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteEffects};
+use crate::store::{ReadRecords, RecordHeader, RecordKind, RecordRow, ReplicationWait, Store, WriteEffects};
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
 use std::time::Instant;
@@ -74,14 +73,14 @@ impl Token {
         all: &[T],
         has: impl Fn(&Store, &T) -> Result<bool>,
     ) -> Result<()> {
-        let (store, started) = (self.store()?, Instant::now());
+        let (store, deadline) = (self.store()?, Instant::now() + CATCH_UP_TIMEOUT);
+        let mut wait = ReplicationWait::new(self.path());
         // A standalone host receives no changes, so there is nothing to wait for.
         for one in if store.member_id()?.is_some() { all } else { &[] } {
             while !has(&store, one)? {
-                if started.elapsed() > CATCH_UP_TIMEOUT {
+                if !wait.pause(deadline) {
                     return Err(Error::Pending);
                 }
-                std::thread::sleep(poll_interval(started.elapsed()));
             }
         }
         self.refresh_cache(&store)

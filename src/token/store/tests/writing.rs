@@ -88,3 +88,43 @@ fn continuous_writer_does_not_starve_others() {
     println!("commits of the busy one during a turn: {meanwhile:?}");
     assert!(median < 100, "{meanwhile:?}");
 }
+
+/// The other store stands for another process. It would give up on a stopped writer after ten seconds.
+#[test]
+fn writer_waits_for_a_long_transaction_that_makes_progress() {
+    let (_directory, config, store) = create_test_store();
+    let other = Store::open(&config).unwrap();
+    other.write(|change| put_text_record_in_transaction(change, 1, 1, "text")).unwrap();
+    std::thread::scope(|scope| {
+        let waiter = store.write(|change| {
+            let waiter =
+                scope.spawn(|| other.write(|change| put_text_record_in_transaction(change, 2, 1, "text")));
+            let started = std::time::Instant::now();
+            for number in (1u128 << 64..).take_while(|_| started.elapsed() < Duration::from_secs(12)) {
+                change.remove(RecordKind::Object, Id(number.to_le_bytes()))?;
+                if number % 512 == 0 {
+                    std::thread::sleep(Duration::from_millis(400));
+                }
+            }
+            Ok(waiter)
+        });
+        assert_eq!(waiter.unwrap().join().unwrap(), Ok(()));
+    });
+}
+
+/// A deletion truncates the WAL, which then begins again.
+#[test]
+fn data_version_changes_with_every_commit() {
+    let (_directory, config, store) = create_test_store();
+    let (other, mut seen) = (Store::open(&config).unwrap(), std::collections::HashSet::new());
+    for round in 0..24 {
+        let writer = if round % 3 == 0 { &store } else { &other };
+        let written = writer.write(|change| match round % 2 {
+            0 => put_text_record_in_transaction(change, 1, 1, "text"),
+            _ => change.remove(RecordKind::Object, Id([1; 16])),
+        });
+        assert_eq!((written, read_text(&store, 1).unwrap().is_some()), (Ok(()), round % 2 == 0));
+        let version = store.data_version().unwrap();
+        assert!(seen.insert(version) && store.data_version() == Ok(version), "round {round}");
+    }
+}

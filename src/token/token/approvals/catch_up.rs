@@ -2,10 +2,10 @@
 //! approver, so once the token has approvers, it first catches up with its cluster.
 
 use super::{REGISTRY_ID, Registry};
-use crate::store::sync_time::{boot_clock, read_sync_time};
-use crate::store::{ReadRecords, RecordKind, Store, WriteTransaction};
+use crate::store::sync_time::{SyncRequest, boot_clock, read_sync_time};
+use crate::store::{ReadRecords, RecordKind, ReplicationWait, Store, WriteTransaction};
 use crate::token::cluster::freshness::STALE_AFTER;
-use crate::token::cluster::majority::{QuorumReachability, poll_interval, quorum_reachability};
+use crate::token::cluster::majority::{QuorumReachability, quorum_reachability};
 use crate::token::transaction::WriteDurability;
 use crate::token::{Token, formats};
 use std::fmt::Display;
@@ -50,17 +50,18 @@ impl Token {
     /// If this is a member of a cluster whose token has approvers, waits until it has every change that the cluster had
     /// at the call. Fails with `TokenWriteProtected` if it cannot get them.
     pub fn catch_up_for_act(&self) -> Result<()> {
-        let (store, started) = (self.store()?, boot_clock());
+        let store = self.store()?;
         if !must_catch_up(&*store, store.member_id()?)? || self.has_caught_up_within(CATCH_UP_VALIDITY) {
             return Ok(());
         }
         let cluster = self.config.cluster.as_ref();
-        // An agent confirms its state only about once a second, however short the timeout for writes is.
+        // An agent of release 0.4.0 confirms its state only about once a second, however short the timeout for writes is.
         let timeout = Duration::from_millis(cluster.map_or(0, |cluster| cluster.quorum_timeout_ms));
         let until = Instant::now() + timeout.max(STALE_AFTER);
+        let (request, mut wait) = (SyncRequest::new(self.path()), ReplicationWait::new(self.path()));
         loop {
             let freshness = self.freshness();
-            if freshness.stale_reason.is_none() && freshness.synced_at >= Some(started) {
+            if freshness.stale_reason.is_none() && request.is_met_by(freshness.synced_at) {
                 break;
             }
             let build_error = || match &freshness.stale_reason {
@@ -77,12 +78,11 @@ impl Token {
                         break;
                     }
                 }
-                (QuorumReachability::Reachable | QuorumReachability::Connecting, _) => {}
+                (QuorumReachability::Reachable | QuorumReachability::Connecting, _) => request.send(),
             }
-            if Instant::now() >= until {
+            if !wait.pause(until) {
                 return Err(build_error());
             }
-            std::thread::sleep(poll_interval(boot_clock() - started));
         }
         *self.approval_state.caught_up_at.lock() = Some(boot_clock());
         Ok(())

@@ -5,7 +5,7 @@
 //! changes in the token file). If no agent is running, a [`MajorityWriter`] supplied by a higher layer replicates the
 //! change on the caller's thread.
 
-use crate::store::{RecordHeader, ReplicationOutcome, Store, sync_lock};
+use crate::store::{RecordHeader, ReplicationOutcome, ReplicationWait, Store, sync_lock};
 use crate::token::cluster::freshness::SyncVerdict;
 use crate::token::{Member, Token};
 use std::time::{Duration, Instant};
@@ -86,13 +86,6 @@ pub fn build_no_quorum_error(reason: &str) -> Error {
         .because(format_args!("durability is quorum, but {reason}; nothing was changed"))
 }
 
-/// Returns how long to sleep before polling a change's outcome again. The interval starts at 1 ms, which is short
-/// compared with the disk syncs that a quorum write needs. It grows to a twentieth of the time already waited, up to 20
-/// ms, so that many waiting callers use little CPU when the cluster is slow.
-pub(crate) fn poll_interval(waited: Duration) -> Duration {
-    (waited / 20).clamp(Duration::from_millis(1), Duration::from_millis(20))
-}
-
 /// A [`MajorityWriter`] that sends nothing itself, and waits for this host's replication agent to send the change.
 pub(crate) struct AgentOnlyWriter;
 
@@ -104,7 +97,7 @@ impl MajorityWriter for AgentOnlyWriter {
         _: Instant,
     ) -> Result<Box<dyn PendingWrite + 'a>> {
         match quorum_reachability(token.path()) {
-            QuorumReachability::Reachable => Ok(Box::new(AgentOnlyWriter)),
+            QuorumReachability::Reachable => Ok(Box::new(AgentWrite(token))),
             QuorumReachability::Unreachable(reason) => Err(build_no_quorum_error(&reason)),
             QuorumReachability::Connecting | QuorumReachability::NoAgent => {
                 Err(build_no_quorum_error("no process on this host is connected to the cluster"))
@@ -113,29 +106,33 @@ impl MajorityWriter for AgentOnlyWriter {
     }
 }
 
-impl PendingWrite for AgentOnlyWriter {
+struct AgentWrite<'a>(&'a Token);
+
+impl PendingWrite for AgentWrite<'_> {
     fn await_outcome(
         &mut self,
         store: &Store,
         changed: &[RecordHeader],
         until: Instant,
     ) -> Result<ReplicationOutcome> {
-        wait_for_replication_outcome(store, changed, until, &mut || false)
+        wait_for_replication_outcome(self.0, store, changed, until, &mut || false)
     }
 }
 
 /// Waits until the replication outcome of the `changed` records is known. Returns `Pending` if the deadline `until`
-/// passes or `should_stop` returns true first. `should_stop` is called about every 50 ms.
+/// passes or `should_stop` returns true first. `should_stop` is called about every 100 ms.
 pub fn wait_for_replication_outcome(
+    token: &Token,
     store: &Store,
     changed: &[RecordHeader],
     until: Instant,
     should_stop: &mut dyn FnMut() -> bool,
 ) -> Result<ReplicationOutcome> {
-    const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-    let (since, mut last_stop_check, mut seen) = (Instant::now(), Instant::now(), None);
+    const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+    let (mut wait, mut last_stop_check, mut seen) =
+        (ReplicationWait::new(token.path()), Instant::now(), None);
     loop {
-        // Recording the replication outcome is a commit, which changes the file's data version. Polling that version is
+        // Recording the replication outcome is a commit, which changes the file's data version. Reading that version is
         // cheaper than reading the changed records.
         let version = store.data_version()?;
         if seen != Some(version) {
@@ -145,7 +142,7 @@ pub fn wait_for_replication_outcome(
                 settled => return Ok(settled),
             }
         }
-        if Instant::now() >= until {
+        if !wait.pause(until) {
             return Ok(ReplicationOutcome::Pending);
         }
         if last_stop_check.elapsed() >= STOP_CHECK_INTERVAL {
@@ -154,22 +151,5 @@ pub fn wait_for_replication_outcome(
                 return Ok(ReplicationOutcome::Pending);
             }
         }
-        std::thread::sleep(poll_interval(since.elapsed()));
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn poll_interval_grows_with_waiting_time() {
-        let (mut waited, mut polls) = (Duration::ZERO, 0);
-        while waited < Duration::from_secs(5) {
-            waited += poll_interval(waited);
-            polls += 1;
-        }
-        assert!((200..400).contains(&polls), "{polls}");
-        assert_eq!(poll_interval(Duration::from_millis(19)), Duration::from_millis(1));
     }
 }

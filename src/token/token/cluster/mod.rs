@@ -12,5 +12,6 @@ pub mod majority;
 pub mod members;
 pub mod reconciliation;
 pub mod replicate;
+mod search_catch_up;
 pub mod sync;
 pub mod write_fence;

@@ -1,0 +1,59 @@
+//! Lets a service's search by name find what another host has just created.
+//!
+//! Programs look for a key, and create it if it is missing. Two workers on one machine may use different hosts, and
+//! would otherwise make duplicates.
+
+use crate::store::ReplicationWait;
+use crate::store::sync_time::SyncRequest;
+use crate::token::Token;
+use crate::token::cluster::freshness::SyncVerdict;
+use cryptoki_sys::{CKA_ID, CKA_LABEL, CKA_TOKEN, CKA_UNIQUE_ID};
+use std::time::{Duration, Instant};
+use strongroom_base::error::Result;
+use strongroom_model::object::{Template, Value};
+
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Token {
+    /// Runs a program's search. At a service in a cluster, a search by label or ID that finds nothing is repeated once
+    /// this host has caught up.
+    pub(crate) fn search_with_catch_up<T>(
+        &self,
+        template: &Template,
+        search: impl Fn() -> Result<T>,
+        is_empty: impl Fn(&T) -> bool,
+    ) -> Result<T> {
+        let found = search()?;
+        let may_be_elsewhere = self.is_application
+            && is_empty(&found)
+            && template.iter().any(|(kind, _)| matches!(*kind, CKA_LABEL | CKA_ID | CKA_UNIQUE_ID))
+            && !template.contains(&(CKA_TOKEN, Value::Bool(false)))
+            && self.member_id()?.is_some();
+        if !may_be_elsewhere {
+            return Ok(found);
+        }
+        self.catch_up_briefly();
+        search()
+    }
+
+    /// Waits until this host has every change that the cluster had at the call, unless it is stale or has lost etcd.
+    fn catch_up_briefly(&self) {
+        let (deadline, mut wait) = (Instant::now() + CATCH_UP_TIMEOUT, ReplicationWait::new(self.path()));
+        let request = SyncRequest::new(self.path());
+        loop {
+            let freshness = self.freshness();
+            let is_hopeless = freshness.stale_reason.is_some()
+                || matches!(
+                    freshness.verdict,
+                    SyncVerdict::NotRunning | SyncVerdict::Partitioned { is_reconnecting: false, .. }
+                );
+            if is_hopeless || request.is_met_by(freshness.synced_at) {
+                return;
+            }
+            request.send();
+            if !wait.pause(deadline) {
+                return;
+            }
+        }
+    }
+}
