@@ -31,7 +31,6 @@ mod prefetch;
 mod quota;
 pub mod readiness;
 mod reasons;
-mod renewal;
 mod requests;
 mod server;
 pub mod socket;

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use strongroom_base::problem::Problem;
 use strongroom_client::cluster::notice::Availability;
+use strongroom_token::ClientCache;
 use strongroom_token::store::sync_time::boot_clock;
 
 /// The label value for accounts and programs that are aggregated rather than counted individually.
@@ -27,6 +28,8 @@ pub struct ServiceMetrics {
     server: &'static Server,
     /// A cache of account names, by UID.
     names: Mutex<BTreeMap<u32, String>>,
+    /// The enrolled clients, by slot.
+    clients: Mutex<BTreeMap<u64, ClientCache>>,
     tokens: TokenMetrics,
 }
 
@@ -38,7 +41,7 @@ impl ServiceMetrics {
                 .because(&error)
                 .next("raise this process's limits on threads and memory.")
         })?;
-        Ok(ServiceMetrics { server, names: Mutex::default(), tokens })
+        Ok(ServiceMetrics { server, names: Mutex::default(), clients: Mutex::default(), tokens })
     }
 
     fn labels(&self, group: &UsageGroup) -> Labels {
@@ -78,12 +81,15 @@ impl ServiceMetrics {
     }
 
     fn register_client_expiry(&self, service: &mut Registry) {
-        let family = Family::<Labels, Gauge>::default();
+        let (family, mut caches) = (Family::<Labels, Gauge>::default(), self.clients.lock());
         for token in self.server.tokens().iter().filter(|token| token.file_exists()) {
-            let enrolled = token.clients().unwrap_or_default().into_iter();
-            let enrolled = enrolled.filter(|client| client.invited_until.is_none());
-            let mut dates: Vec<_> =
-                enrolled.filter_map(|client| Some((client.valid_until?, client.name))).collect();
+            let cache = caches.entry(token.config().id).or_default();
+            let ids = cache.refresh(token).and_then(|()| token.client_ids()).unwrap_or_default();
+            let expiry = |id| {
+                let client = cache.client(token, id).ok()?.filter(|client| client.invited_until.is_none())?;
+                Some((client.valid_until?, client.name.clone()))
+            };
+            let mut dates: Vec<_> = ids.into_iter().filter_map(expiry).collect();
             dates.sort();
             // Go backwards, so that the earlier date counts if two clients have the same name.
             for (until, name) in dates.into_iter().take(MAX_EXPIRY_SERIES).rev() {

@@ -14,7 +14,6 @@ use super::host_state::HostState;
 use super::native::Applications;
 use super::quota::{self, CallPermit};
 use super::readiness::{NotReady, Readiness};
-use super::renewal::{self, CurrentClients};
 use super::{admin, p11_kit, peer};
 use cryptoki_sys::{CK_RV, CKR_OK};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -27,7 +26,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use strongroom_base::error::Result;
+use strongroom_base::error::{Result, without_error_logging};
 use strongroom_client::admin::ADMIN_PROTOCOL_BYTE;
 use strongroom_client::cluster::notice::{Availability, HostNotice};
 use strongroom_client::protocol::{LOGOUT_REQUEST_BYTE, negotiate_version};
@@ -36,10 +35,10 @@ use strongroom_client::transport::stream::{Socket, Stream};
 use strongroom_crypto::cancellation;
 use strongroom_model::config::{Config, ServiceConfig};
 use strongroom_pkcs11::intercept_calls;
-use strongroom_token::Token;
 use strongroom_token::audit::AuditProcess;
 use strongroom_token::session::application::{Application, ApplicationHost};
 use strongroom_token::store::sync_time::boot_clock;
+use strongroom_token::{Client, ClientCache, Token};
 
 /// Serves the tokens to clients for the lifetime of the process.
 pub struct Server {
@@ -219,7 +218,7 @@ impl Server {
         let names_officer = token.has_officer_among(&users);
         let caller = Caller::remote(enrolled, users, from);
         // A short connection may end before `watch_revocations` sees it.
-        renewal::renew_if_due(token, &client, &caller.process);
+        renew_if_due(token, &client, &caller.process);
         let Some(admitted) = self.clients.admit(caller, names_officer, stream.socket()) else {
             return Ok(());
         };
@@ -310,10 +309,16 @@ impl Server {
     /// Polls the tokens forever for changes made on any host. Disconnects clients that were revoked, and ends the
     /// logins of users who were locked or logged out. Also renews connected clients.
     fn watch_revocations(&self) -> ! {
+        let mut caches: Vec<_> = self.tokens().iter().map(|token| (token, ClientCache::default())).collect();
         loop {
             // Ignore errors: a token that cannot be read now is checked again at the next poll.
-            for token in self.tokens() {
-                let _ = self.disconnect_revoked_clients(token);
+            for (token, cache) in &mut caches {
+                let _ = self.disconnect_revoked_clients(token, cache);
+                // Ends the logins of users who were locked or logged out, also in programs that are idle, and purges
+                // deleted data from the WAL.
+                if token.is_file_open() {
+                    let _ = without_error_logging(|| token.check_ready());
+                }
                 // This logs a change of the host's state, also while no client is making calls.
                 self.notice(token.config().id);
             }
@@ -321,24 +326,26 @@ impl Server {
         }
     }
 
-    fn disconnect_revoked_clients(&self, token: &Token) -> Result<()> {
+    fn disconnect_revoked_clients(&self, token: &Token, cache: &mut ClientCache) -> Result<()> {
         let connected = self.clients.enrolled_connections_for_slot(token.config().id);
         if connected.is_empty() {
             return Ok(());
         }
-        // A host removed from its cluster no longer receives revocations, so it must drop all clients.
-        let (is_removed, mut current) = (token.was_removed_from_cluster()?, CurrentClients::new(token));
-        let mut names = BTreeMap::new();
-        for (caller, socket, activity) in connected {
+        cache.refresh(token)?;
+        let mut due = BTreeMap::new();
+        for (caller, socket, activity) in &connected {
             let Some(EnrolledClient { client, .. }) = &caller.enrolled else { continue };
-            if !names.contains_key(&client.users) {
-                // Ignore an error from reading the client's allowed users, so that the revocation check below still
-                // runs.
-                names.insert(client.users.clone(), token.allowed_user_names(client).ok());
+            // A host removed from its cluster no longer receives revocations, so it must drop all clients.
+            let is_removed = cache.is_host_removed();
+            // The connection's copy dates from its handshake, and counts only if the record cannot be read.
+            let current = cache.client(token, client.id).unwrap_or(Some(client));
+            let current = current.filter(|current| !is_removed && !current.has_expired());
+            if let Some(current) = current.filter(|current| current.is_renewal_due()) {
+                due.insert(current.id, (current.clone(), &caller.process));
             }
-            let reason = if is_removed || !current.is_enrolled(&caller, client) {
+            let reason = if current.is_none() {
                 "the client is no longer enrolled with this host"
-            } else if names[&client.users].as_ref().is_some_and(|now| *now != caller.users) {
+            } else if cache.has_user_names(token, client, &caller.users) == Ok(false) {
                 // This connection checks logins against the old user names, which a different user could now take.
                 // Disconnect the client; it reconnects automatically and gets the current names.
                 "one of the client's users was renamed or deleted"
@@ -349,9 +356,7 @@ impl Server {
                 log::warn!("{} was disconnected: {reason}", caller.process);
             }
         }
-        // Ends the logins of users who were locked or logged out, also in programs that are idle.
-        token.check_ready()?;
-        current.renew();
+        due.values().for_each(|(client, process)| renew_if_due(token, client, process));
         Ok(())
     }
 
@@ -393,4 +398,13 @@ fn is_disconnected(socket: &Socket) -> bool {
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut poll_fds, Some(&now))
         .is_ok_and(|_| poll_fds[0].revents().intersects(PollFlags::HUP | PollFlags::RDHUP))
+}
+
+/// Renews a client that `process` is connected as. A failure is not logged, because the attempt is repeated several times
+/// a second. `doctor` reports a renewal that is overdue.
+fn renew_if_due(token: &Token, client: &Client, process: &AuditProcess) {
+    if client.is_renewal_due() {
+        let renew = || without_error_logging(|| token.renew_client_in_use(client.id));
+        let _ = AuditProcess::on_behalf_of(process.clone(), renew);
+    }
 }

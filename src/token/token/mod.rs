@@ -27,6 +27,7 @@ pub mod write_tokens;
 
 pub use crate::store::sync_time::boot_id;
 pub use accounts::administrators::{Admission, Refusal, Requirement};
+pub use accounts::client_cache::ClientCache;
 pub use accounts::enrolment::ClientLifetime;
 pub use accounts::second_factor::NewSecondFactor;
 pub use audit::{AuditFilter, AuditUserFilter};
@@ -429,6 +430,10 @@ impl Token {
     /// Returns whether the token file exists, even if it is unusable.
     pub fn file_exists(&self) -> bool {
         Store::exists(&self.config)
+    }
+
+    pub fn is_file_open(&self) -> bool {
+        self.store.read().is_some()
     }
 
     /// The slot's configuration.

@@ -2,6 +2,7 @@
 //! renewal when a user replaces a temporary password.
 
 pub(crate) mod administrators;
+pub(crate) mod client_cache;
 mod clients;
 mod deletion;
 pub(crate) mod enrolment;
