@@ -10,6 +10,7 @@ use crate::token::{Access, Token};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
+use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use strongroom_model::object::{AttributeType, Object, Value, search, version};
 
 const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: false, session: 0 };
@@ -28,7 +29,13 @@ impl Token {
     pub fn mismatched_certificates(&self) -> Result<Vec<MismatchedCertificate>> {
         let store = self.refresh_and_get_store()?;
         let mut scopes = vec![Id::NONE];
-        scopes.extend(store.list(RecordKind::User)?.iter().map(|user| user.id));
+        let private_keys =
+            search::search_terms_for_template(&vec![(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))]);
+        for user in store.list(RecordKind::User)? {
+            if !store.find_ids(RecordKind::Object, &[user.id], &private_keys)?.is_empty() {
+                scopes.push(user.id);
+            }
+        }
         let mut mismatched = Vec::new();
         for decrypted in self.find_and_decrypt_token_objects(ANONYMOUS_ACCESS, CKO_CERTIFICATE, None)? {
             let certificate = decrypted.key.object();
@@ -81,9 +88,16 @@ impl Token {
             name.clone(),
             (CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)),
         ]);
-        let mut keys = Vec::new();
-        for id in store.find_ids(RecordKind::Object, scopes, &terms)? {
-            keys.extend(self.load_private_key_record(store, ANONYMOUS_ACCESS, id)?);
+        let find_keys = |scopes: &[Id]| -> Result<Vec<_>> {
+            let ids = store.find_ids(RecordKind::Object, scopes, &terms)?.into_iter();
+            ids.filter_map(|id| self.load_private_key_record(store, ANONYMOUS_ACCESS, id).transpose())
+                .collect()
+        };
+        // Each user has an index of their own, and whoever stored the certificate usually has its key.
+        let owner = certificate.bytes(CKA_STRONGROOM_OWNER).try_into().ok().map(Id);
+        let mut keys = find_keys(owner.as_slice())?;
+        if !keys.iter().any(|key| key.has_public_key_of(store, certificate)) {
+            keys = find_keys(scopes)?;
         }
         // The blind index has no public value for post-quantum keys, so compare their public key objects instead.
         if keys.is_empty() || extract_public_key_attribute(certificate).is_none() {
