@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_client::admin::{ConnectError, Connection, Placement, Session};
 use strongroom_client::cluster::notice::Availability;
-use strongroom_client::cluster::{Affinity, HostSelector, MAX_PLACES, Membership};
+use strongroom_client::cluster::{Affinity, HostSelector, Membership};
 use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_client::transport::tls::{PublicKey, TlsAuthError};
 use strongroom_model::config::{Address, RemoteSlot};
@@ -51,23 +51,22 @@ pub(crate) fn key_set<'a>(keys: impl IntoIterator<Item = &'a PublicKey>) -> BTre
     keys.into_iter().copied().collect()
 }
 
-/// Follows the cluster's member lists, and then calls `visit` for the place of each host, all in parallel.
+/// Follows the cluster's member lists, and then calls `visit` for each host, all in parallel.
 pub(crate) fn visit_all<T: Send>(selector: &HostSelector, visit: impl Fn(usize) -> T + Sync) -> Vec<T> {
     if selector.slot().uses_tls() {
         selector.survey_all();
     }
-    let (places, visit) = (selector.places(), &visit);
+    let (hosts, visit) = (selector.hosts(), &visit);
     std::thread::scope(|scope| {
-        let places = (0..MAX_PLACES).filter(|place| places & 1 << place != 0);
-        let threads: Vec<_> = places.map(|place| scope.spawn(move || visit(place))).collect();
+        let threads: Vec<_> = hosts.iter().map(|index| scope.spawn(move || visit(index))).collect();
         let results = threads.into_iter().map(|thread| thread.join());
         results.map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
     })
 }
 
 impl HostHealth {
-    fn measure(selector: &Arc<HostSelector>, place: usize) -> Result<HostHealth, ConnectError> {
-        let session = Session::connect_with(selector, Placement::Inspect(place))?;
+    fn measure(selector: &Arc<HostSelector>, index: usize) -> Result<HostHealth, ConnectError> {
+        let session = Session::connect_with(selector, Placement::Inspect(index))?;
         let mut round_trip = Duration::MAX;
         for _ in 0..LATENCY_SAMPLES {
             let begun = Instant::now();
@@ -75,7 +74,7 @@ impl HostHealth {
             round_trip = round_trip.min(begun.elapsed());
         }
         let mut hosts = session.hosts().map_err(ConnectError::Refused)?;
-        if selector.is_behind(place) {
+        if selector.is_behind(index) {
             hosts.is_partitioned = true;
             hosts.stale_reason.get_or_insert_with(|| "it has an older member list than this client".into());
         }
@@ -128,10 +127,10 @@ impl ClusterReport {
     pub(crate) fn probe_with(selector: HostSelector) -> ClusterReport {
         let selector = &Arc::new(selector);
         let slot = selector.slot();
-        let hosts = visit_all(selector, |place| HostReport {
-            address: selector.address(place),
-            is_configured: place < slot.service.len(),
-            health: HostHealth::measure(selector, place),
+        let hosts = visit_all(selector, |index| HostReport {
+            address: selector.address(index),
+            is_configured: index < slot.service.len(),
+            health: HostHealth::measure(selector, index),
         });
         ClusterReport { slot: slot.clone(), hosts, membership: selector.membership() }
     }

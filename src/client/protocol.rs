@@ -5,9 +5,11 @@ pub mod batch;
 
 use crate::transport::receive_buffer::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
 use cryptoki_sys::CK_RV;
+use std::borrow::Cow;
 use std::io::{self, Read};
 use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
+use strongroom_base::released_words::Cause;
 
 /// The version byte of this protocol. p11-kit's protocol uses much lower values.
 pub const VERSION: u8 = 0x81;
@@ -16,13 +18,10 @@ pub const VERSION: u8 = 0x81;
 /// 0x82, which selects the administration protocol.
 const FUTURE_VERSIONS: std::ops::RangeInclusive<u8> = 0x83..=0x8f;
 
-/// The beginning of the reason with which a host refuses a key that is not open there. It is part of the protocol: a
-/// client then tries its other hosts.
-pub const CLOSED_KEY_REASON: &str = "the key is closed";
-
-/// Returns whether this reason says that a key is not open at the host that gave it.
-pub(crate) fn is_closed_key_reason(error: Error, reason: &str) -> bool {
-    error == Error::KeyFunctionNotPermitted && reason.starts_with(CLOSED_KEY_REASON)
+/// Returns whether this reason says that a key is not open at the host that gave it. `is_flagged` is the response's field
+/// for that, which hosts of release 0.4.0 lack.
+pub(crate) fn is_closed_key_reason(is_flagged: bool, error: Error, reason: &str) -> bool {
+    error == Error::KeyFunctionNotPermitted && (is_flagged || Cause::ClosedKey.is_stated_by(reason))
 }
 
 /// The first byte of a request to log a user out of all programs. The user's name follows. The response is the number
@@ -86,12 +85,22 @@ pub struct MemoryRegion<'a> {
     pub content: Option<&'a [u8]>,
 }
 
+impl MemoryRegion<'_> {
+    pub(crate) fn input(address: u64, content: &[u8]) -> MemoryRegion<'_> {
+        MemoryRegion { address, length: content.len(), content: Some(content) }
+    }
+
+    pub(crate) fn output(address: u64, length: usize) -> MemoryRegion<'static> {
+        MemoryRegion { address, length, content: None }
+    }
+}
+
 /// A PKCS#11 call on the wire: function name, integer arguments and memory regions.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Request<'a> {
     pub name: &'a str,
-    pub words: Vec<u64>,
-    pub memory: Vec<MemoryRegion<'a>>,
+    pub words: Cow<'a, [u64]>,
+    pub memory: Cow<'a, [MemoryRegion<'a>]>,
     pub idempotency_key: Option<IdempotencyKey>,
     /// Whether the request was already sent to another host, which did not respond. That host may have executed it, so
     /// this host must not create token objects with the same idempotency key.
@@ -173,6 +182,10 @@ impl Writer {
         &self.bytes
     }
 
+    pub fn into_bytes(self) -> Vec<u8> {
+        self.bytes
+    }
+
     /// Zeroizes and removes all messages. A small buffer is kept for reuse.
     pub fn clear(&mut self) {
         self.bytes.fill(0);
@@ -198,11 +211,13 @@ impl Writer {
     /// Encodes one of a call's buffers: its address, followed by the content of an input buffer or the length of an
     /// output buffer.
     pub fn memory(&mut self, memory: MemoryRegion<'_>) {
-        self.word(memory.address);
-        self.bytes.push(memory.content.is_some().into());
-        match memory.content {
-            Some(content) => self.bytes(content),
-            None => self.count(memory.length),
+        let mut header = [memory.content.is_some().into(); 13];
+        header[..8].copy_from_slice(&memory.address.to_le_bytes());
+        header[9..]
+            .copy_from_slice(&(memory.content.map_or(memory.length, <[u8]>::len) as u32).to_le_bytes());
+        self.raw(&header);
+        if let Some(content) = memory.content {
+            self.raw(content);
         }
     }
 
@@ -270,18 +285,21 @@ impl<'a> Reader<'a> {
         if self.byte()? == 0 {
             return Ok(MemoryRegion { address, length: self.count()?, content: None });
         }
-        let content = self.bytes()?;
-        Ok(MemoryRegion { address, length: content.len(), content: Some(content) })
+        Ok(MemoryRegion::input(address, self.bytes()?))
     }
 }
 
 impl<'a> Request<'a> {
     /// Creates a request without an idempotency key.
-    pub fn new(name: &'a str, words: Vec<u64>, memory: Vec<MemoryRegion<'a>>) -> Request<'a> {
+    pub fn new(
+        name: &'a str,
+        words: impl Into<Cow<'a, [u64]>>,
+        memory: impl Into<Cow<'a, [MemoryRegion<'a>]>>,
+    ) -> Request<'a> {
         Request {
             name,
-            words,
-            memory,
+            words: words.into(),
+            memory: memory.into(),
             idempotency_key: None,
             was_sent_elsewhere: false,
             wants_trailer: false,
@@ -305,37 +323,24 @@ impl<'a> Request<'a> {
         to.bytes(self.name.as_bytes());
         to.count(self.words.len());
         self.words.iter().for_each(|word| to.word(*word));
-        let idempotency_key = self.idempotency_key.as_ref();
-        let address =
-            if self.was_sent_elsewhere { RESENT_IDEMPOTENCY_KEY_ADDRESS } else { IDEMPOTENCY_KEY_ADDRESS };
-        let idempotency_key = idempotency_key.map(|idempotency_key| MemoryRegion {
-            address,
-            length: idempotency_key.len(),
-            content: Some(idempotency_key),
-        });
-        let trailer = self.wants_trailer.then_some(MemoryRegion {
-            address: TRAILER_REQUEST_ADDRESS,
-            length: 0,
-            content: None,
-        });
-        let handles: Option<Vec<u8>> = self
-            .prefetch
-            .as_ref()
-            .map(|handles| handles.iter().flat_map(|handle| handle.to_le_bytes()).collect());
-        let prefetch = handles.as_deref().map(|handles| MemoryRegion {
-            address: PREFETCH_REQUEST_ADDRESS,
-            length: handles.len(),
-            content: Some(handles),
-        });
-        to.count(
-            self.memory.len() + prefetch.iter().len() + trailer.iter().len() + idempotency_key.iter().len(),
-        );
-        self.memory
-            .iter()
-            .chain(&prefetch)
-            .chain(&trailer)
-            .chain(&idempotency_key)
-            .for_each(|one| to.memory(*one));
+        let extensions = [self.prefetch.is_some(), self.wants_trailer, self.idempotency_key.is_some()];
+        to.count(self.memory.len() + extensions.into_iter().map(usize::from).sum::<usize>());
+        self.memory.iter().for_each(|one| to.memory(*one));
+        if let Some(handles) = &self.prefetch {
+            let handles: Vec<u8> = handles.iter().flat_map(|handle| handle.to_le_bytes()).collect();
+            to.memory(MemoryRegion::input(PREFETCH_REQUEST_ADDRESS, &handles));
+        }
+        if self.wants_trailer {
+            to.memory(MemoryRegion::output(TRAILER_REQUEST_ADDRESS, 0));
+        }
+        if let Some(key) = &self.idempotency_key {
+            let address = if self.was_sent_elsewhere {
+                RESENT_IDEMPOTENCY_KEY_ADDRESS
+            } else {
+                IDEMPOTENCY_KEY_ADDRESS
+            };
+            to.memory(MemoryRegion::input(address, key));
+        }
         to.end();
     }
 
@@ -356,7 +361,15 @@ impl<'a> Request<'a> {
             handles.take(MAX_LIST_ITEMS).map(|handle| u64::from_le_bytes(*handle)).collect()
         });
         if reader.0.is_empty() {
-            Ok(Request { name, words, memory, idempotency_key, was_sent_elsewhere, wants_trailer, prefetch })
+            Ok(Request {
+                name,
+                words: words.into(),
+                memory: memory.into(),
+                idempotency_key,
+                was_sent_elsewhere,
+                wants_trailer,
+                prefetch,
+            })
         } else {
             Err(Error::DataInvalid)
         }
@@ -433,7 +446,7 @@ mod tests {
         assert_eq!((request.name, &request.words[..]), ("C_Sign", &[7, 0x1000][..]));
         let read = MemoryRegion { address: 0x1000, length: 3, content: Some(&[1, 2, 3]) };
         let output = MemoryRegion { address: 0x2000, length: 64, content: None };
-        assert_eq!(request.memory, [read, output]);
+        assert_eq!(*request.memory, [read, output]);
         for length in 0..message.len() {
             assert_eq!(Request::read(&message[..length]), Err(Error::DataInvalid), "{length} bytes");
         }

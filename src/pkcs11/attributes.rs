@@ -13,6 +13,8 @@ use strongroom_model::object::{Template, Value};
 const MAX_ATTRIBUTES: CK_ULONG = 256;
 /// The maximum length of an attribute value, in bytes. No certificate or data object that belongs in a token is larger.
 const MAX_VALUE_LENGTH: CK_ULONG = 16 << 20;
+/// The room that a service provides for an attribute with a stale length in a nested template, in bytes.
+const STALE_BUFFER_LENGTH: usize = 64 << 10;
 /// The maximum nesting depth of templates.
 const MAX_TEMPLATE_DEPTH: usize = 3;
 
@@ -145,6 +147,46 @@ pub(crate) unsafe fn peek_requested_types(list: *const CK_ATTRIBUTE, count: CK_U
     (0..count as usize).map(|index| Some(unsafe { read(list.wrapping_add(index)) }.ok()?.type_)).collect()
 }
 
+/// Prepares a remote C_GetAttributeValue whose template has lengths that no value reaches, such as the
+/// CK_UNAVAILABLE_INFORMATION of an earlier call. A local token takes such a buffer to be large enough. A service would
+/// have to allocate it, so the lengths are replaced by those of the values.
+///
+/// # Safety
+/// `list` is NULL or points to `count` attributes.
+pub(crate) unsafe fn replace_stale_lengths(
+    session: CK_SESSION_HANDLE,
+    object: CK_OBJECT_HANDLE,
+    list: *mut CK_ATTRIBUTE,
+    count: CK_ULONG,
+) -> Result<()> {
+    let count = if list.is_null() || count > MAX_ATTRIBUTES { 0 } else { count as usize };
+    let (mut entries, mut query) = (Vec::new(), Vec::new());
+    for entry in (0..count).map(|index| list.wrapping_add(index)) {
+        // SAFETY: the caller guarantees that `list` has `count` attributes.
+        let attribute = unsafe { read(entry) }?;
+        if !attribute.pValue.is_null() && attribute.ulValueLen > MAX_VALUE_LENGTH {
+            entries.push(entry);
+            query.push(CK_ATTRIBUTE { pValue: std::ptr::null_mut(), ..attribute });
+        }
+    }
+    if query.is_empty() {
+        return Ok(());
+    }
+    // SAFETY: the query has this many attributes, and no buffers.
+    let code = trace::without_annotations(|| unsafe {
+        super::objects::C_GetAttributeValue(session, object, query.as_mut_ptr(), query.len() as CK_ULONG)
+    });
+    if !matches!(code, CKR_OK | CKR_ATTRIBUTE_SENSITIVE | CKR_ATTRIBUTE_TYPE_INVALID) {
+        return Err(Error::of(code));
+    }
+    entries.into_iter().zip(query).try_for_each(|(entry, CK_ATTRIBUTE { ulValueLen, .. })| {
+        // SAFETY: `entry` is one of the caller's attributes, whose length the call sets anyway.
+        unsafe {
+            write(&raw mut (*entry).ulValueLen, if ulValueLen > MAX_VALUE_LENGTH { 0 } else { ulValueLen })
+        }
+    })
+}
+
 /// Marks an attribute's length and value buffer as outputs of a call that is forwarded to a remote service. For a
 /// nested template, also marks the type, length and buffer of each inner attribute.
 unsafe fn declare_value_outputs(
@@ -160,14 +202,19 @@ unsafe fn declare_value_outputs(
     // holds.
     let size = usize::from(depth == 0 && !is_template);
     declare_output_count(length, raw_attribute.pValue, raw_attribute.ulValueLen, size);
+    if !is_template {
+        // Only the attributes within a nested template can still have a stale length.
+        let is_stale = raw_attribute.ulValueLen > MAX_VALUE_LENGTH;
+        declare_output(
+            raw_attribute.pValue,
+            if is_stale { STALE_BUFFER_LENGTH } else { raw_attribute.ulValueLen as usize },
+        );
+        return Ok(());
+    }
     if raw_attribute.pValue.is_null()
         || raw_attribute.ulValueLen > MAX_VALUE_LENGTH
         || depth > MAX_TEMPLATE_DEPTH
     {
-        return Ok(());
-    }
-    if !is_template {
-        declare_output(raw_attribute.pValue, raw_attribute.ulValueLen as usize);
         return Ok(());
     }
     let inner: *const CK_ATTRIBUTE = raw_attribute.pValue.cast();
@@ -231,14 +278,20 @@ unsafe fn write_attribute(entry: *mut CK_ATTRIBUTE, value: &Value) -> Result<()>
                 write_template(raw_attribute.pValue.cast(), inner)
             };
         }
-        let bytes = value.to_c();
+        // Most values need no copy in guarded memory.
+        let bytes: &[u8] = match value {
+            Value::Bool(flag) => &[u8::from(*flag)],
+            Value::Ulong(number) => &number.to_ne_bytes(),
+            Value::Bytes(bytes) => bytes,
+            other => &other.to_c(),
+        };
         if raw_attribute.pValue.is_null() {
             return length(bytes.len());
         }
         if raw_attribute.ulValueLen < bytes.len() as CK_ULONG {
             return buffer_too_small();
         }
-        output_buffer(raw_attribute.pValue.cast(), bytes.len() as CK_ULONG)?.copy_from_slice(&bytes);
+        output_buffer(raw_attribute.pValue.cast(), bytes.len() as CK_ULONG)?.copy_from_slice(bytes);
         length(bytes.len())
     }
 }

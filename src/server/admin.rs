@@ -148,6 +148,7 @@ impl Connection<'_> {
     /// the connection is closed.
     fn build_response(&mut self, message: Result<&[u8]>, chunks: ChunkWriter<'_>) -> io::Result<Vec<u8>> {
         let (reply, reasons) = with_reasons(|| self.handle_request(message, chunks));
+        let is_key_closed = strongroom_token::take_closed_key_refusal();
         let (mut response, notice) = (Writer::with_prefix(frame::begin()), self.notice.take());
         let notice = notice.map(|notice| notice.encode());
         let mut write = |fields: &[(&str, &dyn Field)]| match &notice {
@@ -161,7 +162,10 @@ impl Connection<'_> {
                     || matches!(self.session.as_ref().map(LocalSession::current_login), Some(Ok(Some(_))));
                 let reasons =
                     if is_caused_by_caller_input(error) && logged_in() { reasons } else { Vec::new() };
-                write(&[("error", &error), ("reasons", &reasons)]);
+                match is_key_closed && error == Error::KeyFunctionNotPermitted {
+                    true => write(&[("error", &error), ("reasons", &reasons), ("closed", &true)]),
+                    false => write(&[("error", &error), ("reasons", &reasons)]),
+                }
             }
             Ok(Reply::Declined) => write(&[("declined", &true)]),
             Ok(Reply::SentAway) => {

@@ -3,6 +3,7 @@
 use strongroom_base::error::without_error_logging;
 use strongroom_client::pkcs11::function::Function;
 use strongroom_client::pkcs11::prefetch::format::{MAX_BATCH_LENGTH, encode_mechanisms};
+use strongroom_client::pkcs11::response::Trailer;
 use strongroom_client::protocol::{Request, Writer};
 use strongroom_crypto::guarded::heap;
 use strongroom_pkcs11::enabled_mechanisms;
@@ -13,6 +14,7 @@ use strongroom_token::session::Library;
 pub(crate) struct Prefetch {
     objects: Vec<(u64, Writer)>,
     mechanisms: Option<Vec<u8>>,
+    signature_length: Option<u64>,
 }
 
 impl Prefetch {
@@ -22,7 +24,7 @@ impl Prefetch {
         let (Some(handles), Some(&session_or_slot)) = (&request.prefetch, request.words.first()) else {
             return Prefetch::default();
         };
-        let objects = |objects| Prefetch { objects, mechanisms: None };
+        let objects = |objects| Prefetch { objects, ..Prefetch::default() };
         let gathered = without_error_logging(|| match function {
             Function::C_GetAttributeValue => {
                 // The objects are in memory twice: by themselves, and in the response.
@@ -32,18 +34,27 @@ impl Prefetch {
             Function::C_FindObjectsInit => library.prefetch_next_result(session_or_slot).map(objects),
             Function::C_GetMechanismList | Function::C_GetMechanismInfo => {
                 let mechanisms = encode_mechanisms(enabled_mechanisms(library, session_or_slot)?);
-                Ok(Prefetch { objects: Vec::new(), mechanisms: Some(mechanisms) })
+                Ok(Prefetch { mechanisms: Some(mechanisms), ..Prefetch::default() })
+            }
+            Function::C_SignInit => {
+                let signature_length = Some(library.signature_length(session_or_slot)? as u64);
+                Ok(Prefetch { signature_length, ..Prefetch::default() })
             }
             _ => Ok(Prefetch::default()),
         });
         gathered.unwrap_or_default()
     }
 
-    pub(crate) fn objects(&self) -> Vec<(u64, &[u8])> {
-        self.objects.iter().map(|(handle, encoded)| (*handle, encoded.written())).collect()
-    }
-
-    pub(crate) fn mechanisms(&self) -> Option<&[u8]> {
-        self.mechanisms.as_deref()
+    pub(crate) fn to_trailer(&self) -> Trailer<'_> {
+        Trailer {
+            prefetched_objects: self
+                .objects
+                .iter()
+                .map(|(handle, encoded)| (*handle, encoded.written()))
+                .collect(),
+            mechanisms: self.mechanisms.as_deref(),
+            signature_length: self.signature_length,
+            ..Trailer::default()
+        }
     }
 }

@@ -5,7 +5,7 @@ use super::callers::Caller;
 use super::clients::AdmittedClient;
 use super::prefetch::Prefetch;
 use super::reasons;
-use cryptoki_sys::{CK_RV, CKR_OK};
+use cryptoki_sys::{CK_RV, CKR_KEY_FUNCTION_NOT_PERMITTED, CKR_OK};
 use std::path::PathBuf;
 use strongroom_base::error::{Error, Result, with_reasons};
 use strongroom_client::pkcs11::function::Function;
@@ -13,7 +13,7 @@ use strongroom_client::pkcs11::response::{self, Trailer};
 use strongroom_client::protocol::{Request, Writer};
 use strongroom_pkcs11::remote::reply;
 use strongroom_token::session::application::Application;
-use strongroom_token::{SealedObject, Token, boot_id, idempotency};
+use strongroom_token::{SealedObject, Token, boot_id, idempotency, take_closed_key_refusal};
 
 pub(crate) struct RequestExecutor<'a> {
     application: &'a Application<'static>,
@@ -70,6 +70,7 @@ impl<'a> RequestExecutor<'a> {
                 self.application.run(|| reply(function, request, response))
             }),
         });
+        let has_refused_closed_key = take_closed_key_refusal();
         let (code, created) = (executed.0?, executed.1);
         self.pin_just_verified =
             code == CKR_OK && matches!(function, C_Login | C_LoginUser | C_SetPIN | C_InitPIN);
@@ -98,8 +99,8 @@ impl<'a> RequestExecutor<'a> {
                 reasons::filter_reasons_for_caller(self.client.caller(), &reasons)
             };
             let prefetch = Prefetch::gather(library, function, request);
-            let (prefetched_objects, mechanisms) = (prefetch.objects(), prefetch.mechanisms());
-            Trailer { status, objects: objects.collect(), reasons, prefetched_objects, mechanisms }
+            let is_key_closed = has_refused_closed_key && code == CKR_KEY_FUNCTION_NOT_PERMITTED;
+            Trailer { status, objects: objects.collect(), reasons, is_key_closed, ..prefetch.to_trailer() }
                 .write(response);
         }
         Ok(code)

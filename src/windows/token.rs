@@ -10,41 +10,32 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{self, Error};
 use strongroom_base::lock::locked;
-use strongroom_client::admin::{Calls, ConnectError, Connection, Placement};
-use strongroom_client::cluster::{Affinity, HostSelector};
+use strongroom_client::admin::{Calls, ConnectError, Connection, FailedAttempt, Placement, retry};
+use strongroom_client::cluster::{Affinity, HostIndex, HostSelector, MAX_OUTAGE_WAIT};
 use strongroom_crypto::Secret;
 use strongroom_model::config::{RemoteSlot, windows as windows_config};
 use strongroom_model::token::Role;
 use windows_sys::Win32::Foundation::*;
 use windows_sys::core::HRESULT;
 
-/// How long a call keeps retrying after hosts that were reachable have become unreachable.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
-/// The delay between two rounds of connection attempts.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The longest pause between two attempts. A program is waiting for the call.
+const MAX_PAUSE: Duration = Duration::from_millis(200);
 /// The maximum number of idle sessions in the pool.
 const MAX_IDLE_SESSIONS: usize = 16;
+
+type Attempt<T> = std::result::Result<T, FailedAttempt<HRESULT>>;
 
 /// The session pool for one remote slot and one PIN.
 pub(crate) struct Token {
     slot: RemoteSlot,
     pin: Option<String>,
     selector: Arc<HostSelector>,
-    /// The place of the host that the pool's sessions use.
-    host: Mutex<Option<usize>>,
+    /// The host that the pool's sessions use.
+    host: Mutex<Option<HostIndex>>,
     idle: Mutex<Vec<Connection>>,
-    /// The connection state. A thread holds this lock while it logs in, so that concurrent threads try a wrong password
-    /// only once.
-    state: Mutex<ConnectState>,
-}
-
-#[derive(Default)]
-struct ConnectState {
-    /// Set when a host accepts a connection, and cleared when all hosts stay unreachable for [`FAILOVER_TIMEOUT`].
-    was_reachable: bool,
-    /// Whether the token has rejected the password. If so, the password is not tried again, because repeated attempts
-    /// would lock the user out.
-    is_password_rejected: bool,
+    /// Whether the token has rejected the password. If so, it is not tried again, because repeated attempts would lock the
+    /// user out. A thread holds this lock while it logs in, so that concurrent threads try a wrong password only once.
+    is_password_rejected: Mutex<bool>,
 }
 
 /// Whether a call may be retried when the connection is lost and its outcome is unknown.
@@ -65,8 +56,8 @@ impl Token {
             return Ok(Arc::clone(known));
         }
         let selector = Arc::new(HostSelector::new(slot.clone(), Affinity::ConfiguredOrder));
-        let (host, idle, state) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let token = Arc::new(Token { slot, pin, selector, host, idle, state });
+        let (host, idle, is_password_rejected) = (Mutex::default(), Mutex::default(), Mutex::default());
+        let token = Arc::new(Token { slot, pin, selector, host, idle, is_password_rejected });
         pools.push(Arc::clone(&token));
         Ok(token)
     }
@@ -81,49 +72,56 @@ impl Token {
         self.slot.identity.as_deref()
     }
 
-    /// Runs `f` in an idle or new session. If the session is lost and `retry` allows it, runs `f` again in a new one.
+    /// Runs `f` in an idle or new session. If the session is lost and `policy` allows it, runs `f` again in a new one.
     pub(crate) fn run<T>(
         &self,
-        retry: RetryPolicy,
+        policy: RetryPolicy,
         f: impl Fn(&Connection) -> error::Result<T>,
     ) -> Result<T> {
-        let start_time = Instant::now();
-        loop {
-            let idle = self.take_idle_session();
-            let (was_idle, session) = (idle.is_some(), idle.map_or_else(|| self.connect(), Ok)?);
-            let place = session.place();
-            let (result, reasons) = error::with_reasons(|| f(&session));
-            self.record_move(&session, place);
-            reasons.into_iter().for_each(|(_, reason)| system::debug_log(reason));
-            // Treat an idle session that is no longer logged in as lost, because an officer may have ended its login.
-            let is_lost = session.is_closed() || was_idle && matches!(result, Err(Error::UserNotLoggedIn));
-            if is_lost {
-                locked(&self.idle).clear();
+        let mut first_failure = None;
+        let pause = |error, time| {
+            // After an outage of this length, the circuit breaker ends the attempts first.
+            let is_overdue = first_failure.get_or_insert_with(Instant::now).elapsed() > MAX_OUTAGE_WAIT;
+            if is_overdue {
+                return Some(Err(error));
             }
-            if is_lost && retry == RetryPolicy::Always && start_time.elapsed() < FAILOVER_TIMEOUT {
-                continue;
-            }
-            let mut idle = locked(&self.idle);
-            // After a PIN error, an operation may still be active and waiting for its context-specific login, so that
-            // session is not reused.
-            if !is_lost
-                && !matches!(result, Err(Error::PinIncorrect | Error::PinLocked))
-                && idle.len() < MAX_IDLE_SESSIONS
-            {
-                idle.push(session);
-            }
-            return result.map_err(to_hresult);
+            std::thread::sleep(MAX_PAUSE.min(time));
+            None
+        };
+        retry(|| self.attempt(policy, &f), pause)
+    }
+
+    fn attempt<T>(&self, policy: RetryPolicy, f: impl Fn(&Connection) -> error::Result<T>) -> Attempt<T> {
+        let idle = self.take_idle_session();
+        let (was_idle, session) = (idle.is_some(), idle.map_or_else(|| self.connect(), Ok)?);
+        let host = session.host();
+        let (result, reasons) = error::with_reasons(|| f(&session));
+        self.record_move(&session, host);
+        reasons.into_iter().for_each(|(_, reason)| system::debug_log(reason));
+        // Treat an idle session that is no longer logged in as lost, because an officer may have ended its login.
+        let is_lost = session.is_closed() || was_idle && matches!(result, Err(Error::UserNotLoggedIn));
+        // After a PIN error, an operation may still be waiting for its context-specific login.
+        let is_reusable = !matches!(result, Err(Error::PinIncorrect | Error::PinLocked));
+        let mut idle = locked(&self.idle);
+        if is_lost {
+            idle.clear();
+        } else if is_reusable && idle.len() < MAX_IDLE_SESSIONS {
+            idle.push(session);
         }
+        let is_repeated = is_lost && policy == RetryPolicy::Always;
+        // `f` may have ignored the error of a lost session.
+        let result = result.and_then(|value| if is_repeated { Err(Error::DeviceRemoved) } else { Ok(value) });
+        result.map_err(|error| FailedAttempt { error: to_hresult(error), is_permanent: !is_repeated })
     }
 
     /// Performs the context-specific login for the operation that was just started (CKA_ALWAYS_AUTHENTICATE).
     pub(crate) fn confirm(&self, session: &Connection) -> error::Result<()> {
         let (_, password) = self.credentials(session)?;
-        if locked(&self.state).is_password_rejected {
+        if *locked(&self.is_password_rejected) {
             return Err(Error::PinIncorrect);
         }
         let result = session.confirm(password);
-        locked(&self.state).is_password_rejected |= result == Err(Error::PinIncorrect);
+        *locked(&self.is_password_rejected) |= result == Err(Error::PinIncorrect);
         result
     }
 
@@ -132,49 +130,41 @@ impl Token {
     fn take_idle_session(&self) -> Option<Connection> {
         loop {
             let session = locked(&self.idle).pop()?;
-            let place = session.place();
-            if Some(place) == *locked(&self.host) && session.begin_task().is_ok() {
-                self.record_move(&session, place);
+            let host = session.host();
+            if Some(host) == *locked(&self.host) && session.begin_task().is_ok() {
+                self.record_move(&session, host);
                 return Some(session);
             }
         }
     }
 
-    /// Makes the pool follow a session that has moved away from the host in place `before`.
-    fn record_move(&self, session: &Connection, before: usize) {
-        if session.place() != before {
-            *locked(&self.host) = Some(session.place());
+    /// Makes the pool follow a session that has moved away from the host `before`.
+    fn record_move(&self, session: &Connection, before: HostIndex) {
+        if session.host() != before {
+            *locked(&self.host) = Some(session.host());
         }
     }
 
     /// Opens a session on the best host, which among equally good ones is the host that was used last.
-    fn connect(&self) -> Result<Connection> {
-        let mut state = locked(&self.state);
-        if state.is_password_rejected {
-            return Err(NTE_INCORRECT_PASSWORD);
+    fn connect(&self) -> Attempt<Connection> {
+        let mut is_password_rejected = locked(&self.is_password_rejected);
+        if *is_password_rejected {
+            return Err(FailedAttempt { error: NTE_INCORRECT_PASSWORD, is_permanent: true });
         }
-        let start_time = Instant::now();
-        loop {
-            match self.connect_and_log_in() {
-                Ok(session) => {
-                    *locked(&self.host) = Some(session.place());
-                    state.was_reachable = true;
-                    return Ok(session);
-                }
-                Err(ConnectError::Refused(error)) if error != Error::DeviceRemoved => {
-                    state.is_password_rejected = error == Error::PinIncorrect;
-                    return Err(to_hresult(error));
-                }
-                Err(error) => system::debug_log(format_args!("{}: {error:?}", self.slot.display_addresses())),
+        let start = Instant::now();
+        let session = self.connect_and_log_in().map_err(|cause| {
+            let is_permanent = cause.is_permanent(&self.selector);
+            if let (ConnectError::Refused(error), true) = (&cause, is_permanent) {
+                *is_password_rejected = *error == Error::PinIncorrect;
+                return FailedAttempt { error: to_hresult(*error), is_permanent };
             }
-            if !state.was_reachable || self.selector.is_revoked() || start_time.elapsed() >= FAILOVER_TIMEOUT
-            {
-                // Later calls fail without waiting, until a host is reachable again.
-                state.was_reachable = false;
-                return Err(self.unreachable_error());
-            }
-            std::thread::sleep(RETRY_INTERVAL);
-        }
+            system::debug_log(format_args!("{}: {cause:?}", self.slot.display_addresses()));
+            self.selector.record_outage(self.selector.hosts(), start);
+            FailedAttempt { error: self.unreachable_error(), is_permanent: !self.selector.is_worth_waiting() }
+        })?;
+        self.selector.record_success();
+        *locked(&self.host) = Some(session.host());
+        Ok(session)
     }
 
     /// Returns the error code for the case that no host could be reached.
@@ -187,9 +177,7 @@ impl Token {
     fn connect_and_log_in(&self) -> std::result::Result<Connection, ConnectError> {
         let placement = Placement::Best { preferred: *locked(&self.host) };
         let session = Connection::open_with(Arc::clone(&self.selector), placement, |_| Ok(()))?;
-        if self.selector.count() > 1 {
-            session.use_failover_timeout();
-        }
+        session.use_failover_timeout();
         if self.has_pin() {
             let (name, password) = self.credentials(&session).map_err(ConnectError::Refused)?;
             session.login(Role::User, name, password).map_err(ConnectError::Refused)?;

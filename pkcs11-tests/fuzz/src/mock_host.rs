@@ -103,7 +103,7 @@ fn success(request: &Request<'_>) -> Vec<u8> {
     let is_output = |one: &MemoryRegion<'_>| {
         one.content.is_none() && (one.length == 8 || one.length > 1 && !is_input(one.address))
     };
-    let outputs: Vec<_> = (0..).zip(&request.memory).filter(|(_, region)| is_output(region)).collect();
+    let outputs: Vec<_> = (0..).zip(request.memory.iter()).filter(|(_, region)| is_output(region)).collect();
     let mut response = Writer::default();
     response.word(CKR_OK);
     response.count(outputs.len());

@@ -139,11 +139,13 @@ fn recorded_requests() -> Vec<Vec<u8>> {
         let mut request = Request::read(&message).unwrap();
         match request.name {
             "C_InitToken" | "C_OpenSession" => return encode(&request),
-            "C_GetAttributeValue" | "C_DestroyObject" => request.words[1] = CREATED,
-            "C_SignInit" | "C_VerifyInit" | "C_EncryptInit" | "C_DecryptInit" => request.words[2] = CREATED,
+            "C_GetAttributeValue" | "C_DestroyObject" => request.words.to_mut()[1] = CREATED,
+            "C_SignInit" | "C_VerifyInit" | "C_EncryptInit" | "C_DecryptInit" => {
+                request.words.to_mut()[2] = CREATED
+            }
             _ => {}
         }
-        request.words[0] = SESSION;
+        request.words.to_mut()[0] = SESSION;
         encode(&Request { wants_trailer: true, idempotency_key: Some([7; 16]), ..request })
     };
     CONVERSATION.lines().filter_map(|line| line.strip_prefix("> ")).skip(1).map(with_placeholders).collect()

@@ -58,7 +58,7 @@ impl TargetHost {
     /// Returns the host that has the command's session, and keeps the session there.
     pub(crate) fn current(context: &mut Context) -> Result<TargetHost, Failure> {
         if let Some(connection) = context.session()?.connection().filter(|_| !context.interactive) {
-            connection.set_placement(Placement::Inspect(connection.place()));
+            connection.set_placement(Placement::Inspect(connection.host()));
         }
         Ok(TargetHost { member: None })
     }
@@ -151,10 +151,10 @@ impl Context {
 pub(super) fn connect_to_member(slot: &RemoteSlot, wanted: &str) -> Result<Rc<Session>, Failure> {
     let has_address =
         |address: &Address| address.host() == Some(wanted.strip_prefix("tls:").unwrap_or(wanted));
-    if let Some(place) = slot.service.iter().position(has_address) {
+    if let Some(index) = slot.service.iter().position(has_address) {
         let session =
-            retry_while_hung(|| Session::connect_with(&new_selector(slot), Placement::Inspect(place)));
-        return session.map(Rc::new).map_err(|cause| build_host_error(slot, &slot.service[place], &cause));
+            retry_while_hung(|| Session::connect_with(&new_selector(slot), Placement::Inspect(index)));
+        return session.map(Rc::new).map_err(|cause| build_host_error(slot, &slot.service[index], &cause));
     }
     let is_wanted =
         |member: &&MemberHost| member.name.as_deref() == Some(wanted) || has_address(&member.address);
@@ -189,11 +189,11 @@ fn connect_to_all(slot: &RemoteSlot, is_wanted: impl Fn(&MemberHost) -> bool) ->
 
 /// Connects to all hosts in parallel. A host that answers at several addresses is returned once.
 fn try_all_hosts(selector: &Arc<HostSelector>) -> Vec<MemberHost> {
-    let connected = crate::hosts::visit_all(selector, |place| {
-        let session = Session::connect_with(selector, Placement::Inspect(place));
+    let connected = crate::hosts::visit_all(selector, |index| {
+        let session = Session::connect_with(selector, Placement::Inspect(index));
         let described =
             session.and_then(|session| Ok((session.hosts().map_err(ConnectError::Refused)?, session)));
-        (selector.address(place), described)
+        (selector.address(index), described)
     });
     // The hosts that answer know the names of those that do not.
     let described = connected.iter().filter_map(|(_, described)| Some(&described.as_ref().ok()?.0));

@@ -30,7 +30,7 @@ impl Context {
         let Some(connection) = session.connection().filter(|_| self.is_requesting) else { return Ok(()) };
         if !self.requesting_sessions.iter().any(|begun| Rc::ptr_eq(begun, session)) {
             // The session must not move, because another host would carry out the act.
-            connection.set_placement(Placement::Inspect(connection.place()));
+            connection.set_placement(Placement::Inspect(connection.host()));
             send(connection, &BeginRequest {})?;
             self.requesting_sessions.push(Rc::clone(session));
         }

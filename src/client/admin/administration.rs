@@ -28,16 +28,6 @@ const MAX_REPORT_ITEMS: usize = 1_000_000;
 /// For how long after a change a host's denial counts. A host looks back for an hour; the rest allows for clock steps.
 const MAX_DENIABLE_AGE: Duration = Duration::from_secs(30 * 60);
 
-/// The beginning of the cause of a failure at a service that lacks a request or an argument.
-const UNSUPPORTED_CAUSE: &str = "it does not support";
-
-impl Failure {
-    /// Returns whether the request was not executed, because the service is too old for it.
-    pub fn is_unsupported(&self) -> bool {
-        self.problem().causes.iter().any(|cause| cause.starts_with(UNSUPPORTED_CAUSE))
-    }
-}
-
 /// Receives the chunks that a request sends before its report.
 pub type Sink<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
 
@@ -134,10 +124,10 @@ impl Connection {
                 Failure::new(format!("The service at {address} has answered `{command}`, but its report cannot be read."))
                     .next("check whether the command has taken effect, and install the same version here and on the hosts.")
             }
-            Err(Interruption::Unsupported(name)) => Failure::new(format!(
+            Err(Interruption::Unsupported(name)) => Failure::unsupported(format!(
                 "The service at {address} is too old for this `{command}` from a client; nothing was changed."
             ))
-            .because(format_args!("{UNSUPPORTED_CAUSE} {name:?}"))
+            .because(format_args!("it does not support {name:?}"))
             .next("upgrade Strongroom on that host and restart its service, or run the command on the host."),
             Err(Interruption::Lost(cause)) => Failure::new(format!(
                 "The connection to the service at {address} was lost, so the output of `{command}` is not complete."

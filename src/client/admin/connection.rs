@@ -7,7 +7,7 @@ use super::failover::{Interruption, Placement, RemoteSession};
 use super::opening::ConnectError;
 use super::requests::Effect;
 use crate::cluster::notice::Availability;
-use crate::cluster::{Affinity, HostSelector};
+use crate::cluster::{Affinity, HostIndex, HostSelector};
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,9 +41,9 @@ impl Connection {
         Arc::clone(&self.0.borrow().selector)
     }
 
-    /// The place of the session's current host in the selector.
-    pub fn place(&self) -> usize {
-        self.0.borrow().host.place
+    /// The session's current host.
+    pub fn host(&self) -> HostIndex {
+        self.0.borrow().host.index
     }
 
     pub fn address(&self) -> Address {
@@ -65,7 +65,7 @@ impl Connection {
         self.0.borrow().host.max_request_length
     }
 
-    /// Shortens the response timeout, for callers that can fail over to another host.
+    /// Shortens the response timeout if there is another host, for callers that can fail over.
     pub fn use_failover_timeout(&self) {
         self.0.borrow_mut().use_failover_timeout();
     }
@@ -104,23 +104,24 @@ impl Connection {
         self.0.borrow().is_closed
     }
 
+    /// Whether the latest `KeyFunctionNotPermitted` meant only that the key is not open at this host.
+    pub fn was_key_closed(&self) -> bool {
+        self.0.borrow().was_key_closed
+    }
+
     /// Whether a login has succeeded. Each connection has its own login state, so until then nobody is logged in.
     pub(super) fn has_login(&self) -> bool {
         self.0.borrow().has_login()
     }
 
     /// Sends a request and reads its response.
-    pub fn request<T: Field>(&self, name: &'static str, arguments: &[(&str, &dyn Field)]) -> Result<T> {
-        self.request_if_supported(name, arguments)?.ok_or_else(|| self.build_unknown_call_error(name))
+    pub(super) fn request<T: Field>(&self, request: Request) -> Result<T> {
+        let name = request.name;
+        self.request_if_supported(request)?.ok_or_else(|| self.build_unknown_call_error(name))
     }
 
     /// Like [`Connection::request`], but returns `None`, and logs nothing, if the service does not know the call.
-    pub(super) fn request_if_supported<T: Field>(
-        &self,
-        name: &'static str,
-        arguments: &[(&str, &dyn Field)],
-    ) -> Result<Option<T>> {
-        let request = Request::new(name, arguments);
+    pub(super) fn request_if_supported<T: Field>(&self, request: Request) -> Result<Option<T>> {
         self.check_length(&request)?;
         self.send(&[request])?;
         self.0.borrow_mut().receive()

@@ -8,11 +8,11 @@ mod streaming;
 
 pub(super) use streaming::Interruption;
 
-use super::calls::Request;
+use super::calls::{CallEffect, Request};
 use super::link::{self, Reply, take_value};
 use super::opening::{ACCEPTED_WHEN_OPENING, ConnectError, OpenHost};
 use crate::cluster::notice::Availability;
-use crate::cluster::{HostSelector, HostSet};
+use crate::cluster::{HostIndex, HostSelector, HostSet};
 use crate::transport::dial::ConnectionTimeouts;
 use crate::transport::health;
 use std::collections::VecDeque;
@@ -22,37 +22,6 @@ use std::time::{Duration, Instant};
 use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, Field};
 use strongroom_base::error::{Error, Result};
-
-/// The calls that leave nothing at a host, apart from a login.
-const STATELESS_CALLS: &[&str] = &[
-    "approvers",
-    "attributes",
-    "checks_certificate_dates",
-    "default_user_record",
-    "enrolment",
-    "find",
-    "has_others",
-    "hosts",
-    "info",
-    "is_certified",
-    "is_own",
-    "logged_in",
-    "login",
-    "logout",
-    "meant_versions",
-    "page",
-    "predecessor",
-    "public_halves",
-    "rules",
-    "second_factor",
-    "successor",
-    "user",
-    "usual_user",
-    "versions",
-];
-
-/// The calls that concern the session's own host, and are therefore sent there even if it is stale.
-const CALLS_ABOUT_THE_HOST: &[&str] = &["hosts", "logged_in", "logout", "rules", "unconfirmed_members"];
 
 /// How long a session that cannot move waits for the other hosts to turn stale too. When etcd fails, they do so at
 /// slightly different times.
@@ -65,12 +34,12 @@ const MAX_RESENDS: usize = 8;
 /// Which of a slot's hosts a session uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Placement {
-    /// The best host. `preferred` is a place in the selector, and decides among equally good hosts.
-    Best { preferred: Option<usize> },
-    /// The host in this place. The session is closed when that host is stale and another one is not.
-    At(usize),
-    /// The host in this place, even if it is stale. This is for reports on the host.
-    Inspect(usize),
+    /// The best host. `preferred` decides among equally good hosts.
+    Best { preferred: Option<HostIndex> },
+    /// This host. The session is closed when that host is stale and another one is not.
+    At(HostIndex),
+    /// This host, even if it is stale. This is for reports on the host.
+    Inspect(HostIndex),
 }
 
 enum Login {
@@ -91,6 +60,7 @@ pub(super) struct RemoteSession {
     /// The requests whose responses have not been read.
     unanswered: VecDeque<Request>,
     login: Login,
+    pub(super) was_key_closed: bool,
     /// Whether the current task has started an operation or made a change.
     has_host_state: bool,
     /// After an error the link is not used again, because a late response would be mistaken for the response to a later
@@ -105,9 +75,11 @@ impl RemoteSession {
         check_allocation: AllocationCheck,
     ) -> std::result::Result<RemoteSession, ConnectError> {
         let host = match placement {
-            Placement::Best { preferred } => OpenHost::best(&selector, preferred, 0, check_allocation)?,
-            Placement::At(place) | Placement::Inspect(place) => {
-                OpenHost::at(&selector, place, check_allocation)?
+            Placement::Best { preferred } => {
+                OpenHost::best(&selector, preferred, HostSet::NONE, check_allocation)?
+            }
+            Placement::At(index) | Placement::Inspect(index) => {
+                OpenHost::at(&selector, index, check_allocation)?
             }
         };
         let mut session = RemoteSession {
@@ -119,6 +91,7 @@ impl RemoteSession {
             accepted: Some(ACCEPTED_WHEN_OPENING),
             unanswered: VecDeque::new(),
             login: Login::None,
+            was_key_closed: false,
             has_host_state: false,
             is_closed: false,
         };
@@ -128,8 +101,10 @@ impl RemoteSession {
     }
 
     pub(super) fn use_failover_timeout(&mut self) {
-        self.health_check_timeout = ConnectionTimeouts::WITH_FAILOVER.health_check;
-        self.host.link.stream.set_health_check_timeout(self.health_check_timeout);
+        if self.selector.count() > 1 {
+            self.health_check_timeout = ConnectionTimeouts::WITH_FAILOVER.health_check;
+            self.host.link.stream.set_health_check_timeout(self.health_check_timeout);
+        }
     }
 
     pub(super) fn has_login(&self) -> bool {
@@ -146,9 +121,9 @@ impl RemoteSession {
     pub(super) fn begin_task(&mut self) -> Result<()> {
         self.has_host_state = false;
         self.check_usable()?;
-        let place = self.host.place;
+        let index = self.host.index;
         let is_fresh = self.host.link.notice.is_some() && self.availability() == Availability::Fresh;
-        if is_fresh || !self.selector.has_better_host(place) {
+        if is_fresh || !self.selector.has_better_host(index) {
             return Ok(());
         }
         match self.can_move() {
@@ -168,7 +143,7 @@ impl RemoteSession {
 
     /// Reads the response to the oldest unanswered request. Returns `None` if the host does not know the call.
     pub(super) fn receive<T: Field>(&mut self) -> Result<Option<T>> {
-        let (mut write_protected, mut closed_at): (HostSet, HostSet) = (0, 0);
+        let (mut write_protected, mut closed_at) = (HostSet::NONE, HostSet::NONE);
         for _ in 0..=MAX_RESENDS {
             let request =
                 self.unanswered.front().filter(|_| !self.is_closed).ok_or(Error::DeviceRemoved)?.clone();
@@ -187,18 +162,21 @@ impl RemoteSession {
             };
             // A host refuses changes from the moment that it loses etcd, some seconds before it counts as stale.
             if matches!(result, Err(Error::TokenWriteProtected)) && self.unanswered.len() == 1 {
-                write_protected |= 1 << self.host.place;
+                write_protected.insert(self.host.index);
+                self.selector.discover();
                 if self.move_away(write_protected, Availability::Stale)? {
                     self.resend()?;
                     continue;
                 }
             }
+            if matches!(result, Err(Error::KeyFunctionNotPermitted)) {
+                self.was_key_closed = self.host.link.closed_key_reason.is_some();
+            }
             // The key may be open at another host.
             if let Some(reason) = self.host.link.closed_key_reason.take() {
-                closed_at |= 1 << self.host.place;
-                if (closed_at.count_ones() as usize) < MAX_RESENDS
-                    && self.move_away(closed_at, Availability::Stale)?
-                {
+                closed_at.insert(self.host.index);
+                self.selector.discover();
+                if closed_at.len() < MAX_RESENDS && self.move_away(closed_at, Availability::Stale)? {
                     self.resend()?;
                     continue;
                 }
@@ -212,11 +190,11 @@ impl RemoteSession {
     }
 
     fn record_effect<T>(&mut self, request: Request, result: &Result<Option<T>>) {
-        match (request.name, result) {
-            ("login", Ok(_)) => self.login = Login::Repeatable(request),
-            ("logout", Ok(_)) => self.login = Login::None,
+        match (request.effect, result) {
+            (CallEffect::LogsIn, Ok(_)) => self.login = Login::Repeatable(request),
+            (CallEffect::LogsOut, Ok(_)) => self.login = Login::None,
             (_, Ok(None)) => {}
-            (name, _) => self.has_host_state |= !STATELESS_CALLS.contains(&name),
+            (effect, _) => self.has_host_state |= !effect.is_stateless(),
         }
     }
 
@@ -240,9 +218,9 @@ impl RemoteSession {
     }
 
     fn read<T: Field>(&mut self) -> io::Result<Reply<T>> {
-        let OpenHost { place, link, .. } = &mut self.host;
+        let OpenHost { index, link, .. } = &mut self.host;
         let reply = link.read(take_value)?;
-        self.selector.record_response(*place, &link.stream, link.notice);
+        self.selector.record_response(*index, &link.stream, link.notice);
         Ok(reply)
     }
 
@@ -258,9 +236,9 @@ impl RemoteSession {
 
     /// Repeats the unanswered requests at another host, if it does not matter whether this one has executed them.
     fn recover_from_loss(&mut self, error: &io::Error) -> Result<()> {
-        self.selector.record_failure(self.host.place, Duration::ZERO);
-        let is_repeatable = self.unanswered.iter().all(|request| STATELESS_CALLS.contains(&request.name));
-        if is_repeatable && self.move_away(1 << self.host.place, Availability::Refusing)? {
+        self.selector.record_failure(self.host.index, Duration::ZERO);
+        let is_repeatable = self.unanswered.iter().all(|request| request.effect.is_stateless());
+        if is_repeatable && self.move_away(HostSet::only(self.host.index), Availability::Refusing)? {
             return self.resend();
         }
         Err(self.close_after_loss(error))
@@ -269,7 +247,7 @@ impl RemoteSession {
     /// Leaves the host if it must not get these requests.
     fn check_host(&mut self, requests: &[Request]) -> Result<()> {
         self.check_usable()?;
-        let (availability, place) = (self.availability(), self.host.place);
+        let (availability, index) = (self.availability(), self.host.index);
         if availability == Availability::Refusing {
             return match self.move_to_better_host()? {
                 true => Ok(()),
@@ -281,8 +259,8 @@ impl RemoteSession {
         }
         if availability != Availability::Stale
             || matches!(self.placement, Placement::Inspect(_))
-            || requests.iter().all(|request| CALLS_ABOUT_THE_HOST.contains(&request.name))
-            || !self.selector.has_better_host(place)
+            || requests.iter().all(|request| request.effect.concerns_host())
+            || !self.selector.has_better_host(index)
         {
             return Ok(());
         }
@@ -292,7 +270,7 @@ impl RemoteSession {
         let deadline = Instant::now() + STALENESS_SKEW;
         while matches!(self.placement, Placement::Best { .. }) && Instant::now() < deadline {
             std::thread::sleep(SKEW_POLL_INTERVAL);
-            if !self.selector.has_better_host(place) {
+            if !self.selector.has_better_host(index) {
                 return Ok(());
             }
         }
@@ -305,8 +283,8 @@ impl RemoteSession {
             return Err(Error::DeviceRemoved);
         }
         self.selector.refresh();
-        if self.selector.may_use(self.host.place, &self.host.link.stream)
-            || self.move_away(0, Availability::Refusing)?
+        if self.selector.may_use(self.host.index, &self.host.link.stream)
+            || self.move_away(HostSet::NONE, Availability::Refusing)?
         {
             return Ok(());
         }
@@ -317,7 +295,7 @@ impl RemoteSession {
     /// What the host has reported, but at best stale if it has an older member list.
     fn availability(&self) -> Availability {
         let reported = self.host.link.availability();
-        if self.selector.is_behind(self.host.place) { reported.max(Availability::Stale) } else { reported }
+        if self.selector.is_behind(self.host.index) { reported.max(Availability::Stale) } else { reported }
     }
 
     fn can_move(&self) -> bool {
@@ -331,26 +309,27 @@ impl RemoteSession {
     /// left at this host.
     pub(super) fn restart_task_elsewhere(&mut self) -> Result<bool> {
         let had_host_state = std::mem::take(&mut self.has_host_state);
-        let has_moved = !self.is_closed && self.move_away(1 << self.host.place, Availability::Stale)?;
+        let has_moved =
+            !self.is_closed && self.move_away(HostSet::only(self.host.index), Availability::Stale)?;
         self.has_host_state = had_host_state && !has_moved;
         Ok(has_moved)
     }
 
     fn move_to_better_host(&mut self) -> Result<bool> {
         // Even a stale host is better than one with an older member list.
-        if self.selector.is_behind(self.host.place) && self.availability() == Availability::Stale {
-            return self.move_away(self.selector.places_behind(), Availability::Refusing);
+        if self.selector.is_behind(self.host.index) && self.availability() == Availability::Stale {
+            return self.move_away(self.selector.hosts_behind(), Availability::Refusing);
         }
         // A host that sends no notices has no state to compare with.
         let bound = self.host.link.notice.map_or(Availability::Stale, |notice| notice.availability);
-        self.move_away(1 << self.host.place, bound)
+        self.move_away(HostSet::only(self.host.index), bound)
     }
 
     /// Moves to a host outside `excluded` whose state is better than `bound`, and returns whether it did. If that host
     /// rejects the login, the session is closed: it may know of a lock or a new password.
     fn move_away(&mut self, excluded: HostSet, bound: Availability) -> Result<bool> {
         let excluded =
-            if bound <= Availability::Stale { excluded | self.selector.places_behind() } else { excluded };
+            if bound <= Availability::Stale { excluded | self.selector.hosts_behind() } else { excluded };
         let open = || OpenHost::best(&self.selector, None, excluded, self.check_allocation).ok();
         let Some(mut host) = self.can_move().then(open).flatten().filter(|host| host.availability() < bound)
         else {

@@ -194,8 +194,9 @@ fn decode_result<T>(
     }
     if let Some(error) = response.take::<Option<Error>>("error")? {
         let reasons: Option<Reasons> = response.take("reasons")?;
+        let is_flagged = response.take::<Option<bool>>("closed")? == Some(true);
         for (error, reason) in reasons.unwrap_or_default() {
-            if is_closed_key_reason(error, &reason) {
+            if is_closed_key_reason(is_flagged, error, &reason) {
                 *closed_key_reason = Some(reason);
             } else {
                 let _ = error.because(reason);

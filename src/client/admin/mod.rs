@@ -25,6 +25,7 @@ pub mod outdated;
 mod pipeline;
 pub mod report;
 pub mod requests;
+mod retry;
 mod rotation;
 mod session;
 pub mod wording;
@@ -39,6 +40,7 @@ pub use connection::Connection;
 pub use failover::Placement;
 pub use opening::{ConnectError, retry_while, retry_while_hung};
 pub use pipeline::{Operation, OperationInput};
+pub use retry::{FailedAttempt, retry};
 pub use rotation::decide_and_rotate;
 pub use session::{Backend, Session};
 

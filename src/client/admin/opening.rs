@@ -3,7 +3,7 @@
 use super::calls::Request;
 use super::link::{self, Link, Reply, take_value};
 use crate::cluster::notice::Availability;
-use crate::cluster::{HostSelector, HostSet};
+use crate::cluster::{HostIndex, HostSelector, HostSet};
 use crate::transport::dial::AddressChoice;
 use crate::transport::dns_cache::LookupUrgency;
 use crate::transport::health::{self, HungService};
@@ -90,8 +90,7 @@ pub fn retry_while<T>(connect: impl Fn() -> T, needs_hung_host: impl Fn(&T) -> b
 
 /// A link with an open session.
 pub(super) struct OpenHost {
-    /// The host's place in the selector.
-    pub(super) place: usize,
+    pub(super) index: HostIndex,
     pub(super) link: Link,
     /// The maximum request length, in bytes.
     pub(super) max_request_length: usize,
@@ -106,23 +105,23 @@ impl OpenHost {
     /// Opens a session at one host, and tells the selector the outcome.
     pub(super) fn at(
         selector: &HostSelector,
-        place: usize,
+        index: HostIndex,
         check_allocation: AllocationCheck,
     ) -> Result<OpenHost, ConnectError> {
         let started = Instant::now();
-        let opened = OpenHost::open(selector, place, check_allocation);
+        let opened = OpenHost::open(selector, index, check_allocation);
         if !matches!(opened, Ok(_) | Err(ConnectError::TooStale)) {
-            selector.record_failure(place, started.elapsed());
+            selector.record_failure(index, started.elapsed());
         }
         opened
     }
 
     fn open(
         selector: &HostSelector,
-        place: usize,
+        index: HostIndex,
         check_allocation: AllocationCheck,
     ) -> Result<OpenHost, ConnectError> {
-        let (address, has_connected) = (selector.address(place), Cell::new(false));
+        let (address, has_connected) = (selector.address(index), Cell::new(false));
         let (open, has_other_hosts) =
             (Request::new("open", &[("slot", &selector.slot().service_slot)]), selector.count() > 1);
         let greet = |stream: Stream| {
@@ -135,7 +134,7 @@ impl OpenHost {
             link::greet(stream, &requests)
         };
         let target = AddressChoice::Any(LookupUrgency::Urgent);
-        let stream = selector.connect(place, target, link::connection_timeouts(&address), greet);
+        let stream = selector.connect(index, target, link::connection_timeouts(&address), greet);
         let stream = stream.map_err(|error| {
             if has_connected.get() { error.into() } else { ConnectError::NoService(error) }
         })?;
@@ -145,7 +144,7 @@ impl OpenHost {
             reply => link.result_of(reply),
         };
         if opened != Err(Error::DeviceRemoved) {
-            selector.record_response(place, &link.stream, link.notice);
+            selector.record_response(index, &link.stream, link.notice);
         }
         if link.availability() == Availability::Refusing {
             return Err(ConnectError::TooStale);
@@ -155,33 +154,33 @@ impl OpenHost {
             && !link.stream.has_alpn()
             && matches!(link.read(take_value::<HostsInfo>)?, Reply::Executed(Ok(hosts)) if hosts.is_partitioned);
         link.set_time_limit(None)?;
-        Ok(OpenHost { place, link, max_request_length, is_partitioned })
+        Ok(OpenHost { index, link, max_request_length, is_partitioned })
     }
 
     /// Opens a session at the best host that accepts one, except for those in `excluded`. `preferred` decides among
     /// equally good hosts.
     pub(super) fn best(
         selector: &HostSelector,
-        preferred: Option<usize>,
+        preferred: Option<HostIndex>,
         mut excluded: HostSet,
         check_allocation: AllocationCheck,
     ) -> Result<OpenHost, ConnectError> {
         let (mut inferior, mut failures) = (Vec::new(), Vec::new());
-        while let Some(place) = selector.choose(excluded, |place| usize::from(Some(place) != preferred)) {
-            excluded |= 1 << place;
-            match OpenHost::at(selector, place, check_allocation) {
+        while let Some(index) = selector.choose(excluded, |index| usize::from(Some(index) != preferred)) {
+            excluded.insert(index);
+            match OpenHost::at(selector, index, check_allocation) {
                 Ok(host) if host.is_partitioned => inferior.push(host),
                 // The host's state may have been unknown when the selector chose it.
-                Ok(host) if host.availability() != Availability::Fresh && selector.has_better_host(place) => {
+                Ok(host) if host.availability() != Availability::Fresh && selector.has_better_host(index) => {
                     inferior.push(host);
                 }
                 Ok(host) => return Ok(host),
-                Err(error) => failures.push((place, error)),
+                Err(error) => failures.push((index, error)),
             }
         }
-        inferior.retain(|host| selector.may_use(host.place, &host.link.stream));
+        inferior.retain(|host| selector.may_use(host.index, &host.link.stream));
         inferior.into_iter().min_by_key(OpenHost::availability).ok_or_else(|| {
-            let failure = failures.into_iter().min_by_key(|(place, error)| (error.rank(), *place));
+            let failure = failures.into_iter().min_by_key(|(index, error)| (error.rank(), *index));
             failure.map_or(ConnectError::ConnectionRejected, |(_, error)| error)
         })
     }

@@ -7,13 +7,18 @@
 //! | `trust` | the hosts that a client trusts, and the rule by which it accepts a newer member list |
 //! | `notice` | what a host tells a client about its own state |
 //! | `host_state` | what a client knows about one host: its standing, its distance and its backoff |
+//! | `host_set` | names for hosts, and sets of them |
+//! | `outage` | the circuit breaker, for the time in which no host responds |
 //! | `table` | a slot's hosts and their ranking, as a function of state and time, without I/O |
 //! | `survey` | directory requests to many hosts at once |
 //! | `selector` | [`HostSelector`], through which every client chooses a host and connects to it |
+#![cfg_attr(windows, allow(dead_code, reason = "some of the table serves only the PKCS#11 library"))]
 
 pub mod directory;
+mod host_set;
 mod host_state;
 pub mod notice;
+mod outage;
 mod selector;
 mod survey;
 mod table;
@@ -21,11 +26,14 @@ mod table;
 mod testing;
 pub mod trust;
 
+pub(crate) use host_set::MAX_HOSTS;
+pub use host_set::{HostIndex, HostSet};
 pub use host_state::Standing;
+pub use outage::MAX_OUTAGE_WAIT;
 pub use selector::{HostReport, HostSelector, SurveyReport};
 #[cfg(unix)]
-pub(crate) use selector::{RegistryGuard, lock};
-pub use table::{Affinity, HostSet, MAX_PLACES, Membership};
+pub(crate) use selector::{HostView, RegistryGuard, lock};
+pub use table::{Affinity, Membership};
 
 /// The ALPN protocol name (RFC 7301) by which a client and a host agree to use the messages of this module. Older
 /// clients do not offer it, and older hosts do not select it.

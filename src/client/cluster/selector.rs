@@ -14,7 +14,8 @@ pub use surveying::{HostReport, SurveyReport};
 
 use super::host_state::{Standing, generate_random_u64};
 use super::notice::HostNotice;
-use super::table::{Affinity, HostSet, HostTable, Membership, places_in, set_of};
+use super::table::{Affinity, HostTable, Membership};
+use crate::cluster::{HostIndex, HostSet};
 use crate::transport::dns_cache;
 use crate::transport::identity::ClientIdentity;
 use crate::transport::stream::Stream;
@@ -41,8 +42,7 @@ pub(crate) fn lock() -> RegistryGuard {
     locked(&REGISTRY)
 }
 
-/// Chooses among a slot's hosts, and connects to them. Hosts are named by the indices of their places: the configured
-/// addresses come first, and learned ones follow.
+/// Chooses among a slot's hosts, and connects to them.
 ///
 /// Selectors whose configurations differ only in the slot ID share what they learn. A forked child must use
 /// [`HostSelector::for_child`].
@@ -57,12 +57,23 @@ pub struct HostSelector {
     survey_results: Mutex<SurveyResults>,
 }
 
+/// What the table says about one host at one moment.
+#[derive(Clone, Copy)]
+pub(crate) struct HostView {
+    pub host: HostIndex,
+    pub standing: Standing,
+    /// Whether another host may accept a call if this one fails.
+    pub can_fail_over: bool,
+    /// All hosts that the program avoids.
+    pub avoided: HostSet,
+}
+
 impl HostSelector {
     /// Reads the client's key and resolves the hosts' names now, before the process may drop its privileges or chroot.
     /// Errors are reported when a connection is needed.
     pub fn new(slot: RemoteSlot, affinity: Affinity) -> HostSelector {
         let index = register(&slot, Some(RemoteSlot { id: 0, ..slot.clone() }));
-        let selector = HostSelector::with_table(slot, affinity, index, true);
+        let selector = HostSelector::from_index(slot, affinity, index, true);
         let _ = selector.identity();
         selector.prepare()
     }
@@ -70,7 +81,7 @@ impl HostSelector {
     /// Creates a selector for an identity that is not in a file. It shares nothing with other selectors.
     pub fn with_identity(slot: RemoteSlot, identity: ClientIdentity) -> HostSelector {
         let index = register(&slot, None);
-        let selector = HostSelector::with_table(slot, Affinity::ConfiguredOrder, index, false);
+        let selector = HostSelector::from_index(slot, Affinity::ConfiguredOrder, index, false);
         selector.update(|table, now| table.adopt(identity, now));
         selector.prepare()
     }
@@ -78,12 +89,12 @@ impl HostSelector {
     /// Returns a selector for a forked child, which prefers another host than its siblings.
     pub fn for_child(&self) -> HostSelector {
         let child =
-            HostSelector::with_table(self.slot.clone(), self.affinity, self.index, self.reads_identity_file);
-        child.update(|table, _| table.assign_to_process(std::process::id()));
+            HostSelector::from_index(self.slot.clone(), self.affinity, self.index, self.reads_identity_file);
+        child.with_table(|table| table.assign_to_process(std::process::id()));
         child
     }
 
-    fn with_table(
+    fn from_index(
         slot: RemoteSlot,
         affinity: Affinity,
         index: usize,
@@ -94,34 +105,37 @@ impl HostSelector {
     }
 
     fn prepare(self) -> HostSelector {
-        self.update(|table, _| table.assign_to_process(std::process::id()));
+        self.with_table(|table| table.assign_to_process(std::process::id()));
         self.prefetch_names();
         self
     }
 
     fn prefetch_names(&self) {
-        dns_cache::prefetch(self.names(HostSet::MAX).iter().map(|(_, name)| name.as_str()));
-        if let Some(identity) = self.update(|table, _| table.identity.clone()) {
+        dns_cache::prefetch(self.names(HostSet::ALL).iter().map(|(_, name)| name.as_str()));
+        if let Some(identity) = self.with_table(|table| table.identity.clone()) {
             identity.resolved.iter().for_each(|(name, saved)| dns_cache::fall_back_to(name, saved));
         }
     }
 
-    /// The `HOST:PORT` of each of these places.
+    /// The `HOST:PORT` of each of these hosts.
     fn names(&self, hosts: HostSet) -> Vec<(usize, String)> {
-        self.update(|table, _| {
-            let name = |place: usize| Some((place, table.places[place].address.host()?.to_owned()));
-            places_in(hosts & table.occupied).filter_map(name).collect()
+        self.with_table(|table| {
+            let name = |host: HostIndex| Some((host, table.hosts[host].address.host()?.to_owned()));
+            (hosts & table.occupied).iter().filter_map(name).collect()
         })
     }
 
     /// Runs `f` on the slot's table, with the current time.
-    fn update<T>(&self, f: impl FnOnce(&mut HostTable, Instant) -> T) -> T {
-        let mut registry = lock();
-        f(&mut registry[self.index].table, Instant::now())
+    pub(crate) fn update<T>(&self, f: impl FnOnce(&mut HostTable, Instant) -> T) -> T {
+        self.with_table(|table| f(table, Instant::now()))
     }
 
-    /// Whether the slot is a Unix socket. There is then nothing to choose, and calls take no lock and read no clock.
-    fn is_socket(&self) -> bool {
+    pub(crate) fn with_table<T>(&self, f: impl FnOnce(&mut HostTable) -> T) -> T {
+        f(&mut lock()[self.index].table)
+    }
+
+    /// Whether the slot is a Unix socket. There is then nothing to choose.
+    pub(crate) fn is_socket(&self) -> bool {
         matches!(self.slot.service[..], [Address::Unix(_)])
     }
 
@@ -139,36 +153,36 @@ impl HostSelector {
         &self.slot
     }
 
-    /// The places that are in use now.
-    pub fn places(&self) -> HostSet {
-        if self.is_socket() { 1 } else { self.update(|table, _| table.occupied) }
+    /// The hosts that are in use now.
+    pub fn hosts(&self) -> HostSet {
+        self.with_table(|table| table.occupied)
     }
 
     pub fn count(&self) -> usize {
-        self.places().count_ones() as usize
+        self.hosts().len()
     }
 
-    /// The address of the place's current or last occupant. A place that was never used has the first address.
-    pub fn address(&self, place: usize) -> Address {
-        self.update(|table, _| table.places.get(place).unwrap_or(&table.places[0]).address.clone())
+    /// The address of an entry's current or last occupant. An entry that was never used has the first address.
+    pub fn address(&self, host: HostIndex) -> Address {
+        self.with_table(|table| table.hosts.get(host).unwrap_or(&table.hosts[0]).address.clone())
     }
 
-    /// All places, the best first.
+    /// All hosts, the best first.
     pub fn ranking(&self) -> Vec<usize> {
         self.update(|table, now| table.ranking(self.affinity, now))
     }
 
-    pub fn standing(&self, place: usize) -> Standing {
-        if self.is_socket() { Standing::Fresh } else { self.update(|table, now| table.standing(place, now)) }
+    pub fn standing(&self, host: HostIndex) -> Standing {
+        if self.is_socket() { Standing::Fresh } else { self.update(|table, now| table.standing(host, now)) }
     }
 
     /// Whether the host has an older member list than this client, while another responding host does not.
-    pub fn is_behind(&self, place: usize) -> bool {
+    pub fn is_behind(&self, host: HostIndex) -> bool {
         !self.is_socket()
             && self.update(|table, now| {
-                table.places.get(place).is_some_and(|host| host.state.is_behind())
-                    && places_in(table.occupied).any(|other| {
-                        let state = &table.places[other].state;
+                table.hosts.get(host).is_some_and(|entry| entry.state.is_behind())
+                    && table.occupied.iter().any(|other| {
+                        let state = &table.hosts[other].state;
                         state.is_responding()
                             && !state.is_behind()
                             && table.standing(other, now) != Standing::Failed
@@ -176,59 +190,93 @@ impl HostSelector {
             })
     }
 
-    /// The places for which [`HostSelector::is_behind`] holds.
-    pub(crate) fn places_behind(&self) -> HostSet {
-        set_of(places_in(self.places()).filter(|place| self.is_behind(*place)))
+    /// The hosts for which [`HostSelector::is_behind`] holds.
+    pub(crate) fn hosts_behind(&self) -> HostSet {
+        self.hosts().filter(|host| self.is_behind(host))
     }
 
-    /// The places whose standing is [`Standing::Failed`].
-    pub fn failed_places(&self) -> HostSet {
-        self.update(|table, now| {
-            set_of(places_in(table.occupied).filter(|place| table.standing(*place, now) == Standing::Failed))
-        })
+    /// The hosts whose standing is [`Standing::Failed`].
+    pub fn failed_hosts(&self) -> HostSet {
+        self.update(|table, now| table.occupied.filter(|host| table.standing(host, now) == Standing::Failed))
     }
 
     /// Whether no other host has a better standing, or the same standing and a much shorter distance.
-    pub fn is_among_best(&self, place: usize) -> bool {
-        self.is_socket() || self.update(|table, now| table.best(HostSet::MAX, 0, now) & 1 << place != 0)
+    pub fn is_among_best(&self, host: HostIndex) -> bool {
+        self.is_socket()
+            || self.update(|table, now| table.best(HostSet::ALL, HostSet::NONE, now).contains(host))
     }
 
-    /// Whether another host may accept a call if this one fails.
-    pub fn can_fail_over(&self, place: usize) -> bool {
-        !self.is_socket()
-            && self.update(|table, now| {
-                places_in(table.occupied & !(1 << place))
-                    .any(|other| table.standing(other, now) < Standing::Refusing)
+    pub(crate) fn view(&self, host: HostIndex) -> HostView {
+        if self.is_socket() {
+            return HostView {
+                host,
+                standing: Standing::Fresh,
+                can_fail_over: false,
+                avoided: HostSet::NONE,
+            };
+        }
+        self.update(|table, now| {
+            let mut others = table.occupied.without(host).iter();
+            let can_fail_over = others.any(|other| table.standing(other, now) < Standing::Refusing);
+            HostView { host, standing: table.standing(host, now), can_fail_over, avoided: table.avoided(now) }
+        })
+    }
+
+    /// Returns the best of these hosts, without a probe.
+    pub(crate) fn best_of(&self, hosts: HostSet) -> Option<HostIndex> {
+        self.update(|table, now| table.pick(hosts, HostSet::NONE, self.affinity, |_| 0, now))
+    }
+
+    /// Returns the best other host for a call that the `excluded` ones have refused. Before it gives up, it looks for new
+    /// members, and probes the hosts that have failed at least `probe_after` ago.
+    pub(crate) fn find_other_host(&self, excluded: HostSet, probe_after: Duration) -> Option<HostIndex> {
+        let best = || self.choose(excluded, |_| 0).filter(|host| self.standing(*host) != Standing::Failed);
+        let is_due = |host: HostIndex| {
+            self.update(|table, now| {
+                table.hosts[host].state.failed_at.is_none_or(|time| now >= time + probe_after)
             })
+        };
+        best().or_else(|| {
+            self.discover();
+            best().or_else(|| {
+                self.is_any_responding((self.failed_hosts() & !excluded).filter(is_due)).then(best)?
+            })
+        })
     }
 
-    /// Whether a request may be sent on a connection that was opened for this place. It may not if the host was removed,
-    /// this client was revoked, the place has a new occupant, or its name also leads to a better host.
-    pub fn may_use(&self, place: usize, stream: &Stream) -> bool {
+    /// Whether a host is out of sync while another is in a better state, so that even running work must leave it. This
+    /// may probe the other hosts.
+    pub(crate) fn must_leave(&self, host: HostIndex) -> bool {
+        matches!(self.standing(host), Standing::Stale | Standing::Refusing) && self.has_better_host(host)
+    }
+
+    /// Whether a request may be sent on a connection that was opened for this host. It may not if the host was removed,
+    /// this client was revoked, the entry has a new occupant, or its name also leads to a better host.
+    pub fn may_use(&self, host: HostIndex, stream: &Stream) -> bool {
         stream.host_key().zip(stream.peer()).is_none_or(|(key, peer)| {
-            lock()[self.index].table.may_use(place, stream.place_generation, key, peer)
+            lock()[self.index].table.may_use(host, stream.host_generation, key, peer)
         })
     }
 
     /// Records that the host has responded. `notice` is the latest one on this connection.
-    pub fn record_response(&self, place: usize, stream: &Stream, notice: Option<HostNotice>) {
+    pub fn record_response(&self, host: HostIndex, stream: &Stream, notice: Option<HostNotice>) {
         let Some((key, peer)) = stream.host_key().zip(stream.peer()) else { return };
         self.update(|table, now| {
-            if table.may_use(place, stream.place_generation, key, peer)
+            if table.may_use(host, stream.host_generation, key, peer)
                 && (notice.is_some() || !stream.has_alpn())
             {
-                table.places[place].peer = Some(peer);
-                table.record_key(place, *key, now);
-                table.record_response(place, notice, now);
+                table.hosts[host].peer = Some(peer);
+                table.record_key(host, *key, now);
+                table.record_response(host, notice, now);
             }
         });
     }
 
     /// Puts a host into backoff. `wasted` is the time that a call lost on it.
-    pub fn record_failure(&self, place: usize, wasted: Duration) {
+    pub fn record_failure(&self, host: HostIndex, wasted: Duration) {
         if !self.is_socket() {
             self.update(|table, now| {
-                table.places.get_mut(place).map(|host| host.state.record_failure(wasted, now))
+                table.hosts.get_mut(host).map(|entry| entry.state.record_failure(wasted, now))
             });
         }
     }
@@ -258,27 +306,27 @@ impl HostSelector {
 
     /// What the client knows about the cluster's members. `None` without an identity.
     pub fn membership(&self) -> Option<Membership> {
-        self.update(|table, _| table.identity.is_some().then(|| table.membership()))
+        self.with_table(|table| table.identity.is_some().then(|| table.membership()))
     }
 
     /// Returns the best host that is not `excluded`, after any survey or probe that is due. `load` decides among equally
     /// good hosts, and must not take a lock. If all hosts have failed, returns the one that failed longest ago.
     pub fn choose(&self, excluded: HostSet, load: impl Fn(usize) -> usize) -> Option<usize> {
         if self.is_socket() {
-            return (excluded & 1 == 0).then_some(0);
+            return (!excluded.contains(0)).then_some(0);
         }
         self.refresh();
-        let mut probed: HostSet = 0;
+        let mut probed = HostSet::NONE;
         loop {
             let (chosen, candidate) = self.update(|table, now| {
                 let (chosen, candidate) = table.choose(!excluded, self.affinity, &load, now)?;
-                let candidate = candidate.filter(|place| probed & 1 << place == 0);
-                candidate.into_iter().for_each(|place| table.places[place].state.claim_probe(now));
+                let candidate = candidate.filter(|host| !probed.contains(*host));
+                candidate.into_iter().for_each(|host| table.hosts[host].state.claim_probe(now));
                 Some((chosen, candidate))
             })?;
             let Some(candidate) = candidate else { return Some(chosen) };
             self.probe_candidate(candidate);
-            probed |= 1 << candidate;
+            probed.insert(candidate);
         }
     }
 
@@ -292,19 +340,19 @@ impl HostSelector {
 
     /// Whether a call that this host has declined should go elsewhere. The other hosts are probed first, because without
     /// etcd they all turn stale together, and the client should then keep its sessions here.
-    pub fn has_better_host(&self, place: usize) -> bool {
+    pub fn has_better_host(&self, host: HostIndex) -> bool {
         if self.is_socket() {
             return false;
         }
         self.survey_if_due();
         self.sweep_if_due(true);
-        let best = self.choose(0, |_| 0).unwrap_or(place);
+        let best = self.choose(HostSet::NONE, |_| 0).unwrap_or(host);
         self.update(|table, now| {
             let is_superseded = table
-                .places
-                .get(place)
-                .is_some_and(|host| host.peer.is_some() && host.peer == host.superseded_peer);
-            is_superseded || table.rank(best, now) < table.rank(place, now)
+                .hosts
+                .get(host)
+                .is_some_and(|entry| entry.peer.is_some() && entry.peer == entry.superseded_peer);
+            is_superseded || table.rank(best, now) < table.rank(host, now)
         })
     }
 }

@@ -5,7 +5,7 @@
 
 use super::directory::{DIRECTORY_REQUEST_BYTE, DirectoryResponse, MAX_DIRECTORY_LENGTH};
 use super::host_state::Standing;
-use super::table::{HostSet, MAX_PLACES, set_of};
+use crate::cluster::{HostIndex, HostSet, MAX_HOSTS};
 use crate::transport::identity::ClientIdentity;
 use crate::transport::polling::{CONNECTION_ATTEMPT_DELAY, ConnectAttempt, poll_until};
 use crate::transport::stream::{NO_SIGPIPE, Stream};
@@ -17,8 +17,8 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// The maximum number of IP addresses that a survey tries, beyond the first of each place.
-const MAX_ADDITIONAL_ADDRESSES: usize = MAX_PLACES;
+/// The maximum number of IP addresses that a survey tries, beyond the first of each host.
+const MAX_ADDITIONAL_ADDRESSES: usize = MAX_HOSTS;
 /// The maximum number of bytes that a survey reads from one connection, including the overhead of TLS.
 const MAX_RECEIVED_BYTES: usize = MAX_DIRECTORY_LENGTH + (64 << 10);
 
@@ -37,14 +37,14 @@ pub(super) struct Survey<'a> {
 }
 
 struct QueuedAddress {
-    place: usize,
+    host: HostIndex,
     address: SocketAddr,
     start: Instant,
 }
 
 /// A host that has completed the handshake, and has sent its directory unless it runs an older release.
 pub(super) struct Answer {
-    pub(super) place: usize,
+    pub(super) host: HostIndex,
     pub(super) address: SocketAddr,
     pub(super) key: PublicKey,
     pub(super) response: Option<DirectoryResponse>,
@@ -53,7 +53,7 @@ pub(super) struct Answer {
 }
 
 pub(super) struct Failure {
-    pub(super) place: usize,
+    pub(super) host: HostIndex,
     /// The host's key, if the failure came after the handshake.
     pub(super) key: Option<PublicKey>,
     pub(super) error: io::Error,
@@ -96,32 +96,32 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// Adds a place. Its IP addresses are tried one after another, with a delay (RFC 8305), until one leads to a host
+    /// Adds a host. Its IP addresses are tried one after another, with a delay (RFC 8305), until one leads to a host
     /// that is worth using.
-    pub(super) fn ask(&mut self, place: usize, mut addresses: Vec<SocketAddr>) {
+    pub(super) fn ask(&mut self, host: HostIndex, mut addresses: Vec<SocketAddr>) {
         addresses.truncate(1 + MAX_ADDITIONAL_ADDRESSES - self.additional_addresses);
         self.additional_addresses += addresses.len().saturating_sub(1);
         let delay = if self.asks_every_address { Duration::ZERO } else { CONNECTION_ATTEMPT_DELAY };
         let now = Instant::now();
-        let queue = |(address, turn)| QueuedAddress { place, address, start: now + delay * turn };
+        let queue = |(address, turn)| QueuedAddress { host, address, start: now + delay * turn };
         self.queued.extend(addresses.into_iter().zip(0..).map(queue));
     }
 
-    /// The places that may still answer.
+    /// The hosts that may still answer.
     pub(super) fn pending(&self) -> HostSet {
         self.progressing(Duration::MAX)
     }
 
-    /// The pending places, except those whose TCP connections have not been accepted within `connect_timeout`.
+    /// The pending hosts, except those whose TCP connections have not been accepted within `connect_timeout`.
     pub(super) fn progressing(&self, connect_timeout: Duration) -> HostSet {
         let running =
             self.running.iter().filter(|one| one.is_connected || one.since.elapsed() < connect_timeout);
-        set_of(running.map(|one| one.place).chain(self.queued.iter().map(|one| one.place)))
+        HostSet::of(running.map(|one| one.host).chain(self.queued.iter().map(|one| one.host)))
     }
 
-    /// The pending places whose hosts have already proved their keys.
+    /// The pending hosts that have already proved their keys.
     pub(super) fn pending_keys(&self) -> impl Iterator<Item = (usize, PublicKey)> {
-        self.running.iter().filter_map(|one| Some((one.place, one.key?)))
+        self.running.iter().filter_map(|one| Some((one.host, one.key?)))
     }
 
     /// Waits until a socket is ready or `until` is reached, and advances all exchanges as far as they can go.
@@ -130,7 +130,7 @@ impl<'a> Survey<'a> {
         for due in self.queued.extract_if(.., |one| one.start <= now).collect::<Vec<_>>() {
             match Exchange::start(&due, self.identity, self.service_slot) {
                 Ok(exchange) => self.running.push(exchange),
-                Err(error) => self.fail(Failure { place: due.place, key: None, error }),
+                Err(error) => self.fail(Failure { host: due.host, key: None, error }),
             }
         }
         let until = self.queued.iter().map(|one| one.start).fold(until, Instant::min);
@@ -142,36 +142,36 @@ impl<'a> Survey<'a> {
         let _ = poll_until(&mut sockets, Some(until));
         let ready: Vec<bool> = sockets.iter().map(|socket| !socket.revents().is_empty()).collect();
         // One arrival time serves all, so that the work for one host does not make the next one seem farther away.
-        let (arrival, mut settled) = (Instant::now(), 0);
+        let (arrival, mut settled) = (Instant::now(), HostSet::NONE);
         for (mut exchange, is_ready) in std::mem::take(&mut self.running).into_iter().zip(ready) {
-            let place = exchange.place;
+            let host = exchange.host;
             match if is_ready { exchange.advance(self.list_number, arrival) } else { Ok(None) } {
                 Ok(None) => self.running.push(exchange),
                 Ok(Some((key, response))) => {
                     let answer = exchange.into_answer(key, response);
                     match answer.standing(self.list_number) {
                         Standing::Fresh | Standing::Legacy if !self.asks_every_address => {
-                            settled |= 1 << place
+                            settled.insert(host)
                         }
-                        _ => self.start_next_address(place),
+                        _ => self.start_next_address(host),
                     }
                     self.answers.push(answer);
                 }
-                Err(error) => self.fail(Failure { place, key: exchange.key, error }),
+                Err(error) => self.fail(Failure { host, key: exchange.key, error }),
             }
         }
-        let is_open = |place: usize| settled & (1 as HostSet) << place == 0;
-        self.running.retain(|one| is_open(one.place));
-        self.queued.retain(|one| is_open(one.place));
+        let is_open = |host: HostIndex| !settled.contains(host);
+        self.running.retain(|one| is_open(one.host));
+        self.queued.retain(|one| is_open(one.host));
     }
 
     fn fail(&mut self, failure: Failure) {
-        self.start_next_address(failure.place);
+        self.start_next_address(failure.host);
         self.failures.push(failure);
     }
 
-    fn start_next_address(&mut self, place: usize) {
-        if let Some(next) = self.queued.iter_mut().find(|one| one.place == place) {
+    fn start_next_address(&mut self, host: HostIndex) {
+        if let Some(next) = self.queued.iter_mut().find(|one| one.host == host) {
             next.start = Instant::now();
         }
     }
@@ -179,7 +179,7 @@ impl<'a> Survey<'a> {
 
 /// The TCP connection, the TLS handshake and the directory request for one IP address.
 struct Exchange {
-    place: usize,
+    host: HostIndex,
     attempt: ConnectAttempt,
     tls: ClientConnection,
     is_connected: bool,
@@ -216,7 +216,7 @@ type Outcome = (PublicKey, Option<DirectoryResponse>);
 impl Exchange {
     fn start(target: &QueuedAddress, identity: &ClientIdentity, service_slot: u64) -> io::Result<Exchange> {
         Ok(Exchange {
-            place: target.place,
+            host: target.host,
             // The survey has its own deadlines, and ignores that of the attempt.
             attempt: ConnectAttempt::start(target.address, Duration::ZERO)?,
             tls: tls::create_client_connection(AcceptedKeys::Any, Some(identity), service_slot)?,
@@ -293,8 +293,8 @@ impl Exchange {
     }
 
     fn into_answer(self, key: PublicKey, response: Option<DirectoryResponse>) -> Answer {
-        let Exchange { place, attempt, tls, round_trip_time, .. } = self;
-        Answer { place, address: attempt.address, key, response, round_trip_time, connection: (attempt, tls) }
+        let Exchange { host, attempt, tls, round_trip_time, .. } = self;
+        Answer { host, address: attempt.address, key, response, round_trip_time, connection: (attempt, tls) }
     }
 }
 

@@ -1,8 +1,8 @@
 //! Everything that a process knows about one slot's hosts. This module does no I/O and reads no clock.
 //!
-//! Each address occupies a *place*, whose index is stable, so that sessions and bit sets can name it. Configured
-//! addresses keep their places for good. A learned address gives up its place with its member, and the place that has
-//! been vacant longest is used next. Its generation then changes, which invalidates the connections of the last occupant.
+//! Each address has an entry whose index is stable, so that sessions and sets can name it. Configured addresses keep their
+//! entries for good. A learned address gives up its entry with its member, and the entry that has been vacant longest is
+//! used next. Its generation then changes, which invalidates the connections of the last occupant.
 
 mod membership;
 mod ranking;
@@ -15,7 +15,9 @@ pub use ranking::Affinity;
 use super::directory::MemberAddress;
 use super::host_state::{HostState, MIN_BACKOFF, Standing};
 use super::notice::HostNotice;
+use super::outage::CircuitBreaker;
 use super::trust::TrustedHosts;
+use crate::cluster::{HostIndex, HostSet, MAX_HOSTS};
 use crate::transport::identity::ClientIdentity;
 use crate::transport::tls::PublicKey;
 use std::net::SocketAddr;
@@ -24,33 +26,16 @@ use std::time::{Duration, Instant};
 use strongroom_model::Id;
 use strongroom_model::config::{Address, RemoteSlot};
 
-/// The maximum number of addresses that a slot uses at one time, configured and learned.
-pub const MAX_PLACES: usize = HostSet::BITS as usize;
-
-/// A set of a slot's places: one bit for each index.
-pub type HostSet = u32;
-
 /// The number of directory digests that a client remembers. Hosts that lag behind each other have different ones.
-const MAX_KNOWN_DIGESTS: usize = 2 * MAX_PLACES;
+const MAX_KNOWN_DIGESTS: usize = 2 * MAX_HOSTS;
 /// How long the member list counts as current after a survey of all hosts.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a program avoids a host that lacks its changes, or cannot restore its login.
+const AVOIDANCE_TIME: Duration = Duration::from_secs(30);
 /// The longest interval between two measurements of the hosts' distances.
 const MAX_MEASUREMENT_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The indices in a set, in ascending order.
-pub(super) fn places_in(mut set: HostSet) -> impl Iterator<Item = usize> + Clone {
-    std::iter::from_fn(move || {
-        let place = (set != 0).then(|| set.trailing_zeros() as usize)?;
-        set &= set - 1;
-        Some(place)
-    })
-}
-
-pub(super) fn set_of(places: impl IntoIterator<Item = usize>) -> HostSet {
-    places.into_iter().fold(0, |set, place| set | 1 << place)
-}
-
-pub(super) struct Place {
+pub(super) struct HostEntry {
     pub(super) address: Address,
     pub(super) generation: u64,
     pub(super) state: HostState,
@@ -60,21 +45,21 @@ pub(super) struct Place {
     pub(super) peer: Option<SocketAddr>,
     /// An IP address that should be left, because another address of the same name leads to a better host.
     pub(super) superseded_peer: Option<SocketAddr>,
-    /// This process's order among equal places.
+    /// This process's order among equal hosts.
     weight: u64,
     vacant_since: Option<Instant>,
 }
 
-pub(super) struct HostTable {
-    pub(super) places: Vec<Place>,
-    /// The places that are not vacant.
+pub(crate) struct HostTable {
+    pub(super) hosts: Vec<HostEntry>,
+    /// The entries that are not vacant.
     pub(super) occupied: HostSet,
     configured_count: usize,
     uses_discovery: bool,
-    /// A random number that forked children inherit, and the process that the order of places was chosen for.
+    /// A random number that forked children inherit, and the process that the order of hosts was chosen for.
     random_offset: u64,
     process_id: u32,
-    preferred: usize,
+    preferred: HostIndex,
 
     /// The identity file, as it was last read.
     pub(super) identity: Option<Arc<ClientIdentity>>,
@@ -88,13 +73,20 @@ pub(super) struct HostTable {
     member_addresses: Vec<MemberAddress>,
     pub(super) is_revoked: bool,
 
+    pub(crate) breaker: CircuitBreaker,
+    /// Healthy hosts that cannot serve this program, and until when. They must not count as failed, or the program would
+    /// fall back to a stale host.
+    avoided: (HostSet, Instant),
+    /// The hosts that have closed a connection, and have not been asked since.
+    pub(crate) disconnected: HostSet,
+
     pub(super) first_survey: FirstSurvey,
     /// The earliest time of the next survey.
     pub(super) next_survey: Instant,
     /// When all hosts were last surveyed.
     pub(super) last_confirmation: Instant,
     known_digests: Vec<u64>,
-    /// The places that have announced a directory which the client has not read.
+    /// The hosts that have announced a directory which the client has not read.
     pub(super) unread_directories: HostSet,
     /// When all hosts were last probed together, and how long after that their distances are measured again.
     last_sweep: Option<Instant>,
@@ -114,8 +106,8 @@ pub(super) enum FirstSurvey {
 impl HostTable {
     pub(super) fn new(slot: &RemoteSlot, random_offset: u64, now: Instant) -> HostTable {
         let mut table = HostTable {
-            places: Vec::new(),
-            occupied: 0,
+            hosts: Vec::new(),
+            occupied: HostSet::NONE,
             configured_count: slot.service.len(),
             uses_discovery: slot.discovery,
             random_offset,
@@ -128,11 +120,14 @@ impl HostTable {
             dropped_keys: Vec::new(),
             member_addresses: Vec::new(),
             is_revoked: false,
+            breaker: CircuitBreaker::default(),
+            avoided: (HostSet::NONE, now),
+            disconnected: HostSet::NONE,
             first_survey: FirstSurvey::Due,
             next_survey: now,
             last_confirmation: now,
             known_digests: Vec::new(),
-            unread_directories: 0,
+            unread_directories: HostSet::NONE,
             last_sweep: None,
             next_measurement: now + MIN_BACKOFF,
             measurement_interval: MIN_BACKOFF,
@@ -143,12 +138,13 @@ impl HostTable {
         table
     }
 
-    /// Gives an address a place. Returns `None` if all are occupied.
+    /// Gives an address an entry. Returns `None` if all are occupied.
     fn occupy(&mut self, address: Address, key: Option<PublicKey>, state: HostState) -> Option<usize> {
-        let longest_vacant = places_in(!self.occupied)
-            .min_by_key(|index| self.places.get(*index).and_then(|place| place.vacant_since))?;
-        let place = Place {
-            generation: self.places.get(longest_vacant).map_or(0, |place| place.generation + 1),
+        let longest_vacant = (!self.occupied)
+            .iter()
+            .min_by_key(|index| self.hosts.get(*index).and_then(|host| host.vacant_since))?;
+        let host = HostEntry {
+            generation: self.hosts.get(longest_vacant).map_or(0, |host| host.generation + 1),
             weight: self.weight_of(&address),
             address,
             state,
@@ -157,30 +153,44 @@ impl HostTable {
             superseded_peer: None,
             vacant_since: None,
         };
-        match self.places.get_mut(longest_vacant) {
-            Some(vacant) => *vacant = place,
-            None => self.places.push(place),
+        match self.hosts.get_mut(longest_vacant) {
+            Some(vacant) => *vacant = host,
+            None => self.hosts.push(host),
         }
-        self.occupied |= 1 << longest_vacant;
+        self.occupied.insert(longest_vacant);
         Some(longest_vacant)
+    }
+
+    pub(crate) fn avoided(&self, now: Instant) -> HostSet {
+        if now < self.avoided.1 { self.avoided.0 } else { HostSet::NONE }
+    }
+
+    pub(crate) fn set_avoided(&mut self, hosts: HostSet, now: Instant) {
+        self.avoided = (hosts, now + AVOIDANCE_TIME);
     }
 
     pub(super) fn is_trusted(&self, key: &PublicKey) -> bool {
         self.trusted.keys.contains(key)
     }
 
-    /// Whether requests may be sent on a connection that was opened for this generation of the place.
-    pub(super) fn may_use(&self, place: usize, generation: u64, key: &PublicKey, peer: SocketAddr) -> bool {
+    /// Whether requests may be sent on a connection that was opened for this generation of the entry.
+    pub(super) fn may_use(
+        &self,
+        host: HostIndex,
+        generation: u64,
+        key: &PublicKey,
+        peer: SocketAddr,
+    ) -> bool {
         let is_current =
-            |place: &Place| place.generation == generation && place.superseded_peer != Some(peer);
-        !self.is_revoked && self.is_trusted(key) && self.places.get(place).is_some_and(is_current)
+            |host: &HostEntry| host.generation == generation && host.superseded_peer != Some(peer);
+        !self.is_revoked && self.is_trusted(key) && self.hosts.get(host).is_some_and(is_current)
     }
 
     /// Records a response on an authenticated connection. A host of an older release sends no notice.
-    pub(super) fn record_response(&mut self, place: usize, notice: Option<HostNotice>, now: Instant) {
-        self.places[place].state.record_response(notice.map(|notice| notice.availability).into(), now);
+    pub(super) fn record_response(&mut self, host: HostIndex, notice: Option<HostNotice>, now: Instant) {
+        self.hosts[host].state.record_response(notice.map(|notice| notice.availability).into(), now);
         if notice.is_some_and(|notice| !self.is_known_digest(notice.directory_digest)) {
-            self.unread_directories |= 1 << place;
+            self.unread_directories.insert(host);
         }
     }
 
@@ -196,15 +206,15 @@ impl HostTable {
         }
     }
 
-    /// The places whose directories the client should request now.
+    /// The hosts whose directories the client should request now.
     pub(super) fn due_directories(&self, now: Instant) -> HostSet {
         // A short-lived program with a single host never pays for the request, unless that host sends it elsewhere.
-        let is_urgent = |place: usize| {
-            self.first_survey == FirstSurvey::Skipped && self.standing(place, now) != Standing::Fresh
+        let is_urgent = |host: HostIndex| {
+            self.first_survey == FirstSurvey::Skipped && self.standing(host, now) != Standing::Fresh
         };
-        let unread = places_in(self.unread_directories & self.occupied);
-        let is_due = |place: usize| now >= self.next_survey + self.places[place].state.survey_backoff(now);
-        set_of(unread.filter(|place| is_due(*place) || is_urgent(*place)))
+        let unread = (self.unread_directories & self.occupied).iter();
+        let is_due = |host: HostIndex| now >= self.next_survey + self.hosts[host].state.survey_backoff(now);
+        HostSet::of(unread.filter(|host| is_due(*host) || is_urgent(*host)))
     }
 
     /// Whether it is time to ask a majority again. Otherwise a removed host could keep its clients for good, by claiming
@@ -213,9 +223,9 @@ impl HostTable {
         self.trusted.keys.len() > 1 && now >= self.last_confirmation + CONFIRMATION_INTERVAL
     }
 
-    /// The places that may lead to a member.
+    /// The addresses that may lead to a member.
     pub(super) fn possible_members(&self) -> HostSet {
-        set_of(places_in(self.occupied).filter(|place| !self.is_obsolete(*place)))
+        self.occupied.filter(|host| !self.is_obsolete(host))
     }
 
     /// Measures the hosts' distances soon, and then at growing intervals.
@@ -223,30 +233,30 @@ impl HostTable {
         (self.next_measurement, self.measurement_interval) = (now + MIN_BACKOFF, MIN_BACKOFF);
     }
 
-    /// Returns the places that a sweep (a brief probe of all hosts at once) should cover now, and its timeout. A sweep
+    /// Returns the hosts that a sweep (a brief probe of all hosts at once) should cover now, and its timeout. A sweep
     /// looks for a fresh host each second while there is none, and now and then measures the distances.
     pub(super) fn claim_sweep(&mut self, is_declined: bool, now: Instant) -> Option<(HostSet, Duration)> {
         if self.last_sweep.is_some_and(|last| now < last + MIN_BACKOFF) {
             return None;
         }
-        let best = places_in(self.occupied).map(|place| self.standing(place, now)).min()?;
+        let best = self.occupied.iter().map(|host| self.standing(host, now)).min()?;
         let needs_fresh_host =
             is_declined || matches!(best, Standing::Draining | Standing::Stale | Standing::Refusing);
         if !needs_fresh_host && (now < self.next_measurement || best > Standing::Legacy) {
             return None;
         }
-        let places = places_in(self.possible_members());
-        let times = places.clone().filter_map(|place| self.places[place].state.round_trip_time());
+        let hosts = self.possible_members().iter();
+        let times = hosts.clone().filter_map(|host| self.hosts[host].state.round_trip_time());
         let (hosts, reach) = if needs_fresh_host {
-            (set_of(places), times.max())
+            (HostSet::of(hosts), times.max())
         } else {
             self.measurement_interval = (self.measurement_interval * 2).min(MAX_MEASUREMENT_INTERVAL);
             self.next_measurement = now + self.measurement_interval;
-            let alive = places.filter(|place| self.places[*place].state.failed_at.is_none());
-            if alive.clone().count() < 2 || alive.clone().all(|place| self.is_certainly_near(place)) {
+            let alive = hosts.filter(|host| self.hosts[*host].state.failed_at.is_none());
+            if alive.clone().count() < 2 || alive.clone().all(|host| self.is_certainly_near(host)) {
                 return None;
             }
-            (set_of(alive), times.min())
+            (HostSet::of(alive), times.min())
         };
         self.last_sweep = Some(now);
         Some((hosts, 2 * ranking::near_limit(reach.unwrap_or_default())))

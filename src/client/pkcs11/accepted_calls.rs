@@ -1,4 +1,4 @@
-//! What the service has accepted so far: Init calls, their output lengths, and the destruction of unwrapped keys. From
+//! What the service has accepted so far: Init calls, their output lengths, and the destruction of data keys. From
 //! this record, `deferral` concludes that the service would accept a similar call in any session of the slot.
 //!
 //! The record never authorizes anything. The service checks each deferred call when it arrives, before any key is used.
@@ -13,11 +13,11 @@ use std::collections::{BTreeMap, VecDeque};
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::Template;
 
-/// The maximum number of keys with accepted Init calls, and of unwrapped keys whose template is remembered.
+/// The maximum number of keys with accepted Init calls, and of data keys whose template is remembered.
 const MAX_KEYS: usize = 1024;
 const MAX_INITS_PER_KEY: usize = 8;
 const MAX_LENGTHS_PER_INIT: usize = 8;
-const MAX_UNWRAP_TEMPLATES: usize = 64;
+const MAX_TEMPLATES: usize = 64;
 
 /// The arguments of a `C_*Init` call that decide whether the service accepts it.
 #[derive(Clone, PartialEq, Eq)]
@@ -30,10 +30,11 @@ pub struct InitArguments {
     pub key: CK_OBJECT_HANDLE,
 }
 
-/// The arguments of a C_UnwrapKey call that decide what the new AES key may do. Keys that were unwrapped with equal
-/// arguments differ only in value, size, label and ID. Of those, an Init call can depend only on the size.
+/// The arguments of C_UnwrapKey or C_GenerateKey that decide what a new AES session key, a *data key*, may do. Keys with
+/// equal arguments differ only in value, size, label and ID. Of those, an Init call can depend only on the size.
 #[derive(Clone, PartialEq, Eq)]
-pub struct UnwrapArguments {
+pub struct DataKeyArguments {
+    /// CK_INVALID_HANDLE for a generated key.
     pub unwrapping_key: CK_OBJECT_HANDLE,
     /// The template without CKA_LABEL and CKA_ID.
     pub template: Template,
@@ -47,8 +48,8 @@ enum KeyGroup {
     Untracked { generation: u64, handle: u64 },
     /// One session object, or else one token object: their handles are higher.
     Handle(u64),
-    /// The session keys that were unwrapped with the [`UnwrapTemplate`] of this number.
-    Unwrapped(u64),
+    /// The data keys with the [`DataKeyTemplate`] of this number.
+    DataKeys(u64),
 }
 
 /// The state of the keys and of the login to which the record applies. While the program has a session, it
@@ -80,9 +81,9 @@ pub(crate) struct AcceptedInit {
     lengths: VecDeque<(OutputQuery, u64)>,
 }
 
-struct UnwrapTemplate {
+struct DataKeyTemplate {
     number: u64,
-    arguments: UnwrapArguments,
+    arguments: DataKeyArguments,
     /// Whether the service has destroyed a key with this template. The unwrapping key can forbid that.
     is_destroyable: bool,
 }
@@ -91,9 +92,9 @@ struct UnwrapTemplate {
 pub(crate) struct AcceptedCalls {
     epoch: Epoch,
     inits: BTreeMap<KeyGroup, VecDeque<AcceptedInit>>,
-    templates: VecDeque<UnwrapTemplate>,
-    /// The template numbers of unwrapped session keys, by handle.
-    unwrapped: BTreeMap<u64, u64>,
+    templates: VecDeque<DataKeyTemplate>,
+    /// The template numbers of data keys, by handle.
+    data_keys: BTreeMap<u64, u64>,
 }
 
 /// Appends an item to a queue of at most `limit` items, and drops the oldest if necessary.
@@ -104,7 +105,7 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, limit: usize, item: T) {
     queue.push_back(item);
 }
 
-/// Returns whether a mechanism accepts AES keys of every size. The client does not know the size of an unwrapped key.
+/// Returns whether a mechanism accepts AES keys of every size. The client does not know the size of a data key.
 fn accepts_every_aes_size(mechanism: CK_MECHANISM_TYPE) -> bool {
     mechanism::find(mechanism).is_ok_and(|row| row.sizes.0 <= 16 && row.sizes.1 >= 32)
 }
@@ -138,26 +139,26 @@ impl AcceptedCalls {
         self.epoch
     }
 
-    pub(crate) fn record_unwrapped_key(&mut self, handle: u64, arguments: UnwrapArguments) {
+    pub(crate) fn record_data_key(&mut self, handle: u64, arguments: DataKeyArguments) {
         let known = self.templates.iter().find(|template| template.arguments == arguments);
         let number = known.map(|template| template.number).unwrap_or_else(|| {
             let number = self.templates.back().map_or(0, |last| last.number + 1);
-            let template = UnwrapTemplate { number, arguments, is_destroyable: false };
-            push_bounded(&mut self.templates, MAX_UNWRAP_TEMPLATES, template);
+            let template = DataKeyTemplate { number, arguments, is_destroyable: false };
+            push_bounded(&mut self.templates, MAX_TEMPLATES, template);
             number
         });
-        if self.unwrapped.len() >= MAX_KEYS {
-            self.unwrapped.pop_first();
+        if self.data_keys.len() >= MAX_KEYS {
+            self.data_keys.pop_first();
         }
-        self.unwrapped.insert(handle, number);
+        self.data_keys.insert(handle, number);
     }
 
-    fn template_of(&mut self, handle: u64) -> Option<&mut UnwrapTemplate> {
-        let number = *self.unwrapped.get(&handle)?;
+    fn template_of(&mut self, handle: u64) -> Option<&mut DataKeyTemplate> {
+        let number = *self.data_keys.get(&handle)?;
         self.templates.iter_mut().find(|template| template.number == number)
     }
 
-    /// Returns whether the service has destroyed another key with the template of this unwrapped key.
+    /// Returns whether the service has destroyed another key with the template of this data key.
     pub(crate) fn is_destroyable(&mut self, handle: u64) -> bool {
         self.template_of(handle).is_some_and(|template| template.is_destroyable)
     }
@@ -166,7 +167,7 @@ impl AcceptedCalls {
         if let Some(template) = self.template_of(handle) {
             template.is_destroyable = true;
         }
-        self.unwrapped.remove(&handle);
+        self.data_keys.remove(&handle);
         self.inits.remove(&KeyGroup::Handle(handle));
     }
 }
@@ -187,9 +188,9 @@ impl ClientSlotState {
         if is_session_object(handle) && !self.objects.contains(handle) {
             return KeyGroup::Untracked { generation, handle };
         }
-        let template = self.accepted_calls().unwrapped.get(&handle);
+        let template = self.accepted_calls().data_keys.get(&handle);
         let template = template.filter(|_| accepts_every_aes_size(arguments.mechanism));
-        template.map_or(KeyGroup::Handle(handle), |number| KeyGroup::Unwrapped(*number))
+        template.map_or(KeyGroup::Handle(handle), |number| KeyGroup::DataKeys(*number))
     }
 
     /// Returns the earlier Init call that shows that the service accepts these arguments, if there is one.
@@ -220,8 +221,8 @@ impl ClientSlotState {
     /// Forgets the accepted Init calls of one key.
     pub(crate) fn forget_accepted_inits(&mut self, handle: u64) {
         let untracked = KeyGroup::Untracked { generation: self.generation, handle };
-        let unwrapped = self.accepted.unwrapped.get(&handle).map(|number| KeyGroup::Unwrapped(*number));
-        for group in [untracked, KeyGroup::Handle(handle)].into_iter().chain(unwrapped) {
+        let data_keys = self.accepted.data_keys.get(&handle).map(|number| KeyGroup::DataKeys(*number));
+        for group in [untracked, KeyGroup::Handle(handle)].into_iter().chain(data_keys) {
             self.accepted.inits.remove(&group);
         }
     }
@@ -244,12 +245,12 @@ mod tests {
             for mechanism in 0..=MAX_INITS_PER_KEY {
                 state.record_accepted_init(init(key, mechanism), (OperationStatus::default(), true), 0);
             }
-            let arguments = UnwrapArguments { unwrapping_key: key as u64, template: Template::new() };
-            state.accepted_calls().record_unwrapped_key(key as u64, arguments);
+            let arguments = DataKeyArguments { unwrapping_key: key as u64, template: Template::new() };
+            state.accepted_calls().record_data_key(key as u64, arguments);
         }
-        let AcceptedCalls { inits, templates, unwrapped, .. } = &state.accepted;
+        let AcceptedCalls { inits, templates, data_keys, .. } = &state.accepted;
         assert_eq!(inits.values().map(VecDeque::len).sum::<usize>(), MAX_KEYS * MAX_INITS_PER_KEY);
-        assert_eq!((templates.len(), unwrapped.len()), (MAX_UNWRAP_TEMPLATES, MAX_KEYS));
+        assert_eq!((templates.len(), data_keys.len()), (MAX_TEMPLATES, MAX_KEYS));
         assert!(state.accepted_init(&init(2 * MAX_KEYS - 1, MAX_INITS_PER_KEY)).is_some());
         assert!(state.accepted_init(&init(2 * MAX_KEYS - 1, 0)).is_none());
     }

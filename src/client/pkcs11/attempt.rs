@@ -4,6 +4,7 @@
 //! The round trip contains these requests, in order: deferred destructions, cancellations of stale operations, the
 //! replay of the call's operation, the call itself, and its follow-up request.
 
+use crate::cluster::HostIndex;
 use crate::pkcs11::accepted_calls::Epoch;
 use crate::pkcs11::connection::{CallError, CallOptions};
 use crate::pkcs11::deferral::Observation;
@@ -25,9 +26,12 @@ use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 
+/// Room for the deferred Init call that precedes most calls, in bytes.
+const DEFERRED_INIT_LENGTH: usize = 256;
+
 /// The state of one round trip: the requests that precede the call, and the responses received so far.
+#[derive(Default)]
 struct RoundTrip {
-    check_allocation: AllocationCheck,
     /// The handles of the keys whose deferred destruction this round trip carries.
     destructions: Vec<u64>,
     confirmed_destructions: usize,
@@ -48,31 +52,14 @@ struct RoundTrip {
     /// to replay the call after a failover, and compare the responses.
     body: Vec<u8>,
     objects: Vec<ReportedObject>,
+    signature_length: Option<u64>,
+    /// Whether the host has begun an encryption with an all-zero IV, instead of replacing that IV.
+    uses_zero_iv: bool,
     /// The host's reason, if the call failed because its key is not open there.
     closed_key_reason: Option<String>,
 }
 
 impl RoundTrip {
-    fn new(check_allocation: AllocationCheck) -> RoundTrip {
-        RoundTrip {
-            check_allocation,
-            destructions: Vec::new(),
-            confirmed_destructions: 0,
-            cancellations: 0,
-            cancelled: None,
-            replay: OperationReplay::default(),
-            generation: 0,
-            epoch: Epoch::default(),
-            received: 0,
-            code: CKR_OK,
-            has_trailer: false,
-            status: None,
-            body: Vec::new(),
-            objects: Vec::new(),
-            closed_key_reason: None,
-        }
-    }
-
     /// Returns the number of requests that precede the replay.
     fn cleanup_count(&self) -> usize {
         self.destructions.len() + self.cancellations
@@ -84,6 +71,7 @@ impl RoundTrip {
         message: Result<&[u8]>,
         (call, request): (&mut Call<'_>, &[u8]),
         deliver: OutputCallback<'_>,
+        check_allocation: AllocationCheck,
     ) -> Result<()> {
         self.received += 1;
         if self.received <= self.destructions.len() {
@@ -101,9 +89,12 @@ impl RoundTrip {
             (Ordering::Less, Err(error)) => {
                 self.replay.mark_failed(self.replay.expected[index].0, error.code())
             }
-            (Ordering::Equal, Ok(message)) => {
-                self.receive_call_response(&Response::parse(message)?, (call, request), deliver)?
-            }
+            (Ordering::Equal, Ok(message)) => self.receive_call_response(
+                &Response::parse(message)?,
+                (call, request),
+                deliver,
+                check_allocation,
+            )?,
             (Ordering::Equal, Err(error)) => self.code = error.code(),
             (Ordering::Greater, message) => call.follow_up_response = message?.to_vec(),
         }
@@ -115,6 +106,7 @@ impl RoundTrip {
         response: &Response<'_>,
         (call, request): (&Call<'_>, &[u8]),
         deliver: OutputCallback<'_>,
+        check_allocation: AllocationCheck,
     ) -> Result<()> {
         /// The maximum length in bytes of a response that the client keeps to verify a later replay. A longer response
         /// implies a request that is too long to be recorded for replay.
@@ -127,12 +119,21 @@ impl RoundTrip {
         self.closed_key_reason = response.closed_key_reason();
         (self.code, self.has_trailer) = (response.code, response.trailer.is_some());
         self.status = response.trailer.as_ref().and_then(|trailer| trailer.status);
+        self.signature_length = response.trailer.as_ref().and_then(|trailer| trailer.signature_length);
+        self.uses_zero_iv = call.has_zero_iv && self.code == CKR_OK && response.output().next().is_none();
+        if self.code == CKR_HOST_MEMORY && !self.has_trailer {
+            let _ = Error::HostMemory.because(format_args!(
+                "the service has discarded a request of {} bytes, which exceeds its request_mib or its free memory: \
+                 pass the data in smaller parts",
+                request.len()
+            ));
+        }
         let stays_active = self.status.is_none_or(|status| status.active != 0);
         if call.affects_operations && stays_active && response.body.len() <= MAX_JOURNALED_RESPONSE_LENGTH {
             self.body = response.body.to_vec();
         }
         if response.code == CKR_OK && matches!(call.function.class(), Class::Create | Class::Change) {
-            self.objects = ReportedObject::from_response(call, request, response, self.check_allocation);
+            self.objects = ReportedObject::from_response(call, request, response, check_allocation);
         }
         Ok(())
     }
@@ -147,14 +148,14 @@ impl Slot {
         deliver: OutputCallback<'_>,
     ) -> AttemptResult<CK_RV> {
         let _busy = self.hosts.track_call(route.host);
-        let mut exchange = RoundTrip::new(self.check_allocation);
+        let mut exchange = RoundTrip::default();
         let mut messages = Writer::default();
-        messages.reserve(call.request.input_length(), self.check_allocation)?;
+        messages.reserve(call.request.input_length() + DEFERRED_INIT_LENGTH, self.check_allocation)?;
         let (to, first_argument) = match call.session {
             Some(number) => self.prepare_session(call, (number, route), &mut exchange, &mut messages)?,
             None => (Destination::Host(route.host), self.config.service_slot),
         };
-        let machine = self.hosts.machine(route.host);
+        let machine = (route.host, self.hosts.pools[route.host].peer());
         call.request.was_sent_elsewhere = call.interrupted.iter().any(|other| *other != machine);
         let start = messages.written().len();
         call.request.write(&mut messages);
@@ -177,7 +178,7 @@ impl Slot {
         };
         let own = &messages.written()[own];
         let result = self.hosts.call(to, options, (messages.written(), count), |message| {
-            exchange.receive_response(message, (call, own), deliver)
+            exchange.receive_response(message, (call, own), deliver, self.check_allocation)
         });
         if !exchange.destructions.is_empty() {
             let are_confirmed = exchange.confirmed_destructions == exchange.destructions.len();
@@ -196,13 +197,18 @@ impl Slot {
         let code = exchange.replay.error_code_if_replay_failed(call).unwrap_or(exchange.code);
         if let Some(reason) = exchange.closed_key_reason.take() {
             if code == CKR_KEY_FUNCTION_NOT_PERMITTED
-                && self.redirect_from_closed_key(call, route.host, exchange.replay.operations)?
+                && let Some(other_host) =
+                    self.redirect_from_closed_key(call, route.host, exchange.replay.operations)?
             {
-                return Ok(code);
+                return Err(CallError::ClosedKey { other_host });
             }
             let _ = Error::KeyFunctionNotPermitted.because(reason);
         }
+        let uses_zero_iv = exchange.uses_zero_iv;
         self.update_state_from_round_trip(call, route.host, (exchange, own), result.write_token);
+        if let Some(number) = call.session.filter(|_| uses_zero_iv) {
+            self.claim_zero_iv(number, call.request.words[2])?;
+        }
         if call.function == Function::C_DestroyObject && code == CKR_OK && call.uses_session_object {
             self.forget_object(call.request.words[1], call.application);
         }
@@ -256,9 +262,11 @@ impl Slot {
             exchange.cancelled = (stale != 0).then_some(RemoteSession { stale, ..remote });
         }
         exchange.destructions = state.destructions.write_requests(call, remote.application, messages);
-        for request in build_cancel_requests(stale) {
-            request.write(messages);
-            exchange.cancellations += 1;
+        if stale != 0 {
+            for request in build_cancel_requests(stale) {
+                request.write(messages);
+                exchange.cancellations += 1;
+            }
         }
         if call.affects_operations {
             exchange.replay = session.operations.write_replay(call, messages);
@@ -271,7 +279,7 @@ impl Slot {
     fn update_state_from_round_trip(
         &self,
         call: &mut Call<'_>,
-        host: usize,
+        host: HostIndex,
         (exchange, message): (RoundTrip, &[u8]),
         write_token: Vec<u8>,
     ) {
@@ -284,7 +292,7 @@ impl Slot {
         }
         let created =
             objects.first().map(|object| object.handle).filter(|_| call.function.class() == Class::Create);
-        call.has_created_session_object = created.is_some();
+        call.leaves_keys_unchanged |= created.is_some();
         if code == CKR_OK && matches!(call.function.class(), Class::Create | Class::Change) {
             state.store_objects(call, objects, has_trailer);
         }
@@ -295,8 +303,16 @@ impl Slot {
             &CallResponse { code, message, body: &body, status, generation },
         );
         let has_replay_failed = replay.failed != 0;
-        let seen =
-            Observation { epoch, generation, code, has_replay_failed, has_trailer, body: &body, created };
+        let seen = Observation {
+            epoch,
+            generation,
+            code,
+            has_replay_failed,
+            has_trailer,
+            body: &body,
+            created,
+            signature_length: exchange.signature_length,
+        };
         state.learn_from_response(call, &seen);
     }
 }
@@ -306,7 +322,7 @@ impl ClientSlotState {
     fn update_session(
         &mut self,
         call: &Call<'_>,
-        host: usize,
+        host: HostIndex,
         replay: &OperationReplay,
         response: &CallResponse<'_>,
     ) {

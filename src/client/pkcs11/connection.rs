@@ -8,10 +8,9 @@ mod pooled;
 mod state;
 
 use crate::cluster::notice::Availability;
-use crate::cluster::{HostSelector, MAX_PLACES};
-use crate::pkcs11::outage::CircuitBreaker;
+use crate::cluster::{HostIndex, HostSelector, HostSet, MAX_HOSTS};
 use crate::transport::dial::{AddressChoice, ConnectionTimeouts};
-use crate::transport::dns_cache::{self, LookupUrgency};
+use crate::transport::dns_cache::LookupUrgency;
 use dialing::AcquiredConnection;
 use pooled::{PooledConnection, Reply};
 use rustix::net::{SendFlags, send};
@@ -33,17 +32,15 @@ const MAX_EARLY_REQUESTS_LENGTH: usize = 4 << 10;
 const SHORT_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the index of the host that holds `application` (this client's sessions and login on one server). The host
-/// index is the application number modulo `MAX_PLACES`.
+/// index is the application number modulo `MAX_HOSTS`.
 pub(crate) fn host_index_of_application(application: u64) -> usize {
-    application as usize % MAX_PLACES
+    application as usize % MAX_HOSTS
 }
 
 pub(crate) struct ConnectionPool {
     selector: Arc<HostSelector>,
-    breaker: CircuitBreaker,
-    /// The host's index, which is its place in the selector. Another host may take over that place.
-    host: usize,
-    is_socket: bool,
+    /// Another host may take over this index.
+    host: HostIndex,
     check_allocation: AllocationCheck,
     state: Mutex<PoolState>,
     /// Signalled when a connection becomes free, a connection attempt finishes, or the service loses this client's
@@ -58,6 +55,8 @@ pub(crate) enum CallError {
     ApplicationEnded,
     /// The host has this availability, and has executed none of the requests.
     Declined(Availability),
+    /// The call's key is not open at this host, but may be at another.
+    ClosedKey { other_host: HostIndex },
     /// The service is unreachable. Nothing was sent.
     Unreachable(Error),
     /// The connection failed after the request was sent, so the service may have executed it.
@@ -121,15 +120,12 @@ impl ConnectionPool {
     /// Creates the connection pool for the host with this index.
     pub(crate) fn new(
         selector: &Arc<HostSelector>,
-        breaker: &CircuitBreaker,
-        host: usize,
+        host: HostIndex,
         check_allocation: AllocationCheck,
     ) -> ConnectionPool {
         ConnectionPool {
             selector: Arc::clone(selector),
-            breaker: breaker.clone(),
             host,
-            is_socket: !selector.slot().uses_tls(),
             check_allocation,
             state: Mutex::new(PoolState::new(host)),
             changed: Condvar::new(),
@@ -140,23 +136,15 @@ impl ConnectionPool {
         self.selector.address(self.host)
     }
 
-    /// Whether the service is on this machine: its address is a Unix socket, or resolves only to loopback addresses.
-    pub(crate) fn is_local(&self) -> bool {
-        self.address()
-            .host()
-            .is_none_or(|host| dns_cache::cached_addresses(host).iter().all(|one| one.ip().is_loopback()))
-    }
-
     /// Reports to the circuit breaker that the service is unresponsive. `since` is when the client began to wait for
     /// it.
     fn report_failure(&self, since: Instant) {
-        let candidates = self.selector.places() & !self.selector.failed_places();
-        self.breaker.record_failure((self.host, candidates), since, self.is_local());
+        self.selector.record_outage(HostSet::only(self.host), since);
     }
 
     /// Whether anything may be sent on a connection. Nothing may once its host has been removed from the cluster.
     fn may_use(&self, connection: &PooledConnection) -> bool {
-        self.is_socket || self.selector.may_use(self.host, &connection.stream)
+        self.selector.may_use(self.host, &connection.stream)
     }
 
     /// Returns false if the pool's idle connections may no longer be used.
@@ -164,16 +152,9 @@ impl ConnectionPool {
         locked(&self.state).idle.first().is_none_or(|connection| self.may_use(connection))
     }
 
-    /// Tells the selector that the host has responded on this connection, and what it has said about itself.
-    fn record_response(&self, connection: &PooledConnection) {
-        if !self.is_socket {
-            self.selector.record_response(self.host, &connection.stream, connection.notice);
-        }
-    }
-
     /// Checks whether the service is reachable. If a TLS host has no connection yet, `connect` must make a call to it,
     /// and return whether it responded.
-    pub(crate) fn is_reachable(&self, options: CallOptions, connect: impl FnOnce() -> bool) -> bool {
+    pub(crate) fn is_reachable(&self, connect: impl FnOnce() -> bool) -> bool {
         let (is_known, has_logged_failure) = {
             let mut state = locked(&self.state);
             state.idle.retain(|connection| {
@@ -184,14 +165,16 @@ impl ConnectionPool {
         if is_known {
             return true;
         }
-        if !self.is_socket {
+        if !self.selector.is_socket() {
             // Only a full handshake shows whether the host accepts this client.
             return connect();
         }
         let (address, start, target) =
             (self.address(), Instant::now(), AddressChoice::Any(LookupUrgency::Urgent));
-        let Err(error) = self.selector.connect(self.host, target, self.timeouts(false, options), Ok) else {
-            self.breaker.record_accepted_connection();
+        let Err(error) =
+            self.selector.connect(self.host, target, self.timeouts(false, CallOptions::default()), Ok)
+        else {
+            self.selector.with_table(|table| table.breaker.record_accepted_connection());
             return true;
         };
         // Log the connection failure now. A program that finds no token in the slot usually makes no further call, so
@@ -231,7 +214,7 @@ impl ConnectionPool {
         batch: Batch<'_>,
         on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> std::result::Result<CallOutcome, CallError> {
-        let is_socket = self.is_socket;
+        let is_socket = self.selector.is_socket();
         // If a new connection fails, its requests are sent again on another one. At a Unix socket, only the response to
         // the greeting shows that the peer is a Strongroom service, and waiting for it costs little.
         let is_repeatable = options.is_repeatable || application.is_none() && !options.at_most_once;
@@ -261,8 +244,8 @@ impl ConnectionPool {
             self.report_failure(connection.stream.unresponsive_since().unwrap_or_else(Instant::now));
             CallError::OutcomeUnknown(lost)
         })?;
-        self.breaker.record_success();
-        self.record_response(&connection);
+        self.selector.record_success();
+        self.selector.record_response(self.host, &connection.stream, connection.notice);
         lease.release(connection, options.keeps_login && is_socket);
         match reply {
             Reply::Executed { write_token } => Ok(CallOutcome { application: number, write_token }),
@@ -292,7 +275,7 @@ impl ConnectionPool {
             return self.mark_application_lost(number);
         }
         if !connection.has_abandoned_response {
-            self.record_response(&connection);
+            self.selector.record_response(self.host, &connection.stream, connection.notice);
         }
         lease.release(connection, false);
     }
@@ -304,7 +287,7 @@ impl ConnectionPool {
         let mut state = locked(&self.state);
         let has_single_idle_connection = matches!(&state.idle[..], [only] if !only.has_abandoned_response)
             && state.in_use + state.connecting == 0;
-        if self.is_socket || !state.is_current(number) || !has_single_idle_connection {
+        if self.selector.is_socket() || !state.is_current(number) || !has_single_idle_connection {
             return false;
         }
         let Some(mut connection) = state.take_idle(CallOptions::default(), 0) else { return false };

@@ -4,7 +4,7 @@
 //! * An Init call, or a call that adds input to a digest, signature or verification, is sent with its operation's next
 //!   call.
 //! * A length query is never sent.
-//! * The destruction of an unwrapped key is sent with the next call (see `destruction`).
+//! * The destruction of a data key is sent with the next call (see `destruction`).
 //!
 //! Only another process or the passing of a date could make the answer wrong. The operation's next call then returns
 //! the error. Deferred calls are sent before the program itself changes or destroys their key.
@@ -49,6 +49,7 @@ pub(crate) struct Observation<'a> {
     pub body: &'a [u8],
     /// The handle of a session object that the call created.
     pub created: Option<u64>,
+    pub signature_length: Option<u64>,
 }
 
 impl Call<'_> {
@@ -122,8 +123,11 @@ impl ClientSlotState {
             if status.active != 0 {
                 self.record_accepted_init(arguments.clone(), (status, seen.has_trailer), seen.generation);
             }
-        } else if let (Some(arguments), Some(handle)) = (&call.unwrap, seen.created) {
-            self.accepted.record_unwrapped_key(handle, arguments.clone());
+            if let Some((length, accepted)) = seen.signature_length.zip(self.accepted_init(arguments)) {
+                accepted.record_length(OutputQuery::Fixed, length);
+            }
+        } else if let (Some(arguments), Some(handle)) = (&call.data_key, seen.created) {
+            self.accepted.record_data_key(handle, arguments.clone());
         } else if call.function == Function::C_DestroyObject {
             self.accepted.record_destruction(call.request.words[1]);
         } else if let Some((arguments, query)) = self.classify_length_query(call)
@@ -138,9 +142,9 @@ impl ClientSlotState {
     /// Records that a call which creates or changes objects, or logs in, has ended with this result.
     pub(crate) fn record_possible_key_change(&mut self, call: &Call<'_>, returned: Result<CK_RV>) {
         self.generation += 1;
-        // A session object that comes or goes affects no other key, and the record notices that it is gone.
+        // A session object that goes affects no other key, and the record notices that it is gone.
         let destroys = call.function == Function::C_DestroyObject && call.uses_session_object;
-        if returned != Ok(CKR_OK) || !(destroys || call.has_created_session_object) {
+        if returned != Ok(CKR_OK) || !(destroys || call.leaves_keys_unchanged) {
             self.accepted.reset();
         }
     }
@@ -182,7 +186,7 @@ impl Slot {
         let mut message = Writer::default();
         message.reserve(call.request.input_length(), self.check_allocation)?;
         call.request.write(&mut message);
-        operations.defer(call, accepted.map(|(status, _)| status), message.written());
+        operations.defer(call, accepted.map(|(status, _)| status), message.into_bytes());
         Ok(true)
     }
 

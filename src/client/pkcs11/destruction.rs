@@ -1,4 +1,4 @@
-//! Deferred destruction of unwrapped session keys, which saves envelope encryption a round trip.
+//! Deferred destruction of data keys, which saves envelope encryption a round trip.
 //!
 //! The client forgets the key and its sealed copy at once, so no recovery brings it back. The host gets the
 //! C_DestroyObject in front of the program's next call. Threads use separate connections, and can overtake each other.

@@ -2,16 +2,16 @@
 //! form.
 
 use crate::cluster;
-use crate::pkcs11::outage;
-use crate::transport::dns_cache;
-use std::sync::MutexGuard;
+use crate::transport::{dns_cache, liveness};
+use std::sync::{MutexGuard, Weak};
 use strongroom_base::descriptors;
+use strongroom_base::lock::locked;
 
 pub struct ForkGuard {
     _hosts: cluster::RegistryGuard,
     _descriptors: MutexGuard<'static, Vec<descriptors::Descriptor>>,
     _names: MutexGuard<'static, Vec<dns_cache::DnsCacheEntry>>,
-    _outages: MutexGuard<'static, Vec<outage::BreakerRecord>>,
+    _addresses: MutexGuard<'static, Vec<Weak<liveness::Liveness>>>,
 }
 
 pub fn guard() -> ForkGuard {
@@ -19,6 +19,6 @@ pub fn guard() -> ForkGuard {
         _hosts: cluster::lock(),
         _descriptors: descriptors::lock(),
         _names: dns_cache::lock(),
-        _outages: outage::lock(),
+        _addresses: locked(&liveness::ADDRESSES),
     }
 }

@@ -104,9 +104,11 @@ macro_rules! functions {
                 }
             }
 
+            #[inline(always)]
             pub const fn class(self) -> Class {
                 use {Class::*, OperationStep::*};
-                match self { $($(Function::$function)|* => $class,)* }
+                const ROWS: &[(Function, Class)] = &[$($((Function::$function, $class),)*)*];
+                ROWS[self as usize].1
             }
 
             pub const fn retry(self) -> Retry {

@@ -1,6 +1,7 @@
 //! Login state on the client. The client keeps a secret with which it can resume the login at any host, without the
 //! PIN.
 
+use crate::cluster::HostIndex;
 use crate::pkcs11::connection::{Batch, CallError, ConnectionPool, Tolerance, host_index_of_application};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
@@ -283,7 +284,7 @@ impl Slot {
     fn log_out_everywhere(&self, is_lost: bool) {
         locked(&self.state).end_login(is_lost);
         let _sessions = self.recovery.keep_sessions_open();
-        for host in 0..self.hosts.services().len() {
+        for host in 0..self.hosts.pools.len() {
             // Take the lock first, because another thread may be restoring the login on this host.
             let _host = self.recovery.lock_host(host);
             let application = locked(&self.state).applications[host];
@@ -292,7 +293,7 @@ impl Slot {
             // login.
             let _ = self.sync_login_to_host(application.id);
         }
-        self.hosts.services().for_each(ConnectionPool::close_resumable_login_connections);
+        self.hosts.pools.iter().for_each(ConnectionPool::close_resumable_login_connections);
     }
 
     /// Implements C_Logout. Does not wait for unreachable services.
@@ -308,7 +309,7 @@ impl Slot {
     }
 
     /// If the program is logged in, checks with a host that the login is still valid. An officer may have ended it.
-    pub(crate) fn verify_login(&self, session: Option<u64>, host: Option<usize>) -> Result<()> {
+    pub(crate) fn verify_login(&self, session: Option<u64>, host: Option<HostIndex>) -> Result<()> {
         let Some(before) = locked(&self.state).login.as_ref().map(|login| login.number) else {
             return Ok(());
         };
@@ -342,22 +343,23 @@ impl Slot {
         let is_usable = |application: &RemoteApplication| {
             application.login == Some(number)
                 && self.hosts.has_application(application.id)
-                && !self.hosts.must_leave(host_index_of_application(application.id))
+                && !self.hosts.selector.must_leave(host_index_of_application(application.id))
         };
         let connected = applications.into_iter().flatten().find(is_usable);
         if let Some(application) = connected {
             let (host, mut message) = (host_index_of_application(application.id), Writer::default());
             build_session_info_request(application.anchor_session).write(&mut message);
-            let accepted = self.hosts.accepted_availability(host, Tolerance::RunningWork);
+            let accepted =
+                self.hosts.accepted_availability(self.hosts.selector.view(host), Tolerance::RunningWork);
             let query = Batch { messages: message.written(), count: 1, accepted };
-            self.hosts.service(host).send_query(application.id, query, LOGIN_CHECK_TIMEOUT, |answer| {
+            self.hosts.pools[host].send_query(application.id, query, LOGIN_CHECK_TIMEOUT, |answer| {
                 read(&Response::parse(answer?)?)
             });
         }
         // No connected host has the program's login, for example after a restart or a fork. Restore the login on a
         // healthy host to find out whether it is still valid.
         if !connected.as_ref().is_some_and(is_usable)
-            && let Some(host) = self.hosts.find_healthy_host()
+            && let Some(host) = self.hosts.selector.find_healthy_host()
         {
             let mut call =
                 Call::new(Function::C_GetSessionInfo, build_session_info_request(0), Some(session));

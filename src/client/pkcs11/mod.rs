@@ -7,13 +7,13 @@
 //! | module | purpose |
 //! |---|---|
 //! | `response`, `function` | responses, and the table of each function's retry rule |
-//! | `connection`, `hosts`, `outage` | connection pools, load balancing on top of [`crate::cluster`], circuit breaker |
-//! | `slot`, `attempt`, `retry`, `idempotency` | the calls of one slot: retry loop, one round trip, backoff, idempotency keys |
+//! | `connection`, `hosts` | connection pools, and load balancing on top of [`crate::cluster`] |
+//! | `slot`, `attempt`, `retry`, `idempotency` | the calls of one slot: retry loop, one round trip, retry decision, idempotency keys |
 //! | `routing`, `read_your_writes`, `departure` | which host gets a call, which writes it must have seen first, and when the program leaves it |
 //! | `sessions`, `login`, `objects`, `operations`, `operation_journal`, `operation_state`, `search` | the state that the client owns |
 //! | `recovery`, `remote_sessions`, `replay` | rebuild that state at a host |
 //! | `deferral`, `destruction`, `accepted_calls` | calls that are answered without a round trip, and the record that makes this safe |
-//! | `prefetch` | read-ahead, and a short-lived cache of attributes and mechanisms |
+//! | `prefetch` | read-ahead, and a short-lived cache of attributes, searches for issuers and mechanisms |
 //! | `fork` | the process-wide locks that a fork holds |
 
 mod accepted_calls;
@@ -31,7 +31,6 @@ mod objects;
 mod operation_journal;
 mod operation_state;
 mod operations;
-pub(crate) mod outage;
 pub mod prefetch;
 mod read_your_writes;
 mod recovery;
@@ -44,6 +43,6 @@ mod search;
 mod sessions;
 pub mod slot;
 
-pub use accepted_calls::{InitArguments, UnwrapArguments};
+pub use accepted_calls::{DataKeyArguments, InitArguments};
 pub use login::IDLE_LOGIN_CHECK_INTERVAL;
 pub use objects::is_session_object;

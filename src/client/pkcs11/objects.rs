@@ -3,7 +3,7 @@
 //! A service keeps session objects only in memory, so it gives the client a sealed (encrypted) copy of each. The client
 //! cannot read the copy. It sends it to whichever host needs the object after a restart, a failover or a fork.
 
-use crate::cluster::MAX_PLACES;
+use crate::cluster::MAX_HOSTS;
 use crate::pkcs11::connection::{CallError, CallOptions, host_index_of_application};
 use crate::pkcs11::function::{Class, Function};
 use crate::pkcs11::hosts::Destination;
@@ -17,6 +17,7 @@ use std::sync::Arc;
 use strongroom_base::AllocationCheck;
 use strongroom_base::error::Error;
 use strongroom_base::lock::locked;
+use strongroom_model::mechanism::build_zero_iv_error;
 
 /// The number of session objects that are restored on a host in one round trip. All their responses must fit into the
 /// socket's buffer.
@@ -42,7 +43,7 @@ pub(crate) struct SessionObjects {
     by_session: BTreeSet<(u64, u64)>,
     /// For each host, the application (this client's state on that host) that is known to hold all the session objects.
     /// `None` if some objects may be missing there.
-    complete: [Option<u64>; MAX_PLACES],
+    complete: [Option<u64>; MAX_HOSTS],
     /// A change counter. It is incremented whenever a host may have stopped having all session objects, so that a
     /// concurrent restore can detect the change.
     version: u64,
@@ -50,7 +51,7 @@ pub(crate) struct SessionObjects {
     has_refused: bool,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct SessionObject {
     session: u64,
     is_private: bool,
@@ -59,6 +60,7 @@ struct SessionObject {
     /// The hosts that have a copy of this object. Each pair holds the application number (this client's state on a
     /// host), and whether that copy's attributes are up to date.
     replicas: Vec<(u64, bool)>,
+    has_used_zero_iv: bool,
 }
 
 /// An object that a call created or changed.
@@ -147,8 +149,7 @@ impl SessionObjects {
         if let Some(session) = session {
             self.remove(handle);
             self.by_session.insert((session, handle));
-            self.all
-                .insert(handle, SessionObject { session, is_private, restore: None, replicas: Vec::new() });
+            self.all.insert(handle, SessionObject { session, is_private, ..SessionObject::default() });
         }
         let Some(object) = self.all.get_mut(&handle) else { return };
         object.restore = restore;
@@ -250,6 +251,22 @@ impl ClientSlotState {
 }
 
 impl Slot {
+    /// Records that a host has begun an encryption with an all-zero GCM IV, and ends it unless it is the key's first. A
+    /// host refuses a second one itself, but not if it has restored the key since the first.
+    pub(crate) fn claim_zero_iv(&self, session: u64, key: u64) -> Result<(), Error> {
+        let mut state = locked(&self.state);
+        if !state
+            .objects
+            .all
+            .get_mut(&key)
+            .is_some_and(|key| std::mem::replace(&mut key.has_used_zero_iv, true))
+        {
+            return Ok(());
+        }
+        state.session(session)?.end_operations(CKF_ENCRYPT);
+        Err(build_zero_iv_error(key))
+    }
+
     /// Handles a session object that the program has destroyed on one host: forgets it, and destroys its copies on the
     /// other hosts.
     pub(crate) fn forget_object(&self, handle: u64, destroyed_in: u64) {

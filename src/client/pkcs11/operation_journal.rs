@@ -62,20 +62,20 @@ impl OperationJournal {
     /// output.
     pub(crate) fn record(&mut self, operation: OperationSet, message: &[u8], response: Option<&[u8]>) {
         if self.has_capacity(operation, message.len()) {
-            self.push(operation, message, response.map(response_checksum), true);
+            self.push(operation, message.to_vec(), response.map(response_checksum), true);
         } else {
             self.truncate(operation);
         }
     }
 
     /// Records a request that has not been sent yet. The caller must have checked [`OperationJournal::has_capacity`].
-    pub(crate) fn defer(&mut self, operation: OperationSet, message: &[u8]) {
+    pub(crate) fn defer(&mut self, operation: OperationSet, message: Vec<u8>) {
         self.push(operation, message, None, false);
     }
 
-    fn push(&mut self, operation: OperationSet, message: &[u8], response: Option<u64>, is_sent: bool) {
+    fn push(&mut self, operation: OperationSet, message: Vec<u8>, response: Option<u64>, is_sent: bool) {
         let total = self.journaled_bytes(operation) + message.len();
-        self.entries.push(JournalEntry { operation, message: message.to_vec(), response, is_sent, total });
+        self.entries.push(JournalEntry { operation, message, response, is_sent, total });
     }
 
     /// Marks these operations as impossible to replay, and discards their recorded requests except the `C_*Init`

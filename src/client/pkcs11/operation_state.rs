@@ -7,9 +7,9 @@
 use crate::pkcs11::connection::host_index_of_application;
 use crate::pkcs11::function::Function;
 use crate::pkcs11::operations::ClientSessionOperations;
-use crate::pkcs11::recovery::{PLACEHOLDER_BUFFER_ADDRESS, build_request, build_request_with_input};
+use crate::pkcs11::recovery::{PLACEHOLDER_BUFFER_ADDRESS, build_request_with_input};
 use crate::pkcs11::slot::{Call, OutputCallback, Slot};
-use crate::protocol::MemoryRegion;
+use crate::protocol::{MemoryRegion, Request};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -78,7 +78,7 @@ impl Slot {
         let mut code = self.call(call, deliver)?;
         if code == CKR_SAVED_STATE_INVALID {
             let (host, bytes) = self.replay_and_save_state(number, &saved)?;
-            let mut words = call.request.words.clone();
+            let mut words = call.request.words.to_vec();
             words.splice(1..3, [PLACEHOLDER_BUFFER_ADDRESS, bytes.len() as u64]);
             let mut again = Call::new(
                 call.function,
@@ -99,12 +99,14 @@ impl Slot {
     fn restore_at_any_host(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let mut others = self
             .hosts
-            .services()
+            .pools
+            .iter()
             .filter_map(|service| service.current_application())
             .map(host_index_of_application);
         loop {
             let code = self.call(call, deliver)?;
-            call.host = others.next().filter(|_| code == CKR_SAVED_STATE_INVALID && self.hosts.count() > 1);
+            call.host =
+                others.next().filter(|_| code == CKR_SAVED_STATE_INVALID && self.hosts.selector.count() > 1);
             if call.host.is_none() {
                 return Ok(code);
             }
@@ -116,16 +118,9 @@ impl Slot {
     fn replay_and_save_state(&self, number: u64, saved: &SavedOperationState) -> Result<(usize, Vec<u8>)> {
         const LENGTH_ADDRESS: u64 = 8;
         let (function, capacity) = (Function::C_GetOperationState, OPERATION_STATE_BUFFER_SIZE.to_le_bytes());
-        let mut save = build_request(
-            function,
-            vec![0, PLACEHOLDER_BUFFER_ADDRESS, LENGTH_ADDRESS],
-            OPERATION_STATE_BUFFER_SIZE as usize,
-        );
-        save.memory.push(MemoryRegion {
-            address: LENGTH_ADDRESS,
-            length: capacity.len(),
-            content: Some(&capacity),
-        });
+        let buffer = MemoryRegion::output(PLACEHOLDER_BUFFER_ADDRESS, OPERATION_STATE_BUFFER_SIZE as usize);
+        let memory = vec![buffer, MemoryRegion::input(LENGTH_ADDRESS, &capacity)];
+        let save = Request::new(function.name(), vec![0, PLACEHOLDER_BUFFER_ADDRESS, LENGTH_ADDRESS], memory);
         let (mut call, mut bytes) = (Call::new(function, save, Some(number)), Vec::new());
         let own = locked(&self.state).session(number)?.replace_operations(saved.operations.clone());
         let returned = self.call(&mut call, &mut |response| {

@@ -206,7 +206,7 @@ impl ClientSessionOperations {
 
     /// Records a request that will be sent with its operation's next call. For an Init call, `status` is that of the
     /// new operation, which must be the only one. The caller must have checked [`ClientSessionOperations::can_defer`].
-    pub(crate) fn defer(&mut self, call: &Call<'_>, status: Option<OperationStatus>, message: &[u8]) {
+    pub(crate) fn defer(&mut self, call: &Call<'_>, status: Option<OperationStatus>, message: Vec<u8>) {
         self.status = status.unwrap_or(self.status);
         self.uses_session_objects |= call.uses_session_object;
         self.track_started_operation(call);

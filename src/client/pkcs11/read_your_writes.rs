@@ -7,7 +7,7 @@
 //! The guarantee never keeps a program at a stale host. It does not cover a change that returned CKR_PENDING, and ends
 //! for changes that a host accepted but could not replicate before it became stale.
 
-use crate::cluster::MAX_PLACES;
+use crate::cluster::MAX_HOSTS;
 use crate::pkcs11::connection::{CallError, CallOptions, Tolerance, host_index_of_application};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
@@ -22,11 +22,11 @@ pub(crate) struct WriteTracker {
     count: u64,
     /// For each host: the sequence number of the program's last change there, and the read-your-writes token that
     /// identifies that change.
-    last: [(u64, Vec<u8>); MAX_PLACES],
+    last: [(u64, Vec<u8>); MAX_HOSTS],
     /// For each host: an application number (this client's state on that host), and how many of the program's changes
     /// the host is known to have. The count is valid only for that application, because a host name may resolve to a
     /// different machine after a reconnect.
-    replicated: [(u64, u64); MAX_PLACES],
+    replicated: [(u64, u64); MAX_HOSTS],
     /// The client has given up waiting for the program's changes up to this sequence number to replicate.
     abandoned: u64,
 }
@@ -105,7 +105,7 @@ impl Slot {
             })?;
         }
         if is_behind {
-            let address = self.hosts.service(host).address();
+            let address = self.hosts.pools[host].address();
             log::warn!("{address} has not received the changes that this program made on other hosts");
             if self.abandon_changes_at_stale_hosts(application) || self.hosts.try_avoid(application) {
                 return Err(CallError::ApplicationEnded);
@@ -126,7 +126,7 @@ impl Slot {
     fn abandon_changes_at_stale_hosts(&self, application: u64) -> bool {
         let mut origins: Vec<usize> =
             locked(&self.state).changes.missing(application).map(|(host, _)| host).collect();
-        origins.retain(|host| self.hosts.must_leave(*host));
+        origins.retain(|host| self.hosts.selector.must_leave(*host));
         if !origins.is_empty() {
             self.hosts.stop_avoiding();
         }
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn missing_write_tokens_include_latest_change_of_each_host() {
-        let [first, second, third, successor] = [0, 1, 2, MAX_PLACES].map(|host| (MAX_PLACES + host) as u64);
+        let [first, second, third, successor] = [0, 1, 2, MAX_HOSTS].map(|host| (MAX_HOSTS + host) as u64);
         let mut changes = WriteTracker::default();
         changes.add(first, vec![1]);
         changes.add(first, vec![2]);

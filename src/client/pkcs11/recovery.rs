@@ -3,7 +3,7 @@
 //!
 //! The same steps are used for the first call to a host, and after a restart, a failover or a fork.
 
-use crate::cluster::MAX_PLACES;
+use crate::cluster::{HostIndex, MAX_HOSTS};
 use crate::pkcs11::connection::{CallError, CallOptions, Tolerance, host_index_of_application};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
@@ -46,10 +46,10 @@ pub(crate) struct RemoteApplication {
 #[derive(Default)]
 pub(crate) struct RecoveryLocks {
     sessions: RwLock<()>,
-    restore: [Mutex<()>; MAX_PLACES],
-    anchor: [Mutex<()>; MAX_PLACES],
+    restore: [Mutex<()>; MAX_HOSTS],
+    anchor: [Mutex<()>; MAX_HOSTS],
     /// For each host, whether a thread is opening spare sessions there.
-    pub(crate) is_opening_spares: [AtomicBool; MAX_PLACES],
+    pub(crate) is_opening_spares: [AtomicBool; MAX_HOSTS],
 }
 
 impl RecoveryLocks {
@@ -65,12 +65,12 @@ impl RecoveryLocks {
     }
 
     /// Lets one thread bring a host up to date, while the others that need the same state wait.
-    pub(crate) fn lock_host(&self, host: usize) -> MutexGuard<'_, ()> {
+    pub(crate) fn lock_host(&self, host: HostIndex) -> MutexGuard<'_, ()> {
         locked(&self.restore[host])
     }
 
     /// Lets one thread open the anchor session of a new application.
-    pub(crate) fn lock_anchor(&self, host: usize) -> MutexGuard<'_, ()> {
+    pub(crate) fn lock_anchor(&self, host: HostIndex) -> MutexGuard<'_, ()> {
         locked(&self.anchor[host])
     }
 }
@@ -78,20 +78,15 @@ impl RecoveryLocks {
 /// Builds a request that the client sends on its own behalf. `words` are the C arguments as integers. The request has
 /// an output buffer of `output_length` bytes at the placeholder address [`PLACEHOLDER_BUFFER_ADDRESS`].
 pub(crate) fn build_request(function: Function, words: Vec<u64>, output_length: usize) -> Request<'static> {
-    let memory = (output_length > 0).then_some(MemoryRegion {
-        address: PLACEHOLDER_BUFFER_ADDRESS,
-        length: output_length,
-        content: None,
-    });
-    Request::new(function.name(), words, memory.into_iter().collect())
+    let memory =
+        (output_length > 0).then_some(MemoryRegion::output(PLACEHOLDER_BUFFER_ADDRESS, output_length));
+    Request::new(function.name(), words, Vec::from_iter(memory))
 }
 
 /// Builds a request that the client sends on its own behalf. `words` are the C arguments as integers. The request
 /// carries `input` at the placeholder address [`PLACEHOLDER_BUFFER_ADDRESS`].
 pub(crate) fn build_request_with_input(function: Function, words: Vec<u64>, input: &[u8]) -> Request<'_> {
-    let memory =
-        MemoryRegion { address: PLACEHOLDER_BUFFER_ADDRESS, length: input.len(), content: Some(input) };
-    Request::new(function.name(), words, vec![memory])
+    Request::new(function.name(), words, vec![MemoryRegion::input(PLACEHOLDER_BUFFER_ADDRESS, input)])
 }
 
 impl ClientSlotState {
@@ -152,7 +147,7 @@ impl Slot {
         let options = CallOptions { tolerance: Tolerance::Any, ..CallOptions::default() };
         let sent = self.send_requests_with(Destination::Application(application), options, requests, read);
         if let Err(CallError::Declined(_)) = sent {
-            self.hosts.service(host_index_of_application(application)).mark_application_lost(application);
+            self.hosts.pools[host_index_of_application(application)].mark_application_lost(application);
         }
         sent.map(drop)
     }

@@ -3,6 +3,7 @@
 //! Most new sessions of the program get a spare server-side session, and need no round trip. Spare sessions are left
 //! over from closed sessions, or were opened in a round trip that was needed anyway.
 
+use crate::cluster::{HostIndex, HostView, Standing};
 use crate::pkcs11::connection::{CallError, CallOptions, host_index_of_application};
 use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
@@ -43,7 +44,7 @@ impl Slot {
         &self,
         state: &mut ClientSlotState,
         number: u64,
-        host: usize,
+        host: HostIndex,
     ) -> Result<Option<RemoteSession>> {
         let session = state.session(number)?;
         session.retain_live_remote_sessions(|application| self.hosts.has_application(application));
@@ -55,7 +56,7 @@ impl Slot {
     pub(crate) fn get_or_open_remote_session(
         &self,
         number: u64,
-        host: usize,
+        host: HostIndex,
     ) -> AttemptResult<RemoteSession> {
         let flags = {
             let mut state = locked(&self.state);
@@ -84,7 +85,7 @@ impl Slot {
     pub(crate) fn open_checked_remote_session(
         &self,
         flags: CK_FLAGS,
-        host: usize,
+        host: HostIndex,
     ) -> AttemptResult<RemoteSession> {
         let outdated = {
             let state = locked(&self.state);
@@ -98,12 +99,12 @@ impl Slot {
         }
     }
 
-    fn live_application(&self, state: &ClientSlotState, host: usize) -> Option<RemoteApplication> {
+    fn live_application(&self, state: &ClientSlotState, host: HostIndex) -> Option<RemoteApplication> {
         state.applications[host].filter(|application| self.hosts.has_application(application.id))
     }
 
     /// Takes a spare server-side session on a host, or opens one.
-    fn take_or_open_remote_session(&self, flags: CK_FLAGS, host: usize) -> AttemptResult<RemoteSession> {
+    fn take_or_open_remote_session(&self, flags: CK_FLAGS, host: HostIndex) -> AttemptResult<RemoteSession> {
         let mut anchor_lock = None;
         let (known, spares) = loop {
             let mut state = locked(&self.state);
@@ -127,7 +128,9 @@ impl Slot {
         };
         let _anchor_lock = anchor_lock.filter(|_| known.is_none());
         // Fail over if the host failed while this thread was waiting for a lock.
-        if self.hosts.has_failed(host) && self.hosts.can_fail_over(host) {
+        if let HostView { standing: Standing::Failed, can_fail_over: true, .. } =
+            self.hosts.selector.view(host)
+        {
             return Err(CallError::ApplicationEnded);
         }
         // Only one thread at a time opens spare sessions, so that a burst of threads does not open too many.
@@ -148,7 +151,7 @@ impl Slot {
     /// Opens a server-side session with these `flags`, and spare ones with the flags in `spares`, in one round trip.
     fn request_sessions(
         &self,
-        host: usize,
+        host: HostIndex,
         known: Option<u64>,
         flags: CK_FLAGS,
         spares: &[CK_FLAGS],
@@ -185,7 +188,7 @@ impl Slot {
 
     /// Connects to a TLS host for a presence check, and returns whether it responded. A program that has no session yet
     /// is about to open one, so the same round trip opens the anchor session and a spare session of each kind.
-    pub(crate) fn connect_ahead(&self, host: usize) -> bool {
+    pub(crate) fn connect_ahead(&self, host: HostIndex) -> bool {
         const SPARES: [CK_FLAGS; 2] = [CKF_SERIAL_SESSION, READ_WRITE];
         let _sessions = self.recovery.keep_sessions_open();
         let _anchor_lock = self.recovery.lock_anchor(host);
@@ -246,7 +249,7 @@ impl Slot {
         let close = build_request(Function::C_CloseAllSessions, vec![self.config.service_slot], 0);
         let mut message = Writer::default();
         close.write(&mut message);
-        for service in self.hosts.services() {
+        for service in &self.hosts.pools {
             if let Some(application) = service.current_application()
                 && !service.send_without_waiting(application, message.written())
             {

@@ -7,6 +7,7 @@ use crate::pkcs11::response::Response;
 use crate::pkcs11::slot::Call;
 use crate::protocol::Request;
 use cryptoki_sys::*;
+use smallvec::SmallVec;
 use strongroom_base::error::{Error, Result};
 
 /// Returns the requests that cancel exactly the operations in `flags`. `flags` may include CKF_FIND_OBJECTS, to end an
@@ -34,7 +35,7 @@ pub(crate) struct OperationReplay {
     pub(crate) essential: OperationSet,
     /// For each resent request: its operation, and the checksum of the expected response. `None` expects CKR_OK without
     /// output.
-    pub expected: Vec<(OperationSet, Option<u64>)>,
+    pub expected: SmallVec<[(OperationSet, Option<u64>); 2]>,
     /// The operations that could not be rebuilt.
     pub failed: OperationSet,
     /// The first error from rebuilding an operation that the call itself uses.

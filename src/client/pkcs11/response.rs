@@ -14,6 +14,8 @@ const TRAILER_TAG_OBJECT: usize = 2;
 const TRAILER_TAG_REASON: usize = 3;
 const TRAILER_TAG_PREFETCHED_OBJECT: usize = 4;
 const TRAILER_TAG_MECHANISMS: usize = 5;
+const TRAILER_TAG_SIGNATURE_LENGTH: usize = 6;
+const TRAILER_TAG_CLOSED_KEY: usize = 7;
 
 /// The maximum length of a reason that is logged, in bytes.
 const MAX_REASON_LENGTH: usize = 1024;
@@ -38,6 +40,10 @@ pub struct Trailer<'a> {
     pub prefetched_objects: Vec<(u64, &'a [u8])>,
     /// The slot's encoded mechanisms, if they were prefetched.
     pub mechanisms: Option<&'a [u8]>,
+    /// The length of the signature that a C_SignInit has begun, if it was prefetched.
+    pub signature_length: Option<u64>,
+    /// Whether the call was refused because its key is not open at this host.
+    pub is_key_closed: bool,
 }
 
 /// The state of a session's operations. Every other field is a subset of `active`.
@@ -117,8 +123,9 @@ impl<'a> Response<'a> {
 
     /// Returns the reason for the error, if it is that a key is not open at this host.
     pub(crate) fn closed_key_reason(&self) -> Option<String> {
-        let mut reasons = self.trailer.iter().flat_map(|trailer| &trailer.reasons);
-        let (_, reason) = reasons.find(|(error, reason)| is_closed_key_reason(*error, reason))?;
+        let Trailer { reasons, is_key_closed, .. } = self.trailer.as_ref()?;
+        let (_, reason) =
+            reasons.iter().find(|(error, reason)| is_closed_key_reason(*is_key_closed, *error, reason))?;
         Some(reason[..reason.floor_char_boundary(MAX_REASON_LENGTH)].to_owned())
     }
 
@@ -128,8 +135,11 @@ impl<'a> Response<'a> {
         /// The maximum number of error reasons that are logged per response, so that a service cannot flood the
         /// program's log.
         const MAX_REASONS: usize = 8;
-        let reasons = self.trailer.iter().flat_map(|trailer| &trailer.reasons).take(MAX_REASONS);
-        for (error, reason) in reasons.filter(|(error, reason)| !is_closed_key_reason(*error, reason)) {
+        let Some(Trailer { reasons, is_key_closed, .. }) = &self.trailer else { return };
+        let reasons = reasons.iter().take(MAX_REASONS);
+        for (error, reason) in
+            reasons.filter(|(error, reason)| !is_closed_key_reason(*is_key_closed, *error, reason))
+        {
             let _ = error.because(&reason[..reason.floor_char_boundary(MAX_REASON_LENGTH)]);
         }
     }
@@ -163,6 +173,8 @@ impl<'a> Trailer<'a> {
                 }
                 TRAILER_TAG_PREFETCHED_OBJECT => trailer.prefetched_objects.push((field.word()?, field.0)),
                 TRAILER_TAG_MECHANISMS => trailer.mechanisms = Some(field.0),
+                TRAILER_TAG_SIGNATURE_LENGTH => trailer.signature_length = Some(field.word()?),
+                TRAILER_TAG_CLOSED_KEY => trailer.is_key_closed = true,
                 // Ignore fields from newer services.
                 _ => {}
             }
@@ -177,8 +189,14 @@ impl<'a> Trailer<'a> {
             to.count(tag);
             to.count(length);
         };
-        let prefetched = self.prefetched_objects.len() + self.mechanisms.iter().len();
-        to.count(self.status.iter().len() + self.objects.len() + self.reasons.len() + prefetched);
+        let single = [
+            self.status.is_some(),
+            self.mechanisms.is_some(),
+            self.signature_length.is_some(),
+            self.is_key_closed,
+        ];
+        let repeated = self.objects.len() + self.reasons.len() + self.prefetched_objects.len();
+        to.count(repeated + single.into_iter().map(usize::from).sum::<usize>());
         if let Some(status) = self.status {
             header(to, TRAILER_TAG_STATUS, 5 * 4);
             status.to_sets().into_iter().for_each(|set| to.count(set as usize));
@@ -202,6 +220,13 @@ impl<'a> Trailer<'a> {
         if let Some(mechanisms) = self.mechanisms {
             header(to, TRAILER_TAG_MECHANISMS, mechanisms.len());
             to.raw(mechanisms);
+        }
+        if let Some(length) = self.signature_length {
+            header(to, TRAILER_TAG_SIGNATURE_LENGTH, 8);
+            to.word(length);
+        }
+        if self.is_key_closed {
+            header(to, TRAILER_TAG_CLOSED_KEY, 0);
         }
     }
 }
@@ -234,6 +259,8 @@ mod tests {
             reasons: vec![(Error::KeyFunctionNotPermitted, "CKA_SIGN is false")],
             prefetched_objects: vec![(8, b"attributes")],
             mechanisms: Some(b"mechanisms"),
+            signature_length: Some(64),
+            is_key_closed: true,
         };
         let (mut message, body_length) = (body(1), body(1).written().len());
         trailer.write(&mut message);

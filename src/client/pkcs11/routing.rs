@@ -7,7 +7,7 @@
 //! * A change that one host could not complete goes to the others.
 //! * A call with a key that is closed at one host goes to the others, because it may be open there.
 
-use crate::cluster::HostSet;
+use crate::cluster::{HostIndex, Standing};
 use crate::pkcs11::connection::Tolerance;
 use crate::pkcs11::function::{Class, Function, OperationSet};
 use crate::pkcs11::operations::Mobility;
@@ -19,24 +19,16 @@ use strongroom_base::lock::locked;
 /// How long an operation that no other host can continue stays at a stale host while a better one exists. When etcd
 /// fails or returns, hosts notice at slightly different times, and that must not end long operations.
 const STALE_OPERATION_GRACE: Duration = Duration::from_secs(10);
+/// How often calls with a closed key look for it at a host that has failed.
+const CLOSED_KEY_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The host that a call is sent to, and what that host needs first.
 #[derive(Clone, Copy)]
 pub(crate) struct Route {
-    pub host: usize,
+    pub host: HostIndex,
     /// Whether the program's session objects must be restored on the host before the call.
     pub(crate) needs_objects: bool,
     pub(crate) tolerance: Tolerance,
-}
-
-/// The search for a host that can complete a change.
-#[derive(Default)]
-pub(crate) struct ChangeAttempts {
-    /// The hosts that have rejected the change, or could not replicate it.
-    pub(crate) tried: HostSet,
-    /// Whether one of them has the change, and may still replicate it.
-    pub(crate) is_pending: bool,
-    has_probed: bool,
 }
 
 impl Slot {
@@ -47,7 +39,7 @@ impl Slot {
         let mut needs_objects = call.uses_session_object
             || call.function.class() == Class::Create
             || matches!(call.function, Function::C_FindObjectsInit | Function::C_SetPIN);
-        let uses_tls = self.config.uses_tls();
+        let (selector, uses_tls) = (&self.hosts.selector, !self.hosts.selector.is_socket());
         let mut running = None;
         if let Some(number) = call.session.filter(|_| call.affects_operations) {
             let mut state = locked(&self.state);
@@ -68,7 +60,11 @@ impl Slot {
         if !uses_tls {
             return Ok(Route { host: 0, needs_objects, tolerance: Tolerance::Any });
         }
-        self.hosts.refresh();
+        // Choosing a host follows the cluster's changes too.
+        let may_be_bound = needs_objects || running.is_some() || call.host.is_some();
+        if may_be_bound && !selector.with_table(|table| table.breaker.is_open()) {
+            selector.refresh();
+        }
         let bound = match (call.host, running, call.session) {
             (Some(host), ..) => Some((host, Tolerance::RunningWork)),
             (_, Some((number, host, mobility)), _) => self.keep_operations_at(number, host, mobility)?,
@@ -92,15 +88,15 @@ impl Slot {
     fn keep_operations_at(
         &self,
         number: u64,
-        host: usize,
+        host: HostIndex,
         mobility: Mobility,
     ) -> Result<Option<(usize, Tolerance)>> {
         let tolerance = match mobility {
             Mobility::Idle => self.hosts.is_among_best(host).then_some(Tolerance::NewWork),
-            Mobility::Replayable => (!self.hosts.must_leave(host)).then_some(Tolerance::RunningWork),
+            Mobility::Replayable => (!self.hosts.selector.must_leave(host)).then_some(Tolerance::RunningWork),
             Mobility::Fixed => {
-                let must_leave = self.hosts.must_leave(host);
-                let may_overstay = must_leave && !self.hosts.is_refusing(host);
+                let must_leave = self.hosts.selector.must_leave(host);
+                let may_overstay = must_leave && self.hosts.selector.standing(host) != Standing::Refusing;
                 let mut state = locked(&self.state);
                 let since = &mut state.session(number)?.overstays_since;
                 *since = may_overstay.then(|| since.unwrap_or_else(Instant::now));
@@ -122,11 +118,16 @@ impl Slot {
         };
         match before {
             Some(home)
-                if objects_are_pinned && self.hosts.is_usable(home) && !self.hosts.is_avoided(home) =>
+                if objects_are_pinned
+                    && self.hosts.is_usable(home)
+                    && !self.hosts.selector.view(home).avoided.contains(home) =>
             {
                 return (home, Tolerance::RunningWork);
             }
-            Some(home) if self.hosts.is_among_best(home) && !self.hosts.has_failed(home) => {
+            Some(home)
+                if self.hosts.is_among_best(home)
+                    && self.hosts.selector.standing(home) != Standing::Failed =>
+            {
                 return (home, Tolerance::NewWork);
             }
             _ => {}
@@ -139,50 +140,36 @@ impl Slot {
         (home, Tolerance::NewWork)
     }
 
-    /// Handles a call that `host` refused because its key is not open there. If another host can be tried, sets
-    /// `call.redirect`, prepares the session's operations for the move, and returns true. `replayed` are the operations
-    /// that were sent along with the call.
+    /// Handles a call that `host` refused because its key is not open there. If another host can be tried, prepares
+    /// the session's operations for the move, and returns that host. `replayed` are the operations that were sent along.
     #[cold]
     pub(crate) fn redirect_from_closed_key(
         &self,
         call: &mut Call<'_>,
-        host: usize,
+        host: HostIndex,
         replayed: OperationSet,
-    ) -> Result<bool> {
-        call.closed_at |= 1 << host;
-        let other = self.hosts.best_other_host(call.closed_at).filter(|other| !self.hosts.must_leave(*other));
+    ) -> Result<Option<HostIndex>> {
+        call.closed_at.insert(host);
+        let other = self
+            .hosts
+            .selector
+            .find_other_host(call.closed_at, CLOSED_KEY_PROBE_INTERVAL)
+            .filter(|other| !self.hosts.selector.must_leave(*other));
         let mut state = locked(&self.state);
         let is_pinned = call.function == Function::C_SetOperationState
             || state.objects_are_pinned
                 && (call.uses_session_object || call.function.class() == Class::Create);
         if other.is_none() || is_pinned {
-            return Ok(false);
+            return Ok(None);
         }
         if let Some(number) = call.session.filter(|_| call.affects_operations) {
             let session = state.session(number)?;
             if session.operations.irreproducible() != 0 {
-                return Ok(false);
+                return Ok(None);
             }
             let left = session.operations.mark_pending_replay(!0);
             session.schedule_cancellation_on_host(left | replayed);
         }
-        call.redirect = other;
-        Ok(true)
-    }
-
-    /// Returns another host for a change that is not complete yet, or `None` if there is none.
-    pub(crate) fn find_alternative_host(
-        &self,
-        call: &Call<'_>,
-        attempts: &mut ChangeAttempts,
-    ) -> Option<usize> {
-        if call.affects_operations || call.uses_session_object && locked(&self.state).objects_are_pinned {
-            return None;
-        }
-        self.hosts.best_other_host(attempts.tried).or_else(|| {
-            let is_any_back =
-                !std::mem::replace(&mut attempts.has_probed, true) && self.hosts.probe_failed_hosts();
-            is_any_back.then(|| self.hosts.best_other_host(attempts.tried)).flatten()
-        })
+        Ok(other)
     }
 }

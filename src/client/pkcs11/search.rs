@@ -5,7 +5,7 @@ use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::recovery::{AttemptResult, PLACEHOLDER_BUFFER_ADDRESS, build_request};
 use crate::pkcs11::response::Response;
-use crate::pkcs11::retry::RetryBackoff;
+use crate::pkcs11::retry::Attempts;
 use crate::pkcs11::slot::{Call, OutputCallback, Slot};
 use crate::protocol::{MemoryRegion, Request};
 use cryptoki_sys::*;
@@ -28,7 +28,7 @@ fn build_find_objects_request(session: u64, batch: usize) -> Request<'static> {
         vec![session, PLACEHOLDER_BUFFER_ADDRESS, batch as u64, RESULT_COUNT_ADDRESS],
         8 * batch,
     );
-    find.memory.push(MemoryRegion { address: RESULT_COUNT_ADDRESS, length: 8, content: None });
+    find.memory.to_mut().push(MemoryRegion::output(RESULT_COUNT_ADDRESS, 8));
     find
 }
 
@@ -40,7 +40,7 @@ impl Slot {
             return Err(call.argument_error.unwrap_or(Error::OperationActive));
         }
         call.follow_up = Some(build_find_objects_request(0, FIRST_BATCH_SIZE));
-        let mut backoff = RetryBackoff::new(&self.hosts);
+        let mut attempts = Attempts::default();
         let mut found = loop {
             let code = self.call(call, deliver)?;
             if code != CKR_OK {
@@ -49,8 +49,11 @@ impl Slot {
             match self.fetch_all_results(call, number) {
                 Ok(found) => break found,
                 Err(CallError::Refused(error)) => return Err(error),
-                Err(_) if backoff.wait() => {}
-                Err(_) => return Err(Error::DeviceRemoved),
+                Err(_) => {
+                    let delay =
+                        attempts.next_delay(self.situation(host_index_of_application(call.application)));
+                    std::thread::sleep(delay.ok_or(Error::DeviceRemoved)?);
+                }
             }
         };
         let mut state = locked(&self.state);

@@ -1,6 +1,7 @@
 //! The program's sessions. The client owns them, so they survive a restart of the service. A server-side session is
 //! opened at a host when a call first needs it (see `remote_sessions`).
 
+use crate::cluster::HostIndex;
 use crate::pkcs11::connection::{CallError, host_index_of_application};
 use crate::pkcs11::function::OperationSet;
 use crate::pkcs11::operations::ClientSessionOperations;
@@ -27,11 +28,11 @@ pub(crate) struct Session {
     /// The server-side sessions, at most one per host.
     pub(crate) remotes: Vec<RemoteSession>,
     /// The index of the host on which this session's operations run.
-    pub host: usize,
+    pub host: HostIndex,
     /// Since when the operations have stayed at a stale host although a better one exists (see `routing`).
     pub(crate) overstays_since: Option<Instant>,
     /// The host that responded to the session's last call.
-    pub(crate) last_host: usize,
+    pub(crate) last_host: HostIndex,
     pub operations: ClientSessionOperations,
     /// The search results that the program has not fetched yet, in reverse order.
     pub(crate) search_results: Option<Vec<u64>>,
@@ -72,7 +73,7 @@ impl Session {
         Session { operations, search_results: found, ..Session::new(self.flags, None) }
     }
 
-    pub(crate) fn remote(&mut self, host: usize) -> Option<&mut RemoteSession> {
+    pub(crate) fn remote(&mut self, host: HostIndex) -> Option<&mut RemoteSession> {
         self.remotes.iter_mut().find(|remote| host_index_of_application(remote.application) == host)
     }
 
@@ -86,7 +87,7 @@ impl Session {
 
     /// Assigns the session to another host. Its active operations are rebuilt there on their next call, and cancelled
     /// on the old host.
-    pub(crate) fn move_to_host(&mut self, host: usize) {
+    pub(crate) fn move_to_host(&mut self, host: HostIndex) {
         if host != self.host {
             let left = self.operations.mark_pending_replay(!0);
             self.schedule_cancellation_on_host(left);
@@ -168,12 +169,10 @@ impl Slot {
             match self.open_checked_remote_session(flags, self.hosts.preferred_host()) {
                 Ok(remote) => break Some(remote),
                 Err(CallError::Refused(error)) => return Err(error),
-                Err(_) if self.hosts.has_ever_responded() => break None,
-                Err(_) if failures + 1 < self.hosts.count() => failures += 1,
+                Err(_) if self.hosts.selector.with_table(|table| table.breaker.has_responded) => break None,
+                Err(_) if failures + 1 < self.hosts.selector.count() => failures += 1,
                 Err(CallError::Unreachable(error) | CallError::OutcomeUnknown(error)) => return Err(error),
-                Err(CallError::ApplicationEnded | CallError::Declined(_)) => {
-                    return Err(Error::DeviceRemoved);
-                }
+                Err(_) => return Err(Error::DeviceRemoved),
             }
         };
         let added = locked(&self.state).add_session(number, flags, remote);

@@ -4,8 +4,8 @@
 //! login, session objects and operations. A host has only state that the client can rebuild (see `recovery`).
 
 use crate::cluster::notice::Availability;
-use crate::cluster::{HostSet, MAX_PLACES};
-use crate::pkcs11::accepted_calls::{AcceptedCalls, InitArguments, UnwrapArguments};
+use crate::cluster::{Affinity, HostIndex, HostSelector, HostSet, MAX_HOSTS};
+use crate::pkcs11::accepted_calls::{AcceptedCalls, DataKeyArguments, InitArguments};
 use crate::pkcs11::connection::CallError;
 use crate::pkcs11::destruction::PendingDestructions;
 use crate::pkcs11::function::{Class, Function, OperationStep, Retry};
@@ -18,17 +18,18 @@ use crate::pkcs11::prefetch::PrefetchCache;
 use crate::pkcs11::read_your_writes::WriteTracker;
 use crate::pkcs11::recovery::{RecoveryLocks, RemoteApplication, build_request};
 use crate::pkcs11::response::Response;
-use crate::pkcs11::retry::RetryBackoff;
-use crate::pkcs11::routing::ChangeAttempts;
+use crate::pkcs11::retry::{Attempts, Decision, Situation};
 use crate::pkcs11::sessions::{RemoteSession, Session};
 use crate::protocol::{Request, Writer};
 use cryptoki_sys::*;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::config::RemoteSlot;
+use strongroom_model::object::Template;
 
 /// A slot whose token is accessed through a server.
 ///
@@ -47,10 +48,10 @@ pub struct Slot {
 
 #[derive(Default)]
 pub struct ClientSlotState {
-    pub(crate) sessions: HashMap<u64, Session>,
+    pub(crate) sessions: BTreeMap<u64, Session>,
     /// Unused server-side sessions. The next session with the same flags takes one (see `remote_sessions`).
     pub(crate) spare: Vec<(CK_FLAGS, RemoteSession)>,
-    pub(crate) applications: [Option<RemoteApplication>; MAX_PLACES],
+    pub(crate) applications: [Option<RemoteApplication>; MAX_HOSTS],
     pub(crate) login: Option<Login>,
     /// The number of logins that the program has made so far.
     pub(crate) logins: u64,
@@ -63,13 +64,14 @@ pub struct ClientSlotState {
     pub(crate) objects_are_pinned: bool,
     /// The index of the host that receives all calls that use session objects (see `routing`). `None` until the first
     /// such call.
-    pub(crate) home: Option<usize>,
+    pub(crate) home: Option<HostIndex>,
     /// The key-change counter. It is incremented after each call that may have changed a key or its permissions, which
     /// invalidates what the client has cached about keys.
     pub(crate) generation: u64,
     /// Read it through [`ClientSlotState::accepted_calls`], which notices a change of the login.
     pub(crate) accepted: AcceptedCalls,
     pub(crate) destructions: PendingDestructions,
+    pub(crate) next_departure_check: Option<Instant>,
     pub(crate) changes: WriteTracker,
     pub(crate) prefetched: PrefetchCache,
     /// The latest results of C_GetOperationState, the newest last.
@@ -92,19 +94,22 @@ pub struct Call<'a> {
     pub(crate) affects_operations: bool,
     /// For a `C_*Init` call, its arguments, if they can be compared with those of other calls.
     pub init: Option<InitArguments>,
-    /// For C_UnwrapKey, its arguments, if they determine what the new key may do.
-    pub unwrap: Option<UnwrapArguments>,
-    pub(crate) has_created_session_object: bool,
+    /// For C_UnwrapKey and C_GenerateKey, their arguments, if they determine what the new key may do.
+    pub data_key: Option<DataKeyArguments>,
+    /// For C_FindObjectsInit, its template, if the result may be cached.
+    pub issuer_search: Option<Template>,
+    /// Whether this is C_EncryptInit for AES-GCM with an all-zero IV.
+    pub has_zero_iv: bool,
+    /// Whether the call is known to change no existing key. A new certificate on the token can finish a rotation.
+    pub leaves_keys_unchanged: bool,
     /// Whether one of the call's arguments is a session object.
     pub uses_session_object: bool,
     /// An error in the call's arguments, which applies regardless of the session's state.
     pub argument_error: Option<Error>,
     /// The index of the host that the next attempt must go to. If `None`, the normal routing rules choose the host.
-    pub(crate) host: Option<usize>,
+    pub(crate) host: Option<HostIndex>,
     /// The hosts that have refused the call because its key is not open there.
     pub(crate) closed_at: HostSet,
-    /// The host to try next, if the last attempt found the key closed.
-    pub(crate) redirect: Option<usize>,
     /// The machines that may have executed the call without responding.
     pub(crate) interrupted: Vec<MachineId>,
     /// The number of the application (this client's state on one host) in which the call ran.
@@ -122,13 +127,14 @@ impl<'a> Call<'a> {
             request: Request { wants_trailer: true, ..request },
             session,
             init: None,
-            unwrap: None,
-            has_created_session_object: false,
+            data_key: None,
+            issuer_search: None,
+            has_zero_iv: false,
+            leaves_keys_unchanged: false,
             uses_session_object: false,
             argument_error: None,
             host: None,
-            closed_at: 0,
-            redirect: None,
+            closed_at: HostSet::NONE,
             interrupted: Vec::new(),
             application: 0,
             follow_up: None,
@@ -140,12 +146,6 @@ impl<'a> Call<'a> {
     /// a time in a session.
     pub(crate) fn needs_session_lock(&self) -> bool {
         self.affects_operations || self.function == Function::C_FindObjectsInit
-    }
-
-    /// Returns whether a second host may make this change while it is pending at the first. A second creation would
-    /// conflict with the first, and could lose.
-    fn is_idempotent_change(&self) -> bool {
-        matches!(self.function, Function::C_SetAttributeValue | Function::C_DestroyObject)
     }
 
     pub(crate) fn retry(&self) -> Retry {
@@ -176,7 +176,7 @@ impl ClientSlotState {
 
 impl Slot {
     pub fn new(config: RemoteSlot, check_allocation: AllocationCheck) -> Slot {
-        let hosts = LoadBalancer::new(config.clone(), check_allocation);
+        let hosts = LoadBalancer::new(HostSelector::new(config.clone(), Affinity::Process), check_allocation);
         let (state, recovery, login_change) = Default::default();
         Slot {
             config,
@@ -207,7 +207,7 @@ impl Slot {
         Slot {
             config: self.config.clone(),
             check_allocation: self.check_allocation,
-            hosts: self.hosts.for_child(),
+            hosts: LoadBalancer::new(self.hosts.selector.for_child(), self.check_allocation),
             state: Mutex::new(state),
             recovery: RecoveryLocks::default(),
             login_change: Mutex::default(),
@@ -241,7 +241,7 @@ impl Slot {
     pub fn disconnect(&self) {
         let mut last = Writer::default();
         build_request(Function::C_CloseAllSessions, vec![self.config.service_slot], 0).write(&mut last);
-        self.hosts.services().for_each(|service| service.end_application(last.written()));
+        self.hosts.pools.iter().for_each(|service| service.end_application(last.written()));
         self.wipe();
     }
 
@@ -282,6 +282,11 @@ impl Slot {
                 self.call(call, deliver)
             }
             _ if self.try_answer_locally(call, deliver)? => Ok(CKR_OK),
+            Function::C_SignInit if call.init.is_some() => {
+                // Ask for the signature's length, which most programs query next.
+                call.request.prefetch = Some(Vec::new());
+                self.call(call, deliver)
+            }
             _ => self.call(call, deliver),
         }
     }
@@ -306,96 +311,95 @@ impl Slot {
         if call.function.class() == Class::Create {
             call.request.idempotency_key = self.idempotency_keys.next_key();
         }
-        let (mut change, mut backoff) = (ChangeAttempts::default(), RetryBackoff::new(&self.hosts));
+        let mut attempts = Attempts::default();
         loop {
             let route = self.route(call)?;
-            let attempted = self.attempt_call(call, route, deliver);
-            let required_host = call.host.take().filter(|_| call.closed_at == 0 || change.tried != 0);
-            if call.redirect.is_some() {
-                call.host = call.redirect.take();
-                continue;
-            }
-            change.is_pending |= matches!(attempted, Ok(CKR_PENDING)) && call.is_idempotent_change();
-            let error = match attempted {
-                Ok(CKR_OBJECT_HANDLE_INVALID)
-                    if call.retry() == Retry::UnlessGone
-                        && (change.is_pending || !call.interrupted.is_empty()) =>
-                {
-                    return Ok(CKR_OK);
-                }
+            let outcome = self.attempt_call(call, route, deliver);
+            let required_host = call.host.take().filter(|_| call.closed_at.is_empty());
+            let declined = match outcome {
                 Ok(CKR_OK) => {
                     self.leave_unused_hosts(route.host);
                     return Ok(CKR_OK);
                 }
-                Ok(code) if code != CKR_TOKEN_WRITE_PROTECTED && !change.is_pending => return Ok(code),
-                Err(CallError::Declined(availability)) if required_host.is_none() || change.tried == 0 => {
-                    call.host = required_host.filter(|host| self.hosts.is_usable(*host));
-                    self.handle_decline(route.host, availability)?
-                }
-                // This host cannot complete the change.
-                Ok(_) | Err(CallError::Declined(_)) => {
-                    change.tried |= 1 << route.host;
-                    call.host = self.find_alternative_host(call, &mut change);
-                    match call.host {
-                        Some(_) => continue,
-                        None if change.is_pending => return Ok(CKR_PENDING),
-                        None => return Ok(CKR_TOKEN_WRITE_PROTECTED),
-                    }
-                }
-                Err(CallError::Refused(error)) => return Err(error),
-                Err(CallError::ApplicationEnded) => Error::DeviceRemoved,
-                Err(CallError::Unreachable(error)) => error,
-                Err(CallError::OutcomeUnknown(error)) => self.check_may_resend(call, route.host, error)?,
+                Err(CallError::Declined(availability)) => Some(availability),
+                _ => None,
             };
-            let may_retry = backoff.wait();
-            if change.is_pending {
-                // The host that has the pending change would report a repetition as complete.
-                call.host = self.find_alternative_host(call, &mut change).filter(|_| may_retry);
-                if call.host.is_none() {
-                    return Ok(CKR_PENDING);
-                }
-            } else if !may_retry {
-                return Err(self.give_up(if call.session.is_some() { Error::DeviceRemoved } else { error }));
+            let decision = attempts.decide(call.function, call.retry(), outcome, self.situation(route.host));
+            if let (Some(availability), Decision::Repeat(_) | Decision::GiveUp(_)) = (declined, &decision) {
+                call.host = required_host.filter(|host| self.hosts.is_usable(*host));
+                self.handle_decline(route.host, availability)?;
+            }
+            if let Some(result) = self.carry_out(decision, call) {
+                return result;
             }
         }
     }
 
+    pub(crate) fn situation(&self, host: HostIndex) -> Situation {
+        let selector = &self.hosts.selector;
+        Situation {
+            now: Instant::now(),
+            host,
+            other_hosts: if selector.is_revoked() { 0 } else { selector.count() - 1 },
+            can_fail_over: selector.view(host).can_fail_over,
+            is_worth_waiting: selector.is_worth_waiting(),
+        }
+    }
+
+    /// Returns the call's result, or prepares its next attempt.
+    fn carry_out(&self, decision: Decision, call: &mut Call<'_>) -> Option<Result<CK_RV>> {
+        match decision {
+            Decision::Return(result) => return Some(result),
+            Decision::Repeat(delay) => std::thread::sleep(delay),
+            Decision::RepeatAt(host) => call.host = Some(host),
+            Decision::RepeatElsewhere { delay, excluded, otherwise } => {
+                std::thread::sleep(delay);
+                let is_pinned = call.uses_session_object && locked(&self.state).objects_are_pinned;
+                if !call.affects_operations && !is_pinned {
+                    call.host = self.hosts.selector.find_other_host(excluded, Duration::ZERO);
+                }
+                return call.host.is_none().then_some(Ok(otherwise));
+            }
+            Decision::GiveUp(error) => {
+                return Some(Err(self.give_up(if call.session.is_some() {
+                    Error::DeviceRemoved
+                } else {
+                    error
+                })));
+            }
+            Decision::OutcomeUnknown(error) => {
+                return Some(Err(Error::DeviceError.because(format_args!(
+                    "{} got no response, so the service may or may not have executed it: {error}",
+                    call.function.name()
+                ))));
+            }
+        }
+        None
+    }
+
     /// Returns the error of a call that found no host. A revoked client also closes its remaining connections.
     fn give_up(&self, error: Error) -> Error {
-        let Some(reason) = self.hosts.revocation() else { return error };
-        self.hosts.services().for_each(|service| service.end_application(&[]));
+        let selector = &self.hosts.selector;
+        let Some(reason) = selector.is_revoked().then(|| selector.refusal()).flatten() else { return error };
+        self.hosts.pools.iter().for_each(|service| service.end_application(&[]));
         error.because(reason)
     }
 
-    /// Handles a declined call. Returns the error to report if retries do not help, or fails if no host is left.
-    fn handle_decline(&self, host: usize, availability: Availability) -> Result<Error> {
+    /// Handles a declined call. Fails if no host is left.
+    fn handle_decline(&self, host: HostIndex, availability: Availability) -> Result<()> {
         locked(&self.state).forget_host_responses();
-        let has_other_host =
-            || self.hosts.must_leave(host) || self.hosts.probe_failed_hosts() && self.hosts.must_leave(host);
+        let selector = &self.hosts.selector;
+        let has_other_host = || {
+            selector.must_leave(host)
+                || selector.is_any_responding(selector.failed_hosts()) && selector.must_leave(host)
+        };
         if availability == Availability::Refusing && !has_other_host() {
             return Err(Error::DeviceError.because(format_args!(
                 "{} refuses calls, because it has been out of sync with its cluster for longer than its max_staleness, \
                  and no other host is available",
-                self.hosts.service(host).address()
+                selector.address(host)
             )));
         }
-        Ok(Error::DeviceRemoved)
-    }
-
-    /// Handles the loss of a response. Returns the error to report if retries do not help, or fails if the call must
-    /// not be sent again.
-    fn check_may_resend(&self, call: &Call<'_>, host: usize, error: Error) -> Result<Error> {
-        let may_retry = match call.retry() {
-            Retry::Never => false,
-            Retry::OnceElsewhere => call.interrupted.len() == 1 && self.hosts.can_fail_over(host),
-            Retry::Always | Retry::WithSameKey | Retry::UnlessGone => true,
-        };
-        if may_retry {
-            return Ok(error);
-        }
-        Err(Error::DeviceError.because(format_args!(
-            "{} got no response, so the service may or may not have executed it: {error}",
-            call.function.name()
-        )))
+        Ok(())
     }
 }

@@ -6,6 +6,7 @@
 
 use crate::cluster::notice::Availability;
 use crate::transport::dns_cache;
+use crate::transport::liveness::Liveness;
 use crate::transport::polling::{ConnectAttempt, poll_until, wait_for_next_attempt};
 use crate::transport::socket::open;
 use crate::transport::stream::{NO_SIGPIPE, Stream};
@@ -14,6 +15,7 @@ use rustix::net::send;
 use std::io::{Error, ErrorKind, Read, Result, Write};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The first byte that a client sends to request a health check, or the list of connected clients. It cannot be
@@ -27,6 +29,8 @@ const SOCKET_IDLE_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 1 } e
 /// How long a call to a remote host waits without receiving data before the client checks that host's health. It is
 /// short because a host can die without closing its connections.
 const HOST_IDLE_INTERVAL: Duration = Duration::from_millis(400);
+/// How soon a call learns the result of another thread's health check. Meanwhile it waits for its own socket.
+const SHARED_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The default timeout of a health check.
 pub const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 20 });
 /// The handshake timeout on a Unix socket. It equals the time that systemd allows a service to start.
@@ -149,7 +153,7 @@ pub(crate) struct HealthMonitor {
 enum Endpoint {
     Socket(PathBuf),
     /// `HOST:PORT`, and the resolved address that the connection uses.
-    Host(String, SocketAddr),
+    Host(String, Arc<Liveness>),
 }
 
 impl HealthMonitor {
@@ -158,14 +162,18 @@ impl HealthMonitor {
     }
 
     pub(crate) fn for_host(host: &str, address: SocketAddr, probe_timeout: Duration) -> HealthMonitor {
-        HealthMonitor { endpoint: Endpoint::Host(host.to_owned(), address), probe_timeout }
+        HealthMonitor { endpoint: Endpoint::Host(host.to_owned(), Liveness::of(address)), probe_timeout }
     }
 
     /// The address at the other end of a TCP connection.
     pub(crate) fn peer(&self) -> Option<SocketAddr> {
-        match self.endpoint {
+        self.liveness().map(|liveness| liveness.address)
+    }
+
+    pub(super) fn liveness(&self) -> Option<&Liveness> {
+        match &self.endpoint {
             Endpoint::Socket(_) => None,
-            Endpoint::Host(_, address) => Some(address),
+            Endpoint::Host(_, liveness) => Some(liveness),
         }
     }
 
@@ -177,16 +185,28 @@ impl HealthMonitor {
         }
     }
 
-    /// Runs a health check. Returns `TimedOut` if the service does not respond within the timeout, or by the deadline.
-    /// `connection` is the socket that the caller is waiting for.
-    pub(crate) fn check(&self, deadline: Option<Instant>, connection: &PollFd<'_>) -> Result<()> {
-        let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        let timeout = left.map_or(self.probe_timeout, |left| left.min(self.probe_timeout));
-        let is_alive = match &self.endpoint {
-            Endpoint::Socket(path) => !is_socket_unresponsive(path, timeout),
-            Endpoint::Host(host, address) => is_address_responsive(host, *address, timeout, connection),
-        };
-        if is_alive { Ok(()) } else { Err(Error::new(ErrorKind::TimedOut, HungService)) }
+    /// Checks the service's health, and returns when it last responded. Returns `TimedOut` if it does not respond within
+    /// the timeout, or by the deadline. `connection` is the socket that the caller is waiting for.
+    pub(crate) fn check(&self, deadline: Option<Instant>, connection: &PollFd<'_>) -> Result<Instant> {
+        let now = Instant::now();
+        let silence = now.checked_sub(HOST_IDLE_INTERVAL).unwrap_or(now)..now;
+        loop {
+            let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+            let timeout = left.map_or(self.probe_timeout, |left| left.min(self.probe_timeout));
+            let is_alive = match &self.endpoint {
+                Endpoint::Socket(path) => Some(!is_socket_unresponsive(path, timeout)),
+                Endpoint::Host(host, shared) => shared.check(&silence, timeout, || {
+                    is_address_responsive(host, shared.address, timeout, connection)
+                }),
+            };
+            let until = Instant::now() + SHARED_CHECK_INTERVAL;
+            match is_alive {
+                Some(true) => return Ok(self.liveness().map_or_else(Instant::now, Liveness::last_response)),
+                Some(false) => return Err(Error::new(ErrorKind::TimedOut, HungService)),
+                None if poll_until(&mut [connection.clone()], Some(until))? => return Ok(Instant::now()),
+                None => {}
+            }
+        }
     }
 }
 

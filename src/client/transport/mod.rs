@@ -12,6 +12,7 @@ pub mod dns_cache;
 pub mod enrolment;
 pub mod health;
 pub mod identity;
+pub(crate) mod liveness;
 pub(crate) mod polling;
 pub mod receive_buffer;
 pub mod stream;

@@ -31,8 +31,8 @@ pub struct Stream {
     tls: Option<Box<Connection>>,
     /// The host's key, on a client's TLS connection.
     host_key: Option<PublicKey>,
-    /// Which occupant of its place the host selector opened this connection for.
-    pub(crate) place_generation: u64,
+    /// Which occupant of its entry the host selector opened this connection for.
+    pub(crate) host_generation: u64,
 }
 
 /// The socket underneath TLS, with its timeouts.
@@ -79,13 +79,15 @@ impl TimedSocket {
                 (Err(error), Some(monitor)) if is_timeout(&error) => {
                     // The health check opens a new connection, which can fail while this connection still works. So
                     // give up only if this socket is not ready either.
-                    if let Err(error) = monitor.check(self.deadline, &PollFd::new(&self.socket, events))
-                        && !wait_until_ready(&self.socket, events, Some(Instant::now()))?
-                    {
-                        self.silent_since = since;
-                        return Err(error);
+                    match monitor.check(self.deadline, &PollFd::new(&self.socket, events)) {
+                        Err(error) if !wait_until_ready(&self.socket, events, Some(Instant::now()))? => {
+                            self.silent_since = since;
+                            return Err(error);
+                        }
+                        checked => {
+                            (since, must_poll) = (Some(checked.unwrap_or_else(|_| Instant::now())), true)
+                        }
                     }
-                    since = Some(Instant::now());
                 }
                 (Err(error), None) if is_timeout(&error) => {
                     return Err(crate::transport::health::normalize_timeout_error(error));
@@ -109,7 +111,12 @@ fn is_timeout(error: &Error) -> bool {
 
 impl Read for TimedSocket {
     fn read(&mut self, to: &mut [u8]) -> Result<usize> {
-        self.run_io(PollFlags::IN, |wire| wire.spin_reader.read(&wire.socket, to))
+        let length = self.run_io(PollFlags::IN, |wire| wire.spin_reader.read(&wire.socket, to))?;
+        if let Some(liveness) = self.monitor.as_ref().and_then(HealthMonitor::liveness).filter(|_| length > 0)
+        {
+            liveness.record_response();
+        }
+        Ok(length)
     }
 }
 
@@ -133,7 +140,7 @@ impl Stream {
             wire: TimedSocket { socket, spin_reader, monitor: None, deadline: None, silent_since: None },
             tls: None,
             host_key: None,
-            place_generation: 0,
+            host_generation: 0,
         }
     }
 

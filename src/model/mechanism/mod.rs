@@ -57,6 +57,7 @@ mod xcbc;
 pub use gcm::{GcmEncryption, GcmParams, gcm_output_length};
 pub use key::Key;
 pub use message::{MessageParams, MessageParamsType};
+pub use nonces::build_zero_iv_error;
 pub use operation::{Transform, Verifier};
 pub use params::{ParamShape, Params};
 pub use wrapping::WrappableKey;

@@ -41,12 +41,16 @@ impl Key {
         if !self.is_token() && !self.nonces().zero_iv_used.swap(true, Ordering::Relaxed) {
             return Ok(());
         }
-        Err(Error::MechanismParamInvalid.because(format_args!(
-            "key {} would reuse an all-zero IV; pass a unique IV, or set `token_ivs = true` so that the token \
-             generates one, as AWS CloudHSM does",
-            self.id()
-        )))
+        Err(build_zero_iv_error(self.id()))
     }
+}
+
+/// Builds the error for a key that may not encrypt with an all-zero IV.
+pub fn build_zero_iv_error(key: impl std::fmt::Display) -> Error {
+    Error::MechanismParamInvalid.because(format_args!(
+        "key {key} would reuse an all-zero IV; pass a unique IV, or set `token_ivs = true` so that the token generates \
+         one, as AWS CloudHSM does"
+    ))
 }
 
 #[cfg(test)]

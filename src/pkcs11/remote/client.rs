@@ -3,8 +3,10 @@
 
 use super::memory_recording::{self, RecordedRegion};
 use super::{Argument, call_arguments, client_memory, prefetched, response_validation};
+use crate::attributes::replace_stale_lengths;
 use crate::{catch_to_rv, intercept_calls};
 use cryptoki_sys::*;
+use smallvec::SmallVec;
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
 use std::ptr::{null_mut, with_exposed_provenance_mut};
@@ -211,6 +213,11 @@ fn forward_to_service(
     run_locally: &dyn Fn() -> CK_RV,
 ) -> Result<CK_RV> {
     let session = (arguments[0].name == "hSession").then_some(arguments[0].word);
+    if let (Function::C_GetAttributeValue, [session, object, list, count]) = (function, arguments) {
+        let list = with_exposed_provenance_mut(list.word as usize);
+        // SAFETY: these are the caller's unchanged arguments.
+        unsafe { replace_stale_lengths(session.word, object.word, list, count.word)? };
+    }
     // Run the function locally as a dry run, to record which memory it accesses. Logging is off, because the service
     // reports the same errors with their reasons.
     let (dry_run, mut regions) = memory_recording::record_dry_run(|| without_error_logging(run_locally));
@@ -220,13 +227,12 @@ fn forward_to_service(
         length: one.pointee_size,
         role: one.role(),
     }));
-    let words = arguments.iter().map(|argument| argument.word).collect();
-    let memory = regions
-        .iter()
-        .filter(|region| region.must_be_sent_to_service())
-        .map(RecordedRegion::as_wire_region)
-        .collect();
-    let mut call = Call::new(function, Request::new(function.name(), words, memory), session);
+    let (mut words, mut memory) = (SmallVec::<[_; 10]>::new(), SmallVec::<[_; 10]>::new());
+    words.extend(arguments.iter().map(|argument| argument.word));
+    memory.extend(
+        regions.iter().filter(|one| one.must_be_sent_to_service()).map(RecordedRegion::as_wire_region),
+    );
+    let mut call = Call::new(function, Request::new(function.name(), &words[..], &memory[..]), session);
     // In PKCS#11, the names of handle arguments start with `h`.
     call.uses_session_object = arguments[1..]
         .iter()

@@ -4,6 +4,7 @@
 use super::MemoryAccess;
 use crate::calls_are_intercepted;
 use cryptoki_sys::CK_ULONG;
+use smallvec::SmallVec;
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
 use std::ptr::with_exposed_provenance;
@@ -70,10 +71,13 @@ impl RecordedRegion {
     }
 }
 
+/// Few PKCS#11 functions access more regions than fit without an allocation.
+type RecordedRegions = SmallVec<[RecordedRegion; 10]>;
+
 thread_local! {
     // The memory regions recorded while this thread dry-runs a call for a remote slot. The variable has no destructor,
     // because other libraries may still call into this library while a thread exits.
-    static REGIONS: RefCell<ManuallyDrop<Option<Vec<RecordedRegion>>>> = const { RefCell::new(ManuallyDrop::new(None)) };
+    static REGIONS: RefCell<ManuallyDrop<Option<RecordedRegions>>> = const { RefCell::new(ManuallyDrop::new(None)) };
 }
 
 /// Returns whether this thread is in a dry run: running a call for a remote slot locally, only to record which memory
@@ -83,10 +87,8 @@ pub(crate) fn is_recording() -> bool {
 }
 
 /// Runs `f` as a dry run. Returns its result, and the memory regions that it reads and may write.
-pub(crate) fn record_dry_run<T>(f: impl FnOnce() -> T) -> (T, Vec<RecordedRegion>) {
-    /// The initial capacity of the list of recorded memory regions. Few PKCS#11 functions access more.
-    const INITIAL_CAPACITY: usize = 8;
-    REGIONS.with_borrow_mut(|regions| **regions = Some(Vec::with_capacity(INITIAL_CAPACITY)));
+pub(crate) fn record_dry_run<T>(f: impl FnOnce() -> T) -> (T, RecordedRegions) {
+    REGIONS.with_borrow_mut(|regions| **regions = Some(SmallVec::new()));
     let result = f();
     (result, REGIONS.with_borrow_mut(|regions| regions.take()).unwrap_or_default())
 }

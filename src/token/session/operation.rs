@@ -222,6 +222,12 @@ impl Library {
         generate_token_iv(&self.session(session)?.slot.token, params)
     }
 
+    /// Returns what a length query of C_Sign would, but leaves the operation as it is.
+    pub fn signature_length(&self, session: u64) -> Result<usize> {
+        let mut state = self.lock_session_state(session)?;
+        Ok(state.operations.active_operation(Purpose::Sign)?.transform()?.one_shot_length(0))
+    }
+
     /// C_EncryptInit and the other init functions. `key` is `None` for digests. The content of `params` may be moved
     /// out.
     pub fn start(

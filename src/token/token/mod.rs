@@ -36,6 +36,7 @@ pub use cluster::members::{ApprovedJoin, JoinApproval, JoinRequest, Member, Pend
 pub use objects::closed::KeyMargin;
 pub use objects::idempotency;
 pub(crate) use objects::key_use::{KeyUse, UsableKey};
+pub use objects::openings::take_closed_key_refusal;
 pub(crate) use objects::openings::{Guardable, OpeningGuard};
 pub use objects::openings::{OpeningClient, OpeningTerms};
 pub(crate) use objects::profile;

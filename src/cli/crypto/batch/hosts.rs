@@ -9,20 +9,17 @@ use crate::crypto::choice::KeyChoice;
 use crate::output::Failure;
 use cryptoki_sys::CKA_UNIQUE_ID;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use strongroom_base::error::Error;
-use strongroom_client::admin::{ConnectError, Connection, Placement, Session};
+use strongroom_base::lock::locked;
+use strongroom_client::admin::{Connection, FailedAttempt, Placement, Session, retry};
 use strongroom_client::cluster::notice::Availability;
-use strongroom_client::cluster::{HostSelector, HostSet, MAX_PLACES, Standing};
+use strongroom_client::cluster::{HostIndex, HostSelector, HostSet, Standing};
 use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
 use strongroom_model::object::Value;
 use strongroom_model::token::User;
-
-/// The backoff between attempts to use a host.
-const MIN_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How often a batch looks for hosts that have joined the cluster.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,26 +33,18 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 pub(super) struct Hosts {
     /// `None` for a local token, and if the login cannot be repeated.
     selector: Option<Arc<HostSelector>>,
-    /// The place of the host of the command's own session.
-    first: usize,
+    /// The host of the command's own session.
+    first: HostIndex,
     login: Option<(User, Secret)>,
+    /// The hosts that have or had a worker.
+    started: Mutex<HostSet>,
 }
 
-struct HostFailure {
-    failure: Failure,
-    /// Whether trying again is pointless, or harmful as with a wrong password.
-    is_permanent: bool,
-}
+pub(super) type HostFailure = FailedAttempt<Failure>;
 
-impl HostFailure {
-    fn temporary(failure: Failure) -> HostFailure {
-        HostFailure { failure, is_permanent: false }
-    }
-
-    /// Only a lost connection is worth another attempt.
-    fn in_session(session: &Session, failure: impl Into<Failure>) -> HostFailure {
-        HostFailure { failure: failure.into(), is_permanent: !session.is_closed() }
-    }
+/// Only a lost connection is worth another attempt.
+pub(super) fn fail_in_session(session: &Session, error: Error) -> HostFailure {
+    HostFailure { error: error.into(), is_permanent: !session.is_closed() }
 }
 
 impl Hosts {
@@ -79,37 +68,36 @@ impl Hosts {
             }
             None => None,
         };
-        Ok(Hosts { selector: Some(connection.selector()), first: connection.place(), login })
+        Ok(Hosts {
+            selector: Some(connection.selector()),
+            first: connection.host(),
+            login,
+            ..Hosts::default()
+        })
     }
 
     /// Looks for a key at the other hosts, because it may not have been replicated to the first one yet.
     pub(super) fn find_key_elsewhere(&self, choice: &KeyChoice, purpose: Purpose) -> Option<FoundKey> {
         let selector = self.selector.as_ref().filter(|_| self.login.is_some())?;
-        selector.ranking().into_iter().filter(|place| *place != self.first).find_map(|place| {
-            let session = self.connect(selector, place).ok().filter(|session| !is_stale(session))?;
+        selector.ranking().into_iter().filter(|host| *host != self.first).find_map(|host| {
+            let session = self.connect(selector, host).ok().filter(|session| !is_stale(session))?;
             let key = choice.find(&session, purpose).ok()?;
             FoundKey::new(Rc::new(session), key).ok()
         })
     }
 
-    fn connect(&self, selector: &Arc<HostSelector>, place: usize) -> Result<Session, HostFailure> {
-        let session = Session::connect_with(selector, Placement::At(place)).map_err(|cause| {
-            let is_permanent = match &cause {
-                // Other errors of authentication may concern only a host that is joining, lagging or being replaced.
-                ConnectError::NoService(_) => {
-                    selector.is_revoked() || cause.tls_auth_error().is_some() && selector.count() == 1
-                }
-                ConnectError::ConnectionRejected | ConnectError::TooStale => false,
-                ConnectError::Refused(error) => *error != Error::DeviceRemoved,
-                ConnectError::UnsupportedProtocol => true,
-            };
-            let slot = selector.slot().with_single_address(&selector.address(place));
-            HostFailure { failure: build_connection_error(&slot, &cause), is_permanent }
+    fn connect(&self, selector: &Arc<HostSelector>, host: HostIndex) -> Result<Session, HostFailure> {
+        let session = Session::connect_with(selector, Placement::At(host)).map_err(|cause| {
+            // Among several hosts, an error of authentication may concern only one that is joining or being replaced.
+            let is_permanent =
+                cause.is_permanent(selector) || cause.tls_auth_error().is_some() && selector.count() == 1;
+            let slot = selector.slot().with_single_address(&selector.address(host));
+            HostFailure { error: build_connection_error(&slot, &cause), is_permanent }
         })?;
         self.prepare(&session);
         if let Some((user, password)) = &self.login {
             let logged_in = session.login(user.role, &*user.name, password.clone());
-            logged_in.map_err(|error| HostFailure::in_session(&session, error))?;
+            logged_in.map_err(|error| fail_in_session(&session, error))?;
         }
         Ok(session)
     }
@@ -117,9 +105,8 @@ impl Hosts {
     /// Makes a session give up its host when that is slow to respond or stale, because the batch itself fails over.
     fn prepare(&self, session: &Session) {
         limit_silence(session);
-        let (Some(selector), Some(connection)) = (&self.selector, session.connection()) else { return };
-        connection.set_placement(Placement::At(connection.place()));
-        if selector.count() > 1 {
+        if let Some(connection) = session.connection().filter(|_| self.selector.is_some()) {
+            connection.set_placement(Placement::At(connection.host()));
             connection.use_failover_timeout();
         }
     }
@@ -141,8 +128,11 @@ fn is_stale(session: &Session) -> bool {
     }
 }
 
-fn pass_over(selector: &HostSelector, place: usize, reason: &str) -> HostFailure {
-    HostFailure::temporary(Failure::new(format!("The host {} {reason}.", selector.address(place))))
+fn pass_over(selector: &HostSelector, host: HostIndex, reason: &str) -> HostFailure {
+    HostFailure {
+        error: Failure::new(format!("The host {} {reason}.", selector.address(host))),
+        is_permanent: false,
+    }
 }
 
 const NOT_AMONG_BEST: &str = "is not among the best ones";
@@ -150,13 +140,13 @@ const NOT_AMONG_BEST: &str = "is not among the best ones";
 /// Runs chunks until the batch is over, the host fails, or a better host has taken over.
 fn work(batch: &Batch, worker: &mut Worker<'_>) -> Result<(), HostFailure> {
     let session = worker.session;
-    while worker.run_chunk().map_err(|failure| HostFailure::in_session(session, failure))? {
-        if let (Some(selector), Some(place)) =
-            (&batch.hosts.selector, session.connection().map(Connection::place))
-            && !selector.is_among_best(place)
+    while worker.run_chunk()? {
+        if let (Some(selector), Some(host)) =
+            (&batch.hosts.selector, session.connection().map(Connection::host))
+            && !selector.is_among_best(host)
             && batch.queue.working_hosts() > 1
         {
-            return Err(pass_over(selector, place, NOT_AMONG_BEST));
+            return Err(pass_over(selector, host, NOT_AMONG_BEST));
         }
     }
     Ok(())
@@ -164,61 +154,80 @@ fn work(batch: &Batch, worker: &mut Worker<'_>) -> Result<(), HostFailure> {
 
 /// Runs the worker of the command's own session until the batch is over or its host fails.
 ///
-/// The other hosts join after the first chunk. So a key that this host refuses is not used elsewhere, and a short batch
+/// The other hosts join after the first chunk. So a key that this host forbids is not used elsewhere, and a short batch
 /// does not wait for their logins. Their threads are never joined, because a dead host would delay the command's end.
 pub(super) fn work_and_add_other_hosts(batch: &Arc<Batch>, mut worker: Worker<'_>) {
     let session = worker.session;
-    let own = batch.hosts.selector.as_ref().zip(session.connection().map(Connection::place));
+    let own = batch.hosts.selector.as_ref().zip(session.connection().map(Connection::host));
     batch.hosts.prepare(session);
     let result = batch.queue.with_working_host(|| {
-        let first = worker.run_chunk().map_err(|failure| HostFailure::in_session(session, failure));
-        if let (Ok(true) | Err(_), Some((selector, place))) = (&first, own) {
-            add_other_hosts(batch, selector, place);
+        let first = worker.run_chunk();
+        if let (Ok(true) | Err(_), Some((selector, host))) = (&first, own) {
+            add_other_hosts(batch, selector, host);
         }
         if first? { work(batch, &mut worker) } else { Ok(()) }
     });
-    if let Err(HostFailure { failure, is_permanent }) = result {
-        let own = own.filter(|_| !is_permanent);
-        batch.queue.record_host_failure(failure, own.is_none());
-        own.into_iter().for_each(|(selector, place)| spawn_worker(batch, selector, place));
+    match (result, own) {
+        (Ok(()), _) => {}
+        (Err(HostFailure { error, is_permanent: false }), Some((selector, host))) => {
+            batch.queue.record_host_failure(error, false);
+            spawn_worker(batch, selector, host);
+        }
+        (Err(failed), _) => give_up_host(batch, failed.error),
     }
 }
 
+/// Records a host's permanent failure. It may have told of other members, which must count before the batch gives up.
+fn give_up_host(batch: &Arc<Batch>, failure: Failure) {
+    if let Some(selector) = &batch.hosts.selector {
+        start_new_workers(batch, selector);
+    }
+    batch.queue.record_host_failure(failure, true);
+}
+
 /// Starts a thread for each other host, also for those that join the cluster later.
-fn add_other_hosts(batch: &Arc<Batch>, selector: &Arc<HostSelector>, own: usize) {
-    let mut started: HostSet = 1 << own;
-    let mut start_new = move |batch: &Arc<Batch>, selector: &Arc<HostSelector>| {
-        let new = selector.places() & !started;
-        started |= new;
-        batch.queue.add_candidate_hosts(new.count_ones() as usize);
-        (0..MAX_PLACES)
-            .filter(|place| new & 1 << place != 0)
-            .for_each(|place| spawn_worker(batch, selector, place));
-    };
-    start_new(batch, selector);
+fn add_other_hosts(batch: &Arc<Batch>, selector: &Arc<HostSelector>, own: HostIndex) {
+    locked(&batch.hosts.started).insert(own);
+    start_new_workers(batch, selector);
     let (batch, selector) = (Arc::clone(batch), Arc::clone(selector));
     std::thread::spawn(move || {
         while batch.queue.pause(MEMBERSHIP_INTERVAL) {
             selector.refresh();
-            start_new(&batch, &selector);
+            start_new_workers(&batch, &selector);
         }
     });
 }
 
-/// Works at one place whenever its host is usable, until the batch is over or the host fails permanently.
-fn spawn_worker(batch: &Arc<Batch>, selector: &Arc<HostSelector>, place: usize) {
+fn start_new_workers(batch: &Arc<Batch>, selector: &Arc<HostSelector>) {
+    let mut started = locked(&batch.hosts.started);
+    let new = selector.hosts() & !*started;
+    *started = *started | new;
+    batch.queue.add_candidate_hosts(new.len());
+    new.iter().for_each(|host| spawn_worker(batch, selector, host));
+}
+
+/// Works at one host whenever it is usable, until the batch is over or the host fails permanently.
+fn spawn_worker(batch: &Arc<Batch>, selector: &Arc<HostSelector>, host: HostIndex) {
     let (batch, selector) = (Arc::clone(batch), Arc::clone(selector));
     std::thread::spawn(move || {
-        let (mut session, mut interval) = (None, MIN_RETRY_INTERVAL);
-        let mut is_running = batch.queue.pause(Duration::ZERO);
-        while is_running {
-            let Err(HostFailure { failure, is_permanent }) = try_host(&batch, &selector, place, &mut session)
-            else {
-                return;
-            };
-            batch.queue.record_host_failure(failure, is_permanent);
-            is_running = !is_permanent && batch.queue.pause(interval);
-            interval = (2 * interval).min(MAX_RETRY_INTERVAL);
+        let mut session = None;
+        // A host that returns has lost its openings, so a batch whose key is closed does not wait for one.
+        let is_last_attempt = || batch.queue.was_key_closed_anywhere() && batch.queue.working_hosts() == 0;
+        let attempt = || {
+            let was_last = is_last_attempt();
+            try_host(&batch, &selector, host, &mut session).map_err(|failed| HostFailure {
+                is_permanent: failed.is_permanent || was_last && is_last_attempt(),
+                ..failed
+            })
+        };
+        let pause = |failure, time| {
+            batch.queue.record_host_failure(failure, false);
+            (!batch.queue.pause(time)).then_some(Ok(()))
+        };
+        if batch.queue.pause(Duration::ZERO)
+            && let Err(failure) = retry(attempt, pause)
+        {
+            give_up_host(&batch, failure);
         }
     });
 }
@@ -227,29 +236,31 @@ fn spawn_worker(batch: &Arc<Batch>, selector: &Arc<HostSelector>, place: usize) 
 fn try_host(
     batch: &Batch,
     selector: &Arc<HostSelector>,
-    place: usize,
+    host: HostIndex,
     kept: &mut Option<Session>,
 ) -> Result<(), HostFailure> {
-    if selector.places() & 1 << place == 0 {
-        return Err(pass_over(selector, place, "has left the cluster"));
+    if !selector.hosts().contains(host) {
+        return Err(pass_over(selector, host, "has left the cluster"));
     }
     // Choosing among this host alone probes it, if its state may have improved.
-    selector.choose(!(1 << place), |_| 0);
-    let is_inferior = || batch.queue.working_hosts() > 0 && !selector.is_among_best(place);
-    if selector.standing(place) != Standing::Unknown && is_inferior() {
+    selector.choose(!HostSet::only(host), |_| 0);
+    let is_inferior = || batch.queue.working_hosts() > 0 && !selector.is_among_best(host);
+    if selector.standing(host) != Standing::Unknown && is_inferior() {
         *kept = None;
-        return Err(pass_over(selector, place, NOT_AMONG_BEST));
+        return Err(pass_over(selector, host, NOT_AMONG_BEST));
     }
     let session = match kept.take().filter(|session| !session.is_closed()) {
         Some(session) => kept.insert(session),
-        None => kept.insert(batch.hosts.connect(selector, place)?),
+        None => kept.insert(batch.hosts.connect(selector, host)?),
     };
     // A label moves to the new version when a key is rotated, so search by the unique ID.
     let found = session.find([(CKA_UNIQUE_ID, Value::Bytes(batch.profile.unique_id.clone()))]);
-    let found = found.map_err(|error| HostFailure::in_session(session, error))?;
-    if is_inferior() || batch.queue.working_hosts() > 0 && is_stale(session) {
-        return Err(pass_over(selector, place, NOT_AMONG_BEST));
+    let found = found.map_err(|error| fail_in_session(session, error))?;
+    // A stale host may have missed the closing of the key.
+    let needs_sync = batch.queue.working_hosts() > 0 || batch.queue.was_key_closed_anywhere();
+    if is_inferior() || needs_sync && (is_stale(session) || selector.is_behind(host)) {
+        return Err(pass_over(selector, host, NOT_AMONG_BEST));
     }
-    let key = *found.first().ok_or_else(|| pass_over(selector, place, "does not have the key"))?;
+    let key = *found.first().ok_or_else(|| pass_over(selector, host, "does not have the key"))?;
     batch.queue.with_working_host(|| work(batch, &mut Worker::new(batch, session, key)))
 }

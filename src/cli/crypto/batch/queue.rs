@@ -8,12 +8,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use strongroom_base::lock::locked;
+use strongroom_client::cluster::MAX_OUTAGE_WAIT;
 
 /// The memory for inputs that have been read but not reported, and for their results. It holds about 14,000 digests.
 const MAX_OUTSTANDING_BYTES: usize = 16 << 20;
-
-/// How long a batch waits for a host to return when none is left. The library waits as long.
-const OUTAGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The signature, which is empty for a verification, or why the input failed.
 pub(super) type Outcome = Result<Vec<u8>, Failure>;
@@ -57,6 +55,8 @@ struct State {
     working_hosts: usize,
     /// When a host failed, and why, if no job has been finished since.
     outage: Option<(Instant, Failure)>,
+    /// The refusal of a host at which the key is closed. It is reported if no other host can finish the batch.
+    closed_key: Option<Failure>,
 }
 
 /// What the report does next.
@@ -211,6 +211,14 @@ impl Queue {
         locked(&self.state).working_hosts
     }
 
+    pub(super) fn record_closed_key(&self, refusal: Failure) {
+        locked(&self.state).closed_key.get_or_insert(refusal);
+    }
+
+    pub(super) fn was_key_closed_anywhere(&self) -> bool {
+        locked(&self.state).closed_key.is_some()
+    }
+
     pub(super) fn add_candidate_hosts(&self, count: usize) {
         locked(&self.state).candidate_hosts += count;
     }
@@ -224,7 +232,7 @@ impl Queue {
     }
 
     /// Records that a host cannot be used now, or never again. Stops the batch if no host is left, or if none has worked
-    /// for [`OUTAGE_TIMEOUT`].
+    /// for [`MAX_OUTAGE_WAIT`].
     pub(super) fn record_host_failure(&self, failure: Failure, is_permanent: bool) {
         let mut state = locked(&self.state);
         state.candidate_hosts -= usize::from(is_permanent);
@@ -233,7 +241,8 @@ impl Queue {
         }
         // Keep the first failure of an outage, which is that of the last host that worked.
         let (since, cause) = state.outage.take().unwrap_or((Instant::now(), failure));
-        if state.candidate_hosts == 0 || since.elapsed() >= OUTAGE_TIMEOUT {
+        if state.candidate_hosts == 0 || since.elapsed() >= MAX_OUTAGE_WAIT {
+            let cause = state.closed_key.take().unwrap_or(cause);
             state.stop_cause.get_or_insert(cause);
             self.has_results.notify_one();
         } else {

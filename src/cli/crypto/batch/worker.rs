@@ -1,15 +1,15 @@
 //! Runs the jobs of a batch in one session, and decides whom an error concerns: the input, the host or the whole batch.
 
 use super::Batch;
+use super::hosts::{HostFailure, fail_in_session};
 use super::input::{Job, JobData};
 use super::queue::NumberedJob;
 use crate::crypto::append_to_buffer;
 use crate::crypto::data::InputSource;
 use crate::crypto::task::{self, OperationError};
-use crate::output::Failure;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
-use strongroom_client::admin::{Operation, OperationInput, Session};
+use strongroom_client::admin::{Connection, Operation, OperationInput, Session};
 use strongroom_model::Purpose;
 use strongroom_model::token::Handle;
 
@@ -70,10 +70,11 @@ impl<'a> Worker<'a> {
     }
 
     /// Waits for a chunk of jobs and runs it. Returns `false` when the batch is over, and an error if the host failed.
-    pub(super) fn run_chunk(&mut self) -> Result<bool, Failure> {
+    pub(super) fn run_chunk(&mut self) -> Result<bool, HostFailure> {
         let Some(mut jobs) = self.batch.queue.take(self.chunk_length) else { return Ok(false) };
         let started = Instant::now();
         let outputs = self.run_jobs(&mut jobs);
+        let mut is_only_closed = self.session.connection().is_some_and(Connection::was_key_closed);
         self.adapt_chunk_length(jobs.len(), started.elapsed());
         let (mut finished, mut unfinished, mut host_error, mut refusal) =
             (Vec::new(), Vec::new(), None, None);
@@ -88,16 +89,24 @@ impl<'a> Worker<'a> {
                             continue;
                         }
                         ErrorScope::Host => host_error = host_error.or(Some(error)),
-                        ErrorScope::Batch => refusal = refusal.or(Some(error)),
+                        ErrorScope::Batch => {
+                            refusal = refusal.or(Some(error));
+                            is_only_closed &= error == Error::KeyFunctionNotPermitted;
+                        }
                     }
                     unfinished.push((position, job));
                 }
             }
         }
-        let stop_cause =
+        let mut stop_cause =
             refusal.map(|error| task::build_start_error(self.session, self.operation.key, error));
+        if let Some(refusal) = stop_cause.take_if(|_| is_only_closed) {
+            // The key may be open at another host.
+            self.batch.queue.record_closed_key(refusal);
+            host_error = Some(Error::KeyFunctionNotPermitted);
+        }
         self.batch.queue.give_back(finished, unfinished, stop_cause);
-        host_error.map_or(Ok(true), |error| Err(error.into()))
+        host_error.map_or(Ok(true), |error| Err(fail_in_session(self.session, error)))
     }
 
     fn adapt_chunk_length(&mut self, length: usize, elapsed: Duration) {

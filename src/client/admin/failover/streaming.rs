@@ -9,6 +9,7 @@ use super::super::opening::OpenHost;
 use super::super::report::Failure;
 use super::super::requests::{self, Effect};
 use super::{MAX_RESENDS, RemoteSession};
+use crate::cluster::HostSet;
 use crate::cluster::notice::Availability;
 use std::io;
 use std::net::Shutdown;
@@ -82,9 +83,11 @@ impl RemoteSession {
                 }
                 Ok(None) => self.accepted = None,
                 Err(error) => {
-                    self.selector.record_failure(self.host.place, Duration::ZERO);
+                    self.selector.record_failure(self.host.index, Duration::ZERO);
                     let is_repeatable = effect == Effect::Reads && !has_begun;
-                    if !is_repeatable || !self.move_away(1 << self.host.place, Availability::Refusing)? {
+                    if !is_repeatable
+                        || !self.move_away(HostSet::only(self.host.index), Availability::Refusing)?
+                    {
                         return Err(
                             self.abandon(&self.selector.refusal().unwrap_or_else(|| error.to_string()))
                         );
@@ -98,9 +101,9 @@ impl RemoteSession {
     /// Reads responses up to the last one. Returns `None` if the host has declined the request.
     fn read_parts(&mut self, sink: Sink<'_>) -> io::Result<Option<Result<Vec<u8>, Interruption>>> {
         loop {
-            let OpenHost { place, link, .. } = &mut self.host;
+            let OpenHost { index, link, .. } = &mut self.host;
             let reply = link.read_at_most(MAX_REPORT_LENGTH, take_part)?;
-            self.selector.record_response(*place, &link.stream, link.notice);
+            self.selector.record_response(*index, &link.stream, link.notice);
             return Ok(Some(match reply {
                 Reply::Executed(Ok(Part::Chunk(chunk))) => match sink(&chunk) {
                     Ok(()) => continue,
@@ -144,7 +147,7 @@ impl RemoteSession {
     }
 
     fn ask_for_outcome(&self, ticket: Ticket) -> Option<Outcome> {
-        let mut link = OpenHost::at(&self.selector, self.host.place, self.check_allocation).ok()?.link;
+        let mut link = OpenHost::at(&self.selector, self.host.index, self.check_allocation).ok()?.link;
         // One address may lead to several hosts, and another host would truthfully deny the change.
         if link.stream.host_key() != self.host.link.stream.host_key() {
             return None;

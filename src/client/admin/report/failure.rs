@@ -11,11 +11,21 @@ pub struct Failure {
     pub(super) shown: Option<Box<Output>>,
     /// Whether `shown` is printed instead of the error message. Has no effect with --json.
     pub(super) replaces_message: bool,
+    pub(super) is_unsupported: bool,
 }
 
 impl Failure {
     pub fn new(what: impl Into<String>) -> Failure {
         Problem::new(what).into()
+    }
+
+    pub(crate) fn unsupported(what: String) -> Failure {
+        Failure { is_unsupported: true, ..Failure::new(what) }
+    }
+
+    /// Returns whether the request was not executed, because the service is too old for it.
+    pub fn is_unsupported(&self) -> bool {
+        self.is_unsupported
     }
 
     /// Creates a usage error, for an invalid command line.
@@ -76,7 +86,7 @@ impl Failure {
 
 impl From<Problem> for Failure {
     fn from(problem: Problem) -> Failure {
-        Failure { problem, shown: None, replaces_message: false }
+        Failure { problem, shown: None, replaces_message: false, is_unsupported: false }
     }
 }
 

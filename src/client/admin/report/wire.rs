@@ -92,6 +92,6 @@ impl Field for Failure {
         };
         let shown = fields.take::<Option<Output>>("output")?.map(Box::new);
         let replaces_message = fields.take::<bool>("replaces_message")? && shown.is_some();
-        Ok(Failure { problem, shown, replaces_message })
+        Ok(Failure { problem, shown, replaces_message, is_unsupported: false })
     }
 }

@@ -1,6 +1,7 @@
 //! Opens connections to trusted hosts, and reuses those that a survey has left.
 
 use super::HostSelector;
+use crate::cluster::HostIndex;
 use crate::transport::dial::{AddressChoice, ConnectionTimeouts, Dialer};
 use crate::transport::dns_cache::{self, LookupUrgency};
 use crate::transport::health::HealthMonitor;
@@ -19,22 +20,22 @@ const SURVEY_RESULT_LIFETIME: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct SurveyResults {
     pub(super) ended: Option<Instant>,
-    /// The places that the caller will use, each with its connection.
+    /// The hosts that the caller will use, each with its connection.
     pub(super) connections: Vec<(usize, Stream)>,
-    /// The places that a TCP connection did not reach, so that the caller does not wait for them again.
+    /// The hosts that a TCP connection did not reach, so that the caller does not wait for them again.
     pub(super) unreachable: Vec<(usize, io::Error)>,
 }
 
 impl SurveyResults {
-    fn take(&mut self, place: usize) -> Option<io::Result<Stream>> {
+    fn take(&mut self, host: HostIndex) -> Option<io::Result<Stream>> {
         if self.ended.is_some_and(|ended| ended.elapsed() > SURVEY_RESULT_LIFETIME) {
             *self = SurveyResults::default();
         }
-        let is_usable = |(kept, stream): &(usize, Stream)| *kept == place && !stream.has_lost_descriptor();
+        let is_usable = |(kept, stream): &(usize, Stream)| *kept == host && !stream.has_lost_descriptor();
         if let Some(index) = self.connections.iter().position(is_usable) {
             return Some(Ok(self.connections.swap_remove(index).1));
         }
-        let index = self.unreachable.iter().position(|(failed, _)| *failed == place)?;
+        let index = self.unreachable.iter().position(|(failed, _)| *failed == host)?;
         Some(Err(self.unreachable.swap_remove(index).1))
     }
 }
@@ -49,28 +50,28 @@ impl Drop for SurveyResults {
 }
 
 impl HostSelector {
-    /// Connects to a trusted host at this place, and runs the protocol's `handshake`. If that fails, tries the name's
+    /// Connects to a trusted host at this address, and runs the protocol's `handshake`. If that fails, tries the name's
     /// other addresses. `handshake` must read the host's first bytes and pass on the error unchanged, because that is
     /// where a revocation shows. The caller records a failure, and calls `dial::finish_handshake` after a success.
     pub(crate) fn connect<T>(
         &self,
-        place: usize,
+        host: HostIndex,
         target: AddressChoice,
         timeouts: ConnectionTimeouts,
         handshake: impl Fn(Stream) -> io::Result<T>,
     ) -> io::Result<T> {
-        if let address @ Address::Unix(_) = self.address(place) {
+        if let address @ Address::Unix(_) = self.address(host) {
             let dialer = Dialer::new(self.slot.clone(), Vec::new(), None);
             return dialer.dial_and_handshake(&address, target, timeouts, |stream| handshake(stream?));
         }
         self.identity()?;
         self.run_first_survey();
-        match self.connect_to_trusted_host(place, target, timeouts, &handshake) {
+        match self.connect_to_trusted_host(host, target, timeouts, &handshake) {
             Err(error)
                 if TlsAuthError::from_io_error(&error) == Some(TlsAuthError::UnknownHost)
-                    && self.survey_for_unknown_key(place) =>
+                    && self.survey_for_unknown_key(host) =>
             {
-                self.connect_to_trusted_host(place, target, timeouts, &handshake)
+                self.connect_to_trusted_host(host, target, timeouts, &handshake)
             }
             result => result,
         }
@@ -78,30 +79,30 @@ impl HostSelector {
 
     fn connect_to_trusted_host<T>(
         &self,
-        place: usize,
+        host: HostIndex,
         target: AddressChoice,
         timeouts: ConnectionTimeouts,
         handshake: &impl Fn(Stream) -> io::Result<T>,
     ) -> io::Result<T> {
-        let (address, generation, dialer) = self.update(|table, _| -> io::Result<_> {
+        let (address, generation, dialer) = self.with_table(|table| -> io::Result<_> {
             if table.is_revoked {
                 return Err(TlsAuthError::Revoked.into());
             }
-            let host = table.places.get(place).ok_or(io::ErrorKind::NotFound)?;
+            let entry = table.hosts.get(host).ok_or(io::ErrorKind::NotFound)?;
             let dialer = Dialer::new(self.slot.clone(), table.trusted.keys.clone(), table.identity.clone());
-            Ok((host.address.clone(), host.generation, dialer))
+            Ok((entry.address.clone(), entry.generation, dialer))
         })?;
         let name = address.host().unwrap_or_default();
         let run_handshake = |mut stream: Stream| {
-            stream.place_generation = generation;
-            self.admit(place, &stream)?;
+            stream.host_generation = generation;
+            self.admit(host, &stream)?;
             handshake(stream).inspect_err(|error| {
                 if TlsAuthError::from_io_error(error) == Some(TlsAuthError::Revoked) {
-                    self.update(|table, _| table.is_revoked = true);
+                    self.with_table(|table| table.is_revoked = true);
                 }
             })
         };
-        let left = matches!(target, AddressChoice::Any(_)).then(|| locked(&self.survey_results).take(place));
+        let left = matches!(target, AddressChoice::Any(_)).then(|| locked(&self.survey_results).take(host));
         match left.flatten() {
             Some(Ok(mut stream)) => {
                 let peer = stream.peer().ok_or(io::ErrorKind::NotConnected)?;
@@ -122,15 +123,13 @@ impl HostSelector {
     }
 
     /// Checks a new connection against what other threads have learned during its TLS handshake, and records its key.
-    fn admit(&self, place: usize, stream: &Stream) -> io::Result<()> {
+    fn admit(&self, host: HostIndex, stream: &Stream) -> io::Result<()> {
         self.update(|table, now| match stream.host_key() {
             _ if table.is_revoked => Err(TlsAuthError::Revoked.into()),
-            Some(key)
-                if table.is_trusted(key) && table.places[place].generation == stream.place_generation =>
-            {
+            Some(key) if table.is_trusted(key) && table.hosts[host].generation == stream.host_generation => {
                 // If the better address has failed, this one is the best that the name has.
-                table.places[place].superseded_peer.take_if(|peer| Some(*peer) == stream.peer());
-                table.record_key(place, *key, now);
+                table.hosts[host].superseded_peer.take_if(|peer| Some(*peer) == stream.peer());
+                table.record_key(host, *key, now);
                 Ok(())
             }
             _ => Err(TlsAuthError::UnknownHost.into()),

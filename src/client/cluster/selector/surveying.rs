@@ -5,8 +5,9 @@ use super::connecting::SurveyResults;
 use crate::cluster::directory::MAX_LISTS_PER_RESPONSE;
 use crate::cluster::host_state::{MIN_BACKOFF, Standing};
 use crate::cluster::survey::{Answer, Failure, Survey};
-use crate::cluster::table::{FirstSurvey, HostSet, HostTable, places_in, set_of};
+use crate::cluster::table::{FirstSurvey, HostTable};
 use crate::cluster::trust::TrustedHosts;
+use crate::cluster::{HostIndex, HostSet};
 use crate::transport::dial::ConnectionTimeouts;
 use crate::transport::dns_cache::{self, LookupUrgency};
 use crate::transport::health::HealthMonitor;
@@ -35,7 +36,7 @@ const MAX_ROUNDS: usize = 8;
 /// The result of [`HostSelector::survey_all`].
 #[derive(Debug, Default)]
 pub struct SurveyReport {
-    /// One entry for each place, in the order of their indices.
+    /// One entry for each host, in the order of their indices.
     pub hosts: Vec<HostReport>,
     /// The highest number of any member list that a host sent, whether or not its signatures are valid.
     pub highest_number: u64,
@@ -43,7 +44,7 @@ pub struct SurveyReport {
 
 #[derive(Debug)]
 pub struct HostReport {
-    pub place: usize,
+    pub host: HostIndex,
     pub address: Address,
     /// The key that the host has proved to hold, even if it is not trusted.
     pub key: Option<PublicKey>,
@@ -54,9 +55,9 @@ pub struct HostReport {
 /// Why a survey runs, which decides whom it asks and waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
-    /// A connection follows. The survey waits for a majority, and for these places.
+    /// A connection follows. The survey waits for a majority, and for these hosts.
     Connect { required: HostSet },
-    /// These places have announced a new directory.
+    /// These hosts have announced a new directory.
     ReadDirectories(HostSet),
     /// The member list has not been confirmed for a while. The survey waits briefly for a majority.
     Confirm,
@@ -71,12 +72,23 @@ impl HostSelector {
         self.survey(Purpose::Report)
     }
 
+    /// Reads any directory that a host has announced, without the usual pause, and so learns of all members.
+    pub fn discover(&self) {
+        let unread = || self.with_table(|table| table.unread_directories & table.occupied);
+        let _surveying = locked(&self.surveying);
+        if !unread().is_empty() {
+            self.survey(Purpose::ReadDirectories(unread()));
+        }
+    }
+
     pub(super) fn survey_if_due(&self) {
         let due = || {
             self.update(|table, now| match table.due_directories(now) {
-                _ if table.first_survey == FirstSurvey::Due => Some(Purpose::Connect { required: 0 }),
+                _ if table.first_survey == FirstSurvey::Due => {
+                    Some(Purpose::Connect { required: HostSet::NONE })
+                }
                 _ if table.is_confirmation_due(now) => Some(Purpose::Confirm),
-                0 => None,
+                HostSet::NONE => None,
                 hosts => Some(Purpose::ReadDirectories(hosts)),
             })
         };
@@ -108,17 +120,17 @@ impl HostSelector {
         if self.slot.uses_tls() && is_due() {
             let _surveying = locked(&self.surveying);
             if self.identity().is_ok() && is_due() {
-                self.survey(Purpose::Connect { required: 0 });
+                self.survey(Purpose::Connect { required: HostSet::NONE });
             }
         }
     }
 
     /// Looks for a member list with the key that a host has presented. Returns whether the host is worth another attempt.
-    pub(super) fn survey_for_unknown_key(&self, place: usize) -> bool {
-        let trusted = || self.update(|table, _| table.trusted.clone());
+    pub(super) fn survey_for_unknown_key(&self, host: HostIndex) -> bool {
+        let trusted = || self.with_table(|table| table.trusted.clone());
         let (before, _surveying) = (trusted(), locked(&self.surveying));
         if self.update(|table, now| table.first_survey != FirstSurvey::Done || now >= table.next_survey) {
-            self.survey(Purpose::Connect { required: 1 << place });
+            self.survey(Purpose::Connect { required: HostSet::only(host) });
         }
         trusted() != before
     }
@@ -126,17 +138,17 @@ impl HostSelector {
     fn survey(&self, purpose: Purpose) -> SurveyReport {
         let start = Instant::now();
         let report = match self.identity() {
-            Ok(identity) if !self.update(|table, _| table.is_revoked) => self.run_rounds(&identity, purpose),
+            Ok(identity) if !self.with_table(|table| table.is_revoked) => self.run_rounds(&identity, purpose),
             _ => {
                 let error = || self.identity().err().unwrap_or_else(|| TlsAuthError::Revoked.into());
-                let report = |place| HostReport::failed(place, self.address(place), None, error());
-                SurveyReport { hosts: places_in(self.places()).map(report).collect(), highest_number: 0 }
+                let report = |host| HostReport::failed(host, self.address(host), None, error());
+                SurveyReport { hosts: self.hosts().iter().map(report).collect(), highest_number: 0 }
             }
         };
         self.update(|table, now| {
             let pause = (now - start) * SURVEY_PAUSE_FACTOR;
             table.next_survey = now + pause.clamp(SURVEY_PAUSE_RANGE.0, SURVEY_PAUSE_RANGE.1);
-            table.unread_directories = 0;
+            table.unread_directories = HostSet::NONE;
             if !matches!(purpose, Purpose::ReadDirectories(_)) {
                 table.last_confirmation = now;
             }
@@ -152,16 +164,16 @@ impl HostSelector {
     /// Asks the hosts and follows their lists. Goes on while a host has more lists than fit into a response, or while
     /// too few members of a new list have been asked.
     fn run_rounds(&self, identity: &ClientIdentity, purpose: Purpose) -> SurveyReport {
-        let (mut survey, mut asked) = (self.begin_survey(identity), 0);
+        let (mut survey, mut asked) = (self.begin_survey(identity), HostSet::NONE);
         let (start, mut highest_number) = (Instant::now(), 0);
         for round in 1..=MAX_ROUNDS {
             let hosts = match purpose {
                 Purpose::ReadDirectories(hosts) => hosts,
-                Purpose::Confirm => self.update(|table, _| table.possible_members()),
-                _ => self.places(),
+                Purpose::Confirm => self.with_table(|table| table.possible_members()),
+                _ => self.hosts(),
             };
             self.ask(&mut survey, hosts & !asked, purpose);
-            asked |= hosts;
+            asked = asked | hosts;
             self.wait(&mut survey, purpose);
             let (has_new_list, is_truncated) = self.follow(&survey);
             let lists = survey
@@ -173,13 +185,15 @@ impl HostSelector {
             let needs_more_hosts = self.update(|table, now| match purpose {
                 Purpose::Connect { .. } => {
                     let lacks_hosts = !has_majority(table, &survey) || !has_good_host(table, &survey, now);
-                    lacks_hosts && (has_new_list && survey.pending() != 0 || table.occupied & !asked != 0)
+                    lacks_hosts
+                        && (has_new_list && !survey.pending().is_empty()
+                            || !(table.occupied & !asked).is_empty())
                 }
                 Purpose::ReadDirectories(_) | Purpose::Confirm => false,
-                Purpose::Report => table.occupied & !asked != 0,
+                Purpose::Report => !(table.occupied & !asked).is_empty(),
             });
             if has_new_list && is_truncated && round < MAX_ROUNDS {
-                (survey, asked) = (self.begin_survey(identity), 0);
+                (survey, asked) = (self.begin_survey(identity), HostSet::NONE);
             } else if !needs_more_hosts {
                 break;
             }
@@ -188,7 +202,7 @@ impl HostSelector {
     }
 
     fn begin_survey<'a>(&self, identity: &'a ClientIdentity) -> Survey<'a> {
-        self.update(|table, _| {
+        self.with_table(|table| {
             // If there are more members than configured names, one name may lead to several.
             let asks_every_address = table.trusted.keys.len() > self.slot.service.len();
             Survey::new(identity, self.slot.service_slot, table.trusted.number, asks_every_address)
@@ -200,16 +214,16 @@ impl HostSelector {
         let mut names = self.names(hosts);
         // The preferred host starts first, so that a slow client does not favour the same host in every process.
         let ranking = self.ranking();
-        names.sort_by_key(|(place, _)| ranking.iter().position(|ranked| ranked == place));
-        for (place, name) in names {
+        names.sort_by_key(|(host, _)| ranking.iter().position(|ranked| ranked == host));
+        for (host, name) in names {
             // A name that has not resolved is left to the call that needs it, which may then wait for DNS.
             let addresses = match purpose {
                 Purpose::Report => dns_cache::addresses(&name, LookupUrgency::Urgent),
                 _ => Ok(dns_cache::cached_addresses(&name)),
             };
             match addresses {
-                Ok(addresses) => survey.ask(place, addresses),
-                Err(error) => survey.failures.push(Failure { place, key: None, error }),
+                Ok(addresses) => survey.ask(host, addresses),
+                Err(error) => survey.failures.push(Failure { host, key: None, error }),
             }
         }
     }
@@ -233,34 +247,34 @@ impl HostSelector {
         now: Instant,
     ) -> bool {
         let required = match purpose {
-            _ if survey.pending() == 0 => return false,
+            _ if survey.pending().is_empty() => return false,
             Purpose::Connect { required } => required,
             Purpose::Confirm => {
-                let times = table.places.iter().filter_map(|place| place.state.round_trip_time());
+                let times = table.hosts.iter().filter_map(|host| host.state.round_trip_time());
                 let timeout = (GRACE_PERIOD + 3 * times.max().unwrap_or_default()).min(SURVEY_TIMEOUT);
                 return elapsed < timeout && !has_majority(table, survey);
             }
             // A host that has accepted the connection may merely be busy, and a report without it would mislead.
-            Purpose::Report if survey.progressing(SURVEY_TIMEOUT) != 0 => {
+            Purpose::Report if !survey.progressing(SURVEY_TIMEOUT).is_empty() => {
                 return elapsed < REQUIRED_HOST_TIMEOUT;
             }
             Purpose::ReadDirectories(_) | Purpose::Report => return elapsed < SURVEY_TIMEOUT,
         };
-        if survey.pending() & required != 0 {
+        if !(survey.pending() & required).is_empty() {
             return elapsed < REQUIRED_HOST_TIMEOUT;
         }
         let has_good_host = has_good_host(table, survey, now);
         let pending = if has_good_host { survey.progressing(GRACE_PERIOD) } else { survey.pending() };
-        let has_not_failed = |place: &usize| table.places[*place].state.failed_at.is_none();
-        let awaited = set_of(places_in(pending & table.occupied).filter(has_not_failed));
-        if awaited == 0 || elapsed >= SURVEY_TIMEOUT {
+        let has_not_failed = |host: &HostIndex| table.hosts[*host].state.failed_at.is_none();
+        let awaited = HostSet::of((pending & table.occupied).iter().filter(has_not_failed));
+        if awaited.is_empty() || elapsed >= SURVEY_TIMEOUT {
             return false;
         }
-        let unanswered = awaited & !set_of(survey.answers.iter().map(|answer| answer.place));
-        let candidate = table.pick(HostSet::MAX, unanswered, self.affinity, |_| 0, now);
+        let unanswered = awaited & !HostSet::of(survey.answers.iter().map(|answer| answer.host));
+        let candidate = table.pick(HostSet::ALL, unanswered, self.affinity, |_| 0, now);
         !has_good_host
             || !has_majority(table, survey)
-            || elapsed < GRACE_PERIOD && candidate.is_some_and(|place| unanswered & 1 << place != 0)
+            || elapsed < GRACE_PERIOD && candidate.is_some_and(|host| unanswered.contains(host))
     }
 
     /// Accepts the newest member list that the answers prove, and its members' addresses. Returns whether there was a new
@@ -269,7 +283,7 @@ impl HostSelector {
         let responses =
             || survey.answers.iter().filter_map(|answer| Some((answer.key, answer.response.as_ref()?)));
         let directories = || responses().map(|(_, response)| &response.directory);
-        let before = self.update(|table, _| table.trusted.clone());
+        let before = self.with_table(|table| table.trusted.clone());
         let list = before.follow(directories());
         let after = self.update(|table, now| {
             // Another selector of this slot may have accepted a list in the meantime.
@@ -307,24 +321,26 @@ impl HostSelector {
                     && TlsAuthError::from_io_error(&failure.error) == Some(TlsAuthError::Revoked)
             };
             table.is_revoked |= survey.failures.iter().any(is_revocation);
-            for (place, key) in survey.pending_keys() {
-                if table.is_trusted(&key) && table.places[place].key.is_none() {
-                    table.record_key(place, key, now);
+            for (host, key) in survey.pending_keys() {
+                if table.is_trusted(&key) && table.hosts[host].key.is_none() {
+                    table.record_key(host, key, now);
                 }
             }
             let timed_out = match purpose {
-                Purpose::Connect { .. } if elapsed < GRACE_PERIOD => 0,
+                Purpose::Connect { .. } if elapsed < GRACE_PERIOD => HostSet::NONE,
                 // While there is no good host, a slow one gets its ordinary connection attempt.
                 Purpose::Connect { .. } if !has_good_host(table, &survey, now) => {
                     survey.pending() & !survey.progressing(SURVEY_TIMEOUT - GRACE_PERIOD)
                 }
                 _ => survey.pending(),
             };
-            let reports: Vec<_> = places_in(table.occupied)
-                .filter_map(|place| report(table, &mut survey, place, timed_out & 1 << place != 0))
+            let reports: Vec<_> = table
+                .occupied
+                .iter()
+                .filter_map(|host| report(table, &mut survey, host, timed_out.contains(host)))
                 .collect();
-            for HostReport { place, outcome, round_trip_time, .. } in &reports {
-                let state = &mut table.places[*place].state;
+            for HostReport { host, outcome, round_trip_time, .. } in &reports {
+                let state = &mut table.hosts[*host].state;
                 round_trip_time.iter().for_each(|time| state.record_round_trip_time(*time));
                 // A host that is in use may only have refused one more connection.
                 if outcome.is_err() && matches!(purpose, Purpose::Connect { .. } | Purpose::Report) {
@@ -332,27 +348,27 @@ impl HostSelector {
                 }
             }
             let kept = match purpose {
-                Purpose::Connect { required: 0 } => {
-                    set_of(table.pick(HostSet::MAX, 0, self.affinity, |_| 0, now))
+                Purpose::Connect { required: HostSet::NONE } => {
+                    HostSet::of(table.pick(HostSet::ALL, HostSet::NONE, self.affinity, |_| 0, now))
                 }
-                Purpose::Connect { required } => set_of(places_in(required).take(1)),
-                Purpose::Report => HostSet::MAX,
-                Purpose::ReadDirectories(_) | Purpose::Confirm => 0,
+                Purpose::Connect { required } => HostSet::of(required.iter().take(1)),
+                Purpose::Report => HostSet::ALL,
+                Purpose::ReadDirectories(_) | Purpose::Confirm => HostSet::NONE,
             };
             (reports, kept)
         });
         let mut results = SurveyResults::default();
         results.ended = Some(Instant::now());
-        for (place, name) in self.names(HostSet::MAX) {
-            let Some(index) = self.update(|table, _| best_answer(table, &survey, place)) else { continue };
+        for (host, name) in self.names(HostSet::ALL) {
+            let Some(index) = self.with_table(|table| best_answer(table, &survey, host)) else { continue };
             let answer = survey.answers.swap_remove(index);
             dns_cache::promote_address(&name, answer.address);
             let monitor = HealthMonitor::for_host(&name, answer.address, SURVEY_TIMEOUT);
-            if kept & 1 << place != 0
+            if kept.contains(host)
                 && let Ok(mut stream) = answer.into_stream()
                 && stream.monitor(monitor).is_ok()
             {
-                results.connections.push((place, stream));
+                results.connections.push((host, stream));
             }
         }
         if !matches!(purpose, Purpose::Connect { .. }) {
@@ -363,10 +379,10 @@ impl HostSelector {
         }
         // Any other failure is quick to repeat, and a host that is merely slow deserves the caller's longer timeouts.
         let slow = survey.progressing(GRACE_PERIOD);
-        let is_unreachable = |(place, error): &(usize, io::Error)| {
-            slow & 1 << place == 0 && matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable)
+        let is_unreachable = |(host, error): &(usize, io::Error)| {
+            !slow.contains(*host) && matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable)
         };
-        let errors = reports.into_iter().filter_map(|one| Some((one.place, one.outcome.err()?)));
+        let errors = reports.into_iter().filter_map(|one| Some((one.host, one.outcome.err()?)));
         results.unreachable = errors.filter(is_unreachable).collect();
         *locked(&self.survey_results) = results;
         Vec::new()
@@ -374,15 +390,14 @@ impl HostSelector {
 }
 
 impl HostReport {
-    fn failed(place: usize, address: Address, key: Option<PublicKey>, error: io::Error) -> HostReport {
-        HostReport { place, address, key, outcome: Err(error), round_trip_time: None }
+    fn failed(host: HostIndex, address: Address, key: Option<PublicKey>, error: io::Error) -> HostReport {
+        HostReport { host, address, key, outcome: Err(error), round_trip_time: None }
     }
 }
 
-/// The index of the best answer that a trusted host has given at this place.
-fn best_answer(table: &HostTable, survey: &Survey<'_>, place: usize) -> Option<usize> {
-    let is_candidate =
-        |(_, answer): &(usize, &Answer)| answer.place == place && table.is_trusted(&answer.key);
+/// The index of the best answer that a trusted host has given at this address.
+fn best_answer(table: &HostTable, survey: &Survey<'_>, host: HostIndex) -> Option<usize> {
+    let is_candidate = |(_, answer): &(usize, &Answer)| answer.host == host && table.is_trusted(&answer.key);
     let answers = survey.answers.iter().enumerate().filter(is_candidate);
     let number = table.trusted.number;
     answers
@@ -391,16 +406,16 @@ fn best_answer(table: &HostTable, survey: &Survey<'_>, place: usize) -> Option<u
 }
 
 fn record_answers(table: &mut HostTable, survey: &Survey<'_>, now: Instant) {
-    for place in places_in(set_of(survey.answers.iter().map(|answer| answer.place))) {
-        if let Some(answer) = best_answer(table, survey, place).map(|index| &survey.answers[index]) {
-            table.record_key(place, answer.key, now);
-            let (number, host) = (table.trusted.number, &mut table.places[place]);
-            host.state.set_behind(answer.is_behind(number), now);
-            host.state.record_response(answer.standing(number), now);
+    for host in HostSet::of(survey.answers.iter().map(|answer| answer.host)).iter() {
+        if let Some(answer) = best_answer(table, survey, host).map(|index| &survey.answers[index]) {
+            table.record_key(host, answer.key, now);
+            let (number, entry) = (table.trusted.number, &mut table.hosts[host]);
+            entry.state.set_behind(answer.is_behind(number), now);
+            entry.state.record_response(answer.standing(number), now);
             // One name may lead to several hosts, of which only the one in use is behind.
-            let mut in_use = survey.answers.iter().filter(|other| Some(other.address) == host.peer);
+            let mut in_use = survey.answers.iter().filter(|other| Some(other.address) == entry.peer);
             if !answer.is_behind(number) && in_use.any(|other| other.is_behind(number)) {
-                host.superseded_peer = host.peer;
+                entry.superseded_peer = entry.peer;
             }
         }
     }
@@ -414,29 +429,34 @@ fn has_majority(table: &HostTable, survey: &Survey<'_>) -> bool {
 
 /// Whether a trusted host has answered that is not known to be stale.
 fn has_good_host(table: &HostTable, survey: &Survey<'_>, now: Instant) -> bool {
-    let is_good = |answer: &Answer| table.standing(answer.place, now) <= Standing::Legacy;
+    let is_good = |answer: &Answer| table.standing(answer.host, now) <= Standing::Legacy;
     survey.answers.iter().any(|answer| table.is_trusted(&answer.key) && is_good(answer))
 }
 
-/// Returns a place's result. `None` if it was not asked, or is still pending and has not `timed_out`.
-fn report(table: &HostTable, survey: &mut Survey<'_>, place: usize, timed_out: bool) -> Option<HostReport> {
-    let address = table.places[place].address.clone();
-    if let Some(answer) = best_answer(table, survey, place).map(|index| &survey.answers[index]) {
+/// Returns a host's result. `None` if it was not asked, or is still pending and has not `timed_out`.
+fn report(
+    table: &HostTable,
+    survey: &mut Survey<'_>,
+    host: HostIndex,
+    timed_out: bool,
+) -> Option<HostReport> {
+    let address = table.hosts[host].address.clone();
+    if let Some(answer) = best_answer(table, survey, host).map(|index| &survey.answers[index]) {
         let (key, round_trip_time) = (Some(answer.key), Some(answer.round_trip_time));
         return Some(HostReport {
-            place,
+            host,
             address,
             key,
             outcome: Ok(answer.standing(table.trusted.number)),
             round_trip_time,
         });
     }
-    if survey.pending() & 1 << place != 0 && !timed_out {
+    if survey.pending().contains(host) && !timed_out {
         return None;
     }
-    let untrusted = survey.answers.iter().find(|answer| answer.place == place).map(|answer| answer.key);
+    let untrusted = survey.answers.iter().find(|answer| answer.host == host).map(|answer| answer.key);
     // A host's refusal says more than a failure to connect to another address of its name.
-    let failures = survey.failures.iter().enumerate().filter(|(_, failure)| failure.place == place);
+    let failures = survey.failures.iter().enumerate().filter(|(_, failure)| failure.host == host);
     let index = failures.min_by_key(|(_, failure)| TlsAuthError::from_io_error(&failure.error).is_none());
     let (key, error) =
         match (untrusted, index.map(|(index, _)| index).map(|index| survey.failures.swap_remove(index))) {
@@ -448,5 +468,5 @@ fn report(table: &HostTable, survey: &mut Survey<'_>, place: usize, timed_out: b
             _ if timed_out => (None, io::Error::new(ErrorKind::TimedOut, "connection timed out")),
             _ => return None,
         };
-    Some(HostReport::failed(place, address, key, error))
+    Some(HostReport::failed(host, address, key, error))
 }

@@ -33,9 +33,9 @@ fn publish(hosts: &[MockHost], lists: &[(u64, &str, &str)]) {
 }
 
 /// Connects and sends a greeting. Returns the name of the host that responded.
-fn greet(selector: &HostSelector, place: usize) -> io::Result<(char, Stream)> {
+fn greet(selector: &HostSelector, index: usize) -> io::Result<(char, Stream)> {
     selector.connect(
-        place,
+        index,
         AddressChoice::Any(LookupUrgency::Urgent),
         ConnectionTimeouts::WITH_FAILOVER,
         |mut stream| {
@@ -48,11 +48,11 @@ fn greet(selector: &HostSelector, place: usize) -> io::Result<(char, Stream)> {
 }
 
 fn call(selector: &HostSelector) -> char {
-    greet(selector, selector.choose(0, |_| 0).unwrap()).unwrap().0
+    greet(selector, selector.choose(HostSet::NONE, |_| 0).unwrap()).unwrap().0
 }
 
-fn refusal(selector: &HostSelector, place: usize) -> Option<TlsAuthError> {
-    TlsAuthError::from_io_error(&greet(selector, place).err()?)
+fn refusal(selector: &HostSelector, index: usize) -> Option<TlsAuthError> {
+    TlsAuthError::from_io_error(&greet(selector, index).err()?)
 }
 
 fn list(selector: &HostSelector) -> TrustedHosts {
@@ -90,8 +90,11 @@ fn older_host_answers_with_its_handshake_and_ranks_above_a_stale_one() {
     (hosts[0].behavior().availability, hosts[1].behavior().availability) = (Some(Availability::Stale), None);
     let selector = selector(&hosts, trusted(0, "ab"));
     assert_eq!(call(&selector), 'b');
-    assert_eq!(selector.probe(0b11, LookupUrgency::Optional, Duration::from_secs(10)), 0b11);
-    assert_eq!([0, 1].map(|place| selector.standing(place)), [Standing::Stale, Standing::Legacy]);
+    assert_eq!(
+        selector.probe(HostSet(0b11), LookupUrgency::Optional, Duration::from_secs(10)),
+        HostSet(0b11)
+    );
+    assert_eq!([0, 1].map(|index| selector.standing(index)), [Standing::Stale, Standing::Legacy]);
     assert_eq!(hosts[1].behavior().handshakes, 1);
 }
 
@@ -110,7 +113,7 @@ fn survey_measures_the_distance() {
     hosts[0].behavior().round_trip_time = Duration::from_millis(200);
     let selector = selector(&hosts, trusted(2, "ab"));
     selector.refresh();
-    assert_eq!([0, 1].map(|place| selector.is_among_best(place)), [false, true]);
+    assert_eq!([0, 1].map(|index| selector.is_among_best(index)), [false, true]);
 }
 
 #[test]
@@ -176,7 +179,7 @@ fn long_chain_is_read_in_several_responses() {
 fn notice_brings_a_new_list_and_ends_connections_to_a_removed_host() {
     let hosts = start(b"abcd");
     let selector = selector(&hosts[..3], trusted(3, "abc"));
-    let [to_a, to_b] = [0, 1].map(|place| greet(&selector, place).unwrap().1);
+    let [to_a, to_b] = [0, 1].map(|index| greet(&selector, index).unwrap().1);
     publish(&hosts[1..], &[(5, "bcd", "bc")]);
     assert!(selector.may_use(0, &to_a));
     wait_until(|| {
@@ -211,11 +214,14 @@ fn host_with_an_older_list_is_stale_until_it_has_caught_up() {
     hosts[0].behavior().list_number = Some(2);
     let selector = selector(&hosts, trusted(2, "ab"));
     selector.survey_all();
-    assert_eq!(selector.probe(0b01, LookupUrgency::Optional, Duration::from_secs(10)), 0b01);
+    assert_eq!(
+        selector.probe(HostSet(0b01), LookupUrgency::Optional, Duration::from_secs(10)),
+        HostSet(0b01)
+    );
     assert_eq!((call(&selector), selector.is_behind(0)), ('b', true));
-    assert_eq!(selector.choose(0b10, |_| 0), Some(0), "it remains the last resort");
+    assert_eq!(selector.choose(HostSet(0b10), |_| 0), Some(0), "it remains the last resort");
     hosts[0].behavior().list_number = Some(4);
-    wait_until(|| selector.choose(0, |_| 0) == Some(0));
+    wait_until(|| selector.choose(HostSet::NONE, |_| 0) == Some(0));
 }
 
 #[test]
@@ -226,7 +232,7 @@ fn host_with_an_older_list_ranks_below_a_stale_one() {
     hosts[1].behavior().availability = Some(Availability::Stale);
     let selector = selector(&hosts, trusted(2, "ab"));
     selector.survey_all();
-    assert_eq!((selector.ranking(), selector.places_behind()), (vec![1, 0], 0b01));
+    assert_eq!((selector.ranking(), selector.hosts_behind()), (vec![1, 0], HostSet(0b01)));
     wait_until(|| selector.has_better_host(0));
 }
 
@@ -300,10 +306,10 @@ fn revocation_by_a_trusted_host_is_final_until_the_file_changes() {
     let selector = HostSelector::new(slot, Affinity::Process);
     selector.survey_all();
     // These greetings use up the survey's connections, so the later ones need a TLS handshake.
-    let [_, (_, to_b)] = [0, 1].map(|place| greet(&selector, place).unwrap());
+    let [_, (_, to_b)] = [0, 1].map(|index| greet(&selector, index).unwrap());
 
     hosts[0].behavior().is_client_revoked = true;
-    assert_eq!([0, 1].map(|place| refusal(&selector, place)), [Some(TlsAuthError::Revoked); 2]);
+    assert_eq!([0, 1].map(|index| refusal(&selector, index)), [Some(TlsAuthError::Revoked); 2]);
     assert!(selector.is_revoked() && !selector.may_use(1, &to_b));
     assert!(selector.refusal().unwrap().contains("revoked"));
     assert_eq!(hosts[1].behavior().greetings, 1);
@@ -321,7 +327,7 @@ fn survey_believes_a_revocation_only_from_an_authenticated_member() {
     hosts[1].behavior().is_client_revoked = true;
     let selector = selector(&hosts, trusted(2, "ab"));
     selector.survey_all();
-    assert_eq!([0, 1].map(|place| refusal(&selector, place)), [None, Some(TlsAuthError::UnknownHost)]);
+    assert_eq!([0, 1].map(|index| refusal(&selector, index)), [None, Some(TlsAuthError::UnknownHost)]);
     assert!(!selector.is_revoked());
     hosts[2].behavior().is_client_revoked = true;
     selector.survey_all();

@@ -1,9 +1,10 @@
-//! Keeps a slot's trusted keys and places in step with its identity file and with the cluster's directory.
+//! Keeps a slot's trusted keys and hosts consistent with its identity file and with the cluster's directory.
 
-use super::{HostTable, places_in, set_of};
+use super::HostTable;
 use crate::cluster::directory::MemberAddress;
 use crate::cluster::host_state::HostState;
 use crate::cluster::trust::TrustedHosts;
+use crate::cluster::{HostIndex, HostSet};
 use crate::transport::identity::ClientIdentity;
 use crate::transport::tls::PublicKey;
 use std::sync::Arc;
@@ -53,9 +54,9 @@ impl HostTable {
             self.initial_keys.clone_from(&self.trusted.keys);
         }
         self.learn_addresses(&file.addresses);
-        self.update_places(now);
+        self.update_hosts(now);
         if std::mem::take(&mut self.is_revoked) {
-            self.places.iter_mut().for_each(|place| place.state.end_backoff(now));
+            self.hosts.iter_mut().for_each(|host| host.state.end_backoff(now));
         }
         self.identity = Some(Arc::new(file));
     }
@@ -73,7 +74,7 @@ impl HostTable {
         }
         self.trust(list, true, now);
         self.learn_addresses(addresses);
-        self.update_places(now);
+        self.update_hosts(now);
     }
 
     /// Records the token's ID, which identity files of older releases lack.
@@ -94,8 +95,8 @@ impl HostTable {
         }
         if list.keys.iter().any(|key| !self.is_trusted(key)) {
             // An address that led to no member may now lead to the new one.
-            let unassigned = self.places.iter_mut().filter(|place| place.key.is_none());
-            unassigned.for_each(|place| place.state.end_backoff(now));
+            let unassigned = self.hosts.iter_mut().filter(|host| host.key.is_none());
+            unassigned.for_each(|host| host.state.end_backoff(now));
         }
         self.member_addresses.retain(|member| list.keys.contains(&member.host));
         self.trusted = list;
@@ -110,8 +111,8 @@ impl HostTable {
             }
             if known.is_some_and(|known| known.address != new.address) {
                 // The member has moved, so a configured address may no longer lead to it.
-                let configured = self.places[..self.configured_count].iter_mut();
-                configured.filter(|place| place.key == Some(new.host)).for_each(|place| place.key = None);
+                let configured = self.hosts[..self.configured_count].iter_mut();
+                configured.filter(|host| host.key == Some(new.host)).for_each(|host| host.key = None);
             }
             self.member_addresses.retain(|known| known.host != new.host);
             self.member_addresses.push(new.clone());
@@ -119,52 +120,52 @@ impl HostTable {
     }
 
     /// Records the key that an address has led to.
-    pub(in crate::cluster) fn record_key(&mut self, place: usize, key: PublicKey, now: Instant) {
-        if self.places[place].key.replace(key) != Some(key) {
-            self.update_learned_places(now);
+    pub(in crate::cluster) fn record_key(&mut self, host: HostIndex, key: PublicKey, now: Instant) {
+        if self.hosts[host].key.replace(key) != Some(key) {
+            self.update_learned_hosts(now);
         }
     }
 
     /// Puts the addresses of untrusted hosts into backoff. They may lead to a replacement later.
-    fn update_places(&mut self, now: Instant) {
-        let is_untrusted = |place: &usize| self.places[*place].key.is_some_and(|key| !self.is_trusted(&key));
-        let untrusted = set_of(places_in(self.occupied).filter(is_untrusted));
-        for place in places_in(untrusted) {
-            self.places[place].key = None;
-            self.places[place].state.record_failure(Duration::ZERO, now);
+    fn update_hosts(&mut self, now: Instant) {
+        let is_untrusted = |host: &HostIndex| self.hosts[*host].key.is_some_and(|key| !self.is_trusted(&key));
+        let untrusted = HostSet::of(self.occupied.iter().filter(is_untrusted));
+        for host in untrusted.iter() {
+            self.hosts[host].key = None;
+            self.hosts[host].state.record_failure(Duration::ZERO, now);
         }
-        self.update_learned_places(now);
+        self.update_learned_hosts(now);
     }
 
-    /// Gives a place to the address of each member that no configured address leads to, and vacates the others.
-    fn update_learned_places(&mut self, now: Instant) {
-        for place in self.places[..self.configured_count].iter_mut().filter(|place| place.key.is_none()) {
+    /// Gives an entry to the address of each member that no configured address leads to, and vacates the others.
+    fn update_learned_hosts(&mut self, now: Instant) {
+        for host in self.hosts[..self.configured_count].iter_mut().filter(|host| host.key.is_none()) {
             let mut members = self.member_addresses.iter();
-            place.key = members.find(|one| place.address.host() == Some(&one.address)).map(|one| one.host);
+            host.key = members.find(|one| host.address.host() == Some(&one.address)).map(|one| one.host);
         }
-        let configured = &self.places[..self.configured_count];
+        let configured = &self.hosts[..self.configured_count];
         let has_unidentified_host =
-            configured.iter().any(|place| place.key.is_none() && place.state.failed_at.is_none());
+            configured.iter().any(|host| host.key.is_none() && host.state.failed_at.is_none());
         let is_needed = |(address, key): &(Address, PublicKey)| {
             self.uses_discovery
-                && !configured.iter().any(|place| place.key == Some(*key) || place.address == *address)
+                && !configured.iter().any(|host| host.key == Some(*key) || host.address == *address)
         };
         let published = self.member_addresses.iter().map(|one| (Address::Tls(one.address.clone()), one.host));
         let needed: Vec<_> = published.filter(is_needed).collect();
-        for place in places_in(self.occupied).filter(|place| *place >= self.configured_count) {
-            if !needed.iter().any(|(address, _)| *address == self.places[place].address) {
-                self.places[place].vacant_since = Some(now);
-                self.occupied &= !(1 << place);
+        for host in self.occupied.iter().filter(|host| *host >= self.configured_count) {
+            if !needed.iter().any(|(address, _)| *address == self.hosts[host].address) {
+                self.hosts[host].vacant_since = Some(now);
+                self.occupied = self.occupied.without(host);
             }
         }
         self.replace_preferred();
         for (address, key) in needed {
-            if !places_in(self.occupied).any(|place| self.places[place].address == address)
-                && let Some(place) = self.occupy(address, Some(key), HostState::learned(now))
+            if !self.occupied.iter().any(|host| self.hosts[host].address == address)
+                && let Some(host) = self.occupy(address, Some(key), HostState::learned(now))
             {
                 // This may be a second address of a configured host that has not shown its key yet.
                 if !(has_unidentified_host && self.initial_keys.contains(&key)) {
-                    self.offer_preference(place);
+                    self.offer_preference(host);
                 }
                 self.restart_measurements(now);
             }

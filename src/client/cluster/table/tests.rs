@@ -21,7 +21,7 @@ impl Process {
         table.adopt(identity(0, trusted(3, "abc")), now);
         table.assign_to_process(id);
         let mut process = Process { table, now };
-        b"abc".iter().enumerate().for_each(|(place, host)| process.answer(place, *host));
+        b"abc".iter().enumerate().for_each(|(index, host)| process.answer(index, *host));
         process
     }
 
@@ -30,22 +30,22 @@ impl Process {
         Process::new(3)
     }
 
-    fn answer(&mut self, place: usize, host: u8) {
-        self.table.record_key(place, key(host), self.now);
-        self.report(place, Standing::Fresh);
+    fn answer(&mut self, index: usize, host: u8) {
+        self.table.record_key(index, key(host), self.now);
+        self.report(index, Standing::Fresh);
     }
 
-    fn report(&mut self, place: usize, standing: Standing) {
-        self.table.places[place].state.record_response(standing, self.now);
+    fn report(&mut self, index: usize, standing: Standing) {
+        self.table.hosts[index].state.record_response(standing, self.now);
     }
 
-    fn fail(&mut self, place: usize, wasted: Duration) {
-        self.table.places[place].state.record_failure(wasted, self.now);
+    fn fail(&mut self, index: usize, wasted: Duration) {
+        self.table.hosts[index].state.record_failure(wasted, self.now);
     }
 
     fn measure(&mut self, milliseconds: [u32; 3]) {
-        for (place, time) in self.table.places.iter_mut().zip(milliseconds) {
-            place.state.record_round_trip_time(time * MILLISECOND);
+        for (index, time) in self.table.hosts.iter_mut().zip(milliseconds) {
+            index.state.record_round_trip_time(time * MILLISECOND);
         }
     }
 
@@ -56,16 +56,16 @@ impl Process {
     }
 
     fn place_of(&self, host: u8) -> usize {
-        places_in(self.table.occupied).find(|place| self.table.places[*place].key == Some(key(host))).unwrap()
+        self.table.occupied.iter().find(|index| self.table.hosts[*index].key == Some(key(host))).unwrap()
     }
 
-    /// The chosen place, and the place to probe first.
+    /// The chosen host, and the host to probe first.
     fn choose(&self) -> (usize, Option<usize>) {
-        self.table.choose(HostSet::MAX, Affinity::Process, |_| 0, self.now).unwrap()
+        self.table.choose(HostSet::ALL, Affinity::Process, |_| 0, self.now).unwrap()
     }
 }
 
-/// Counts the processes with these IDs by the place that they choose after `events`.
+/// Counts the processes with these IDs by the host that they choose after `events`.
 fn spread(ids: std::ops::Range<u32>, events: impl Fn(&mut Process)) -> [usize; 4] {
     let mut counts = [0; 4];
     for mut process in ids.map(Process::new) {
@@ -84,7 +84,7 @@ fn standing_outranks_distance_and_affinity() {
         [pair[1], pair[1], pair[0]]
             .into_iter()
             .enumerate()
-            .for_each(|(place, one)| process.report(place, one));
+            .for_each(|(index, one)| process.report(index, one));
         assert_eq!(process.choose().0, 2, "{pair:?}");
     }
 }
@@ -104,9 +104,9 @@ fn processes_of_a_failed_host_spread_over_the_others() {
 fn far_host_is_used_only_when_the_near_ones_fail() {
     let mut process = Process::first();
     process.measure([20, 1, 1]);
-    let under_load = process.table.choose(HostSet::MAX, Affinity::Process, |place| place * 100, process.now);
+    let under_load = process.table.choose(HostSet::ALL, Affinity::Process, |index| index * 100, process.now);
     assert_eq!(under_load, Some((1, None)));
-    (1..3).for_each(|place| process.fail(place, Duration::ZERO));
+    (1..3).for_each(|index| process.fail(index, Duration::ZERO));
     assert_eq!(process.choose(), (0, None));
     process.now += SECOND;
     assert!(matches!(process.choose(), (0, Some(1 | 2))), "a near host is probed after its backoff");
@@ -118,7 +118,7 @@ fn one_slow_sample_does_not_stick() {
     process.measure([50, 1, 1]);
     assert_ne!(process.choose().0, 0);
     process.now += SECOND;
-    assert!(matches!(process.table.claim_sweep(false, process.now), Some((0b111, _))));
+    assert!(matches!(process.table.claim_sweep(false, process.now), Some((HostSet(0b111), _))));
     process.measure([1, 1, 1]);
     process.measure([50, 1, 1]);
     assert_eq!(process.choose().0, 0);
@@ -137,7 +137,7 @@ fn distant_hosts_are_measured_at_growing_intervals() {
 #[test]
 fn failure_marks_expire_without_a_probe() {
     let mut process = Process::first();
-    (1..3).for_each(|place| process.fail(place, Duration::ZERO));
+    (1..3).for_each(|index| process.fail(index, Duration::ZERO));
     assert_eq!(process.table.standing(1, process.now), Standing::Failed);
     process.now += SECOND;
     assert_eq!(process.table.standing(1, process.now), Standing::Unknown);
@@ -149,8 +149,8 @@ fn failure_marks_expire_without_a_probe() {
 #[test]
 fn host_that_failed_longest_ago_is_the_last_resort() {
     let mut process = Process::first();
-    for place in [1, 0, 2] {
-        process.fail(place, SECOND);
+    for index in [1, 0, 2] {
+        process.fail(index, SECOND);
         process.now += MILLISECOND;
     }
     assert_eq!(process.choose(), (1, None));
@@ -163,7 +163,7 @@ fn process_returns_to_its_preferred_host() {
     assert!(matches!(process.choose(), (1 | 2, None)));
     process.now += SECOND;
     assert_eq!(process.choose().1, Some(0));
-    process.table.places[0].state.record_probe(Standing::Fresh, MILLISECOND, process.now);
+    process.table.hosts[0].state.record_probe(Standing::Fresh, MILLISECOND, process.now);
     assert_eq!(process.choose(), (0, None));
 }
 
@@ -172,12 +172,12 @@ fn without_a_fresh_host_all_are_probed_briefly_once_a_second() {
     let mut process = Process::first();
     process.measure([1, 1, 1]);
     process.fail(2, SECOND);
-    (0..2).for_each(|place| process.report(place, Standing::Stale));
+    (0..2).for_each(|index| process.report(index, Standing::Stale));
     let sweeps: Vec<_> = (0..30)
         .filter_map(|tenth| process.table.claim_sweep(false, process.now + tenth * SECOND / 10))
         .collect();
     assert_eq!(sweeps.len(), 3);
-    assert!(sweeps.iter().all(|(hosts, timeout)| *hosts == 0b111 && *timeout < 20 * MILLISECOND));
+    assert!(sweeps.iter().all(|(hosts, timeout)| *hosts == HostSet(0b111) && *timeout < 20 * MILLISECOND));
 }
 
 #[test]
@@ -215,16 +215,16 @@ fn learned_address_that_never_responds_is_probed_ever_more_rarely() {
 fn published_address_is_used_only_for_a_member_that_no_configured_one_reaches() {
     let mut process = Process::first();
     process.accept(3, "abc");
-    assert_eq!(process.table.occupied, 0b111);
+    assert_eq!(process.table.occupied, HostSet(0b111));
     process.accept(5, "abd");
-    assert_eq!(process.table.occupied, 0b1111);
+    assert_eq!(process.table.occupied, HostSet(0b1111));
     process.answer(2, b'd');
-    assert_eq!(process.table.occupied, 0b111, "the old name now leads to the replacement");
+    assert_eq!(process.table.occupied, HostSet(0b111), "the old name now leads to the replacement");
 
     let mut process = Process::first();
     process.table.uses_discovery = false;
     process.accept(4, "abcd");
-    assert_eq!((process.table.occupied, process.table.is_trusted(&key(b'd'))), (0b111, true));
+    assert_eq!((process.table.occupied, process.table.is_trusted(&key(b'd'))), (HostSet(0b111), true));
 }
 
 #[test]
@@ -250,26 +250,26 @@ fn address_of_a_removed_host_is_not_probed_while_all_members_respond() {
     assert!(!process.table.may_use(0, 0, &key(b'a'), PEER));
     process.now += 100 * SECOND;
     assert!(matches!(process.choose(), (1 | 2, None)));
-    (1..3).for_each(|place| process.fail(place, Duration::ZERO));
+    (1..3).for_each(|index| process.fail(index, Duration::ZERO));
     assert_eq!(process.choose(), (0, Some(0)));
 }
 
 #[test]
 fn places_are_reused_through_any_number_of_replacements() {
     let (mut process, mut connections) = (Process::first(), Vec::new());
-    for (round, host) in (0..3 * MAX_PLACES as u8).map(|round| (u64::from(round), round + 1)) {
+    for (round, host) in (0..3 * MAX_HOSTS as u8).map(|round| (u64::from(round), round + 1)) {
         process.now += SECOND;
         process.accept(4 + round, &format!("ab{}", host as char));
-        let place = process.place_of(host);
-        assert_eq!(process.table.occupied, 0b111 | 1 << place);
-        connections.push((place, process.table.places[place].generation));
+        let index = process.place_of(host);
+        assert_eq!(process.table.occupied, HostSet(0b111) | HostSet::only(index));
+        connections.push((index, process.table.hosts[index].generation));
         // Even with a trusted key, a connection of an earlier occupant does not pass for one of the present occupant.
         let passes = |(old, generation): &&(usize, u64)| {
-            *old == place && process.table.may_use(place, *generation, &key(b'a'), PEER)
+            *old == index && process.table.may_use(index, *generation, &key(b'a'), PEER)
         };
         assert_eq!(connections.iter().filter(passes).count(), 1);
     }
-    assert_eq!(process.table.places.len(), MAX_PLACES);
+    assert_eq!(process.table.hosts.len(), MAX_HOSTS);
 }
 
 #[test]
@@ -299,8 +299,8 @@ fn each_new_digest_makes_one_directory_request_due() {
         process.table.record_response(1, Some(notice), process.now);
         let due = process.table.due_directories(process.now);
         process.table.record_digest(directory_digest);
-        process.table.unread_directories = 0;
+        process.table.unread_directories = HostSet::NONE;
         due
     };
-    assert_eq!([0, 7, 7, 8, 7].map(&mut notice), [0, 0b10, 0, 0b10, 0]);
+    assert_eq!([0, 7, 7, 8, 7].map(&mut notice), [0, 0b10, 0, 0b10, 0].map(HostSet));
 }

@@ -6,8 +6,7 @@
 use super::pooled::PooledConnection;
 use super::state::{ConnectionLease, PoolState};
 use super::{Batch, CallError, CallOptions, ConnectionPool, SHORT_WAIT_TIMEOUT};
-use crate::cluster::MAX_PLACES;
-use crate::pkcs11::outage::MAX_OUTAGE_WAIT;
+use crate::cluster::{MAX_HOSTS, MAX_OUTAGE_WAIT};
 use crate::protocol::{self, ApplicationCredential, VERSION};
 use crate::transport::dial::{self, AddressChoice, ConnectionTimeouts};
 use crate::transport::dns_cache::LookupUrgency;
@@ -113,7 +112,7 @@ impl ConnectionPool {
             // After a failure and its pause, a single attempt finds out whether the service accepts connections again.
             Some(time) => usize::from(Instant::now() >= time),
             // At a Unix socket, calls are so short that a burst of connections would only use up the account's quota.
-            None if self.is_socket => 1,
+            None if self.selector.is_socket() => 1,
             None => MAX_PARALLEL_CONNECTS,
         }
     }
@@ -153,13 +152,13 @@ impl ConnectionPool {
         if known != Some(application) {
             state.end();
             (state.application, state.peer) = (Some(application), connection.stream.peer());
-            state.number += MAX_PLACES as u64;
+            state.number += MAX_HOSTS as u64;
         } else if state.no_growth_until == pause {
             state.no_growth_until = None;
         }
         let lease = self.create_lease(&mut state);
         drop(state);
-        self.breaker.record_success();
+        self.selector.record_success();
         Ok(Some((lease, connection)))
     }
 
@@ -245,26 +244,27 @@ impl ConnectionPool {
     /// Returns the timeouts for a new connection. During an outage, calls wait for the service only until a deadline,
     /// so the timeouts are capped at that deadline.
     pub(super) fn timeouts(&self, has_application: bool, options: CallOptions) -> ConnectionTimeouts {
-        let timeouts = match self.is_socket {
-            false if options.can_fail_over && !has_application => {
-                ConnectionTimeouts { connect: INITIAL_CONNECT_TIMEOUT, ..ConnectionTimeouts::WITH_FAILOVER }
+        let (is_socket, for_host) = (self.selector.is_socket(), self.host_timeouts(options));
+        self.selector.update(|table, now| {
+            let breaker = &table.breaker;
+            let timeouts = match is_socket {
+                false if options.can_fail_over && !has_application => {
+                    ConnectionTimeouts { connect: INITIAL_CONNECT_TIMEOUT, ..for_host }
+                }
+                false => for_host,
+                true if breaker.has_responded => ConnectionTimeouts::for_socket(MAX_OUTAGE_WAIT),
+                true => ConnectionTimeouts::for_socket(health::SERVICE_START_TIMEOUT),
+            };
+            // If the Unix socket refused connections earlier, systemd may now be starting the service on demand, so allow
+            // the full startup timeout.
+            let may_be_starting = is_socket && breaker.is_refused_locally();
+            match breaker.remaining_wait(now) {
+                Some(left) if breaker.has_responded => timeouts.capped_at(left.max(SHORT_WAIT_TIMEOUT)),
+                None if breaker.is_open() && !may_be_starting => {
+                    timeouts.capped_at(POST_OUTAGE_CONNECT_TIMEOUT)
+                }
+                _ => timeouts,
             }
-            false => self.host_timeouts(options),
-            true => ConnectionTimeouts::for_socket(if self.breaker.has_responded() {
-                MAX_OUTAGE_WAIT
-            } else {
-                health::SERVICE_START_TIMEOUT
-            }),
-        };
-        // If the Unix socket refused connections earlier, systemd may now be starting the service on demand, so allow
-        // the full startup timeout.
-        let may_be_starting = self.is_socket && self.breaker.is_refused_locally();
-        match self.breaker.remaining_outage_wait() {
-            Some(left) if self.breaker.has_responded() => timeouts.capped_at(left.max(SHORT_WAIT_TIMEOUT)),
-            None if self.breaker.is_open() && !may_be_starting => {
-                timeouts.capped_at(POST_OUTAGE_CONNECT_TIMEOUT)
-            }
-            _ => timeouts,
-        }
+        })
     }
 }

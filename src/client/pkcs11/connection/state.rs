@@ -2,6 +2,7 @@
 
 use super::pooled::PooledConnection;
 use super::{CallOptions, ConnectionPool};
+use crate::cluster::HostIndex;
 use crate::protocol::ApplicationCredential;
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -41,7 +42,7 @@ pub(super) struct PoolState {
 }
 
 impl PoolState {
-    pub(super) fn new(host: usize) -> PoolState {
+    pub(super) fn new(host: HostIndex) -> PoolState {
         PoolState { number: host as u64, ..PoolState::default() }
     }
 

@@ -2,10 +2,13 @@
 //! (docs/protocol.md, "Prefetching").
 //!
 //! A prefetch is an extension of a request that the program makes anyway, so it never costs a round trip. The cache
-//! holds no secret, and answers neither searches nor any use of a key: the host decides those each time.
+//! holds no secret, and answers no use of a key, and no search but that for an issuer's certificate.
 
 mod attributes;
 pub mod format;
+mod searches;
+
+pub use searches::is_search_for_issuer;
 
 use crate::pkcs11::function::Function;
 use crate::pkcs11::response::Response;
@@ -13,6 +16,7 @@ use crate::pkcs11::slot::{Call, ClientSlotState, OutputCallback, Slot};
 use attributes::{AttributeCache, Batch};
 use cryptoki_sys::*;
 use format::Mechanism;
+use searches::SearchCache;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
@@ -35,6 +39,7 @@ pub(crate) struct PrefetchCache {
     /// The number of times that the content was discarded. A response is not stored if this changed during its call.
     invalidations: u64,
     attributes: AttributeCache,
+    searches: SearchCache,
     mechanisms: Option<(Instant, Arc<[Mechanism]>)>,
     /// The token information that the program read before it opened its first session.
     token_info: Option<(Instant, EncodedTokenInfo)>,
@@ -52,7 +57,7 @@ impl PrefetchCache {
     fn invalidate(&mut self) {
         self.invalidations += 1;
         self.attributes.clear();
-        self.token_info = None;
+        (self.searches, self.token_info) = Default::default();
     }
 
     fn version(&self) -> (u64, u64) {
@@ -151,6 +156,13 @@ impl Slot {
 
     fn execute_and_fill_cache(&self, call: &mut Call<'_>, deliver: OutputCallback<'_>) -> Result<CK_RV> {
         let mut state = locked(&self.state);
+        if let Some((template, number)) = call.issuer_search.as_ref().zip(call.session)
+            && let Some(found) = state.current_cache().searches.get(template, Instant::now())
+            && let results @ None = &mut state.session(number)?.search_results
+        {
+            *results = Some(found);
+            return Ok(CKR_OK);
+        }
         let keeps_token_info = call.function == Function::C_GetTokenInfo && state.sessions.is_empty();
         let token_info_address = call.request.words.get(1).copied().filter(|_| keeps_token_info);
         let cache = state.current_cache();
@@ -167,10 +179,15 @@ impl Slot {
                 Some((Prefetched::parse(response, object_count, token_info_address)?, Instant::now()));
             deliver(response)
         })?;
-        let mut state = locked(&self.state);
-        let cache = state.current_cache();
-        if let Some((prefetched, received)) = prefetched.filter(|_| cache.version() == version) {
-            cache.store(prefetched, received);
+        let state = &mut *locked(&self.state);
+        if let Some((prefetched, received)) =
+            prefetched.filter(|_| state.current_cache().version() == version)
+        {
+            state.prefetched.store(prefetched, received);
+            let found = call.session.and_then(|number| state.sessions.get(&number)?.search_results.as_ref());
+            if let (CKR_OK, Some(template), Some(found)) = (code, call.issuer_search.take(), found) {
+                state.prefetched.searches.insert(template, found, received);
+            }
         }
         Ok(code)
     }

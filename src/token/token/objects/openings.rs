@@ -23,6 +23,7 @@ use crate::token::records::object::DecryptedObject;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use cryptoki_sys::*;
+pub use opening::take_closed_key_refusal;
 use opening::{EndReason, KeyRevision, build_closed_error};
 use shares::ShareRecipient;
 use std::collections::BTreeSet;

@@ -4,13 +4,14 @@ use crate::store::sync_time::boot_clock;
 use crate::store::{ReadRecords, RecordKind, Store};
 use crate::token::objects::restrictions;
 use cryptoki_sys::CKA_SIGN;
+use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
+use strongroom_base::released_words::Cause;
 use strongroom_client::admin::requests::openings::OpeningView;
-use strongroom_client::protocol::CLOSED_KEY_REASON;
 use strongroom_model::Id;
 use strongroom_model::approval::Statement;
 use strongroom_model::mechanism::Key;
@@ -160,10 +161,22 @@ impl Drop for RunningUse {
     }
 }
 
+thread_local! {
+    static HAS_REFUSED_CLOSED_KEY: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Returns whether this thread has refused a key that is not open, since it last asked. A service tells its client, which
+/// then tries its other hosts.
+pub fn take_closed_key_refusal() -> bool {
+    HAS_REFUSED_CLOSED_KEY.take()
+}
+
 /// Builds the error for a key that the caller cannot use at this host.
 pub(super) fn build_closed_error(key: &Key) -> Error {
+    HAS_REFUSED_CLOSED_KEY.set(true);
     Error::KeyFunctionNotPermitted.because(format_args!(
-        "{CLOSED_KEY_REASON} for this program: ask its approvers to open it, with `strongroom key open {}`",
+        "{} for this program: ask its approvers to open it, with `strongroom key open {}`",
+        Cause::ClosedKey.words(),
         key.id()
     ))
 }
