@@ -43,6 +43,7 @@ pub mod seeded_rng;
 pub mod service;
 pub mod statistics;
 pub mod steps;
+pub mod system_calls;
 pub mod targets;
 pub mod tls;
 pub mod vectors;

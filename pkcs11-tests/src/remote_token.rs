@@ -1,6 +1,6 @@
 //! A fixture for measuring round trips: a token on a TLS host, and an enrolled client behind a [`Relay`].
 
-use crate::keys::{P256, bytes, number, yes};
+use crate::keys::{Attribute, KeyPairHandles, P256, bytes, number, yes};
 use crate::network::{Host, create_enrolment_string, load_client_module};
 use crate::params::mechanism;
 use crate::relay::Relay;
@@ -35,9 +35,15 @@ impl RemoteToken {
     }
 
     /// Starts a host whose token has the key pairs `key-0` to `key-199`. They are generated once for each process.
+    /// An intermediate CA has issued their certificates. The token also has its certificate, and that of the root.
     pub fn with_key_pairs() -> RemoteToken {
         static FILES: OnceLock<TokenFiles> = OnceLock::new();
         RemoteToken::start(FILES.get_or_init(|| create_token_files(KEY_PAIR_COUNT)))
+    }
+
+    /// Like [`RemoteToken::with_key_pairs`], with this many.
+    pub fn with_many_key_pairs(count: usize) -> RemoteToken {
+        RemoteToken::start(&create_token_files(count))
     }
 
     fn start(files: &TokenFiles) -> RemoteToken {
@@ -92,7 +98,18 @@ fn create_token_files(key_pairs: usize) -> TokenFiles {
     let module = load_client_module(&config);
     module.create_token();
     let session = module.user();
-    (0..key_pairs).for_each(|index| create_certified_key_pair(&module, session, index));
+    let create_ca = |label, serial, issuer: Option<&Party>| {
+        // The keys of the authorities do not stay on the token.
+        let ca = Party { label: String::from(label), serial, keys: module.generate_ec_pair(session, P256) };
+        store_certificate(&module, session, &ca, issuer.unwrap_or(&ca));
+        ca
+    };
+    let root = (key_pairs > 1).then(|| create_ca("Root CA", u16::MAX, None));
+    let issuer = root.map(|root| create_ca("Issuing CA", u16::MAX - 1, Some(&root)));
+    for index in 0..key_pairs {
+        let leaf = create_leaf(&module, session, index);
+        store_certificate(&module, session, &leaf, issuer.as_ref().unwrap_or(&leaf));
+    }
     check(call!(module, C_Finalize, std::ptr::null_mut())).expect("C_Finalize");
     let files = std::fs::read_dir(directory.path()).expect("list the token's directory").flatten();
     files
@@ -104,24 +121,48 @@ fn create_token_files(key_pairs: usize) -> TokenFiles {
 /// Stores a P-256 key pair and its self-signed certificate. All three objects have the label `key-INDEX`, and the index
 /// as a two-byte big-endian CKA_ID.
 pub fn create_certified_key_pair(module: &Module, session: CK_SESSION_HANDLE, index: usize) {
-    let label = format!("key-{index}");
-    let id = (index as u16).to_be_bytes();
-    let common = [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes()), bytes(CKA_ID, &id)];
+    let leaf = create_leaf(module, session, index);
+    store_certificate(module, session, &leaf, &leaf);
+}
+
+/// The subject or issuer of a certificate.
+struct Party {
+    label: String,
+    serial: u16,
+    keys: KeyPairHandles,
+}
+
+impl Party {
+    fn name(&self) -> Vec<u8> {
+        sequence(&[&der(0x31, &sequence(&[b"\x06\x03\x55\x04\x03", &der(0x0c, self.label.as_bytes())]))])
+    }
+}
+
+fn common_attributes(label: &str, serial: u16) -> [Attribute; 3] {
+    [yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes()), bytes(CKA_ID, &serial.to_be_bytes())]
+}
+
+fn create_leaf(module: &Module, session: CK_SESSION_HANDLE, index: usize) -> Party {
+    let (label, serial) = (format!("key-{index}"), index as u16);
+    let common = common_attributes(&label, serial);
     let public = [&common[..], &[bytes(CKA_EC_PARAMS, P256), yes(CKA_VERIFY)]].concat();
     let private = [&common[..], &[yes(CKA_SIGN)]].concat();
-    let pair = module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &private).expect("a key pair");
+    let keys = module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &private).expect("a key pair");
+    Party { label, serial, keys }
+}
 
-    // RFC 5280 §4.1, version 1.
-    let common_name = sequence(&[b"\x06\x03\x55\x04\x03", &der(0x0c, label.as_bytes())]);
-    let name = sequence(&[&der(0x31, &common_name)]);
-    let serial = der(0x02, &[1, id[0], id[1]]);
+/// Stores a certificate of version 1 (RFC 5280 §4.1).
+fn store_certificate(module: &Module, session: CK_SESSION_HANDLE, subject: &Party, issuer: &Party) {
+    let common = common_attributes(&subject.label, subject.serial);
+    let serial = der(0x02, &[&[1][..], &subject.serial.to_be_bytes()].concat());
     let algorithm = sequence(&[b"\x06\x08\x2a\x86\x48\xce\x3d\x04\x03\x02"]);
     let validity = sequence(&[&der(0x17, b"200101000000Z"), &der(0x18, b"99991231235959Z")]);
-    let public_key = module.attribute(session, pair.public, CKA_PUBLIC_KEY_INFO).expect("the public key");
-    let mut body = sequence(&[&serial, &algorithm, &name, &validity, &name, &public_key]);
+    let public_key =
+        module.attribute(session, subject.keys.public, CKA_PUBLIC_KEY_INFO).expect("the public key");
+    let mut body = sequence(&[&serial, &algorithm, &issuer.name(), &validity, &subject.name(), &public_key]);
 
     let (mut raw, mut length) = ([0; 64], 64);
-    check(call!(module, C_SignInit, session, &mut mechanism(CKM_ECDSA_SHA256), pair.private))
+    check(call!(module, C_SignInit, session, &mut mechanism(CKM_ECDSA_SHA256), issuer.keys.private))
         .expect("C_SignInit");
     check(call!(
         module,
@@ -137,8 +178,8 @@ pub fn create_certified_key_pair(module: &Module, session: CK_SESSION_HANDLE, in
     let certificate = [
         number(CKA_CLASS, CKO_CERTIFICATE),
         number(CKA_CERTIFICATE_TYPE, CKC_X_509),
-        bytes(CKA_SUBJECT, &name),
-        bytes(CKA_ISSUER, &name),
+        bytes(CKA_SUBJECT, &subject.name()),
+        bytes(CKA_ISSUER, &issuer.name()),
         bytes(CKA_SERIAL_NUMBER, &serial),
         bytes(CKA_VALUE, &sequence(&[&body, &algorithm, &der(0x03, &[&[0], &signature[..]].concat())])),
     ];

@@ -44,9 +44,11 @@ mod record_size;
 mod remote_clients;
 mod replication;
 mod revocation;
+mod search_misses;
 mod second_factor;
 mod soak;
 mod support;
+mod system_calls;
 mod two_person_proof;
 mod xks;
 

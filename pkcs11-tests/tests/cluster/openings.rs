@@ -2,9 +2,10 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::approvers::Approvers;
+use pkcs11_tests::call;
 use pkcs11_tests::cli::{RunCommand, assert_contains, run_expecting_failure, run_for_json, strongroom};
 use pkcs11_tests::keys::{bytes, number, sign};
-use pkcs11_tests::managed::{host_name, start_cluster, wait_until_converged};
+use pkcs11_tests::managed::{ManagedHost, host_name, start_cluster, wait_until_converged};
 use pkcs11_tests::network::load_client_module;
 use pkcs11_tests::wait::wait_until;
 
@@ -61,4 +62,47 @@ fn key_opens_at_every_host_unless_its_uses_are_counted() {
     });
     hosts[1].kill();
     assert_contains(&run_expecting_failure(&ca, &["key", "close", "root"]), "may still be open at 1 host");
+}
+
+#[test]
+fn batches_and_clients_with_an_old_member_list_find_the_host_with_the_open_key() {
+    let (hosts, approvers) = ([0, 1].map(|index| ManagedHost::new(&host_name(index))), Approvers::three());
+    hosts[0].create();
+    let older = hosts[0].enroll_client("older");
+    hosts[1].join(&hosts[0]);
+    approvers.register(&hosts[0].config);
+    wait_until_converged(&hosts.each_ref());
+    hosts[0].run(&[
+        "key",
+        "create",
+        "root",
+        "--type",
+        "P-256",
+        "--approvers",
+        "alice,bob,carol",
+        "--needs",
+        "2",
+    ]);
+    let digests = hosts[0].directory().join("digests");
+    std::fs::write(&digests, format!("{}\n", "7".repeat(64)).repeat(20)).expect("write the digests");
+    let batch = ["crypto", "sign", "root", "--digests", digests.to_str().expect("a path")];
+    let newer = hosts[0].enroll_client("newer");
+    for client in [older, newer.clone()] {
+        wait_until_converged(&hosts.each_ref());
+        for host in &hosts {
+            approvers.open_key(&client, &["alice", "bob"], &["root", "--uses", "22", "--member", &host.name]);
+            assert_eq!(strongroom(&client, &batch).expect_success().matches("  7777").count(), 20);
+            run_for_json(&client, &["crypto", "sign", "root", "--data", "text"]);
+            let module = load_client_module(&client);
+            let session = module.user();
+            let key = module.find(session, &[number(CKA_CLASS, CKO_PRIVATE_KEY)]).expect("a search")[0];
+            assert_eq!(sign(&module, session, key), CKR_OK);
+            assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
+            assert_contains(&run_expecting_failure(&client, &batch), "key open");
+        }
+    }
+    hosts[1].kill();
+    let start = std::time::Instant::now();
+    assert_contains(&run_expecting_failure(&newer, &batch), "key open");
+    assert!(start.elapsed().as_secs() < 30, "the batch has waited for a dead host");
 }

@@ -5,9 +5,11 @@
 #![allow(clippy::macro_metavars_in_unsafe)]
 
 use cryptoki_sys::*;
+use pkcs11_tests::cli::RunCommand;
 use pkcs11_tests::keys::{P256, bytes, number, sign, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{PIN, RW, call, fixture, module_path};
+use pkcs11_tests::service::Service;
+use pkcs11_tests::{Module, PIN, RW, call, cheap_config, fixture, module_path};
 use std::process::Command;
 
 const ROUNDS: u64 = 200;
@@ -219,4 +221,39 @@ fn no_call_takes_more_instructions_than_before() {
         println!("{name}: {count} of {ceiling}");
     }
     assert!(!exceeds(&lowest), "a call takes more instructions than its ceiling");
+}
+
+#[test]
+#[ignore = "the role that is counted"]
+fn remote_work() {
+    let (_directory, config) = cheap_config();
+    let (service, module) = (Service::start(&config), Module::load());
+    module.initialize(&service.client).expect("C_Initialize");
+    module.create_token();
+    let (session, public) = (module.user(), [bytes(CKA_EC_PARAMS, P256)]);
+    let pair = module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &[yes(CKA_TOKEN), yes(CKA_SIGN)]);
+    let key = pair.expect("a key pair").private;
+    let mut round = || assert_eq!(sign(&module, session, key), CKR_OK);
+    (0..ROUNDS).for_each(|_| round());
+    while_counting(&mut round);
+}
+
+#[test]
+fn client_of_a_socket_signs_within_its_ceiling() {
+    let directory = tempfile::tempdir().expect("temporary directory");
+    let out = directory.path().join("counts");
+    let mut valgrind = Command::new("valgrind");
+    valgrind.args(["--tool=callgrind", "--toggle-collect=while_counting"]);
+    valgrind
+        .arg(format!("--callgrind-out-file={}", out.display()))
+        .arg(std::env::current_exe().expect("this program"));
+    valgrind.args(pkcs11_tests::role::arguments("remote_work")).expect_success();
+    let list = Command::new("callgrind_annotate")
+        .args(["--inclusive=yes", "--threshold=100", "--auto=no"])
+        .arg(out)
+        .expect_success();
+    let count = instructions_per_call(&list, "C_SignInit") + instructions_per_call(&list, "C_Sign");
+    let ceiling = if module_path().to_string_lossy().contains("/debug/") { 110_000 } else { 12_100 };
+    println!("a signature at the socket: {count} of {ceiling}");
+    assert!(count <= ceiling, "{count} instructions");
 }

@@ -5,7 +5,7 @@ mod administration;
 mod command;
 mod operations;
 mod relay;
-mod startup;
+pub(crate) mod startup;
 mod threads;
 
 use pkcs11_tests::cli::RunCommand;

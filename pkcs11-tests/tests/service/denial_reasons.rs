@@ -53,5 +53,9 @@ fn client_logs_only_non_sensitive_denial_reasons() {
         .find(|line| line.contains("CKA_SIGN of key "))
         .expect("the denial in the host's log");
     assert!(line.contains("client web1 at 127."), "{line}");
+
+    let mut large = vec![0; 18 << 20];
+    assert_eq!(call!(module, C_SeedRandom, session, large.as_mut_ptr(), 18 << 20), CKR_HOST_MEMORY);
+    assert!(read("client.log").contains("request_mib"));
     assert_eq!(call!(module, C_Finalize, std::ptr::null_mut()), CKR_OK);
 }

@@ -10,7 +10,7 @@
 //! | `EQUIVALENCE_SECONDS=N` | then continues with further ones until N seconds have passed |
 //! | `EQUIVALENCE_FIRST_SEED=N` | begins with this seed; default 0 |
 //! | `EQUIVALENCE_SEED=N` | runs only this seed |
-//! | `EQUIVALENCE_TARGETS=socket,hosts` | the slots to compare with the local one; `local` checks the test itself |
+//! | `EQUIVALENCE_TARGETS=socket,hosts` | the slots to compare with the local one; `managed` is a cluster of three, and `local` checks the test itself |
 //! | `EQUIVALENCE_WITHOUT=fork,search` | leaves out actions of `generator.rs`, or `threads` or `mistakes` |
 //! | `EQUIVALENCE_FAILURES=N` | continues until N different failures are found; default 1 |
 //! | `EQUIVALENCE_SHRINK_SECONDS=N` | the time limit for shrinking each failure; default 60 |

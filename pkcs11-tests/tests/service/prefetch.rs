@@ -42,7 +42,7 @@ struct Fixture {
     other_session: CK_SESSION_HANDLE,
     proxy: Arc<Mutex<Proxy>>,
     _service: Service,
-    _directory: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Fixture {
@@ -74,7 +74,7 @@ impl Fixture {
         other.create_token();
         let client = load("client", &proxy_socket, "service_prefetch = true\n");
         let (session, other_session) = (client.user(), other.user());
-        Fixture { client, session, other, other_session, proxy, _service: service, _directory: directory }
+        Fixture { client, session, other, other_session, proxy, _service: service, directory }
     }
 
     fn proxy(&self) -> MutexGuard<'_, Proxy> {
@@ -327,5 +327,68 @@ fn invalid_prefetches_are_rejected() {
         fixture.proxy().forged = Some(("C_GetAttributeValue", fields));
         let expected = if fault == "nothing" { Ok(b"value".to_vec()) } else { Err(CKR_DEVICE_REMOVED) };
         assert_eq!(fixture.read(object, CKA_VALUE), expected, "a prefetch with {fault}");
+    }
+}
+
+#[test]
+fn only_searches_for_an_issuer_are_cached_and_only_briefly() {
+    let fixture = Fixture::new();
+    fixture.store_varied_objects();
+    let class = number(CKA_CLASS, CKO_CERTIFICATE);
+    let certificate = fixture.find(std::slice::from_ref(&class))[0];
+    let by_subject =
+        [class.clone(), bytes(CKA_SUBJECT, &fixture.read(certificate, CKA_SUBJECT).expect("a subject"))];
+    // A busy machine can stall the program until its cache has expired.
+    let is_cached = |template: &[Attribute]| {
+        (0..20).any(|_| {
+            let first = fixture.find(template);
+            fixture.take_responses();
+            assert_eq!(fixture.find(template), first);
+            fixture.take_responses().is_empty()
+        })
+    };
+    assert!(is_cached(&[class.clone(), bytes(CKA_SUBJECT, b"a root that is not stored")]));
+    assert!(!is_cached(&[&by_subject[..], &[bytes(CKA_LABEL, b"key-0")]].concat()));
+    assert!(!is_cached(&[class]) && !is_cached(&by_subject[1..]) && is_cached(&by_subject));
+    create_certified_key_pair(&fixture.other, fixture.other_session, 0);
+    std::thread::sleep(DOCUMENTED_DELAY);
+    assert_eq!(fixture.find(&by_subject).len(), 2);
+    fixture.client.destroy(fixture.session, certificate).expect("C_DestroyObject");
+    assert_eq!(fixture.find(&by_subject).len(), 1);
+}
+
+#[test]
+fn stale_lengths_give_the_same_result_on_every_path() {
+    let fixture = Fixture::new();
+    fixture.store_varied_objects();
+    let local = load_client_module(&fixture.directory.path().join("config.toml"));
+    let programs =
+        [(&local, local.user()), (&fixture.client, fixture.session), (&fixture.other, fixture.other_session)];
+    for (module, session) in programs {
+        for stale in [CK_UNAVAILABLE_INFORMATION, 1 << 31, (16 << 20) + 1] {
+            let key = module.find(session, &[number(CKA_CLASS, CKO_PRIVATE_KEY)]).expect("a search")[0];
+            // The first read can come from the cache, and the second cannot.
+            for pause in [Duration::ZERO, DOCUMENTED_DELAY] {
+                std::thread::sleep(pause);
+                let mut buffers = [[0_u8; 100]; 3];
+                let kinds = [CKA_EC_PARAMS, CKA_MODULUS, CKA_LABEL].into_iter().zip(&mut buffers);
+                let mut list: Vec<_> = kinds
+                    .map(|(type_, buffer)| CK_ATTRIBUTE {
+                        type_,
+                        pValue: buffer.as_mut_ptr().cast(),
+                        ulValueLen: stale,
+                    })
+                    .collect();
+                assert_eq!(
+                    call!(module, C_GetAttributeValue, session, key, list.as_mut_ptr(), 3),
+                    CKR_ATTRIBUTE_TYPE_INVALID
+                );
+                assert_eq!(
+                    [0, 1, 2].map(|index| list[index].ulValueLen),
+                    [10, CK_UNAVAILABLE_INFORMATION, 5]
+                );
+                assert!(buffers[0].starts_with(P256) && buffers[2].starts_with(b"key-0\0"));
+            }
+        }
     }
 }

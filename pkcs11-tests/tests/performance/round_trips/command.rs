@@ -21,7 +21,11 @@ fn commands_do_not_take_a_round_trip_for_each_row_or_attribute() {
     let run = |line: &str, ceiling| {
         run_within(&token, line, token.strongroom(&line.split(' ').collect::<Vec<_>>()), ceiling)
     };
-    assert_eq!(run("certificate list", 6).matches("CN=key-").count(), 2 * KEY_PAIR_COUNT);
+    let list = run("certificate list", 6);
+    assert_eq!(
+        ["CN=key-", "CN=Issuing CA"].map(|name| list.matches(name).count()),
+        [KEY_PAIR_COUNT, KEY_PAIR_COUNT + 1]
+    );
     run("certificate show key-7", 7);
     run("certificate export key-7", 7);
     run("expiring", 10);

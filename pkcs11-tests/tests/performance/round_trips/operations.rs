@@ -146,6 +146,43 @@ fn signature_takes_one_round_trip() {
 }
 
 #[test]
+fn new_key_costs_only_its_own_round_trips() {
+    let token = RemoteToken::with_key_pairs();
+    let module = token.load_module();
+    let session = module.user();
+    let keys = module.find(session, &[number(CKA_CLASS, CKO_PRIVATE_KEY)]).expect("a search");
+    let sign = |key| {
+        let data = [7; 32].as_ptr().cast_mut();
+        assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_ECDSA), key), CKR_OK);
+        query_then_fetch(|output, length| call!(module, C_Sign, session, data, 32, output, length))
+            .expect("a signature");
+    };
+    assert_steady_state(&token, "a first signature", 2, |round| sign(keys[usize::from(round)]));
+    assert_steady_state(&token, "a new token key, and a signature with an old one", 2, |round| {
+        let aes = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES), yes(CKA_TOKEN)];
+        let made = match round % 2 {
+            0 => {
+                module.generate(session, CKM_AES_KEY_GEN, &[&aes[..], &[number(CKA_VALUE_LEN, 32)]].concat())
+            }
+            _ => module.create(session, &[&aes[..], &[bytes(CKA_VALUE, &[round; 32])]].concat()),
+        };
+        made.expect("a key");
+        sign(keys[0]);
+    });
+    let wrapping = module.aes_wrapping_key(session);
+    assert_steady_state(&token, "generate, wrap, encrypt, destroy", 3, |round| {
+        let (key, mut wrapped, by) =
+            (module.generate_aes_key(session), [0; 40], &mut mechanism(CKM_AES_KEY_WRAP));
+        assert_eq!(
+            call!(module, C_WrapKey, session, by, wrapping, key, wrapped.as_mut_ptr(), &mut 40),
+            CKR_OK
+        );
+        gcm(&module, (session, key), (CKF_ENCRYPT, round), b"data").expect("a ciphertext");
+        module.destroy(session, key).expect("C_DestroyObject");
+    });
+}
+
+#[test]
 fn envelope_takes_two_round_trips() {
     let token = RemoteToken::with_one_key_pair();
     let module = token.load_module();

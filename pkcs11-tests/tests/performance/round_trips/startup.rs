@@ -49,15 +49,23 @@ fn openssl_engine_loads_a_key_and_signs() {
 
 #[test]
 fn java_loads_its_key_store() {
-    let token = RemoteToken::with_key_pairs();
+    assert_java_loads_its_key_store(&RemoteToken::with_key_pairs());
+}
+
+/// Java searches for both issuers of each key's certificate, and each search is repeated when its cached result expires.
+pub(crate) fn assert_java_loads_its_key_store(token: &RemoteToken) {
     let provider = format!("name = test\nlibrary = {}\nslot = 0\n", module_path().display());
     std::fs::write(token.directory().join("provider.cfg"), provider).expect("write the configuration");
     let mut command = token.program("keytool");
     command.args(["-J-XX:TieredStopAtLevel=1", "-J-XX:+UseSerialGC", "-storepass", pin()]);
     command
         .args("-addprovider SunPKCS11 -providerarg provider.cfg -storetype PKCS11 -keystore NONE".split(' '));
-    let entry = run_within_ceiling(&token, "keytool -list", command.args(["-list", "-alias", "key-100"]), 30);
-    assert!(entry.contains("PrivateKeyEntry"), "{entry}");
+    let (start, mut entry) = (Instant::now(), String::new());
+    let traffic =
+        token.relay.measure(|| entry = command.args(["-list", "-v", "-alias", "key-100"]).expect_success());
+    let expiries = start.elapsed().div_duration_f64(CACHE_LIFETIME) as u64;
+    assert_round_trips("keytool -list", traffic.round_trips, 30 + 2 * expiries);
+    assert!(traffic.round_trips > 0 && entry.contains("Certificate chain length: 3"), "{entry}");
 }
 
 #[test]

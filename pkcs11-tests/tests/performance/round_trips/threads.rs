@@ -266,3 +266,20 @@ fn child_closes_a_connection_that_another_thread_is_opening() {
         assert!(in_parent && child.wait_for_success());
     });
 }
+
+#[test]
+fn threads_share_the_health_checks_of_a_slow_host() {
+    let token = RemoteToken::with_one_key_pair();
+    let module = token.load_module();
+    let connections = |_| {
+        let key = restart_and_log_in(&module, &token);
+        // Each response then takes longer than a call waits before a health check.
+        token.relay.set_round_trip_time(Duration::from_millis(500));
+        let traffic = token.relay.measure(|| run_threads(64, || sign_in_new_session(&module, key)));
+        token.relay.heal();
+        println!("{} connections", traffic.connections);
+        traffic.connections
+    };
+    // Each stall of a busy machine adds a check.
+    assert!((0..4).map(connections).any(|count| count <= 70));
+}

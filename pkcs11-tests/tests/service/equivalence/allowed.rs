@@ -5,18 +5,20 @@ use super::model::{Model, Operation};
 use super::step::{Outcome, Step};
 
 /// The identifier of each row in the manual's table, and how the test handles that difference.
-pub const DOCUMENTED_DIFFERENCES: [(&str, &str); 15] = [
+pub const DOCUMENTED_DIFFERENCES: [(&str, &str); 17] = [
     ("handles", "sessions and objects are compared by their names"),
     ("late-error", "not produced: no other process changes a key"),
     ("late-destruction", "not produced: it shows only in the memory of the host"),
+    ("cancelled-use", "not produced: it shows only in the audit log"),
     ("prefetch", "not produced: no other process changes an object"),
     ("lost-login", "not produced: no other process ends a login"),
     (LONG_OPERATION_DIFFERENCE, "tolerated by `tolerance`; the token never chooses an IV here"),
     (REAUTHENTICATION_DIFFERENCE, "tolerated by `tolerance`"),
     (LOST_KEY_DIFFERENCE, "tolerated by `tolerance`, and for `orphaned_copy`"),
-    ("cluster-order", "not produced: both hosts serve one token file"),
-    ("stale-host", "not produced: the hosts belong to no cluster"),
-    ("nonce-limits", "not produced: no IV is zero around a disruption, and no limit is reached"),
+    ("replication", "not produced: no other process changes an object"),
+    ("cluster-order", "tolerated by `find_order_difference`, only in a cluster"),
+    ("stale-host", "not produced: no host is partitioned"),
+    ("nonce-limits", "not produced: no limit is reached"),
     ("interrupted-call", "not produced: no such call runs during a restart"),
     ("init-token", "not produced: C_InitToken is not called"),
     ("request-size", "not produced: no request comes near the limit"),
@@ -124,4 +126,17 @@ pub fn find_orphaned_key_copy(model: &Model) -> Option<(String, String)> {
         let is_orphaned = object.is_disrupted && !model.objects.contains_key(object.copy_of.as_ref()?);
         Some((name.clone(), object.session.clone()?)).filter(|_| is_orphaned)
     })
+}
+
+/// Recognises a search whose results are in another order. A part of the results can then have other objects.
+pub fn find_order_difference(step: &Step, local: &Outcome, remote: &Outcome) -> Option<&'static str> {
+    let [mut ours, mut theirs] = [local, remote].map(|outcome| Vec::from_iter(outcome.0.split(' ')));
+    ours.sort_unstable();
+    theirs.sort_unstable();
+    let is_reordered = match step.function() {
+        "search" => ours == theirs,
+        "C_FindObjects" => local.code() == remote.code() && ours.len() == theirs.len(),
+        _ => false,
+    };
+    (is_reordered && local.background_results() == remote.background_results()).then_some("cluster-order")
 }

@@ -126,6 +126,9 @@ impl<'a> Comparison<'a> {
             }
             let target = &self.slots[index].0;
             let row = tolerance(&self.model, remote).filter(|_| target.is_remote());
+            let row = row.or_else(|| {
+                allowed::find_order_difference(step, local, remote).filter(|_| target.is_cluster())
+            });
             let Some(row) = row.filter(|row| allowed::parse_documented_difference_ids().contains(row)) else {
                 let (target, history) = (target.name.clone(), self.history.clone());
                 let (step, local, remote) = (step.clone(), local.clone(), remote.clone());

@@ -2,7 +2,8 @@
 //! process for each sequence.
 
 use super::step::{Outcome, Step};
-use pkcs11_tests::cli::run_for_json;
+use pkcs11_tests::cli::{RunCommand, combined_output, run_for_json};
+use pkcs11_tests::managed::{ManagedHost, form_cluster, host_name, poll_slowly, wait_until_converged};
 use pkcs11_tests::network::{Host, enroll};
 use pkcs11_tests::role;
 use pkcs11_tests::service::Service;
@@ -22,6 +23,7 @@ enum Services {
     None,
     Socket(Option<Service>),
     Hosts([Host; 2]),
+    Managed(Box<[ManagedHost; 3]>),
 }
 
 pub struct Target {
@@ -34,13 +36,13 @@ pub struct Target {
 
 impl Target {
     /// Creates a token and its services. `name` selects how the application reaches the token: `local` (in-process),
-    /// `socket` (one service) or `hosts` (two TLS hosts). `other-defaults` is an in-process slot that deliberately
-    /// behaves differently, to test the comparison.
+    /// `socket` (one service), `hosts` (two TLS hosts) or `managed` (a cluster of three). `other-defaults` is an
+    /// in-process slot that deliberately behaves differently, to test the comparison.
     pub fn new(name: &str) -> Target {
         // Prefer a directory in memory: on a disk, `fsync` would take half of the test's time.
         let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
         let directory = directory.expect("a temporary folder");
-        let config = directory.path().join("config.toml");
+        let mut config = directory.path().join("config.toml");
         let defaults = if name == "other-defaults" { "defaults = \"softhsm2\"\n" } else { "" };
         let kdf = "[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
         std::fs::write(
@@ -61,7 +63,19 @@ impl Target {
                 let hosts = [Host::start(&config), Host::start(&config)];
                 (enroll(&hosts.each_ref(), "client", &[]), Services::Hosts(hosts))
             }
-            _ => panic!("unknown target {name}: use local, socket or hosts"),
+            "managed" => {
+                let hosts = Box::new([0, 1, 2].map(|index| ManagedHost::new(&host_name(index))));
+                let text = std::fs::read_to_string(&config).expect("the configuration");
+                for host in hosts.iter() {
+                    std::fs::write(&host.config, format!("[service]\nsocket = \"socket\"\n{text}"))
+                        .expect("a file");
+                }
+                form_cluster(&hosts[..]);
+                wait_until_converged(&hosts.each_ref());
+                config = hosts[0].config.clone();
+                (hosts[0].enroll_client("client"), Services::Managed(hosts))
+            }
+            _ => panic!("unknown target {name}: use local, socket, hosts or managed"),
         };
         Target {
             name: name.to_owned(),
@@ -70,6 +84,10 @@ impl Target {
             program_config,
             _directory: directory,
         }
+    }
+
+    pub fn is_cluster(&self) -> bool {
+        matches!(self.services, Services::Managed(_))
     }
 
     pub fn is_remote(&self) -> bool {
@@ -90,7 +108,14 @@ impl Target {
             .process_group(0)
             .spawn()
             .expect("a program");
-        ProgramProcess { child, socket: BufReader::new(test_end) }
+        let mut program = ProgramProcess { child, socket: BufReader::new(test_end) };
+        if let Services::Managed(hosts) = &self.services {
+            // The reset must reach all hosts.
+            program.send(&Step("idle".to_owned()));
+            assert_eq!(program.receive().code(), "CKR_OK");
+            wait_until_converged(&hosts.each_ref());
+        }
+        program
     }
 
     /// Executes a `restart`, `stop` or `start` step on the hosts that it selects (`host=0`, `1` or `both`). Any stopped
@@ -104,6 +129,20 @@ impl Target {
         let services = match &mut self.services {
             _ if step.function() == "start" => return,
             Services::None => return,
+            Services::Managed(hosts) => {
+                let stopped = if step.get("host") == "both" {
+                    &hosts[..]
+                } else {
+                    &hosts[step.numeric_argument("host")..][..1]
+                };
+                stopped.iter().for_each(if step.get("signal") == "TERM" {
+                    ManagedHost::stop
+                } else {
+                    ManagedHost::kill
+                });
+                let stays_down = stopped.len() == 1 && step.function() == "stop";
+                return if stays_down { wait_for_quorum(&hosts[..]) } else { self.start_services() };
+            }
             Services::Socket(service) => vec![service],
             Services::Hosts(hosts) if step.get("host") == "both" => {
                 hosts.iter_mut().map(|host| &mut host.service).collect()
@@ -123,6 +162,13 @@ impl Target {
     fn start_services(&mut self) {
         match &mut self.services {
             Services::None => {}
+            Services::Managed(hosts) => {
+                if hosts.iter().any(|host| host.daemon().is_none()) {
+                    hosts.iter().filter(|host| host.daemon().is_none()).for_each(ManagedHost::start);
+                    wait_until_converged(&hosts.each_ref());
+                    wait_for_quorum(&hosts[..]);
+                }
+            }
             Services::Socket(service) => {
                 service.get_or_insert_with(|| Service::start(&self.token_config));
             }
@@ -136,6 +182,16 @@ impl Target {
     pub fn uses_both_hosts(&self) -> bool {
         let is_used = |host: &Host| host.service.is_some() && host.calls() > 0;
         matches!(&self.services, Services::Hosts(hosts) if hosts.iter().all(is_used))
+    }
+}
+
+/// Waits until each running host can make a change. During an election, the program's changes would rightly fail.
+fn wait_for_quorum(hosts: &[ManagedHost]) {
+    for host in hosts.iter().filter(|host| host.daemon().is_some()) {
+        poll_slowly("the host has a quorum", || {
+            let output = host.command(&["serve", "renew", "client", "--for", "90d"]).run();
+            output.status.success().then_some(()).ok_or_else(|| combined_output(&output))
+        });
     }
 }
 
