@@ -1,4 +1,4 @@
-//! A test implementation of the protocol between the library and `strongroom serve` (`src/client/protocol.rs`), and
+//! A test implementation of the protocol between the library and `strongroom serve` (`src/protocol/native.rs`), and
 //! mock services that speak it.
 
 use std::io::{Read, Result, Write};

@@ -1,9 +1,9 @@
-//! The client side of a Strongroom service (`strongroom serve`), and the protocols that both sides speak.
+//! The client side of a Strongroom service (`strongroom serve`).
 //!
 //! This crate has no token and no database, and also builds for Windows.
 //!
 //! * [`transport`]: connections over Unix sockets and mutual TLS, name resolution, health checks and enrolment.
-//! * `pkcs11`, [`protocol`]: remote PKCS#11 sessions, with retries, failover and session recovery.
+//! * `pkcs11`: remote PKCS#11 sessions, with retries, failover and session recovery.
 //! * [`cluster`]: member lists, and the choice among a slot's hosts.
 //! * [`admin`]: the typed calls of the `strongroom` command and the Windows provider.
 #![forbid(unsafe_code)]
@@ -13,5 +13,4 @@ pub mod cluster;
 // Unix only, because the requests carry PKCS#11 structures in their Linux C layout.
 #[cfg(unix)]
 pub mod pkcs11;
-pub mod protocol;
 pub mod transport;

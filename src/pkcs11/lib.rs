@@ -31,9 +31,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
 use strongroom_base::error::{Error, Result};
-use strongroom_client::pkcs11::function::{Class, Function};
 use strongroom_crypto::guarded::heap;
 use strongroom_model::config;
+use strongroom_protocol::function::{Class, Function};
 use strongroom_token::session::{Library, tracer};
 use strongroom_token::store::with_one_descriptor_check;
 
@@ -123,7 +123,7 @@ macro_rules! c_functions {
                 $crate::session_of!($($argument)*; $($argument)*),
                 // SAFETY: PKCS#11 requires of a C caller that each pointer is NULL or valid for its type and length.
                 // `memory` requires no more than that: pointers may be unaligned, and buffers may overlap.
-                |$library| $crate::run_body(strongroom_client::pkcs11::function::Function::$name, || unsafe { $body }),
+                |$library| $crate::run_body(strongroom_protocol::function::Function::$name, || unsafe { $body }),
             )
         }
     )*};
@@ -179,7 +179,7 @@ macro_rules! c_function {
                     }
                 }
                 let arguments = [$($crate::remote::Word::argument($argument, stringify!($argument))),*];
-                if let Some(code) = $crate::remote::forward_if_remote(strongroom_client::pkcs11::function::Function::$name, &arguments, &again) {
+                if let Some(code) = $crate::remote::forward_if_remote(strongroom_protocol::function::Function::$name, &arguments, &again) {
                     return code;
                 }
             }

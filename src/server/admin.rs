@@ -20,10 +20,10 @@ use strongroom_base::codec::{
 };
 use strongroom_base::error::{Error, Result, with_reasons};
 use strongroom_client::admin::{ADMIN_PROTOCOL_BYTE, ADMINISTRATIVE_CALLS, RESUME_MESSAGE_NAME, frame};
-use strongroom_client::cluster::notice::{Availability, HostNotice};
-use strongroom_client::transport::receive_buffer::ReceiveBuffer;
 use strongroom_client::transport::stream::Stream;
 use strongroom_crypto::guarded::heap;
+use strongroom_protocol::notice::{Availability, HostNotice};
+use strongroom_protocol::receive_buffer::ReceiveBuffer;
 use strongroom_token::admin::LocalSession;
 use strongroom_token::session::Library;
 use strongroom_token::session::application::ApplicationHost;

@@ -4,7 +4,7 @@ use crate::drain::ConnectionActivity;
 use crate::{Caller, Server};
 use std::io;
 use strongroom_base::codec::{DecodeResult, Fields};
-use strongroom_client::cluster::notice::Availability;
+use strongroom_protocol::notice::Availability;
 use strongroom_token::Token;
 use strongroom_token::admin::LocalSession;
 use strongroom_token::session::Library;

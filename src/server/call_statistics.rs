@@ -12,8 +12,8 @@ use prometheus_client::registry::{Registry, Unit};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use strongroom_base::error::Error;
-use strongroom_client::pkcs11::function::{Class, Function};
 use strongroom_model::Purpose;
+use strongroom_protocol::function::{Class, Function};
 
 /// The upper bounds of the latency buckets, in microseconds. One more bucket holds the slower calls.
 const BUCKET_BOUNDS_MICROS: [u64; 16] = [

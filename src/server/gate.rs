@@ -15,8 +15,8 @@ use crate::host_state::HostState;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
-use strongroom_client::cluster::notice::{Availability, HostNotice};
-use strongroom_client::pkcs11::function::{Class, Function, OperationStep};
+use strongroom_protocol::function::{Class, Function, OperationStep};
+use strongroom_protocol::notice::{Availability, HostNotice};
 use strongroom_token::session::Library;
 use strongroom_token::store::sync_time::boot_clock;
 

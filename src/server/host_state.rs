@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use strongroom_client::cluster::notice::{Availability, HostNotice};
+use strongroom_protocol::notice::{Availability, HostNotice};
 use strongroom_token::Token;
 use strongroom_token::cluster::freshness::{Freshness, STALE_AFTER};
 use strongroom_token::store::sync_time::boot_clock;

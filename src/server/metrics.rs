@@ -12,7 +12,7 @@ use prometheus_client::registry::{Registry, Unit};
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use strongroom_base::problem::Problem;
-use strongroom_client::cluster::notice::Availability;
+use strongroom_protocol::notice::Availability;
 use strongroom_token::ClientCache;
 use strongroom_token::store::sync_time::boot_clock;
 

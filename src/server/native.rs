@@ -17,11 +17,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
-use strongroom_client::protocol::{self, CHANGE_NOTICE, Request, VERSION, Writer};
-use strongroom_client::transport::receive_buffer::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
 use strongroom_client::transport::stream::Stream;
 use strongroom_crypto::guarded::heap;
 use strongroom_crypto::random;
+use strongroom_protocol::native::{self, CHANGE_NOTICE, Request, VERSION, Writer};
+use strongroom_protocol::receive_buffer::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
 use strongroom_token::session::application::{Application, ApplicationHost};
 use strongroom_token::write_tokens;
 use subtle::ConstantTimeEq;
@@ -31,7 +31,7 @@ use subtle::ConstantTimeEq;
 struct SharedApplication {
     application: Application<'static>,
     account: Account,
-    name: protocol::ApplicationCredential,
+    name: native::ApplicationCredential,
 }
 
 /// How long the service keeps the saved login of a client that disconnected without logging out. Until then, the client
@@ -55,7 +55,7 @@ fn remove_login_files(login_files: impl IntoIterator<Item = PathBuf>) {
     login_files.into_iter().for_each(|file| drop(std::fs::remove_file(file)));
 }
 
-fn application_id(name: &protocol::ApplicationCredential) -> u64 {
+fn application_id(name: &native::ApplicationCredential) -> u64 {
     name.first_chunk().map_or(0, |number| u64::from_le_bytes(*number))
 }
 
@@ -66,7 +66,7 @@ impl Applications {
         &self,
         host: &'static ApplicationHost,
         caller: &Caller,
-        name: &protocol::ApplicationCredential,
+        name: &native::ApplicationCredential,
     ) -> Result<Arc<SharedApplication>> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         let mut all = self.all.lock();

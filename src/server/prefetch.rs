@@ -1,12 +1,12 @@
 //! Gathers what a client has asked to prefetch with a request (docs/protocol.md, "Prefetching").
 
 use strongroom_base::error::without_error_logging;
-use strongroom_client::pkcs11::function::Function;
-use strongroom_client::pkcs11::prefetch::format::{MAX_BATCH_LENGTH, encode_mechanisms};
-use strongroom_client::pkcs11::response::Trailer;
-use strongroom_client::protocol::{Request, Writer};
 use strongroom_crypto::guarded::heap;
 use strongroom_pkcs11::enabled_mechanisms;
+use strongroom_protocol::function::Function;
+use strongroom_protocol::native::{Request, Writer};
+use strongroom_protocol::prefetch::{MAX_BATCH_LENGTH, encode_mechanisms};
+use strongroom_protocol::response::Trailer;
 use strongroom_token::session::Library;
 
 /// The prefetched data for the trailer of one response.

@@ -8,10 +8,10 @@ use super::reasons;
 use cryptoki_sys::{CK_RV, CKR_KEY_FUNCTION_NOT_PERMITTED, CKR_OK};
 use std::path::PathBuf;
 use strongroom_base::error::{Error, Result, with_reasons};
-use strongroom_client::pkcs11::function::Function;
-use strongroom_client::pkcs11::response::{self, Trailer};
-use strongroom_client::protocol::{Request, Writer};
 use strongroom_pkcs11::remote::reply;
+use strongroom_protocol::function::Function;
+use strongroom_protocol::native::{Request, Writer};
+use strongroom_protocol::response::{self, Trailer};
 use strongroom_token::session::application::Application;
 use strongroom_token::{SealedObject, Token, boot_id, idempotency, take_closed_key_refusal};
 

@@ -11,7 +11,6 @@ use std::time::Duration;
 use strongroom_client::cluster::directory::{
     Directory, DirectoryResponse, MemberAddress, MemberList, Signature, SignedMemberList,
 };
-use strongroom_client::cluster::notice::{Availability, HostNotice};
 use strongroom_client::cluster::trust::TrustedHosts;
 use strongroom_client::transport::enrolment::join_line::{InvitationId, JoinLine};
 use strongroom_crypto::ed25519::PrivateKey;
@@ -20,6 +19,7 @@ use strongroom_managed::{join, peer};
 use strongroom_model::Id;
 use strongroom_model::config::{Address, SlotConfig};
 use strongroom_model::token::Role;
+use strongroom_protocol::notice::{Availability, HostNotice};
 use strongroom_token::store::ReadRecords;
 use strongroom_token::{Access, JoinRequest, PendingJoin, Token};
 

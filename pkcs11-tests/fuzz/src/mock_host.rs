@@ -10,9 +10,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Mutex};
 use strongroom_base::error::Error;
 use strongroom_client::admin::ADMIN_PROTOCOL_BYTE;
-use strongroom_client::pkcs11::response::{OperationStatus, Response, SealedObject, Trailer};
-use strongroom_client::protocol::{CHANGE_NOTICE, MemoryRegion, Request, VERSION, Writer};
 use strongroom_model::config::{Address, RemoteSlot};
+use strongroom_protocol::native::{CHANGE_NOTICE, MemoryRegion, Request, VERSION, Writer};
+use strongroom_protocol::response::{OperationStatus, Response, SealedObject, Trailer};
 
 #[derive(Default)]
 pub struct Script {

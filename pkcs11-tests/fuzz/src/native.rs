@@ -9,9 +9,9 @@ use cryptoki_sys::*;
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use strongroom_base::format::from_hex;
-use strongroom_client::pkcs11::response::Response;
-use strongroom_client::protocol::{MemoryRegion, Request, VERSION, Writer};
 use strongroom_model::mechanism::{self, Mechanism, ParamShape};
+use strongroom_protocol::native::{MemoryRegion, Request, VERSION, Writer};
+use strongroom_protocol::response::Response;
 
 const CONVERSATION: &str = include_str!("../../conversations/0.1.0.txt");
 const HEADER: &str = include_str!("../../../include/pkcs11.h");

@@ -14,11 +14,11 @@ use std::sync::LazyLock;
 use strongroom_base::codec::Field;
 use strongroom_base::error::{Error, Result};
 use strongroom_client::admin::Session;
-use strongroom_client::protocol::CHANGE_NOTICE;
 use strongroom_model::Id;
 use strongroom_model::object::Value;
 use strongroom_model::token::{ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User};
 use strongroom_pkcs11::LIST_3_2;
+use strongroom_protocol::native::CHANGE_NOTICE;
 
 const WORKLOADS: &[fn(CK_SESSION_HANDLE)] = &[describe, search, read_attributes, sign, encrypt, save_state];
 

@@ -9,7 +9,7 @@ use pkcs11_tests::{Module, call, check};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::os::unix::net::UnixListener;
-use strongroom_client::protocol::LOGOUT_REQUEST_BYTE;
+use strongroom_protocol::native::LOGOUT_REQUEST_BYTE;
 
 /// Returns a command's exit code and its whole JSON output.
 fn outcome(machine: &Machine, line: &str) -> (Option<i32>, Value) {

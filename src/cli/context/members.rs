@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use strongroom_base::error::printable;
 use strongroom_client::admin::{ConnectError, Connection, Placement, Session, retry_while, retry_while_hung};
-use strongroom_client::cluster::notice::Availability;
 use strongroom_client::cluster::{Affinity, HostSelector};
 use strongroom_client::transport::tls::PublicKey;
 use strongroom_model::config::{Address, RemoteSlot};
+use strongroom_protocol::notice::Availability;
 
 /// One host of a remote slot.
 pub(crate) struct MemberHost {

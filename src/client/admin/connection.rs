@@ -6,7 +6,6 @@ use super::calls::Request;
 use super::failover::{Interruption, Placement, RemoteSession};
 use super::opening::ConnectError;
 use super::requests::Effect;
-use crate::cluster::notice::Availability;
 use crate::cluster::{Affinity, HostIndex, HostSelector};
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -15,6 +14,7 @@ use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, Field};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::{Address, RemoteSlot};
+use strongroom_protocol::notice::Availability;
 
 pub struct Connection(RefCell<RemoteSession>);
 

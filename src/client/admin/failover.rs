@@ -11,7 +11,6 @@ pub(super) use streaming::Interruption;
 use super::calls::{CallEffect, Request};
 use super::link::{self, Reply, take_value};
 use super::opening::{ACCEPTED_WHEN_OPENING, ConnectError, OpenHost};
-use crate::cluster::notice::Availability;
 use crate::cluster::{HostIndex, HostSelector, HostSet};
 use crate::transport::dial::ConnectionTimeouts;
 use crate::transport::health;
@@ -22,6 +21,7 @@ use std::time::{Duration, Instant};
 use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, Field};
 use strongroom_base::error::{Error, Result};
+use strongroom_protocol::notice::Availability;
 
 /// How long a session that cannot move waits for the other hosts to turn stale too. When etcd fails, they do so at
 /// slightly different times.

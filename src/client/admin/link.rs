@@ -2,11 +2,8 @@
 
 use super::calls::Request;
 use super::{ADMIN_PROTOCOL_BYTE, RESUME_MESSAGE_NAME, frame};
-use crate::cluster::notice::{Availability, HostNotice};
-use crate::protocol::is_closed_key_reason;
 use crate::transport::dial::{self, ConnectionTimeouts};
 use crate::transport::health;
-use crate::transport::receive_buffer::ReceiveBuffer;
 use crate::transport::stream::Stream;
 use std::io::{self, ErrorKind, Read, Write};
 use std::time::Duration;
@@ -14,6 +11,9 @@ use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, DecodeLimits, DecodeResult, Field, Fields, Reader};
 use strongroom_base::error::{Error, Reasons, Result};
 use strongroom_model::config::Address;
+use strongroom_protocol::native::is_closed_key_reason;
+use strongroom_protocol::notice::{Availability, HostNotice};
+use strongroom_protocol::receive_buffer::ReceiveBuffer;
 
 pub(crate) struct Link {
     pub(super) address: Address,

@@ -45,7 +45,7 @@ pub use rotation::decide_and_rotate;
 pub use session::{Backend, Session};
 
 /// The first byte of a connection, which selects the administration protocol. p11-kit clients send a small version
-/// number instead, and the PKCS#11 library sends `protocol::VERSION`.
+/// number instead, and the PKCS#11 library sends `native::VERSION`.
 pub const ADMIN_PROTOCOL_BYTE: u8 = 0x82;
 
 /// The name of the only message that has no response. Its field `accepted` is the worst state of the host in which the

@@ -2,7 +2,6 @@
 
 use super::calls::Request;
 use super::link::{self, Link, Reply, take_value};
-use crate::cluster::notice::Availability;
 use crate::cluster::{HostIndex, HostSelector, HostSet};
 use crate::transport::dial::AddressChoice;
 use crate::transport::dns_cache::LookupUrgency;
@@ -15,6 +14,7 @@ use std::time::Instant;
 use strongroom_base::AllocationCheck;
 use strongroom_base::error::Error;
 use strongroom_model::token::HostsInfo;
+use strongroom_protocol::notice::Availability;
 
 /// The reason why a session could not be opened on a remote slot.
 #[derive(Debug)]

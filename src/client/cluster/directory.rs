@@ -3,12 +3,12 @@
 //! Everything in a directory is signed, so a client may read it from any host, even one that it does not trust yet.
 //! Decoding verifies nothing; `trust` decides what to believe.
 
-use super::notice::HostNotice;
 use crate::transport::tls::PublicKey;
 use strongroom_base::codec::{DecodeError, DecodeLimits, DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_crypto::{Hash, ed25519};
 use strongroom_model::Id;
 use strongroom_model::config::Address;
+use strongroom_protocol::notice::HostNotice;
 
 /// The first byte of a directory request. A little-endian word follows: the number of the client's member list.
 pub const DIRECTORY_REQUEST_BYTE: u8 = 0x83;

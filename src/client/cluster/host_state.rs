@@ -1,8 +1,8 @@
 //! What a client knows about one host: its standing, its distance, and when to probe it again.
 
-use super::notice::Availability;
 use std::hash::{BuildHasher, RandomState};
 use std::time::{Duration, Instant};
+use strongroom_protocol::notice::Availability;
 
 /// A failed host is skipped for a backoff period. The period is the time that a call wasted on the host times this
 /// factor, clamped between `MIN_BACKOFF` and `MAX_BACKOFF`.

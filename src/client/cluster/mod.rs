@@ -5,7 +5,6 @@
 //! |---|---|
 //! | `directory` | the signed member lists and addresses that hosts publish |
 //! | `trust` | the hosts that a client trusts, and the rule by which it accepts a newer member list |
-//! | `notice` | what a host tells a client about its own state |
 //! | `host_state` | what a client knows about one host: its standing, its distance and its backoff |
 //! | `host_set` | names for hosts, and sets of them |
 //! | `outage` | the circuit breaker, for the time in which no host responds |
@@ -17,7 +16,6 @@
 pub mod directory;
 mod host_set;
 mod host_state;
-pub mod notice;
 mod outage;
 mod selector;
 mod survey;

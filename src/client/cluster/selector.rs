@@ -13,7 +13,6 @@ mod tests;
 pub use surveying::{HostReport, SurveyReport};
 
 use super::host_state::{Standing, generate_random_u64};
-use super::notice::HostNotice;
 use super::table::{Affinity, HostTable, Membership};
 use crate::cluster::{HostIndex, HostSet};
 use crate::transport::dns_cache;
@@ -25,6 +24,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use strongroom_base::lock::locked;
 use strongroom_model::config::{Address, RemoteSlot};
+use strongroom_protocol::notice::HostNotice;
 
 /// The host tables of all slots. No other lock is taken, and no I/O is done, while this one is held. `fork::guard` holds
 /// it during a fork.

@@ -14,7 +14,6 @@ pub use ranking::Affinity;
 
 use super::directory::MemberAddress;
 use super::host_state::{HostState, MIN_BACKOFF, Standing};
-use super::notice::HostNotice;
 use super::outage::CircuitBreaker;
 use super::trust::TrustedHosts;
 use crate::cluster::{HostIndex, HostSet, MAX_HOSTS};
@@ -25,6 +24,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_model::Id;
 use strongroom_model::config::{Address, RemoteSlot};
+use strongroom_protocol::notice::HostNotice;
 
 /// The number of directory digests that a client remembers. Hosts that lag behind each other have different ones.
 const MAX_KNOWN_DIGESTS: usize = 2 * MAX_HOSTS;

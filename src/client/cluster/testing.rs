@@ -4,7 +4,6 @@ use super::ALPN_PROTOCOL;
 use super::directory::{
     DIRECTORY_REQUEST_BYTE, Directory, DirectoryResponse, MemberAddress, MemberList, SignedMemberList,
 };
-use super::notice::{Availability, HostNotice};
 use super::trust::TrustedHosts;
 use crate::transport::health::STATUS_REQUEST_BYTE;
 use crate::transport::identity::ClientIdentity;
@@ -21,6 +20,7 @@ use std::time::Duration;
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::Id;
 use strongroom_model::config::{Address, RemoteSlot};
+use strongroom_protocol::notice::{Availability, HostNotice};
 
 pub(super) fn key(host: u8) -> PublicKey {
     PrivateKey::new(&[host; 32]).unwrap().public()

@@ -62,8 +62,8 @@ impl TrustedHosts {
 #[cfg(test)]
 mod tests {
     use crate::cluster::directory::DirectoryResponse;
-    use crate::cluster::notice::{Availability, HostNotice};
     use crate::cluster::testing::{directory, trusted};
+    use strongroom_protocol::notice::{Availability, HostNotice};
 
     const ALL_REPLACED: [(u64, &str, &str); 7] = [
         (3, "abc", "abc"),

@@ -4,14 +4,14 @@
 //! The record never authorizes anything. The service checks each deferred call when it arrives, before any key is used.
 //! It is emptied whenever the program may have changed a key or its login, and when the service refuses a key.
 
-use crate::pkcs11::function::Function;
 use crate::pkcs11::objects::is_session_object;
-use crate::pkcs11::response::OperationStatus;
 use crate::pkcs11::slot::ClientSlotState;
 use cryptoki_sys::*;
 use std::collections::{BTreeMap, VecDeque};
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::Template;
+use strongroom_protocol::function::Function;
+use strongroom_protocol::response::OperationStatus;
 
 /// The maximum number of keys with accepted Init calls, and of data keys whose template is remembered.
 const MAX_KEYS: usize = 1024;

@@ -9,22 +9,22 @@ use crate::pkcs11::accepted_calls::Epoch;
 use crate::pkcs11::connection::{CallError, CallOptions};
 use crate::pkcs11::deferral::Observation;
 use crate::pkcs11::destruction::check_destruction;
-use crate::pkcs11::function::{Class, Function, Retry};
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::objects::ReportedObject;
 use crate::pkcs11::operations::CallResponse;
 use crate::pkcs11::recovery::AttemptResult;
 use crate::pkcs11::replay::{OperationReplay, build_cancel_requests};
-use crate::pkcs11::response::{OperationStatus, Response};
 use crate::pkcs11::routing::Route;
 use crate::pkcs11::sessions::RemoteSession;
 use crate::pkcs11::slot::{Call, ClientSlotState, OutputCallback, Slot};
-use crate::protocol::Writer;
 use cryptoki_sys::*;
 use std::cmp::Ordering;
 use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
+use strongroom_protocol::function::{Class, Function, Retry};
+use strongroom_protocol::native::Writer;
+use strongroom_protocol::response::{OperationStatus, Response};
 
 /// Room for the deferred Init call that precedes most calls, in bytes.
 const DEFERRED_INIT_LENGTH: usize = 256;

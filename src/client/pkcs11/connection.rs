@@ -7,7 +7,6 @@ mod dialing;
 mod pooled;
 mod state;
 
-use crate::cluster::notice::Availability;
 use crate::cluster::{HostIndex, HostSelector, HostSet, MAX_HOSTS};
 use crate::transport::dial::{AddressChoice, ConnectionTimeouts};
 use crate::transport::dns_cache::LookupUrgency;
@@ -23,6 +22,7 @@ use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::config::Address;
+use strongroom_protocol::notice::Availability;
 
 /// The maximum length, in bytes, of the requests that are sent together with a greeting. A host reads at most 8 KiB
 /// before its TLS handshake is complete, and drains no more than that from a client that it rejects.

@@ -10,17 +10,17 @@
 //! the error. Deferred calls are sent before the program itself changes or destroys their key.
 
 use crate::pkcs11::accepted_calls::{Epoch, InitArguments, OutputQuery};
-use crate::pkcs11::function::{Class, Function, OperationStep};
 use crate::pkcs11::recovery::build_request;
-use crate::pkcs11::response::Response;
 use crate::pkcs11::slot::{Call, ClientSlotState, OutputCallback, Slot};
-use crate::protocol::Writer;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
 use strongroom_crypto::Direction;
 use strongroom_model::mechanism::{Params, gcm_output_length};
+use strongroom_protocol::function::{Class, Function, OperationStep};
+use strongroom_protocol::native::Writer;
+use strongroom_protocol::response::Response;
 
 /// The return values of an operation's call that cast no doubt on any key.
 const CODES_UNRELATED_TO_KEYS: [CK_RV; 11] = [

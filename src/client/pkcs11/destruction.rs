@@ -5,14 +5,14 @@
 //! Until the host has confirmed the destruction, it is therefore repeated in front of every call that could notice the
 //! key. That is safe because handles are never reused.
 
-use crate::pkcs11::function::{Class, Function};
 use crate::pkcs11::recovery::build_request;
-use crate::pkcs11::response::Response;
 use crate::pkcs11::slot::{Call, Slot};
-use crate::protocol::Writer;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
+use strongroom_protocol::function::{Class, Function};
+use strongroom_protocol::native::Writer;
+use strongroom_protocol::response::Response;
 
 /// The maximum number of unconfirmed destructions. A further C_DestroyObject is sent at once, and carries them along.
 const MAX_PENDING_DESTRUCTIONS: usize = 64;

@@ -4,7 +4,6 @@
 //! This module adds what only a long-running program needs: it balances concurrent calls, tells each host when to
 //! decline, and follows the circuit breaker during a long outage of all hosts.
 
-use crate::cluster::notice::Availability;
 use crate::cluster::{HostIndex, HostSelector, HostSet, HostView, MAX_HOSTS, Standing};
 use crate::pkcs11::connection::{
     Batch, CallError, CallOptions, CallOutcome, ConnectionPool, Tolerance, host_index_of_application,
@@ -14,6 +13,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
+use strongroom_protocol::notice::Availability;
 
 pub(crate) struct LoadBalancer {
     pub(crate) selector: Arc<HostSelector>,

@@ -3,9 +3,9 @@
 //! The first half of a key is random. The second half is a counter, from which the handles of session objects are
 //! derived. Handles therefore ascend in creation order, at every host and in forked children.
 
-use crate::protocol::IdempotencyKey;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use strongroom_protocol::native::IdempotencyKey;
 
 /// The amount by which the idempotency counter grows per request. Object handles are derived from the counter, and one
 /// request may create several objects.

@@ -3,20 +3,20 @@
 
 use crate::cluster::HostIndex;
 use crate::pkcs11::connection::{Batch, CallError, ConnectionPool, Tolerance, host_index_of_application};
-use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::objects::ReportedObject;
 use crate::pkcs11::recovery::{
     AttemptResult, PLACEHOLDER_BUFFER_ADDRESS, RemoteApplication, build_request, build_request_with_input,
 };
-use crate::pkcs11::response::Response;
 use crate::pkcs11::routing::Route;
 use crate::pkcs11::slot::{Call, ClientSlotState, OutputCallback, Slot};
-use crate::protocol::{Request, Writer};
 use cryptoki_sys::*;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
+use strongroom_protocol::function::Function;
+use strongroom_protocol::native::{Request, Writer};
+use strongroom_protocol::response::Response;
 
 /// The program's current login, which all its sessions share.
 #[derive(Clone)]

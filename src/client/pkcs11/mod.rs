@@ -6,7 +6,6 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `response`, `function` | responses, and the table of each function's retry rule |
 //! | `connection`, `hosts` | connection pools, and load balancing on top of [`crate::cluster`] |
 //! | `slot`, `attempt`, `retry`, `idempotency` | the calls of one slot: retry loop, one round trip, retry decision, idempotency keys |
 //! | `routing`, `read_your_writes`, `departure` | which host gets a call, which writes it must have seen first, and when the program leaves it |
@@ -23,7 +22,6 @@ mod deferral;
 mod departure;
 mod destruction;
 pub mod fork;
-pub mod function;
 mod hosts;
 mod idempotency;
 mod login;
@@ -36,7 +34,6 @@ mod read_your_writes;
 mod recovery;
 mod remote_sessions;
 mod replay;
-pub mod response;
 mod retry;
 mod routing;
 mod search;

@@ -5,12 +5,9 @@
 
 use crate::cluster::MAX_HOSTS;
 use crate::pkcs11::connection::{CallError, CallOptions, host_index_of_application};
-use crate::pkcs11::function::{Class, Function};
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::recovery::{AttemptResult, build_request, build_request_with_input};
-use crate::pkcs11::response::{Response, SealedObject};
 use crate::pkcs11::slot::{Call, ClientSlotState, Slot};
-use crate::protocol::{Request, Writer};
 use cryptoki_sys::*;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,6 +15,9 @@ use strongroom_base::AllocationCheck;
 use strongroom_base::error::Error;
 use strongroom_base::lock::locked;
 use strongroom_model::mechanism::build_zero_iv_error;
+use strongroom_protocol::function::{Class, Function};
+use strongroom_protocol::native::{Request, Writer};
+use strongroom_protocol::response::{Response, SealedObject};
 
 /// The number of session objects that are restored on a host in one round trip. All their responses must fit into the
 /// socket's buffer.

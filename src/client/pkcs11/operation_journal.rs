@@ -4,7 +4,7 @@
 //!
 //! Each entry belongs to one operation. Each operation is replayed separately, when the program next uses it.
 
-use crate::pkcs11::function::OperationSet;
+use strongroom_protocol::function::OperationSet;
 
 /// The maximum total size, in bytes, of the requests recorded for one cryptographic operation. An operation that
 /// exceeds it cannot be rebuilt after a failover.

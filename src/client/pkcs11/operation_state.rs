@@ -5,15 +5,15 @@
 //! built the most recent states, so that another host can replay them and save an equivalent state.
 
 use crate::pkcs11::connection::host_index_of_application;
-use crate::pkcs11::function::Function;
 use crate::pkcs11::operations::ClientSessionOperations;
 use crate::pkcs11::recovery::{PLACEHOLDER_BUFFER_ADDRESS, build_request_with_input};
 use crate::pkcs11::slot::{Call, OutputCallback, Slot};
-use crate::protocol::{MemoryRegion, Request};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
+use strongroom_protocol::function::Function;
+use strongroom_protocol::native::{MemoryRegion, Request};
 
 const MAX_SAVED_STATES: usize = 16;
 

@@ -8,16 +8,16 @@
 //! The requests that `deferral` has answered in advance wait in the journal too.
 
 use crate::pkcs11::accepted_calls::InitArguments;
-use crate::pkcs11::function::{
-    Class, Function, MESSAGE_BASED_OPERATION_FLAGS, OperationSet, OperationStep, VERIFY_SIGNATURE,
-};
 use crate::pkcs11::operation_journal::OperationJournal;
 use crate::pkcs11::recovery::{PLACEHOLDER_BUFFER_ADDRESS, build_request_with_input};
 use crate::pkcs11::replay::OperationReplay;
-use crate::pkcs11::response::{OperationStatus, Response};
 use crate::pkcs11::slot::Call;
-use crate::protocol::{Request, Writer};
 use cryptoki_sys::*;
+use strongroom_protocol::function::{
+    Class, Function, MESSAGE_BASED_OPERATION_FLAGS, OperationSet, OperationStep, VERIFY_SIGNATURE,
+};
+use strongroom_protocol::native::{Request, Writer};
+use strongroom_protocol::response::{OperationStatus, Response};
 
 const CIPHER_OPERATIONS: OperationSet = CKF_ENCRYPT | CKF_DECRYPT;
 

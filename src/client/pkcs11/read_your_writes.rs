@@ -9,12 +9,12 @@
 
 use crate::cluster::MAX_HOSTS;
 use crate::pkcs11::connection::{CallError, CallOptions, Tolerance, host_index_of_application};
-use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::recovery::build_request_with_input;
 use crate::pkcs11::slot::Slot;
 use cryptoki_sys::CKR_PENDING;
 use strongroom_base::lock::locked;
+use strongroom_protocol::function::Function;
 
 #[derive(Clone, Default)]
 pub(crate) struct WriteTracker {

@@ -5,19 +5,19 @@
 
 use crate::cluster::{HostIndex, MAX_HOSTS};
 use crate::pkcs11::connection::{CallError, CallOptions, Tolerance, host_index_of_application};
-use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
-use crate::pkcs11::response::Response;
 use crate::pkcs11::routing::Route;
 use crate::pkcs11::sessions::RemoteSession;
 use crate::pkcs11::slot::{ClientSlotState, Slot};
-use crate::protocol::{MemoryRegion, Request, Writer};
 use cryptoki_sys::*;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
+use strongroom_protocol::function::Function;
+use strongroom_protocol::native::{MemoryRegion, Request, Writer};
+use strongroom_protocol::response::Response;
 
 /// A placeholder buffer address for requests that the client generates itself. The wire protocol identifies each buffer
 /// by its address in the caller's memory, and these requests have no real buffer.

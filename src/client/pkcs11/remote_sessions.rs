@@ -5,18 +5,18 @@
 
 use crate::cluster::{HostIndex, HostView, Standing};
 use crate::pkcs11::connection::{CallError, CallOptions, host_index_of_application};
-use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::recovery::{AttemptResult, PLACEHOLDER_BUFFER_ADDRESS, RemoteApplication, build_request};
-use crate::pkcs11::response::Response;
 use crate::pkcs11::sessions::RemoteSession;
 use crate::pkcs11::slot::{ClientSlotState, Slot};
-use crate::protocol::{Request, Writer};
 use cryptoki_sys::*;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
+use strongroom_protocol::function::Function;
+use strongroom_protocol::native::{Request, Writer};
+use strongroom_protocol::response::Response;
 
 /// The maximum number of spare server-side sessions that are kept per host.
 const MAX_SPARE_SESSIONS: usize = 64;

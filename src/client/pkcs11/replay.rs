@@ -1,14 +1,14 @@
 //! Replay of operations: the requests that are sent before a call so that the host has the same active operations as
 //! the client. They cancel operations that have ended, and resend recorded requests that the host has not executed.
 
-use crate::pkcs11::function::{Class, Function, OperationSet, OperationStep, VERIFY_SIGNATURE};
 use crate::pkcs11::operation_journal::response_checksum;
-use crate::pkcs11::response::Response;
 use crate::pkcs11::slot::Call;
-use crate::protocol::Request;
 use cryptoki_sys::*;
 use smallvec::SmallVec;
 use strongroom_base::error::{Error, Result};
+use strongroom_protocol::function::{Class, Function, OperationSet, OperationStep, VERIFY_SIGNATURE};
+use strongroom_protocol::native::Request;
+use strongroom_protocol::response::Response;
 
 /// Returns the requests that cancel exactly the operations in `flags`. `flags` may include CKF_FIND_OBJECTS, to end an
 /// object search. The caller fills in the session handle.

@@ -5,10 +5,10 @@ mod tests;
 
 use crate::cluster::{HostIndex, HostSet, MAX_OUTAGE_WAIT};
 use crate::pkcs11::connection::CallError;
-use crate::pkcs11::function::{Function, Retry};
 use cryptoki_sys::*;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
+use strongroom_protocol::function::{Function, Retry};
 
 /// The first backoff delay, which follows one immediate retry and doubles up to `MAX_BACKOFF`. It is short because
 /// systemd restarts a service quickly.

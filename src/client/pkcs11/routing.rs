@@ -9,12 +9,12 @@
 
 use crate::cluster::{HostIndex, Standing};
 use crate::pkcs11::connection::Tolerance;
-use crate::pkcs11::function::{Class, Function, OperationSet};
 use crate::pkcs11::operations::Mobility;
 use crate::pkcs11::slot::{Call, Slot};
 use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
+use strongroom_protocol::function::{Class, Function, OperationSet};
 
 /// How long an operation that no other host can continue stays at a stale host while a better one exists. When etcd
 /// fails or returns, hosts notice at slightly different times, and that must not end long operations.

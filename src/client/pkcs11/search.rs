@@ -1,16 +1,16 @@
 //! Object searches. C_FindObjectsInit fetches all results, so a search survives a restart of the service or a failover.
 
 use crate::pkcs11::connection::{CallError, host_index_of_application};
-use crate::pkcs11::function::Function;
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::recovery::{AttemptResult, PLACEHOLDER_BUFFER_ADDRESS, build_request};
-use crate::pkcs11::response::Response;
 use crate::pkcs11::retry::Attempts;
 use crate::pkcs11::slot::{Call, OutputCallback, Slot};
-use crate::protocol::{MemoryRegion, Request};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
+use strongroom_protocol::function::Function;
+use strongroom_protocol::native::{MemoryRegion, Request};
+use strongroom_protocol::response::Response;
 
 /// The placeholder address for the `pulObjectCount` argument in the client's own C_FindObjects requests. The wire
 /// protocol identifies each output buffer by an address.

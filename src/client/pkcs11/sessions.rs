@@ -3,7 +3,6 @@
 
 use crate::cluster::HostIndex;
 use crate::pkcs11::connection::{CallError, host_index_of_application};
-use crate::pkcs11::function::OperationSet;
 use crate::pkcs11::operations::ClientSessionOperations;
 use crate::pkcs11::slot::{ClientSlotState, Slot};
 use cryptoki_sys::*;
@@ -11,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
+use strongroom_protocol::function::OperationSet;
 
 /// A server-side session.
 #[derive(Clone, Copy)]

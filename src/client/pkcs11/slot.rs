@@ -3,12 +3,10 @@
 //! Programs do not recover from the loss of a server, so the client hides it from them. The client owns their sessions,
 //! login, session objects and operations. A host has only state that the client can rebuild (see `recovery`).
 
-use crate::cluster::notice::Availability;
 use crate::cluster::{Affinity, HostIndex, HostSelector, HostSet, MAX_HOSTS};
 use crate::pkcs11::accepted_calls::{AcceptedCalls, DataKeyArguments, InitArguments};
 use crate::pkcs11::connection::CallError;
 use crate::pkcs11::destruction::PendingDestructions;
-use crate::pkcs11::function::{Class, Function, OperationStep, Retry};
 use crate::pkcs11::hosts::{LoadBalancer, MachineId};
 use crate::pkcs11::idempotency::IdempotencyKeyGenerator;
 use crate::pkcs11::login::Login;
@@ -17,10 +15,8 @@ use crate::pkcs11::operation_state::SavedOperationState;
 use crate::pkcs11::prefetch::PrefetchCache;
 use crate::pkcs11::read_your_writes::WriteTracker;
 use crate::pkcs11::recovery::{RecoveryLocks, RemoteApplication, build_request};
-use crate::pkcs11::response::Response;
 use crate::pkcs11::retry::{Attempts, Decision, Situation};
 use crate::pkcs11::sessions::{RemoteSession, Session};
-use crate::protocol::{Request, Writer};
 use cryptoki_sys::*;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -30,6 +26,10 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::Template;
+use strongroom_protocol::function::{Class, Function, OperationStep, Retry};
+use strongroom_protocol::native::{Request, Writer};
+use strongroom_protocol::notice::Availability;
+use strongroom_protocol::response::Response;
 
 /// A slot whose token is accessed through a server.
 ///

@@ -4,7 +4,6 @@
 //! A call may take minutes, for example to generate an 8192-bit RSA key, but it blocks only its own connection. So when
 //! no data has arrived for a while, the client probes the service over a separate connection.
 
-use crate::cluster::notice::Availability;
 use crate::transport::dns_cache;
 use crate::transport::liveness::Liveness;
 use crate::transport::polling::{ConnectAttempt, poll_until, wait_for_next_attempt};
@@ -17,6 +16,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use strongroom_protocol::notice::Availability;
 
 /// The first byte that a client sends to request a health check, or the list of connected clients. It cannot be
 /// confused with the first byte from a p11-kit client, which is a small version number.

@@ -5,7 +5,6 @@
 //! | `dns_cache`, `dial`, `socket`, `stream` | name resolution, connecting, and the connected stream |
 //! | `tls`, `identity`, `enrolment` | mutual TLS with pinned keys |
 //! | `health`, `waiting`, `polling` | health checks, busy-polling and timeouts |
-//! | `receive_buffer` | the receive buffer |
 
 pub(crate) mod dial;
 pub mod dns_cache;
@@ -14,7 +13,6 @@ pub mod health;
 pub mod identity;
 pub(crate) mod liveness;
 pub(crate) mod polling;
-pub mod receive_buffer;
 pub mod stream;
 pub mod tls;
 #[cfg(unix)]

@@ -4,7 +4,7 @@
 use super::Word;
 use crate::tables::{LIST_3_2, with_2_40, with_3_0, with_3_2};
 use cryptoki_sys::CK_RV;
-use strongroom_client::pkcs11::function::{Class, Function};
+use strongroom_protocol::function::{Class, Function};
 
 /// A C function of any number of arguments.
 trait Callable {

@@ -7,12 +7,12 @@ use crate::params::read_mechanism;
 use crate::trace;
 use cryptoki_sys::*;
 use std::ptr::with_exposed_provenance;
-use strongroom_client::pkcs11::function::{Class, Function};
 use strongroom_client::pkcs11::prefetch::is_search_for_issuer;
 use strongroom_client::pkcs11::slot::Call;
 use strongroom_client::pkcs11::{DataKeyArguments, InitArguments};
 use strongroom_model::mechanism::{Mechanism, ParamShape, Params};
 use strongroom_model::object::{Template, Value};
+use strongroom_protocol::function::{Class, Function};
 
 /// The maximum size in bytes of the input that the client remembers of a call.
 const MAX_REMEMBERED_INPUT: usize = 2048;

@@ -13,12 +13,12 @@ use std::ptr::{null_mut, with_exposed_provenance_mut};
 use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicPtr, AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result, without_error_logging};
-use strongroom_client::pkcs11::function::Function;
 use strongroom_client::pkcs11::is_session_object;
 use strongroom_client::pkcs11::slot::{Call, ClientSlotState, Slot};
-use strongroom_client::protocol::Request;
 use strongroom_crypto::guarded::heap;
 use strongroom_model::config::RemoteSlot;
+use strongroom_protocol::function::Function;
+use strongroom_protocol::native::Request;
 
 /// The bit position of the highest byte of a session handle. For a remote session, that byte is the 1-based index of
 /// its remote slot, and the lower bits are a counter. For a local session, the byte is 0.

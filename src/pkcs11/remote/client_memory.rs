@@ -7,9 +7,9 @@ use cryptoki_sys::{CK_RV, CKR_FUNCTION_NOT_SUPPORTED};
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
 use strongroom_base::error::{Error, Result};
-use strongroom_client::pkcs11::function::Function;
-use strongroom_client::protocol::{MemoryRegion, Request, Writer};
 use strongroom_crypto::guarded::heap;
+use strongroom_protocol::function::Function;
+use strongroom_protocol::native::{MemoryRegion, Request, Writer};
 
 /// A region of the client's memory at `address`. Its copy starts at offset `start` in the shared buffer.
 struct CopiedRegion {

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
 use std::ptr::with_exposed_provenance;
-use strongroom_client::protocol::MemoryRegion;
+use strongroom_protocol::native::MemoryRegion;
 
 /// What a region of the client's memory is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

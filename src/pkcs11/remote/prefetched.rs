@@ -7,9 +7,9 @@ use crate::memory::{write, write_list};
 use cryptoki_sys::*;
 use std::ptr::with_exposed_provenance_mut;
 use strongroom_base::error::Result;
-use strongroom_client::pkcs11::function::Function;
 use strongroom_client::pkcs11::prefetch::EncodedTokenInfo;
 use strongroom_client::pkcs11::slot::Slot;
+use strongroom_protocol::function::Function;
 
 /// Executes a call from the cache. Returns `None` if the call must go to the service.
 ///

@@ -7,8 +7,8 @@ use super::memory_recording::{OutputList, RecordedRegion, RegionRole};
 use cryptoki_sys::*;
 use std::ptr::{with_exposed_provenance, with_exposed_provenance_mut};
 use strongroom_base::error::{Error, Result};
-use strongroom_client::pkcs11::function::Function;
-use strongroom_client::pkcs11::response::Response;
+use strongroom_protocol::function::Function;
+use strongroom_protocol::response::Response;
 
 /// Copies a response into the caller's output buffers. Returns `DataInvalid`, possibly after a partial copy, if the
 /// response does not fit those buffers. Without this check, a compromised service could overwrite other memory, such as
@@ -75,7 +75,7 @@ fn is_output_count_valid(response: &Response<'_>, address: u64, items: OutputLis
 #[cfg(test)]
 mod tests {
     use super::*;
-    use strongroom_client::protocol::Writer;
+    use strongroom_protocol::native::Writer;
 
     /// Builds a response that writes these bytes to this address.
     fn encode_response(address: u64, bytes: &[u8]) -> Vec<u8> {

@@ -4,10 +4,10 @@
 //! effect, and a login is never separated from the request that makes it resumable.
 
 use crate::gate::{RequestGate, RequestKind, RunningCall, Verdict};
-use strongroom_client::cluster::notice::{Availability, HostNotice};
-use strongroom_client::pkcs11::function::Function;
-use strongroom_client::protocol::batch::{BatchHeader, HostMessage};
-use strongroom_client::protocol::{Request, Writer};
+use strongroom_protocol::batch::{BatchHeader, HostMessage};
+use strongroom_protocol::function::Function;
+use strongroom_protocol::native::{Request, Writer};
+use strongroom_protocol::notice::{Availability, HostNotice};
 
 /// What happens to a request.
 pub(super) enum Admission<'a> {

@@ -3,9 +3,9 @@
 
 use super::wire::{Reader, Writer};
 use std::io::{Error, ErrorKind, Result, Write};
-use strongroom_client::transport::receive_buffer::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
 use strongroom_client::transport::stream::Socket;
 use strongroom_crypto::guarded::heap;
+use strongroom_protocol::receive_buffer::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
 
 const HEADER_LENGTH: usize = 12;
 

@@ -6,11 +6,11 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::token::policy::{self, attacks};
 use crate::token::{Access, SealedObject, Token};
 use strongroom_base::error::{Error, Result};
-use strongroom_client::protocol::Writer;
 use strongroom_model::mechanism::import;
 use strongroom_model::object::template::{ObjectBuilder, Origin};
 use strongroom_model::object::{AttributeType, Object, Template, Value};
 use strongroom_model::token::Handle;
+use strongroom_protocol::native::Writer;
 
 /// Builds and validates the object that a template of C_CreateObject describes.
 fn build_object(token: &Token, access: Access<'_>, template: Template) -> Result<Object> {

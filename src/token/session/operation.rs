@@ -18,13 +18,13 @@ use std::mem::take;
 use std::sync::Arc;
 use std::time::Instant;
 use strongroom_base::error::{Error, Result};
-use strongroom_client::pkcs11::function::VERIFY_SIGNATURE;
-use strongroom_client::pkcs11::response::OperationStatus;
 use strongroom_crypto::guarded::heap;
 use strongroom_crypto::{Direction, Secret, random};
 use strongroom_model::mechanism::{GcmParams, Key, Mechanism, Params, Transform};
 use strongroom_model::object::rules;
 use strongroom_model::token::Handle;
+use strongroom_protocol::function::VERIFY_SIGNATURE;
+use strongroom_protocol::response::OperationStatus;
 
 /// Creates the cryptographic state for one kind of operation (`purpose`), such as signing. Returns `MechanismInvalid`
 /// if the mechanism does not support that kind.

@@ -11,11 +11,11 @@ use cryptoki_sys::*;
 use std::sync::Arc;
 use std::time::Instant;
 use strongroom_base::error::{Error, Result};
-use strongroom_client::pkcs11::function::{OperationSet, VERIFY_SIGNATURE};
-use strongroom_client::pkcs11::response::OperationStatus;
 use strongroom_crypto::resumable::Resumable;
 use strongroom_model::mechanism::{Key, Mechanism, Params, Transform, Verifier};
 use strongroom_model::token::Handle;
+use strongroom_protocol::function::{OperationSet, VERIFY_SIGNATURE};
+use strongroom_protocol::response::OperationStatus;
 
 /// The output buffer of a PKCS#11 call. `buffer` is `None` if the caller only queries the length. `length` is set to
 /// the number of bytes written, or to the number needed after a length query or `BufferTooSmall`.

@@ -7,8 +7,8 @@ use std::cell::RefCell;
 use std::mem::ManuallyDrop;
 use std::time::Instant;
 use strongroom_base::error::{Error, Result};
-use strongroom_client::protocol::{CATCH_UP_TIMEOUT, MAX_WRITE_TOKEN_LENGTH};
 use strongroom_model::Id;
+use strongroom_protocol::native::{CATCH_UP_TIMEOUT, MAX_WRITE_TOKEN_LENGTH};
 
 /// The length of a read-your-writes token in bytes: the record id, then the header fields that decide replication
 /// conflicts, most significant first.

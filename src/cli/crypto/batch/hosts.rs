@@ -14,12 +14,12 @@ use std::time::Duration;
 use strongroom_base::error::Error;
 use strongroom_base::lock::locked;
 use strongroom_client::admin::{Connection, FailedAttempt, Placement, Session, retry};
-use strongroom_client::cluster::notice::Availability;
 use strongroom_client::cluster::{HostIndex, HostSelector, HostSet, Standing};
 use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
 use strongroom_model::object::Value;
 use strongroom_model::token::User;
+use strongroom_protocol::notice::Availability;
 
 /// How often a batch looks for hosts that have joined the cluster.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(1);

@@ -10,12 +10,12 @@ use super::super::report::Failure;
 use super::super::requests::{self, Effect};
 use super::{MAX_RESENDS, RemoteSession};
 use crate::cluster::HostSet;
-use crate::cluster::notice::Availability;
 use std::io;
 use std::net::Shutdown;
 use std::time::{Duration, Instant};
 use strongroom_base::codec::{DecodeError, DecodeResult, Fields};
 use strongroom_base::error::{Error, without_error_logging};
+use strongroom_protocol::notice::Availability;
 
 /// How long a client tries to reach the host again, in order to ask for the outcome of a change.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -2,13 +2,13 @@
 
 use super::*;
 use crate::cluster::directory::{Directory, MAX_LISTS_PER_RESPONSE};
-use crate::cluster::notice::Availability;
 use crate::cluster::testing::{MockHost, directory, identity, member_address, slot, trusted};
 use crate::cluster::trust::TrustedHosts;
 use crate::transport::dial::{AddressChoice, ConnectionTimeouts};
 use crate::transport::dns_cache::LookupUrgency;
 use crate::transport::tls::TlsAuthError;
 use std::io::{Read, Write};
+use strongroom_protocol::notice::Availability;
 
 const ALL_REPLACED: [(u64, &str, &str); 3] = [(5, "abd", "ab"), (7, "ade", "ad"), (9, "def", "de")];
 

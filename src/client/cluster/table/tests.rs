@@ -1,8 +1,8 @@
 //! The ranking and the membership rules, with a simulated clock.
 
 use super::*;
-use crate::cluster::notice::Availability;
 use crate::cluster::testing::{identity, key, member_address, slot, trusted};
+use strongroom_protocol::notice::Availability;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MILLISECOND: Duration = Duration::from_millis(1);

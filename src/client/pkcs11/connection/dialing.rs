@@ -7,17 +7,17 @@ use super::pooled::PooledConnection;
 use super::state::{ConnectionLease, PoolState};
 use super::{Batch, CallError, CallOptions, ConnectionPool, SHORT_WAIT_TIMEOUT};
 use crate::cluster::{MAX_HOSTS, MAX_OUTAGE_WAIT};
-use crate::protocol::{self, ApplicationCredential, VERSION};
 use crate::transport::dial::{self, AddressChoice, ConnectionTimeouts};
 use crate::transport::dns_cache::LookupUrgency;
 use crate::transport::health;
-use crate::transport::receive_buffer::ReceiveBuffer;
 use crate::transport::stream::Stream;
 use std::io::{self, Read, Write};
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
 use strongroom_base::lock::locked;
+use strongroom_protocol::native::{self, ApplicationCredential, VERSION};
+use strongroom_protocol::receive_buffer::ReceiveBuffer;
 
 /// The maximum number of connections that a process opens to one TLS host at the same time. It is half of the host's
 /// listen backlog.
@@ -226,7 +226,7 @@ impl ConnectionPool {
         }
         let (mut version, mut response) = ([0], [0; 24]);
         connection.stream.read_exact(&mut version)?;
-        protocol::check_version(version[0]).map_err(io::Error::other)?;
+        native::check_version(version[0]).map_err(io::Error::other)?;
         connection.stream.read_exact(&mut response)?;
         dial::finish_handshake(&mut connection.stream, &self.address())?;
         Ok((response, connection))

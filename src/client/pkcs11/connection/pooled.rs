@@ -1,11 +1,7 @@
 //! One connection in the client's connection pool. It sends requests to a service, and reads the responses.
 
 use super::Batch;
-use crate::cluster::notice::{Availability, HostNotice};
-use crate::protocol::batch::{BatchHeader, HostMessage};
-use crate::protocol::{CHANGE_NOTICE, MAX_WRITE_TOKEN_LENGTH};
 use crate::transport::polling::wait_until_ready;
-use crate::transport::receive_buffer::ReceiveBuffer;
 use crate::transport::stream::Stream;
 use rustix::event::PollFlags;
 use rustix::io::Errno;
@@ -15,6 +11,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_base::descriptors::DescriptorRegistration;
 use strongroom_base::error::Result;
+use strongroom_protocol::batch::{BatchHeader, HostMessage};
+use strongroom_protocol::native::{CHANGE_NOTICE, MAX_WRITE_TOKEN_LENGTH};
+use strongroom_protocol::notice::{Availability, HostNotice};
+use strongroom_protocol::receive_buffer::ReceiveBuffer;
 
 /// The maximum response length, in bytes.
 const MAX_RESPONSE_LENGTH: usize = u32::MAX as usize;
@@ -153,9 +153,9 @@ impl Drop for PooledConnection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::Writer;
     use Availability::*;
     use std::os::unix::net::UnixStream;
+    use strongroom_protocol::native::Writer;
 
     /// What a host sends.
     #[derive(Clone, Copy)]

@@ -3,10 +3,10 @@
 use super::pooled::PooledConnection;
 use super::{CallOptions, ConnectionPool};
 use crate::cluster::HostIndex;
-use crate::protocol::ApplicationCredential;
 use std::net::SocketAddr;
 use std::time::Instant;
 use strongroom_base::lock::locked;
+use strongroom_protocol::native::ApplicationCredential;
 
 #[derive(Default)]
 pub(super) struct PoolState {

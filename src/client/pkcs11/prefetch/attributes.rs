@@ -1,11 +1,11 @@
 //! The cache of prefetched attributes, and the read-ahead that decides which objects to fetch next.
 
 use super::CACHE_LIFETIME;
-use super::format::{MAX_BATCH_LENGTH, MAX_OBJECTS, ObjectAttributes};
 use std::collections::{HashMap, VecDeque};
 use std::time::Instant;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::object::{AttributeType, Value};
+use strongroom_protocol::prefetch::{MAX_BATCH_LENGTH, MAX_OBJECTS, ObjectAttributes};
 
 const MAX_CACHED_OBJECTS: usize = 4 * MAX_OBJECTS;
 const MAX_CACHE_LENGTH: usize = 4 * MAX_BATCH_LENGTH;
@@ -154,10 +154,10 @@ impl Batch {
 
 #[cfg(test)]
 mod tests {
-    use super::super::format::{MAX_VALUE_LENGTH, PrefetchedAttribute};
     use super::*;
-    use crate::protocol::Writer;
     use cryptoki_sys::CKA_LABEL;
+    use strongroom_protocol::native::Writer;
+    use strongroom_protocol::prefetch::{MAX_VALUE_LENGTH, PrefetchedAttribute};
 
     fn batch(handles: &[u64], label_length: usize) -> Batch {
         let mut encoded = Writer::default();

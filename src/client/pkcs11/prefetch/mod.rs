@@ -5,23 +5,22 @@
 //! holds no secret, and answers no use of a key, and no search but that for an issuer's certificate.
 
 mod attributes;
-pub mod format;
 mod searches;
 
 pub use searches::is_search_for_issuer;
 
-use crate::pkcs11::function::Function;
-use crate::pkcs11::response::Response;
 use crate::pkcs11::slot::{Call, ClientSlotState, OutputCallback, Slot};
 use attributes::{AttributeCache, Batch};
 use cryptoki_sys::*;
-use format::Mechanism;
 use searches::SearchCache;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
 use strongroom_model::object::{AttributeType, Value};
+use strongroom_protocol::function::Function;
+use strongroom_protocol::prefetch::{Mechanism, parse_mechanisms};
+use strongroom_protocol::response::Response;
 
 /// How long attributes and token information stay cached. It is the time within which the manual says that a
 /// restriction takes effect. It counts from the arrival of the response, so that it does not shrink on a slow link.
@@ -111,7 +110,7 @@ impl Prefetched {
         let objects = Some(&trailer.prefetched_objects).filter(|objects| !objects.is_empty());
         Ok(Prefetched {
             objects: objects.map(|objects| Batch::parse(objects, object_count)).transpose()?,
-            mechanisms: trailer.mechanisms.map(format::parse_mechanisms).transpose()?,
+            mechanisms: trailer.mechanisms.map(parse_mechanisms).transpose()?,
             token_info,
         })
     }

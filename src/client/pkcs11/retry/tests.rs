@@ -2,8 +2,8 @@
 
 use super::Decision::*;
 use super::*;
-use crate::cluster::notice::Availability;
 use Function::*;
+use strongroom_protocol::notice::Availability;
 
 type Outcome = std::result::Result<CK_RV, CallError>;
 const LOST: Outcome = Err(CallError::OutcomeUnknown(Error::DeviceRemoved));

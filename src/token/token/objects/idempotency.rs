@@ -10,11 +10,11 @@ use crate::token::objects::handles::IDEMPOTENT_HANDLE_BIT;
 use crate::token::objects::restrictions;
 use std::cell::Cell;
 use strongroom_base::error::Result;
-use strongroom_client::protocol::{IdempotencyKey, Request};
 use strongroom_crypto::{Hash, random};
 use strongroom_model::Id;
 use strongroom_model::object::Object;
 use strongroom_model::token::Handle;
+use strongroom_protocol::native::{IdempotencyKey, Request};
 
 /// The number of leading bytes of a new object's id that are derived from the idempotency key on a host without a
 /// cluster. The remaining bytes are random.

@@ -5,10 +5,6 @@ use crate::token::records::object::DecryptedObject;
 use crate::token::{Access, Token};
 use cryptoki_sys::*;
 use strongroom_base::error::Error;
-use strongroom_client::pkcs11::prefetch::format::{
-    MAX_BATCH_LENGTH, MAX_OBJECTS, MAX_VALUE_LENGTH, PrefetchedAttribute,
-};
-use strongroom_client::protocol::Writer;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{
     AttributeShape, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH,
@@ -16,6 +12,8 @@ use strongroom_model::object::attribute::{
 };
 use strongroom_model::object::{AttributeType, Object, Value, rules};
 use strongroom_model::token::Handle;
+use strongroom_protocol::native::Writer;
+use strongroom_protocol::prefetch::{MAX_BATCH_LENGTH, MAX_OBJECTS, MAX_VALUE_LENGTH, PrefetchedAttribute};
 
 impl Token {
     /// Returns the encoded attributes of the first of these objects, as many as the limits of a prefetch allow. Session

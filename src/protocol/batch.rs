@@ -1,8 +1,8 @@
 //! The messages by which a host reports its availability, and declines requests (docs/protocol.md, "Notices and
-//! declining"). They occur only on connections that have agreed on [`crate::cluster::ALPN_PROTOCOL`].
+//! declining"). They occur only on connections that have agreed on the ALPN protocol `strongroom/2`.
 
-use super::{Reader, Writer};
-use crate::cluster::notice::{Availability, HostNotice};
+use crate::native::{Reader, Writer};
+use crate::notice::{Availability, HostNotice};
 
 /// The start of a batch header. It stands where a request has the length of its function's name.
 const HEADER_PREFIX: [u8; 4] = [0xff; 4];
@@ -69,7 +69,7 @@ impl HostMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::Request;
+    use crate::native::Request;
 
     #[test]
     fn header_encoding_is_stable_and_is_no_request() {

@@ -12,7 +12,7 @@ pub const VERIFY_SIGNATURE: OperationSet = 1 << 31;
 
 /// The flags of the message-based operations (PKCS#11 3.0), each of which processes many messages. In these operations,
 /// an error ends only the current message.
-pub(crate) const MESSAGE_BASED_OPERATION_FLAGS: OperationSet =
+pub const MESSAGE_BASED_OPERATION_FLAGS: OperationSet =
     CKF_MESSAGE_ENCRYPT | CKF_MESSAGE_DECRYPT | CKF_MESSAGE_SIGN | CKF_MESSAGE_VERIFY;
 
 /// What a function does to an operation.
@@ -187,7 +187,7 @@ functions! {
 impl Function {
     /// Splits a dual-function call such as C_SignEncryptUpdate into its two functions: first the encrypt or decrypt
     /// update, then the digest, sign or verify update. Returns `None` for other functions.
-    pub(crate) const fn dual_function_parts(self) -> Option<[Function; 2]> {
+    pub const fn dual_function_parts(self) -> Option<[Function; 2]> {
         use Function::*;
         match self {
             C_DigestEncryptUpdate => Some([C_EncryptUpdate, C_DigestUpdate]),
@@ -200,13 +200,13 @@ impl Function {
 
     /// Returns whether a call may change what a key is allowed to do. Creating an object counts, because importing a
     /// certificate can complete a key rotation.
-    pub(crate) const fn may_invalidate_keys(self) -> bool {
+    pub const fn may_invalidate_keys(self) -> bool {
         matches!(self.class(), Class::Create | Class::Change | Class::Login)
     }
 
     /// Returns whether the client must fail this call if the program's login has ended unexpectedly. Without the login,
     /// the host would give a misleading result, for example that a private key does not exist.
-    pub(crate) const fn needs_login(self) -> bool {
+    pub const fn needs_login(self) -> bool {
         match self.class() {
             Class::Read | Class::Create | Class::Change => true,
             Class::Operation(operations, OperationStep::Init) => operations != CKF_DIGEST,
@@ -222,7 +222,7 @@ impl Function {
 
     /// Returns whether a call is a context-specific login, as keys with CKA_ALWAYS_AUTHENTICATE require. `words` are
     /// the call's C arguments as integers.
-    pub(crate) fn is_context_login(self, words: &[u64]) -> bool {
+    pub fn is_context_login(self, words: &[u64]) -> bool {
         matches!(self, Function::C_Login | Function::C_LoginUser)
             && words.get(1) == Some(&CKU_CONTEXT_SPECIFIC)
     }
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn retry_table_matches_the_manual() {
-        let page = include_str!("../../../docs/protocol.md");
+        let page = include_str!("../../docs/protocol.md");
         for retry in [Retry::WithSameKey, Retry::UnlessGone, Retry::OnceElsewhere, Retry::Never] {
             let start = format!("| `{retry:?}` |");
             let row = page.lines().find_map(|line| line.strip_prefix(&start)).expect("a row");

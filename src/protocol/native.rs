@@ -1,9 +1,7 @@
 //! The wire format between the PKCS#11 library and a service: framing and requests. See docs/protocol.md. Integers are
 //! little-endian, and C structures have the layout of 64-bit Linux.
 
-pub mod batch;
-
-use crate::transport::receive_buffer::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
+use crate::receive_buffer::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
 use cryptoki_sys::CK_RV;
 use std::borrow::Cow;
 use std::io::{self, Read};
@@ -20,7 +18,7 @@ const FUTURE_VERSIONS: std::ops::RangeInclusive<u8> = 0x83..=0x8f;
 
 /// Returns whether this reason says that a key is not open at the host that gave it. `is_flagged` is the response's field
 /// for that, which hosts of release 0.4.0 lack.
-pub(crate) fn is_closed_key_reason(is_flagged: bool, error: Error, reason: &str) -> bool {
+pub fn is_closed_key_reason(is_flagged: bool, error: Error, reason: &str) -> bool {
     error == Error::KeyFunctionNotPermitted && (is_flagged || Cause::ClosedKey.is_stated_by(reason))
 }
 
@@ -36,7 +34,7 @@ pub fn negotiate_version(client_version: u8) -> Option<u8> {
 
 /// Checks the version byte that a service returned. The error is a human-readable message.
 #[cfg(unix)]
-pub(crate) fn check_version(version: u8) -> std::result::Result<(), &'static str> {
+pub fn check_version(version: u8) -> std::result::Result<(), &'static str> {
     match version {
         VERSION => Ok(()),
         _ if FUTURE_VERSIONS.contains(&version) => {
@@ -86,11 +84,11 @@ pub struct MemoryRegion<'a> {
 }
 
 impl MemoryRegion<'_> {
-    pub(crate) fn input(address: u64, content: &[u8]) -> MemoryRegion<'_> {
+    pub fn input(address: u64, content: &[u8]) -> MemoryRegion<'_> {
         MemoryRegion { address, length: content.len(), content: Some(content) }
     }
 
-    pub(crate) fn output(address: u64, length: usize) -> MemoryRegion<'static> {
+    pub fn output(address: u64, length: usize) -> MemoryRegion<'static> {
         MemoryRegion { address, length, content: None }
     }
 }
@@ -138,7 +136,7 @@ impl Writer {
 
     /// Overwrites the first argument of every request, normally with the current server-side session handle.
     #[cfg(unix)]
-    pub(crate) fn set_first_argument(&mut self, first: u64) {
+    pub fn set_first_argument(&mut self, first: u64) {
         let mut rest = &mut self.bytes[..];
         while let Ok(length) = Reader(rest).count() {
             let (message, others) = rest.split_at_mut((PREFIX_LENGTH + length).min(rest.len()));

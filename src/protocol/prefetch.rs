@@ -2,7 +2,7 @@
 //!
 //! The service encodes with this module, and the client validates with it. A host's response is untrusted input.
 
-use crate::protocol::{Reader, Writer};
+use crate::native::{Reader, Writer};
 use cryptoki_sys::{CK_MECHANISM_INFO, CK_MECHANISM_TYPE};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::object::{AttributeType, Value};
@@ -58,10 +58,10 @@ impl<'a> PrefetchedAttribute<'a> {
 }
 
 /// The encoded attributes of one object, checked to be well-formed and within the limits.
-pub(super) struct ObjectAttributes(Box<[u8]>);
+pub struct ObjectAttributes(Box<[u8]>);
 
 impl ObjectAttributes {
-    pub(super) fn parse(encoded: &[u8]) -> Result<ObjectAttributes> {
+    pub fn parse(encoded: &[u8]) -> Result<ObjectAttributes> {
         let mut reader = Reader(encoded);
         for _ in 0..MAX_ATTRIBUTES_PER_OBJECT {
             match PrefetchedAttribute::read(&mut reader)? {
@@ -73,7 +73,7 @@ impl ObjectAttributes {
         Err(Error::DataInvalid)
     }
 
-    pub(super) fn encoded_length(&self) -> usize {
+    pub fn encoded_length(&self) -> usize {
         self.0.len()
     }
 
@@ -81,7 +81,7 @@ impl ObjectAttributes {
     ///
     /// The result is never a [`Value::Template`]. Writing one would follow pointers in the caller's buffer, so a host
     /// must not be able to claim that an attribute is one.
-    pub(super) fn get(&self, kind: AttributeType) -> Option<Result<Value>> {
+    pub fn get(&self, kind: AttributeType) -> Option<Result<Value>> {
         let mut reader = Reader(&self.0);
         let mut attributes = std::iter::from_fn(|| PrefetchedAttribute::read(&mut reader).ok());
         match attributes.find(|(other, _)| *other == kind).map(|(_, attribute)| attribute) {
@@ -106,7 +106,7 @@ pub fn encode_mechanisms(mechanisms: impl Iterator<Item = Mechanism>) -> Vec<u8>
     words.flat_map(u64::to_le_bytes).collect()
 }
 
-pub(super) fn parse_mechanisms(encoded: &[u8]) -> Result<Vec<Mechanism>> {
+pub fn parse_mechanisms(encoded: &[u8]) -> Result<Vec<Mechanism>> {
     let (mut reader, mut mechanisms) = (Reader(encoded), Vec::new());
     while !reader.0.is_empty() {
         if mechanisms.len() == MAX_MECHANISMS {

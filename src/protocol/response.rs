@@ -3,9 +3,9 @@
 //! The trailer tells the client what a call did at the service, so that the client need not infer it. A service sends one only
 //! if the request asks for it, and older services never do.
 
-use crate::pkcs11::function::OperationSet;
-use crate::pkcs11::prefetch;
-use crate::protocol::{Reader, Writer, is_closed_key_reason};
+use crate::function::OperationSet;
+use crate::native::{Reader, Writer, is_closed_key_reason};
+use crate::prefetch;
 use cryptoki_sys::CK_RV;
 use strongroom_base::error::{Error, Result};
 
@@ -80,7 +80,7 @@ impl OperationStatus {
     }
 
     /// Returns the status restricted to these operations.
-    pub(crate) fn restricted_to(self, operations: OperationSet) -> Self {
+    pub fn restricted_to(self, operations: OperationSet) -> Self {
         Self::from_sets(self.to_sets().map(|set| set & operations))
     }
 
@@ -111,7 +111,7 @@ impl<'a> Response<'a> {
     }
 
     /// Returns the bytes that the service wrote to the output buffer at `address` in the caller's memory, if any.
-    pub(crate) fn output_at(&self, address: u64) -> Option<&'a [u8]> {
+    pub fn output_at(&self, address: u64) -> Option<&'a [u8]> {
         self.output().find_map(|(start, bytes)| (start == address).then_some(bytes))
     }
 
@@ -122,7 +122,7 @@ impl<'a> Response<'a> {
     }
 
     /// Returns the reason for the error, if it is that a key is not open at this host.
-    pub(crate) fn closed_key_reason(&self) -> Option<String> {
+    pub fn closed_key_reason(&self) -> Option<String> {
         let Trailer { reasons, is_key_closed, .. } = self.trailer.as_ref()?;
         let (_, reason) =
             reasons.iter().find(|(error, reason)| is_closed_key_reason(*is_key_closed, *error, reason))?;
@@ -131,7 +131,7 @@ impl<'a> Response<'a> {
 
     /// Logs the service's reasons for an error, and adds them to the call trace. That a key is closed is left out,
     /// because it may be open at another host.
-    pub(crate) fn log_reasons(&self) {
+    pub fn log_reasons(&self) {
         /// The maximum number of error reasons that are logged per response, so that a service cannot flood the
         /// program's log.
         const MAX_REASONS: usize = 8;
@@ -167,7 +167,7 @@ impl<'a> Trailer<'a> {
                     trailer.reasons.push((error, str::from_utf8(field.0).map_err(|_| Error::DataInvalid)?));
                 }
                 TRAILER_TAG_PREFETCHED_OBJECT
-                    if trailer.prefetched_objects.len() == prefetch::format::MAX_OBJECTS =>
+                    if trailer.prefetched_objects.len() == prefetch::MAX_OBJECTS =>
                 {
                     return Err(Error::DataInvalid);
                 }
