@@ -13,7 +13,7 @@ use strongroom_model::object::{Template, Value};
 const MAX_ATTRIBUTES: CK_ULONG = 256;
 /// The maximum length of an attribute value, in bytes. No certificate or data object that belongs in a token is larger.
 const MAX_VALUE_LENGTH: CK_ULONG = 16 << 20;
-/// The room that a service provides for an attribute with a stale length in a nested template, in bytes.
+/// The room that a service provides for most attributes with a stale length, in bytes.
 const STALE_BUFFER_LENGTH: usize = 64 << 10;
 /// The maximum nesting depth of templates.
 const MAX_TEMPLATE_DEPTH: usize = 3;
@@ -147,44 +147,16 @@ pub(crate) unsafe fn peek_requested_types(list: *const CK_ATTRIBUTE, count: CK_U
     (0..count as usize).map(|index| Some(unsafe { read(list.wrapping_add(index)) }.ok()?.type_)).collect()
 }
 
-/// Prepares a remote C_GetAttributeValue whose template has lengths that no value reaches, such as the
-/// CK_UNAVAILABLE_INFORMATION of an earlier call. A local token takes such a buffer to be large enough. A service would
-/// have to allocate it, so the lengths are replaced by those of the values.
-///
-/// # Safety
-/// `list` is NULL or points to `count` attributes.
-pub(crate) unsafe fn replace_stale_lengths(
-    session: CK_SESSION_HANDLE,
-    object: CK_OBJECT_HANDLE,
-    list: *mut CK_ATTRIBUTE,
-    count: CK_ULONG,
-) -> Result<()> {
-    let count = if list.is_null() || count > MAX_ATTRIBUTES { 0 } else { count as usize };
-    let (mut entries, mut query) = (Vec::new(), Vec::new());
-    for entry in (0..count).map(|index| list.wrapping_add(index)) {
-        // SAFETY: the caller guarantees that `list` has `count` attributes.
-        let attribute = unsafe { read(entry) }?;
-        if !attribute.pValue.is_null() && attribute.ulValueLen > MAX_VALUE_LENGTH {
-            entries.push(entry);
-            query.push(CK_ATTRIBUTE { pValue: std::ptr::null_mut(), ..attribute });
-        }
+/// Returns how much of an attribute's buffer a service provides, and may fill. A template that is used again can claim
+/// more than any value has, such as the CK_UNAVAILABLE_INFORMATION of an earlier call, and a local token accepts that.
+pub fn limit_attribute_buffer(kind: CK_ATTRIBUTE_TYPE, claimed: CK_ULONG) -> usize {
+    match attribute::shape(kind) {
+        _ if claimed <= MAX_VALUE_LENGTH => claimed as usize,
+        Some(AttributeShape::Bool) => size_of::<CK_BBOOL>(),
+        Some(AttributeShape::Ulong) => size_of::<CK_ULONG>(),
+        _ if kind == CKA_VALUE => MAX_VALUE_LENGTH as usize,
+        _ => STALE_BUFFER_LENGTH,
     }
-    if query.is_empty() {
-        return Ok(());
-    }
-    // SAFETY: the query has this many attributes, and no buffers.
-    let code = trace::without_annotations(|| unsafe {
-        super::objects::C_GetAttributeValue(session, object, query.as_mut_ptr(), query.len() as CK_ULONG)
-    });
-    if !matches!(code, CKR_OK | CKR_ATTRIBUTE_SENSITIVE | CKR_ATTRIBUTE_TYPE_INVALID) {
-        return Err(Error::of(code));
-    }
-    entries.into_iter().zip(query).try_for_each(|(entry, CK_ATTRIBUTE { ulValueLen, .. })| {
-        // SAFETY: `entry` is one of the caller's attributes, whose length the call sets anyway.
-        unsafe {
-            write(&raw mut (*entry).ulValueLen, if ulValueLen > MAX_VALUE_LENGTH { 0 } else { ulValueLen })
-        }
-    })
 }
 
 /// Marks an attribute's length and value buffer as outputs of a call that is forwarded to a remote service. For a
@@ -203,11 +175,9 @@ unsafe fn declare_value_outputs(
     let size = usize::from(depth == 0 && !is_template);
     declare_output_count(length, raw_attribute.pValue, raw_attribute.ulValueLen, size);
     if !is_template {
-        // Only the attributes within a nested template can still have a stale length.
-        let is_stale = raw_attribute.ulValueLen > MAX_VALUE_LENGTH;
         declare_output(
             raw_attribute.pValue,
-            if is_stale { STALE_BUFFER_LENGTH } else { raw_attribute.ulValueLen as usize },
+            limit_attribute_buffer(raw_attribute.type_, raw_attribute.ulValueLen),
         );
         return Ok(());
     }

@@ -37,6 +37,7 @@ use strongroom_protocol::function::{Class, Function};
 use strongroom_token::session::{Library, tracer};
 use strongroom_token::store::with_one_descriptor_check;
 
+pub use attributes::limit_attribute_buffer;
 pub use general::{C_Finalize, C_Initialize, MANUFACTURER};
 pub use tables::{C_GetFunctionList, C_GetInterface, C_GetInterfaceList, LIST_3_2};
 pub use tokens::enabled_mechanisms;

@@ -123,8 +123,8 @@ impl RoundTrip {
         self.uses_zero_iv = call.has_zero_iv && self.code == CKR_OK && response.output().next().is_none();
         if self.code == CKR_HOST_MEMORY && !self.has_trailer {
             let _ = Error::HostMemory.because(format_args!(
-                "the service has discarded a request of {} bytes, which exceeds its request_mib or its free memory: \
-                 pass the data in smaller parts",
+                "the service has no room for a request of {} bytes; if that exceeds its request_mib, pass the data in \
+                 smaller parts",
                 request.len()
             ));
         }

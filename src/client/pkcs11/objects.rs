@@ -264,7 +264,7 @@ impl Slot {
             return Ok(());
         }
         state.session(session)?.end_operations(CKF_ENCRYPT);
-        Err(build_zero_iv_error(key))
+        Err(build_zero_iv_error(format_args!("with the handle {key}")))
     }
 
     /// Handles a session object that the program has destroyed on one host: forgets it, and destroys its copies on the

@@ -3,7 +3,6 @@
 
 use super::memory_recording::{self, RecordedRegion};
 use super::{Argument, call_arguments, client_memory, prefetched, response_validation};
-use crate::attributes::replace_stale_lengths;
 use crate::{catch_to_rv, intercept_calls};
 use cryptoki_sys::*;
 use smallvec::SmallVec;
@@ -213,11 +212,6 @@ fn forward_to_service(
     run_locally: &dyn Fn() -> CK_RV,
 ) -> Result<CK_RV> {
     let session = (arguments[0].name == "hSession").then_some(arguments[0].word);
-    if let (Function::C_GetAttributeValue, [session, object, list, count]) = (function, arguments) {
-        let list = with_exposed_provenance_mut(list.word as usize);
-        // SAFETY: these are the caller's unchanged arguments.
-        unsafe { replace_stale_lengths(session.word, object.word, list, count.word)? };
-    }
     // Run the function locally as a dry run, to record which memory it accesses. Logging is off, because the service
     // reports the same errors with their reasons.
     let (dry_run, mut regions) = memory_recording::record_dry_run(|| without_error_logging(run_locally));

@@ -249,8 +249,10 @@ fn read_output_buffer(
         })?;
         if inner.entries.is_empty() { AttributeStorage::Nothing } else { AttributeStorage::Template(inner) }
     } else if length > 0 {
-        // A template that is used again may still have CK_UNAVAILABLE_INFORMATION as a length, in several attributes.
-        let length = if length > exchange.memory_budget { exchange.memory_budget / 8 } else { length };
+        // A stale length must leave memory for the other attributes.
+        let limited = strongroom_pkcs11::limit_attribute_buffer(kind, length as CK_ULONG);
+        let length =
+            if length > exchange.memory_budget { limited.min(exchange.memory_budget / 2) } else { length };
         AttributeStorage::Bytes(exchange.allocate(length)?)
     } else {
         AttributeStorage::Nothing
