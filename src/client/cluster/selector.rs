@@ -227,10 +227,18 @@ impl HostSelector {
         self.update(|table, now| table.pick(hosts, HostSet::NONE, self.affinity, |_| 0, now))
     }
 
-    /// Returns the best other host for a call that the `excluded` ones have refused. Before it gives up, it looks for new
-    /// members, and probes the hosts that have failed at least `probe_after` ago.
-    pub(crate) fn find_other_host(&self, excluded: HostSet, probe_after: Duration) -> Option<HostIndex> {
-        let best = || self.choose(excluded, |_| 0).filter(|host| self.standing(*host) != Standing::Failed);
+    /// Returns the best other host for a call that the `excluded` ones have refused, if it is suitable. Before it gives up,
+    /// it looks for new members, and probes the hosts that have failed at least `probe_after` ago.
+    pub(crate) fn find_other_host(
+        &self,
+        excluded: HostSet,
+        probe_after: Duration,
+        is_suitable: impl Fn(HostIndex) -> bool,
+    ) -> Option<HostIndex> {
+        let best = || {
+            self.choose(excluded, |_| 0)
+                .filter(|host| self.standing(*host) != Standing::Failed && is_suitable(*host))
+        };
         let is_due = |host: HostIndex| {
             self.update(|table, now| {
                 table.hosts[host].state.failed_at.is_none_or(|time| now >= time + probe_after)

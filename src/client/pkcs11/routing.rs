@@ -150,11 +150,9 @@ impl Slot {
         replayed: OperationSet,
     ) -> Result<Option<HostIndex>> {
         call.closed_at.insert(host);
-        let other = self
-            .hosts
-            .selector
-            .find_other_host(call.closed_at, CLOSED_KEY_PROBE_INTERVAL)
-            .filter(|other| !self.hosts.selector.must_leave(*other));
+        let selector = &self.hosts.selector;
+        let other = selector
+            .find_other_host(call.closed_at, CLOSED_KEY_PROBE_INTERVAL, |other| !selector.must_leave(other));
         let mut state = locked(&self.state);
         let is_pinned = call.function == Function::C_SetOperationState
             || state.objects_are_pinned

@@ -356,7 +356,7 @@ impl Slot {
                 std::thread::sleep(delay);
                 let is_pinned = call.uses_session_object && locked(&self.state).objects_are_pinned;
                 if !call.affects_operations && !is_pinned {
-                    call.host = self.hosts.selector.find_other_host(excluded, Duration::ZERO);
+                    call.host = self.hosts.selector.find_other_host(excluded, Duration::ZERO, |_| true);
                 }
                 return call.host.is_none().then_some(Ok(otherwise));
             }

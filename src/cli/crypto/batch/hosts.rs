@@ -28,6 +28,10 @@ const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(1);
 /// example behind a proxy, and the host's unfinished inputs would hold up the report forever.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// How long a batch retries other hosts, once one has found its key closed. That covers a lost connection. A restart is not
+/// worth waiting for, because it ends the host's openings.
+const CLOSED_KEY_WAIT: Duration = Duration::from_secs(5);
+
 /// What is needed to open more sessions like the command's own.
 #[derive(Default)]
 pub(super) struct Hosts {
@@ -177,7 +181,7 @@ pub(super) fn work_and_add_other_hosts(batch: &Arc<Batch>, mut worker: Worker<'_
     }
 }
 
-/// Records a host's permanent failure. It may have told of other members, which must count before the batch gives up.
+/// Records a host's permanent failure. It may have reported other members, which must count before the batch gives up.
 fn give_up_host(batch: &Arc<Batch>, failure: Failure) {
     if let Some(selector) = &batch.hosts.selector {
         start_new_workers(batch, selector);
@@ -211,8 +215,8 @@ fn spawn_worker(batch: &Arc<Batch>, selector: &Arc<HostSelector>, host: HostInde
     let (batch, selector) = (Arc::clone(batch), Arc::clone(selector));
     std::thread::spawn(move || {
         let mut session = None;
-        // A host that returns has lost its openings, so a batch whose key is closed does not wait for one.
-        let is_last_attempt = || batch.queue.was_key_closed_anywhere() && batch.queue.working_hosts() == 0;
+        let is_last_attempt =
+            || batch.queue.was_key_closed_anywhere() && batch.queue.has_outage_lasted(CLOSED_KEY_WAIT);
         let attempt = || {
             let was_last = is_last_attempt();
             try_host(&batch, &selector, host, &mut session).map_err(|failed| HostFailure {

@@ -223,6 +223,12 @@ impl Queue {
         locked(&self.state).candidate_hosts += count;
     }
 
+    /// Whether no host is working, and none has finished a job since a failure that is this old.
+    pub(super) fn has_outage_lasted(&self, time: Duration) -> bool {
+        let state = locked(&self.state);
+        state.working_hosts == 0 && state.outage.as_ref().is_some_and(|(since, _)| since.elapsed() >= time)
+    }
+
     /// Counts a host as working while `work` runs.
     pub(super) fn with_working_host<T>(&self, work: impl FnOnce() -> T) -> T {
         locked(&self.state).working_hosts += 1;
