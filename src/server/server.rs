@@ -38,6 +38,7 @@ use strongroom_protocol::notice::{Availability, HostNotice};
 use strongroom_token::audit::AuditProcess;
 use strongroom_token::session::application::{Application, ApplicationHost};
 use strongroom_token::store::sync_time::boot_clock;
+use strongroom_token::store::with_short_busy_timeout;
 use strongroom_token::{Client, ClientCache, Token};
 
 /// Serves the tokens to clients for the lifetime of the process.
@@ -405,6 +406,7 @@ fn is_disconnected(socket: &Socket) -> bool {
 fn renew_if_due(token: &Token, client: &Client, process: &AuditProcess) {
     if client.is_renewal_due() {
         let renew = || without_error_logging(|| token.renew_client_in_use(client.id));
-        let _ = AuditProcess::on_behalf_of(process.clone(), renew);
+        // A renewal is tried again, so another writer must not hold up the disconnection of revoked clients.
+        let _ = with_short_busy_timeout(|| AuditProcess::on_behalf_of(process.clone(), renew));
     }
 }
