@@ -1,7 +1,7 @@
 //! Reads templates from the caller's memory, and writes attribute values into it.
 
 use super::memory::{bytes, output_buffer, read, write};
-use super::remote::{declare_in_out, declare_output, declare_output_count, is_recording};
+use super::remote::{declare_in_out, declare_output, declare_output_count, is_recording, is_serving_client};
 use super::{trace, trace_format};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -13,7 +13,7 @@ use strongroom_model::object::{Template, Value};
 const MAX_ATTRIBUTES: CK_ULONG = 256;
 /// The maximum length of an attribute value, in bytes. No certificate or data object that belongs in a token is larger.
 const MAX_VALUE_LENGTH: CK_ULONG = 16 << 20;
-/// The room that a service provides for most attributes with a stale length, in bytes.
+/// The capacity that a service provides for most attributes with a stale length, in bytes.
 const STALE_BUFFER_LENGTH: usize = 64 << 10;
 /// The maximum nesting depth of templates.
 const MAX_TEMPLATE_DEPTH: usize = 3;
@@ -239,9 +239,11 @@ unsafe fn write_attribute(entry: *mut CK_ATTRIBUTE, value: &Value) -> Result<()>
         let buffer_too_small = || length(CK_UNAVAILABLE_INFORMATION as usize).and(Err(Error::BufferTooSmall));
         if let Value::Template(inner) = value {
             let needed = size_of_val(&raw_attribute) * inner.len();
+            // With a stale length, a client cannot know how many inner attributes to send.
+            let is_unsent = raw_attribute.ulValueLen > MAX_VALUE_LENGTH && is_serving_client();
             return if raw_attribute.pValue.is_null() {
                 length(needed)
-            } else if raw_attribute.ulValueLen < needed as CK_ULONG {
+            } else if raw_attribute.ulValueLen < needed as CK_ULONG || is_unsent {
                 buffer_too_small()
             } else {
                 length(needed)?;

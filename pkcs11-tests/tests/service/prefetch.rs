@@ -392,3 +392,28 @@ fn stale_lengths_give_the_same_result_on_every_path() {
         }
     }
 }
+
+#[test]
+fn nested_template_with_a_stale_length_is_refused_rather_than_left_unfilled() {
+    /// The label's stale length covers the inner attribute.
+    #[repr(C)]
+    struct Buffers {
+        label: [u8; 64],
+        inner: CK_ATTRIBUTE,
+    }
+    let fixture = Fixture::new();
+    fixture.store_varied_objects();
+    let (module, session) = (&fixture.client, fixture.session);
+    let key = module.find(session, &[bytes(CKA_END_DATE, b"20991231")]).expect("a search")[0];
+    let mut value = [0_u8; 64];
+    let inner = CK_ATTRIBUTE { type_: 0, pValue: value.as_mut_ptr().cast(), ulValueLen: 64 };
+    let mut buffers = Buffers { label: [0; 64], inner };
+    let stale =
+        |type_, buffer| CK_ATTRIBUTE { type_, pValue: buffer, ulValueLen: CK_UNAVAILABLE_INFORMATION };
+    let mut list = [
+        stale(CKA_LABEL, (&raw mut buffers.label).cast()),
+        stale(CKA_WRAP_TEMPLATE, (&raw mut buffers.inner).cast()),
+    ];
+    assert_eq!(call!(module, C_GetAttributeValue, session, key, list.as_mut_ptr(), 2), CKR_BUFFER_TOO_SMALL);
+    assert_eq!(list[1].ulValueLen, CK_UNAVAILABLE_INFORMATION);
+}

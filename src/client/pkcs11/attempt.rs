@@ -26,7 +26,7 @@ use strongroom_protocol::function::{Class, Function, Retry};
 use strongroom_protocol::native::Writer;
 use strongroom_protocol::response::{OperationStatus, Response};
 
-/// Room for the deferred Init call that precedes most calls, in bytes.
+/// The capacity for the deferred Init call that precedes most calls, in bytes.
 const DEFERRED_INIT_LENGTH: usize = 256;
 
 /// The state of one round trip: the requests that precede the call, and the responses received so far.
@@ -123,7 +123,7 @@ impl RoundTrip {
         self.uses_zero_iv = call.has_zero_iv && self.code == CKR_OK && response.output().next().is_none();
         if self.code == CKR_HOST_MEMORY && !self.has_trailer {
             let _ = Error::HostMemory.because(format_args!(
-                "the service has no room for a request of {} bytes; if that exceeds its request_mib, pass the data in \
+                "the service cannot accept a request of {} bytes; if that exceeds its request_mib, pass the data in \
                  smaller parts",
                 request.len()
             ));

@@ -251,8 +251,11 @@ fn read_output_buffer(
     } else if length > 0 {
         // A stale length must leave memory for the other attributes.
         let limited = strongroom_pkcs11::limit_attribute_buffer(kind, length as CK_ULONG);
-        let length =
-            if length > exchange.memory_budget { limited.min(exchange.memory_budget / 2) } else { length };
+        let length = if length > exchange.memory_budget.max(limited) {
+            limited.min(exchange.memory_budget / 2)
+        } else {
+            length
+        };
         AttributeStorage::Bytes(exchange.allocate(length)?)
     } else {
         AttributeStorage::Nothing
