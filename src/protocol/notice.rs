@@ -30,7 +30,7 @@ impl Availability {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HostNotice {
     pub availability: Availability,
-    /// The [digest](super::directory::Directory::digest) of the host's whole directory. When it changes, the client
+    /// The digest of the host's whole directory. When it changes, the client
     /// requests the directory again.
     pub directory_digest: u64,
 }
