@@ -25,6 +25,7 @@ use std::net::{IpAddr, Shutdown};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
 use std::time::Duration;
 use strongroom_base::error::{Result, without_error_logging};
 use strongroom_client::admin::ADMIN_PROTOCOL_BYTE;
@@ -309,12 +310,15 @@ impl Server {
 
     /// Polls the tokens forever for changes made on any host. Disconnects clients that were revoked, and ends the
     /// logins of users who were locked or logged out. Also renews connected clients.
-    fn watch_revocations(&self) -> ! {
+    fn watch_revocations(&'static self) -> ! {
         let mut caches: Vec<_> = self.tokens().iter().map(|token| (token, ClientCache::default())).collect();
+        let mut renewal = None;
         loop {
+            let mut due = Vec::new();
             // Ignore errors: a token that cannot be read now is checked again at the next poll.
             for (token, cache) in &mut caches {
-                let _ = self.disconnect_revoked_clients(token, cache);
+                let clients = self.disconnect_revoked_clients(token, cache).unwrap_or_default();
+                due.extend(clients.into_iter().map(|(client, process)| (*token, client, process)));
                 // Ends the logins of users who were locked or logged out, also in programs that are idle, and purges
                 // deleted data from the WAL.
                 if token.is_file_open() {
@@ -323,14 +327,26 @@ impl Server {
                 // This logs a change of the host's state, also while no client is making calls.
                 self.notice(token.config().id);
             }
+            // A renewal may wait minutes for another writer, which must not delay revocations.
+            if !due.is_empty() && renewal.as_ref().is_none_or(JoinHandle::is_finished) {
+                let renew = move || {
+                    due.iter().for_each(|(token, client, process)| renew_if_due(token, client, process))
+                };
+                renewal = std::thread::Builder::new().spawn(renew).ok();
+            }
             std::thread::sleep(REVOCATION_POLL_INTERVAL);
         }
     }
 
-    fn disconnect_revoked_clients(&self, token: &Token, cache: &mut ClientCache) -> Result<()> {
+    /// Returns the connected clients whose renewal is due.
+    fn disconnect_revoked_clients(
+        &self,
+        token: &Token,
+        cache: &mut ClientCache,
+    ) -> Result<Vec<(Client, AuditProcess)>> {
         let connected = self.clients.enrolled_connections_for_slot(token.config().id);
         if connected.is_empty() {
-            return Ok(());
+            return Ok(Vec::new());
         }
         cache.refresh(token)?;
         let mut due = BTreeMap::new();
@@ -342,7 +358,7 @@ impl Server {
             let current = cache.client(token, client.id).unwrap_or(Some(client));
             let current = current.filter(|current| !is_removed && !current.has_expired());
             if let Some(current) = current.filter(|current| current.is_renewal_due()) {
-                due.insert(current.id, (current.clone(), &caller.process));
+                due.insert(current.id, (current.clone(), caller.process.clone()));
             }
             let reason = if current.is_none() {
                 "the client is no longer enrolled with this host"
@@ -357,8 +373,7 @@ impl Server {
                 log::warn!("{} was disconnected: {reason}", caller.process);
             }
         }
-        due.values().for_each(|(client, process)| renew_if_due(token, client, process));
-        Ok(())
+        Ok(due.into_values().collect())
     }
 
     /// Runs forever, ending logins that exceed the configured maximum age.
@@ -406,7 +421,7 @@ fn is_disconnected(socket: &Socket) -> bool {
 fn renew_if_due(token: &Token, client: &Client, process: &AuditProcess) {
     if client.is_renewal_due() {
         let renew = || without_error_logging(|| token.renew_client_in_use(client.id));
-        // A renewal is tried again, so another writer must not hold up the disconnection of revoked clients.
+        // A renewal is tried again, so another process's write need not hold up a handshake.
         let _ = with_short_busy_timeout(|| AuditProcess::on_behalf_of(process.clone(), renew));
     }
 }
