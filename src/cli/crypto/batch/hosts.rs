@@ -215,8 +215,7 @@ fn spawn_worker(batch: &Arc<Batch>, selector: &Arc<HostSelector>, host: HostInde
     let (batch, selector) = (Arc::clone(batch), Arc::clone(selector));
     std::thread::spawn(move || {
         let mut session = None;
-        let is_last_attempt =
-            || batch.queue.was_key_closed_anywhere() && batch.queue.has_outage_lasted(CLOSED_KEY_WAIT);
+        let is_last_attempt = || batch.queue.has_waited_for_open_key(CLOSED_KEY_WAIT);
         let attempt = || {
             let was_last = is_last_attempt();
             try_host(&batch, &selector, host, &mut session).map_err(|failed| HostFailure {

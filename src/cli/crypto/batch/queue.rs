@@ -55,8 +55,8 @@ struct State {
     working_hosts: usize,
     /// When a host failed, and why, if no job has been finished since.
     outage: Option<(Instant, Failure)>,
-    /// The refusal of a host at which the key is closed. It is reported if no other host can finish the batch.
-    closed_key: Option<Failure>,
+    /// When a host first found the key closed, and its refusal. That is reported if no other host can finish the batch.
+    closed_key: Option<(Instant, Failure)>,
 }
 
 /// What the report does next.
@@ -212,7 +212,7 @@ impl Queue {
     }
 
     pub(super) fn record_closed_key(&self, refusal: Failure) {
-        locked(&self.state).closed_key.get_or_insert(refusal);
+        locked(&self.state).closed_key.get_or_insert((Instant::now(), refusal));
     }
 
     pub(super) fn was_key_closed_anywhere(&self) -> bool {
@@ -223,10 +223,12 @@ impl Queue {
         locked(&self.state).candidate_hosts += count;
     }
 
-    /// Whether no host is working, and none has finished a job since a failure that is this old.
-    pub(super) fn has_outage_lasted(&self, time: Duration) -> bool {
+    /// Whether no host is working, and both the outage and the refusal of a closed key are at least this old.
+    pub(super) fn has_waited_for_open_key(&self, time: Duration) -> bool {
         let state = locked(&self.state);
-        state.working_hosts == 0 && state.outage.as_ref().is_some_and(|(since, _)| since.elapsed() >= time)
+        let is_old =
+            |event: &Option<(Instant, Failure)>| event.as_ref().is_some_and(|(at, _)| at.elapsed() >= time);
+        state.working_hosts == 0 && is_old(&state.outage) && is_old(&state.closed_key)
     }
 
     /// Counts a host as working while `work` runs.
@@ -248,7 +250,7 @@ impl Queue {
         // Keep the first failure of an outage, which is that of the last host that worked.
         let (since, cause) = state.outage.take().unwrap_or((Instant::now(), failure));
         if state.candidate_hosts == 0 || since.elapsed() >= MAX_OUTAGE_WAIT {
-            let cause = state.closed_key.take().unwrap_or(cause);
+            let cause = state.closed_key.take().map_or(cause, |(_, refusal)| refusal);
             state.stop_cause.get_or_insert(cause);
             self.has_results.notify_one();
         } else {
