@@ -13,6 +13,7 @@ use super::replica::Replica;
 use super::report;
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::time::Duration;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_token::store::{ReadRecords, RecordKind, ReplicationPosition};
@@ -124,7 +125,7 @@ impl Replica<'_> {
             next = following?;
             if next.is_some() && self.report.condition.connected {
                 // Send pending changes between pages, so that local writers need not wait for a long read to finish.
-                self.send_outbox(client).await?;
+                self.send_outbox(client, Duration::MAX).await?;
             }
         }
         Ok(count.unwrap_or_default())

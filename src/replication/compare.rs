@@ -254,9 +254,9 @@ pub fn resync(
         host.request_full_resync("requested by `strongroom cluster resync`");
         host.catch_up(&mut client, progress).await?;
         let lacking = host.member.store.outbox_mark()?;
-        while host.send_outbox(&mut client).await? && host.member.store.count_unreplicated_up_to(lacking)? > 0
-        {
-        }
+        while host.send_outbox(&mut client, Duration::MAX).await?
+            && host.member.store.count_unreplicated_up_to(lacking)? > 0
+        {}
         status::publish_host_status(&mut host, &mut client, &mut None, Duration::ZERO).await?;
         Ok(host.member.store.count_unreplicated_up_to(lacking)?)
     })?;

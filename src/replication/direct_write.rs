@@ -289,7 +289,7 @@ async fn send_batch(
     if host.etcd.needs_full_resync {
         host.catch_up(client, &mut |_, _| {}).await?;
     }
-    host.send_outbox(client).await
+    host.send_outbox(client, Duration::MAX).await
 }
 
 impl PendingWrite for DirectWrite<'_> {

@@ -33,6 +33,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 /// Limits how often searches, which need no login, make this host write its status to an etcd that has other users.
 const MIN_REQUESTED_WRITE_INTERVAL: Duration = Duration::from_millis(150);
+/// How long the loop resolves conflicts one by one, before it attends to its lease and the watch. After a new epoch several
+/// hosts may send the same records, and the watch settles those conflicts in bulk.
+const MAX_CONFLICT_TIME: Duration = Duration::from_millis(500);
 /// The maximum backoff between two attempts to reach etcd.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// If a connection breaks and etcd last responded within this many seconds, etcd itself is assumed to be still
@@ -343,7 +346,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
             // Send one batch per iteration, so that a host that writes continuously still receives changes.
             self.host.check_still_member_with_current_key()?;
             self.host.sign_member_list(self.agent);
-            let more = self.host.send_outbox(client).await?;
+            let more = self.host.send_outbox(client, MAX_CONFLICT_TIME).await?;
             let has_epoch_work = self.transition.step(&mut self.host, client).await?;
             if self.host.etcd.needs_full_resync {
                 self.catch_up_with_progress(client).await?;

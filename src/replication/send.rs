@@ -41,10 +41,11 @@ struct SentBatch {
 
 impl Replica<'_> {
     /// Sends the oldest records from the outbox (the queue of unsent changes) to etcd. Returns whether more may be
-    /// waiting.
+    /// waiting. The records of a conflicting batch are sent one by one, until `conflict_time` has passed.
     pub(crate) async fn send_outbox(
         &mut self,
         client: &mut EtcdClient,
+        conflict_time: Duration,
     ) -> std::result::Result<bool, ReplicationError> {
         let (start, mut sent) = (Instant::now(), None);
         let mut next = self.prepare_batch(&[])?;
@@ -66,8 +67,12 @@ impl Replica<'_> {
                 Ok(Ok(revision)) => sent = Some(SentBatch { records, witness, revision }),
                 Ok(Err(_)) | Err(EtcdError::InvalidRequest(_)) => {
                     following?;
+                    let (is_conflict, failed_at) = (response.is_ok(), Instant::now());
                     for row in records {
                         self.send_record(client, row).await?;
+                        if is_conflict && failed_at.elapsed() >= conflict_time {
+                            break;
+                        }
                     }
                     return Ok(true);
                 }
