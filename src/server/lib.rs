@@ -31,6 +31,7 @@ mod prefetch;
 mod quota;
 pub mod readiness;
 mod reasons;
+mod renewals;
 mod requests;
 mod server;
 pub mod socket;

@@ -14,6 +14,7 @@ use super::host_state::HostState;
 use super::native::Applications;
 use super::quota::{self, CallPermit};
 use super::readiness::{NotReady, Readiness};
+use super::renewals::RenewalQueue;
 use super::{admin, p11_kit, peer};
 use cryptoki_sys::{CK_RV, CKR_OK};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -25,7 +26,6 @@ use std::net::{IpAddr, Shutdown};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
-use std::thread::JoinHandle;
 use std::time::Duration;
 use strongroom_base::error::{Result, without_error_logging};
 use strongroom_client::admin::ADMIN_PROTOCOL_BYTE;
@@ -39,8 +39,7 @@ use strongroom_protocol::notice::{Availability, HostNotice};
 use strongroom_token::audit::AuditProcess;
 use strongroom_token::session::application::{Application, ApplicationHost};
 use strongroom_token::store::sync_time::boot_clock;
-use strongroom_token::store::with_short_busy_timeout;
-use strongroom_token::{Client, ClientCache, Token};
+use strongroom_token::{ClientCache, Token};
 
 /// Serves the tokens to clients for the lifetime of the process.
 pub struct Server {
@@ -52,6 +51,8 @@ pub struct Server {
     is_stopping: AtomicBool,
     /// One for each token.
     host_states: Vec<HostState>,
+    /// One for each token, by slot.
+    renewals: BTreeMap<u64, RenewalQueue>,
     pub(crate) directories: DirectoryCache,
     pub(crate) administration: OnceLock<Box<dyn Administration>>,
 }
@@ -103,6 +104,11 @@ impl Server {
             drain,
             is_stopping,
             host_states,
+            renewals: host
+                .tokens()
+                .iter()
+                .map(|token| (token.config().id, RenewalQueue::default()))
+                .collect(),
             directories,
             administration,
         };
@@ -110,6 +116,9 @@ impl Server {
         if let Some(listen) = server.config.listen {
             std::thread::spawn(move || server.watch_directories(listen, server.config.advertise.as_ref()));
             std::thread::spawn(move || server.watch_revocations());
+            for token in server.tokens() {
+                std::thread::spawn(move || server.renewals[&token.config().id].run(token));
+            }
         }
         if let Some(max_login_age) = max_login_age {
             std::thread::spawn(move || server.expire_logins(max_login_age));
@@ -220,7 +229,9 @@ impl Server {
         let names_officer = token.has_officer_among(&users);
         let caller = Caller::remote(enrolled, users, from);
         // A short connection may end before `watch_revocations` sees it.
-        renew_if_due(token, &client, &caller.process);
+        if client.is_renewal_due() {
+            self.renewals[&token.config().id].request(client.id, &caller.process, RENEWAL_WAIT);
+        }
         let Some(admitted) = self.clients.admit(caller, names_officer, stream.socket()) else {
             return Ok(());
         };
@@ -310,15 +321,12 @@ impl Server {
 
     /// Polls the tokens forever for changes made on any host. Disconnects clients that were revoked, and ends the
     /// logins of users who were locked or logged out. Also renews connected clients.
-    fn watch_revocations(&'static self) -> ! {
+    fn watch_revocations(&self) -> ! {
         let mut caches: Vec<_> = self.tokens().iter().map(|token| (token, ClientCache::default())).collect();
-        let mut renewal = None;
         loop {
-            let mut due = Vec::new();
             // Ignore errors: a token that cannot be read now is checked again at the next poll.
             for (token, cache) in &mut caches {
-                let clients = self.disconnect_revoked_clients(token, cache).unwrap_or_default();
-                due.extend(clients.into_iter().map(|(client, process)| (*token, client, process)));
+                let _ = self.disconnect_revoked_clients(token, cache);
                 // Ends the logins of users who were locked or logged out, also in programs that are idle, and purges
                 // deleted data from the WAL.
                 if token.is_file_open() {
@@ -327,29 +335,16 @@ impl Server {
                 // This logs a change of the host's state, also while no client is making calls.
                 self.notice(token.config().id);
             }
-            // A renewal may wait minutes for another writer, which must not delay revocations.
-            if !due.is_empty() && renewal.as_ref().is_none_or(JoinHandle::is_finished) {
-                let renew = move || {
-                    due.iter().for_each(|(token, client, process)| renew_if_due(token, client, process))
-                };
-                renewal = std::thread::Builder::new().spawn(renew).ok();
-            }
             std::thread::sleep(REVOCATION_POLL_INTERVAL);
         }
     }
 
-    /// Returns the connected clients whose renewal is due.
-    fn disconnect_revoked_clients(
-        &self,
-        token: &Token,
-        cache: &mut ClientCache,
-    ) -> Result<Vec<(Client, AuditProcess)>> {
+    fn disconnect_revoked_clients(&self, token: &Token, cache: &mut ClientCache) -> Result<()> {
         let connected = self.clients.enrolled_connections_for_slot(token.config().id);
         if connected.is_empty() {
-            return Ok(Vec::new());
+            return Ok(());
         }
         cache.refresh(token)?;
-        let mut due = BTreeMap::new();
         for (caller, socket, activity) in &connected {
             let Some(EnrolledClient { client, .. }) = &caller.enrolled else { continue };
             // A host removed from its cluster no longer receives revocations, so it must drop all clients.
@@ -357,8 +352,8 @@ impl Server {
             // The connection's copy dates from its handshake, and counts only if the record cannot be read.
             let current = cache.client(token, client.id).unwrap_or(Some(client));
             let current = current.filter(|current| !is_removed && !current.has_expired());
-            if let Some(current) = current.filter(|current| current.is_renewal_due()) {
-                due.insert(current.id, (current.clone(), caller.process.clone()));
+            if current.is_some_and(|current| current.is_renewal_due()) {
+                self.renewals[&token.config().id].request(client.id, &caller.process, Duration::ZERO);
             }
             let reason = if current.is_none() {
                 "the client is no longer enrolled with this host"
@@ -373,7 +368,7 @@ impl Server {
                 log::warn!("{} was disconnected: {reason}", caller.process);
             }
         }
-        Ok(due.into_values().collect())
+        Ok(())
     }
 
     /// Runs forever, ending logins that exceed the configured maximum age.
@@ -402,6 +397,9 @@ const REQUEST_OVERHEAD_BYTES: usize = 1 << 20;
 /// How long a new connection may wait before sending its first byte.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long a new connection waits for its client's renewal, so that its first request shows the new date.
+const RENEWAL_WAIT: Duration = Duration::from_secs(1);
+
 /// How often the service checks for expired logins.
 const LOGIN_EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -414,14 +412,4 @@ fn is_disconnected(socket: &Socket) -> bool {
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut poll_fds, Some(&now))
         .is_ok_and(|_| poll_fds[0].revents().intersects(PollFlags::HUP | PollFlags::RDHUP))
-}
-
-/// Renews a client that `process` is connected as. A failure is not logged, because the attempt is repeated several times
-/// a second. `doctor` reports a renewal that is overdue.
-fn renew_if_due(token: &Token, client: &Client, process: &AuditProcess) {
-    if client.is_renewal_due() {
-        let renew = || without_error_logging(|| token.renew_client_in_use(client.id));
-        // A renewal is tried again, so another process's write need not hold up a handshake.
-        let _ = with_short_busy_timeout(|| AuditProcess::on_behalf_of(process.clone(), renew));
-    }
 }

@@ -62,9 +62,13 @@ fn client_in_use_renews_itself_and_keeps_its_login() {
     let expiring = run_later(&config, "+1d", &["expiring"]);
     assert!(expiring.contains("fixed") && !expiring.contains("busy"), "{expiring}");
     assert_eq!(find_client(&config, "busy"), first, "no renewal is due yet");
+    let renewals = || strongroom(&config, &["audit", "list", "--event", "client-renewed"]).expect_success();
+    let wait_for_renewals =
+        |count| wait_until("a renewal", || renewals().matches("client=busy").count() >= count);
 
     host.restart(&shifted_clock_env("+7d"));
     assert_eq!(program.sign(), CKR_OK);
+    wait_for_renewals(1);
     run_for_json(&fixed, &["key", "list"]);
     let warning = run_later(&config, "+7d", &["doctor", "--quick"]);
     assert!(["fixed (", "idle ("].iter().all(|name| warning.contains(name)), "{warning}");
@@ -72,12 +76,13 @@ fn client_in_use_renews_itself_and_keeps_its_login() {
 
     host.restart(&shifted_clock_env("+14d"));
     assert_eq!(program.sign(), CKR_OK);
+    wait_for_renewals(2);
     for expired in [&idle, &fixed] {
         assert_contains(&run_expecting_failure(expired, &["key", "list"]), "expired");
     }
     assert_eq!(find_client(&config, "idle")["renews"], true);
     assert_eq!(std::fs::read(&identity).expect("a file"), file);
-    let log = strongroom(&config, &["audit", "list", "--event", "client-renewed"]).expect_success();
+    let log = renewals();
     assert_eq!((log.matches("client=busy").count(), log.matches("client=").count()), (2, 2), "{log}");
 
     run_for_json(&config, &["serve", "revoke", "busy"]);
