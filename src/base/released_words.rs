@@ -1,27 +1,39 @@
 //! The English words by which released builds tell each other a cause. Messages must keep them, because those builds
-//! look for them. No other wording steers the program.
+//! look for them. Recognise a cause in a message only here.
 
 /// A cause that a message of another process may state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause {
+pub enum Cause<'a> {
     ClosedKey,
     ApprovalNeeded,
     NoApprovalNeeded,
     DiskFull,
+    WeakRsaKey,
+    /// A host does not know the member with this ID.
+    UnknownSigner(&'a str),
 }
 
-impl Cause {
-    /// The words with which a message that states this cause begins.
+impl Cause<'_> {
     pub const fn words(self) -> &'static str {
         match self {
             Cause::ClosedKey => "the key is closed",
             Cause::ApprovalNeeded => "this needs approval",
             Cause::NoApprovalNeeded => "this needs no approval, so it cannot be requested",
             Cause::DiskFull => "the disk is full",
+            Cause::WeakRsaKey => "weak_rsa_keys",
+            Cause::UnknownSigner(_) => "who is not a member of this cluster",
         }
     }
 
     pub fn is_stated_by(self, message: &str) -> bool {
-        message.starts_with(self.words())
+        let words = self.words();
+        match self {
+            Cause::ClosedKey | Cause::DiskFull => message.starts_with(words),
+            Cause::ApprovalNeeded | Cause::NoApprovalNeeded => message
+                .strip_prefix("CKR_ACTION_PROHIBITED: ")
+                .is_some_and(|reason| reason.starts_with(words)),
+            Cause::WeakRsaKey => message.contains(words),
+            Cause::UnknownSigner(id) => message.contains(&format!("signed by {id}, {words}")),
+        }
     }
 }

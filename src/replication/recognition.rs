@@ -10,8 +10,8 @@ use super::etcd_messages::KeyValue;
 use super::host_status::HostStatus;
 use super::replica::Replica;
 use super::versions;
-use super::wire::ValueRejection;
 use strongroom_base::error::Result;
+use strongroom_base::released_words::Cause;
 use strongroom_token::Member;
 
 /// Returns the names of the other members that do not recognise this host. `statuses` are the members' statuses from
@@ -23,11 +23,10 @@ pub(crate) fn members_rejecting_host(host: &Replica<'_>, statuses: &[KeyValue]) 
     let Some(recorded) = host.etcd.record_revisions.get(&me).copied().filter(|revision| *revision > 0) else {
         return Ok(Vec::new());
     };
-    let (refused, is_self_signed) =
-        (ValueRejection::UnknownSigner(me).to_string(), host.etcd.record_signers.get(&me) == Some(&me));
+    let (id, is_self_signed) = (me.to_string(), host.etcd.record_signers.get(&me) == Some(&me));
     let rejects_host = |status: &HostStatus| match status.members.is_empty() {
-        true => is_self_signed && status.last_error.contains(&refused),
-        false => status.revision >= recorded && !status.members.contains(&me.to_string()),
+        true => is_self_signed && Cause::UnknownSigner(&id).is_stated_by(&status.last_error),
+        false => status.revision >= recorded && !status.members.contains(&id),
     };
     let is_rejecting = |member: &Member| {
         member.id != me

@@ -55,7 +55,7 @@ impl fmt::Display for ValueRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ValueRejection::Invalid(reason) => write!(f, "{reason}"),
-            // Do not reword this text: `recognition.rs` compares it with what hosts of release 0.1.0 publish.
+            // These are released words: see `Cause::UnknownSigner`.
             ValueRejection::UnknownSigner(id) => {
                 write!(f, "signed by {id}, who is not a member of this cluster")
             }
@@ -429,6 +429,9 @@ mod tests {
         assert!(matches!(take(&as_member, &disguised), Err(ValueRejection::Invalid(_))));
         let strange = encrypt_and_sign(&store, &unknown_signer, &key, &encode_plaintext(&whole)).unwrap();
         assert_eq!(take(&key, &strange), Err(ValueRejection::UnknownSigner(unknown_signer.id)));
+        let (signer, message) =
+            (unknown_signer.id.to_string(), take(&key, &strange).unwrap_err().to_string());
+        assert!(strongroom_base::released_words::Cause::UnknownSigner(&signer).is_stated_by(&message));
         let later = encrypt_and_sign(&store, &member, &key, &[&[9], &whole.encode()[..]].concat()).unwrap();
         assert_eq!(take(&key, &later), Err(ValueRejection::NewerFormat));
         let directory = tempfile::tempdir().unwrap();

@@ -101,13 +101,9 @@ fn build_not_covered_error(command: &str) -> Failure {
 }
 
 /// Returns whether the token has refused for this cause.
-fn has_reason(failure: &Failure, cause: Cause) -> bool {
-    output::has_logged(|message| is_refusal(message, cause))
-        || failure.problem().causes.iter().any(|message| is_refusal(message, cause))
-}
-
-fn is_refusal(message: &str, cause: Cause) -> bool {
-    message.strip_prefix("CKR_ACTION_PROHIBITED: ").is_some_and(|reason| cause.is_stated_by(reason))
+fn has_reason(failure: &Failure, cause: Cause<'_>) -> bool {
+    output::has_logged(|message| cause.is_stated_by(message))
+        || failure.problem().causes.iter().any(|message| cause.is_stated_by(message))
 }
 
 /// Returns whether a command has failed because the token has no approved request for it.
@@ -158,7 +154,7 @@ fn explain_missing_approval(arguments: &Arguments, refusal: &Failure) -> Failure
     problem
         .causes
         .iter()
-        .filter(|cause| is_refusal(cause, Cause::ApprovalNeeded))
+        .filter(|cause| Cause::ApprovalNeeded.is_stated_by(cause))
         .fold(failure, Failure::because)
 }
 

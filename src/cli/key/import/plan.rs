@@ -12,12 +12,13 @@ use crate::key::approvers::ApproverOptions;
 use crate::key::attributes::{AttributeEntry, assignment};
 use crate::key::describe::AttributeReader;
 use crate::key::generate::template;
-use crate::output::{Failure, queue_notice, reasons};
+use crate::output::{Failure, has_logged};
 use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
 use renewal::{FinishedRotation, Renewal};
 use std::collections::HashSet;
 use strongroom_base::error::Error;
+use strongroom_base::released_words::Cause;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
 use strongroom_crypto::pkcs8::PrivateKey;
@@ -414,15 +415,12 @@ fn already_exists_error(label: &str) -> Failure {
     )
 }
 
-/// Converts an error from creating the imported objects, and adds advice if the token rejected a weak RSA key. A weak
-/// key is recognised by the logged cause, which names the `[slot.allow]` setting that would permit it.
+/// Converts an error from creating the imported objects, and adds advice if the token rejected a weak RSA key.
 fn map_object_creation_error(error: Error) -> ImportError {
-    let (option, logged) = (AllowSwitch::WeakRsaKeys.name(), reasons());
-    let is_weak = logged.iter().any(|reason| reason.contains(option));
-    logged.into_iter().for_each(queue_notice);
-    if !is_weak {
+    if !has_logged(|message| Cause::WeakRsaKey.is_stated_by(message)) {
         return error.into();
     }
+    let option = AllowSwitch::WeakRsaKeys.name();
     let next = format!(
         "generate a new key; or set `{option} = true` in the token's [slot.allow], and import it again."
     );
