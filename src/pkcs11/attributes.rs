@@ -250,21 +250,16 @@ unsafe fn write_attribute(entry: *mut CK_ATTRIBUTE, value: &Value) -> Result<()>
                 write_template(raw_attribute.pValue.cast(), inner)
             };
         }
-        // Most values need no copy in guarded memory.
-        let bytes: &[u8] = match value {
-            Value::Bool(flag) => &[u8::from(*flag)],
-            Value::Ulong(number) => &number.to_ne_bytes(),
-            Value::Bytes(bytes) => bytes,
-            other => &other.to_c(),
-        };
-        if raw_attribute.pValue.is_null() {
-            return length(bytes.len());
-        }
-        if raw_attribute.ulValueLen < bytes.len() as CK_ULONG {
-            return buffer_too_small();
-        }
-        output_buffer(raw_attribute.pValue.cast(), bytes.len() as CK_ULONG)?.copy_from_slice(bytes);
-        length(bytes.len())
+        value.with_c_bytes(|bytes| {
+            if raw_attribute.pValue.is_null() {
+                return length(bytes.len());
+            }
+            if raw_attribute.ulValueLen < bytes.len() as CK_ULONG {
+                return buffer_too_small();
+            }
+            output_buffer(raw_attribute.pValue.cast(), bytes.len() as CK_ULONG)?.copy_from_slice(bytes);
+            length(bytes.len())
+        })
     }
 }
 

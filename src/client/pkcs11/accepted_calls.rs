@@ -98,7 +98,7 @@ pub(crate) struct AcceptedCalls {
 }
 
 /// Appends an item to a queue of at most `limit` items, and drops the oldest if necessary.
-fn push_bounded<T>(queue: &mut VecDeque<T>, limit: usize, item: T) {
+pub(super) fn push_bounded<T>(queue: &mut VecDeque<T>, limit: usize, item: T) {
     if queue.len() >= limit {
         queue.pop_front();
     }

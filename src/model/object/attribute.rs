@@ -226,17 +226,22 @@ impl Value {
 
     /// Encodes the value for C. The `pkcs11` crate writes nested templates.
     pub fn to_c(&self) -> Secret {
-        match self {
-            Value::Bool(flag) => Secret::from(&[u8::from(*flag)][..]),
-            Value::Ulong(number) => Secret::from(&(*number as CK_ULONG).to_ne_bytes()[..]),
-            Value::Bytes(bytes) => Secret::from(&bytes[..]),
-            Value::Secret(bytes) => bytes.clone(),
-            Value::Date(date) => Secret::from(date.as_ref().map_or(&[][..], |d| &d[..])),
-            Value::Mechanisms(numbers) => {
-                Secret::from(numbers.iter().flat_map(|n| (*n as CK_ULONG).to_ne_bytes()).collect::<Vec<u8>>())
-            }
-            Value::Template(_) => Secret::default(),
-        }
+        self.with_c_bytes(|bytes| Secret::from(bytes))
+    }
+
+    /// Like [`Value::to_c`], without a copy in guarded memory.
+    pub fn with_c_bytes<T>(&self, f: impl FnOnce(&[u8]) -> T) -> T {
+        let encode = |number: &u64| (*number as CK_ULONG).to_ne_bytes();
+        let bytes: &[u8] = match self {
+            Value::Bool(flag) => &[u8::from(*flag)],
+            Value::Ulong(number) => &encode(number),
+            Value::Bytes(bytes) => bytes,
+            Value::Secret(bytes) => bytes,
+            Value::Date(Some(date)) => date,
+            Value::Mechanisms(numbers) => &numbers.iter().flat_map(encode).collect::<Vec<u8>>(),
+            Value::Date(None) | Value::Template(_) => &[],
+        };
+        f(bytes)
     }
 
     /// The bytes of a byte string, secret or not.

@@ -26,10 +26,18 @@ use material::Material;
 use rules::AttributeRule;
 use session_copy::Original;
 
-use cryptoki_sys::{CKA_CLASS, CKA_EXTRACTABLE, CKA_KEY_TYPE, CKA_PRIVATE, CKA_SENSITIVE, CKA_TOKEN};
+use cryptoki_sys::{
+    CKA_CLASS, CKA_EXTRACTABLE, CKA_ID, CKA_KEY_TYPE, CKA_LABEL, CKA_PRIVATE, CKA_SENSITIVE, CKA_TOKEN,
+    CKA_UNIQUE_ID,
+};
 
 /// A list of attributes supplied by a caller, in the caller's order.
 pub type Template = Vec<(AttributeType, Value)>;
+
+/// Returns whether a search asks for a label or an ID.
+pub fn is_search_by_name(template: &Template) -> bool {
+    template.iter().any(|(kind, _)| matches!(*kind, CKA_LABEL | CKA_ID | CKA_UNIQUE_ID))
+}
 
 /// A complete object, with every attribute that its class and key type require.
 ///
@@ -193,7 +201,8 @@ impl Object {
     pub fn attributes(&self) -> Vec<(AttributeType, &Value)> {
         let flags = attribute::FLAGS.iter().filter_map(|kind| self.get(*kind).map(|value| (*kind, value)));
         let others = self.others.iter().map(|(kind, value)| (*kind, value));
-        let mut all: Vec<_> = flags.chain(others).collect();
+        let mut all = Vec::with_capacity(attribute::FLAGS.len() + self.others.len());
+        all.extend(flags.chain(others));
         all.sort_unstable_by_key(|(kind, _)| *kind);
         all
     }

@@ -1,10 +1,11 @@
 //! The results of recent searches for an issuer's certificate. Java repeats such a search for every chain that it builds.
 
 use super::CACHE_LIFETIME;
+use crate::pkcs11::accepted_calls::push_bounded;
 use cryptoki_sys::*;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
-use strongroom_model::object::{Template, Value};
+use strongroom_model::object::{Template, Value, is_search_by_name};
 
 const MAX_SEARCHES: usize = 64;
 const MAX_RESULTS: usize = 16;
@@ -13,10 +14,9 @@ const LIFETIME: Duration = CACHE_LIFETIME.saturating_sub(Duration::from_millis(2
 
 /// Returns whether a search may be cached. One by label or ID must notice a rotation, or another program's new object.
 pub fn is_search_for_issuer(template: &Template) -> bool {
-    let has = |kinds: &[u64]| template.iter().any(|(kind, _)| kinds.contains(kind));
     template.contains(&(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)))
-        && has(&[CKA_SUBJECT])
-        && !has(&[CKA_LABEL, CKA_ID, CKA_UNIQUE_ID])
+        && template.iter().any(|(kind, _)| *kind == CKA_SUBJECT)
+        && !is_search_by_name(template)
 }
 
 #[derive(Default)]
@@ -26,13 +26,12 @@ impl SearchCache {
     pub(super) fn get(&self, template: &Template, now: Instant) -> Option<Vec<u64>> {
         let is_usable =
             |(known, _, received): &&(_, _, Instant)| now < *received + LIFETIME && known == template;
-        self.0.iter().find(is_usable).map(|(_, found, _)| found.clone())
+        self.0.iter().rfind(is_usable).map(|(_, found, _)| found.clone())
     }
 
     pub(super) fn insert(&mut self, template: Template, found: &[u64], received: Instant) {
-        self.0.truncate(MAX_SEARCHES - 1);
         if found.len() <= MAX_RESULTS {
-            self.0.push_front((template, found.to_vec(), received));
+            push_bounded(&mut self.0, MAX_SEARCHES, (template, found.to_vec(), received));
         }
     }
 }

@@ -6,13 +6,21 @@
 use crate::store::ReplicationWait;
 use crate::store::sync_time::SyncRequest;
 use crate::token::Token;
-use crate::token::cluster::freshness::SyncVerdict;
-use cryptoki_sys::{CKA_ID, CKA_LABEL, CKA_TOKEN, CKA_UNIQUE_ID};
+use crate::token::cluster::freshness::{Freshness, SyncVerdict};
+use cryptoki_sys::CKA_TOKEN;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
-use strongroom_model::object::{Template, Value};
+use strongroom_model::object::{Template, Value, is_search_by_name};
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+fn can_catch_up(freshness: &Freshness) -> bool {
+    freshness.stale_reason.is_none()
+        && !matches!(
+            freshness.verdict,
+            SyncVerdict::NotRunning | SyncVerdict::Partitioned { is_reconnecting: false, .. }
+        )
+}
 
 impl Token {
     /// Runs a program's search. At a service in a cluster, a search by label or ID that finds nothing is repeated once
@@ -26,10 +34,10 @@ impl Token {
         let found = search()?;
         let may_be_elsewhere = self.is_application
             && is_empty(&found)
-            && template.iter().any(|(kind, _)| matches!(*kind, CKA_LABEL | CKA_ID | CKA_UNIQUE_ID))
+            && is_search_by_name(template)
             && !template.contains(&(CKA_TOKEN, Value::Bool(false)))
             && self.member_id()?.is_some();
-        if !may_be_elsewhere {
+        if !may_be_elsewhere || !can_catch_up(&self.freshness()) {
             return Ok(found);
         }
         self.catch_up_briefly();
@@ -42,12 +50,7 @@ impl Token {
         let request = SyncRequest::new(self.path());
         loop {
             let freshness = self.freshness();
-            let is_hopeless = freshness.stale_reason.is_some()
-                || matches!(
-                    freshness.verdict,
-                    SyncVerdict::NotRunning | SyncVerdict::Partitioned { is_reconnecting: false, .. }
-                );
-            if is_hopeless || request.is_met_by(freshness.synced_at) {
+            if !can_catch_up(&freshness) || request.is_met_by(freshness.synced_at) {
                 return;
             }
             request.send();
