@@ -83,6 +83,9 @@ pub(super) fn wait_for_write_lock(
         {
             return Err(map_begin_error(connection, error));
         }
+        if waited == BUSY_TIMEOUT.get() {
+            log::warn!("a large change by another process has delayed a write to the token file");
+        }
     }
 }
 
