@@ -96,11 +96,16 @@ fn call_with_library(
     })
 }
 
-/// Lets a call check the token's descriptors only once. The calls of an operation rarely read the file, and are too short
-/// to pay for that arrangement.
+/// Returns whether a function is too short to pay for `with_one_descriptor_check` on every call. Such a function rarely
+/// reads the file, and arranges the check when it does.
+const fn rarely_reads_file(function: Function) -> bool {
+    matches!(function.class(), Class::Operation(..))
+        || matches!(function, Function::C_OpenSession | Function::C_GetSessionInfo)
+}
+
 #[inline(always)]
-fn run_body(function: Function, body: impl FnOnce() -> Result<()>) -> Result<()> {
-    if matches!(function.class(), Class::Operation(..)) { body() } else { with_one_descriptor_check(body) }
+fn run_body(rarely_reads_file: bool, body: impl FnOnce() -> Result<()>) -> Result<()> {
+    if rarely_reads_file { body() } else { with_one_descriptor_check(body) }
 }
 
 /// Expands to `Some(hSession)` if that is a function's first argument, and to `None` otherwise. The arguments are
@@ -122,9 +127,12 @@ macro_rules! c_functions {
             $crate::call_with_library(
                 stringify!($name),
                 $crate::session_of!($($argument)*; $($argument)*),
-                // SAFETY: PKCS#11 requires of a C caller that each pointer is NULL or valid for its type and length.
-                // `memory` requires no more than that: pointers may be unaligned, and buffers may overlap.
-                |$library| $crate::run_body(strongroom_protocol::function::Function::$name, || unsafe { $body }),
+                |$library| $crate::run_body(
+                    const { $crate::rarely_reads_file(strongroom_protocol::function::Function::$name) },
+                    // SAFETY: PKCS#11 requires of a C caller that each pointer is NULL or valid for its type and length.
+                    // `memory` requires no more than that: pointers may be unaligned, and buffers may overlap.
+                    || unsafe { $body },
+                ),
             )
         }
     )*};

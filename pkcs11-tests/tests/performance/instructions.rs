@@ -39,7 +39,7 @@ const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
     ("C_Sign", 204_000),
     ("C_EncryptInit", 18_200),
     ("C_Encrypt", 5_100),
-    ("C_FindObjectsInit", 225_000),
+    ("C_FindObjectsInit", 190_000),
     ("C_FindObjects", 11_887),
     ("C_OpenSession", 4_800),
     ("C_CloseSession", 6_335),

@@ -188,9 +188,7 @@ impl WriteTransaction<'_> {
 
     /// The headers of all objects of an owner.
     pub(crate) fn objects_owned_by(&mut self, owner: Id) -> Result<Vec<RecordHeader>> {
-        let mut found = Vec::new();
-        super::search::append_matching_records(self.connection, RecordKind::Object, owner, &[], &mut found)?;
-        Ok(found)
+        super::search::find(self.connection, self.keys, RecordKind::Object, &[owner], &[])
     }
 
     /// Clears this transaction's list of modified records, after all records were deleted. Also arranges for the

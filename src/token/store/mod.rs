@@ -340,7 +340,9 @@ impl Store {
         if self.confirmed_version.load(Ordering::Acquire) == version {
             return Ok(Some(version));
         }
-        let token = self.read(|connection| connection::read_meta(connection, "token"))?;
+        let token = self.with_reader(|reader| {
+            reader.read_statement(|connection| connection::read_meta(connection, "token"))
+        })?;
         let same = token.is_some_and(|id| id == self.keys.token.0);
         self.confirmed_version.store(if same { version } else { NO_DATA_VERSION }, Ordering::Release);
         Ok(same.then_some(version))

@@ -11,6 +11,7 @@ use rusqlite::Connection;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 use std::cell::Cell;
+use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -41,7 +42,8 @@ pub(super) fn with_small_page_cache<T>(connection: &Connection, read: impl FnOnc
 }
 
 pub(crate) fn sidecar_path(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = path.to_owned().into_os_string();
+    let mut name = OsString::with_capacity(path.as_os_str().len() + suffix.len());
+    name.push(path);
     name.push(suffix);
     name.into()
 }
@@ -55,13 +57,14 @@ fn access_error(path: &Path, access: Access) -> Option<Errno> {
 /// Returns the error that currently prevents this process from writing to the token, if any. `ROFS` means a read-only
 /// mount or disk. The result may change over time.
 pub(crate) fn write_access_error(path: &Path) -> Option<Errno> {
-    let files = [WAL_SUFFIX, WAL_INDEX_SUFFIX].map(|suffix| sidecar_path(path, suffix));
-    let mut found = access_error(path, Access::WRITE_OK);
-    for file in &files {
-        found = found.or_else(|| access_error(file, Access::WRITE_OK));
-    }
-    let directory = path.parent().filter(|_| files.iter().any(|file| !file.exists()));
-    found.or_else(|| directory.and_then(|directory| access_error(directory, Access::WRITE_OK)))
+    let sidecar_error =
+        |suffix| match accessat(CWD, sidecar_path(path, suffix), Access::WRITE_OK, AtFlags::EACCESS) {
+            // SQLite would create the file.
+            Err(Errno::NOENT) => access_error(path.parent()?, Access::WRITE_OK),
+            result => result.err(),
+        };
+    access_error(path, Access::WRITE_OK)
+        .or_else(|| [WAL_SUFFIX, WAL_INDEX_SUFFIX].into_iter().find_map(sidecar_error))
 }
 
 /// A snapshot of a file's metadata: device, inode, length and ctime.
@@ -252,6 +255,14 @@ impl Reader {
         let result = f(&self.connection);
         drop(reading);
         self.is_up_to_date().then_some(result)
+    }
+
+    /// Like [`Reader::read`] for a single statement, which is a transaction by itself.
+    pub(crate) fn read_statement<T>(&self, f: impl FnOnce(&Connection) -> Result<T>) -> Option<Result<T>> {
+        match self.detection {
+            ChangeDetection::OwnWalIndex(_) => Some(f(&self.connection)),
+            _ => self.read(f),
+        }
     }
 
     /// Returns the last result of [`Reader::data_version`], if the WAL index shows that it still holds.

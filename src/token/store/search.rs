@@ -100,7 +100,8 @@ impl SearchResult for Id {
     }
 }
 
-/// Returns the records of a kind that have all the search `terms` in one of the `scopes` (per-user indexes).
+/// Returns the records of a kind that have all the search `terms` in one of the `scopes` (per-user indexes). Without
+/// terms, returns the records that each scope owns, in [`RowId`] order.
 pub(super) fn find<T: SearchResult>(
     connection: &Connection,
     keys: &StoreKeys,
@@ -108,49 +109,30 @@ pub(super) fn find<T: SearchResult>(
     scopes: &[Id],
     terms: &[IndexTerm],
 ) -> Result<Vec<T>> {
-    let mut found = Vec::new();
+    let query = match terms.len() {
+        0 => ["SELECT ", T::COLUMNS, " FROM records WHERE kind = ?1 AND owner = ?2 ORDER BY rowid"].concat(),
+        // SQLite looks up the first term and filters by the rest. Each hashed term includes its scope.
+        count => {
+            let filters =
+                " AND EXISTS (SELECT 1 FROM terms WHERE term = ? AND object = t0.object)".repeat(count - 1);
+            [&T::term_query(), " WHERE t0.term = ?2", &filters].concat()
+        }
+    };
+    let (mut statement, mut found) = (connection.prepare_cached(&query).map_err(sql_error)?, Vec::new());
+    statement.raw_bind_parameter(1, kind as u8).map_err(sql_error)?;
     for scope in scopes {
-        let hashes: Vec<_> = terms.iter().map(|term| keys.index_entry(*scope, term)).collect();
-        append_matching_records(connection, kind, *scope, &hashes, &mut found)?;
+        let hashes = terms.iter().map(|term| keys.index_entry(*scope, term));
+        for (number, value) in (2usize..).zip(hashes.chain(terms.is_empty().then_some(scope.0))) {
+            statement.raw_bind_parameter(number, value).map_err(sql_error)?;
+        }
+        let mut rows = statement.raw_query();
+        while let Some(row) = rows.next().map_err(sql_error)? {
+            // The result may be very large. If memory runs out, fail the search instead of aborting the application.
+            found.try_reserve(1).map_err(|_| Error::HostMemory)?;
+            found.push(T::read(row)?);
+        }
     }
     Ok(found)
-}
-
-/// Appends to `found` the records that have all the hashed terms in `hashes`. SQLite looks up the first term and
-/// filters by the rest.
-///
-/// If `hashes` is empty, appends all records of `owner` in [`RowId`] order. Otherwise `owner` is ignored, because each
-/// hash already includes its scope.
-pub(super) fn append_matching_records<T: SearchResult>(
-    connection: &Connection,
-    kind: RecordKind,
-    owner: Id,
-    hashes: &[[u8; 16]],
-    found: &mut Vec<T>,
-) -> Result<()> {
-    let mut query;
-    let mut values: Vec<rusqlite::types::Value> = vec![i64::from(kind as u8).into()];
-    if let Some(rest) = hashes.len().checked_sub(1) {
-        query = T::term_query() + " WHERE t0.term = ?2";
-        for number in 0..rest {
-            let parameter = number + 3;
-            query += &format!(
-                " AND EXISTS (SELECT 1 FROM terms WHERE term = ?{parameter} AND object = t0.object)"
-            );
-        }
-    } else {
-        query = format!("SELECT {} FROM records WHERE kind = ?1 AND owner = ?2 ORDER BY rowid", T::COLUMNS);
-        values.push(owner.0.to_vec().into());
-    }
-    let mut statement = connection.prepare_cached(&query).map_err(sql_error)?;
-    values.extend(hashes.iter().map(|hash| hash.to_vec().into()));
-    let mut rows = statement.query(rusqlite::params_from_iter(values)).map_err(sql_error)?;
-    while let Some(row) = rows.next().map_err(sql_error)? {
-        // The result may be very large. If memory runs out, fail the search instead of aborting the application.
-        found.try_reserve(1).map_err(|_| Error::HostMemory)?;
-        found.push(T::read(row)?);
-    }
-    Ok(())
 }
 
 /// A pair of SQL queries that together list a user's objects. There are two equivalent pairs, `OWNER_INDEX_QUERY_PLAN`

@@ -330,12 +330,15 @@ impl Token {
     /// Checks that sessions can be opened. Fails with `TokenNotRecognized` if the token is uninitialised or unusable.
     /// The result may be up to 50 ms stale.
     pub fn check_ready(&self) -> Result<()> {
-        if !self.is_cache_fresh() || self.store.read().is_none() {
+        if self.is_cache_fresh() && self.store.read().is_some() {
+            return Ok(());
+        }
+        crate::store::with_one_descriptor_check(|| {
             let (store, version) = self.store_with_version()?;
             // Ignore errors here. Corruption in the file is reported later, when the affected data is used.
             let _ = self.refresh_cache_at_version(&store, version);
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     /// Returns the token information. Fails with `TokenNotRecognized` if the file exists but is unusable. If it is

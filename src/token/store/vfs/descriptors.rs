@@ -58,7 +58,7 @@ static DESCRIPTORS: RwLock<DescriptorTable> =
 
 static DESCRIPTORS_STAY_OPEN: AtomicBool = AtomicBool::new(false);
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 enum CheckScope {
     OutsideCall,
     Unchecked,
@@ -67,6 +67,20 @@ enum CheckScope {
         token: u64,
         includes_wal: bool,
     },
+}
+
+impl CheckScope {
+    fn has_checked(self, wanted: u64, needs_wal: bool) -> bool {
+        matches!(self, CheckScope::Checked { token, includes_wal } if token == wanted && (includes_wal || !needs_wal))
+    }
+}
+
+/// What descriptors are checked for. Only reading may rely on an earlier check in the same call.
+#[derive(Clone, Copy)]
+enum Purpose {
+    ReadingWalIndex,
+    Reading,
+    Writing,
 }
 
 thread_local! {
@@ -80,14 +94,16 @@ pub fn assume_descriptors_stay_open() {
 
 /// Runs one call of the application, in which the descriptors are checked only before the first read.
 pub fn with_one_descriptor_check<T>(call: impl FnOnce() -> T) -> T {
-    struct RestoreScope(CheckScope);
-    impl Drop for RestoreScope {
+    struct RestoreScope<'a>(&'a Cell<CheckScope>, CheckScope);
+    impl Drop for RestoreScope<'_> {
         fn drop(&mut self) {
-            SCOPE.set(self.0);
+            self.0.set(self.1);
         }
     }
-    let _outer = RestoreScope(SCOPE.replace(CheckScope::Unchecked));
-    call()
+    SCOPE.with(|scope| {
+        let _outer = RestoreScope(scope, scope.replace(CheckScope::Unchecked));
+        call()
+    })
 }
 
 fn read_descriptor_table() -> RwLockReadGuard<'static, DescriptorTable> {
@@ -100,14 +116,8 @@ fn write_descriptor_table() -> RwLockWriteGuard<'static, DescriptorTable> {
 
 impl TrackedDescriptor {
     fn is_valid_for_reading(&self) -> bool {
-        match SCOPE.get() {
-            CheckScope::Checked { token, includes_wal }
-                if token == self.token && (includes_wal || !self.is_wal) =>
-            {
-                self.offset.is_some()
-            }
-            _ => self.still_refers_to_sqlite_file(),
-        }
+        self.offset.is_some()
+            && (SCOPE.get().has_checked(self.token, self.is_wal) || self.still_refers_to_sqlite_file())
     }
 
     fn still_refers_to_sqlite_file(&self) -> bool {
@@ -195,21 +205,31 @@ pub(crate) fn is_not_revoked(fd: RawFd) -> bool {
 /// Returns whether the descriptors of a token's database, WAL and WAL index are all still open, and so still hold their
 /// locks. `fd` is any one of them. If the application has closed one, all of SQLite's descriptors are invalidated.
 pub(crate) fn are_token_descriptors_valid(fd: RawFd) -> bool {
-    check_token_descriptors(fd, true, TrackedDescriptor::still_refers_to_sqlite_file)
+    check_token_descriptors(fd, Purpose::Writing)
 }
 
-fn check_token_descriptors(fd: RawFd, includes_wal: bool, is_valid: fn(&TrackedDescriptor) -> bool) -> bool {
+fn check_token_descriptors(fd: RawFd, purpose: Purpose) -> bool {
     let table = read_descriptor_table();
     let Some(&TrackedDescriptor { offset, token, .. }) = table.find(fd) else { return true };
     if offset.is_none() {
         return false;
     }
-    let mut open = table.open.iter().filter(|other| other.token == token && other.offset.is_some());
-    let lost = open.any(|other| (includes_wal || !other.is_wal) && !is_valid(other));
-    if !lost
-        && ![CheckScope::OutsideCall, CheckScope::Checked { token, includes_wal: true }]
-            .contains(&SCOPE.get())
-    {
+    let (scope, includes_wal) = (SCOPE.get(), !matches!(purpose, Purpose::ReadingWalIndex));
+    let was_checked = scope.has_checked(token, includes_wal);
+    if was_checked && !matches!(purpose, Purpose::Writing) {
+        return true;
+    }
+    let lost = table.open.iter().any(|other| {
+        other.token == token
+            && other.offset.is_some()
+            && match purpose {
+                Purpose::ReadingWalIndex => !other.is_wal,
+                Purpose::Reading => !scope.has_checked(token, other.is_wal),
+                Purpose::Writing => true,
+            }
+            && !other.still_refers_to_sqlite_file()
+    });
+    if !lost && !was_checked && !matches!(scope, CheckScope::OutsideCall) {
         SCOPE.set(CheckScope::Checked { token, includes_wal });
     }
     drop(table);
@@ -222,19 +242,19 @@ fn check_token_descriptors(fd: RawFd, includes_wal: bool, is_valid: fn(&TrackedD
 /// Returns whether a SQLite connection's file descriptors are invalid, for example because the application closed one.
 /// Such a connection can only be closed, which then touches no file.
 pub(crate) fn is_revoked(connection: &Connection) -> bool {
-    !check_connection(connection, true)
+    !check_connection(connection, Purpose::Reading)
 }
 
 /// Returns whether the process still holds a connection's locks on the database and the WAL index.
 pub(crate) fn holds_locks(connection: &Connection) -> bool {
-    check_connection(connection, false)
+    check_connection(connection, Purpose::ReadingWalIndex)
 }
 
-fn check_connection(connection: &Connection, includes_wal: bool) -> bool {
+fn check_connection(connection: &Connection, purpose: Purpose) -> bool {
     let Some(file) = super::database_file(connection) else { return true };
     // SAFETY: the "unix" VFS has opened the file.
     let fd = unsafe { wal_hooks::raw_descriptor_of(file) };
-    check_token_descriptors(fd, includes_wal, TrackedDescriptor::is_valid_for_reading)
+    check_token_descriptors(fd, purpose)
 }
 
 /// Calls `open` on SQLite's behalf and tracks the new descriptor. `name` is the path that SQLite requested.

@@ -85,7 +85,7 @@ impl Token {
     /// Returns the handles of all matching objects that the caller may see, in the order described in the module
     /// documentation.
     pub fn find(&self, access: Access<'_>, template: &Template) -> Result<Vec<Handle>> {
-        let (sharing_attributes, template) = sharing::split_sharing_attributes(template.clone());
+        let (sharing_attributes, template) = sharing::split_search_template(template);
         let found = match template.is_empty() && sharing_attributes.is_empty() {
             true => self.list_visible_records(access)?,
             false => sort_matches(self.find_records(access, &template, &sharing_attributes)?)?,
@@ -234,9 +234,8 @@ impl Token {
         }
         let terms = search::search_terms_for_template(template);
         let own = access.login.filter(|login| policy::may_see(Some(login), true, true));
-        let mut scopes = vec![Id::NONE];
-        scopes.extend(own.map(|login| login.user));
-        let mut found = store.find_ids(RecordKind::Object, &scopes, &terms)?;
+        let scopes: &[Id] = if let Some(login) = own { &[Id::NONE, login.user] } else { &[Id::NONE] };
+        let mut found = store.find_ids(RecordKind::Object, scopes, &terms)?;
         if let (Some(login), true) = (own, terms.is_empty()) {
             found.extend(store.find_ids(
                 RecordKind::Object,

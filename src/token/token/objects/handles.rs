@@ -392,7 +392,9 @@ impl HandleTable {
                 self.by_id.remove(&id);
             }
             Some(HandleTarget::Session { session, .. }) => {
-                self.joined_copies.remove(&handle);
+                if !self.joined_copies.is_empty() {
+                    self.joined_copies.remove(&handle);
+                }
                 self.in_memory.remove(&(session, handle));
             }
             None => {}

@@ -34,7 +34,7 @@ impl Token {
         kinds: &[AttributeType],
         (after, limit): (Id, usize),
     ) -> Result<ObjectPage> {
-        let (sharing_attributes, plain) = sharing::split_sharing_attributes(template.clone());
+        let (sharing_attributes, plain) = sharing::split_search_template(template);
         let store = self.refresh_and_get_store()?;
         let mut page = ObjectPage::default();
         for _ in 0..MAX_WRITE_ATTEMPTS {

@@ -16,6 +16,7 @@ use crate::token::records::user::ReadUsers;
 use crate::token::records::user_keys;
 use crate::token::{Access, Login, Token};
 use cryptoki_sys::*;
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -68,9 +69,20 @@ pub(crate) fn rewrapped_term(grantee: Id, public: &[u8; 32]) -> IndexTerm {
 
 /// Splits a template into the owner and sharing attributes, and the rest.
 pub(crate) fn split_sharing_attributes(template: Template) -> (Template, Template) {
-    let is_sharing_attribute =
-        |kind: AttributeType| matches!(kind, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH);
-    template.into_iter().partition(|(kind, _)| is_sharing_attribute(*kind))
+    template.into_iter().partition(is_sharing_attribute)
+}
+
+/// Like [`split_sharing_attributes`], without a copy of a template that has none.
+pub(crate) fn split_search_template(template: &Template) -> (Template, Cow<'_, Template>) {
+    if !template.iter().any(is_sharing_attribute) {
+        return (Template::new(), Cow::Borrowed(template));
+    }
+    let (sharing, others) = split_sharing_attributes(template.clone());
+    (sharing, Cow::Owned(others))
+}
+
+fn is_sharing_attribute((kind, _): &(AttributeType, Value)) -> bool {
+    matches!(*kind, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH)
 }
 
 impl Token {
