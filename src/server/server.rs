@@ -228,10 +228,14 @@ impl Server {
         let users = users.map_err(|error| io::Error::other(error.name()))?;
         let names_officer = token.has_officer_among(&users);
         let caller = Caller::remote(enrolled, users, from);
-        // A short connection may end before `watch_revocations` sees it.
-        if client.is_renewal_due() {
-            self.renewals[&token.config().id].request(client.id, &caller.process, RENEWAL_WAIT);
-        }
+        let renew_if_due = |caller: &Caller, wait| {
+            if client.is_renewal_due() {
+                self.renewals[&token.config().id].request(client.id, &caller.process, wait);
+            }
+        };
+        // A short connection may end before `watch_revocations` sees it. Directory requests must not wait, because clients
+        // judge a host by them.
+        renew_if_due(&caller, Duration::ZERO);
         let Some(admitted) = self.clients.admit(caller, names_officer, stream.socket()) else {
             return Ok(());
         };
@@ -242,6 +246,7 @@ impl Server {
                 "the client requested a protocol that this service does not support",
             ));
         }
+        renew_if_due(admitted.caller(), RENEWAL_WAIT);
         self.dispatch_protocol(&admitted, &mut stream, first)
     }
 
