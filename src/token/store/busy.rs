@@ -84,7 +84,8 @@ pub(super) fn wait_for_write_lock(
             return Err(map_begin_error(connection, error));
         }
         if waited == BUSY_TIMEOUT.get() {
-            log::warn!("a large change by another process has delayed a write to the token file");
+            let path = connection.path().unwrap_or_default();
+            log::warn!("{path}: a write has waited {} s for other processes' writes", waited.as_secs());
         }
     }
 }
