@@ -482,16 +482,6 @@ impl WriteTransaction<'_> {
             self.update_digest((kind, id), old, new)?;
         }
         self.state_dirty = false;
-        let mut prune = self
-            .connection
-            .prepare_cached(
-                "DELETE FROM changes WHERE seq <= (SELECT max(seq) FROM changes) - ?1 \
-                 AND (SELECT min(seq) FROM changes) <= (SELECT max(seq) FROM changes) - ?2",
-            )
-            .map_err(sql_error)?;
-        prune
-            .execute([MIN_CHANGE_LOG_LENGTH, MIN_CHANGE_LOG_LENGTH + CHANGE_LOG_PRUNE_BATCH])
-            .map_err(sql_error)?;
         self.state.save(self.connection, self.keys)
     }
 
@@ -513,7 +503,12 @@ impl WriteTransaction<'_> {
             .connection
             .prepare_cached("INSERT INTO changes (kind, id) VALUES (?, ?)")
             .map_err(sql_error)?;
-        log.execute(params![kind as u8, id.0]).map(drop).map_err(sql_error)
+        let position = log.insert(params![kind as u8, id.0]).map_err(sql_error)?;
+        if position % CHANGE_LOG_PRUNE_BATCH == 0 {
+            let prune = "DELETE FROM changes WHERE seq <= ?";
+            self.connection.execute(prune, [position - MIN_CHANGE_LOG_LENGTH]).map_err(sql_error)?;
+        }
+        Ok(())
     }
 }
 

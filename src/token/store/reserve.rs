@@ -68,7 +68,7 @@ impl DiskReserve {
 
     /// Tries to refill the reserve file, and returns `true` if it exists but the disk is too full to refill it.
     fn is_depleted(&self, token: &Path) -> bool {
-        self.path.exists() && !self.grow(token, RESERVE_SIZE)
+        self.length() < RESERVE_SIZE && self.path.exists() && !self.grow(token, RESERVE_SIZE)
     }
 
     /// Returns whether the disk has free space beyond the full reserve file, by briefly allocating one more chunk.

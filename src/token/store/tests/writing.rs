@@ -128,3 +128,13 @@ fn data_version_changes_with_every_commit() {
         assert!(seen.insert(version) && store.data_version() == Ok(version), "round {round}");
     }
 }
+
+#[test]
+fn change_log_is_pruned_but_keeps_ten_thousand_entries() {
+    let (_directory, _config, store) = create_test_store();
+    let mut ids = (1..12_000u128).map(|number| Id(number.to_le_bytes()));
+    store.write(|change| ids.try_for_each(|id| change.remove(RecordKind::Object, id))).unwrap();
+    let newest = store.changes_since(u64::MAX).unwrap().upto;
+    assert_eq!(store.changes_since(newest - 10_000).unwrap().records.len(), 10_000);
+    assert!(store.changes_since(newest - 11_000).unwrap().reset);
+}
