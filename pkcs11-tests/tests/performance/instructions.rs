@@ -15,6 +15,8 @@ use std::process::Command;
 const ROUNDS: u64 = 200;
 const MAX_RETRIES: usize = 2;
 const REPEATED_GCM: &str = "encrypt_repeatedly";
+/// Each poll also takes one encryption off its fast path, so the pass that a busy machine has delayed least counts.
+const REPEATED_GCM_PASSES: usize = 8;
 
 /// The functions that poll the token file. Most calls reach them only once the last poll is 25 ms old, so the load of the
 /// machine decides how often.
@@ -127,7 +129,7 @@ fn work() {
         );
     };
     (0..2).for_each(|_| encrypt());
-    encrypt_repeatedly(&mut encrypt);
+    (0..REPEATED_GCM_PASSES).for_each(|_| encrypt_repeatedly(&mut encrypt));
 }
 
 /// Callgrind starts a new file before this function, so that its calls are counted separately.
@@ -184,20 +186,27 @@ fn measure_instruction_counts() -> Vec<u64> {
     let callers = POLLS.map(|poll| format!("--separate-callers40=*{poll}"));
     let options = ["--tool=callgrind", counts, &split, &callers[0], &callers[1], &to];
     run("valgrind", &[&options[..], &[this.to_str().expect("path")], &role].concat());
-    let [mixed, repeated] = [out.with_extension("1"), out].map(|out| {
-        run(
-            "callgrind_annotate",
-            &["--inclusive=yes", "--threshold=100", "--auto=no", out.to_str().expect("path")],
-        )
-    });
+    let files =
+        (1..=REPEATED_GCM_PASSES).map(|part| out.with_extension(part.to_string())).chain([out.clone()]);
+    let lists: Vec<String> = files
+        .map(|out| {
+            run(
+                "callgrind_annotate",
+                &["--inclusive=yes", "--threshold=100", "--auto=no", out.to_str().expect("path")],
+            )
+        })
+        .collect();
     let count = |name: &str| {
-        let (list, functions) = match name {
-            REPEATED_GCM => (&repeated, &["C_EncryptInit", "C_Encrypt"][..]),
-            _ => (&mixed, &[name][..]),
+        let (lists, functions) = match name {
+            REPEATED_GCM => (&lists[1..], &["C_EncryptInit", "C_Encrypt"][..]),
+            _ => (&lists[..1], &[name][..]),
         };
-        let sum =
-            |of: fn(&str, &str) -> u64| functions.iter().map(|function| of(list, function)).sum::<u64>();
-        sum(instructions_per_call) - sum(polling_instructions_per_call).min(polling_allowance(name))
+        let counts = lists.iter().map(|list| {
+            let sum =
+                |of: fn(&str, &str) -> u64| functions.iter().map(|function| of(list, function)).sum::<u64>();
+            sum(instructions_per_call) - sum(polling_instructions_per_call).min(polling_allowance(name))
+        });
+        counts.min().expect("a pass")
     };
     INSTRUCTION_CEILINGS.iter().map(|(name, _)| count(name)).collect()
 }
