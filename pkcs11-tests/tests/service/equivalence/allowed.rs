@@ -113,7 +113,9 @@ fn find_tolerated_restore_difference(model: &Model, step: &Step, remote: &str) -
         if remote == "CKR_SAVED_STATE_INVALID" && (is_old || is_too_long_to_replay(operation)) {
             return Some(LONG_OPERATION_DIFFERENCE);
         }
-        (operation.has_lost_key && KEY_ERRORS.contains(&remote)).then_some(LOST_KEY_DIFFERENCE)
+        // C_SetOperationState reports a key that is gone as changed.
+        let is_key_error = remote == "CKR_KEY_CHANGED" || KEY_ERRORS.contains(&remote);
+        (operation.has_lost_key && is_key_error).then_some(LOST_KEY_DIFFERENCE)
     })
 }
 
