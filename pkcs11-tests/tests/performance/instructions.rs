@@ -15,7 +15,7 @@ use std::process::Command;
 const ROUNDS: u64 = 200;
 const MAX_RETRIES: usize = 2;
 const REPEATED_GCM: &str = "encrypt_repeatedly";
-/// Each poll also takes one encryption off its fast path, so the pass that a busy machine has delayed least counts.
+/// The lowest pass counts, because a busy machine polls more often, and each poll takes an encryption off the fast path.
 const REPEATED_GCM_PASSES: usize = 8;
 
 /// The functions that poll the token file. Most calls reach them only once the last poll is 25 ms old, so the load of the
@@ -120,16 +120,19 @@ fn work() {
     while_counting(&mut || {
         module.generate(session, CKM_AES_KEY_GEN, &stored).expect("a token key");
     });
-    let (aes, mut gcm) = (module.generate_aes_key(session), mechanism(CKM_AES_GCM));
-    let mut encrypt = || {
-        assert_eq!(call!(module, C_EncryptInit, session, &mut gcm, aes), CKR_OK);
-        assert_eq!(
-            call!(module, C_Encrypt, session, plain.as_mut_ptr(), 64, sealed.as_mut_ptr(), &mut 80),
-            CKR_OK
-        );
-    };
-    (0..2).for_each(|_| encrypt());
-    (0..REPEATED_GCM_PASSES).for_each(|_| encrypt_repeatedly(&mut encrypt));
+    for _ in 0..REPEATED_GCM_PASSES {
+        let session = module.session(RW).expect("a session");
+        let (aes, mut gcm) = (module.generate_aes_key(session), mechanism(CKM_AES_GCM));
+        let mut encrypt = || {
+            assert_eq!(call!(module, C_EncryptInit, session, &mut gcm, aes), CKR_OK);
+            assert_eq!(
+                call!(module, C_Encrypt, session, plain.as_mut_ptr(), 64, sealed.as_mut_ptr(), &mut 80),
+                CKR_OK
+            );
+        };
+        (0..2).for_each(|_| encrypt());
+        encrypt_repeatedly(&mut encrypt);
+    }
 }
 
 /// Callgrind starts a new file before this function, so that its calls are counted separately.
