@@ -21,15 +21,18 @@ pub(crate) struct RenewalQueue {
 }
 
 impl RenewalQueue {
-    /// Queues a client unless it is queued. Waits for the attempt to renew it, until it has been queued for `timeout`.
-    pub(crate) fn request(&self, client: Id, process: &AuditProcess, timeout: Duration) {
-        let mut due = locked(&self.due);
-        let (_, queued_at) = due.entry(client).or_insert_with(|| (process.clone(), Instant::now()));
-        let remaining = timeout.saturating_sub(queued_at.elapsed());
+    /// Queues a client unless it is queued.
+    pub(crate) fn request(&self, client: Id, process: &AuditProcess) {
+        locked(&self.due).entry(client).or_insert_with(|| (process.clone(), Instant::now()));
         self.changed.notify_all();
-        if !remaining.is_zero() {
-            drop(self.changed.wait_timeout_while(due, remaining, |due| due.contains_key(&client)));
-        }
+    }
+
+    /// Waits for the attempt to renew a queued client, until it has been queued for `timeout`.
+    pub(crate) fn wait_for(&self, client: Id, timeout: Duration) {
+        let due = locked(&self.due);
+        let Some((_, queued_at)) = due.get(&client) else { return };
+        let remaining = timeout.saturating_sub(queued_at.elapsed());
+        drop(self.changed.wait_timeout_while(due, remaining, |due| due.contains_key(&client)));
     }
 
     /// A failure is not logged, because a connected client is queued again several times a second. `doctor` reports a
@@ -64,11 +67,12 @@ mod tests {
     fn requests_are_merged_and_do_not_wait_for_a_stuck_renewal() {
         let (queue, process) = (RenewalQueue::default(), AuditProcess::caller());
         let [first, second] = [1, 2].map(|byte| Id([byte; 16]));
-        queue.request(first, &process, Duration::ZERO);
+        queue.request(first, &process);
         queue.renew_queued(|client, _| {
             assert_eq!(client, first);
             for client in [first, second, second] {
-                queue.request(client, &process, Duration::from_millis(1));
+                queue.request(client, &process);
+                queue.wait_for(client, Duration::from_millis(1));
             }
         });
         let mut renewed = Vec::new();
@@ -77,11 +81,12 @@ mod tests {
     }
 
     #[test]
-    fn request_returns_after_the_renewal() {
+    fn wait_ends_after_the_renewal() {
         let (queue, renewed) = (RenewalQueue::default(), Mutex::new(0));
         std::thread::scope(|scope| {
             scope.spawn(|| queue.renew_queued(|_, _| *locked(&renewed) += 1));
-            queue.request(Id([1; 16]), &AuditProcess::caller(), Duration::from_secs(600));
+            queue.request(Id([1; 16]), &AuditProcess::caller());
+            queue.wait_for(Id([1; 16]), Duration::from_secs(600));
             assert_eq!(*locked(&renewed), 1);
         });
     }

@@ -228,14 +228,12 @@ impl Server {
         let users = users.map_err(|error| io::Error::other(error.name()))?;
         let names_officer = token.has_officer_among(&users);
         let caller = Caller::remote(enrolled, users, from);
-        let renew_if_due = |caller: &Caller, wait| {
-            if client.is_renewal_due() {
-                self.renewals[&token.config().id].request(client.id, &caller.process, wait);
-            }
-        };
+        let renewals = &self.renewals[&token.config().id];
         // A short connection may end before `watch_revocations` sees it. Directory requests must not wait, because clients
         // judge a host by them.
-        renew_if_due(&caller, Duration::ZERO);
+        if client.is_renewal_due() {
+            renewals.request(client.id, &caller.process);
+        }
         let Some(admitted) = self.clients.admit(caller, names_officer, stream.socket()) else {
             return Ok(());
         };
@@ -246,7 +244,7 @@ impl Server {
                 "the client requested a protocol that this service does not support",
             ));
         }
-        renew_if_due(admitted.caller(), RENEWAL_WAIT);
+        renewals.wait_for(client.id, RENEWAL_WAIT);
         self.dispatch_protocol(&admitted, &mut stream, first)
     }
 
@@ -358,7 +356,7 @@ impl Server {
             let current = cache.client(token, client.id).unwrap_or(Some(client));
             let current = current.filter(|current| !is_removed && !current.has_expired());
             if current.is_some_and(|current| current.is_renewal_due()) {
-                self.renewals[&token.config().id].request(client.id, &caller.process, Duration::ZERO);
+                self.renewals[&token.config().id].request(client.id, &caller.process);
             }
             let reason = if current.is_none() {
                 "the client is no longer enrolled with this host"
