@@ -48,15 +48,13 @@ impl Token {
     fn catch_up_briefly(&self) {
         let (deadline, mut wait) = (Instant::now() + CATCH_UP_TIMEOUT, ReplicationWait::new(self.path()));
         let request = SyncRequest::new(self.path());
-        loop {
+        request.send();
+        while wait.pause(deadline) {
             let freshness = self.freshness();
             if !can_catch_up(&freshness) || request.is_met_by(freshness.synced_at) {
                 return;
             }
             request.send();
-            if !wait.pause(deadline) {
-                return;
-            }
         }
     }
 }
