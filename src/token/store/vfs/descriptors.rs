@@ -94,14 +94,17 @@ pub fn assume_descriptors_stay_open() {
 
 /// Runs one call of the application, in which the descriptors are checked only before the first read.
 pub fn with_one_descriptor_check<T>(call: impl FnOnce() -> T) -> T {
-    struct RestoreScope<'a>(&'a Cell<CheckScope>, CheckScope);
-    impl Drop for RestoreScope<'_> {
+    struct EndCall<'a>(&'a Cell<CheckScope>);
+    impl Drop for EndCall<'_> {
         fn drop(&mut self) {
-            self.0.set(self.1);
+            self.0.set(CheckScope::OutsideCall);
         }
     }
     SCOPE.with(|scope| {
-        let _outer = RestoreScope(scope, scope.replace(CheckScope::Unchecked));
+        let _outermost = matches!(scope.get(), CheckScope::OutsideCall).then(|| {
+            scope.set(CheckScope::Unchecked);
+            EndCall(scope)
+        });
         call()
     })
 }
