@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::thread::Builder;
 use strongroom_base::error::Result;
+use strongroom_base::released_words::Cause;
 use strongroom_crypto::Secret;
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey, Signed, verify_all};
 use strongroom_model::Id;
@@ -55,9 +56,8 @@ impl fmt::Display for ValueRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ValueRejection::Invalid(reason) => write!(f, "{reason}"),
-            // These are released words: see `Cause::UnknownSigner`.
             ValueRejection::UnknownSigner(id) => {
-                write!(f, "signed by {id}, who is not a member of this cluster")
+                write!(f, "signed by {id}, {}", Cause::UnknownSigner(&id.to_string()).words())
             }
             ValueRejection::RemovedSigner(id) => {
                 write!(f, "signed by {id}, who was removed from this cluster")
@@ -431,7 +431,7 @@ mod tests {
         assert_eq!(take(&key, &strange), Err(ValueRejection::UnknownSigner(unknown_signer.id)));
         let (signer, message) =
             (unknown_signer.id.to_string(), take(&key, &strange).unwrap_err().to_string());
-        assert!(strongroom_base::released_words::Cause::UnknownSigner(&signer).is_stated_by(&message));
+        assert!(Cause::UnknownSigner(&signer).is_stated_by(&message));
         let later = encrypt_and_sign(&store, &member, &key, &[&[9], &whole.encode()[..]].concat()).unwrap();
         assert_eq!(take(&key, &later), Err(ValueRejection::NewerFormat));
         let directory = tempfile::tempdir().unwrap();
