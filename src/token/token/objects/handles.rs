@@ -392,6 +392,7 @@ impl HandleTable {
                 self.by_id.remove(&id);
             }
             Some(HandleTarget::Session { session, .. }) => {
+                // The map is nearly always empty, and `remove` would hash the handle even then.
                 if !self.joined_copies.is_empty() {
                     self.joined_copies.remove(&handle);
                 }
