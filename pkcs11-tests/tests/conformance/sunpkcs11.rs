@@ -4,8 +4,9 @@ use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::derivation::HKDF;
 use pkcs11_tests::keys::{KeyPairHandles, P256, bytes, no, number, yes};
+use pkcs11_tests::network::load_client_module;
 use pkcs11_tests::params::{mechanism, with};
-use pkcs11_tests::{Fixture, PIN, Result, call, check, fixture};
+use pkcs11_tests::{Fixture, PIN, Result, call, cheap_config, check, create_crypto_user, fixture};
 
 const P521: &[u8] = b"\x06\x05\x2b\x81\x04\x00\x23";
 
@@ -223,4 +224,37 @@ fn cli_shows_a_name_for_unlabelled_java_keys() {
     for name in ["web server", "an-alias"] {
         assert!(run_key_command(at, &["info", name]).contains("P-256"), "{name}");
     }
+}
+
+#[test]
+fn doctor_lists_the_keys_that_no_user_has_stored_a_certificate_for() {
+    let (_directory, config) = cheap_config();
+    let module = load_client_module(&config);
+    module.create_token();
+    let session = module.user();
+    let store_certificate = |id: &[u8]| {
+        let certificate = [
+            number(CKA_CLASS, CKO_CERTIFICATE),
+            number(CKA_CERTIFICATE_TYPE, CKC_X_509),
+            yes(CKA_TOKEN),
+            no(CKA_PRIVATE),
+            bytes(CKA_ID, id),
+            bytes(CKA_SUBJECT, b"\x30\x00"),
+            bytes(CKA_VALUE, b"\x30\x00"),
+        ];
+        module.create(session, &certificate).expect("a certificate");
+    };
+    let unique_ids = [&b"own"[..], b"other", b"none"].map(|id| {
+        let (public, private) = ([bytes(CKA_EC_PARAMS, P256)], [yes(CKA_TOKEN), bytes(CKA_ID, id)]);
+        let pair = module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &public, &private).expect("a pair");
+        String::from_utf8(module.attribute(session, pair.private, CKA_UNIQUE_ID).expect("an ID"))
+            .expect("text")
+    });
+    store_certificate(b"own");
+    assert_eq!(call!(module, C_Logout, session), CKR_OK);
+    create_crypto_user(&config, "bob", PIN);
+    module.login(session, CKU_USER, &[b"bob:", PIN].concat()).expect("a login");
+    store_certificate(b"other");
+    let report = cli::combined_output(&cli::strongroom(&config, &["doctor"]).run());
+    assert_eq!(unique_ids.map(|id| report.contains(&id)), [false, false, true], "{report}");
 }

@@ -3,7 +3,9 @@
 
 use crate::store::{ReadRecords, RecordKind, Store};
 use crate::token::Token;
+use crate::token::records::object::public_object_creator;
 use cryptoki_sys::*;
+use std::collections::HashSet;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Template, Value, search};
@@ -46,14 +48,23 @@ impl Token {
     /// violates the profile.
     pub fn meets_public_certificates_profile(&self) -> Result<bool> {
         let store = self.refresh_and_get_store()?;
-        let certificates = self.list_certificate_key_ids(&store)?;
-        // List the users only if there are certificates: this function runs for every search that matches the profile
-        // object, and a token may have thousands of users.
-        let owners = if certificates.is_empty() { Vec::new() } else { list_possible_owners(&store)? };
-        for id in certificates {
-            let seen = !find_by_class(&store, &[Id::NONE], CKO_PUBLIC_KEY, Some(&id))?.is_empty()
-                || !find_by_class(&store, &[Id::NONE], CKO_PRIVATE_KEY, Some(&id))?.is_empty();
-            if !seen && !find_by_class(&store, &owners, CKO_PRIVATE_KEY, Some(&id))?.is_empty() {
+        let has = |scopes: &[Id], class, id: &Value| {
+            find_by_class(&store, scopes, class, Some(id)).map(|found| !found.is_empty())
+        };
+        let mut unmatched = Vec::new();
+        for CertifiedId { id, creator } in self.list_certified_ids(&store)? {
+            if has(&[Id::NONE], CKO_PUBLIC_KEY, &id)? || has(&[Id::NONE], CKO_PRIVATE_KEY, &id)? {
+                continue;
+            }
+            if has(&[creator], CKO_PRIVATE_KEY, &id)? {
+                return Ok(false);
+            }
+            unmatched.push(id);
+        }
+        // Every search that matches the profile object gets here, and a token may have thousands of users.
+        let scopes = if unmatched.is_empty() { Vec::new() } else { list_scopes_with_private_keys(&store)? };
+        for id in unmatched {
+            if has(&scopes, CKO_PRIVATE_KEY, &id)? {
                 return Ok(false);
             }
         }
@@ -63,17 +74,27 @@ impl Token {
     /// Returns the private keys of all users that have no public certificate with the same CKA_ID.
     pub fn find_keys_without_certificate(&self) -> Result<Vec<Id>> {
         let store = self.refresh_and_get_store()?;
-        let owners = list_possible_owners(&store)?;
-        let mut keys = find_by_class(&store, &owners, CKO_PRIVATE_KEY, None)?;
-        for id in self.list_certificate_key_ids(&store)? {
-            let certified_keys = find_by_class(&store, &owners, CKO_PRIVATE_KEY, Some(&id))?;
-            keys.retain(|key| !certified_keys.contains(key));
+        let certificates = self.list_certified_ids(&store)?;
+        // Whoever stored a certificate usually has its key. Only a user with other keys needs a search for each ID.
+        let mut settled = HashSet::new();
+        for CertifiedId { id, creator } in &certificates {
+            settled.extend(find_by_class(&store, &[*creator], CKO_PRIVATE_KEY, Some(id))?);
         }
-        Ok(keys)
+        let mut uncertified = Vec::new();
+        for scope in list_scopes_with_private_keys(&store)? {
+            let keys = find_by_class(&store, &[scope], CKO_PRIVATE_KEY, None)?;
+            if keys.iter().all(|key| settled.contains(key)) {
+                continue;
+            }
+            for CertifiedId { id, .. } in &certificates {
+                settled.extend(find_by_class(&store, &[scope], CKO_PRIVATE_KEY, Some(id))?);
+            }
+            uncertified.extend(keys.into_iter().filter(|key| settled.insert(*key)));
+        }
+        Ok(uncertified)
     }
 
-    /// Returns the `CKA_ID` of each public certificate that has one.
-    fn list_certificate_key_ids(&self, store: &Store) -> Result<Vec<Value>> {
+    fn list_certified_ids(&self, store: &Store) -> Result<Vec<CertifiedId>> {
         let mut ids = Vec::new();
         for certificate in find_by_class(store, &[Id::NONE], CKO_CERTIFICATE, None)? {
             let opened = match self.open_record(store, None, certificate) {
@@ -81,17 +102,30 @@ impl Token {
                 Err(Error::DeviceError) => None,
                 other => other?,
             };
-            let id = opened.and_then(|opened| opened.key.object().get(CKA_ID).cloned());
-            ids.extend(id.filter(|id| id.bytes() != Some(&[])));
+            let Some(object) = opened.as_ref().map(|opened| opened.key.object()) else { continue };
+            let id = object.get(CKA_ID).filter(|id| id.bytes() != Some(&[]));
+            ids.extend(id.map(|id| CertifiedId { id: id.clone(), creator: public_object_creator(object) }));
         }
         Ok(ids)
     }
 }
 
-/// Returns every possible object owner: `Id::NONE` for public objects, and each user.
-fn list_possible_owners(store: &Store) -> Result<Vec<Id>> {
-    let users = store.list(RecordKind::User)?;
-    Ok([Id::NONE].into_iter().chain(users.iter().map(|header| header.id)).collect())
+/// The `CKA_ID` of a public certificate, and the user who stored the certificate.
+struct CertifiedId {
+    id: Value,
+    creator: Id,
+}
+
+/// Returns the indexes that have a private key: `Id::NONE` for public objects, and one for each user.
+pub(super) fn list_scopes_with_private_keys(store: &Store) -> Result<Vec<Id>> {
+    let users = store.list(RecordKind::User)?.into_iter().map(|header| header.id);
+    let mut scopes = Vec::new();
+    for scope in [Id::NONE].into_iter().chain(users) {
+        if !find_by_class(store, &[scope], CKO_PRIVATE_KEY, None)?.is_empty() {
+            scopes.push(scope);
+        }
+    }
+    Ok(scopes)
 }
 
 /// Finds the objects of a class in the blind index, which needs no login. `id` optionally filters by CKA_ID.

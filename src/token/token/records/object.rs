@@ -41,8 +41,12 @@ pub(crate) fn record_owner(record: &Record, open: impl FnOnce(&Record) -> Result
     if record.header.owner != Id::NONE {
         return Ok(record.header.owner);
     }
-    let object = Object::decode(&open(record)?)?;
-    Ok(object.bytes(CKA_STRONGROOM_OWNER).try_into().map_or(Id::NONE, Id))
+    Ok(public_object_creator(&Object::decode(&open(record)?)?))
+}
+
+/// Returns the user who created a public object, or `Id::NONE` if it names none.
+pub(crate) fn public_object_creator(object: &Object) -> Id {
+    object.bytes(CKA_STRONGROOM_OWNER).try_into().map_or(Id::NONE, Id)
 }
 
 /// Returns the index term shared by all versions of the key whose first version is `first`. The first version gets this

@@ -2,15 +2,15 @@
 //! by label, and rarely compare the public keys. The search needs no login.
 
 use super::undecrypted::{PrivateKeyRecord, find_first_version_id};
-use crate::store::{ReadRecords, RecordKind, Store};
+use crate::store::{RecordKind, Store};
 use crate::token::objects::certified_rotation::extract_public_key_attribute;
+use crate::token::objects::profile::list_scopes_with_private_keys;
 use crate::token::objects::restrictions::active_version;
-use crate::token::records::object::{DecryptedObject, is_version_of};
+use crate::token::records::object::{DecryptedObject, is_version_of, public_object_creator};
 use crate::token::{Access, Token};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use strongroom_model::object::{AttributeType, Object, Value, search, version};
 
 const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: false, session: 0 };
@@ -25,34 +25,39 @@ pub struct MismatchedCertificate {
 
 impl Token {
     /// Returns the public certificates that share a `CKA_ID` or label with one or more keys, but certify none of those
-    /// keys.
+    /// keys. If a certificate's creator has its key, only the keys that this user can see count.
     pub fn mismatched_certificates(&self) -> Result<Vec<MismatchedCertificate>> {
         let store = self.refresh_and_get_store()?;
-        let mut scopes = vec![Id::NONE];
-        let private_keys =
-            search::search_terms_for_template(&vec![(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))]);
-        for user in store.list(RecordKind::User)? {
-            if !store.find_ids(RecordKind::Object, &[user.id], &private_keys)?.is_empty() {
-                scopes.push(user.id);
-            }
-        }
+        let all_scopes = list_scopes_with_private_keys(&store)?;
         let mut mismatched = Vec::new();
         for decrypted in self.find_and_decrypt_token_objects(ANONYMOUS_ACCESS, CKO_CERTIFICATE, None)? {
             let certificate = decrypted.key.object();
             if certificate.bytes(CKA_PUBLIC_KEY_INFO).is_empty() {
                 continue;
             }
-            for attribute in [CKA_ID, CKA_LABEL] {
-                let name = (attribute, Value::Bytes(certificate.bytes(attribute).to_vec()));
-                if !certificate.bytes(attribute).is_empty()
-                    && self.name_belongs_to_other_key(&store, &scopes, certificate, &name)?
+            let names = [CKA_ID, CKA_LABEL].into_iter().filter(|kind| !certificate.bytes(*kind).is_empty());
+            let names: Vec<_> =
+                names.map(|kind| (kind, Value::Bytes(certificate.bytes(kind).to_vec()))).collect();
+            // Each user has an index of their own, and whoever stored the certificate usually has its key.
+            let mut creator_scopes = vec![Id::NONE, public_object_creator(certificate)];
+            creator_scopes.dedup();
+            let mut scopes = &all_scopes;
+            for name in &names {
+                let keys = self.find_private_key_records(&store, &creator_scopes, name)?;
+                if keys.iter().any(|key| key.has_public_key_of(&store, certificate)) {
+                    scopes = &creator_scopes;
+                    break;
+                }
+            }
+            for name in names {
+                if self.name_belongs_to_other_key(&store, scopes, certificate, &name)?
                     && !self.is_issuer_in_chain(certificate, &name)?
                 {
                     let label = String::from_utf8_lossy(certificate.bytes(CKA_LABEL)).into_owned();
                     mismatched.push(MismatchedCertificate {
                         id: decrypted.header.id,
                         label,
-                        shared_attribute: attribute,
+                        shared_attribute: name.0,
                     });
                     break;
                 }
@@ -75,6 +80,20 @@ impl Token {
         resolved.filter_map(|result| result.map(|(found, _)| found).transpose()).collect()
     }
 
+    fn find_private_key_records(
+        &self,
+        store: &Store,
+        scopes: &[Id],
+        name: &(AttributeType, Value),
+    ) -> Result<Vec<PrivateKeyRecord>> {
+        let template = vec![name.clone(), (CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY))];
+        let ids =
+            store.find_ids(RecordKind::Object, scopes, &search::search_terms_for_template(&template))?;
+        ids.into_iter()
+            .filter_map(|id| self.load_private_key_record(store, ANONYMOUS_ACCESS, id).transpose())
+            .collect()
+    }
+
     /// Returns whether `name` (the certificate's label or `CKA_ID`) leads to the wrong key: some keys have that name,
     /// but `certificate` certifies no active one among them.
     fn name_belongs_to_other_key(
@@ -84,21 +103,7 @@ impl Token {
         certificate: &Object,
         name: &(AttributeType, Value),
     ) -> Result<bool> {
-        let terms = search::search_terms_for_template(&vec![
-            name.clone(),
-            (CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)),
-        ]);
-        let find_keys = |scopes: &[Id]| -> Result<Vec<_>> {
-            let ids = store.find_ids(RecordKind::Object, scopes, &terms)?.into_iter();
-            ids.filter_map(|id| self.load_private_key_record(store, ANONYMOUS_ACCESS, id).transpose())
-                .collect()
-        };
-        // Each user has an index of their own, and whoever stored the certificate usually has its key.
-        let owner = certificate.bytes(CKA_STRONGROOM_OWNER).try_into().ok().map(Id);
-        let mut keys = find_keys(owner.as_slice())?;
-        if !keys.iter().any(|key| key.has_public_key_of(store, certificate)) {
-            keys = find_keys(scopes)?;
-        }
+        let keys = self.find_private_key_records(store, scopes, name)?;
         // The blind index has no public value for post-quantum keys, so compare their public key objects instead.
         if keys.is_empty() || extract_public_key_attribute(certificate).is_none() {
             let public_keys =

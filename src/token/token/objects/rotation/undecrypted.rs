@@ -4,12 +4,11 @@
 use crate::store::{ReadRecords, RecordHeader, RecordKind, RecordRow, Store};
 use crate::token::objects::certified_rotation::extract_public_key_attribute;
 use crate::token::objects::restrictions::list_restricted_key_ids;
-use crate::token::records::object::{DecryptedObject, series_term};
+use crate::token::records::object::{DecryptedObject, public_object_creator, series_term};
 use crate::token::{Access, Token};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use strongroom_model::object::{AttributeType, Object, Value, search, version};
 
 /// The bit that mirrors `CKA_STRONGROOM_RETIRED` in a record header's `strictness` field (its priority in replication
@@ -118,7 +117,7 @@ impl PrivateKeyRecord {
 /// The owner of a private object, or the creator of a public one.
 pub(in crate::token) fn owner_of(opened: &DecryptedObject) -> Id {
     match opened.header.owner {
-        Id::NONE => opened.key.object().bytes(CKA_STRONGROOM_OWNER).try_into().map_or(Id::NONE, Id),
+        Id::NONE => public_object_creator(opened.key.object()),
         owner => owner,
     }
 }
