@@ -13,7 +13,7 @@ pub(crate) mod signer;
 pub(crate) mod validity;
 mod verify;
 
-pub(crate) use strongroom_keyfile::x509_names as names;
+pub(crate) use strongroom_model::x509::names;
 
 use crate::context::Context;
 use crate::key::import;
@@ -29,11 +29,11 @@ use std::time::SystemTime;
 use strongroom_base::error::Error;
 use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
-use strongroom_keyfile::certificate::Certificate;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::read::{self, KeyFileContent};
 use strongroom_model::object::Value;
 use strongroom_model::token::{AttributeResults, Handle};
+use strongroom_model::x509::Certificate;
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {

@@ -1,7 +1,6 @@
 //! Diagnoses why DER or BER input could not be imported: it is truncated, corrupt, or well-formed but unsupported. The
 //! parsers call this module after they have failed. It only builds errors, and never accepts a file.
 
-use crate::ber::{self, BerError, Element};
 use crate::read::{SUPPORTED_KEYS_ADVICE, import_error};
 use crate::unsupported_formats::{
     self, CRL_LABEL, CSR_LABEL, DH_PARAMETERS_LABEL, DSA_PARAMETERS_LABEL, DSA_PRIVATE_KEY_LABEL,
@@ -14,6 +13,7 @@ use strongroom_base::path::quoted;
 use strongroom_base::problem::Problem;
 use strongroom_crypto::der::{GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, SEQUENCE, UTC_TIME};
 use strongroom_crypto::{Curve, Edwards, Montgomery, Secret, dh, ml_dsa, ml_kem, slh_dsa};
+use strongroom_model::ber::{self, BerError, Element};
 
 const BIT_STRING: u8 = 0x03;
 const ENUMERATED: u8 = 0x0a;

@@ -3,13 +3,14 @@
 
 use crate::encryption::remove_padding;
 use crate::read::{PasswordSource, import_error, wrong_password_error};
-use crate::{ber, unsupported_formats};
+use crate::unsupported_formats;
 use md5::{Digest, Md5};
 use std::path::Path;
 use strongroom_base::error::Error;
 use strongroom_base::format::parse_hex;
 use strongroom_base::problem::Problem;
 use strongroom_crypto::{Direction, Mode, Secret, aes, triple_des};
+use strongroom_model::ber;
 
 const AES_BLOCK_SIZE: usize = 16;
 /// The length of the salt, in bytes. The salt is a prefix of the IV.

@@ -3,8 +3,6 @@
 //! [`read`].
 #![forbid(unsafe_code)]
 
-pub mod ber;
-pub mod certificate;
 pub mod diagnosis;
 mod encryption;
 mod jwk;
@@ -18,4 +16,3 @@ pub mod ssh_signature;
 pub(crate) mod unsupported_formats;
 pub mod validation;
 pub mod x509;
-pub mod x509_names;

@@ -1,17 +1,18 @@
 //! Parses PKCS#12 files (RFC 7292): lists of keys and certificates (SafeContents, or "safes"), with one MAC over all of
 //! them. Decryption and MAC verification are in `encryption`.
 
-use crate::certificate::Certificate;
+use crate::diagnosis;
 use crate::encryption::{DecryptionError, PbeScheme, verify_mac};
 use crate::read::{self, KeyFileContent, KeyFileItem, import_error};
 use crate::validation::{extract_public_key_info, validate_private_key, validate_public_key};
-use crate::{ber, diagnosis};
 use cryptoki_sys::CKK_AES;
 use std::path::Path;
 use strongroom_base::path::quoted;
 use strongroom_base::problem::Problem;
 use strongroom_crypto::der::{INTEGER, OCTET_STRING, OID, Reader, SEQUENCE};
 use strongroom_crypto::{Secret, pkcs8};
+use strongroom_model::ber;
+use strongroom_model::x509::Certificate;
 
 /// The ASN.1 tag `[0]` of the content field in a ContentInfo or SafeBag.
 pub(crate) const CONTENT_TAG: u8 = 0xa0;

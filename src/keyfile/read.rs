@@ -1,10 +1,9 @@
 //! Reads key and certificate files, detects their format, and validates them as far as possible without a token. If any
 //! part of a file is corrupt, nothing in it is imported.
 
-use crate::certificate::Certificate;
 use crate::encryption::PbeScheme;
 use crate::validation::parse_rsa_pss_public_key;
-use crate::{ber, diagnosis, jwk, legacy_pem, pem, pkcs12, ssh, unsupported_formats};
+use crate::{diagnosis, jwk, legacy_pem, pem, pkcs12, ssh, unsupported_formats};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use std::ffi::OsStr;
@@ -15,7 +14,9 @@ use strongroom_base::problem::Problem;
 use strongroom_crypto::Secret;
 use strongroom_crypto::der::{OCTET_STRING, OID, Reader, SEQUENCE};
 use strongroom_crypto::pkcs8::{self, PrivateKey};
+use strongroom_model::ber;
 use strongroom_model::config;
+use strongroom_model::x509::Certificate;
 
 /// The maximum file size, in bytes. An RSA-8192 key with a long certificate chain needs about 1% of this.
 const MAX_FILE_SIZE: u64 = 4 << 20;

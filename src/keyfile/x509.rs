@@ -1,13 +1,13 @@
 //! Builds X.509 certificates (RFC 5280) for an external signer, and decides whether a new certificate is a renewal of
 //! an existing one.
 
-use crate::x509_names::format_rfc4514;
 use der::asn1::{Any, BitString};
 use der::{Decode, Encode, Sequence};
 use strongroom_base::error::Error;
 use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
 use strongroom_crypto::random;
 use strongroom_model::object::certificate::is_ca;
+use strongroom_model::x509::names::format_rfc4514;
 use x509_cert::certificate::Version;
 use x509_cert::ext::Extensions;
 use x509_cert::name::Name;

@@ -6,6 +6,7 @@
 //! * [`approval`]: approvers' keys, the acts that need approval, and the statements that approvers sign.
 //! * [`audit`]: audit events, entries, and the verification of their hash chain.
 //! * [`backup`]: the recipients, header and checksum of a backup file.
+//! * [`x509`], [`ber`]: the reader of certificates, for the token and the command.
 //! * [`config`]: the configuration file and the environment.
 //! * [`token`], [`key_rule`]: what a token reports to its clients.
 // Some constants that have 32 bits in `cryptoki-sys` have 64 bits on Windows.
@@ -15,6 +16,7 @@
 pub mod approval;
 pub mod audit;
 pub mod backup;
+pub mod ber;
 pub mod config;
 mod id;
 pub mod key_rule;
@@ -27,6 +29,7 @@ pub mod rotation;
 pub mod second_factor;
 pub mod token;
 mod wire;
+pub mod x509;
 
 pub use id::Id;
 pub use purpose::Purpose;

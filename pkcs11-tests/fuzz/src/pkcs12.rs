@@ -10,8 +10,8 @@ use std::sync::LazyLock;
 use strongroom_crypto::der::{OCTET_STRING, Reader, SEQUENCE, element, integer};
 use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{Hash, derive};
-use strongroom_keyfile::ber;
 use strongroom_keyfile::read::{self, PasswordSource};
+use strongroom_model::ber;
 
 /// The tag `[0]`, around the content of a ContentInfo.
 const CONTENT: u8 = 0xa0;

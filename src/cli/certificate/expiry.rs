@@ -13,7 +13,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_base::error::Error;
 use strongroom_client::admin::{ConnectError, Session};
 use strongroom_client::transport::tls::TlsAuthError;
-use strongroom_keyfile::certificate::Certificate;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::x509::can_replace_certificate;
 use strongroom_model::config::RemoteSlot;
@@ -22,6 +21,7 @@ use strongroom_model::config::SlotConfig;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
 use strongroom_model::object::certificate::{parse_generalized_time, parse_validity_period};
+use strongroom_model::x509::Certificate;
 
 const SECONDS_PER_MINUTE: u64 = 60;
 const SECONDS_PER_HOUR: u64 = 60 * SECONDS_PER_MINUTE;

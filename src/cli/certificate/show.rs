@@ -15,7 +15,7 @@ use std::time::SystemTime;
 use strongroom_base::error::printable;
 use strongroom_base::format::hex;
 use strongroom_crypto::Hash;
-use strongroom_keyfile::certificate::Certificate;
+use strongroom_model::x509::Certificate;
 use x509_cert::ext::pkix::{KeyUsages, SubjectAltName};
 
 // The usage names in the next two tables appear in the JSON output, so they must not change.

@@ -3,8 +3,8 @@
 use crate::output::format_timestamp;
 use std::cmp::Reverse;
 use std::time::SystemTime;
-use strongroom_keyfile::certificate::Certificate;
 use strongroom_model::object::certificate::{CertificateStatus, parse_validity_period};
+use strongroom_model::x509::Certificate;
 
 /// A certificate is reported as "expires soon" when its remaining time is less than this threshold and also less than a
 /// third of its lifetime. Automatic renewal tools normally renew it earlier than that.

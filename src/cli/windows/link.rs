@@ -19,9 +19,9 @@ use std::time::SystemTime;
 use strongroom_base::error::printable;
 use strongroom_base::format::hex;
 use strongroom_crypto::Hash;
-use strongroom_keyfile::certificate::Certificate;
 use strongroom_model::config::windows::PROVIDER;
 use strongroom_model::config::{Config, RemoteSlot};
+use strongroom_model::x509::Certificate;
 
 #[derive(clap::Args)]
 pub(crate) struct Link {

@@ -5,10 +5,10 @@ use cryptoki_sys::*;
 use std::collections::{BTreeMap, BTreeSet};
 use strongroom_crypto::Hash;
 use strongroom_keyfile::x509::can_replace_certificate;
-use strongroom_keyfile::x509_names::format_rfc4514;
 use strongroom_model::Id;
 use strongroom_model::object::Object;
 use strongroom_model::object::certificate::{is_ca, parse_generalized_time, parse_validity_period};
+use strongroom_model::x509::names::format_rfc4514;
 
 /// A truncated hash, which stands for a public key or a subject to save memory.
 type Fingerprint = [u8; 16];

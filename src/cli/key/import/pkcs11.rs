@@ -209,7 +209,7 @@ impl SourceObject {
             _ => {
                 let bytes = self.export_by_wrapping(session)?;
                 KeyFileContent::Private(pkcs8::decode_wrapped(&bytes).map_err(|_| {
-                    let unpadded = strongroom_keyfile::ber::split_first_element(&bytes)
+                    let unpadded = strongroom_model::ber::split_first_element(&bytes)
                         .map_or(&bytes[..], |(key, _)| key.whole);
                     Failure::from(diagnosis::diagnose_rejected_der(
                         Path::new(&self.name()),

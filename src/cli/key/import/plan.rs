@@ -22,7 +22,6 @@ use strongroom_base::released_words::Cause;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
 use strongroom_crypto::pkcs8::PrivateKey;
-use strongroom_keyfile::certificate::Certificate;
 use strongroom_keyfile::read::{KeyFileContent, KeyFileItem};
 use strongroom_keyfile::validation::{
     ValidatedPublicKey, extract_public_key_info, parse_rsa_pss_public_key, validate_private_key,
@@ -32,6 +31,7 @@ use strongroom_model::config::AllowSwitch;
 use strongroom_model::mechanism::{self, Mechanism};
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
+use strongroom_model::x509::Certificate;
 
 /// Options for the imported keys.
 #[derive(Clone, clap::Args)]

@@ -12,13 +12,13 @@ use cryptoki_sys::*;
 use std::time::SystemTime;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
-use strongroom_keyfile::certificate::Certificate;
 use strongroom_keyfile::x509::can_replace_certificate;
-use strongroom_keyfile::x509_names::{MAX_COMMON_NAME_LENGTH, extract_label_from_subject};
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
 use strongroom_model::object::certificate::{CertificateStatus, is_ca, strip_validity_suffix};
 use strongroom_model::object::{Value, text};
 use strongroom_model::token::Handle;
+use strongroom_model::x509::Certificate;
+use strongroom_model::x509::names::{MAX_COMMON_NAME_LENGTH, extract_label_from_subject};
 
 const IMPORT_AGAIN_ADVICE: &str = " Import it again when it is valid.";
 

@@ -5,15 +5,16 @@
 //! encoding. It accepts any serial number, dates before 1970, every string type, unsorted sets, explicit default values and
 //! lengths that are not minimal. An extension is decoded when it is requested, and an error in it affects nothing else.
 
+pub mod names;
 #[cfg(test)]
 mod tests;
 
 use crate::ber::{self, Element, SET};
-use crate::x509_names::{format_address, format_rfc4514};
 use der::asn1::OctetString;
 use der::oid::db::rfc4519::COMMON_NAME;
 use der::oid::{AssociatedOid, ObjectIdentifier};
 use der::{DateTime, Decode, DecodeOwned, ErrorKind};
+use names::{format_address, format_rfc4514};
 use strongroom_base::format::hex;
 use strongroom_crypto::der::{GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, SEQUENCE, UTC_TIME};
 use x509_cert::ext::Extension;

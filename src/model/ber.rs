@@ -15,7 +15,7 @@ const END_OF_CONTENTS: &[u8] = &[0, 0];
 /// The maximum nesting depth that is parsed. Certificates in PKCS#7 reach about 15.
 const MAX_NESTING_DEPTH: u8 = 40;
 
-pub(crate) const SET: u8 = 0x31;
+pub const SET: u8 = 0x31;
 
 /// A BER element, with a definite or an indefinite length.
 #[derive(Clone, Copy)]
@@ -29,7 +29,7 @@ pub struct Element<'a> {
 
 impl<'a> Element<'a> {
     /// Returns the nested elements, or `None` if this element is primitive or its contents are malformed.
-    pub(crate) fn children(&self) -> Option<Vec<Element<'a>>> {
+    pub fn children(&self) -> Option<Vec<Element<'a>>> {
         parse_all_elements(self.contents).filter(|_| self.tag & CONSTRUCTED_TAG_BIT != 0)
     }
 
@@ -171,7 +171,7 @@ fn encode_header(tag: u8, length: usize) -> Vec<u8> {
 }
 
 /// Returns the contents of an OCTET STRING with the implicit tag `[0]`, joining the segments if it is constructed.
-pub(crate) fn read_implicit_octet_string(mut from: Reader<'_>) -> Option<Vec<u8>> {
+pub fn read_implicit_octet_string(mut from: Reader<'_>) -> Option<Vec<u8>> {
     if let Some(whole) = from.take(0x80) {
         return Some(whole.to_vec());
     }
