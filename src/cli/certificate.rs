@@ -33,7 +33,7 @@ use strongroom_keyfile::pem;
 use strongroom_keyfile::read::{self, KeyFileContent};
 use strongroom_model::object::Value;
 use strongroom_model::token::{AttributeResults, Handle};
-use strongroom_model::x509::Certificate;
+use strongroom_model::x509::{CertificateHead, validity_period};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
@@ -113,9 +113,9 @@ pub(crate) fn bytes(session: &Session, object: Handle, attribute: u64) -> Result
     }
 }
 
-/// Returns the certificate's expiry date as YYYY-MM-DD.
-pub(crate) fn expiry_date(certificate: &Certificate) -> String {
-    validity::format_time(certificate.not_after).chars().take(10).collect()
+/// Returns the certificate's expiry date as YYYY-MM-DD, or nothing if it cannot be read.
+pub(crate) fn expiry_date(der: &[u8]) -> String {
+    validity_period(der).map(|[_, end]| format!("{:.10}", validity::format_time(end))).unwrap_or_default()
 }
 
 /// The attributes from which [`build_certificate_rows`] builds its rows.
@@ -126,14 +126,14 @@ const ROW_ATTRIBUTES: [u64; 4] = [CKA_LABEL, CKA_VALUE, CKA_ID, CKA_UNIQUE_ID];
 fn build_certificate_rows(values: &AttributeResults) -> (CertificateRow, CertificateRow) {
     let [label, value, key_id, id] = std::array::from_fn(|at| expiry::attribute_bytes_at(values, at));
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
-    let parsed = Certificate::parse_prefix(value);
+    let parsed = CertificateHead::parse(value);
     let now = SystemTime::now();
-    let state = parsed.as_ref().map(|parsed| validity::validity_state(parsed, now));
+    let state = (!value.is_empty()).then(|| validity::validity_state(value, now));
     let row = CertificateRow {
         label: text(label),
-        subject: parsed.as_ref().map(|parsed| names::format_rfc4514(&parsed.subject)).unwrap_or_default(),
-        issuer: parsed.as_ref().map(|parsed| names::format_rfc4514(&parsed.issuer)).unwrap_or_default(),
-        not_after: parsed.as_ref().map(expiry_date).unwrap_or_default(),
+        subject: parsed.as_ref().map(|parsed| names::format_rfc4514(parsed.subject)).unwrap_or_default(),
+        issuer: parsed.as_ref().map(|parsed| names::format_rfc4514(parsed.issuer)).unwrap_or_default(),
+        not_after: expiry_date(value),
         state: state.map_or("", validity::ValidityState::name).into(),
         key_id: hex(key_id),
         id: text(id),

@@ -2,9 +2,7 @@
 //! shows whether any need renewal, for use in scheduled jobs.
 
 use crate::Run;
-use crate::certificate::expiry::{
-    self, ExpiringItem, ExpiringKind, Lifetime, attribute_bytes_at, unix_seconds,
-};
+use crate::certificate::expiry::{self, ExpiringItem, ExpiringKind, Lifetime, attribute_bytes_at};
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, FailureText, Output, format_timestamp, queue_notice};
 use cryptoki_sys::*;
@@ -12,6 +10,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
+use strongroom_base::format::unix_seconds;
 use strongroom_client::admin::Session;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
@@ -41,7 +40,7 @@ struct ExpiryRow {
     slot: u64,
     kind: ExpiringKind,
     name: String,
-    /// `expiring`, `expired` or `replaced`.
+    /// `expiring`, `expired`, `unreadable` or `replaced`.
     state: &'static str,
     expires: String,
     when: String,
@@ -107,6 +106,7 @@ fn build_expiry_row(
 ) -> ExpiryRow {
     let state = match (is_replaced, lifetime.has_expired(now)) {
         (true, _) => "replaced",
+        _ if lifetime == Lifetime::UNREADABLE => "unreadable",
         (false, true) => "expired",
         (false, false) => "expiring",
     };

@@ -14,6 +14,7 @@ use strongroom_base::problem::Problem;
 use strongroom_crypto::der::{GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, SEQUENCE, UTC_TIME};
 use strongroom_crypto::{Curve, Edwards, Montgomery, Secret, dh, ml_dsa, ml_kem, slh_dsa};
 use strongroom_model::ber::{self, BerError, Element};
+use strongroom_model::x509::has_unreadable_dates;
 
 const BIT_STRING: u8 = 0x03;
 const ENUMERATED: u8 = 0x0a;
@@ -71,6 +72,9 @@ pub fn diagnose_rejected_der(path: &Path, der: &[u8], label: Option<&str>) -> Pr
     if let Err(failure) = check_single_complete_element(path, der) {
         return failure;
     }
+    if has_unreadable_dates(der) {
+        return unreadable_dates_error(path);
+    }
     let known =
         ber::split_first_element(der).ok().and_then(|(element, _)| diagnose_by_structure(path, element));
     known.unwrap_or_else(|| match label {
@@ -78,6 +82,12 @@ pub fn diagnose_rejected_der(path: &Path, der: &[u8], label: Option<&str>) -> Pr
         None if ber::is_well_formed(der) => not_a_key_error(path, "well-formed DER of an unknown structure"),
         None => import_error(path, "its DER is damaged"),
     })
+}
+
+/// Returns the error for a certificate whose notBefore or notAfter is not a time.
+pub fn unreadable_dates_error(path: &Path) -> Problem {
+    import_error(path, "its certificate is damaged: the validity dates cannot be read")
+        .next("ask its issuer for a new certificate.")
 }
 
 /// Returns the error for a key with an unsupported algorithm or curve.

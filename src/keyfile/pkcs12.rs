@@ -12,7 +12,7 @@ use strongroom_base::problem::Problem;
 use strongroom_crypto::der::{INTEGER, OCTET_STRING, OID, Reader, SEQUENCE};
 use strongroom_crypto::{Secret, pkcs8};
 use strongroom_model::ber;
-use strongroom_model::x509::Certificate;
+use strongroom_model::x509::{Certificate, has_unreadable_dates};
 
 /// The ASN.1 tag `[0]` of the content field in a ContentInfo or SafeBag.
 pub(crate) const CONTENT_TAG: u8 = 0xa0;
@@ -222,6 +222,9 @@ fn check_certificate_matches_key(path: &Path, key: &Bag, bags: &[Bag]) -> Result
         &validate_private_key(&private).map_err(|failure| failure.about(&path.display().to_string()))?,
     );
     for bag in bags.iter().filter(|bag| bag.kind == CERTIFICATE_BAG && bag.key_id.as_ref() == Some(id)) {
+        if has_unreadable_dates(&bag.value) {
+            return Err(diagnosis::unreadable_dates_error(path));
+        }
         let certificate = Certificate::parse_prefix(&bag.value);
         let certified_key =
             certificate.and_then(|certificate| validate_public_key(&certificate.public_key_info).ok());

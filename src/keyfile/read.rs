@@ -254,7 +254,7 @@ fn parse_pem_block(
         }
         // OpenSSL appends trust settings to the certificate. They are ignored.
         "TRUSTED CERTIFICATE" => {
-            Reader::new(der).take_tlv(SEQUENCE).and_then(parse_certificate).map(unnamed_item)
+            Certificate::parse_prefix(der).map(|found| unnamed_item(KeyFileContent::Certificate(found.der)))
         }
         "PKCS7" | "CMS" | "PKCS #7 SIGNED DATA" => parse_pkcs7(der),
         "PKCS12" => return parse_pkcs12(path, der, passwords),

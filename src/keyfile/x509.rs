@@ -4,10 +4,9 @@
 use der::asn1::{Any, BitString};
 use der::{Decode, Encode, Sequence};
 use strongroom_base::error::Error;
-use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
 use strongroom_crypto::random;
-use strongroom_model::object::certificate::is_ca;
 use strongroom_model::x509::names::format_rfc4514;
+use strongroom_model::x509::{CertificateHead, is_ca};
 use x509_cert::certificate::Version;
 use x509_cert::ext::Extensions;
 use x509_cert::name::Name;
@@ -97,11 +96,5 @@ pub fn can_replace_certificate(old: &[u8], new: &[u8]) -> bool {
 /// Returns a DER certificate's issuer as RFC 4514 text, or `None` if it is malformed. Issuers are compared as text,
 /// because programs encode the same name in different ways.
 fn format_issuer(der: &[u8]) -> Option<String> {
-    const VERSION: u8 = 0xa0;
-    let mut content = Reader::new(der).sequence()?.sequence()?;
-    if content.rest().first() == Some(&VERSION) {
-        content.take(VERSION)?;
-    }
-    content.take(INTEGER).and(content.take(SEQUENCE))?;
-    content.take_tlv(SEQUENCE).map(format_rfc4514)
+    CertificateHead::parse(der).map(|head| format_rfc4514(head.issuer))
 }

@@ -10,7 +10,8 @@ const CONSTRUCTED_TAG_BIT: u8 = 0x20;
 /// The tag of a constructed OCTET STRING, whose contents are split into segments.
 const CONSTRUCTED_OCTET_STRING: u8 = OCTET_STRING | CONSTRUCTED_TAG_BIT;
 /// The length byte for an indefinite length: the contents run up to an end-of-contents marker.
-pub(crate) const INDEFINITE_LENGTH: u8 = 0x80;
+const INDEFINITE_LENGTH: u8 = 0x80;
+const LONG_TAG_MASK: u8 = 0x1f;
 const END_OF_CONTENTS: &[u8] = &[0, 0];
 /// The maximum nesting depth that is parsed. Certificates in PKCS#7 reach about 15.
 const MAX_NESTING_DEPTH: u8 = 40;
@@ -33,6 +34,22 @@ impl<'a> Element<'a> {
         parse_all_elements(self.contents).filter(|_| self.tag & CONSTRUCTED_TAG_BIT != 0)
     }
 
+    /// Encodes the element again with the shortest definite lengths.
+    pub(crate) fn with_minimal_lengths(&self) -> Vec<u8> {
+        self.encode_minimally(MAX_NESTING_DEPTH)
+    }
+
+    fn encode_minimally(&self, depth: u8) -> Vec<u8> {
+        if depth == 0 || self.tag & LONG_TAG_MASK == LONG_TAG_MASK {
+            return self.whole.to_vec();
+        }
+        let contents = match self.children() {
+            Some(children) => children.iter().flat_map(|child| child.encode_minimally(depth - 1)).collect(),
+            None => self.contents.to_vec(),
+        };
+        [encode_header(self.tag, contents.len()), contents].concat()
+    }
+
     fn is_well_formed(&self, depth: u8) -> bool {
         let are_well_formed = |all: Vec<Element<'_>>| all.iter().all(|child| child.is_well_formed(depth - 1));
         self.tag & CONSTRUCTED_TAG_BIT == 0 || depth > 0 && self.children().is_some_and(are_well_formed)
@@ -51,7 +68,6 @@ pub fn split_first_element(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), BerErro
 }
 
 fn split_with_depth_limit(bytes: &[u8], depth: u8) -> Result<(Element<'_>, &[u8]), BerError> {
-    const LONG_TAG_MASK: u8 = 0x1f;
     let (&tag, mut after) = bytes.split_first().ok_or(BerError::Truncated)?;
     if tag & LONG_TAG_MASK == LONG_TAG_MASK {
         after = &after[after.iter().position(|byte| *byte < 0x80).ok_or(BerError::Truncated)? + 1..];

@@ -3,7 +3,8 @@
 //! Certificates in use break many rules of DER and of RFC 5280, and a token has to store them anyway. So
 //! [`Certificate::parse`] checks only the overall structure, and keeps names, the key and extensions in their original
 //! encoding. It accepts any serial number, dates before 1970, every string type, unsorted sets, explicit default values and
-//! lengths that are not minimal. An extension is decoded when it is requested, and an error in it affects nothing else.
+//! lengths that are indefinite or not minimal. An extension is decoded when it is requested, and an error in it
+//! affects nothing else.
 
 pub mod names;
 #[cfg(test)]
@@ -13,7 +14,7 @@ use crate::ber::{self, Element, SET};
 use der::asn1::OctetString;
 use der::oid::db::rfc4519::COMMON_NAME;
 use der::oid::{AssociatedOid, ObjectIdentifier};
-use der::{DateTime, Decode, DecodeOwned, ErrorKind};
+use der::{DateTime, DecodeOwned, ErrorKind};
 use names::{format_address, format_rfc4514};
 use strongroom_base::format::hex;
 use strongroom_crypto::der::{GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, SEQUENCE, UTC_TIME};
@@ -31,6 +32,73 @@ const VERSION: u8 = 0xa0;
 const ISSUER_UNIQUE_ID: u8 = 0x81;
 const SUBJECT_UNIQUE_ID: u8 = 0x82;
 const EXTENSIONS: u8 = 0xa3;
+
+/// A certificate's fields up to its public key. Reading them copies nothing, and succeeds even if the dates or the later
+/// fields are malformed.
+pub struct CertificateHead<'a> {
+    pub serial_number: Element<'a>,
+    /// The encoded Name of the issuer.
+    pub issuer: &'a [u8],
+    /// The encoded Name of the subject.
+    pub subject: &'a [u8],
+    whole: &'a [u8],
+    validity: &'a [u8],
+    algorithm: &'a [u8],
+    public_key_info: Element<'a>,
+    /// The rest of the TBSCertificate.
+    later_fields: &'a [u8],
+    /// The signature's algorithm and value.
+    signature: &'a [u8],
+}
+
+impl<'a> CertificateHead<'a> {
+    /// Reads the certificate at the start of `bytes`. Returns `None` if they do not have the structure of one.
+    pub fn parse(bytes: &'a [u8]) -> Option<CertificateHead<'a>> {
+        let whole = ElementReader(bytes).take(SEQUENCE)?;
+        let mut signed = ElementReader(whole.contents);
+        let mut fields = signed.enter(SEQUENCE)?;
+        if let Some(mut version) = fields.enter(VERSION) {
+            version.take(INTEGER)?;
+        }
+        Some(CertificateHead {
+            serial_number: fields.take(INTEGER)?,
+            algorithm: fields.take(SEQUENCE)?.whole,
+            issuer: fields.take(SEQUENCE)?.whole,
+            validity: fields.take(SEQUENCE)?.contents,
+            subject: fields.take(SEQUENCE)?.whole,
+            public_key_info: fields.take(SEQUENCE)?,
+            later_fields: fields.0,
+            signature: signed.0,
+            whole: whole.whole,
+        })
+    }
+
+    /// Returns notBefore and notAfter in Unix seconds, or `None` if either cannot be read.
+    pub fn validity_period(&self) -> Option<[i64; 2]> {
+        let mut times = ElementReader(self.validity);
+        Some([parse_time(times.take_any()?)?, parse_time(times.take_any()?)?])
+    }
+
+    /// Returns the SubjectPublicKeyInfo in DER, so that it equals the key's own.
+    pub fn public_key_info(&self) -> Vec<u8> {
+        self.public_key_info.with_minimal_lengths()
+    }
+}
+
+/// Returns a certificate's notBefore and notAfter in Unix seconds, or `None` if they cannot be read.
+pub fn validity_period(certificate: &[u8]) -> Option<[i64; 2]> {
+    CertificateHead::parse(certificate)?.validity_period()
+}
+
+/// Returns whether this is a readable certificate of a CA.
+pub fn is_ca(certificate: &[u8]) -> bool {
+    Certificate::parse_prefix(certificate).is_some_and(|certificate| certificate.is_ca())
+}
+
+/// Returns whether this has the structure of a certificate, but dates that cannot be read.
+pub fn has_unreadable_dates(certificate: &[u8]) -> bool {
+    CertificateHead::parse(certificate).is_some_and(|head| head.validity_period().is_none())
+}
 
 /// A parsed certificate. Its signature is not verified.
 #[derive(Clone)]
@@ -71,35 +139,27 @@ impl Certificate {
 
     /// Parses the certificate at the start of `bytes`, and ignores any data after it.
     pub fn parse_prefix(bytes: &[u8]) -> Option<Certificate> {
-        let whole = ElementReader(bytes).take(SEQUENCE)?;
-        let mut signed = ElementReader(whole.contents);
-        let mut fields = signed.enter(SEQUENCE)?;
-        let signature_algorithm = signed.algorithm_oid()?;
-        signed.bit_string()?;
-
-        if let Some(mut version) = fields.enter(VERSION) {
-            version.take(INTEGER)?;
-        }
-        let serial_number = fields.take(INTEGER)?;
-        fields.algorithm_oid()?;
-        let issuer = fields.take(SEQUENCE)?;
-        let mut validity = fields.enter(SEQUENCE)?;
-        let subject = fields.take(SEQUENCE)?;
-        let public_key_info = fields.take(SEQUENCE)?;
-        let mut key = ElementReader(public_key_info.contents);
+        let head = CertificateHead::parse(bytes)?;
+        let [not_before, not_after] = head.validity_period()?;
+        ElementReader(head.algorithm).algorithm_oid()?;
+        let mut signature = ElementReader(head.signature);
+        let signature_algorithm = signature.algorithm_oid()?;
+        signature.bit_string()?;
+        let mut key = ElementReader(head.public_key_info.contents);
         key.algorithm_oid()?;
+        let mut fields = ElementReader(head.later_fields);
         fields.take(ISSUER_UNIQUE_ID);
         fields.take(SUBJECT_UNIQUE_ID);
         Some(Certificate {
-            der: whole.whole.to_vec(),
-            issuer: issuer.whole.to_vec(),
-            subject: subject.whole.to_vec(),
-            not_before: parse_time(validity.take_any()?)?,
-            not_after: parse_time(validity.take_any()?)?,
-            public_key_info: public_key_info.whole.to_vec(),
+            der: head.whole.to_vec(),
+            issuer: head.issuer.to_vec(),
+            subject: head.subject.to_vec(),
+            not_before,
+            not_after,
+            public_key_info: head.public_key_info(),
             public_key_bits: key.bit_string()?.to_vec(),
             signature_algorithm: format_oid(signature_algorithm),
-            serial_number: serial_number.contents.to_vec(),
+            serial_number: head.serial_number.contents.to_vec(),
             extensions: if fields.0.is_empty() { Vec::new() } else { parse_extensions(fields)? },
         })
     }
@@ -129,7 +189,7 @@ impl Certificate {
         let is_true = |flag: &Element<'_>| flag.tag == BOOLEAN && matches!(flag.contents, [1..=0xff]);
         match &self.extension_elements(BasicConstraints::OID)[..] {
             [flag] => is_true(flag),
-            [flag, path_length] => is_true(flag) && u32::from_der(path_length.whole).is_ok(),
+            [flag, path_length] => is_true(flag) && path_length.tag == INTEGER,
             _ => false,
         }
     }
@@ -214,13 +274,12 @@ impl Certificate {
     }
 }
 
-/// Reads consecutive elements with definite lengths. Unlike a DER reader, it accepts any tag and any form of length.
+/// Reads consecutive elements. Unlike a DER reader, it accepts any tag and any form of length.
 struct ElementReader<'a>(&'a [u8]);
 
 impl<'a> ElementReader<'a> {
     fn take_any(&mut self) -> Option<Element<'a>> {
-        let (element, rest) =
-            ber::split_first_element(self.0).ok().filter(|_| self.0[1] != ber::INDEFINITE_LENGTH)?;
+        let (element, rest) = ber::split_first_element(self.0).ok()?;
         self.0 = rest;
         Some(element)
     }

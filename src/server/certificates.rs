@@ -9,6 +9,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_client::transport::tls::{self, PublicKey};
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_keyfile::x509::{CertificateFields, SignedStructure};
+use strongroom_model::x509::Certificate;
 use strongroom_token::records::host;
 use strongroom_token::{Client, Token};
 use tokio_rustls::rustls::sign::{CertifiedKey, Signer, SigningKey};
@@ -74,8 +75,7 @@ pub(crate) fn issue_client_certificate(token: &Token, client: &Client, key: &Pub
 
 /// Returns the client's name in a certificate from [`issue_client_certificate`].
 pub(crate) fn read_client_name(certificate: &[u8]) -> Option<String> {
-    let subject = x509_cert::Certificate::from_der(certificate).ok()?.tbs_certificate().subject().to_string();
-    subject.strip_prefix("CN=").map(str::to_owned)
+    Certificate::parse(certificate)?.common_names().next()?.map(str::to_owned)
 }
 
 impl std::fmt::Debug for HostKey {

@@ -1,7 +1,7 @@
 //! Tests certificate renewal, and how keys and certificates are matched automatically, without the user managing
 //! `CKA_ID`.
 
-use pkcs11_tests::cli::CliFixture;
+use pkcs11_tests::cli::{CliFixture, assert_contains};
 use pkcs11_tests::clock::SHIFTED_CLOCK_SHELL_FUNCTION;
 use pkcs11_tests::service::Service;
 
@@ -444,4 +444,52 @@ fn text_encoded_secret_key_is_rejected_without_the_encoding_option() {
         vault.checked_output(&["key", "import", "secret", "binary", "--key-type", "aes"]);
         vault.checked_output(&["key", "delete", "binary", "--yes"]);
     }
+}
+
+/// Writes `odd.der`: a certificate for `web.next`, issued at this clock offset, whose DER `alter` has changed.
+fn issue_odd_certificate(vault: &CliFixture, shift: &str, alter: impl Fn(&mut Vec<u8>)) {
+    run_script(vault, &format!("issue web.next odd.crt {shift}"));
+    let mut der = vault.openssl("x509 -in odd.crt -outform der");
+    alter(&mut der);
+    vault.write("odd.der", der);
+}
+
+/// Gives the outermost length a leading zero, which only BER allows.
+fn pad_length(der: &mut Vec<u8>) {
+    der[1] += 1;
+    der.insert(2, 0);
+}
+
+#[test]
+fn certificate_in_ber_finishes_a_rotation_only_if_it_is_valid() {
+    let vault = create_token_with_ca();
+    vault.checked_output(&["key", "rotate", "web"]);
+    issue_odd_certificate(&vault, "-400d", pad_length);
+    vault.checked_output(&["certificate", "import", "odd.der"]);
+    assert_eq!(list_certificate_labels(&vault), ["web.next.expired"]);
+    assert_contains(&run_script(&vault, "strongroom expiring || test $? = 3"), "web.next.expired");
+    issue_odd_certificate(&vault, "+0d", pad_length);
+    assert_contains(&run_script(&vault, "strongroom certificate import odd.der"), "finished the rotation");
+}
+
+#[test]
+fn certificate_with_unreadable_dates_is_never_valid() {
+    let vault = create_token_with_ca();
+    vault.checked_output(&["key", "rotate", "web"]);
+    issue_odd_certificate(&vault, "+0d", |der| {
+        let validity = der.windows(4).position(|tags| tags == [0x30, 30, 0x17, 13]).expect("a validity");
+        // The month of notAfter.
+        der[validity + 21..][..2].copy_from_slice(b"13");
+    });
+    for command in ["import", "show"] {
+        assert_contains(
+            &vault.expect_failure(1, &["certificate", command, "odd.der"]),
+            "dates cannot be read",
+        );
+    }
+    vault.pkcs11_tool(&["--write-object", "odd.der", "--type", "cert", "--label", "odd"]);
+    vault.checked_output(&["key", "info", "web.next"]);
+    assert_eq!(vault.json(&["certificate", "list"])["certificates"][0]["state"], "unreadable");
+    assert_contains(&run_script(&vault, "strongroom expiring || test $? = 3"), "unreadable");
+    assert_contains(&run_script(&vault, "strongroom doctor"), "unreadable: odd");
 }

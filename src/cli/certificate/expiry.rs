@@ -9,8 +9,9 @@ use crate::wording::format_count;
 use cryptoki_sys::*;
 use serde::Serialize;
 use std::collections::HashMap;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 use strongroom_base::error::Error;
+use strongroom_base::format::unix_seconds;
 use strongroom_client::admin::{ConnectError, Session};
 use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_keyfile::pem;
@@ -20,8 +21,8 @@ use strongroom_model::config::RemoteSlot;
 use strongroom_model::config::SlotConfig;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
-use strongroom_model::object::certificate::{parse_generalized_time, parse_validity_period};
-use strongroom_model::x509::Certificate;
+use strongroom_model::object::validity::end_of_day;
+use strongroom_model::x509::{Certificate, CertificateHead};
 
 const SECONDS_PER_MINUTE: u64 = 60;
 const SECONDS_PER_HOUR: u64 = 60 * SECONDS_PER_MINUTE;
@@ -40,25 +41,28 @@ pub(crate) const RENEW_CLIENT_ADVICE: &str = "An officer can extend the client's
  while it is in use.";
 
 /// A validity period in Unix seconds. `start` is 0 if it is unknown.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Lifetime {
     start: u64,
     pub(crate) end: u64,
 }
 
-pub(crate) fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
-}
-
 impl Lifetime {
+    /// The lifetime of a certificate whose dates cannot be read. It is never current, and counts as expired.
+    pub(crate) const UNREADABLE: Lifetime = Lifetime { start: u64::MAX, end: 0 };
+
+    /// Returns `None` if this is not an X.509 certificate.
     pub(crate) fn from_certificate(der: &[u8]) -> Option<Lifetime> {
-        let [start, end] = parse_validity_period(der)?;
-        Some(Lifetime { start: parse_generalized_time(&start)?, end: parse_generalized_time(&end)? })
+        let Some(period) = CertificateHead::parse(der)?.validity_period() else {
+            return Some(Lifetime::UNREADABLE);
+        };
+        let [start, end] = period.map(|time| time.try_into().unwrap_or_default());
+        Some(Lifetime { start, end })
     }
 
     /// Returns a lifetime that lasts through a key's end date, a `CK_DATE` in UTC.
     pub(crate) fn from_end_date(day: &[u8; 8]) -> Option<Lifetime> {
-        Some(Lifetime { start: 0, end: parse_generalized_time(&[&day[..], b"235959"].concat())? })
+        Some(Lifetime { start: 0, end: end_of_day(day)? })
     }
 
     pub(crate) fn has_expired(self, now: SystemTime) -> bool {
@@ -78,6 +82,9 @@ impl Lifetime {
 
     /// Formats the expiry relative to `now`: `in 3 days`, or `5 hours ago`.
     pub(crate) fn format_relative_expiry(self, now: SystemTime) -> String {
+        if self == Lifetime::UNREADABLE {
+            return "dates cannot be read".into();
+        }
         let distance = self.end.abs_diff(unix_seconds(now));
         let units = [(SECONDS_PER_DAY, "day"), (SECONDS_PER_HOUR, "hour")];
         let (unit, name) =
@@ -117,8 +124,8 @@ pub(crate) struct ExpiringItem {
 }
 
 /// The attributes that [`build_certificate_items`] needs.
-pub(crate) const CERTIFICATE_ATTRIBUTES: [AttributeType; 5] =
-    [CKA_LABEL, CKA_UNIQUE_ID, CKA_VALUE, CKA_SUBJECT, CKA_PUBLIC_KEY_INFO];
+pub(crate) const CERTIFICATE_ATTRIBUTES: [AttributeType; 4] =
+    [CKA_LABEL, CKA_UNIQUE_ID, CKA_VALUE, CKA_CERTIFICATE_TYPE];
 
 /// Returns the bytes of the attribute at index `at` in a row of an object listing. The result is empty if the object
 /// does not have the attribute.
@@ -136,12 +143,15 @@ pub(crate) fn build_certificate_items(
     retired_keys: &[Vec<u8>],
     now: SystemTime,
 ) -> Vec<ExpiringItem> {
-    let dated = rows.iter().filter_map(|row| {
-        Some((
-            row,
-            (format_rfc4514(attribute_bytes_at(row, 3)), attribute_bytes_at(row, 4)),
-            Lifetime::from_certificate(attribute_bytes_at(row, 2))?,
-        ))
+    let is_x509 = |row: &&Vec<_>| {
+        row.get(3) == Some(&Ok(Value::Ulong(CKC_X_509))) && !attribute_bytes_at(row, 2).is_empty()
+    };
+    // The subject and the key come from the value, because the attributes may be empty or say something else.
+    let dated = rows.iter().filter(is_x509).map(|row| {
+        let der = attribute_bytes_at(row, 2);
+        let identity =
+            CertificateHead::parse(der).map(|head| (format_rfc4514(head.subject), head.public_key_info()));
+        (row, identity.unwrap_or_default(), Lifetime::from_certificate(der).unwrap_or(Lifetime::UNREADABLE))
     });
     let dated: Vec<_> = dated.collect();
     let mut current: HashMap<_, Vec<_>> = HashMap::new();
@@ -258,6 +268,9 @@ pub(crate) fn format_expiry_warning(items: &[ExpiringItem], now: SystemTime) -> 
     let group = |state: &str, applies: fn(Lifetime, SystemTime) -> bool| {
         let names = items.iter().filter(|item| applies(item.lifetime, now)).map(
             |ExpiringItem { name, lifetime, .. }| {
+                if *lifetime == Lifetime::UNREADABLE {
+                    return name.clone();
+                }
                 format!(
                     "{name} ({:.10}, {})",
                     format_timestamp(lifetime.end),
@@ -269,8 +282,11 @@ pub(crate) fn format_expiry_warning(items: &[ExpiringItem], now: SystemTime) -> 
         (!names.is_empty()).then(|| format!("{state}: {names}"))
     };
     let groups = [
-        group(ValidityState::Expired.name(), Lifetime::has_expired),
+        group(ValidityState::Expired.name(), |lifetime, now| {
+            lifetime.has_expired(now) && lifetime != Lifetime::UNREADABLE
+        }),
         group(ValidityState::ExpiresSoon.name(), Lifetime::expires_soon),
+        group(ValidityState::Unreadable.name(), |lifetime, _| lifetime == Lifetime::UNREADABLE),
     ];
     Some(groups.into_iter().flatten().collect::<Vec<_>>().join("; ")).filter(|text| !text.is_empty())
 }

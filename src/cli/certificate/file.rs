@@ -12,9 +12,9 @@ use serde_json::{Value as Json, json};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
-use strongroom_keyfile::pem;
+use strongroom_keyfile::{diagnosis, pem};
 use strongroom_model::config;
-use strongroom_model::object::certificate::parse_validity_period;
+use strongroom_model::x509::{CertificateHead, has_unreadable_dates};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DocumentKind {
@@ -39,7 +39,7 @@ impl DocumentKind {
     }
 
     fn detect_from_der(der: &[u8]) -> Option<DocumentKind> {
-        if parse_validity_period(der).is_some() {
+        if CertificateHead::parse(der).is_some() {
             return Some(DocumentKind::Certificate);
         }
         let mut info = Reader::new(der).sequence()?.sequence()?;
@@ -96,6 +96,7 @@ pub(crate) fn read_document(
         documents.first().map_or("something else".into(), |(kind, _)| format!("a {}", kind.display_name()));
     match documents.into_iter().find(|(kind, _)| wanted.contains(kind)) {
         Some((_, der)) if is_truncated(&der) => Err(incomplete("is truncated: lines are missing")),
+        Some((_, der)) if has_unreadable_dates(&der) => Err(diagnosis::unreadable_dates_error(path).into()),
         Some(document) => Ok(document),
         None => Err(unexpected(&found)),
     }

@@ -16,7 +16,7 @@ use strongroom_client::admin::Session;
 use strongroom_keyfile::x509::SignedStructure;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION};
-use strongroom_model::object::certificate::{CertificateStatus, is_ca};
+use strongroom_model::object::certificate::CertificateStatus;
 use strongroom_model::token::Handle;
 use strongroom_model::x509::Certificate;
 use x509_cert::ext::Extension;
@@ -209,7 +209,7 @@ pub(crate) fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Fa
         // loop.
         issuers.retain(|one| !chain.contains(&one.der));
         let is_valid =
-            |one: &StoredCertificate| CertificateStatus::of(&one.der, now) == Some(CertificateStatus::Valid);
+            |one: &StoredCertificate| CertificateStatus::of(&one.der, now) == CertificateStatus::Valid;
         let is_new_key = |one: &StoredCertificate| {
             !all.iter().any(|used| chain.contains(&used.der) && one.has_same_key(used))
         };
@@ -221,7 +221,7 @@ pub(crate) fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Fa
         // clients that trust either CA. Next, prefer a root to a certificate whose issuer is missing.
         let rank = |one: &&StoredCertificate| {
             let is_root = one.subject == one.issuer;
-            (is_valid(one), is_ca(&one.der), extends_chain(one), is_root, preference(&one.der, now))
+            (is_valid(one), one.parsed.is_ca(), extends_chain(one), is_root, preference(&one.der, now))
         };
         let Some(issuer) = issuers.into_iter().max_by_key(rank) else {
             queue_notice(format!(

@@ -19,7 +19,7 @@ use serde_json::json;
 use std::time::Duration;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::x509::CertificateFields;
-use strongroom_model::object::certificate::is_ca;
+use strongroom_model::x509::is_ca;
 use x509_cert::attr::Attribute;
 use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::{BasicConstraints, KeyUsage, KeyUsages, SubjectKeyIdentifier};

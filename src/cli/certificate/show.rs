@@ -15,7 +15,7 @@ use std::time::SystemTime;
 use strongroom_base::error::printable;
 use strongroom_base::format::hex;
 use strongroom_crypto::Hash;
-use strongroom_model::x509::Certificate;
+use strongroom_model::x509::{Certificate, has_unreadable_dates};
 use x509_cert::ext::pkix::{KeyUsages, SubjectAltName};
 
 // The usage names in the next two tables appear in the JSON output, so they must not change.
@@ -106,7 +106,7 @@ fn describe_certificate(der: &[u8]) -> Option<CertificateDetails> {
         names: certificate.format_alternative_names(),
         valid_from: validity::format_time(certificate.not_before),
         valid_until: validity::format_time(certificate.not_after),
-        state: validity::validity_state(&certificate, SystemTime::now()).name(),
+        state: validity::validity_state(der, SystemTime::now()).name(),
         key: verify::describe_key(&certificate.public_key_info),
         key_usage: key_usages.map(|(_, name)| name).collect(),
         used_for: describe_extended_key_usages(&certificate),
@@ -169,7 +169,8 @@ pub(crate) fn show(context: &mut Context, name: &str) -> CommandResult {
     };
     let der = bytes(&session, found, CKA_VALUE)?;
     describe_certificate(&der).map(Output::record).ok_or_else(|| {
-        Failure::new(format!("The certificate {name} cannot be read."))
+        let part = if has_unreadable_dates(&der) { "validity dates of the " } else { "" };
+        Failure::new(format!("The {part}certificate {name} cannot be read."))
             .next("run `strongroom certificate export` to write the certificate without parsing it.")
     })
 }

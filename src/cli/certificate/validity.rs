@@ -3,8 +3,9 @@
 use crate::output::format_timestamp;
 use std::cmp::Reverse;
 use std::time::SystemTime;
-use strongroom_model::object::certificate::{CertificateStatus, parse_validity_period};
-use strongroom_model::x509::Certificate;
+use strongroom_base::format::unix_seconds;
+use strongroom_model::object::certificate::CertificateStatus;
+use strongroom_model::x509::validity_period;
 
 /// A certificate is reported as "expires soon" when its remaining time is less than this threshold and also less than a
 /// third of its lifetime. Automatic renewal tools normally renew it earlier than that.
@@ -16,6 +17,7 @@ pub(crate) enum ValidityState {
     Valid,
     ExpiresSoon,
     Expired,
+    Unreadable,
 }
 
 impl ValidityState {
@@ -25,6 +27,7 @@ impl ValidityState {
             ValidityState::Valid => "valid",
             ValidityState::ExpiresSoon => "expires soon",
             ValidityState::Expired => "expired",
+            ValidityState::Unreadable => "unreadable",
         }
     }
 }
@@ -34,14 +37,16 @@ pub(crate) fn format_time(unix_seconds: i64) -> String {
     format_timestamp(unix_seconds.try_into().unwrap_or_default())
 }
 
-pub(crate) fn validity_state(certificate: &Certificate, now: SystemTime) -> ValidityState {
-    let now = now.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |now| now.as_secs().cast_signed());
-    let (start, end) = (certificate.not_before, certificate.not_after);
-    match end - now {
-        _ if now < start => ValidityState::NotYetValid,
-        ..0 => ValidityState::Expired,
-        remaining if remaining < EXPIRY_WARNING_SECONDS.min((end - start) / 3) => ValidityState::ExpiresSoon,
-        _ => ValidityState::Valid,
+pub(crate) fn validity_state(der: &[u8], now: SystemTime) -> ValidityState {
+    let ends_soon = |[start, end]: [i64; 2]| {
+        end - unix_seconds(now).cast_signed() < EXPIRY_WARNING_SECONDS.min((end - start) / 3)
+    };
+    match CertificateStatus::of(der, now) {
+        CertificateStatus::NotYetValid => ValidityState::NotYetValid,
+        CertificateStatus::Valid if validity_period(der).is_some_and(ends_soon) => ValidityState::ExpiresSoon,
+        CertificateStatus::Valid => ValidityState::Valid,
+        CertificateStatus::Expired => ValidityState::Expired,
+        CertificateStatus::Unreadable => ValidityState::Unreadable,
     }
 }
 
@@ -49,8 +54,8 @@ pub(crate) fn validity_state(certificate: &Certificate, now: SystemTime) -> Vali
 /// preference is: the valid certificate that expires last, then the future certificate that becomes valid first, then
 /// the most recently expired certificate.
 pub(crate) fn preference(der: &[u8], now: SystemTime) -> impl Ord + use<> {
-    let [start, end] = parse_validity_period(der).unwrap_or_default();
+    let [start, end] = validity_period(der).unwrap_or([i64::MIN; 2]);
     let status = CertificateStatus::of(der, now);
-    let future_start = (status == Some(CertificateStatus::NotYetValid)).then_some(Reverse(start));
-    (status == Some(CertificateStatus::Valid), future_start, end)
+    let future_start = (status == CertificateStatus::NotYetValid).then_some(Reverse(start));
+    (status == CertificateStatus::Valid, future_start, end)
 }

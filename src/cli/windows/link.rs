@@ -58,7 +58,7 @@ impl Run for Link {
             warn_unless_machine_is_enrolled(context)?;
         }
         let store = if self.machine { r"LocalMachine\My" } else { r"CurrentUser\My" };
-        let (subject, end) = (format_rfc4514(&certificate.subject), expiry_date(&certificate));
+        let (subject, end) = (format_rfc4514(&certificate.subject), expiry_date(&certificate.der));
         let thumbprint = hex(&Hash::Sha1.digest(&certificate.der)).to_uppercase();
         let message = format!(
             "The certificate of {} (until {end}) is in {store}, linked to the key {}.\nIts thumbprint is {thumbprint}.",

@@ -61,6 +61,11 @@ impl Validity {
     }
 }
 
+/// Returns the Unix time of the last second of a `CK_DATE`. Days before 1970 give 0.
+pub fn end_of_day(date: &[u8; 8]) -> Option<u64> {
+    day(date).map(|day| ((day + 1) * 86_400 - 1).try_into().unwrap_or_default())
+}
+
 /// Validates an object's dates: `AttributeValueInvalid` if one is invalid, `TemplateInconsistent` if the start is after
 /// the end.
 pub(crate) fn validate_dates(object: &Object) -> Result<()> {

@@ -216,3 +216,23 @@ fn truncated_input_is_rejected_and_trailing_data_is_split_off() {
     assert!(Certificate::parse(&padded).is_none());
     assert_eq!(Certificate::parse_prefix(&padded).unwrap().der, der);
 }
+
+#[test]
+fn every_form_of_length_gives_the_same_dates_and_key() {
+    fn encode_loosely(element: Element<'_>, is_indefinite: bool) -> Vec<u8> {
+        let children = element.children().map(|all| {
+            all.into_iter().flat_map(|child| encode_loosely(child, is_indefinite)).collect::<Vec<_>>()
+        });
+        let contents = children.as_deref().unwrap_or(element.contents);
+        match children.is_some() && is_indefinite {
+            true => [&[element.tag, 0x80], contents, &[0, 0]].concat(),
+            false => [&[element.tag, 0x84][..], &(contents.len() as u32).to_be_bytes(), contents].concat(),
+        }
+    }
+    let plain = TestFields::default().parse();
+    for is_indefinite in [false, true] {
+        let ber = encode_loosely(ElementReader(&plain.der).take_any().unwrap(), is_indefinite);
+        assert_eq!(validity_period(&ber), Some([plain.not_before, plain.not_after]));
+        assert_eq!(Certificate::parse(&ber).unwrap().public_key_info, plain.public_key_info);
+    }
+}

@@ -7,8 +7,8 @@ use strongroom_crypto::Hash;
 use strongroom_keyfile::x509::can_replace_certificate;
 use strongroom_model::Id;
 use strongroom_model::object::Object;
-use strongroom_model::object::certificate::{is_ca, parse_generalized_time, parse_validity_period};
 use strongroom_model::x509::names::format_rfc4514;
+use strongroom_model::x509::{CertificateHead, is_ca};
 
 /// A truncated hash, which stands for a public key or a subject to save memory.
 type Fingerprint = [u8; 16];
@@ -38,13 +38,14 @@ pub(super) struct Certificates {
 }
 
 impl Certificates {
-    /// Adds a certificate object, unless its dates cannot be parsed.
+    /// Adds an X.509 certificate. If its dates cannot be read, it counts as expired at time 0.
     pub(super) fn add(&mut self, id: Id, object: &Object) {
         let der = object.bytes(CKA_VALUE);
-        let period = parse_validity_period(der).map(|times| times.map(|time| parse_generalized_time(&time)));
-        let Some([Some(start), Some(end)]) = period else { return };
-        let subject = format_rfc4514(object.bytes(CKA_SUBJECT));
-        let identity = (fingerprint(object.bytes(CKA_PUBLIC_KEY_INFO)), fingerprint(subject.as_bytes()));
+        let Some(head) = CertificateHead::parse(der) else { return };
+        let [start, end] =
+            head.validity_period().unwrap_or_default().map(|time| time.try_into().unwrap_or_default());
+        let identity =
+            (fingerprint(&head.public_key_info()), fingerprint(format_rfc4514(head.subject).as_bytes()));
         let ca_der = if is_ca(der) { der.into() } else { Box::default() };
         self.by_id.insert(id, Certificate { identity, start, end, ca_der });
         self.by_end.insert((end, id));

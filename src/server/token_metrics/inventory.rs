@@ -5,7 +5,7 @@ use cryptoki_sys::*;
 use std::collections::{BTreeMap, BTreeSet};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_model::object::certificate::parse_generalized_time;
+use strongroom_model::object::validity::end_of_day;
 use strongroom_model::object::{Object, Value, version};
 use strongroom_token::inventory::{InventoryEvent, InventoryFeed, ObjectClass};
 use strongroom_token::{Token, UserInfo};
@@ -116,11 +116,6 @@ impl Totals {
             _ => {}
         }
     }
-}
-
-/// Returns the Unix time of the last second of a `CK_DATE`.
-fn end_of_day(date: &[u8; 8]) -> Option<u64> {
-    parse_generalized_time(&[&date[..], b"235959"].concat())
 }
 
 /// Unix times by id, with fast access to the earliest.

@@ -3,8 +3,8 @@
 //! Peers know a key pair by its certificate or public key, and a server that finds a new key next to an old certificate
 //! fails to start. So the old key keeps signing, under its label, until the owner imports a certificate for the new
 //! version or confirms that one exists elsewhere. Even then the old key can sign until the end of the next day, because
-//! running programs keep the certificate that they loaded. An expired or not yet valid certificate does not finish a
-//! rotation.
+//! running programs keep the certificate that they loaded. A certificate that is expired, not yet valid or unreadable
+//! does not finish a rotation.
 //!
 //! No attribute marks a version as pending. It is pending while an earlier version in its series is not
 //! CKA_STRONGROOM_RETIRED. Every build understands that rule, which matters because a cluster can mix builds.
@@ -55,11 +55,10 @@ fn private_key_search_attribute(certificate: &Object) -> Option<(AttributeType, 
     })
 }
 
-/// Returns whether a certificate is currently valid, expired or not yet valid. Other objects, and certificates whose
-/// dates cannot be parsed, count as valid.
-fn certificate_status(object: &Object) -> CertificateStatus {
-    let der = (object.class() == CKO_CERTIFICATE).then(|| object.bytes(CKA_VALUE));
-    der.and_then(|der| CertificateStatus::of(der, SystemTime::now())).unwrap_or(CertificateStatus::Valid)
+/// Returns the present status of a certificate, or `None` for another object.
+fn certificate_status(object: &Object) -> Option<CertificateStatus> {
+    (object.class() == CKO_CERTIFICATE)
+        .then(|| CertificateStatus::of(object.bytes(CKA_VALUE), SystemTime::now()))
 }
 
 /// Returns the `CKA_ID` values that programs commonly derive from a certificate's key: the SHA-1 hash of the public
@@ -104,10 +103,7 @@ impl KeyPairObjects {
     }
 
     fn has_valid_certificate(&self) -> bool {
-        self.all().any(|one| {
-            one.key.class() == CKO_CERTIFICATE
-                && certificate_status(one.key.object()) == CertificateStatus::Valid
-        })
+        self.all().any(|one| certificate_status(one.key.object()) == Some(CertificateStatus::Valid))
     }
 }
 
@@ -164,7 +160,11 @@ impl Token {
                 let mut object = version::clear_expired_end_date(one.key.object(), utc_date(0));
                 if let Some(mut label) = old.inherited_label(&object, new.label()) {
                     if new.has_valid_certificate() && !label.is_empty() {
-                        label.extend(certificate_status(&object).label_suffix().as_bytes());
+                        label.extend(
+                            certificate_status(&object)
+                                .map_or("", CertificateStatus::label_suffix)
+                                .as_bytes(),
+                        );
                     }
                     object.set(CKA_LABEL, Value::Bytes(label));
                 }
@@ -252,7 +252,7 @@ impl Token {
                         "the certificate's key is closed, so it stays a pending version until its approvers have signed \
                          `strongroom quorum request key rotate KEY --finish`"
                     );
-                } else if certificate_status(certificate) == CertificateStatus::Valid {
+                } else if certificate_status(certificate) == Some(CertificateStatus::Valid) {
                     self.finish_rotation(access, before)?;
                 } else {
                     // Log at info level: the CLI prints warnings and already reports this case, so a warning would

@@ -30,11 +30,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
+use strongroom_base::format::unix_seconds;
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER};
-use strongroom_model::object::{Object, Template, Value, certificate, rules, search, version};
+use strongroom_model::object::{Object, Template, Value, rules, search, version};
 use strongroom_model::token::Handle;
+use strongroom_model::x509;
 
 /// The token objects that a search found, in their final order.
 struct SearchResults {
@@ -64,10 +66,11 @@ enum SortKey {
     Key {
         made_at: [u8; TIMESTAMP_LENGTH],
     },
-    /// Certificates that are not valid yet come last. Otherwise the one that expires last comes first.
+    /// Certificates that are not valid yet come last, and those with unreadable dates after them. Otherwise the one
+    /// that expires last comes first.
     Certificate {
         is_future: bool,
-        expires: Reverse<Vec<u8>>,
+        expires: Reverse<i64>,
     },
     Other,
 }
@@ -187,7 +190,7 @@ impl Token {
     ) -> Result<Vec<SearchMatch>> {
         let store = self.refresh_and_get_store()?;
         let mut found = Vec::new();
-        let now = LazyCell::new(|| certificate::format_generalized_time(SystemTime::now()));
+        let now = LazyCell::new(|| unix_seconds(SystemTime::now()).cast_signed());
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let (version, seen) = {
                 let index = self.index.read();
@@ -202,7 +205,7 @@ impl Token {
                 .filter(|cached| self.matches(access, &cached.opened, template, sharing_attributes))
             {
                 Some(cached) => {
-                    let sort_key = SortKey::of(cached.opened.key.object(), || &now[..]);
+                    let sort_key = SortKey::of(cached.opened.key.object(), || *now);
                     let group = SearchResultGroup::of(cached, access);
                     try_push(&mut found, SearchMatch { id, group, row: cached.row, sort_key })
                 }
@@ -317,16 +320,16 @@ impl SearchResultGroup {
 }
 
 impl SortKey {
-    fn of<'a>(object: &Object, now: impl FnOnce() -> &'a [u8]) -> SortKey {
+    fn of(object: &Object, now: impl FnOnce() -> i64) -> SortKey {
         if object.key_type().is_some() {
             return SortKey::Key {
                 made_at: object.bytes(CKA_STRONGROOM_MADE_AT).try_into().unwrap_or_default(),
             };
         }
-        if object.class() == CKO_CERTIFICATE
-            && let Some([begins, expires]) = certificate::parse_validity_period(object.bytes(CKA_VALUE))
-        {
-            return SortKey::Certificate { is_future: &begins[..] > now(), expires: Reverse(expires) };
+        if object.class() == CKO_CERTIFICATE {
+            let [begins, expires] =
+                x509::validity_period(object.bytes(CKA_VALUE)).unwrap_or([i64::MAX, i64::MIN]);
+            return SortKey::Certificate { is_future: begins > now(), expires: Reverse(expires) };
         }
         SortKey::Other
     }

@@ -14,11 +14,11 @@ use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_keyfile::x509::can_replace_certificate;
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
-use strongroom_model::object::certificate::{CertificateStatus, is_ca, strip_validity_suffix};
+use strongroom_model::object::certificate::{CertificateStatus, strip_validity_suffix};
 use strongroom_model::object::{Value, text};
 use strongroom_model::token::Handle;
-use strongroom_model::x509::Certificate;
 use strongroom_model::x509::names::{MAX_COMMON_NAME_LENGTH, extract_label_from_subject};
+use strongroom_model::x509::{Certificate, is_ca};
 
 const IMPORT_AGAIN_ADVICE: &str = " Import it again when it is valid.";
 
@@ -267,6 +267,7 @@ impl Renewal {
                 CertificateStatus::Valid => continue,
                 CertificateStatus::NotYetValid => "is not yet valid",
                 CertificateStatus::Expired => "has expired",
+                CertificateStatus::Unreadable => "cannot be read",
             };
             let renamed = format!("{label}{}", status.label_suffix());
             // Ignore a failure to relabel, which happens if another user owns the certificate. `apply` then warns that
@@ -315,10 +316,8 @@ impl Renewal {
     }
 }
 
-/// Returns whether the certificate is currently valid, expired or not yet valid. A certificate whose dates cannot be
-/// parsed counts as valid, as it does in the token.
 fn certificate_status(der: &[u8]) -> CertificateStatus {
-    CertificateStatus::of(der, SystemTime::now()).unwrap_or(CertificateStatus::Valid)
+    CertificateStatus::of(der, SystemTime::now())
 }
 
 /// Returns the key label that the default subject of `certificate request` embeds in a certificate. Returns `None`

@@ -20,6 +20,7 @@ use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value, certificate, version};
+use strongroom_model::x509;
 
 /// The result of copying a public key or a certificate to a clone (an independent copy of this token).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -233,14 +234,13 @@ fn has_outdated_name(
 /// cross-certificates, and do not replace each other.
 fn is_renewal_of(new: &DecryptedObject, old: &DecryptedObject) -> bool {
     let (new, old) = (new.key.object(), old.key.object());
-    let not_before = |object: &Object| {
-        certificate::parse_validity_period(object.bytes(CKA_VALUE)).map(|[not_before, _]| not_before)
-    };
+    let not_before =
+        |object: &Object| x509::validity_period(object.bytes(CKA_VALUE)).map(|[not_before, _]| not_before);
     let is_same = |kind| new.bytes(kind) == old.bytes(kind);
     [new, old].iter().all(|object| object.class() == CKO_CERTIFICATE)
         && is_same(CKA_SUBJECT)
-        && (is_same(CKA_ISSUER) || !certificate::is_ca(old.bytes(CKA_VALUE)))
+        && (is_same(CKA_ISSUER) || !x509::is_ca(old.bytes(CKA_VALUE)))
         && certificate::CertificateStatus::of(new.bytes(CKA_VALUE), SystemTime::now())
-            == Some(certificate::CertificateStatus::Valid)
-        && not_before(new) >= not_before(old)
+            == certificate::CertificateStatus::Valid
+        && not_before(new).zip(not_before(old)).is_some_and(|(new, old)| new >= old)
 }
