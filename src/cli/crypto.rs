@@ -159,7 +159,10 @@ impl OperationOptions {
             return Ok((MechanismChoice::without_prehash(find_mechanism(name)?), None));
         }
         let found = self.key(context, purpose)?;
-        Ok((found.default_mechanism(purpose, InputKind::Message)?, Some(found)))
+        Ok((
+            found.default_mechanism(purpose, InputKind::Message)?.with_pss_hash(self.parameters.hash()),
+            Some(found),
+        ))
     }
 
     /// Finds the key that the command-line options select. Logs in first, except for verification, which can use a

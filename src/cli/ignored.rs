@@ -188,7 +188,10 @@ const IGNORED_OPTION_RULES: &[IgnoredOptionRule] = &[
     IgnoredOptionRule {
         commands: &["crypto sign", "crypto verify", "crypto encrypt", "crypto decrypt", "crypto hash"],
         options: &["--base64"],
-        applies: |line| !line.has_argument("--data") && !line.has_argument("--digests"),
+        applies: |line| {
+            let may_have_digests = line.command == "crypto verify" && line.has_argument("--files-from");
+            !line.has_argument("--data") && !line.has_argument("--digests") && !may_have_digests
+        },
         reason: "it applies only to --data and --digests; a file is read as it is",
     },
     IgnoredOptionRule {
@@ -278,6 +281,11 @@ pub(crate) fn begin_command(line: &CommandLine) {
         }
     }
     print_pending_warnings();
+}
+
+/// Returns whether the running command was given this option.
+pub(crate) fn was_given(option: &str) -> bool {
+    locked(&OPTION_STATUSES).contains_key(option)
 }
 
 /// Records whether a command-line option such as `--aad` had an effect. [`print_pending_warnings`] later warns about an

@@ -18,7 +18,7 @@ pub(crate) struct Parameters {
     /// AES-GCM, AES-CCM, ChaCha20-Poly1305: additional data that is authenticated, as text.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     aad: String,
-    /// RSA-PSS, OAEP and --digests: the hash function, unless the mechanism's name specifies one.
+    /// RSA-PSS, OAEP and lists of digests: the hash function, unless the mechanism's name specifies one.
     #[arg(long, value_name = "NAME", default_value = "sha256", value_parser = hash)]
     hash: Hash,
     /// RSA-PSS: the salt length in bytes [default: the length of the hash].
@@ -48,13 +48,16 @@ fn normalize_name(name: &str) -> String {
     name.to_ascii_lowercase().replace(['-', '_'], "")
 }
 
+/// Returns the name of a hash function for `--hash`.
+pub(crate) fn hash_name(hash: Hash) -> String {
+    format!("{hash:?}").to_lowercase()
+}
+
 /// Parses the name of a hash function, ignoring case, dashes and underscores.
 pub(crate) fn hash(name: &str) -> Result<Hash, String> {
-    let found =
-        Hash::ALL.into_iter().find(|hash| normalize_name(&format!("{hash:?}")) == normalize_name(name));
-    found.ok_or_else(|| {
-        format!("hashes: {}", Hash::ALL.map(|hash| format!("{hash:?}").to_lowercase()).join(", "))
-    })
+    let name = normalize_name(name);
+    let found = Hash::ALL.into_iter().find(|hash| hash_name(*hash).replace('_', "") == name);
+    found.ok_or_else(|| format!("hashes: {}", Hash::ALL.map(hash_name).join(", ")))
 }
 
 /// Returns the hash function in a mechanism name such as CKM_SHA3_256_RSA_PKCS_PSS or CKM_ECDSA_SHA256.

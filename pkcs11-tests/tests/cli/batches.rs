@@ -133,6 +133,7 @@ fn a_list_that_proves_nothing_does_not_verify() {
     fixture.run_shell(
         "sha256sum a | strongroom crypto sign ec --digests - >digests; strongroom crypto sign ec a b >files",
     );
+    fixture.write("a", "changed");
     lines(&fixture, 1, "crypto verify ec --files-from digests");
     lines(&fixture, 1, "crypto verify ec --digests files");
 }
@@ -164,4 +165,58 @@ fn a_terminal_shows_progress() {
         .run_shell("TERM=xterm script -qec 'stty cols 80; strongroom crypto sign ec a b >signed' /dev/null");
     assert_contains(&shown, "of 2 files");
     assert_eq!(lines(&fixture, 0, "crypto verify ec --files-from signed"), ["OK  a", "OK  b"]);
+}
+
+#[test]
+fn a_line_is_signed_only_with_the_algorithm_that_it_names() {
+    let fixture = fixture();
+    fixture.run_shell("{ sha256sum --tag a; openssl dgst -sha3-256 a; shasum -a 512256 --tag a; b2sum -l 256 --tag a
+           openssl dgst -blake2s256 a; openssl dgst -hmac k a; b2sum a; echo app@sha256:$(sha256sum a | cut -c-64); } >list");
+    for (hash, expected) in
+        [("sha256", &[0, 7][..]), ("sha3-256", &[1]), ("sha512-256", &[2]), ("blake2b-256", &[3])]
+    {
+        let results = lines(&fixture, 1, &format!("crypto sign ec --digests list --hash {hash}"));
+        let signed: Vec<_> = (0..results.len()).filter(|at| !results[*at].starts_with("FAILED")).collect();
+        assert_eq!(signed, expected, "{results:?}");
+        assert_contains(&results[4], "BLAKE2S-256, which is not a supported hash");
+        assert_contains(&results[6], "64 bytes");
+    }
+}
+
+#[test]
+fn files_are_checked_against_a_signed_list_of_digests() {
+    let fixture = fixture();
+    fixture.write("c\\d", "third");
+    fixture
+        .run_shell("for type in RSA-2048 P-384 Ed25519; do strongroom key create $type --type $type; done");
+    for (options, tool) in [
+        ("ec", "sha256sum"),
+        ("P-384", "sha256sum --tag"),
+        ("RSA-2048 --hash sha512", "sha512sum -b"),
+        ("RSA-2048 -m rsa-pkcs-pss", "sha256sum"),
+        ("Ed25519 -m eddsa --hash sha256", "sha256sum"),
+    ] {
+        for format in ["--json", ""] {
+            fixture.write("b", "second");
+            fixture.run_shell(&format!(
+                "{tool} a b c?d | strongroom crypto sign {options} {format} --digests - >signed"
+            ));
+            let verify =
+                |code| lines(&fixture, code, &format!("crypto verify {options} --files-from signed"));
+            assert_eq!(verify(0), ["OK  a", "OK  b", "OK  c\\d"]);
+            fixture.write("b", "changed");
+            assert_contains(&verify(1)[1], "not the one in the list");
+            fixture.run_shell(&format!(
+                "digest() {{ {tool} | grep -Eo '[0-9a-f]{{64,}}'; }}
+                sed -i s/$(printf second | digest)/$(digest <b)/ signed"
+            ));
+            assert_contains(&verify(1)[1], "CKR_SIGNATURE_INVALID");
+        }
+    }
+    assert_contains(
+        &lines(&fixture, 1, "crypto verify Ed25519 -m eddsa --files-from signed")[0],
+        "signature of a digest",
+    );
+    fixture.run_shell("{ strongroom crypto sign P-384 a b; sha256sum a | strongroom crypto sign P-384 --digests -; } >mixed");
+    assert_eq!(lines(&fixture, 0, "crypto verify P-384 --files-from mixed"), ["OK  a", "OK  b", "OK  a"]);
 }

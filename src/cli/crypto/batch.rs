@@ -7,6 +7,7 @@
 //! The reader parses the inputs (`input`). Workers take chunks of them (`worker`), and return what a failed host did not
 //! finish (`hosts`). The queue restores the order and bounds the memory. A local token is a single worker.
 
+mod digest_line;
 mod hosts;
 mod input;
 mod lines;
@@ -18,6 +19,7 @@ use super::default_mechanism::{InputKind, KeyProfile, MechanismChoice};
 use super::signature::Format;
 use super::{FoundKey, OperationOptions};
 use crate::context::Context;
+use crate::ignored;
 use crate::mechanism::find_mechanism;
 use crate::output::{CommandResult, Failure};
 use crate::parameters::hash_in_mechanism_name;
@@ -38,8 +40,7 @@ use worker::Worker;
 
 pub(super) const VERIFY_DIGESTS_HELP: &str =
     "Verify the output of `crypto sign --digests` in this file; - is standard input. No signed file is read";
-pub(super) const VERIFY_FILES_HELP: &str =
-    "Verify the files in this list, which `crypto sign` printed for a batch of files; - is standard input";
+pub(super) const VERIFY_FILES_HELP: &str = "Verify the files in this list, which `crypto sign` printed for files or their digests; - is standard input";
 
 /// The arguments that give a single input, or that must differ for each input.
 const SINGLE_INPUT_ARGUMENTS: [&str; 4] = ["file", "data", "data_path", "iv"];
@@ -57,12 +58,10 @@ pub(crate) struct ListOptions {
 impl ListOptions {
     /// Returns the inputs of the batch, or `None` if the command line has a single input.
     pub(super) fn select(&self, work: &OperationOptions, more_files: &[PathBuf]) -> Option<Inputs> {
+        let format = DigestFormat { hash: work.parameters.hash(), is_base64: work.data.base64 };
         match (&self.digests, &self.files_from) {
-            (Some(list), _) => {
-                let format = DigestFormat { hash: work.parameters.hash(), is_base64: work.data.base64 };
-                Some(Inputs::Digests(list.clone(), format))
-            }
-            (None, Some(list)) => Some(Inputs::FileList(list.clone())),
+            (Some(list), _) => Some(Inputs::Digests(list.clone(), format)),
+            (None, Some(list)) => Some(Inputs::FileList(list.clone(), format)),
             (None, None) if more_files.is_empty() => None,
             (None, None) => Some(Inputs::Files(work.data.file.iter().chain(more_files).cloned().collect())),
         }
@@ -72,14 +71,27 @@ impl ListOptions {
 /// What the threads of a batch share.
 struct Batch {
     purpose: Purpose,
-    usage: MechanismChoice,
-    params: Params,
+    method: Method,
+    /// How `verify --files-from` checks the lines that have a digest, if it can.
+    listed_digest_method: Option<Method>,
     format: Option<Format>,
     profile: KeyProfile,
     /// The password for each signature, if the key has `CKA_ALWAYS_AUTHENTICATE`.
     confirmation: Option<Secret>,
     hosts: Hosts,
     queue: Queue,
+}
+
+/// A mechanism with its parameters.
+struct Method {
+    usage: MechanismChoice,
+    params: Params,
+}
+
+impl Batch {
+    fn method_for(&self, is_listed_digest: bool) -> &Method {
+        self.listed_digest_method.as_ref().filter(|_| is_listed_digest).unwrap_or(&self.method)
+    }
 }
 
 /// Runs a batch. `purpose` is `Sign` or `Verify`.
@@ -96,9 +108,13 @@ pub(super) fn run(
     let hosts = Hosts::of(context)?;
     let found = found.or_else(|failure| hosts.find_key_elsewhere(&work.key, purpose).ok_or(failure))?;
     let has_digests = matches!(inputs, Inputs::Digests(..));
-    let usage = choose_mechanism(work, &found, purpose, has_digests)?;
+    let usage = choose_mechanism(work, &found, purpose, has_digests)?.with_pss_hash(work.parameters.hash());
     format.map(|format| format.check_applies_to(usage.mechanism)).transpose()?;
     let params = work.parameters.prepare_for_batch(usage.mechanism, has_digests)?;
+    let method = Method { usage, params };
+    let listed_digest_method = (purpose == Purpose::Verify && !has_digests)
+        .then(|| choose_listed_digest_method(work, &found))
+        .flatten();
     let FoundKey { session, key, profile } = found;
     let confirmation = match purpose == Purpose::Sign && profile.always_authenticate {
         true => {
@@ -108,8 +124,16 @@ pub(super) fn run(
         false => None,
     };
     let report = Report::new(context, work.out.as_deref().filter(|_| purpose == Purpose::Sign), &inputs)?;
-    let batch =
-        Arc::new(Batch { purpose, usage, params, format, profile, confirmation, hosts, queue: Queue::new() });
+    let batch = Arc::new(Batch {
+        purpose,
+        method,
+        listed_digest_method,
+        format,
+        profile,
+        confirmation,
+        hosts,
+        queue: Queue::new(),
+    });
 
     // The reader is never joined: if the batch stops early, it may still be waiting for a line.
     let for_reader = Arc::clone(&batch);
@@ -119,6 +143,16 @@ pub(super) fn run(
         hosts::work_and_add_other_hosts(&batch, Worker::new(&batch, &session, key));
         reporting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
+}
+
+fn choose_listed_digest_method(work: &OperationOptions, found: &FoundKey) -> Option<Method> {
+    // Other keys sign a digest as a message, so the signature of a short file could pass for that of a digest. The
+    // receiver must ask for that reading, not the list.
+    if !matches!(found.profile.key_type, CKK_EC | CKK_RSA) && !ignored::was_given("--hash") {
+        return None;
+    }
+    let usage = choose_mechanism(work, found, Purpose::Verify, true).ok()?;
+    Some(Method { usage, params: work.parameters.prepare_for_batch(usage.mechanism, false).ok()? })
 }
 
 fn choose_mechanism(

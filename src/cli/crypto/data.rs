@@ -8,6 +8,8 @@ use base64::engine::general_purpose::STANDARD;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
+use strongroom_crypto::Hash;
+use strongroom_crypto::hash::Context;
 
 #[derive(clap::Args)]
 pub(crate) struct InputOptions {
@@ -142,6 +144,18 @@ impl InputSource {
             Ok::<_, Failure>(())
         })?;
         Ok(Some(data))
+    }
+
+    /// Hashes the input in this process.
+    pub(super) fn digest(&mut self, hash: Hash) -> Result<Vec<u8>, Failure> {
+        let mut context = Context::new(hash);
+        self.for_each_chunk(1 << 20, u64::MAX, |part| {
+            context.update(part);
+            Ok::<_, Failure>(())
+        })?;
+        let mut digest = vec![0; hash.length()];
+        context.finish(&mut digest);
+        Ok(digest)
     }
 
     /// Returns the last `length` bytes. The input must be at least that long, and not a pipe.

@@ -7,7 +7,6 @@ use crate::output::Failure;
 use crate::parameters::hash_in_mechanism_name;
 use cryptoki_sys::*;
 use strongroom_client::admin::Session;
-use strongroom_crypto::hash::Context;
 use strongroom_crypto::{Curve, Hash};
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, ParamShape, Params};
@@ -30,14 +29,13 @@ impl MechanismChoice {
     /// Returns the mechanism's input: the data itself, or its digest.
     pub(crate) fn prehash_input(&self, mut data: InputSource) -> Result<InputSource, Failure> {
         let Some(hash) = self.hash else { return Ok(data) };
-        let mut context = Context::new(hash);
-        data.for_each_chunk(1 << 20, u64::MAX, |part| {
-            context.update(part);
-            Ok::<_, Failure>(())
-        })?;
-        let mut digest = vec![0; hash.length()];
-        context.finish(&mut digest);
-        Ok(InputSource::from(self.encode_digest(hash, &digest)))
+        Ok(InputSource::from(self.encode_digest(hash, &data.digest(hash)?)))
+    }
+
+    /// PSS parameters name the hash, so the input must be hashed with the same one.
+    pub(super) fn with_pss_hash(self, hash: Hash) -> MechanismChoice {
+        let is_pss = self.mechanism.params == ParamShape::Pss;
+        MechanismChoice { hash: self.hash.map(|own| if is_pss { hash } else { own }), ..self }
     }
 
     /// Returns the mechanism's input for a digest. PKCS#1 v1.5 signs a DigestInfo, which identifies the hash (RFC 8017

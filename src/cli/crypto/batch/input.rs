@@ -5,10 +5,13 @@
 pub(crate) mod fuzzing;
 
 use super::Batch;
+use super::digest_line::{DigestLine, check_algorithm, split_first_word};
 use super::lines::{Line, Lines, MAX_LINE_LENGTH};
 use crate::crypto::data::{InputSource, build_input_read_error};
 use crate::crypto::signature;
+use crate::ignored;
 use crate::output::{Failure, print_stderr};
+use crate::parameters::hash_name;
 use crate::system::{self, END_OF_INPUT};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -30,7 +33,8 @@ pub(super) const FAILED: &str = "FAILED";
 #[derive(Clone)]
 pub(in crate::crypto) enum Inputs {
     Files(Vec<PathBuf>),
-    FileList(PathBuf),
+    /// When they are verified, the files may come with their digests.
+    FileList(PathBuf, DigestFormat),
     Digests(PathBuf, DigestFormat),
 }
 
@@ -46,9 +50,12 @@ pub(super) struct Subject {
     /// The number of its line in the list.
     #[serde(skip_serializing_if = "Option::is_none", skip_deserializing)]
     pub(super) line: Option<u64>,
+    /// The hash that the line names, or nothing.
+    #[serde(skip)]
+    algorithm: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     digest: Option<String>,
-    /// The file's name. After a digest, it is only a comment.
+    /// The file's name. It is not signed.
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
 }
@@ -58,6 +65,8 @@ pub(super) struct Job {
     pub(super) data: JobData,
     /// The raw signature to verify. It is empty when signing.
     pub(super) signature: Vec<u8>,
+    /// Whether `data` is a digest from a list of files.
+    pub(super) is_listed_digest: bool,
 }
 
 pub(super) enum JobData {
@@ -85,27 +94,36 @@ impl Subject {
         Subject { name: Some(name.into()), ..Subject::default() }
     }
 
-    /// Parses `DIGEST`, `DIGEST NAME` and `DIGEST *NAME`, or `ALGORITHM (NAME) = DIGEST` as BSD and OpenSSL print it.
     fn of_digest_line(line: &str) -> Subject {
-        // sha256sum begins a line with a backslash if it has escaped the name.
-        let line = line.trim().trim_start_matches('\\');
-        let tagged = line.split_once('(').and_then(|(algorithm, rest)| {
-            let (name, digest) = rest.rsplit_once(')')?;
-            let is_algorithm = ["SHA", "MD5", "RIPEMD"].iter().any(|prefix| algorithm.starts_with(prefix));
-            Some((digest.trim_start().strip_prefix('=')?.trim_start(), name)).filter(|_| is_algorithm)
-        });
-        let (digest, name) = tagged.unwrap_or_else(|| split_first_word(line));
-        let name = name.strip_prefix('*').unwrap_or(name);
+        let DigestLine { algorithm, digest, name } = DigestLine::parse(line);
         Subject {
             line: None,
+            algorithm: algorithm.to_owned(),
             digest: Some(digest.to_owned()),
-            name: (!name.is_empty()).then(|| unquote(name)),
+            name: (!name.is_empty()).then(|| unquote(&name)),
         }
     }
-}
 
-fn split_first_word(text: &str) -> (&str, &str) {
-    text.split_once(char::is_whitespace).map_or((text, ""), |(first, rest)| (first, rest.trim_start()))
+    /// Reads a name as `DIGEST  NAME`, if it has that form and no file has it. Returns whether it did.
+    fn split_digest_from_name(&mut self) -> bool {
+        let is_digest =
+            |word: &str| STANDARD.decode(word).is_ok_and(|bytes| bytes.len() >= Hash::Sha1.length());
+        // A digest in hex is valid base64 too.
+        let has_digest = |name: &mut String| {
+            self.digest.is_none()
+                && name.split_once("  ").is_some_and(|(word, _)| is_digest(word))
+                && !Path::new(name).exists()
+        };
+        let Some(text) = self.name.take_if(has_digest) else { return false };
+        *self = Subject::of_digest_line(&text);
+        true
+    }
+
+    fn open_file(&self) -> Result<InputSource, Failure> {
+        InputSource::open_file(Path::new(
+            self.name.as_ref().ok_or_else(|| Failure::new("This line names no file."))?,
+        ))
+    }
 }
 
 /// Reverses the quoting of [`Subject::to_text`].
@@ -123,12 +141,18 @@ impl DigestFormat {
         let digest = match self.is_base64 {
             true => STANDARD.decode(&*text).map_err(|_| Failure::new("The digest is not valid base64.")),
             false => parse_hex(text).ok_or_else(|| {
-                Failure::new("The digest is not valid hex.").next("for digests in base64, use --base64.")
+                let is_base64 = STANDARD
+                    .decode(&*text)
+                    .is_ok_and(|digest| Hash::ALL.iter().any(|hash| hash.length() == digest.len()));
+                Failure::new("The digest is not valid hex.").next(match is_base64 {
+                    true => "for digests in base64, use --base64.",
+                    false => "write each line as sha256sum does.",
+                })
             }),
         }?;
         let (length, expected) = (digest.len(), self.hash.length());
         if length != expected {
-            let hash = format!("{:?}", self.hash).to_lowercase();
+            let hash = hash_name(self.hash);
             return Err(Failure::new(format!("The digest has {length} bytes, but {hash} has {expected}."))
                 .next("name the digests' algorithm with --hash."));
         }
@@ -162,7 +186,7 @@ impl Inputs {
     pub(super) fn open(&self) -> Result<Reader, Failure> {
         let (name, file) = match self {
             Inputs::Files(_) => return Ok(Reader { inputs: self.clone(), list: None }),
-            Inputs::FileList(path) | Inputs::Digests(path, _) if path == Path::new("-") => {
+            Inputs::FileList(path, _) | Inputs::Digests(path, _) if path == Path::new("-") => {
                 if io::stdin().is_terminal() {
                     print_stderr(format!(
                         "Type the list, and end it with {END_OF_INPUT} on a line of its own.\n"
@@ -170,7 +194,7 @@ impl Inputs {
                 }
                 ("Standard input".to_owned(), system::standard_input())
             }
-            Inputs::FileList(path) | Inputs::Digests(path, _) => {
+            Inputs::FileList(path, _) | Inputs::Digests(path, _) => {
                 (path.display().to_string(), File::open(path))
             }
         };
@@ -242,9 +266,7 @@ impl Reader {
             (line.trim(), || Failure::new("This line is not a signature followed by its input."));
         if line.starts_with('{') {
             let JsonLine { data } = serde_json::from_str(line).map_err(|_| no_signature())?;
-            // Drop the digest if the file is verified, so that the result does not vouch for it.
-            let subject = Subject { digest: data.subject.digest.filter(|_| has_digests), ..data.subject };
-            return Ok((subject, Some(data.signature)));
+            return Ok((data.subject, Some(data.signature)));
         }
         match split_first_word(line) {
             (FAILED, _) => Err(Failure::new("This input was not signed.")),
@@ -260,7 +282,7 @@ impl Reader {
         subject: &mut Subject,
         signature: Option<&str>,
     ) -> Result<Job, Failure> {
-        let mechanism = batch.usage.mechanism;
+        let mechanism = batch.method.usage.mechanism;
         let signature = match signature.map(|text| STANDARD.decode(text)) {
             Some(Ok(supplied)) => {
                 signature::decode(&supplied, batch.format, mechanism, batch.profile.curve)?.raw
@@ -273,17 +295,53 @@ impl Reader {
                 Failure::new("This line has no digest.")
                     .next("verify the signatures of files with --files-from.")
             })?;
-            let data = batch.usage.encode_digest(format.hash, &format.decode(text)?);
-            return Ok(Job { data: JobData::Bytes(data), signature });
+            check_algorithm(&subject.algorithm, format.hash)?;
+            let data = batch.method.usage.encode_digest(format.hash, &format.decode(text)?);
+            return Ok(Job { data: JobData::Bytes(data), signature, is_listed_digest: false });
         }
-        let name = subject.name.as_ref().ok_or_else(|| Failure::new("This line names no file."))?;
-        let mut source = batch.usage.prehash_input(InputSource::open_file(Path::new(name))?)?;
+        if let (Inputs::FileList(_, format), Purpose::Verify) = (&self.inputs, batch.purpose)
+            && let Some(data) = check_listed_digest(batch, subject, *format)?
+        {
+            return Ok(Job { data: JobData::Bytes(data), signature, is_listed_digest: true });
+        }
+        let mut source = batch.method.usage.prehash_input(subject.open_file()?)?;
         signature::check_digest_length(mechanism, source.length())?;
         // Another host may have to read the input again.
         source.spool_to_temporary_file()?;
         let data = source.read_all(MAX_PIPELINED_LENGTH)?.map_or(JobData::Stream(source), JobData::Bytes);
-        Ok(Job { data, signature })
+        Ok(Job { data, signature, is_listed_digest: false })
     }
+}
+
+/// Checks a file against the digest on its line, and returns that digest as the mechanism's input. Returns `None` if the
+/// signature is to be verified over the file itself.
+fn check_listed_digest(
+    batch: &Batch,
+    subject: &mut Subject,
+    format: DigestFormat,
+) -> Result<Option<Vec<u8>>, Failure> {
+    let is_text = subject.split_digest_from_name();
+    ignored::warn_unless_used(subject.digest.is_some(), "--base64", "the list has no digests");
+    // The result names only the file, as `sha256sum --check` does.
+    let Some(mut text) = subject.digest.take() else { return Ok(None) };
+    let (method, digest) = match (&batch.listed_digest_method, format.decode(&mut text)) {
+        (Some(method), Ok(digest)) => (method, digest),
+        // A line in JSON needs no options if the key's default mechanism fits its digest.
+        _ if !is_text => return Ok(None),
+        (_, Err(failure)) => return Err(failure),
+        (None, _) => {
+            return Err(Failure::new("This line is the signature of a digest.")
+                .next("give the --mechanism and the --hash with which it was signed."));
+        }
+    };
+    ignored::warn_unless_used(true, "--hash", "");
+    if subject.open_file()?.digest(format.hash)? != digest {
+        return Err(Failure::new(format!(
+            "The file's {} digest is not the one in the list.",
+            hash_name(format.hash)
+        )));
+    }
+    Ok(Some(method.usage.encode_digest(format.hash, &digest)))
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Runs the jobs of a batch in one session, and decides whom an error concerns: the input, the host or the whole batch.
 
-use super::Batch;
 use super::hosts::{HostFailure, fail_in_session};
 use super::input::{Job, JobData};
 use super::queue::NumberedJob;
+use super::{Batch, Method};
 use crate::crypto::append_to_buffer;
 use crate::crypto::data::InputSource;
 use crate::crypto::task::{self, OperationError};
@@ -53,27 +53,32 @@ fn scope_of(error: Error) -> ErrorScope {
 pub(super) struct Worker<'a> {
     batch: &'a Batch,
     pub(super) session: &'a Session,
-    operation: Operation,
+    key: Handle,
     chunk_length: usize,
     quickest_chunk: Duration,
 }
 
 impl<'a> Worker<'a> {
     pub(super) fn new(batch: &'a Batch, session: &'a Session, key: Handle) -> Worker<'a> {
-        let operation = Operation {
-            purpose: batch.purpose,
-            mechanism: batch.usage.mechanism,
-            params: batch.params.clone(),
-            key,
-        };
-        Worker { batch, session, operation, chunk_length: MIN_CHUNK_LENGTH, quickest_chunk: Duration::MAX }
+        Worker { batch, session, key, chunk_length: MIN_CHUNK_LENGTH, quickest_chunk: Duration::MAX }
+    }
+
+    fn operation(&self, job: &Job) -> Operation {
+        let Method { usage, params } = self.batch.method_for(job.is_listed_digest);
+        Operation {
+            purpose: self.batch.purpose,
+            mechanism: usage.mechanism,
+            params: params.clone(),
+            key: self.key,
+        }
     }
 
     /// Waits for a chunk of jobs and runs it. Returns `false` when the batch is over, and an error if the host failed.
     pub(super) fn run_chunk(&mut self) -> Result<bool, HostFailure> {
         let Some(mut jobs) = self.batch.queue.take(self.chunk_length) else { return Ok(false) };
         let started = Instant::now();
-        let outputs = self.run_jobs(&mut jobs);
+        let runs = jobs.chunk_by_mut(|(_, one), (_, other)| one.is_listed_digest == other.is_listed_digest);
+        let outputs: Vec<_> = runs.flat_map(|run| self.run_jobs(run)).collect();
         let mut is_only_closed = self.session.connection().is_some_and(Connection::was_key_closed);
         self.adapt_chunk_length(jobs.len(), started.elapsed());
         let (mut finished, mut unfinished, mut host_error, mut refusal) =
@@ -98,8 +103,7 @@ impl<'a> Worker<'a> {
                 }
             }
         }
-        let mut stop_cause =
-            refusal.map(|error| task::build_start_error(self.session, self.operation.key, error));
+        let mut stop_cause = refusal.map(|error| task::build_start_error(self.session, self.key, error));
         if let Some(refusal) = stop_cause.take_if(|_| is_only_closed) {
             // The key may be open at another host.
             self.batch.queue.record_closed_key(refusal);
@@ -118,9 +122,9 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Returns one output for each job.
+    /// Returns one output for each job. There is at least one, and all have the same operation.
     fn run_jobs(&self, jobs: &mut [NumberedJob]) -> Vec<Result<Vec<u8>, OperationError>> {
-        let inputs = jobs.iter().map(|(_, Job { data, signature })| match data {
+        let inputs = jobs.iter().map(|(_, Job { data, signature, .. })| match data {
             JobData::Bytes(data) if self.batch.confirmation.is_none() => {
                 Some(OperationInput { data, signature })
             }
@@ -129,7 +133,7 @@ impl<'a> Worker<'a> {
         if let Some(inputs) = inputs.collect::<Option<Vec<_>>>() {
             return self
                 .session
-                .run_each(&self.operation, &inputs)
+                .run_each(&self.operation(&jobs[0].1), &inputs)
                 .into_iter()
                 .map(|output| Ok(output?))
                 .collect();
@@ -151,7 +155,7 @@ impl<'a> Worker<'a> {
 
     /// Runs a job that cannot be pipelined, because it is long or the key needs the password for it.
     fn run_step_by_step(&self, job: &mut Job) -> Result<Vec<u8>, OperationError> {
-        let (session, Operation { purpose, mechanism, params, key }) = (self.session, self.operation.clone());
+        let (session, Operation { purpose, mechanism, params, key }) = (self.session, self.operation(job));
         let source = match &mut job.data {
             JobData::Bytes(data) => &mut InputSource::from(data.clone()),
             JobData::Stream(source) => source,

@@ -14,8 +14,9 @@ use strongroom_model::Purpose;
 /// Reads a list as file names, as digests in hex and as digests in base64, both to sign and to verify it. Returns the
 /// lines that signing it would print, as text and as JSON.
 pub(crate) fn check_list(list: &[u8]) -> Vec<String> {
-    let digests = |is_base64| Inputs::Digests(PathBuf::new(), DigestFormat { hash: Hash::Sha256, is_base64 });
-    let readers = [Inputs::FileList(PathBuf::new()), digests(false), digests(true)]
+    let format = |is_base64| DigestFormat { hash: Hash::Sha256, is_base64 };
+    let digests = |is_base64| Inputs::Digests(PathBuf::new(), format(is_base64));
+    let readers = [Inputs::FileList(PathBuf::new(), format(false)), digests(false), digests(true)]
         .map(|inputs| Reader { inputs, list: None });
     let mut signed = Vec::new();
     for line in read_lines(list).iter().filter(|line| !line.trim().is_empty()) {
