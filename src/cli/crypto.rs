@@ -78,6 +78,9 @@ pub(crate) enum Command {
     /// Encrypt a file. If the mechanism needs an IV, a random one is prepended to the ciphertext.
     Encrypt(OperationOptions),
     /// Decrypt the output of `crypto encrypt`, including that of earlier versions of the key.
+    ///
+    /// Only its owner can read the --out file. To let a group read it, create the file first, with mode 640. On Windows,
+    /// the file has the permissions of its folder.
     Decrypt(OperationOptions),
     /// Hash a file. Needs no login and no key.
     #[command(alias = "digest")]
@@ -199,7 +202,7 @@ impl OperationOptions {
         let usage = self.choose_mechanism(context, Purpose::Encrypt)?;
         let mechanism = usage.0.mechanism;
         let task = self.prepare_task(context, Purpose::Encrypt, usage)?;
-        let mut sink = OutputSink::new(self.out.as_deref(), FileSensitivity::Public, context)?;
+        let mut sink = OutputSink::new(self, FileSensitivity::Public, context)?;
         task.run(context, &mut |part| sink.write(part))?;
         sink.finish("ciphertext", self.build_json_fields(mechanism, "ciphertext"), "")
     }
@@ -208,7 +211,7 @@ impl OperationOptions {
         let usage = self.choose_mechanism(context, Purpose::Decrypt)?;
         let mechanism = usage.0.mechanism;
         let task = self.prepare_task(context, Purpose::Decrypt, usage)?;
-        let mut sink = OutputSink::new(self.out.as_deref(), FileSensitivity::Secret, context)?;
+        let mut sink = OutputSink::new(self, FileSensitivity::Plaintext, context)?;
         let version = task.decrypt_with_any_version(context, &mut |part| sink.write(part))?;
         let mut fields = self.build_json_fields(mechanism, "plaintext");
         if let Some(version) = version {
@@ -231,7 +234,7 @@ impl OperationOptions {
             ),
             (Format::Raw, false) => (raw, ""),
         };
-        let mut sink = OutputSink::new(self.out.as_deref(), FileSensitivity::Public, context)?;
+        let mut sink = OutputSink::new(self, FileSensitivity::Public, context)?;
         sink.write(&result)?;
         sink.finish("signature", self.build_json_fields(mechanism, "signature"), remark)
     }

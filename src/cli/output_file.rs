@@ -6,7 +6,7 @@ mod new_file;
 pub(crate) use new_file::NewFile;
 
 use crate::context::Context;
-use crate::output::Failure;
+use crate::output::{Failure, queue_notice};
 use crate::system::{self, real_path};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -22,13 +22,15 @@ pub(crate) enum FileSensitivity {
     Public,
     /// Only the owner may read the file.
     Secret,
+    /// Like `Secret`, but it also narrows the permissions of an existing file: see [`protect_plaintext`].
+    Plaintext,
 }
 
 impl FileSensitivity {
     fn options(self) -> OpenOptions {
         match self {
             FileSensitivity::Public => OpenOptions::new().write(true).clone(),
-            FileSensitivity::Secret => system::private_file(),
+            FileSensitivity::Secret | FileSensitivity::Plaintext => system::private_file(),
         }
     }
 }
@@ -119,7 +121,7 @@ fn list_protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>,
 
 /// Returns whether two paths refer to the same file, following links. The file need not exist, since SQLite's side
 /// files are transient.
-fn is_same_file(one: &Path, other: &Path) -> bool {
+pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
     #[cfg(unix)]
     if let (Ok(one), Ok(other)) = (one.metadata(), other.metadata()) {
         use std::os::unix::fs::MetadataExt;
@@ -136,11 +138,26 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
     resolved(one).is_some_and(|one| Some(one) == resolved(other))
 }
 
+/// Makes a file private before it gets plaintext, if everybody had access to it or it holds the ciphertext. A file that
+/// was prepared for one group keeps its permissions.
+fn protect_plaintext(file: &File, path: &Path, is_input: bool) {
+    if let Err(error) = system::make_private(file, !is_input) {
+        queue_notice(format!(
+            "Warning: other accounts may read {}: its permissions cannot be changed ({error}).",
+            path.display()
+        ));
+    }
+}
+
 pub(crate) enum PendingFile {
     /// A temporary file in the target's directory, renamed over the target on commit.
     Temporary(NamedTempFile, PathBuf),
     /// The target itself, written in place: a device, a pipe, or a file that cannot be replaced by a temporary file.
-    InPlace(File),
+    InPlace {
+        file: File,
+        /// Whether the file still has its former contents. They stay until there is something to write.
+        needs_truncation: bool,
+    },
 }
 
 impl PendingFile {
@@ -149,14 +166,30 @@ impl PendingFile {
         PendingFile::with_contents(path, FileSensitivity::Secret)
     }
 
-    /// Starts writing the `--out` file, unless [`reject_protected_output_path`] rejects it.
+    /// Starts writing the `--out` file, unless [`reject_protected_output_path`] rejects it. `is_input` says
+    /// whether the command reads that file too.
     pub(crate) fn for_output(
         context: &mut Context,
         path: &Path,
         contents: FileSensitivity,
+        is_input: bool,
     ) -> Result<PendingFile, Failure> {
         reject_protected_output_path(context, path)?;
-        PendingFile::with_contents(path, contents).map_err(|error| build_write_error(path, &error))
+        let pending =
+            PendingFile::with_contents(path, contents).map_err(|error| build_write_error(path, &error))?;
+        let file = match &pending {
+            PendingFile::InPlace { needs_truncation: true, .. } if is_input => {
+                return Err(Failure::new(format!("{} is also the input, and was not changed.", path.display()))
+.because("it cannot be replaced safely: its directory is not writable, or it has another owner or group")
+.next("specify another file with --out."));
+            }
+            PendingFile::InPlace { file, .. } => file,
+            PendingFile::Temporary(temporary, _) => temporary.as_file(),
+        };
+        if matches!(contents, FileSensitivity::Plaintext) {
+            protect_plaintext(file, path, is_input);
+        }
+        Ok(pending)
     }
 
     /// Starts writing a file. `contents` sets the permissions of a new file; an existing file keeps its owner and
@@ -164,9 +197,16 @@ impl PendingFile {
     fn with_contents(path: &Path, contents: FileSensitivity) -> io::Result<PendingFile> {
         let path = real_path(path).unwrap_or_else(|_| path.to_owned());
         let before = std::fs::metadata(&path).ok();
-        let open_in_place = || contents.options().create(true).truncate(true).open(&path);
+        let needs_truncation = before.as_ref().is_some_and(|before| before.is_file());
+        let open_in_place = || {
+            contents
+                .options()
+                .create(true)
+                .open(&path)
+                .map(|file| PendingFile::InPlace { file, needs_truncation })
+        };
         if before.as_ref().is_some_and(|before| !before.is_file()) {
-            return open_in_place().map(PendingFile::InPlace);
+            return open_in_place();
         }
         // Check that the existing file is writable. Otherwise the rename would replace a read-only file, because it
         // needs only write access to the directory.
@@ -178,12 +218,12 @@ impl PendingFile {
         let create = |path: &Path| initially.options().create_new(true).open(path);
         let Ok(temporary) = Builder::new().prefix(".strongroom-").make_in(parent_directory(&path), create)
         else {
-            return open_in_place().map(PendingFile::InPlace);
+            return open_in_place();
         };
         if let Some(before) = before
             && !system::inherit(temporary.as_file(), &before)?
         {
-            return open_in_place().map(PendingFile::InPlace);
+            return open_in_place();
         }
         Ok(PendingFile::Temporary(temporary, path))
     }
@@ -195,7 +235,8 @@ impl PendingFile {
                 temporary.as_file().sync_all()?;
                 system::replace(temporary, &path)
             }
-            PendingFile::InPlace(_) => Ok(()),
+            PendingFile::InPlace { file, needs_truncation: true } => file.set_len(0),
+            PendingFile::InPlace { .. } => Ok(()),
         }
     }
 }
@@ -204,7 +245,12 @@ impl Write for PendingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             PendingFile::Temporary(temporary, _) => temporary.write(bytes),
-            PendingFile::InPlace(file) => file.write(bytes),
+            PendingFile::InPlace { file, needs_truncation } => {
+                if std::mem::take(needs_truncation) {
+                    file.set_len(0)?;
+                }
+                file.write(bytes)
+            }
         }
     }
 

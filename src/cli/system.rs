@@ -41,6 +41,16 @@ pub(crate) fn inherit(temporary: &File, before: &Metadata) -> io::Result<bool> {
     temporary.set_permissions(Permissions::from_mode(before.mode() & 0o777)).map(|()| true)
 }
 
+/// Leaves only the owner's access to a regular file. With `allows_group`, a file that is closed to others stays as it is.
+pub(crate) fn make_private(file: &File, allows_group: bool) -> io::Result<()> {
+    let now = file.metadata()?;
+    let forbidden = if allows_group { 0o007 } else { 0o077 };
+    if now.is_file() && now.mode() & forbidden != 0 {
+        file.set_permissions(Permissions::from_mode(now.mode() & 0o700))?;
+    }
+    Ok(())
+}
+
 /// Renames a temporary file to `path`, replacing any existing file.
 pub(crate) fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
     temporary.persist(path).map(drop).map_err(|error| error.error)

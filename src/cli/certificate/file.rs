@@ -163,7 +163,7 @@ impl Destination {
         let Some(path) = self.path.as_deref().filter(|_| self.force) else {
             return write_public_data(what, self.path.as_deref(), text.into(), |_| data.clone());
         };
-        let mut draft = PendingFile::for_output(context, path, FileSensitivity::Public)?;
+        let mut draft = PendingFile::for_output(context, path, FileSensitivity::Public, false)?;
         draft
             .write_all(text.as_bytes())
             .and_then(|()| draft.commit())

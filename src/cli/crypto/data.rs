@@ -2,6 +2,7 @@
 //! memory.
 
 use crate::output::{Failure, print_stderr};
+use crate::output_file::is_same_file;
 use crate::system::{self, END_OF_INPUT, FileExt, TEMP_DIR_VARIABLE};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -58,6 +59,12 @@ pub(super) fn build_input_read_error(name: &str, error: &io::Error) -> Failure {
 }
 
 impl InputOptions {
+    /// Returns whether the input comes from this file.
+    pub(super) fn reads(&self, file: &Path) -> bool {
+        let input = self.file.as_deref().or(self.data_path.as_deref()).unwrap_or(Path::new("/dev/stdin"));
+        self.data.is_none() && is_same_file(input, file)
+    }
+
     pub(crate) fn open(&self) -> Result<InputSource, Failure> {
         let (name, file) = match (&self.data, self.file.as_ref().or(self.data_path.as_ref())) {
             (Some(text), _) if self.base64 => return decode_base64_argument(text).map(InputSource::from),

@@ -1,5 +1,6 @@
 //! Writes an operation's result to the `--out` file or to standard output, streaming it if it is long.
 
+use super::OperationOptions;
 use crate::context::Context;
 use crate::output::{self, CommandResult, Failure, Output};
 use crate::output_file::{FileSensitivity, PendingFile, build_write_error};
@@ -28,12 +29,14 @@ pub(crate) struct OutputSink<'a> {
 
 impl<'a> OutputSink<'a> {
     pub(crate) fn new(
-        out: Option<&'a Path>,
+        work: &'a OperationOptions,
         contents: FileSensitivity,
         context: &mut Context,
     ) -> Result<OutputSink<'a>, Failure> {
-        let as_json = context.options.json;
-        let open = |path| PendingFile::for_output(context, path, contents).map(|draft| (path, draft));
+        let (out, as_json) = (work.out.as_deref(), context.options.json);
+        let open = |path| {
+            PendingFile::for_output(context, path, contents, work.data.reads(path)).map(|draft| (path, draft))
+        };
         // Print public results (signatures and ciphertexts) in base64, and secret results (plaintexts) as raw bytes.
         let as_text = matches!(contents, FileSensitivity::Public);
         // Do not report overwriting an empty file, such as one created by `mktemp`, because no data is lost.

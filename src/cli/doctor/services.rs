@@ -11,7 +11,21 @@ use strongroom_client::admin::{ConnectError, Session};
 use strongroom_model::config::RemoteSlot;
 
 pub(crate) fn check_service(slot: &RemoteSlot) -> Vec<Finding> {
-    if slot.uses_tls() { check_hosts(slot) } else { check_socket(slot) }
+    let findings = if slot.uses_tls() { check_hosts(slot) } else { check_socket(slot) };
+    #[cfg(unix)]
+    let findings = findings.into_iter().chain(check_identity_file(slot)).collect();
+    findings
+}
+
+/// Warns if every account can read or change this client's private key.
+#[cfg(unix)]
+fn check_identity_file(slot: &RemoteSlot) -> Option<Finding> {
+    use std::os::unix::fs::MetadataExt;
+    let path = slot.identity.as_ref()?;
+    let mode = path.metadata().ok()?.mode() & 0o777;
+    let found = format!("{} is accessible to other users ({mode:o})", path.display());
+    let next = format!("Give the programs access through a group, and run chmod o-rwx {}", path.display());
+    (mode & 0o006 != 0).then(|| Finding::warning(format!("slot {}: identity", slot.id), found, next))
 }
 
 /// Warns if this client's access is about to end. Once it has, the connection check reports an error too.

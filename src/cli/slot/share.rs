@@ -11,6 +11,7 @@ use std::io::Result;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use strongroom_model::backup::BACKUP_EXTENSION;
 use strongroom_token::store::real_path;
 
 /// Returns the GID of the Unix group with this name or number, or `None` if there is no such group.
@@ -63,8 +64,14 @@ pub(crate) fn share_token_with_group(context: &mut Context, group: &str) -> Comm
         real_path(token.path()).map_err(|e| Failure::new(format!("{}: {e}.", token.path().display())))?;
     let directory = file.parent().unwrap_or(Path::new("/"));
     let stem = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-    let is_ours =
-        |name: &str| name.starts_with(&stem) && !name.ends_with(".seal") && !name.ends_with(".toml");
+    let file_name = file.file_name().unwrap_or_default().to_string_lossy();
+    // Only the files that programs open. Others of a similar name may be secrets, such as token.pin.
+    let is_ours = |name: &str| {
+        matches!(name.strip_prefix(&*file_name), Some("" | "-wal" | "-shm" | "-reserve"))
+            || name
+                .strip_prefix(&stem)
+                .is_some_and(|rest| rest.starts_with(".sync") || rest.ends_with("-lock"))
+    };
     let others = || fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.file_name());
     let unrelated = others().find(|name| {
         let name = name.to_string_lossy();
@@ -92,7 +99,11 @@ pub(crate) fn share_token_with_group(context: &mut Context, group: &str) -> Comm
         seal.iter().try_for_each(|seal| set_ownership(&real_path(seal)?, Some(0), gid, 0o640))?;
         share_directory(directory, gid, is_ours)?;
         let backups = directory.join("backups");
-        if backups.is_dir() { share_directory(&backups, gid, |_| true) } else { Ok(()) }
+        if backups.is_dir() {
+            share_directory(&backups, gid, |name| name.ends_with(BACKUP_EXTENSION))
+        } else {
+            Ok(())
+        }
     })();
     result.map_err(|e| {
         Failure::new(format!("{}: {e}.", directory.display()))

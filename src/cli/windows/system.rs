@@ -28,6 +28,11 @@ pub(crate) fn inherit(_: &File, _: &Metadata) -> io::Result<bool> {
     Ok(true)
 }
 
+/// Does nothing: a file has the ACL of its folder, or of the file that it replaces.
+pub(crate) fn make_private(_: &File, _: bool) -> io::Result<()> {
+    Ok(())
+}
+
 pub(crate) fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
     if !path.is_file() {
         return temporary.persist(path).map(drop).map_err(|error| error.error);

@@ -11,6 +11,7 @@ use crate::crypto::data::{InputSource, build_input_read_error};
 use crate::crypto::signature;
 use crate::ignored;
 use crate::output::{Failure, print_stderr};
+use crate::output_file::is_same_file;
 use crate::parameters::hash_name;
 use crate::system::{self, END_OF_INPUT};
 use base64::Engine;
@@ -183,6 +184,14 @@ pub(super) struct Reader {
 }
 
 impl Inputs {
+    /// Returns whether this file is the list, or one of the files on the command line.
+    pub(super) fn include(&self, file: &Path) -> bool {
+        match self {
+            Inputs::Files(paths) => paths.iter().any(|path| is_same_file(path, file)),
+            Inputs::FileList(list, _) | Inputs::Digests(list, _) => is_same_file(list, file),
+        }
+    }
+
     pub(super) fn open(&self) -> Result<Reader, Failure> {
         let (name, file) = match self {
             Inputs::Files(_) => return Ok(Reader { inputs: self.clone(), list: None }),

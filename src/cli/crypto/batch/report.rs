@@ -38,8 +38,10 @@ impl<'a> Report<'a> {
         out: Option<&'a Path>,
         inputs: &Inputs,
     ) -> Result<Report<'a>, Failure> {
-        let open =
-            |path| PendingFile::for_output(context, path, FileSensitivity::Public).map(|file| (path, file));
+        let open = |path| {
+            PendingFile::for_output(context, path, FileSensitivity::Public, inputs.include(path))
+                .map(|file| (path, file))
+        };
         let file = out.map(open).transpose()?;
         let noun = if matches!(inputs, Inputs::Digests(..)) { "digest" } else { "file" };
         let progress = match inputs {
