@@ -27,7 +27,7 @@ fn read_period(seconds: Option<u64>) -> Result<Option<Duration>, Failure> {
 }
 
 fn read_address(text: &str) -> Result<Address, Failure> {
-    Address::tls(text).ok_or_else(|| Failure::usage("Each of --hosts must have the form HOST:PORT."))
+    Address::from_typed(text).ok_or_else(|| Failure::usage("Each of --hosts must have the form HOST:PORT."))
 }
 
 impl Execute<InviteClient> for Host<'_> {

@@ -10,6 +10,7 @@ pub mod descriptors;
 pub mod error;
 pub mod format;
 pub mod lock;
+pub mod pasted;
 pub mod path;
 pub mod problem;
 pub mod released_words;

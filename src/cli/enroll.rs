@@ -17,6 +17,7 @@ use std::fmt;
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
+use strongroom_base::pasted::decode_pasted_bytes;
 use strongroom_client::admin::ConnectError;
 use strongroom_client::admin::requests::service::check_host_list;
 use strongroom_client::cluster::Membership;
@@ -89,7 +90,7 @@ fn machine_configuration() -> Result<PathBuf, Failure> {
 }
 
 pub(crate) fn parse_host_address(text: &str) -> Result<Address, &'static str> {
-    Address::tls(text.strip_prefix("tls:").unwrap_or(text)).ok_or("expected HOST:PORT, such as hsm-a:9466")
+    Address::from_typed(text).ok_or("expected HOST:PORT, such as hsm-a:9466")
 }
 
 const HOST_LIST_ADVICE: &str = "copy the whole enrolment line again, or specify the addresses with --hosts. The invitation is still valid.";
@@ -308,9 +309,4 @@ pub(crate) fn read_pasted_text(arguments: &[String]) -> Result<String, Failure> 
     };
     Err(Failure::usage(format!("Standard input {problem}."))
         .next("pass the line that the host printed on standard input, or as an argument."))
-}
-
-/// Decodes text that contains a line from a host. The line is ASCII, so lossy decoding of the rest is harmless.
-pub(crate) fn decode_pasted_bytes(bytes: &[u8]) -> String {
-    strongroom_base::text::text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).replace('\0', ""))
 }

@@ -46,11 +46,13 @@ pub(crate) fn decrypt(
     if ciphertext.is_empty() || !ciphertext.len().is_multiple_of(block) {
         return Err(import_error(path, "its encrypted key is truncated"));
     }
-    let key = derive_key(&passwords.password_for(path)?, &iv[..SALT_LENGTH], key_length);
-    // A wrong password yields valid padding once in 256 tries, so also check that the plaintext is well-formed DER.
-    remove_padding(decrypt_cbc(&key, &iv, ciphertext)?, block)
-        .filter(|plaintext| ber::is_well_formed(plaintext))
-        .ok_or_else(|| wrong_password_error(path))
+    passwords.unlock(path, |password| {
+        let key = derive_key(password, &iv[..SALT_LENGTH], key_length);
+        // A wrong password yields valid padding once in 256 tries, so also check that the plaintext is well-formed DER.
+        remove_padding(decrypt_cbc(&key, &iv, ciphertext)?, block)
+            .filter(|plaintext| ber::is_well_formed(plaintext))
+            .ok_or_else(|| wrong_password_error(path))
+    })
 }
 
 fn derive_key(password: &[u8], salt: &[u8], length: usize) -> Secret {

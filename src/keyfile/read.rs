@@ -107,8 +107,20 @@ impl<'a> PasswordSource<'a> {
         PasswordSource(Box::new(callback))
     }
 
-    pub(crate) fn password_for(&mut self, path: &Path) -> Result<Secret, Problem> {
-        self.0(path)
+    /// Calls `open` with each spelling of the file's password until it succeeds. Otherwise returns its first error.
+    pub(crate) fn unlock<T>(
+        &mut self,
+        path: &Path,
+        open: impl Fn(&Secret) -> Result<T, Problem>,
+    ) -> Result<T, Problem> {
+        let given = self.0(path)?;
+        open(&given).or_else(|error| {
+            config::passphrase_spellings(&given)
+                .iter()
+                .skip(1)
+                .find_map(|other| open(other).ok())
+                .ok_or(error)
+        })
     }
 }
 
@@ -367,7 +379,7 @@ fn parse_pkcs12(
     if !pkcs12::is_pkcs12(&ber::to_der(bytes)) {
         return Err(not_pkcs12_error(path));
     }
-    pkcs12::items(path, bytes, &passwords.password_for(path)?)
+    passwords.unlock(path, |password| pkcs12::items(path, bytes, password))
 }
 
 fn not_pkcs12_error(path: &Path) -> Problem {
@@ -433,12 +445,13 @@ fn decrypt_private_key(
         None => diagnosis::diagnose_rejected_der(path, der, None),
     };
     let scheme = PbeScheme::read(scheme).map_err(|error| error.into_problem(path, unsupported))?;
-    let plaintext = scheme
-        .decrypt(ciphertext, &passwords.password_for(path)?)
-        .map_err(|error| error.into_problem(path, unsupported))?;
-    parse_pkcs8_private_key(&plaintext).ok_or_else(|| match ber::is_well_formed(&plaintext) {
-        true => diagnosis::diagnose_rejected_der(path, &plaintext, Some("key")),
-        false => wrong_password_error(path),
+    passwords.unlock(path, |password| {
+        let plaintext =
+            scheme.decrypt(ciphertext, password).map_err(|error| error.into_problem(path, unsupported))?;
+        parse_pkcs8_private_key(&plaintext).ok_or_else(|| match ber::is_well_formed(&plaintext) {
+            true => diagnosis::diagnose_rejected_der(path, &plaintext, Some("key")),
+            false => wrong_password_error(path),
+        })
     })
 }
 

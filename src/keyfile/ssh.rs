@@ -20,7 +20,8 @@ pub(crate) fn parse_openssh_private_key(
 ) -> Result<KeyFileContent, Problem> {
     let key = ssh_key::PrivateKey::from_bytes(bytes).map_err(|_| diagnose_private_key(path, bytes))?;
     let key = match key.is_encrypted() {
-        true => key.decrypt(&passwords.password_for(path)?[..]).map_err(|_| wrong_password_error(path))?,
+        true => passwords
+            .unlock(path, |password| key.decrypt(&password[..]).map_err(|_| wrong_password_error(path)))?,
         false => key,
     };
     pair(path, key.key_data())
@@ -103,15 +104,15 @@ pub(crate) fn parse_putty_private_key(
         return Err(unsupported_algorithm_error(path, algorithm));
     }
     let is_encrypted = !lines.any(|line| line == "Encryption: none");
-    let password = match is_encrypted {
-        true => Some(String::from_utf8_lossy(&passwords.password_for(path)?).into_owned()),
-        false => None,
+    let parse = |password| ssh_key::PrivateKey::from_ppk(text, password);
+    let key = match is_encrypted {
+        true => passwords.unlock(path, |password| {
+            parse(Some(String::from_utf8_lossy(password).into_owned()))
+                .map_err(|_| wrong_password_error(path))
+        }),
+        false => parse(None).map_err(|_| import_error(path, "its PuTTY key is damaged")),
     };
-    let key = ssh_key::PrivateKey::from_ppk(text, password);
-    let to_problem = |_| {
-        if is_encrypted { wrong_password_error(path) } else { import_error(path, "its PuTTY key is damaged") }
-    };
-    pair(path, key.map_err(to_problem)?.key_data())
+    pair(path, key?.key_data())
 }
 
 fn unsupported_algorithm_error(path: &Path, algorithm: &str) -> Problem {

@@ -20,5 +20,6 @@ mod softhsm2_migration;
 mod systemd_units;
 mod terminal;
 mod transcripts;
+mod typed_text;
 
 pkcs11_tests::isolate_modules!();

@@ -10,6 +10,7 @@ use strongroom_client::transport::enrolment::join_line::JoinLine;
 use strongroom_managed::control::ControlClient;
 use strongroom_model::Id;
 use strongroom_model::config::Address;
+use strongroom_model::config::resolve_host_name;
 use strongroom_token::Token;
 
 impl Execute<InviteMember> for Host<'_> {
@@ -42,9 +43,13 @@ fn invite(
     }
     let token = host.token;
     let address = find_service_address(token)?;
-    let replaced = if replace { removal::replace_member(host, name)? } else { Vec::new() };
-    if token.members()?.iter().any(|member| member.name == name) {
-        return Err(Failure::new(format!("A member is already called {name}; nothing was changed.")).next(format!(
+    let existing = resolve_host_name(name, token.members()?.into_iter().map(|member| member.name));
+    let replaced = if replace { removal::replace_member(host, &existing)? } else { Vec::new() };
+    if replace && replaced.is_empty() {
+        host.notice(format!("No member is called {name}, so none was removed."));
+    }
+    if token.members()?.iter().any(|member| member.name == existing) {
+        return Err(Failure::new(format!("A member is already called {existing}; nothing was changed.")).next(format!(
             "choose another name. If that host is gone for good, run `strongroom cluster invite {name} --replace`."
         )));
     }

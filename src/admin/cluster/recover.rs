@@ -14,6 +14,7 @@ use strongroom_base::error::Error;
 use strongroom_client::admin::requests::cluster::RecoverCluster;
 use strongroom_managed::control::{ClusterView, HostView};
 use strongroom_model::Id;
+use strongroom_model::config::resolve_host_name;
 
 /// How long the command reads each surviving etcd member.
 const SALVAGE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -96,7 +97,10 @@ impl Host<'_> {
                  unusable, add --force.",
             ));
         }
-        let is_called = |host: &HostView, name: &String| host.name == *name || host.id == *name;
+        let is_called = |host: &HostView, typed: &String| {
+            let name = resolve_host_name(typed, view.hosts().flat_map(|host| [&host.name, &host.id]));
+            host.name == name || host.id == name
+        };
         let is_named = |host: &HostView| request.remove.iter().any(|name| is_called(host, name));
         let command = format_recover_command(view);
         if let Some(host) = view.hosts().find(|host| host.responds && is_named(host)) {

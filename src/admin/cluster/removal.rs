@@ -16,6 +16,7 @@ use strongroom_client::admin::wording::format_timestamp;
 use strongroom_managed::control::ClusterView;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
+use strongroom_model::config::resolve_host_name;
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
 use strongroom_replication::{ReplicationError, epochs};
 use strongroom_token::cluster::majority::{QuorumReachability, quorum_reachability};
@@ -237,18 +238,18 @@ fn remove_from_external_etcd(
 /// Returns the ID and name of the cluster member whose name or ID is `wanted`. Also finds the most recently removed
 /// member, so that an interrupted removal can be repeated.
 fn find_member(token: &Token, wanted: &str) -> Result<(Id, String), Failure> {
-    let is_wanted = |(id, name): &(Id, String)| name == wanted || id.to_string() == wanted;
-    let members = token.members()?.into_iter().map(|member| (member.id, member.name));
-    let found: Vec<(Id, String)> = members.filter(is_wanted).collect();
+    let members: Vec<_> = token.members()?.into_iter().map(|member| (member.id, member.name)).collect();
+    let removed = token.last_removed_member()?;
+    let known = members.iter().chain(&removed).flat_map(|(id, name)| [id.to_string(), name.clone()]);
+    let wanted = resolve_host_name(wanted, known);
+    let is_wanted = |(id, name): &(Id, String)| *name == wanted || id.to_string() == wanted;
+    let found: Vec<(Id, String)> = members.into_iter().filter(is_wanted).collect();
     match <[(Id, String); 1]>::try_from(found) {
         Ok([member]) => Ok(member),
-        Err(none) if none.is_empty() => {
-            let removed = token.last_removed_member()?.filter(is_wanted);
-            removed.ok_or_else(|| {
-                Failure::new(format!("No member is called {wanted}."))
-                    .next("run `strongroom cluster list` to see the members.")
-            })
-        }
+        Err(none) if none.is_empty() => removed.filter(is_wanted).ok_or_else(|| {
+            Failure::new(format!("No member is called {wanted}."))
+                .next("run `strongroom cluster list` to see the members.")
+        }),
         Err(_) => Err(Failure::new(format!("Several members are called {wanted}."))
             .next("select one by its id; `strongroom cluster list` shows the ids.")),
     }

@@ -2,7 +2,8 @@
 
 use crate::output::Failure;
 use std::path::Path;
-use strongroom_base::text::{read_small, text};
+use strongroom_base::pasted::decode_pasted_bytes;
+use strongroom_base::text::read_small;
 use strongroom_keyfile::ssh_signature::public_line_of_private_key;
 use strongroom_model::approval::{ApproverKey, ApproverKeyFile};
 
@@ -26,7 +27,7 @@ impl KeySource {
     }
 
     fn parse(bytes: &[u8]) -> Result<KeySource, &'static str> {
-        let text = text(bytes).map_err(|_| "it is not a text file")?;
+        let text = decode_pasted_bytes(bytes);
         if ApproverKeyFile::is_key_file(&text) {
             return ApproverKeyFile::parse(&text).map(KeySource::KeyFile);
         } else if text.contains("PRIVATE KEY-----") {
@@ -34,13 +35,7 @@ impl KeySource {
                 public_line_of_private_key(bytes).ok_or("it is not a private key in OpenSSH's format")?;
             return line.parse().map(KeySource::Public);
         }
-        // The saved output of `approver keygen` has more lines after the key.
-        let mut lines = text.lines().filter(|line| !line.trim().is_empty());
-        let key = lines.next().ok_or("it is empty")?.parse()?;
-        if lines.any(|line| line.parse::<ApproverKey>().is_ok()) {
-            return Err("it has more than one key");
-        }
-        Ok(KeySource::Public(key))
+        ApproverKey::from_pasted_text(&text).map(KeySource::Public)
     }
 
     pub(super) fn public(&self) -> &ApproverKey {
@@ -54,7 +49,7 @@ impl KeySource {
 /// Reads the value of `--public-key`: a public line, or the name of a file that [`KeySource`] recognises.
 pub(crate) fn read_public_key(line_or_file: &str) -> Result<ApproverKey, Failure> {
     let path = Path::new(line_or_file);
-    match line_or_file.parse() {
+    match ApproverKey::from_pasted_text(line_or_file) {
         Ok(key) => Ok(key),
         Err(_) if path.exists() => Ok(KeySource::read(path)?.public().clone()),
         Err(reason) => Err(Failure::usage(format!(

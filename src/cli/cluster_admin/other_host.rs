@@ -11,6 +11,7 @@ use crate::serve_admin::require_named_host;
 use strongroom_client::admin::requests::AdminRequest;
 use strongroom_client::transport::tls::PublicKey;
 use strongroom_model::config::Address;
+use strongroom_model::config::is_same_host;
 use strongroom_model::token::member_id_of_key;
 
 /// Executes a request at the best host that is none of the members with these names or ids.
@@ -88,5 +89,6 @@ fn check_named_host(context: &mut Context, removed: &[String]) -> Result<(), Fai
 fn is_among(wanted: &[String], key: Option<&PublicKey>, address: &Address, names: &[String]) -> bool {
     let id = key.map(|key| member_id_of_key(key).to_string());
     let host_name = address.host().and_then(|host| Some(host.rsplit_once(':')?.0));
-    wanted.iter().any(|one| names.contains(one) || id.as_ref() == Some(one) || host_name == Some(one))
+    let mut known = names.iter().chain(&id).map(String::as_str).chain(host_name);
+    known.any(|name| wanted.iter().any(|one| is_same_host(one, name)))
 }

@@ -10,6 +10,7 @@ use strongroom_client::admin::{ConnectError, Connection, Placement, Session, ret
 use strongroom_client::cluster::{Affinity, HostSelector};
 use strongroom_client::transport::tls::PublicKey;
 use strongroom_model::config::{Address, RemoteSlot};
+use strongroom_model::config::{is_same_host, resolve_host_name};
 use strongroom_protocol::notice::Availability;
 
 /// One host of a remote slot.
@@ -149,16 +150,24 @@ impl Context {
 
 /// Opens a session at the host with this name or address.
 pub(super) fn connect_to_member(slot: &RemoteSlot, wanted: &str) -> Result<Rc<Session>, Failure> {
-    let has_address =
-        |address: &Address| address.host() == Some(wanted.strip_prefix("tls:").unwrap_or(wanted));
+    let typed = Address::from_typed(wanted).map(|address| address.to_string());
+    let has_address = |address: &Address| {
+        address.host().zip(typed.as_deref()).is_some_and(|(host, typed)| is_same_host(host, typed))
+    };
     if let Some(index) = slot.service.iter().position(has_address) {
         let session =
             retry_while_hung(|| Session::connect_with(&new_selector(slot), Placement::Inspect(index)));
         return session.map(Rc::new).map_err(|cause| build_host_error(slot, &slot.service[index], &cause));
     }
-    let is_wanted =
-        |member: &&MemberHost| member.name.as_deref() == Some(wanted) || has_address(&member.address);
-    let members = connect_to_all(slot, |member| is_wanted(&member));
+    let is_called = |member: &MemberHost, name: &str| {
+        member.name.as_deref() == Some(name) || has_address(&member.address)
+    };
+    let members = connect_to_all(slot, |member| is_called(member, wanted));
+    let name = resolve_host_name(
+        wanted,
+        members.iter().flat_map(|member| member.name.iter().chain(&member.claimed_names)),
+    );
+    let is_wanted = |member: &&MemberHost| is_called(member, &name);
     let what = match members.iter().filter(is_wanted).collect::<Vec<_>>()[..] {
         [member] => return member.session(slot),
         [] => format!("No host that answers has the name or address {wanted}."),

@@ -16,6 +16,7 @@ use strongroom_crypto::Secret;
 use strongroom_managed::layout::EtcdLayout;
 use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
+use strongroom_model::config::is_same_host;
 use strongroom_model::token::Role;
 use strongroom_token::{Access, Member, Token};
 
@@ -102,7 +103,7 @@ impl Create {
             .next("put that section back. `strongroom cluster migrate` then moves the host to the managed etcd."));
         }
         match &self.name {
-            Some(name) if *name != own.name => Err(Failure::new(format!(
+            Some(name) if !is_same_host(name, &own.name) => Err(Failure::new(format!(
                 "This host is a member already, as {}; nothing was changed.",
                 own.name
             ))

@@ -21,6 +21,7 @@ use strongroom_client::cluster::directory::MAX_MEMBERS;
 use strongroom_client::transport::enrolment::join_line::JoinLine;
 use strongroom_crypto::Secret;
 use strongroom_managed::join::{JoinSecret, NamedHost};
+use strongroom_model::config::resolve_host_name;
 use strongroom_token::Token;
 use waiting::{Outcome, WaitingHost};
 
@@ -97,7 +98,8 @@ impl Start {
                 return Err(invalid(format!("repeats the name or the address of {}", host.name)));
             }
         }
-        let name = name_or_hostname(self.name.clone());
+        let name =
+            resolve_host_name(&name_or_hostname(self.name.clone()), self.hosts.iter().map(|host| &host.name));
         self.hosts
             .iter()
             .find(|host| host.name == name)

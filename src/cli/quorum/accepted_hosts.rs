@@ -13,6 +13,7 @@ use std::io::{self, ErrorKind, Write};
 use std::path::PathBuf;
 use strongroom_base::error::printable;
 use strongroom_base::format::{from_hex, hex};
+use strongroom_base::pasted::JoinedWords;
 use strongroom_client::admin::requests::openings::ListOriginalHosts;
 use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_client::transport::tls::PublicKey;
@@ -29,7 +30,8 @@ const ANY_KEY: &str = "*";
 
 /// Parses a host's fingerprint, or its member id, which is the first half of the same hash.
 pub(super) fn parse_host(text: &str) -> Result<Id, &'static str> {
-    let digest = text.strip_prefix("SHA256:").and_then(from_hex).filter(|digest| digest.len() == 32);
+    let text = JoinedWords::new(text, "-:").joined.to_ascii_lowercase();
+    let digest = text.strip_prefix("sha256:").and_then(from_hex).filter(|digest| digest.len() == 32);
     let id = digest
         .and_then(|digest| digest.first_chunk().copied())
         .map(Id)

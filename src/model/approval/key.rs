@@ -9,6 +9,7 @@ use std::str::FromStr;
 use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::{from_hex, hex};
+use strongroom_base::pasted::JoinedWords;
 use strongroom_crypto::derive::hkdf_sha256;
 use strongroom_crypto::{Hash, Secret, ed25519, hpke, x25519};
 
@@ -18,6 +19,7 @@ const CHECKSUM_LENGTH: usize = 4;
 /// The first byte of a key's binary form.
 const KEY_FILE_TAG: u8 = 1;
 const SSH_TAG: u8 = 2;
+const SEVERAL_KEYS: &str = "it has more than one key";
 const DERIVATION_SALT: &[u8] = b"strongroom approver key 1";
 
 /// An approver's public key: that of a key file, or an SSH key. Every value has been validated.
@@ -70,6 +72,26 @@ impl ApproverKey {
             _ => None,
         };
         key.map(ApproverKey).ok_or_else(|| Error::ArgumentsBad.because("an approver's public key is invalid"))
+    }
+
+    /// Finds the one public line in pasted text. The error says why there is no usable key.
+    pub fn from_pasted_text(text: &str) -> std::result::Result<ApproverKey, &'static str> {
+        let words = JoinedWords::new(text, "-+/");
+        let own = words.hex_after(PUBLIC_KEY_PREFIX, 2 * (64 + CHECKSUM_LENGTH));
+        let own = own.map(|digits| format!("{PUBLIC_KEY_PREFIX}{}", digits.unwrap_or_default()).parse().ok());
+        // A damaged key counts too: otherwise a reply would yield the key that it quotes.
+        let mut found = own.chain(SshKey::find_all(&words).map(|key| Some(ApproverKey(Kind::Ssh(key?)))));
+        match found.next().flatten() {
+            Some(key) if found.all(|other| other.as_ref() == Some(&key)) => Ok(key),
+            Some(_) => Err(SEVERAL_KEYS),
+            None if text.trim().is_empty() => Err("it is empty"),
+            None => {
+                let starts = [PUBLIC_KEY_PREFIX, "sk-ssh-", "sk-ecdsa-", "ssh-", "ecdsa-"]
+                    .map(|prefix| text.find(prefix));
+                let line = &text[starts.into_iter().flatten().min().unwrap_or_default()..];
+                line.parse::<ApproverKey>().and(Err(SEVERAL_KEYS))
+            }
+        }
     }
 
     /// Returns the stored form: 1 and the Ed25519 and X25519 keys, or 2 and an SSH key in its wire encoding.

@@ -1,10 +1,12 @@
 //! An approver's key file: the seed of the private keys, encrypted under a passphrase. docs/file-format.md specifies it.
 
 use super::{ApproverKey, ApproverSecret};
+use crate::config::passphrase_spellings;
 use std::fmt::{self, Display};
 use std::ops::RangeInclusive;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::{from_hex, hex};
+use strongroom_base::pasted::JoinedWords;
 use strongroom_crypto::aes::GcmKey;
 use strongroom_crypto::{Secret, argon2id, random};
 
@@ -54,6 +56,14 @@ impl ApproverKeyFile {
 
     /// Fails with `PinIncorrect` if the passphrase is wrong, or the file was altered.
     pub fn decrypt(&self, passphrase: &[u8]) -> Result<ApproverSecret> {
+        let mut attempts =
+            passphrase_spellings(passphrase).into_iter().map(|spelling| self.decrypt_exactly(&spelling));
+        attempts
+            .find(|attempt| !matches!(attempt, Err(Error::PinIncorrect)))
+            .unwrap_or(Err(Error::PinIncorrect))
+    }
+
+    fn decrypt_exactly(&self, passphrase: &[u8]) -> Result<ApproverSecret> {
         let mut seed = Secret::zeroed(ApproverSecret::SEED_LENGTH);
         self.derive_key(passphrase)?
             .open(&IV, self.format_header().as_bytes(), TAG_LENGTH, &self.encrypted_seed, &mut seed)
@@ -79,29 +89,32 @@ impl ApproverKeyFile {
 
     /// The error says why the text is not a usable key file.
     pub fn parse(text: &str) -> std::result::Result<ApproverKeyFile, &'static str> {
-        let lines: Vec<&str> = text.trim().lines().map(str::trim).collect();
-        match lines.first().and_then(|line| line.strip_prefix(HEADER_PREFIX)) {
-            Some(VERSION) => ApproverKeyFile::from_lines(&lines[1..]).ok_or("it is incomplete or damaged"),
-            Some(_) => Err("it has a format that only a newer version of Strongroom can read"),
-            None => Err("it is not an approver's key file"),
+        let rest = text.trim_start().strip_prefix(HEADER_PREFIX).ok_or("it is not an approver's key file")?;
+        let (version, fields) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
+        if version != VERSION && version.parse::<u32>().is_ok() {
+            return Err("it has a format that only a newer version of Strongroom can read");
         }
+        let file = ApproverKeyFile::from_fields(&JoinedWords::new(fields, "-:=").joined);
+        file.filter(|_| version == VERSION).ok_or("it is incomplete or damaged")
     }
 
-    fn from_lines(lines: &[&str]) -> Option<ApproverKeyFile> {
-        let [public, kdf, seed] = lines else { return None };
-        let (memory_kib, rest) = kdf.strip_prefix("kdf: argon2id m=")?.split_once(" t=")?;
-        let (passes, salt) = rest.split_once(" salt=")?;
+    /// Parses what follows the first line, without its white space.
+    fn from_fields(fields: &str) -> Option<ApproverKeyFile> {
+        let (public, rest) = fields.strip_prefix("public:")?.split_once("kdf:argon2idm=")?;
+        let (memory_kib, rest) = rest.split_once("t=")?;
+        let (passes, rest) = rest.split_once("salt=")?;
+        let (salt, seed) = rest.split_once("seed:")?;
         let cost = PassphraseCost {
             memory_kib: memory_kib.parse().ok().filter(|kib| PassphraseCost::MEMORY_KIB.contains(kib))?,
             passes: passes.parse().ok().filter(|passes| PassphraseCost::PASSES.contains(passes))?,
         };
-        let public: ApproverKey = public.strip_prefix("public: ")?.parse().ok()?;
+        let public: ApproverKey = public.parse().ok()?;
         public.encryption_key()?;
         Some(ApproverKeyFile {
             public,
             cost,
             salt: from_hex(salt)?.try_into().ok()?,
-            encrypted_seed: from_hex(seed.strip_prefix("seed: ")?)?.try_into().ok()?,
+            encrypted_seed: from_hex(seed)?.try_into().ok()?,
         })
     }
 

@@ -2,10 +2,11 @@
 //! PROTOCOL.sshsig). The command unpacks the signature's envelope, so the token gets only the raw signature.
 
 use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use std::fmt::{self, Display};
 use std::str::FromStr;
 use strongroom_base::error::Result;
+use strongroom_base::pasted::JoinedWords;
 use strongroom_crypto::{Curve, Hash, RsaPublic, ec, ed25519, rsa};
 
 /// The namespace of approvals, for `ssh-keygen -n`. A signature that was made for another purpose approves nothing.
@@ -51,6 +52,26 @@ impl SshKey {
             _ => return Err(DAMAGED),
         };
         Ok(SshKey { blob: blob.to_vec(), algorithm, material })
+    }
+
+    /// Finds the keys in pasted text. An item is `None` if that key is damaged or not supported.
+    pub(super) fn find_all(words: &JoinedWords) -> impl Iterator<Item = Option<SshKey>> {
+        /// Every key begins with the length of its algorithm's name.
+        const BASE64_START: &str = "AAAA";
+        const MAX_BASE64_LENGTH: usize = 4096;
+        // The names of FIDO2 keys and of certificates end in `@openssh.com`.
+        let names = ["ssh-ed25519", "ssh-rsa", "ssh-dss", "opensshcom"]
+            .into_iter()
+            .chain(ECDSA.iter().map(|row| row.0));
+        let starts =
+            names.flat_map(|name| words.joined.match_indices(name)).map(|(at, name)| (at + name.len(), name));
+        starts.filter(|(start, _)| words.joined[*start..].starts_with(BASE64_START)).map(|(start, name)| {
+            // There is no checksum, so the comment on the same line must not complete a truncated key.
+            let mut readings =
+                words.wrapped_readings(start).take_while(|text| text.len() <= MAX_BASE64_LENGTH);
+            let key = readings.find_map(|text| SshKey::from_blob(&STANDARD_NO_PAD.decode(text).ok()?).ok());
+            key.filter(|key| key.algorithm == name)
+        })
     }
 
     pub(super) fn blob(&self) -> &[u8] {

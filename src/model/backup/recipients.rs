@@ -8,7 +8,9 @@ use std::fmt::Display;
 use std::str::FromStr;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::{from_hex, hex};
+use strongroom_base::pasted::{JoinedWords, decode_pasted_bytes};
 use strongroom_crypto::{Hash, Secret, hpke};
+use zeroize::{Zeroize, Zeroizing};
 
 const PUBLIC_KEY_PREFIX: &str = "strongroom-recovery-";
 const PRIVATE_KEY_PREFIX: &str = "strongroom-recovery-secret-";
@@ -33,8 +35,18 @@ fn encode_key(prefix: &str, key: &[u8]) -> String {
     format!("{prefix}{}{}", hex(key), hex(&Hash::Sha256.digest(key)[..KEY_CHECKSUM_LENGTH]))
 }
 
-fn decode_key(prefix: &str, text: &str) -> Option<Secret> {
-    let bytes = Secret::from(from_hex(text.trim().strip_prefix(prefix)?)?);
+/// Finds the keys with this prefix in pasted text. An item is `None` if that key is incomplete or mistyped.
+fn find_keys(prefix: &str, text: &str) -> Vec<Option<Secret>> {
+    let mut words = JoinedWords::new(text, "-");
+    let mut keys: Vec<_> =
+        words.hex_after(prefix, 2 * (32 + KEY_CHECKSUM_LENGTH)).map(|digits| decode_key(digits?)).collect();
+    words.joined.zeroize();
+    keys.dedup();
+    keys
+}
+
+fn decode_key(digits: &str) -> Option<Secret> {
+    let bytes = Secret::from(from_hex(digits)?);
     let (key, check) = bytes.split_at_checked(32)?;
     (check == &Hash::Sha256.digest(key)[..KEY_CHECKSUM_LENGTH]).then(|| key.into())
 }
@@ -45,11 +57,14 @@ impl Display for RecoveryKey {
     }
 }
 
-/// Fails with `ArgumentsBad` if the text is not a recovery public key, or has a bad checksum.
+/// Fails with `ArgumentsBad` if the text does not have exactly one intact recovery public key.
 impl FromStr for RecoveryKey {
     type Err = Error;
     fn from_str(text: &str) -> Result<RecoveryKey> {
-        let key = decode_key(PUBLIC_KEY_PREFIX, text).and_then(|key| key[..].try_into().ok());
+        let key = match &find_keys(PUBLIC_KEY_PREFIX, text)[..] {
+            [Some(key)] if !text.contains(PRIVATE_KEY_PREFIX) => key[..].try_into().ok(),
+            _ => None,
+        };
         key.map(RecoveryKey).ok_or_else(|| {
             Error::ArgumentsBad
                 .because("a recovery public key must be strongroom-recovery- followed by 72 hex digits")
@@ -98,14 +113,19 @@ pub enum BackupSecret {
 impl BackupSecret {
     /// Parses a recovery key file, ignoring comment lines. Fails with `ArgumentsBad` if it contains no key.
     pub fn from_key_file(text: &[u8]) -> Result<BackupSecret> {
-        let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.starts_with(b"#"));
-        let mut keys =
-            lines.filter_map(|line| decode_key(PRIVATE_KEY_PREFIX, std::str::from_utf8(line).ok()?));
-        keys.next().map(BackupSecret::Recovery).ok_or_else(|| {
-            Error::ArgumentsBad.because(
+        let text = Zeroizing::new(decode_pasted_bytes(text));
+        let lines: Vec<_> =
+            text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with('#')).collect();
+        find_keys(PRIVATE_KEY_PREFIX, &Zeroizing::new(lines.join("\n")))
+            .into_iter()
+            .flatten()
+            .next()
+            .map(BackupSecret::Recovery)
+            .ok_or_else(|| {
+                Error::ArgumentsBad.because(
                 "no recovery key in that file: expected a line that starts with strongroom-recovery-secret-",
             )
-        })
+            })
     }
 }
 

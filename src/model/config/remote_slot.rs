@@ -25,6 +25,11 @@ impl Address {
         is_right.then(|| Address::Tls(text.to_owned()))
     }
 
+    /// Like [`Address::tls`], for a command's argument, which may have been copied from the configuration.
+    pub fn from_typed(text: &str) -> Option<Address> {
+        Address::tls(text.trim()).or_else(|| Address::tls(text.trim().strip_prefix("tls:")?))
+    }
+
     /// Returns `HOST:PORT`, or `None` for a Unix socket.
     pub fn host(&self) -> Option<&str> {
         match self {

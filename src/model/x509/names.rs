@@ -299,6 +299,8 @@ pub fn validate_host(text: &str) -> Result<String, String> {
     let is_part = |part: &str| {
         !part.is_empty() && part.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_'))
     };
+    // A name in a certificate has no final dot.
+    let text = text.trim().strip_suffix('.').unwrap_or(text.trim());
     let plain = text.strip_prefix("*.").unwrap_or(text);
     if text.is_ascii() && (plain.split('.').all(is_part) || IpAddr::from_str(text).is_ok()) {
         Ok(text.to_owned())

@@ -16,6 +16,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::aes::GcmKey;
 use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{Secret, random};
+use strongroom_model::config::passphrase_spellings;
 use strongroom_model::config::{SealConfig, SlotConfig};
 
 const KEY_SLOT_FORMAT_VERSION: u8 = 2;
@@ -252,7 +253,10 @@ impl SlotSnapshot {
     /// opens. An error on one slot, such as Argon2id running out of memory, does not stop the search.
     fn try_unwrap_file_key(&self, provider: SealProvider, token: Id) -> Result<Option<(Secret, KeySlotRow)>> {
         let mut failed = None;
-        let materials = std::iter::once(&self.material).chain(&self.undecoded);
+        let is_passphrase = provider == SealProvider::Passphrase;
+        let spellings = if is_passphrase { passphrase_spellings(&self.material) } else { Vec::new() };
+        let materials =
+            std::iter::once(&self.material).chain(&self.undecoded).chain(spellings.iter().skip(1));
         for (material, row) in materials.flat_map(|material| self.rows.iter().map(move |row| (material, row)))
         {
             let Some(fields) = row.fields().filter(|fields| fields.provider == provider) else { continue };

@@ -10,8 +10,10 @@ use strongroom_server::tcp::Families;
 use strongroom_token::PendingJoin;
 
 pub(crate) fn parse_advertised_address(text: &str) -> Result<Address, String> {
-    let is_wildcard = text.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified());
-    Address::tls(text).filter(|_| !is_wildcard).ok_or_else(|| {
+    let is_wildcard = |address: &Address| {
+        address.to_string().parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified())
+    };
+    Address::from_typed(text).filter(|address| !is_wildcard(address)).ok_or_else(|| {
         "expected the name or IP address at which other machines reach this host, and a port, such as \
          hsm-a.example.com:9466 or 192.0.2.1:9466"
             .into()

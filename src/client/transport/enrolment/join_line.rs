@@ -1,9 +1,10 @@
 //! The line that `strongroom cluster invite` prints and `strongroom cluster join` reads. It is defined here because
 //! `enroll` must recognise it, and because it is extracted from pasted text in the same way as an enrolment line.
 
-use super::line_parser::{JoinedWords, parse_enrolment_line, parse_trust_line};
+use super::line_parser::{parse_enrolment_line, parse_trust_line, split_into_words};
 use std::fmt;
 use strongroom_base::format::{from_hex, hex};
+use strongroom_base::pasted::JoinedWords;
 use strongroom_base::problem::Problem;
 use strongroom_crypto::{Hash, Secret, derive};
 use strongroom_model::config::Address;
@@ -74,7 +75,7 @@ impl JoinLine {
 
     /// Extracts the line from pasted text, in which it may be wrapped, quoted, or surrounded by other text.
     pub fn parse(text: &str) -> Result<JoinLine, Problem> {
-        let words = JoinedWords::from_text(text);
+        let words = split_into_words(text);
         let mut lines = JoinLine::find_all(&words);
         if lines.len() > 1 {
             return Err(Problem::usage("This text has several join lines; nothing was changed.")

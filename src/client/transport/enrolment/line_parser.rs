@@ -1,9 +1,5 @@
 //! Extracts an enrolment invitation, or a line for `--trust`, from text that a user has pasted. Each is
 //! normally a single line.
-//!
-//! Pasted lines may be wrapped or quoted. The text is therefore split into words at every character that cannot occur
-//! in a valid line: spaces, line breaks, quotes, the `>` of quoted email, and shell continuation characters.
-//! Consecutive words are then joined to reconstruct the line.
 
 use super::checksum::{self, ChecksumVerdict};
 use super::join_line::JoinLine;
@@ -15,6 +11,7 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use std::net::SocketAddr;
 use std::ops::Range;
+use strongroom_base::pasted::JoinedWords;
 use strongroom_base::problem::Problem;
 use strongroom_model::Id;
 use strongroom_model::config::{Address, MAX_HOSTS};
@@ -34,75 +31,51 @@ fn is_base64(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '-' || c == '_'
 }
 
-/// Pasted text with whitespace, quotes and other separators removed, plus the original word boundaries. It contains
-/// only ASCII.
-pub(super) struct JoinedWords {
-    pub(super) joined: String,
-    /// Where each word starts in `joined`, in ascending order.
-    starts: Vec<usize>,
+/// Splits pasted text into the words of which the lines from a host consist.
+pub(super) fn split_into_words(text: &str) -> JoinedWords {
+    JoinedWords::new(text, "-_.:,/[]%")
 }
 
-impl JoinedWords {
-    pub(super) fn from_text(text: &str) -> JoinedWords {
-        let mut words = JoinedWords { joined: String::new(), starts: Vec::new() };
-        for word in text.split(|c| !is_base64(c) && !".:,/[]%".contains(c)).filter(|word| !word.is_empty()) {
-            words.starts.push(words.joined.len());
-            words.joined += word;
+/// Returns the `/SLOT/SECRET` suffix of an enrolment line, if one begins at `start`.
+fn slot_and_secret_at(words: &JoinedWords, start: usize) -> Option<&str> {
+    let (slot, _) = words.joined[start + 1..].split_once('/')?;
+    slot.parse::<u32>().ok()?;
+    let secret = start + slot.len() + 2;
+    words
+        .digits_at(secret, SECRET_BASE64_LENGTH, is_base64)
+        .map(|_| &words.joined[start..secret + SECRET_BASE64_LENGTH])
+}
+
+/// Joins the words that begin at `starts` into an address list. A comma is inserted between adjacent addresses,
+/// because some shells split arguments at commas.
+fn join_address_list(words: &JoinedWords, starts: &[usize], end: usize) -> String {
+    let mut list = String::new();
+    for (index, start) in starts.iter().enumerate() {
+        let word = &words.joined[*start..starts.get(index + 1).copied().unwrap_or(end)];
+        if list.rsplit(',').next().is_some_and(is_host_and_port)
+            && word.split(',').next().is_some_and(is_host_and_port)
+        {
+            list.push(',');
         }
-        words
+        list += word;
     }
+    list
+}
 
-    fn is_word_start(&self, position: usize) -> bool {
-        self.starts.binary_search(&position).is_ok()
-    }
-
-    /// Returns the `length` base64 characters at `start`. Returns `None` if there are fewer, or if further base64
-    /// characters follow in the same word.
-    fn base64_at(&self, start: usize, length: usize) -> Option<&str> {
-        let text = self.joined.get(start..start + length).filter(|text| text.chars().all(is_base64))?;
-        let end = start + length;
-        (self.is_word_start(end) || !self.joined[end..].starts_with(is_base64)).then_some(text)
-    }
-
-    /// Returns the `/SLOT/SECRET` suffix of an enrolment line, if one begins at `start`.
-    fn slot_and_secret_at(&self, start: usize) -> Option<&str> {
-        let (slot, _) = self.joined[start + 1..].split_once('/')?;
-        slot.parse::<u32>().ok()?;
-        let secret = start + slot.len() + 2;
-        self.base64_at(secret, SECRET_BASE64_LENGTH)
-            .map(|_| &self.joined[start..secret + SECRET_BASE64_LENGTH])
-    }
-
-    /// Joins the words that begin at `starts` into an address list. A comma is inserted between adjacent addresses,
-    /// because some shells split arguments at commas.
-    fn join_address_list(&self, starts: &[usize], end: usize) -> String {
-        let mut list = String::new();
-        for (index, start) in starts.iter().enumerate() {
-            let word = &self.joined[*start..starts.get(index + 1).copied().unwrap_or(end)];
-            if list.rsplit(',').next().is_some_and(is_host_and_port)
-                && word.split(',').next().is_some_and(is_host_and_port)
-            {
-                list.push(',');
-            }
-            list += word;
-        }
-        list
-    }
-
-    /// Returns every possible reading of an invitation that ends in `tail` (its `/SLOT/SECRET` suffix), shortest first.
-    /// The readings differ in where the address list starts. Each is paired with the text that precedes it.
-    fn parse_invitation_candidates(&self, end: usize, tail: &str) -> Vec<(&str, Invitation)> {
-        let starts = &self.starts[..self.starts.partition_point(|start| *start < end)];
-        let firsts = (0..starts.len()).rev().take(MAX_WORDS_IN_ADDRESS_LIST);
-        let reading = |first: usize| {
-            let invitation = Invitation::parse(&(self.join_address_list(&starts[first..], end) + tail))?;
-            Some((&self.joined[..starts[first]], invitation))
-        };
-        firsts
-            .take_while(|first| end - starts[*first] <= MAX_ADDRESS_LIST_BYTES)
-            .filter_map(reading)
-            .collect()
-    }
+/// Returns every possible reading of an invitation that ends in `tail` (its `/SLOT/SECRET` suffix), shortest first.
+/// The readings differ in where the address list starts. Each is paired with the text that precedes it.
+fn parse_invitation_candidates<'a>(
+    words: &'a JoinedWords,
+    end: usize,
+    tail: &str,
+) -> Vec<(&'a str, Invitation)> {
+    let starts = &words.starts[..words.starts.partition_point(|start| *start < end)];
+    let firsts = (0..starts.len()).rev().take(MAX_WORDS_IN_ADDRESS_LIST);
+    let reading = |first: usize| {
+        let invitation = Invitation::parse(&(join_address_list(words, &starts[first..], end) + tail))?;
+        Some((&words.joined[..starts[first]], invitation))
+    };
+    firsts.take_while(|first| end - starts[*first] <= MAX_ADDRESS_LIST_BYTES).filter_map(reading).collect()
 }
 
 /// Returns whether `text` has the form `HOST:PORT`. A time of day such as `12:30` and a command-line option do not
@@ -156,14 +129,14 @@ fn choose_invitation_candidate(mut candidates: Vec<(&str, Invitation)>) -> Optio
 }
 
 pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Problem> {
-    let words = JoinedWords::from_text(text);
+    let words = split_into_words(text);
     let tails = words
         .joined
         .match_indices('/')
-        .filter_map(|(start, _)| Some((start, words.slot_and_secret_at(start)?)));
+        .filter_map(|(start, _)| Some((start, slot_and_secret_at(&words, start)?)));
     let mut lines: Vec<EnrolmentLine> = tails
         .filter_map(|(start, tail)| {
-            choose_invitation_candidate(words.parse_invitation_candidates(start, tail))
+            choose_invitation_candidate(parse_invitation_candidates(&words, start, tail))
         })
         .collect();
     let Some(last) = lines.pop() else {
@@ -209,7 +182,7 @@ fn build_checksum_error(command: &str) -> Problem {
 
 /// Extracts a [`TrustLine`] from pasted text. Also accepts the form `keys:KEY,KEY`, without a checksum.
 pub fn parse_trust_line(text: &str) -> Result<TrustLine, Problem> {
-    let words = JoinedWords::from_text(text);
+    let words = split_into_words(text);
     let (mut found, mut previous_line) = (Vec::new(), 0);
     let mut failure =
         Problem::usage("This line is not from `strongroom serve host-key`, or it was truncated.")
@@ -253,7 +226,7 @@ fn parse_trust_prefix(words: &JoinedWords, range: Range<usize>, keys: Vec<Public
     let list_end = list_start + list.len();
     let inner = words.starts.iter().copied().filter(|start| (list_start + 1..list_end).contains(start));
     let restored =
-        words.join_address_list(&[list_start].into_iter().chain(inner).collect::<Vec<_>>(), list_end);
+        join_address_list(words, &[list_start].into_iter().chain(inner).collect::<Vec<_>>(), list_end);
     let hosts = TrustedHosts { number: number.parse().ok()?, keys };
     [list, &restored].into_iter().find_map(|list| {
         let prefix = format!("token:{token}/{number}/{list}");
@@ -271,7 +244,7 @@ fn parse_host_keys_at(words: &JoinedWords, mut position: usize) -> Result<Option
     let mut keys = Vec::new();
     loop {
         let decoded = words
-            .base64_at(position, KEY_BASE64_LENGTH)
+            .digits_at(position, KEY_BASE64_LENGTH, is_base64)
             .and_then(|key| BASE64_URL_SAFE_NO_PAD.decode(key).ok());
         let Some(key) = decoded.and_then(|key| PublicKey::try_from(key).ok()) else { break };
         keys.push(key);
@@ -293,6 +266,6 @@ fn parse_host_keys_at(words: &JoinedWords, mut position: usize) -> Result<Option
 
 /// Returns whether the word at `start` is exactly one base64-encoded public key.
 fn is_encoded_key_at(words: &JoinedWords, start: usize) -> bool {
-    words.base64_at(start, KEY_BASE64_LENGTH).is_some()
+    words.digits_at(start, KEY_BASE64_LENGTH, is_base64).is_some()
         && !(start + 1..start + KEY_BASE64_LENGTH).any(|at| words.is_word_start(at))
 }

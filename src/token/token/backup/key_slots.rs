@@ -11,6 +11,7 @@ use strongroom_model::backup::{
     build_damaged_file_error, parse_id,
 };
 use strongroom_model::config::KdfCost;
+use strongroom_model::config::passphrase_spellings;
 
 const BACKUP_KEY_WRAP_CONTEXT: &[u8] = b"strongroom backup key";
 /// Limits on the Argon2id work that an untrusted header can cause. A higher configured cost is capped at these limits.
@@ -22,7 +23,16 @@ const MAX_KDF_PASSES: u32 = 16;
 pub(super) fn unlock(backup: BackupFile, secrets: &BackupSecret) -> Result<(BackupHeader, StreamDecryptor)> {
     let token = parse_id(&backup.header.token)
         .ok_or_else(|| build_damaged_file_error(&backup.path, "the backup's header is damaged"))?;
-    let opened = backup.header.recipients.iter().map(|slot| unwrap_backup_key(slot, secrets, token));
+    let candidates = match secrets {
+        BackupSecret::Passphrase(given) => {
+            passphrase_spellings(given).into_iter().map(BackupSecret::Passphrase).collect()
+        }
+        BackupSecret::Recovery(_) => vec![secrets.clone()],
+    };
+    let slots = &backup.header.recipients;
+    let opened = candidates
+        .iter()
+        .flat_map(|secret| slots.iter().map(move |slot| unwrap_backup_key(slot, secret, token)));
     let Some(key) = opened.filter_map(Result::transpose).next().transpose()? else {
         let path = backup.path.clone();
         let what = match (backup.is_intact(), secrets) {
