@@ -23,7 +23,7 @@ impl Execute<LogOutUser> for Host<'_> {
     fn execute(&mut self, request: LogOutUser) -> CommandResult {
         let (server, token, name) = (self.require_service()?.server, self.token, &request.name);
         if token.user(name)?.is_none() {
-            return Ok(report_unknown_user(name));
+            return report_unknown_user(name);
         }
         let count = server
             .log_out_of_slot(token.config().id, name)
@@ -43,11 +43,13 @@ pub fn build_unstored_logout_error(code: &str) -> Failure {
         .next(advice)
 }
 
-pub fn report_unknown_user(name: &str) -> Output {
-    Output::message(
-        format!("There is no user {name}, so nobody was logged out."),
-        json!({ "username": name, "logins": 0 }),
-    )
+/// Fails unless the name is empty, with which the package's scripts test whether the service knows this request.
+pub fn report_unknown_user(name: &str) -> CommandResult {
+    let sentence = format!("There is no user {name}, so nobody was logged out.");
+    match name.is_empty() {
+        true => Ok(Output::message(sentence, json!({ "username": name, "logins": 0 }))),
+        false => Err(Failure::new(sentence).next("run `strongroom user list` to see the users.")),
+    }
 }
 
 /// Waits until a logout has reached idle programs and the other members, and describes it. `count` is the number of logins

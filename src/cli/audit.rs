@@ -155,9 +155,12 @@ fn parse_time(text: &str) -> Result<String, Failure> {
     let ago = |text: &str| now.checked_sub(humantime::parse_duration(text).ok()?);
     // The time of day, or its seconds, may be left out.
     let absolute = || {
-        let without_zone = trimmed.trim_end_matches('Z');
-        let forms = [trimmed.to_owned(), format!("{without_zone}:00"), format!("{trimmed}T00:00:00")];
-        forms.iter().find_map(|form| humantime::parse_rfc3339_weak(form).ok())
+        let (local, offset) = split_utc_offset(trimmed)?;
+        let forms =
+            [local.to_owned(), format!("{}:00", local.trim_end_matches('Z')), format!("{local}T00:00:00")];
+        let time = forms.iter().find_map(|form| humantime::parse_rfc3339_weak(form).ok())?;
+        let shift = Duration::from_secs(offset.unsigned_abs());
+        if offset < 0 { time.checked_add(shift) } else { time.checked_sub(shift) }
     };
     let moment = match trimmed.to_ascii_lowercase().as_str() {
         "now" => Some(now),
@@ -171,4 +174,34 @@ fn parse_time(text: &str) -> Result<String, Failure> {
              twelve hours ago."
         ))
     })
+}
+
+/// Splits a time from its offset (`+02:00`, `+0200` or `+02`), which is returned in seconds east of UTC.
+fn split_utc_offset(text: &str) -> Option<(&str, i64)> {
+    let Some(at) = text.rfind(['+', '-']).filter(|at| *at > "YYYY-MM-DD".len()) else {
+        return Some((text, 0));
+    };
+    let (local, zone) = text.split_at(at);
+    let digits = zone[1..].replacen(':', "", 1);
+    let number: i64 = format!("{digits:0<4}").parse().ok()?;
+    let (hours, minutes) = (number / 100, number % 100);
+    let sign = if zone.starts_with('-') { -1 } else { 1 };
+    (matches!(digits.len(), 2 | 4) && hours < 24 && minutes < 60 && !local.contains(['+', 'Z']))
+        .then(|| (local.trim_end(), sign * (hours * 60 + minutes) * 60))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn utc_offset_is_applied() {
+        for text in
+            ["2026-11-28T09:00:00.0+09:00", "2026-11-27 18:30 -0530", "2026-11-28T01:00:00+01", "2026-11-28"]
+        {
+            assert!(parse_time(text).is_ok_and(|time| time.starts_with("2026-11-28T00:00:00")), "{text}");
+        }
+        assert!(parse_time("2026-11-28T09:00:00.0+9").is_err());
+        assert!(parse_time("1970-01-01T00:00:00+01").is_ok() && parse_time("9999-12-31T23:59:59-01").is_ok());
+    }
 }

@@ -181,6 +181,15 @@ const IGNORED_OPTION_RULES: &[IgnoredOptionRule] = &[
     },
     IgnoredOptionRule {
         commands: &["backup restore"],
+        options: &["--force"],
+        applies: |line| {
+            line.has_argument("--merge")
+                && !["--only-user", "--only-key", "--only-version"].iter().any(|only| line.has_argument(only))
+        },
+        reason: "a merge keeps newer records; to replace one, name it with --only-user or --only-key",
+    },
+    IgnoredOptionRule {
+        commands: &["backup restore"],
         options: &["--with-unknown"],
         applies: |line| !line.has_argument("--merge"),
         reason: "it applies only with --merge",

@@ -21,5 +21,6 @@ mod systemd_units;
 mod terminal;
 mod transcripts;
 mod typed_text;
+mod wrong_successes;
 
 pkcs11_tests::isolate_modules!();

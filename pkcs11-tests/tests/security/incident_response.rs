@@ -331,7 +331,7 @@ fn each_client_login_is_audited_immediately() {
     site.host.run_serve_command(&["logout", "user"]);
     let socket = site.config.with_file_name(&site.host.address).display().to_string();
     let typo = strongroom(&site.config, &["serve", "logout", "usre", "--socket", &socket]).output();
-    assert_contains(&String::from_utf8_lossy(&typo.expect("strongroom").stdout), "There is no user usre");
+    assert_contains(&String::from_utf8_lossy(&typo.expect("strongroom").stderr), "There is no user usre");
     site.host.kill();
 
     let summary = |entry: &Value| {

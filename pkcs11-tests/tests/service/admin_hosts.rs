@@ -159,7 +159,10 @@ fn officer_acts_only_on_their_own_token_of_a_shared_service() {
         json!({ "username": "user", "logins": 1 })
     );
     assert_eq!([0, 1].map(|index| is_logged_in(&modules[index], sessions[index])), [false, true]);
-    assert_contains(&token.desk.run(&["serve", "logout", "absent"]), "There is no user absent");
+    assert_contains(
+        &token.desk.run_expecting_failure(&["serve", "logout", "absent"]),
+        "There is no user absent",
+    );
 
     assert_contains(&token.desk.run_expecting_failure(&["serve", "drain"]), "several tokens");
     assert_eq!(token.host.run_serve_command(&["status"])["draining"], false);

@@ -534,7 +534,7 @@ fn officer_can_force_a_logout() {
     };
     let clients = serve(&program, &["status"])["data"]["clients"].clone();
     assert_eq!(clients[0]["users"], "user");
-    assert_eq!(serve(&program, &["logout", "nobody"])["data"]["logins"], 0);
+    assert_eq!(serve(&program, &["logout", "so"])["data"]["logins"], 0);
     assert_eq!(serve(&program, &["logout", "user"])["data"]["logins"], 1);
     assert_eq!(program.mac(session), Err(CKR_USER_NOT_LOGGED_IN));
     assert_eq!(program.session_state(session), CKS_RW_PUBLIC_SESSION);

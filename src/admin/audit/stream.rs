@@ -8,6 +8,7 @@ use strongroom_base::error::Error;
 use strongroom_client::admin::requests::audit::{
     AuditSelection, ExportAuditLog, ExportedEntries, FollowAuditLog, ListAuditEntries,
 };
+use strongroom_model::Id;
 use strongroom_model::audit::AuditEntry;
 use strongroom_token::{Access, AuditFilter, AuditUserFilter};
 
@@ -21,10 +22,11 @@ impl Execute<ListAuditEntries> for Host<'_> {
     fn execute(&mut self, request: ListAuditEntries) -> Result<(), Failure> {
         let filter = build_filter(self, request.selection)?;
         let (mut stream, mut namesakes) = (EntryStream::new(self), BTreeSet::new());
-        let mut newest = VecDeque::new();
+        let (mut newest, mut has_match) = (VecDeque::new(), false);
         let read = stream.send_selected(1..=u64::MAX, |entry| {
             namesakes.extend(filter.user.as_ref().and_then(|named| find_namesake(named, entry)));
             let is_match = filter.matches(entry);
+            has_match |= is_match;
             let Some(last) = request.last.filter(|_| is_match) else { return is_match };
             // Only the numbers are kept, and the entries are read again afterwards.
             newest.push_back(entry.sequence);
@@ -37,6 +39,12 @@ impl Execute<ListAuditEntries> for Host<'_> {
             stream.send_selected(*first..=*last, |entry| filter.matches(entry))?;
         }
         read?;
+        if !has_match && let Some(user) = filter.user.as_ref().filter(|user| user.ids.is_empty()) {
+            self.notice(format!("Neither the token nor its audit log has a user {}.", user.name));
+        }
+        if !has_match && filter.object.as_ref().is_some_and(|id| Id::parse(id.as_bytes()).is_none()) {
+            self.notice("--object takes the ID that `strongroom key info` shows, not a label.".into());
+        }
         let name = filter.user.map(|named| named.name).unwrap_or_default();
         for id in namesakes {
             self.notice(format!(
@@ -65,6 +73,7 @@ impl Execute<FollowAuditLog> for Host<'_> {
 
 impl Execute<ExportAuditLog> for Host<'_> {
     fn execute(&mut self, request: ExportAuditLog) -> Result<ExportedEntries, Failure> {
+        check_export_start(self, request.from)?;
         // The export ends at its checkpoint, because entries that are recorded meanwhile are not signed.
         let (end, token) = (sign_log(self)?, self.token);
         let find_start = || token.audit_log_range().map(|log| *log.start()).map_err(build_read_error);
@@ -84,6 +93,19 @@ impl Execute<ExportAuditLog> for Host<'_> {
         }
         Ok(sent)
     }
+}
+
+/// Fails if the log does not reach the entry before `from`, and warns if entries from there on were pruned.
+fn check_export_start(host: &Host<'_>, from: u64) -> Result<(), Failure> {
+    let (first, last) = host.token.audit_log_range().map_err(build_read_error)?.into_inner();
+    if from > last.saturating_add(1) {
+        return Err(Failure::new(format!("The audit log ends with entry {last}, before entry {from}; nothing was exported."))
+.because("if an earlier export has later entries, it is another host's, or this token was rolled back or replaced")
+.next("keep the earlier exports, and export this log without --from."));
+    } else if (2..first).contains(&from) {
+        host.notice(format!("Warning: the entries before {first} were pruned, so the export begins there."));
+    }
+    Ok(())
 }
 
 /// Appends a checkpoint if the token's file can be written. Returns the sequence number of the last entry.

@@ -53,9 +53,10 @@ enum Subcommand {
 
 #[derive(clap::Args)]
 pub(crate) struct Prune {
-    /// Remove backups that are older than this, in days.
-    #[arg(long, default_value_t = DEFAULT_KEEP_DAYS, value_parser = build_keep_days_parser())]
-    keep_days: u32,
+    #[arg(long, value_parser = build_keep_days_parser(), help = format!(
+        "Remove backups that are older than this, in days [default: {DEFAULT_KEEP_DAYS}, or the schedule's if that is more]"
+    ))]
+    keep_days: Option<u32>,
     /// The folder [default: the schedule's, or `backups` beside the token's file].
     #[arg(long)]
     folder: Option<PathBuf>,
@@ -79,7 +80,12 @@ impl Run for ScheduleArgs {
             Some(Subcommand::Show) => show_schedule(context),
             Some(Subcommand::Off) => {
                 let officer = context.log_in_officer(false)?;
-                context.require_ready_token()?.set_backup_schedule(officer.access(), None)?;
+                let token = context.require_ready_token()?;
+                let had_none = matches!(token.backup_schedule(), Ok(None));
+                token.set_backup_schedule(officer.access(), None)?;
+                if had_none {
+                    return Ok(Output::message("No backups were scheduled.", json!({ "scheduled": false })));
+                }
                 Ok(Output::message(
                     format!(
                         "The backup schedule was removed. Stop the timer: `systemctl disable --now {UNIT_NAME}.timer`."
@@ -227,7 +233,18 @@ impl Run for Prune {
         let officer = context.log_in_officer(false)?;
         let token = context.require_ready_token()?;
         let folder = backup_directory(token, self.folder.as_deref());
-        let pruned = token.prune_backups(officer.access(), &folder, self.keep_days, SystemTime::now());
+        if self.folder.is_some() && matches!(folder.try_exists(), Ok(false)) {
+            return Err(Failure::new(format!(
+                "There is no directory {}; nothing was removed.",
+                folder.display()
+            ))
+            .next("correct --folder, or omit it."));
+        }
+        let keep_days = match self.keep_days {
+            Some(days) => days,
+            None => token.backup_schedule()?.map_or(0, |schedule| schedule.keep_days).max(DEFAULT_KEEP_DAYS),
+        };
+        let pruned = token.prune_backups(officer.access(), &folder, keep_days, SystemTime::now());
         let pruned = pruned.map_err(|error| match error {
             Error::UserNotLoggedIn => Failure::from(error),
             other => Failure::new(format!("{}: not all old backups were removed.", folder.display()))
@@ -239,7 +256,7 @@ impl Run for Prune {
                 "Nothing was removed: {} has no backup of this token that is older than {} days, apart from the \
                  last good backup, which is always kept.",
                 folder.display(),
-                self.keep_days
+                keep_days
             ),
             false => format_pruned_message(&pruned),
         };

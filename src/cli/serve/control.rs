@@ -78,7 +78,7 @@ impl ControlSocket {
 
 fn describe_logout(context: &mut Context, name: &str, count: u64) -> CommandResult {
     if count == 0 && is_unknown_user(context, name) {
-        return Ok(report_unknown_user(name));
+        return report_unknown_user(name);
     }
     let output = report_logout(name, count, || find_unconfirmed_members(context, name))?;
     Ok(warn_about_outdated_members(context, Risk::ActiveLogins, output))
@@ -115,9 +115,9 @@ fn find_unconfirmed_members(context: &mut Context, name: &str) -> Result<Option<
     let slots = context.config().map(|config| config.slots.clone()).unwrap_or_default();
     let mut all: Option<Vec<String>> = None;
     for slot in slots.iter().filter(|slot| slot.cluster.is_some()) {
-        let Ok(library) = context.library() else { break };
+        let library = context.library().map_err(|_| Error::GeneralError)?;
         let token = library.token(slot.id)?;
-        if token.user(name).is_ok_and(|user| user.is_some())
+        if token.user(name)?.is_some()
             && let Some(names) = token.unconfirmed_members()?
         {
             all.get_or_insert_default().extend(names);

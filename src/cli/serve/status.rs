@@ -48,8 +48,16 @@ impl Status {
         let socket = socket_path(&self.socket, context)?;
         let clients =
             fetch_connected_clients(&socket).map_err(|error| build_no_response_error(&socket, error))?;
+        let may_be_hidden = clients.is_empty() && !rustix::process::geteuid().is_root();
         let clients = Output::rows("clients", clients);
-        let Ok(Some(state)) = send_control_request(&socket, ControlCommand::Show) else { return Ok(clients) };
+        let Ok(Some(state)) = send_control_request(&socket, ControlCommand::Show) else {
+            if may_be_hidden {
+                crate::output::queue_notice(
+                    "Only root and the service's account can see the connected programs.".into(),
+                );
+            }
+            return Ok(clients);
+        };
         let slots = state.slots.iter().filter_map(describe_slot);
         let running = state.running.iter().map(|work| format!("The drain is waiting for {work}."));
         let lines: String = slots.chain(running).map(|line| printable(&line) + "\n").collect();

@@ -11,6 +11,8 @@ pub struct Confirmation {
     is_pending: bool,
     /// The members that have not confirmed. `None` for a standalone token, and if the host could not be asked.
     unconfirmed: Option<Vec<String>>,
+    /// Whether the host could not be asked.
+    is_unknown: bool,
 }
 
 impl Confirmation {
@@ -25,21 +27,28 @@ impl Confirmation {
             Err(Error::Pending) => true,
             Err(error) => return Err(*error),
         };
-        Ok(Confirmation { is_pending, unconfirmed: unconfirmed_members().ok().flatten() })
+        let answer = unconfirmed_members();
+        Ok(Confirmation { is_pending, is_unknown: answer.is_err(), unconfirmed: answer.ok().flatten() })
     }
 
     /// Returns whether the change is in effect on every host.
     pub fn is_complete(&self) -> bool {
-        !self.is_pending && self.unconfirmed.as_ref().is_none_or(Vec::is_empty)
+        !self.is_pending && !self.is_unknown && self.unconfirmed.as_ref().is_none_or(Vec::is_empty)
     }
 
     pub fn is_standalone(&self) -> bool {
-        !self.is_pending && self.unconfirmed.is_none()
+        !self.is_pending && !self.is_unknown && self.unconfirmed.is_none()
     }
 
     /// Like [`Output::message`], but names the unconfirmed members at the end of the first line, and in the JSON field
     /// `unconfirmed_members`.
     pub fn message(&self, mut text: String, data: Value) -> Output {
+        if self.is_unknown {
+            text.insert_str(
+                text.find('\n').unwrap_or(text.len()),
+                " It is not known whether other hosts have confirmed this.",
+            );
+        }
         let Some(names) = &self.unconfirmed else { return Output::message(text, data) };
         if !names.is_empty() {
             let remark = format!(" Not yet confirmed by: {}.", printable(&names.join(", ")));
