@@ -28,7 +28,7 @@ pub(crate) use result::write_public_data;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Output};
+use crate::output::{CommandResult, Failure, Output};
 use find::{find_private_or_secret, find_unique_key};
 use list::list_keys;
 use refusal::explain_key_change_error;
@@ -36,7 +36,9 @@ use serde_json::json;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use strongroom_base::error::Error;
+use strongroom_client::admin::Session;
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
+use strongroom_model::token::Handle;
 use versions::VersionScope;
 
 #[derive(clap::Subcommand)]
@@ -227,6 +229,7 @@ impl Command {
                 session
                     .unshare(found, &*names)
                     .map_err(|error| explain_key_change_error(&session, found, error, key))?;
+                refuse_unsharing_owner(&session, found, &names)?;
                 Ok(selection.add_versions_to_output(build_sharing_output(
                     format!("{key} can no longer be used by {}.", names.join(", ")),
                     key,
@@ -252,4 +255,15 @@ impl Command {
 
 fn build_sharing_output(sentence: String, key: &str, names: &[String]) -> Output {
     Output::message(sentence, json!({ "key": key, "usernames": names }))
+}
+
+/// Fails if the key's owner is among the users who were to lose access.
+fn refuse_unsharing_owner(session: &Session, key: Handle, names: &[String]) -> Result<(), Failure> {
+    let owner = state::read_text_attribute(session, key, CKA_STRONGROOM_OWNER)?;
+    if !names.contains(&owner) {
+        return Ok(());
+    }
+    let others = if names.len() > 1 { " The other users have lost their access." } else { "" };
+    Err(Failure::new(format!("{owner} owns the key, and can still use it.{others}"))
+        .next("run `strongroom key transfer KEY --to NAME`, or `strongroom key suspend KEY`."))
 }

@@ -21,3 +21,46 @@ fn pruning_keeps_the_backups_that_the_schedule_keeps() {
     assert_contains(&output, "older than 365 days");
     assert_contains(&fixture.expect_failure(1, &["backup", "prune", "--folder", "typo"]), "no directory");
 }
+
+/// Creates a constrained root in `root.key` and `root.crt`, and imports both as `root` with the ID 07.
+fn fixture_with_root() -> CliFixture {
+    let fixture = CliFixture::new();
+    fixture.run_shell("openssl req -x509 -config /dev/null -newkey ed25519 -nodes -keyout root.key -subj /CN=root -out root.crt \
+            -addext basicConstraints=critical,CA:true,pathlen:0 -addext 'nameConstraints=permitted;DNS:example.org'
+        cat root.key root.crt >root.pem; strongroom key import root.pem --id 07");
+    fixture
+}
+
+#[test]
+fn renewed_root_keeps_its_constraints() {
+    let text = fixture_with_root()
+        .run_shell("strongroom certificate self-sign root --ca | openssl x509 -noout -text");
+    assert_contains(&text, "pathlen:0");
+    assert_contains(&text, "DNS:example.org");
+}
+
+#[test]
+fn id_option_parts_no_certificate_from_its_key() {
+    let fixture = fixture_with_root();
+    let output = fixture.run_shell("strongroom key create web; strongroom certificate request web --out request
+        { cat root.crt; strongroom certificate sign root request; } >chain.pem
+        strongroom certificate import chain.pem --id 01; strongroom key import root.pem --id 02 --skip-existing 2>&1");
+    assert_contains(&output, "--id has no effect");
+    let all = fixture.json(&["certificate", "list"]);
+    assert_eq!([0, 1].map(|at| all["certificates"][at]["key_id"].as_str()), [Some("07"), Some("01")]);
+}
+
+#[test]
+fn owner_is_not_told_that_the_key_was_unshared() {
+    assert_contains(
+        &fixture_with_root().expect_failure(1, &["key", "unshare", "root", "user"]),
+        "can still use it",
+    );
+}
+
+#[test]
+fn raw_pss_hashes_with_the_named_hash() {
+    CliFixture::new().run_shell("openssl genrsa -out k.pem 2048; strongroom key import k.pem --attributes allowed-mechanisms=rsa-pkcs-pss
+        strongroom crypto sign k k.pem --hash sha3-256 --out signature
+        openssl dgst -sha3-256 -prverify k.pem -sigopt rsa_padding_mode:pss -signature signature k.pem");
+}

@@ -10,6 +10,7 @@ use cryptoki_sys::*;
 use der::Decode;
 use der::asn1::OctetString;
 use der::oid::AssociatedOid;
+use der::oid::db::rfc5280;
 use std::cmp::Reverse;
 use std::time::SystemTime;
 use strongroom_client::admin::Session;
@@ -61,6 +62,22 @@ impl StoredCertificate {
 
     pub(crate) fn alternative_names(&self) -> Option<Extension> {
         self.parsed.copy_extension(SubjectAltName::OID)
+    }
+
+    /// Returns the extensions by which a root CA restricts itself. Other certificates have none.
+    pub(crate) fn root_constraints(&self) -> Vec<Extension> {
+        if self.subject != self.issuer || !self.parsed.is_ca() {
+            return Vec::new();
+        }
+        let constraints = [
+            rfc5280::ID_CE_BASIC_CONSTRAINTS,
+            rfc5280::ID_CE_NAME_CONSTRAINTS,
+            rfc5280::ID_CE_CERTIFICATE_POLICIES,
+            rfc5280::ID_CE_POLICY_CONSTRAINTS,
+            rfc5280::ID_CE_INHIBIT_ANY_POLICY,
+            rfc5280::ID_CE_EXT_KEY_USAGE,
+        ];
+        constraints.into_iter().filter_map(|oid| self.parsed.copy_extension(oid)).collect()
     }
 
     pub(crate) fn key_identifier(&self) -> Option<OctetString> {

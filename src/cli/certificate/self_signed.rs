@@ -176,6 +176,18 @@ pub(crate) fn self_sign(
     if ca {
         extensions.push(build_extension(true, &KeyUsage(KeyUsages::KeyCertSign | KeyUsages::CRLSign))?);
     }
+    if let Some(renewed) = current.as_ref().filter(|current| ca && *current.subject() == subject) {
+        let mut constraints = renewed.root_constraints();
+        constraints.retain(|old| extensions.iter().all(|new| new.extn_value != old.extn_value));
+        if !constraints.is_empty() {
+            queue_notice(format!(
+                "Taken from the certificate {}: its constraints and policies.",
+                renewed.label
+            ));
+        }
+        extensions.retain(|new| constraints.iter().all(|old| old.extn_id != new.extn_id));
+        extensions.extend(constraints);
+    }
     // Keep the old certificate's subject key identifier. Certificates issued by this key refer to it, and recomputing
     // it could give a different value if another program created the old certificate.
     let existing_identifier = current

@@ -239,6 +239,11 @@ fn public_keys_of(session: &Session, keys: &[Handle]) -> Result<Vec<Handle>, Fai
     for key in keys {
         public_keys.extend(session.public_keys_of(*key)?);
     }
+    crate::ignored::warn_unless_used(
+        !public_keys.is_empty(),
+        "--with-public",
+        "you own no matching public key",
+    );
     Ok(public_keys)
 }
 

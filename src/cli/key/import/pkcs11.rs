@@ -21,6 +21,13 @@ use strongroom_keyfile::read::{KeyFileContent, KeyFileItem};
 use strongroom_model::object::Value;
 use strongroom_pkcs11::MANUFACTURER;
 
+/// The attributes that restrict a key's use in the source token, with their names for `--attributes`.
+const RESTRICTIONS: [(u64, &str); 3] = [
+    (CKA_ALWAYS_AUTHENTICATE, "always-authenticate"),
+    (CKA_ALLOWED_MECHANISMS, "allowed-mechanisms"),
+    (CKA_WRAP_WITH_TRUSTED, "wrap-with-trusted"),
+];
+
 const SOURCE_PIN_VARIABLE: &str = "STRONGROOM_FROM_PIN";
 
 const IMPORTABLE_CLASSES: [(CK_OBJECT_CLASS, &str); 3] =
@@ -251,8 +258,12 @@ impl Pkcs11 {
                     own,
                     &placing,
                     &[KeyFileItem { kind, name: Some(original.label.clone()) }],
-                    &token.1,
-                ),
+                    &token.1).map(|mut result| {
+let is_dropped = |kind: u64| placing.attributes.iter().all(|(given, _)| *given != kind)
+&& matches!(session.attribute(original.handle, kind), Ok(Some(value)) if value.iter().any(|byte| *byte != 0));
+let dropped = RESTRICTIONS.iter().filter(|(kind, _)| result.has_new_key && is_dropped(*kind));
+result.notes.extend(dropped.map(|(_, name)| format!("Warning: the restriction {name} of {} is not imported.", original.name())));
+result }),
                 Err(refused @ ImportError::NotExtractable(_)) => {
                     original.find_existing_import(&session, own).ok_or(refused)
                 }

@@ -1,6 +1,7 @@
 //! Plans and performs the import of one file. Its items are validated and compared with the token's objects, and the
 //! new objects are then created atomically.
 
+mod naming;
 mod renewal;
 mod secret;
 mod unwrap;
@@ -16,7 +17,6 @@ use crate::output::{Failure, has_logged};
 use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
 use renewal::{FinishedRotation, Renewal};
-use std::collections::HashSet;
 use strongroom_base::error::Error;
 use strongroom_base::released_words::Cause;
 use strongroom_client::admin::Session;
@@ -31,7 +31,7 @@ use strongroom_model::config::AllowSwitch;
 use strongroom_model::mechanism::{self, Mechanism};
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
-use strongroom_model::x509::Certificate;
+use strongroom_model::x509::{Certificate, CertificateHead};
 
 /// Options for the imported keys.
 #[derive(Clone, clap::Args)]
@@ -215,45 +215,6 @@ impl<'a> ImportPlanner<'a> {
         }
     }
 
-    /// Chooses the label: `--label`, else the name that comes with the key, else the fallback label.
-    fn choose_label(&self, name: Option<&String>) -> String {
-        self.options
-            .label
-            .as_ref()
-            .or(name)
-            .filter(|name| !name.is_empty())
-            .map_or(self.fallback_label, |name| name)
-            .into()
-    }
-
-    /// Appends a number to the label if another key from the same source has it, because duplicate labels are
-    /// ambiguous.
-    fn unique_label(&self, label: String) -> String {
-        let used: HashSet<&String> = self.processed_keys.iter().map(|(_, label, _)| label).collect();
-        let is_free = |label: &String| !used.contains(label);
-        let numbered = (2..).map(|number| format!("{label}-{number}"));
-        std::iter::once(label.clone()).chain(numbered).find(is_free).unwrap_or_default()
-    }
-
-    /// Chooses the `CKA_ID` for a key pair. Uses `--id` if specified, then the ID of the same key pair if it is already
-    /// in the token, and otherwise an ID computed from the public key.
-    fn choose_key_id(&self, validated_key: &ValidatedPublicKey) -> Result<Vec<u8>, Failure> {
-        if let Some(Bytes(id)) = &self.options.id {
-            return Ok(id.clone());
-        }
-        for class in [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY] {
-            for found in
-                find_stored(self.session, class, std::slice::from_ref(&validated_key.search_attribute))?
-            {
-                let id = AttributeReader { session: self.session, key: found }.bytes(CKA_ID);
-                if !id.is_empty() {
-                    return Ok(id);
-                }
-            }
-        }
-        Ok(validated_key.id.clone())
-    }
-
     fn base_template(class: u64, key_type: u64, label: &str, id: &[u8]) -> Vec<AttributeEntry> {
         let mut base = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_KEY_TYPE, Value::Ulong(key_type))];
         base.push(text(CKA_LABEL, label));
@@ -276,7 +237,7 @@ impl<'a> ImportPlanner<'a> {
         if self.processed_keys.iter().any(|(info, ..)| *info == validated_key.info) {
             return Ok(());
         }
-        let (id, mut label) =
+        let (mut id, mut label) =
             (self.choose_key_id(&validated_key)?, self.unique_label(self.choose_label(name)));
         match self
             .find_existing_label(CKO_PRIVATE_KEY, std::slice::from_ref(&validated_key.search_attribute))?
@@ -285,6 +246,12 @@ impl<'a> ImportPlanner<'a> {
                 // The certificate gets the label of the existing key.
                 if self.options.label.is_none() {
                     label.clone_from(&existing);
+                }
+                if self.options.id.is_some() {
+                    id = self.existing_id(
+                        CKO_PRIVATE_KEY,
+                        std::slice::from_ref(&validated_key.search_attribute),
+                    )?;
                 }
                 self.existing_key_labels.push(existing);
             }
@@ -369,9 +336,17 @@ impl<'a> ImportPlanner<'a> {
                     .or(renewal.key_label.as_ref())
                     .or(common_name.as_ref());
                 let label = explicit_label.or(default_label).map_or(self.fallback_label, |name| name);
-                let id = match (&validated_key, &self.options.id) {
-                    (Some(validated_key), _) => self.choose_key_id(validated_key)?,
-                    (None, Some(Bytes(id))) => id.clone(),
+                // `--id` is not for the issuers in a chain, whose certificates belong to other keys.
+                let has_issued = |other: CertificateHead<'_>| {
+                    other.issuer == certificate.subject && other.subject != certificate.subject
+                };
+                let is_issuer =
+                    || file.iter().filter_map(|other| CertificateHead::parse(other)).any(has_issued);
+                let explicit_id =
+                    self.options.id.as_ref().filter(|_| self.processed_keys.is_empty() && !is_issuer());
+                let id = match (&validated_key, explicit_id) {
+                    (_, Some(Bytes(id))) => id.clone(),
+                    (Some(validated_key), None) => self.default_key_id(validated_key)?,
                     (None, None) => Hash::Sha1.digest(&certificate.public_key_bits).to_vec(),
                 };
                 (label.to_owned(), id)

@@ -23,11 +23,16 @@ impl ImportPlanner<'_> {
                 .next("an AES key must have 16, 24 or 32 bytes; a file of hex digits needs --encoding hex.")
         })?;
         let label = self.choose_label(name);
-        let id = self.options.id.as_ref().map(|Bytes(id)| id.clone()).unwrap_or_default();
+        let mut id = self.options.id.as_ref().map(|Bytes(id)| id.clone()).unwrap_or_default();
         let attributes = [Self::base_template(CKO_SECRET_KEY, kind, &label, &id), material].concat();
         let check_value = check_value::default_check_value(&Object::new(attributes.clone()));
         match self.find_existing_secret(&label, &id, value.len(), check_value.bytes().unwrap_or_default())? {
-            Some(existing) => self.existing_key_labels.push(existing),
+            Some(existing) => {
+                if !id.is_empty() {
+                    id = self.existing_id(CKO_SECRET_KEY, &[text(CKA_LABEL, &existing)])?;
+                }
+                self.existing_key_labels.push(existing);
+            }
             None => {
                 self.new_objects.push(self.options.key_template(self.session, attributes)?);
                 self.has_new_key = true;

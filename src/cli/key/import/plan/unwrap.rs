@@ -33,7 +33,7 @@ pub(crate) fn plan_unwrap(
     let planner = ImportPlanner::new(session, placing, fallback);
     let info = AttributeReader { session, key: session_key }.bytes(CKA_PUBLIC_KEY_INFO);
     let label = planner.choose_label(None);
-    let found = match info.is_empty() {
+    let mut found = match info.is_empty() {
         true => {
             let kinds = [CKA_KEY_TYPE, CKA_CHECK_VALUE, CKA_VALUE_LEN];
             let values = session.attributes(session_key, kinds)?;
@@ -81,6 +81,14 @@ pub(crate) fn plan_unwrap(
         }
     };
     if found.present {
+        if placing.id.is_some() {
+            let class = if info.is_empty() { CKO_SECRET_KEY } else { CKO_PRIVATE_KEY };
+            found.id = Some(planner.existing_id(class, &[text(CKA_LABEL, &found.label)])?);
+        }
+        for option in ["--attributes", "--share-with"] {
+            crate::ignored::warn_unless_used(false, option, "the key is there already, and was not changed");
+        }
+
         placing.closing.check_existing_key(session, &found.label)?;
     }
     match found.present && !placing.skip_existing {
