@@ -23,6 +23,7 @@ fn main() {
         identity,
         service_slot: 0,
         prefetch: None,
+        removable: false,
         discovery: true,
     };
     let session = Connection::open(&slot, |_| Ok(())).expect("a session");

@@ -74,6 +74,8 @@ pub struct SlotConfig {
     /// `one_host_only`: confirms that the token file is on a network file system (NFS, SMB, sshfs) but is used by no
     /// other host. Default false: a file on such a file system is rejected, because two hosts would corrupt it.
     pub one_host_only: bool,
+    /// `removable`: whether the slot has CKF_REMOVABLE_DEVICE, without which sssd ignores it. Default false.
+    pub removable: bool,
     /// `seal`: the source of the seal key, which unlocks the encrypted token file.
     pub seal: SealConfig,
     /// `default_user`: the user name for a CKU_USER login whose PIN has no `name:` prefix. Default `user`.
@@ -172,6 +174,7 @@ impl SlotConfig {
             id: 0,
             path: directory.join("token.db"),
             one_host_only: false,
+            removable: false,
             seal: SealConfig::KeyFile(directory.join("token.seal")),
             default_user: "user".into(),
             default_officer: "so".into(),

@@ -62,8 +62,9 @@ c_functions! {
     }
 
     fn C_GetSlotInfo(slotID: CK_SLOT_ID, pInfo: *mut CK_SLOT_INFO) |library| {
-        let is_local = library.slots().contains(&slotID);
-        let local_flags = is_local.then_some(CKF_TOKEN_PRESENT);
+        let local_flags = library.is_removable(slotID).map(|is_removable| {
+            CKF_TOKEN_PRESENT | if is_removable { CKF_REMOVABLE_DEVICE } else { 0 }
+        });
         let flags = local_flags.or_else(|| remote::slot_presence_flags(slotID)).ok_or(Error::SlotIdInvalid)?;
         let info = CK_SLOT_INFO {
             slotDescription: pad_with_spaces(&format!("Strongroom slot {slotID}")),

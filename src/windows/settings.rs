@@ -88,7 +88,16 @@ fn parse_remote_slot(file: &Path, text: &str) -> std::result::Result<RemoteSlot,
         .filter(|hosts| !hosts.is_empty())
         .ok_or("`service` must be a list of \"tls:HOST:PORT\" addresses")?;
     let identity = Some(file.parent().unwrap_or(Path::new("")).join(identity));
-    Ok(RemoteSlot { id: 0, service, account: None, identity, service_slot, prefetch: None, discovery })
+    Ok(RemoteSlot {
+        id: 0,
+        service,
+        account: None,
+        identity,
+        service_slot,
+        prefetch: None,
+        removable: false,
+        discovery,
+    })
 }
 
 /// Decodes UTF-16LE up to the first null. Returns `None` if it is malformed.

@@ -53,6 +53,7 @@ pub fn play(script: Script, client: impl FnOnce(&RemoteSlot)) -> Script {
         identity: None,
         service_slot: 0,
         prefetch: None,
+        removable: false,
         discovery: true,
     });
     std::mem::take(&mut script.lock().unwrap())

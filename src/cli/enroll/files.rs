@@ -197,6 +197,7 @@ fn plan_new_slot(
         identity,
         service_slot: invitation.slot,
         prefetch: None,
+        removable: false,
         discovery: true,
     };
     let before = match OpenOptions::new().append(true).open(file).and_then(|_| read_small(file)) {

@@ -72,6 +72,7 @@ pub(super) fn slot<'a>(addresses: impl IntoIterator<Item = &'a str>) -> RemoteSl
         identity: Some("unused".into()),
         service_slot: 0,
         prefetch: None,
+        removable: false,
         discovery: true,
     }
 }

@@ -228,12 +228,12 @@ impl Slot {
         is_present
     }
 
-    /// Returns whether to report the token as removable (CKF_REMOVABLE_DEVICE). That is true only if the token was
+    /// Returns whether to report the token as removable (CKF_REMOVABLE_DEVICE). By default, only if the token was
     /// absent when the program started. NSS and Java poll only for removable tokens, so they need the flag to find the
     /// token later. Otherwise the flag is harmful, because they discard their keys whenever a removable token
     /// disappears.
     pub fn is_removable(&self) -> bool {
-        locked(&self.state).was_initially_present == Some(false)
+        self.config.removable || locked(&self.state).was_initially_present == Some(false)
     }
 
     /// Closes this client's sessions and logins on all hosts, without waiting for responses, and clears the local

@@ -160,6 +160,7 @@ impl Invitation {
             identity: None,
             service_slot: self.slot,
             prefetch: None,
+            removable: false,
             discovery: false,
         }
     }

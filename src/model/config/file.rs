@@ -98,6 +98,8 @@ struct RawSlotConfig {
     service_identity: Option<PathBuf>,
     #[serde(default)]
     one_host_only: bool,
+    #[serde(default)]
+    removable: bool,
     default_user: Option<String>,
     default_officer: Option<String>,
     max_failures: Option<u32>,
@@ -228,6 +230,7 @@ impl RawSlotConfig {
         };
         let only = RawSlotConfig {
             id: self.id,
+            removable: self.removable,
             service: self.service.clone(),
             service_slot: self.service_slot,
             service_prefetch: self.service_prefetch,
@@ -237,7 +240,10 @@ impl RawSlotConfig {
             ..RawSlotConfig::default()
         };
         if *self != only {
-            return Err("a remote slot accepts only `id` and the options that begin with `service`".into());
+            return Err(
+                "a remote slot accepts only `id`, `removable` and the options that begin with `service`"
+                    .into(),
+            );
         }
         let service = service.validate(directory)?;
         match (&service[..], &self.service_identity, &self.service_account) {
@@ -254,6 +260,7 @@ impl RawSlotConfig {
             _ => return Err("service_account applies only to a Unix socket, not to TLS hosts".into()),
         }
         Ok(Some(RemoteSlot {
+            removable: self.removable,
             id: validate_range_or_default("slot id", self.id, position as u64, 0, i32::MAX as u64)?,
             service,
             identity: self.service_identity.as_ref().map(|file| resolve_path(directory, file)),
@@ -283,6 +290,7 @@ impl RawSlotConfig {
             id,
             path,
             one_host_only: self.one_host_only,
+            removable: self.removable,
             seal,
             default_user: self.default_user.unwrap_or_else(|| "user".into()),
             default_officer: self.default_officer.unwrap_or_else(|| "so".into()),

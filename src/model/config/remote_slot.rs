@@ -75,6 +75,8 @@ pub struct RemoteSlot {
     pub prefetch: Option<bool>,
     /// `service_discovery`: whether the client also uses the addresses that the cluster's members publish. Default true.
     pub discovery: bool,
+    /// `removable`: whether the slot always has CKF_REMOVABLE_DEVICE. Default false.
+    pub removable: bool,
 }
 
 impl RemoteSlot {

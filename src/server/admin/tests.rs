@@ -155,6 +155,7 @@ fn with_service_session(users: &[&str], f: impl FnOnce(&Session, &Path)) {
             identity: None,
             service_slot: 0,
             prefetch: None,
+            removable: false,
             discovery: true,
         };
         let session = Session::connect(&slot).unwrap();

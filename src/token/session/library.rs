@@ -239,6 +239,11 @@ impl Library {
         Ok(self.slot(slot)?.valid_login())
     }
 
+    /// Returns whether a slot is configured as removable, or `None` if it is not a local slot.
+    pub fn is_removable(&self, id: u64) -> Option<bool> {
+        self.slots.read().iter().find(|slot| slot.id == id).map(|slot| slot.token.config().removable)
+    }
+
     /// Returns the IDs of the local slots, sorted. Every slot has a token present.
     pub fn slots(&self) -> Vec<u64> {
         self.slots.read().iter().map(|slot| slot.id).collect()
