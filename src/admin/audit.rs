@@ -7,7 +7,7 @@ use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
 use strongroom_base::error::Error;
 use strongroom_client::admin::requests::audit::{
-    AuditLogInfo, AuditVerdict, DescribeAuditLog, PruneAuditLog, VerifyAuditLog, map_prune_error,
+    AuditLogInfo, AuditVerdict, DescribeAuditLog, PruneAuditLog, VerifyAuditLog,
 };
 use strongroom_model::audit::{AuditTip, ExportProof};
 
@@ -43,7 +43,12 @@ impl Execute<PruneAuditLog> for Host<'_> {
             .map(strongroom_model::audit::format_audit_timestamp)
             .map_err(|_| Error::ArgumentsBad.because("`before` is not a time in RFC 3339 format"))?;
         let export = ExportProof { first, tip: AuditTip { sequence, hash }, digest };
-        let pruned = self.token.prune_audit_log(self.access(), &before, &export).map_err(map_prune_error)?;
+        let pruned =
+            self.token.prune_audit_log(self.access(), &before, &export).map_err(|error| match error {
+                // The token's reason says what to do.
+                Error::ActionProhibited => Failure::new("The audit log was not pruned."),
+                other => other.into(),
+            })?;
         let sentence = format!(
             "{} entries were removed; the audit log begins with entry {}.",
             pruned.removed, pruned.first

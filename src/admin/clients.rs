@@ -65,7 +65,7 @@ impl Execute<InviteClient> for Host<'_> {
         let quoted = if line.contains('[') { format!("'{line}'") } else { line.clone() };
         period.into_iter().for_each(|period| self.notice(describe_lifetime(name, period, request.renews)));
         let sentence = format!(
-            "Run this on {name} within an hour, while this host's service is running. It works once, for anyone \
+            "Run this on {name} within an hour, while the service is running. It works once, for anyone \
              who has it:\nstrongroom enroll {quoted}"
         );
         Ok(Output::message(sentence, json!({ "client": name, "line": line })))

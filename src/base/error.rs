@@ -317,9 +317,8 @@ codes! {
          with the file and the seal key.";
     TokenWriteProtected = CKR_TOKEN_WRITE_PROTECTED:
         "The token's file or directory cannot be written by this user, or this host is cut off from its cluster.",
-        "If the host is cut off, use another one, or try again when `strongroom cluster status` shows it in sync. \
-         Otherwise give the program's user write access to the token's file and directory. Reading and signing \
-         still work.";
+        "In a cluster, try again when `strongroom cluster status` shows the host in sync. Otherwise run `strongroom \
+         doctor` where the token's file is, as the account that opens it. Reading and signing still work.";
     UnwrappingKeyHandleInvalid = CKR_UNWRAPPING_KEY_HANDLE_INVALID:
         "There is no such unwrapping key, or you cannot access it.",
         "Log in and search for the object again.";

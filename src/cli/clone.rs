@@ -89,6 +89,7 @@ impl Clone {
     ) -> Result<(), Failure> {
         let failed = |error| match error {
             Error::ArgumentsBad => map_invalid_name_error(error),
+            Error::ActionProhibited => Failure::new(format!("{}: no clone was created.", file.display())),
             error => build_unusable_backup_error(file, error, "no clone was created."),
         };
         let no_backup = |error| build_unusable_backup_error(file, error, "no clone was created.");

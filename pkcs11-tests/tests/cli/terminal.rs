@@ -201,3 +201,18 @@ fn tab_completion_lists_only_visible_names() {
         users["users"].as_array().expect("users").iter().find(|user| user["username"] == "bob").cloned();
     assert_eq!(bob.expect("bob")["failures"], 1);
 }
+
+#[test]
+fn login_reaches_the_command_of_an_opening() {
+    let vault = terminal_fixture();
+    let passphrase = "export STRONGROOM_APPROVER_PASSPHRASE=a-long-passphrase";
+    vault.run_shell(&format!("{passphrase}
+        for name in a b; do
+            strongroom approver keygen $name --memory-kib 8 --passes 1; strongroom approver add $name --public-key $name
+        done
+        strongroom key create root --approvers a,b --needs 2 --user alice"));
+    let open =
+        "strongroom key open root --approver-key a --approver-key b -- strongroom crypto sign root password";
+    let ran = run_in_terminal(&vault, &format!("{passphrase}; {LOGIN_COMMAND}; {open}"));
+    assert!(ran.status.success(), "{}", combined_output(&ran));
+}

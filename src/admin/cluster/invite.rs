@@ -17,13 +17,19 @@ impl Execute<InviteMember> for Host<'_> {
     fn execute(&mut self, request: InviteMember) -> CommandResult {
         let (name, lifetime) = (&request.name, Duration::from_secs(request.seconds));
         let (line, replaced) = invite(self, name, lifetime, request.replace)?;
+        let replaced: Vec<_> = replaced.iter().map(Id::to_string).collect();
+        let data = json!({ "name": name, "line": line.to_string(), "seconds": request.seconds, "replaced": replaced });
+        if lifetime.is_zero() {
+            return Ok(Output::message(
+                format!("No invitation of {name} is valid at this host any more."),
+                data,
+            ));
+        }
         self.notice(format!(
             "Next: on {name}, run `strongroom cluster join LINE` with this line within {}. It works once, and \
              whoever has it receives the whole token.",
             humantime::format_duration(lifetime)
         ));
-        let replaced: Vec<_> = replaced.iter().map(Id::to_string).collect();
-        let data = json!({ "name": name, "line": line.to_string(), "seconds": request.seconds, "replaced": replaced });
         Ok(Output::message(line.to_string(), data))
     }
 }

@@ -20,7 +20,6 @@ pub(super) fn list_programs_using_token(host: &Host<'_>) -> Option<Vec<String>> 
         (name.trim_end().to_owned(), process)
     };
     let mut processes = other_processes_using(host.token.path());
-    processes.extend(host.server().map(|_| std::process::id()));
     processes.sort_unstable();
     let mut all: Vec<_> = processes.into_iter().map(named).collect();
     let connected = match host.server() {
@@ -30,6 +29,8 @@ pub(super) fn list_programs_using_token(host: &Host<'_>) -> Option<Vec<String>> 
         }
         None => Vec::new(),
     };
+    // A service or an agent has no password of its own.
+    all.retain(|(name, process)| name != SERVICE_PROCESS_NAME || may_hold_login(*process));
     let command = host.caller().map_or_else(std::process::id, |caller| caller.process.pid);
     let here = connected.into_iter().filter(|client| !client.is_remote && client.process != command);
     all.extend(here.map(|client| (client.program, client.process)));
@@ -39,6 +40,13 @@ pub(super) fn list_programs_using_token(host: &Host<'_>) -> Option<Vec<String>> 
     Some(
         all.into_iter().map(|(name, process)| format!("{name} (process {process})")).chain(clients).collect(),
     )
+}
+
+/// Returns whether a `strongroom` process runs anything but a service or an agent. The KMS proxy does log in.
+fn may_hold_login(process: u32) -> bool {
+    let line = std::fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();
+    let has = |word: &str| line.split(|byte| *byte == 0).any(|argument| argument == word.as_bytes());
+    has("kms") || !(has("serve") || has("agent") || has("cluster"))
 }
 
 /// Returns whether the caller can read the token's file, or could list the clients with `serve clients`.

@@ -10,10 +10,9 @@ use serde::Serialize;
 use std::fmt::Display;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::Path;
+use strongroom_base::error::Error;
 use strongroom_base::text::printable_lines;
-use strongroom_client::admin::requests::audit::{
-    ExportAuditLog, ExportedEntries, PruneAuditLog, map_prune_error,
-};
+use strongroom_client::admin::requests::audit::{ExportAuditLog, ExportedEntries, PruneAuditLog};
 use strongroom_model::audit::ExportProof;
 
 const WRITE_BUFFER_LENGTH: usize = 64 << 10;
@@ -83,6 +82,8 @@ pub(super) fn prune_log(context: &mut Context, before: String, exported: &Path) 
     context.name_answering_host()?;
     let log = describe_log(context)?;
     let ExportProof { first, tip, digest } =
-        ExportProof::from_export(export, log.key, log.first).map_err(map_prune_error)?;
+        ExportProof::from_export(export, log.key, log.first).map_err(|error| match error {
+Error::ActionProhibited => Failure::new("The audit log was not pruned.").next("export the entries first with `strongroom audit export --out FILE`; they can then be removed."),
+other => other.into(), })?;
     context.administer(PruneAuditLog { before, first, tip: (tip.sequence, tip.hash), digest })
 }

@@ -74,14 +74,18 @@ impl Run for Restore {
             (.., Some(version)) => RestoreScope::Version(id(version)?),
             (None, None, None) => RestoreScope::Whole,
         };
+        let outcome = "nothing was restored, and nothing changed.";
+        let refused = || Failure::new(format!("{}: {outcome}", file.display()));
+        let unusable = |error| build_unusable_backup_error(file, error, outcome);
         let failed = |error| match (error, scope) {
             (Error::UserNotLoggedIn, _) => Failure::from(error),
             // The token has already logged the cause and the remedy. Do not suggest `--force`, which may not help here.
             (
-                Error::ActionProhibited,
+                Error::ActionProhibited | Error::ArgumentsBad,
                 RestoreScope::User(_) | RestoreScope::Key(_) | RestoreScope::Version(_),
-            ) => Failure::new(format!("{}: nothing was restored, and nothing changed.", file.display())),
-            _ => build_unusable_backup_error(file, error, "nothing was restored, and nothing changed."),
+            ) => refused(),
+            (Error::ActionProhibited, _) if self.force || self.merge || !token.file_exists() => refused(),
+            _ => unusable(error),
         };
         let audit_key = self.audit_key.as_deref().map(pem::read_ed25519_public_key).transpose()?;
         let cluster = match (self.merge, self.new_cluster) {
@@ -96,7 +100,7 @@ impl Run for Restore {
             include_unknown: self.with_unknown,
             with_clients: self.with_clients,
         };
-        let header = BackupFile::open(file).map_err(failed)?.header;
+        let header = BackupFile::open(file).map_err(unusable)?.header;
         // Reject a backup of a different token before prompting for a password. Otherwise the user would probably enter
         // that other token's officer password, which counts as a failed login on this token.
         if is_backup_of_another_token(token, &header.token) {

@@ -56,7 +56,9 @@ impl Context {
     /// Returns a string that uniquely identifies the slot's token on this machine.
     pub(crate) fn token_name(&mut self) -> Result<String, Failure> {
         if let Some(remote) = self.remote_slot()? {
-            return Ok(format!("{}:{}", remote.display_addresses(), remote.service_slot));
+            let name = format!("{}:{}", remote.display_addresses(), remote.service_slot);
+            let alias = std::env::var(terminal::TOKEN_ALIAS_VARIABLE).unwrap_or_default();
+            return Ok(alias.strip_prefix(&format!("{name}=")).map_or(name, str::to_owned));
         }
         let path = self.slot()?.path;
         Ok(real_path(&path).unwrap_or(path).display().to_string())

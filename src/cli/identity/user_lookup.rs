@@ -26,8 +26,12 @@ impl UserLookup<'_> {
                 .next("specify the auditor with --user NAME."));
         }
         self.session.default_user(role)?.ok_or_else(|| {
-            Failure::new(format!("The service does not let this account log in as {}.", role_description(role)))
-                .next("the service's [[service.client]] entry lists the allowed users; specify one with --user NAME.")
+            let (who, list) = match self.session.connection().is_some_and(|host| host.host_key().is_some()) {
+                true => ("client", "the option --users of `serve enroll`"),
+                false => ("account", "the service's [[service.client]] entry"),
+            };
+            Failure::new(format!("The service does not let this {who} log in as {}.", role_description(role)))
+                .next(format!("{list} lists the allowed users; specify one with --user NAME."))
         })
     }
 

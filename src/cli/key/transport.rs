@@ -139,7 +139,7 @@ impl WrapFor {
         match (private.next(), private.next()) {
             (Some(key), None) => Ok(pkcs8::encode(&key)?),
             _ => Err(Failure::new(format!("{}: expected exactly one private key.", self.key.display()))
-                .next("to wrap a secret key, add --secret.")),
+                .next("give a file with one private key that is not restricted to RSA-PSS.")),
         }
     }
 }

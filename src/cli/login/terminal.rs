@@ -21,6 +21,9 @@ use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::format::hex;
 use strongroom_crypto::{Hash, Secret};
 
+/// Holds `SERVICE=TOKEN` under `key open -- COMMAND`: the login for that token also applies at its private service.
+pub(crate) const TOKEN_ALIAS_VARIABLE: &str = "STRONGROOM_TOKEN_ALIAS";
+
 /// The read timeout on both ends of the socket.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait when connecting to the login cache process while its listen backlog is full. That process accepts

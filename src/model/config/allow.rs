@@ -80,6 +80,31 @@ switches! {
 }
 
 impl AllowSwitch {
+    /// Says what to do about a refusal: first the way that needs no switch, and then the switch.
+    pub fn advice(self) -> String {
+        let safe_way = match self {
+            AllowSwitch::WrapAndDecrypt => {
+                "generate a separate key for each purpose, such as one that can only wrap and unwrap"
+            }
+            AllowSwitch::WrapStronger => "use a stronger wrapping key, such as AES-256",
+            AllowSwitch::UnauthenticatedWrap | AllowSwitch::CallerNonceWrap => "use AES key wrap or RSA-OAEP",
+            AllowSwitch::ForeignWrappingKeys => {
+                "generate a private, non-extractable wrapping key in the token, or have an officer mark yours as trusted"
+            }
+            AllowSwitch::WrapWrappingKeys | AllowSwitch::UnwrapWrappingKeys => {
+                "use a wrapping key that an officer has marked as trusted"
+            }
+            AllowSwitch::Loosening => {
+                "keep the new key as protected as its parent, and give the parent one purpose"
+            }
+            AllowSwitch::WeakRsaKeys => "generate a new key",
+            AllowSwitch::JoinedKeys => "derive the key with HKDF or SP 800-108",
+            AllowSwitch::TlsVectors => "derive the keys without IVs",
+            AllowSwitch::TripleDes => "use AES",
+        };
+        format!("{safe_way}; if that is impossible, set `{} = true` in [slot.allow]", self.name())
+    }
+
     /// Whether the switch allows something that FIPS 140-3 does not approve. Such a switch contradicts
     /// `approved_only`.
     pub(crate) const fn is_unapproved(self) -> bool {

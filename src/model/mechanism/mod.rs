@@ -360,9 +360,9 @@ impl Mechanism {
         match off(self.needs).or_else(|| off(of_flag)) {
             None => Ok(()),
             Some(switch) => Err(Error::MechanismInvalid.because(format_args!(
-                "{} is disabled; to enable it, set `{} = true` in [slot.allow]. The risk of enabling it: {}",
+                "{} is disabled: {}. The risk of enabling it: {}",
                 self.name,
-                switch.name(),
+                switch.advice(),
                 switch.attack(),
             ))),
         }

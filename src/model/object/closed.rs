@@ -85,7 +85,7 @@ impl KeyApprovers {
         let reason = if count > MAX_APPROVERS {
             format!("a key can have at most {MAX_APPROVERS} approvers")
         } else if needs < 2 {
-            "a closed key needs at least 2 approvers".to_owned()
+            format!("a closed key must need at least 2 of its approvers (--needs), not {needs}")
         } else if needs > count {
             format!("the key would need {needs} approvers, but have only {count}")
         } else if let Some(key) = keys.iter().find(|key| key.encryption_key().is_none()) {

@@ -2,6 +2,7 @@
 //! never enters the program's memory.
 
 use crate::context::Context;
+use crate::login::terminal::TOKEN_ALIAS_VARIABLE;
 use crate::output::Failure;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -33,6 +34,7 @@ pub(super) fn start(context: &mut Context, program: &mut Command) -> Result<Priv
     context.require_ready_token()?;
     // The terminal's login is stored under the name of the token's file, so it is looked up before the slot changes.
     context.terminal();
+    let token_name = context.token_name()?;
     // A process has either the library's sessions or a service's.
     context.close();
     undumpable::protect_memory()?;
@@ -58,5 +60,6 @@ pub(super) fn start(context: &mut Context, program: &mut Command) -> Result<Priv
     context.options.durability = None;
     context.set_config(Config::read(&path)?);
     program.env("STRONGROOM_CONFIG", path);
+    program.env(TOKEN_ALIAS_VARIABLE, format!("{}={token_name}", context.token_name()?));
     Ok(PrivateService { server, _directory: directory })
 }

@@ -3,9 +3,8 @@
 //! The chunks of a listing or an export, concatenated, are stored audit lines that each end with a newline. A chunk may
 //! end in the middle of a line.
 
-use crate::admin::report::{Failure, Output};
+use crate::admin::report::Output;
 use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
-use strongroom_base::error::Error;
 use strongroom_model::audit::chain::AuditChainReport;
 
 requests! {
@@ -91,16 +90,6 @@ impl From<AuditChainReport> for AuditVerdict {
             faults,
             continues: None,
         }
-    }
-}
-
-/// Converts an error of pruning. The client finds faults in the export, and the host finds what the export lacks.
-pub fn map_prune_error(error: Error) -> Failure {
-    match error {
-        Error::ActionProhibited => Failure::new("The audit log was not pruned.").next(
-            "export the entries first with `strongroom audit export --out FILE`; they can then be removed.",
-        ),
-        other => other.into(),
     }
 }
 

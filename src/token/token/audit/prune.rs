@@ -35,16 +35,21 @@ impl Token {
             return Err(build_prune_error(format_args!("the audit log failed verification: {fault}")));
         }
         if verified.contains_remembered != Some(true) {
-            return Err(build_prune_error("the export's last entry is not in this audit log"));
+            return Err(build_prune_error(
+                "the export's last entry is not in this audit log; export this host's log",
+            ));
         }
         let log_start = verified.chain_report.first;
         if export.first == 0 || export.first > log_start {
             return Err(build_prune_error(format_args!(
-                "the export is incomplete: it begins after entry {log_start}, the first entry of the audit log"
+                "the export is incomplete: it begins after entry {log_start}, the first entry of the audit log; \
+                 export it without --from"
             )));
         }
         if digest_lines(&store, export.tip.sequence)? != export.digest {
-            return Err(build_prune_error("the export does not contain the entries of this audit log"));
+            return Err(build_prune_error(
+                "the export does not contain the entries of this audit log; export it again",
+            ));
         }
         let checkpoint = |exported| -> Result<Option<AuditTip>> {
             Ok(find_checkpoint_before(&store, before, exported)?.filter(|first| first.sequence > log_start))
@@ -54,7 +59,7 @@ impl Token {
                 Some(_) => "the export ends too early; export the log again",
                 None => {
                     "nothing is old enough: the audit log can only be pruned up to a checkpoint that is older \
-                     than the specified time"
+                     than the specified time; choose a later time, or prune later"
                 }
             }));
         };

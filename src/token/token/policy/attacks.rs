@@ -35,8 +35,7 @@ const DATA_USAGES: [AttributeType; 4] = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA
 
 /// Fails with an error whose message names the `[slot.allow]` configuration switch that would permit the call.
 fn reject_with_switch_hint(switch: AllowSwitch, error: Error, reason: impl std::fmt::Display) -> Result<()> {
-    Err(error
-        .because(format_args!("{reason} (set `{} = true` in [slot.allow] to allow this)", switch.name())))
+    Err(error.because(format_args!("{reason} ({})", switch.advice())))
 }
 
 /// Reports a violation of `rule`: fails if this token enforces it, and succeeds otherwise.
@@ -236,10 +235,9 @@ fn requests_extractable(template: &Template) -> bool {
 
 fn merge_required_attributes(template: Template, imposed: &Template) -> Result<Template> {
     merge_templates(template, imposed).map_err(|error| {
-        let switch = AllowSwitch::Loosening.name();
+        let advice = AllowSwitch::Loosening.advice();
         error.because(format_args!(
-            "the template makes the new key less protected than the old one (set `{switch} = true` in \
-             [slot.allow] to allow this)"
+            "the template makes the new key less protected than the old one ({advice})"
         ))
     })
 }
