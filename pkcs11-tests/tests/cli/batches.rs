@@ -193,7 +193,6 @@ fn files_are_checked_against_a_signed_list_of_digests() {
         ("ec", "sha256sum"),
         ("P-384", "sha256sum --tag"),
         ("RSA-2048 --hash sha512", "sha512sum -b"),
-        ("RSA-2048 -m rsa-pkcs-pss", "sha256sum"),
         ("Ed25519 -m eddsa --hash sha256", "sha256sum"),
     ] {
         for format in ["--json", ""] {
@@ -219,4 +218,27 @@ fn files_are_checked_against_a_signed_list_of_digests() {
     );
     fixture.run_shell("{ strongroom crypto sign P-384 a b; sha256sum a | strongroom crypto sign P-384 --digests -; } >mixed");
     assert_eq!(lines(&fixture, 0, "crypto verify P-384 --files-from mixed"), ["OK  a", "OK  b", "OK  a"]);
+}
+
+#[test]
+fn a_replaced_file_does_not_pass_for_the_one_whose_digest_was_signed() {
+    let fixture = fixture();
+    fixture.run_shell(
+        r#"strongroom key create ed --type Ed25519; strongroom key create rsa --type RSA-2048
+        sign() { sha256sum a | strongroom crypto sign "$@" --digests -; }
+        sign ec >ec; sign ed -m eddsa --json >json; sign ed -m eddsa | awk '{print $1, $3}' >stripped
+        sign rsa -m rsa-pkcs-pss >pss; strongroom crypto verify rsa -m sha256-rsa-pkcs-pss --files-from pss
+        cp a "$(sha256sum a)"; openssl dgst -sha256 -binary a >digest; mv digest a"#,
+    );
+    for (options, list) in [
+        ("ec", "ec"),
+        ("ed", "json"),
+        ("ed -m eddsa --hash sha256", "stripped"),
+        ("rsa -m sha256-rsa-pkcs-pss", "pss"),
+    ] {
+        assert_contains(
+            &lines(&fixture, 1, &format!("crypto verify {options} --files-from {list}"))[0],
+            "FAILED",
+        );
+    }
 }

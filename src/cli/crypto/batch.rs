@@ -34,7 +34,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
-use strongroom_model::mechanism::Params;
+use strongroom_model::mechanism::{ParamShape, Params};
 use strongroom_model::token::Role;
 use worker::Worker;
 
@@ -88,6 +88,13 @@ struct Method {
     params: Params,
 }
 
+impl Method {
+    /// Whether the signature of a file is also the signature of its digest.
+    fn hashes_input(&self) -> bool {
+        matches!(self.usage.mechanism.keys, [CKK_EC | CKK_RSA]) && self.usage.signed_hash().is_some()
+    }
+}
+
 impl Batch {
     fn method_for(&self, is_listed_digest: bool) -> &Method {
         self.listed_digest_method.as_ref().filter(|_| is_listed_digest).unwrap_or(&self.method)
@@ -113,7 +120,7 @@ pub(super) fn run(
     let params = work.parameters.prepare_for_batch(usage.mechanism, has_digests)?;
     let method = Method { usage, params };
     let listed_digest_method = (purpose == Purpose::Verify && !has_digests)
-        .then(|| choose_listed_digest_method(work, &found))
+        .then(|| choose_listed_digest_method(work, &found, &method))
         .flatten();
     let FoundKey { session, key, profile } = found;
     let confirmation = match purpose == Purpose::Sign && profile.always_authenticate {
@@ -145,10 +152,16 @@ pub(super) fn run(
     })
 }
 
-fn choose_listed_digest_method(work: &OperationOptions, found: &FoundKey) -> Option<Method> {
-    // Other keys sign a digest as a message, so the signature of a short file could pass for that of a digest. The
-    // receiver must ask for that reading, not the list.
-    if !matches!(found.profile.key_type, CKK_EC | CKK_RSA) && !ignored::was_given("--hash") {
+fn choose_listed_digest_method(
+    work: &OperationOptions,
+    found: &FoundKey,
+    of_files: &Method,
+) -> Option<Method> {
+    // If a digest is signed like a file, each could pass for the other. The receiver must then say which is meant, not
+    // the list. `--hash` says that, unless it is a parameter of the mechanism.
+    let takes_hash = matches!(of_files.usage.mechanism.params, ParamShape::Pss | ParamShape::HashSignContext);
+    let asks_for_digests = ignored::was_given("--hash") && !takes_hash;
+    if !of_files.hashes_input() && !asks_for_digests {
         return None;
     }
     let usage = choose_mechanism(work, found, Purpose::Verify, true).ok()?;

@@ -16,6 +16,7 @@ use crate::parameters::hash_name;
 use crate::system::{self, END_OF_INPUT};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use cryptoki_sys::CKK_RSA;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, BufReader, IsTerminal};
@@ -54,6 +55,9 @@ pub(super) struct Subject {
     /// The hash that the line names, or nothing.
     #[serde(skip)]
     algorithm: String,
+    /// Whether the file was checked against a digest on its line.
+    #[serde(skip)]
+    pub(super) had_digest: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     digest: Option<String>,
     /// The file's name. It is not signed.
@@ -99,24 +103,29 @@ impl Subject {
         let DigestLine { algorithm, digest, name } = DigestLine::parse(line);
         Subject {
             line: None,
+            had_digest: false,
             algorithm: algorithm.to_owned(),
             digest: Some(digest.to_owned()),
             name: (!name.is_empty()).then(|| unquote(&name)),
         }
     }
 
-    /// Reads a name as `DIGEST  NAME`, if it has that form and no file has it. Returns whether it did.
+    /// Reads a name as `DIGEST  NAME`, if it has that form, unless only the whole names a file. Returns whether it did.
     fn split_digest_from_name(&mut self) -> bool {
         let is_digest =
             |word: &str| STANDARD.decode(word).is_ok_and(|bytes| bytes.len() >= Hash::Sha1.length());
         // A digest in hex is valid base64 too.
-        let has_digest = |name: &mut String| {
-            self.digest.is_none()
-                && name.split_once("  ").is_some_and(|(word, _)| is_digest(word))
-                && !Path::new(name).exists()
+        let has_digest = |name: &&str| {
+            self.digest.is_none() && name.split_once("  ").is_some_and(|(word, _)| is_digest(word))
         };
-        let Some(text) = self.name.take_if(has_digest) else { return false };
-        *self = Subject::of_digest_line(&text);
+        let Some(split) = self.name.as_deref().filter(has_digest).map(Subject::of_digest_line) else {
+            return false;
+        };
+        let exists = |subject: &Subject| subject.name.as_ref().is_some_and(|name| Path::new(name).exists());
+        if exists(self) && !exists(&split) {
+            return false;
+        }
+        *self = split;
         true
     }
 
@@ -188,7 +197,9 @@ impl Inputs {
     pub(super) fn include(&self, file: &Path) -> bool {
         match self {
             Inputs::Files(paths) => paths.iter().any(|path| is_same_file(path, file)),
-            Inputs::FileList(list, _) | Inputs::Digests(list, _) => is_same_file(list, file),
+            Inputs::FileList(list, _) | Inputs::Digests(list, _) => {
+                is_same_file(if list == "-" { Path::new("/dev/stdin") } else { list }, file)
+            }
         }
     }
 
@@ -332,17 +343,27 @@ fn check_listed_digest(
     let is_text = subject.split_digest_from_name();
     ignored::warn_unless_used(subject.digest.is_some(), "--base64", "the list has no digests");
     // The result names only the file, as `sha256sum --check` does.
-    let Some(mut text) = subject.digest.take() else { return Ok(None) };
+    let Some(mut text) = subject.digest.take() else {
+        return match batch.listed_digest_method.is_some() && !batch.method.hashes_input() {
+            true => Err(Failure::new("This line has no digest.")
+                .next("if the files themselves were signed, omit --hash.")),
+            false => Ok(None),
+        };
+    };
     let (method, digest) = match (&batch.listed_digest_method, format.decode(&mut text)) {
         (Some(method), Ok(digest)) => (method, digest),
-        // A line in JSON needs no options if the key's default mechanism fits its digest.
-        _ if !is_text => return Ok(None),
-        (_, Err(failure)) => return Err(failure),
-        (None, _) => {
+        (Some(_), Err(failure)) if is_text => return Err(failure),
+        _ if batch.method.hashes_input() => return Ok(None),
+        _ if batch.profile.key_type == CKK_RSA => {
+            return Err(Failure::new("This line is the signature of a digest.")
+                .next("name the hash in --mechanism, as in sha256-rsa-pkcs-pss."));
+        }
+        _ => {
             return Err(Failure::new("This line is the signature of a digest.")
                 .next("give the --mechanism and the --hash with which it was signed."));
         }
     };
+    subject.had_digest = true;
     ignored::warn_unless_used(true, "--hash", "");
     if subject.open_file()?.digest(format.hash)? != digest {
         return Err(Failure::new(format!(

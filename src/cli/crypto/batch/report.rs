@@ -118,7 +118,7 @@ impl<'a> Report<'a> {
             return format!("{}  {}", signature.as_deref().unwrap_or("OK"), subject.to_text());
         }
         let mut data = json!(subject);
-        data["mechanism"] = batch.method.usage.mechanism.name.into();
+        data["mechanism"] = batch.method_for(subject.had_digest).usage.mechanism.name.into();
         match signature {
             Some(signature) => data["signature"] = signature.into(),
             None => data["valid"] = true.into(),
