@@ -6,7 +6,7 @@ mod new_file;
 pub(crate) use new_file::NewFile;
 
 use crate::context::Context;
-use crate::output::{Failure, queue_notice};
+use crate::output::Failure;
 use crate::system::{self, real_path};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -22,7 +22,8 @@ pub(crate) enum FileSensitivity {
     Public,
     /// Only the owner may read the file.
     Secret,
-    /// Like `Secret`, but it also narrows the permissions of an existing file: see [`protect_plaintext`].
+    /// Like `Secret`, but an existing file becomes private too, if everybody had access to it or it holds the ciphertext. A
+    /// file that was prepared for one group keeps its permissions.
     Plaintext,
 }
 
@@ -57,7 +58,7 @@ pub(crate) fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let path = real_path(path)?;
     let create = |path: &Path| FileSensitivity::Secret.options().create_new(true).open(path);
     let temporary = Builder::new().prefix(".strongroom-").make_in(parent_directory(&path), create)?;
-    if !system::inherit(temporary.as_file(), &path.metadata()?)? {
+    if !system::inherit(temporary.as_file(), &path.metadata()?, false)? {
         return Err(io::Error::other("it belongs to another account, or has several names"));
     }
     let mut file = PendingFile::Temporary(temporary, path);
@@ -77,6 +78,7 @@ pub(crate) fn build_write_error(path: &Path, error: &io::Error) -> Failure {
             Failure::new(format!("{name} cannot be written: its directory does not exist."))
                 .next("create the directory, or specify another file.")
         }
+        ErrorKind::Other => Failure::new(format!("{name}: {error}.")).next("specify another file."),
         _ => Failure::new(format!("{name}: {error}.")).next("specify a writable file."),
     }
 }
@@ -138,17 +140,6 @@ pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
     resolved(one).is_some_and(|one| Some(one) == resolved(other))
 }
 
-/// Makes a file private before it gets plaintext, if everybody had access to it or it holds the ciphertext. A file that
-/// was prepared for one group keeps its permissions.
-fn protect_plaintext(file: &File, path: &Path, is_input: bool) {
-    if let Err(error) = system::make_private(file, !is_input) {
-        queue_notice(format!(
-            "Warning: other accounts may read {}: its permissions cannot be changed ({error}).",
-            path.display()
-        ));
-    }
-}
-
 pub(crate) enum PendingFile {
     /// A temporary file in the target's directory, renamed over the target on commit.
     Temporary(NamedTempFile, PathBuf),
@@ -163,7 +154,7 @@ pub(crate) enum PendingFile {
 impl PendingFile {
     /// Starts writing a file. If the file is new, only its owner can read it.
     pub(crate) fn new(path: &Path) -> io::Result<PendingFile> {
-        PendingFile::with_contents(path, FileSensitivity::Secret)
+        PendingFile::with_contents(path, FileSensitivity::Secret, false)
     }
 
     /// Starts writing the `--out` file, unless [`reject_protected_output_path`] rejects it. `is_input` says
@@ -175,35 +166,30 @@ impl PendingFile {
         is_input: bool,
     ) -> Result<PendingFile, Failure> {
         reject_protected_output_path(context, path)?;
-        let pending =
-            PendingFile::with_contents(path, contents).map_err(|error| build_write_error(path, &error))?;
-        let file = match &pending {
-            PendingFile::InPlace { needs_truncation: true, .. } if is_input => {
-                return Err(Failure::new(format!("{} is also the input, and was not changed.", path.display()))
-.because("it cannot be replaced safely: its directory is not writable, or it has another owner or group")
-.next("specify another file with --out."));
-            }
-            PendingFile::InPlace { file, .. } => file,
-            PendingFile::Temporary(temporary, _) => temporary.as_file(),
-        };
-        if matches!(contents, FileSensitivity::Plaintext) {
-            protect_plaintext(file, path, is_input);
-        }
-        Ok(pending)
+        PendingFile::with_contents(path, contents, is_input).map_err(|error| build_write_error(path, &error))
     }
 
     /// Starts writing a file. `contents` sets the permissions of a new file; an existing file keeps its owner and
     /// permissions.
-    fn with_contents(path: &Path, contents: FileSensitivity) -> io::Result<PendingFile> {
+    fn with_contents(path: &Path, contents: FileSensitivity, is_input: bool) -> io::Result<PendingFile> {
         let path = real_path(path).unwrap_or_else(|_| path.to_owned());
         let before = std::fs::metadata(&path).ok();
         let needs_truncation = before.as_ref().is_some_and(|before| before.is_file());
+        let is_narrowed = matches!(contents, FileSensitivity::Plaintext)
+            && before.as_ref().is_some_and(|before| system::is_too_open(before, !is_input));
         let open_in_place = || {
-            contents
-                .options()
-                .create(true)
-                .open(&path)
-                .map(|file| PendingFile::InPlace { file, needs_truncation })
+            if is_input && needs_truncation {
+                return Err(io::Error::other(
+                    "it is also the input, but its directory is not writable, or it has another owner or group",
+                ));
+            }
+            let file = contents.options().create(true).open(&path)?;
+            if is_narrowed {
+                system::make_private(&file).map_err(|_| {
+                    io::Error::other("other accounts can read it, and only its owner can change that")
+                })?;
+            }
+            Ok(PendingFile::InPlace { file, needs_truncation })
         };
         if before.as_ref().is_some_and(|before| !before.is_file()) {
             return open_in_place();
@@ -221,7 +207,7 @@ impl PendingFile {
             return open_in_place();
         };
         if let Some(before) = before
-            && !system::inherit(temporary.as_file(), &before)?
+            && !system::inherit(temporary.as_file(), &before, is_narrowed)?
         {
             return open_in_place();
         }

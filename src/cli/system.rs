@@ -30,25 +30,25 @@ pub(crate) fn private_file() -> OpenOptions {
 }
 
 /// Gives a temporary file the owner and permissions of the file that it will replace. Returns false if this account is
-/// not allowed to set that owner.
-pub(crate) fn inherit(temporary: &File, before: &Metadata) -> io::Result<bool> {
+/// not allowed to set that owner. With `is_private`, only the owner's permissions are kept.
+pub(crate) fn inherit(temporary: &File, before: &Metadata, is_private: bool) -> io::Result<bool> {
     let own = temporary.metadata()?;
     if (own.uid(), own.gid()) != (before.uid(), before.gid())
         && fchown(temporary, Some(before.uid()), Some(before.gid())).is_err()
     {
         return Ok(false);
     }
-    temporary.set_permissions(Permissions::from_mode(before.mode() & 0o777)).map(|()| true)
+    let kept = if is_private { 0o700 } else { 0o777 };
+    temporary.set_permissions(Permissions::from_mode(before.mode() & kept)).map(|()| true)
 }
 
-/// Leaves only the owner's access to a regular file. With `allows_group`, a file that is closed to others stays as it is.
-pub(crate) fn make_private(file: &File, allows_group: bool) -> io::Result<()> {
-    let now = file.metadata()?;
-    let forbidden = if allows_group { 0o007 } else { 0o077 };
-    if now.is_file() && now.mode() & forbidden != 0 {
-        file.set_permissions(Permissions::from_mode(now.mode() & 0o700))?;
-    }
-    Ok(())
+/// Whether a regular file is open to other accounts. With `allows_group`, its group does not count.
+pub(crate) fn is_too_open(file: &Metadata, allows_group: bool) -> bool {
+    file.is_file() && file.mode() & if allows_group { 0o007 } else { 0o077 } != 0
+}
+
+pub(crate) fn make_private(file: &File) -> io::Result<()> {
+    file.set_permissions(Permissions::from_mode(0o600))
 }
 
 /// Renames a temporary file to `path`, replacing any existing file.

@@ -24,12 +24,16 @@ pub(crate) fn private_file() -> OpenOptions {
 }
 
 /// Does nothing, because [`replace`] preserves the file's ACL.
-pub(crate) fn inherit(_: &File, _: &Metadata) -> io::Result<bool> {
+pub(crate) fn inherit(_: &File, _: &Metadata, _: bool) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Does nothing: a file has the ACL of its folder, or of the file that it replaces.
-pub(crate) fn make_private(_: &File, _: bool) -> io::Result<()> {
+/// Always false: a file has the ACL of its folder, or of the file that it replaces.
+pub(crate) fn is_too_open(_: &Metadata, _: bool) -> bool {
+    false
+}
+
+pub(crate) fn make_private(_: &File) -> io::Result<()> {
     Ok(())
 }
 
