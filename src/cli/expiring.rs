@@ -65,6 +65,8 @@ impl Run for Expiring {
         items.retain(|(_, item)| item.lifetime.end <= unix_seconds(now).saturating_add(duration.as_secs()));
         items.sort_by_key(|(slot, item)| (item.lifetime.end, *slot, item.name.clone()));
         let due = items.iter().filter(|(_, item)| !item.is_replaced).count();
+        let has_unreadable = items.iter().any(|(_, item)| item.lifetime == Lifetime::UNREADABLE);
+        let or_unreadable = if has_unreadable { ", or cannot be read" } else { "" };
         let unchecked = (!without_login.is_empty()).then(|| {
             format!(
                 "Private objects were not checked in slot {}: that needs --slot and --user.",
@@ -89,7 +91,7 @@ impl Run for Expiring {
             1 => "1 item has expired or expires".to_owned(),
             _ => format!("{due} items have expired or expire"),
         };
-        Err(Failure::new(format!("{count} within {within}."))
+        Err(Failure::new(format!("{count} within {within}{or_unreadable}."))
             .next(
                 "renew a certificate with `strongroom certificate request KEY`, extend a key with `strongroom key \
                  set-validity`, extend a client with `serve renew`, and replace an expiring file for etcd.",
@@ -115,7 +117,11 @@ fn build_expiry_row(
         kind,
         name,
         state,
-        expires: format_timestamp(lifetime.end),
+        expires: if lifetime == Lifetime::UNREADABLE {
+            String::new()
+        } else {
+            format_timestamp(lifetime.end)
+        },
         when: lifetime.format_relative_expiry(now),
         id,
     }

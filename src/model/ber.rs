@@ -34,11 +34,6 @@ impl<'a> Element<'a> {
         parse_all_elements(self.contents).filter(|_| self.tag & CONSTRUCTED_TAG_BIT != 0)
     }
 
-    /// Encodes the element again with the shortest definite lengths.
-    pub(crate) fn with_minimal_lengths(&self) -> Vec<u8> {
-        self.encode_minimally(MAX_NESTING_DEPTH)
-    }
-
     fn encode_minimally(&self, depth: u8) -> Vec<u8> {
         if depth == 0 || self.tag & LONG_TAG_MASK == LONG_TAG_MASK {
             return self.whole.to_vec();
@@ -101,6 +96,14 @@ pub fn parse_all_elements(mut bytes: &[u8]) -> Option<Vec<Element<'_>>> {
 /// Checks that the bytes are exactly one SEQUENCE in which all nested lengths are consistent.
 pub fn is_well_formed(bytes: &[u8]) -> bool {
     matches!(split_first_element(bytes), Ok((element, [])) if element.tag == SEQUENCE && element.is_well_formed(MAX_NESTING_DEPTH))
+}
+
+/// Encodes one element again with the shortest definite lengths. Other input is returned unchanged.
+pub fn with_minimal_lengths(ber: &[u8]) -> Vec<u8> {
+    match split_first_element(ber) {
+        Ok((element, [])) => element.encode_minimally(MAX_NESTING_DEPTH),
+        _ => ber.to_vec(),
+    }
 }
 
 /// Converts one BER element to DER. Input that is not valid BER is returned unchanged.

@@ -81,7 +81,7 @@ impl<'a> CertificateHead<'a> {
 
     /// Returns the SubjectPublicKeyInfo in DER, so that it equals the key's own.
     pub fn public_key_info(&self) -> Vec<u8> {
-        self.public_key_info.with_minimal_lengths()
+        ber::with_minimal_lengths(self.public_key_info.whole)
     }
 }
 
@@ -90,9 +90,12 @@ pub fn validity_period(certificate: &[u8]) -> Option<[i64; 2]> {
     CertificateHead::parse(certificate)?.validity_period()
 }
 
-/// Returns whether this is a readable certificate of a CA.
-pub fn is_ca(certificate: &[u8]) -> bool {
-    Certificate::parse_prefix(certificate).is_some_and(|certificate| certificate.is_ca())
+/// Returns whether this is a CA's certificate, or a certificate that is too malformed to tell.
+pub fn may_be_ca(certificate: &[u8]) -> bool {
+    match Certificate::parse_prefix(certificate) {
+        Some(parsed) => parsed.is_ca() || parsed.find_extension(BasicConstraints::OID).is_err(),
+        None => CertificateHead::parse(certificate).is_some(),
+    }
 }
 
 /// Returns whether this has the structure of a certificate, but dates that cannot be read.

@@ -15,6 +15,7 @@ use std::cmp::Reverse;
 use std::time::SystemTime;
 use strongroom_client::admin::Session;
 use strongroom_keyfile::x509::SignedStructure;
+use strongroom_model::ber::with_minimal_lengths;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION};
 use strongroom_model::object::certificate::CertificateStatus;
@@ -40,7 +41,8 @@ impl StoredCertificate {
     /// Parses a DER certificate. Returns `None` if the certificate, its subject or its issuer is malformed.
     fn parse(der: Vec<u8>, label: String, unique_id: Vec<u8>) -> Option<StoredCertificate> {
         let parsed = Certificate::parse(&der)?;
-        let (subject, issuer) = (Name::from_der(&parsed.subject).ok()?, Name::from_der(&parsed.issuer).ok()?);
+        let decode = |name| Name::from_der(&with_minimal_lengths(name)).ok();
+        let (subject, issuer) = (decode(&parsed.subject)?, decode(&parsed.issuer)?);
         Some(StoredCertificate { label, der, unique_id, parsed, subject, issuer })
     }
 
@@ -64,11 +66,17 @@ impl StoredCertificate {
         self.parsed.copy_extension(SubjectAltName::OID)
     }
 
-    /// Returns the extensions by which a root CA restricts itself. Other certificates have none.
-    pub(crate) fn root_constraints(&self) -> Vec<Extension> {
-        if self.subject != self.issuer || !self.parsed.is_ca() {
-            return Vec::new();
-        }
+    /// Returns the extensions by which the root CA with this key and subject restricts itself. Any user can store a
+    /// certificate, so one whose signature verifies is preferred.
+    pub(crate) fn root_constraints(&self, session: &Session) -> Result<Vec<Extension>, Failure> {
+        let (all, now) = (StoredCertificate::load_all(session)?, SystemTime::now());
+        let roots = all.iter().filter(|one| {
+            one.has_same_key(self)
+                && one.parsed.is_ca()
+                && self.has_issued(session, one)
+                && one.subject == one.issuer
+        });
+        let root = roots.max_by_key(|one| (self.has_signed(session, one), preference(&one.der, now)));
         let constraints = [
             rfc5280::ID_CE_BASIC_CONSTRAINTS,
             rfc5280::ID_CE_NAME_CONSTRAINTS,
@@ -77,7 +85,7 @@ impl StoredCertificate {
             rfc5280::ID_CE_INHIBIT_ANY_POLICY,
             rfc5280::ID_CE_EXT_KEY_USAGE,
         ];
-        constraints.into_iter().filter_map(|oid| self.parsed.copy_extension(oid)).collect()
+        Ok(constraints.into_iter().filter_map(|oid| root?.parsed.copy_extension(oid)).collect())
     }
 
     pub(crate) fn key_identifier(&self) -> Option<OctetString> {
@@ -94,17 +102,18 @@ impl StoredCertificate {
         self.parsed.public_key_bits == other.parsed.public_key_bits
     }
 
+    /// Verifies the signature of `other` with this certificate's key. Returns `None` if that is not possible.
+    fn has_signed(&self, session: &Session, other: &StoredCertificate) -> Option<bool> {
+        is_signed_by(session, &SignedStructure::from_der(&other.der).ok()?, &self.parsed.public_key_info).ok()
+    }
+
     /// Returns whether the key of this certificate signed `other`. If the signature algorithm is not accepted (SHA-1,
     /// for example), only the issuer name and the key identifiers are compared.
     fn has_issued(&self, session: &Session, other: &StoredCertificate) -> bool {
         if format_name(self.subject()).to_lowercase() != format_name(&other.issuer).to_lowercase() {
             return false;
         }
-        let key = &self.parsed.public_key_info;
-        let verified = SignedStructure::from_der(&other.der)
-            .ok()
-            .and_then(|signed| is_signed_by(session, &signed, key).ok());
-        verified.unwrap_or_else(|| {
+        self.has_signed(session, other).unwrap_or_else(|| {
             let authority = other.parsed.decode_extension::<AuthorityKeyIdentifier>().ok().flatten();
             let wanted = authority.and_then(|authority| authority.key_identifier);
             wanted.zip(self.key_identifier()).is_none_or(|(wanted, own)| wanted == own)

@@ -19,7 +19,7 @@ use serde_json::json;
 use std::time::Duration;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::x509::CertificateFields;
-use strongroom_model::x509::is_ca;
+use strongroom_model::x509::may_be_ca;
 use x509_cert::attr::Attribute;
 use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::{BasicConstraints, KeyUsage, KeyUsages, SubjectKeyIdentifier};
@@ -166,7 +166,7 @@ pub(crate) fn self_sign(
     let current = lookup::find_certificate_to_renew(&signer.session, signer.key)?;
     let SubjectNames { subject, alternative_extension } =
         options.choose_names(&signer, current.as_ref(), DocumentKind::Certificate)?;
-    if let Some(current) = current.as_ref().filter(|current| !ca && is_ca(&current.der)) {
+    if let Some(current) = current.as_ref().filter(|current| !ca && may_be_ca(&current.der)) {
         queue_notice(format!(
             "Warning: {} is a CA certificate, but the new one is not. To renew a CA, add --ca.",
             current.label
@@ -177,13 +177,10 @@ pub(crate) fn self_sign(
         extensions.push(build_extension(true, &KeyUsage(KeyUsages::KeyCertSign | KeyUsages::CRLSign))?);
     }
     if let Some(renewed) = current.as_ref().filter(|current| ca && *current.subject() == subject) {
-        let mut constraints = renewed.root_constraints();
+        let mut constraints = renewed.root_constraints(&signer.session)?;
         constraints.retain(|old| extensions.iter().all(|new| new.extn_value != old.extn_value));
         if !constraints.is_empty() {
-            queue_notice(format!(
-                "Taken from the certificate {}: its constraints and policies.",
-                renewed.label
-            ));
+            queue_notice("The root keeps its constraints and policies.".into());
         }
         extensions.retain(|new| constraints.iter().all(|old| old.extn_id != new.extn_id));
         extensions.extend(constraints);

@@ -1,6 +1,7 @@
 //! Parses and formats X.509 distinguished names and host names. [`parse_subject`] accepts everything that
 //! [`format_rfc4514`] writes.
 
+use crate::ber::{SET, with_minimal_lengths};
 use der::asn1::Any;
 use der::oid::ObjectIdentifier;
 use der::{Decode, Encode, Tag, Tagged};
@@ -52,9 +53,9 @@ const ATTRIBUTE_TYPES: &[(&str, &str)] = &[
 /// Formats the DER of a distinguished name as an RFC 4514 string, with the last RDN first. Unknown attribute types and
 /// non-text values are written in hex (§2.4). A name that cannot be parsed is written entirely in hex.
 pub fn format_rfc4514(der: &[u8]) -> String {
-    const SET: u8 = 0x31;
+    let minimal = with_minimal_lengths(der);
     let text = || {
-        let (mut sequence, mut rdns) = (Reader::new(der).sequence()?, Vec::new());
+        let (mut sequence, mut rdns) = (Reader::new(&minimal).sequence()?, Vec::new());
         while !sequence.is_empty() {
             let (mut set, mut attributes) = (Reader::new(sequence.take(SET)?), Vec::new());
             while !set.is_empty() {

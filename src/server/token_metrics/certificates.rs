@@ -8,7 +8,7 @@ use strongroom_keyfile::x509::can_replace_certificate;
 use strongroom_model::Id;
 use strongroom_model::object::Object;
 use strongroom_model::x509::names::format_rfc4514;
-use strongroom_model::x509::{CertificateHead, is_ca};
+use strongroom_model::x509::{CertificateHead, may_be_ca};
 
 /// A truncated hash, which stands for a public key or a subject to save memory.
 type Fingerprint = [u8; 16];
@@ -46,7 +46,7 @@ impl Certificates {
             head.validity_period().unwrap_or_default().map(|time| time.try_into().unwrap_or_default());
         let identity =
             (fingerprint(&head.public_key_info()), fingerprint(format_rfc4514(head.subject).as_bytes()));
-        let ca_der = if is_ca(der) { der.into() } else { Box::default() };
+        let ca_der = if may_be_ca(der) { der.into() } else { Box::default() };
         self.by_id.insert(id, Certificate { identity, start, end, ca_der });
         self.by_end.insert((end, id));
         self.by_identity.insert((identity, end, id));

@@ -31,7 +31,7 @@ use strongroom_model::config::AllowSwitch;
 use strongroom_model::mechanism::{self, Mechanism};
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
-use strongroom_model::x509::{Certificate, CertificateHead};
+use strongroom_model::x509::{Certificate, CertificateHead, may_be_ca};
 
 /// Options for the imported keys.
 #[derive(Clone, clap::Args)]
@@ -237,8 +237,10 @@ impl<'a> ImportPlanner<'a> {
         if self.processed_keys.iter().any(|(info, ..)| *info == validated_key.info) {
             return Ok(());
         }
-        let (mut id, mut label) =
-            (self.choose_key_id(&validated_key)?, self.unique_label(self.choose_label(name)));
+        let (id, mut label) = (
+            self.choose_key_id(CKO_PRIVATE_KEY, &validated_key)?,
+            self.unique_label(self.choose_label(name)),
+        );
         match self
             .find_existing_label(CKO_PRIVATE_KEY, std::slice::from_ref(&validated_key.search_attribute))?
         {
@@ -246,12 +248,6 @@ impl<'a> ImportPlanner<'a> {
                 // The certificate gets the label of the existing key.
                 if self.options.label.is_none() {
                     label.clone_from(&existing);
-                }
-                if self.options.id.is_some() {
-                    id = self.existing_id(
-                        CKO_PRIVATE_KEY,
-                        std::slice::from_ref(&validated_key.search_attribute),
-                    )?;
                 }
                 self.existing_key_labels.push(existing);
             }
@@ -340,8 +336,11 @@ impl<'a> ImportPlanner<'a> {
                 let has_issued = |other: CertificateHead<'_>| {
                     other.issuer == certificate.subject && other.subject != certificate.subject
                 };
-                let is_issuer =
-                    || file.iter().filter_map(|other| CertificateHead::parse(other)).any(has_issued);
+                let has_leaf = || file.iter().any(|other| !may_be_ca(other));
+                let is_issuer = || {
+                    certificate.is_ca() && has_leaf()
+                        || file.iter().filter_map(|other| CertificateHead::parse(other)).any(has_issued)
+                };
                 let explicit_id =
                     self.options.id.as_ref().filter(|_| self.processed_keys.is_empty() && !is_issuer());
                 let id = match (&validated_key, explicit_id) {
@@ -448,8 +447,10 @@ impl ImportPlanner<'_> {
                 if parse_rsa_pss_public_key(info).is_some() {
                     validated_key.attributes.extend(pss_only.clone());
                 }
-                let (id, label) =
-                    (self.choose_key_id(&validated_key)?, self.choose_label(item.name.as_ref()));
+                let (id, label) = (
+                    self.choose_key_id(CKO_PUBLIC_KEY, &validated_key)?,
+                    self.choose_label(item.name.as_ref()),
+                );
                 self.plan_public_key(validated_key, label, id, attributes)?;
             }
         }

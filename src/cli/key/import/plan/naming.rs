@@ -31,11 +31,15 @@ impl ImportPlanner<'_> {
         std::iter::once(label.clone()).chain(numbered).find(is_free).unwrap_or_default()
     }
 
-    /// Chooses the `CKA_ID` for a key pair. Uses `--id` if specified, then the ID of the same key pair if it is already
+    /// Chooses the `CKA_ID` for a key pair. Uses `--id` for a new key, then the ID of the same key pair if it is already
     /// in the token, and otherwise an ID computed from the public key.
-    pub(super) fn choose_key_id(&self, validated_key: &ValidatedPublicKey) -> Result<Vec<u8>, Failure> {
+    pub(super) fn choose_key_id(
+        &self,
+        class: u64,
+        validated_key: &ValidatedPublicKey,
+    ) -> Result<Vec<u8>, Failure> {
         if let Some(Bytes(id)) = &self.options.id {
-            return Ok(id.clone());
+            return self.stored_id_or(id, class, std::slice::from_ref(&validated_key.search_attribute));
         }
         self.default_key_id(validated_key)
     }
@@ -54,12 +58,17 @@ impl ImportPlanner<'_> {
         Ok(validated_key.id.clone())
     }
 
-    /// Returns the `CKA_ID` of the stored key with these attributes, and warns if `--id` differs.
-    pub(super) fn existing_id(&self, class: u64, terms: &[AttributeEntry]) -> Result<Vec<u8>, Failure> {
+    /// Returns `requested`, unless a key with these attributes is stored under another `CKA_ID`, which it keeps.
+    pub(super) fn stored_id_or(
+        &self,
+        requested: &[u8],
+        class: u64,
+        terms: &[AttributeEntry],
+    ) -> Result<Vec<u8>, Failure> {
         let read = |key| AttributeReader { session: self.session, key }.bytes(CKA_ID);
         let ids: Vec<_> = find_stored(self.session, class, terms)?.into_iter().map(read).collect();
-        let wanted = self.options.id.as_ref().map(|Bytes(id)| id).filter(|id| ids.contains(*id));
-        ignored::warn_unless_used(wanted.is_some(), "--id", "the key is there already, and keeps its CKA_ID");
-        Ok(wanted.or(ids.first()).cloned().unwrap_or_default())
+        let other = ids.first().filter(|_| ids.iter().all(|id| id != requested));
+        ignored::warn_unless_used(other.is_none(), "--id", "the key is there already, and keeps its CKA_ID");
+        Ok(other.map_or(requested, Vec::as_slice).to_vec())
     }
 }

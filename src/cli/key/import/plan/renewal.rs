@@ -18,7 +18,7 @@ use strongroom_model::object::certificate::{CertificateStatus, strip_validity_su
 use strongroom_model::object::{Value, text};
 use strongroom_model::token::Handle;
 use strongroom_model::x509::names::{MAX_COMMON_NAME_LENGTH, extract_label_from_subject};
-use strongroom_model::x509::{Certificate, is_ca};
+use strongroom_model::x509::{Certificate, may_be_ca};
 
 const IMPORT_AGAIN_ADVICE: &str = " Import it again when it is valid.";
 
@@ -102,11 +102,11 @@ impl Renewal {
             // same if their labels match, even if their host names differ.
             let has_same_label = |old: &Certificate| {
                 plan.key_label.is_some()
-                    && !is_ca(&value)
+                    && !may_be_ca(&value)
                     && extract_label_from_subject(&old.subject) == plan.key_label
             };
             let old = old.filter(|old| !keep_existing && (old.has_same_subject(new) || has_same_label(old)));
-            plan.keeps_ca_certificate |= old.is_some() && is_ca(&value) && !is_ca(der);
+            plan.keeps_ca_certificate |= old.is_some() && may_be_ca(&value) && !may_be_ca(der);
             let old = old.filter(|_| can_replace_certificate(&value, der));
             let is_replaced = old.as_ref().is_some_and(|old| {
                 let ends_earlier = old.not_after < new.not_after;

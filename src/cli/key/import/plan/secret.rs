@@ -29,7 +29,7 @@ impl ImportPlanner<'_> {
         match self.find_existing_secret(&label, &id, value.len(), check_value.bytes().unwrap_or_default())? {
             Some(existing) => {
                 if !id.is_empty() {
-                    id = self.existing_id(CKO_SECRET_KEY, &[text(CKA_LABEL, &existing)])?;
+                    id = self.stored_id_or(&id, CKO_SECRET_KEY, &[text(CKA_LABEL, &existing)])?;
                 }
                 self.existing_key_labels.push(existing);
             }

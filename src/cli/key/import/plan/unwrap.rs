@@ -33,7 +33,7 @@ pub(crate) fn plan_unwrap(
     let planner = ImportPlanner::new(session, placing, fallback);
     let info = AttributeReader { session, key: session_key }.bytes(CKA_PUBLIC_KEY_INFO);
     let label = planner.choose_label(None);
-    let mut found = match info.is_empty() {
+    let found = match info.is_empty() {
         true => {
             let kinds = [CKA_KEY_TYPE, CKA_CHECK_VALUE, CKA_VALUE_LEN];
             let values = session.attributes(session_key, kinds)?;
@@ -44,7 +44,11 @@ pub(crate) fn plan_unwrap(
             let mut same: Vec<_> =
                 kinds.into_iter().zip(values).filter_map(|(kind, value)| Some((kind, value.ok()?))).collect();
             same.push(text(CKA_LABEL, &label));
-            let id = placing.id.as_ref().map(|Bytes(id)| id.clone());
+            let id = placing
+                .id
+                .as_ref()
+                .map(|Bytes(id)| planner.stored_id_or(id, CKO_SECRET_KEY, &same))
+                .transpose()?;
             let present = !find_stored(session, CKO_SECRET_KEY, &same)?.is_empty();
             UnwrapPlan {
                 absent: vec![search_template(CKO_SECRET_KEY, &same)],
@@ -58,7 +62,7 @@ pub(crate) fn plan_unwrap(
         false => {
             let validated_key = validate_public_key(&info)?;
             let (id, term) = (
-                planner.choose_key_id(&validated_key)?,
+                planner.choose_key_id(CKO_PRIVATE_KEY, &validated_key)?,
                 std::slice::from_ref(&validated_key.search_attribute),
             );
             let existing = find_stored(session, CKO_PRIVATE_KEY, term)?;
@@ -81,10 +85,6 @@ pub(crate) fn plan_unwrap(
         }
     };
     if found.present {
-        if placing.id.is_some() {
-            let class = if info.is_empty() { CKO_SECRET_KEY } else { CKO_PRIVATE_KEY };
-            found.id = Some(planner.existing_id(class, &[text(CKA_LABEL, &found.label)])?);
-        }
         for option in ["--attributes", "--share-with"] {
             crate::ignored::warn_unless_used(false, option, "the key is there already, and was not changed");
         }

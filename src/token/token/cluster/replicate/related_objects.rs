@@ -239,7 +239,7 @@ fn is_renewal_of(new: &DecryptedObject, old: &DecryptedObject) -> bool {
     let is_same = |kind| new.bytes(kind) == old.bytes(kind);
     [new, old].iter().all(|object| object.class() == CKO_CERTIFICATE)
         && is_same(CKA_SUBJECT)
-        && (is_same(CKA_ISSUER) || !x509::is_ca(old.bytes(CKA_VALUE)))
+        && (is_same(CKA_ISSUER) || !x509::may_be_ca(old.bytes(CKA_VALUE)))
         && certificate::CertificateStatus::of(new.bytes(CKA_VALUE), SystemTime::now())
             == certificate::CertificateStatus::Valid
         && not_before(new).zip(not_before(old)).is_some_and(|(new, old)| new >= old)
