@@ -195,6 +195,16 @@ impl XksAccount {
         result
     }
 
+    /// Returns whether an access rule applies to any key of this user.
+    pub fn has_key_for(&self, rule: &KmsAccessRule) -> Result<bool> {
+        self.with_user_view(|view| {
+            let Some(store) = view.stores()?.into_iter().find(|store| store.name == rule.store) else {
+                return Ok(false);
+            };
+            Ok(view.list_key_ids(&store)?.iter().any(|key| rule.applies_to_key(&store.name, key)))
+        })
+    }
+
     /// Runs `f` with a logged-in session of this user. If the user was logged out, logs in again first.
     pub(crate) fn with_user_view<T>(&self, f: impl Fn(&LoggedInUserSession) -> Result<T>) -> Result<T> {
         let (library, token) = (self.library(), self.token()?);

@@ -2,6 +2,7 @@
 
 use super::unit;
 use crate::context::Context;
+use crate::ignored;
 use crate::kms::password::ProxyPassword;
 use crate::output::{self, CommandResult, Failure, Output};
 use crate::systemd::metrics;
@@ -100,6 +101,14 @@ impl Serve {
         context.close();
         output::start_service_log();
         let accounts = log_in_accounts(&slot, proxy_users, &config.allowed)?;
+        for rule in
+            config.allowed.iter().filter(|rule| accounts.iter().all(|one| one.has_key_for(rule) == Ok(false)))
+        {
+            output::log_line(&format!(
+                "a [[kms.allow]] table for the store {} matches no key, so it restricts nothing",
+                rule.store
+            ));
+        }
         if slot.syncs_in_background() {
             cluster_sync().start(&slot);
         }
@@ -127,6 +136,8 @@ fn resolve_proxy_users(
         let password = context.options.identity.clone().current_password(&person)?;
         return Ok(vec![(person.login.name.clone(), ProxyPassword::Known(password))]);
     }
+    ignored::warn_unless_used(false, "--user", "[[kms.user]] names the users");
+    ignored::print_pending_warnings();
     let directory = variable("CREDENTIALS_DIRECTORY").map(PathBuf::from);
     let user = |user: &strongroom_model::config::KmsUser| {
         let password = match (&user.password_file, &directory) {

@@ -9,6 +9,7 @@ use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
 use crate::progress::Progress;
 use serde_json::json;
+use strongroom_admin::cluster::managed_etcd::build_control_error;
 use strongroom_admin::cluster::{build_replication_error, map_not_a_member_error};
 use strongroom_base::error::Error;
 use strongroom_managed::control::ControlClient;
@@ -77,7 +78,7 @@ impl Run for Migrate {
         }
         host.wait_until_fresh(context)?;
         wait_until_sent(&host, token)?;
-        let remaining = list_remaining_hosts(token);
+        let remaining = list_remaining_hosts(token)?;
         let sentence = format!(
             "{} uses the managed etcd, which has all its records.\n{}\n{}",
             own.name,
@@ -144,11 +145,11 @@ fn wait_until_sent(host: &HostSetup, token: &Token) -> Result<(), Failure> {
 }
 
 /// Returns the names of the members that this host's service has not heard from.
-fn list_remaining_hosts(token: &Token) -> Vec<String> {
-    let peers = ControlClient::of_token(token.path()).view().map(|view| view.peers).unwrap_or_default();
+fn list_remaining_hosts(token: &Token) -> Result<Vec<String>, Failure> {
+    let peers = ControlClient::of_token(token.path()).view().map_err(build_control_error)?.peers;
     let mut names: Vec<_> = peers.into_iter().filter(|peer| !peer.responds).map(|peer| peer.name).collect();
     names.sort();
-    names
+    Ok(names)
 }
 
 fn describe_next_step(remaining: &[String]) -> String {

@@ -69,6 +69,10 @@ impl Run for Grant {
             if let Some(exposure) = access.exposure() {
                 queue_notice(format!("Warning: {exposure}. `strongroom doctor` says how to restrict it."));
             }
+        } else {
+            queue_notice(
+                "Warning: the permissions cannot be read, so inherited access was not checked.".into(),
+            );
         }
         let (Account { name, sid }, directory) = (account, directory.display().to_string());
         let message = match self.revoke {

@@ -51,7 +51,7 @@ pub struct KmsUser {
 #[serde(deny_unknown_fields)]
 pub struct KmsAccessRule {
     /// `store`: the key store's name.
-    store: String,
+    pub store: String,
     /// `key`: the ID of a key in that store. If absent, the rule applies to every key of the store.
     key: Option<String>,
     /// `principals`: the ARNs of the permitted callers, as KMS sends them. A trailing `*` matches any suffix.
@@ -60,7 +60,7 @@ pub struct KmsAccessRule {
 
 impl KmsAccessRule {
     /// Returns whether this access rule applies to the key with ID `key` in the key store `store`.
-    fn applies_to_key(&self, store: &str, key: &str) -> bool {
+    pub fn applies_to_key(&self, store: &str, key: &str) -> bool {
         self.store == store && self.key.as_ref().is_none_or(|own| own == key)
     }
 
