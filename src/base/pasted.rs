@@ -9,6 +9,11 @@ pub fn decode_pasted_bytes(bytes: &[u8]) -> String {
     crate::text::text(bytes).unwrap_or_else(|_| String::from_utf8_lossy(bytes).replace('\0', ""))
 }
 
+/// Removes the lines that begin with `#`, so that a key that was commented out does not count.
+pub fn without_comments(text: &str) -> String {
+    text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with('#')).collect::<Vec<_>>().join("\n")
+}
+
 /// Pasted text without its separators, and the original word boundaries.
 pub struct JoinedWords {
     /// Contains only ASCII.
@@ -21,7 +26,9 @@ pub struct JoinedWords {
 impl JoinedWords {
     /// Words consist of ASCII letters, digits and `punctuation`, which must be ASCII too.
     pub fn new(text: &str, punctuation: &str) -> JoinedWords {
-        let mut words = JoinedWords { joined: String::new(), starts: Vec::new(), line_starts: Vec::new() };
+        // Growing it would leave copies of a secret in freed memory.
+        let joined = String::with_capacity(text.len());
+        let mut words = JoinedWords { joined, starts: Vec::new(), line_starts: Vec::new() };
         let is_separator = |c: char| !c.is_ascii_alphanumeric() && !punctuation.contains(c);
         for line in text.split(['\n', '\r']) {
             words.line_starts.push(words.joined.len());

@@ -48,7 +48,7 @@ impl Completer for CommandCompleter {
         _: &rustyline::Context<'_>,
     ) -> rustyline::Result<(usize, Vec<Pair>)> {
         let before = &line[..position];
-        let start = before.rfind(char::is_whitespace).map_or(0, |space| space + 1);
+        let start = before.trim_end_matches(|c: char| !c.is_whitespace()).len();
         Ok((start, list_completion_candidates(&self.command, &before[..start], &before[start..])))
     }
 }

@@ -47,7 +47,10 @@ fn key_file_needs_no_token_and_is_never_overwritten() {
     for (text, reason) in [
         (&contents[..contents.len() - 9], "incomplete or damaged"),
         (&printed[..100], "incomplete or mistyped"),
-        (&printed.repeat(2), "more than one key"),
+        (
+            &(run(&keygen.replace("a.key", "b.key"), PASSPHRASE).expect_success() + &printed),
+            "more than one key",
+        ),
         ("sk-ssh-ed25519@openssh.com AAAA", "FIDO2"),
         ("", "it is empty"),
     ] {

@@ -24,6 +24,7 @@ fn keys_survive_mail() {
         strongroom backup create --out backup --recipient "$(mail recovery.pub | sed 1d)"
         mail recovery >mailed; strongroom backup verify backup --recovery-key mailed"#);
     for (text, reason) in [
+        ("sed 's/^/# /' rsa.pub", "it is empty"),
         ("mail own.pub; mail rsa.pub", "more than one key"),
         ("cut -c-150 own.pub; mail rsa.pub", "incomplete or mistyped"),
         ("sed 's/..... alice/ alice/' ed25519.pub", "damaged"),

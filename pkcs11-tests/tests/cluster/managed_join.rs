@@ -75,7 +75,10 @@ fn bad_lines_are_refused_and_a_wrapped_line_is_repaired() {
     let refused =
         |line: &str, reason, next_step| assert_refused(&b, &mut b.join_command(line), reason, next_step);
 
-    let expired = a.run(&["cluster", "invite", "hsm-b", "--for", "0s"]);
+    let cancelled = a.invite("hsm-b");
+    assert!(!a.run(&["cluster", "invite", "HSM-B.", "--for", "0s"]).contains("join:"));
+    refused(&cancelled, "does not know this line", "cluster invite hsm-b");
+    let expired = a.run_for_json(&["cluster", "invite", "hsm-b", "--for", "0s"])["line"].to_string();
     refused(&expired, "has expired", "cluster invite hsm-b");
     let line = a.invite("hsm-b");
     refused(&expired, "does not know this line", "cluster invite hsm-b");

@@ -179,7 +179,7 @@ fn partitioned_host_keeps_serving() {
     assert_eq!(call!(hosts.module, C_CloseSession, local), CKR_OK);
     hosts.run_expecting_failure(B, &["user", "create", "dora"]);
     let refusal = hosts.run_expecting_failure(B, &["key", "create", "refused"]);
-    assert!(refusal.contains("What to do: If the host is cut off, use another one"), "{refusal}");
+    assert!(refusal.contains("What to do: In a cluster, try again"), "{refusal}");
     hosts.strongroom(B, &["user", "create", "dora", "--durability", "local"], "dora-9876");
     let session_c = hosts.user(C);
     // Count host C's unsent changes first, because there may already be one: the login above may have updated the

@@ -20,6 +20,12 @@ impl Execute<InviteMember> for Host<'_> {
         let replaced: Vec<_> = replaced.iter().map(Id::to_string).collect();
         let data = json!({ "name": name, "line": line.to_string(), "seconds": request.seconds, "replaced": replaced });
         if lifetime.is_zero() {
+            for other in self.token.open_invitations()?.iter().filter(|other| other.name == line.name) {
+                self.notice(format!(
+                    "Warning: {} has invited {name} too; run this command there.",
+                    other.host
+                ));
+            }
             return Ok(Output::message(
                 format!("No invitation of {name} is valid at this host any more."),
                 data,
@@ -59,7 +65,12 @@ fn invite(
             "choose another name. If that host is gone for good, run `strongroom cluster invite {name} --replace`."
         )));
     }
-    Ok((token.invite_member(host.access(), address, name, lifetime)?, replaced))
+    let open = token.open_invitations()?;
+    let name = resolve_host_name(&existing, open.iter().map(|one| &one.name));
+    if lifetime.is_zero() && open.iter().all(|one| one.name != name) {
+        host.notice(format!("Warning: {name} had no open invitation; `strongroom cluster list` shows them."));
+    }
+    Ok((token.invite_member(host.access(), address, &name, lifetime)?, replaced))
 }
 
 /// Returns the address at which this host's service accepts new hosts. Fails unless the service is running.

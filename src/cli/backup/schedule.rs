@@ -107,7 +107,7 @@ fn show_schedule(context: &mut Context) -> CommandResult {
 
 impl ScheduleArgs {
     fn set_schedule(&self, context: &mut Context) -> CommandResult {
-        parse_recovery_keys(&self.recipient)?;
+        let recipients = parse_recovery_keys(&self.recipient)?.iter().map(ToString::to_string).collect();
         let officer = context.log_in_officer(false)?;
         let token = context.require_ready_token()?;
         let folder = match &self.folder {
@@ -117,12 +117,8 @@ impl ScheduleArgs {
         // Store an absolute path, because the scheduled job runs in a different working directory.
         let absolute = std::path::absolute(&folder);
         let folder = absolute.map_err(|e| Failure::new(format!("{}: {e}.", folder.display())))?;
-        let schedule = BackupSchedule {
-            every_hours: self.every,
-            keep_days: self.keep_days,
-            folder,
-            recipients: self.recipient.clone(),
-        };
+        let schedule =
+            BackupSchedule { every_hours: self.every, keep_days: self.keep_days, folder, recipients };
         let folders = format_token_directories(context, "")?;
         let command = UnitCommand::without_login(context, &["backup", "create", "--scheduled"])?;
         let account = format_user_line(token.path())? + &format_seal_credential_lines(&[context.slot()?]);

@@ -71,7 +71,8 @@ fn describe_prompt_alternatives(option: &str) -> String {
 pub(crate) fn parse_recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, Failure> {
     let parsed = |text: &String| {
         text.parse().map_err(|_| {
-            Failure::usage(format!("{text} is not a recovery public key, or is mistyped.")).next(
+            let text = if text.contains("secret") { "A private key" } else { text };
+Failure::usage(format!("{text} is not a recovery public key, or is mistyped.")).next(
                 "run `strongroom backup recovery-key generate` to create a recovery key and print its public key.",
             )
         })

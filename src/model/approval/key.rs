@@ -9,7 +9,7 @@ use std::str::FromStr;
 use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::{from_hex, hex};
-use strongroom_base::pasted::JoinedWords;
+use strongroom_base::pasted::{JoinedWords, without_comments};
 use strongroom_crypto::derive::hkdf_sha256;
 use strongroom_crypto::{Hash, Secret, ed25519, hpke, x25519};
 
@@ -76,6 +76,7 @@ impl ApproverKey {
 
     /// Finds the one public line in pasted text. The error says why there is no usable key.
     pub fn from_pasted_text(text: &str) -> std::result::Result<ApproverKey, &'static str> {
+        let text = &without_comments(text);
         let words = JoinedWords::new(text, "-+/");
         let own = words.hex_after(PUBLIC_KEY_PREFIX, 2 * (64 + CHECKSUM_LENGTH));
         let own = own.map(|digits| format!("{PUBLIC_KEY_PREFIX}{}", digits.unwrap_or_default()).parse().ok());

@@ -8,7 +8,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::{from_hex, hex};
-use strongroom_base::pasted::{JoinedWords, decode_pasted_bytes};
+use strongroom_base::pasted::{JoinedWords, decode_pasted_bytes, without_comments};
 use strongroom_crypto::{Hash, Secret, hpke};
 use zeroize::{Zeroize, Zeroizing};
 
@@ -114,9 +114,7 @@ impl BackupSecret {
     /// Parses a recovery key file, ignoring comment lines. Fails with `ArgumentsBad` if it contains no key.
     pub fn from_key_file(text: &[u8]) -> Result<BackupSecret> {
         let text = Zeroizing::new(decode_pasted_bytes(text));
-        let lines: Vec<_> =
-            text.split(['\n', '\r']).filter(|line| !line.trim_start().starts_with('#')).collect();
-        find_keys(PRIVATE_KEY_PREFIX, &Zeroizing::new(lines.join("\n")))
+        find_keys(PRIVATE_KEY_PREFIX, &Zeroizing::new(without_comments(&text)))
             .into_iter()
             .flatten()
             .next()

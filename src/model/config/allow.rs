@@ -95,7 +95,7 @@ impl AllowSwitch {
                 "use a wrapping key that an officer has marked as trusted"
             }
             AllowSwitch::Loosening => {
-                "keep the new key as protected as its parent, and give the parent one purpose"
+                "create a key of a standard length that is as protected as its parent, and give the parent one purpose"
             }
             AllowSwitch::WeakRsaKeys => "generate a new key",
             AllowSwitch::JoinedKeys => "derive the key with HKDF or SP 800-108",

@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::config::SealConfig;
+use strongroom_model::config::passphrase_spellings;
 
 /// The maximum number of seals (keys or passphrases that can open the token file). Opening the token may cost one
 /// Argon2id run per seal.
@@ -203,7 +204,7 @@ impl SealRotation {
             let new = KeySlotKey::from_material(provider, &old.material)?;
             return Ok(SealRotation { old, new, staged_key: None });
         }
-        if new_passphrase.as_ref() == Some(&old.material) {
+        if new_passphrase.as_ref().is_some_and(|new| passphrase_spellings(&old.material).contains(new)) {
             return Err(Error::ActionProhibited.because("the new passphrase is the same as the old one"));
         }
         let staged_key = StagedSealKey::stage(config, new_passphrase)?;
