@@ -64,7 +64,9 @@ pub fn find_tolerated_difference(
     }
     let is_context_login = step.get("user") == "context";
     let is_saving = step.function() == "C_GetOperationState";
-    if local == "CKR_OPERATION_NOT_INITIALIZED" && !is_context_login {
+    // Between two messages this code does not mean that the operation has ended, so it may still need its PIN again.
+    let lacks_pin = step.function().ends_with("MessageNext") && remote == "CKR_USER_NOT_LOGGED_IN";
+    if local == "CKR_OPERATION_NOT_INITIALIZED" && !is_context_login && !lacks_pin {
         return None;
     }
     // Recognise two signs that the remote slot has lost an operation: a new Init call succeeds there, or
