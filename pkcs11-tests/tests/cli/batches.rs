@@ -136,6 +136,8 @@ fn a_list_that_proves_nothing_does_not_verify() {
     fixture.write("a", "changed");
     lines(&fixture, 1, "crypto verify ec --files-from digests");
     lines(&fixture, 1, "crypto verify ec --digests files");
+    fixture.run_shell("sha256sum -z a b >zeros");
+    assert_contains(&lines(&fixture, 1, "crypto sign ec --digests zeros")[0], "zero byte");
 }
 
 #[test]
@@ -228,6 +230,8 @@ fn a_replaced_file_does_not_pass_for_the_one_whose_digest_was_signed() {
         sign() { sha256sum a | strongroom crypto sign "$@" --digests -; }
         sign ec >ec; sign ed -m eddsa --json >json; sign ed -m eddsa | awk '{print $1, $3}' >stripped
         sign rsa -m rsa-pkcs-pss >pss; strongroom crypto verify rsa -m sha256-rsa-pkcs-pss --files-from pss
+        strongroom key create ml --type ML-DSA-44
+        sign ml -m hash-ml-dsa | strongroom crypto verify ml -m hash-ml-dsa-sha256 --files-from -
         cp a "$(sha256sum a)"; openssl dgst -sha256 -binary a >digest; mv digest a"#,
     );
     for (options, list) in [

@@ -91,7 +91,11 @@ struct Method {
 impl Method {
     /// Whether the signature of a file is also the signature of its digest.
     fn hashes_input(&self) -> bool {
-        matches!(self.usage.mechanism.keys, [CKK_EC | CKK_RSA]) && self.usage.signed_hash().is_some()
+        let mechanism = self.usage.mechanism;
+        match mechanism.keys {
+            [CKK_EC | CKK_RSA] => self.usage.signed_hash().is_some(),
+            _ => mechanism.name.contains("_HASH_") && mechanism.params == ParamShape::SignContext,
+        }
     }
 }
 
@@ -161,7 +165,9 @@ fn choose_listed_digest_method(
     // the list. `--hash` says that, unless it is a parameter of the mechanism.
     let takes_hash = matches!(of_files.usage.mechanism.params, ParamShape::Pss | ParamShape::HashSignContext);
     let asks_for_digests = ignored::was_given("--hash") && !takes_hash;
-    if !of_files.hashes_input() && !asks_for_digests {
+    // A named mechanism that hashes verifies the file itself.
+    let reads_digests = if of_files.hashes_input() { work.mechanism.is_none() } else { asks_for_digests };
+    if !reads_digests {
         return None;
     }
     let usage = choose_mechanism(work, found, Purpose::Verify, true).ok()?;

@@ -25,7 +25,9 @@ impl DigestLine<'_> {
         let (algorithm, digest, name) =
             split_tagged(line).or_else(|| split_prefixed(line)).unwrap_or_else(|| {
                 let (digest, name) = split_first_word(line);
-                ("", digest, name.strip_prefix('*').unwrap_or(name))
+                // After two spaces, an asterisk is part of the name.
+                let is_text_mode = line[digest.len()..].starts_with("  ");
+                ("", digest, name.strip_prefix('*').filter(|_| !is_text_mode).unwrap_or(name))
             });
         DigestLine { algorithm, digest, name: if is_escaped { unescape(name) } else { name.to_owned() } }
     }
@@ -65,8 +67,9 @@ fn split_tagged(line: &str) -> Option<(&str, &str, &str)> {
 
 fn split_prefixed(line: &str) -> Option<(&str, &str, &str)> {
     let (word, name) = split_first_word(line.strip_prefix("Digest:").unwrap_or(line).trim_start());
+    let word = word.trim_matches(['"', '[', ']']);
     let (image, word) = word.rsplit_once('@').unwrap_or(("", word));
-    let (algorithm, digest) = word.split_once(':')?;
+    let (algorithm, digest) = word.split_once(':').filter(|(_, digest)| !digest.is_empty())?;
     // A digest in hex may have colons between its bytes.
     let is_hex = algorithm.trim_start_matches("0x").chars().all(|c| c.is_ascii_hexdigit());
     (is_algorithm(algorithm) && !is_hex).then_some((
@@ -92,6 +95,8 @@ mod tests {
             ("(stdin)= 00", "", "00", "stdin"),
             ("Digest: sha256:00", "sha256", "00", ""),
             ("registry:5000/app:1@sha512:00", "sha512", "00", "registry:5000/app:1"),
+            ("00  *star", "", "00", "*star"),
+            ("[app@sha256:00]", "sha256", "00", "app"),
             ("ab:cd  c:/f", "", "ab:cd", "c:/f"),
             (r"\00 *a\\n\nb", "", "00", "a\\n\nb"),
         ] {

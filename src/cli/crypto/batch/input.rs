@@ -16,7 +16,6 @@ use crate::parameters::hash_name;
 use crate::system::{self, END_OF_INPUT};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use cryptoki_sys::CKK_RSA;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, BufReader, IsTerminal};
@@ -25,6 +24,7 @@ use strongroom_base::format::{hex, parse_hex};
 use strongroom_base::text::{escape_json, needs_escape};
 use strongroom_crypto::Hash;
 use strongroom_model::Purpose;
+use strongroom_model::mechanism::ParamShape;
 
 /// Files up to this length are read ahead and pipelined. It is less than the smallest request limit of a service.
 pub(super) const MAX_PIPELINED_LENGTH: usize = 256 << 10;
@@ -257,6 +257,10 @@ impl Reader {
                 }
                 Some(Line::Text(line)) if line.trim().is_empty() => continue,
                 Some(Line::Text(line)) if has_comments && line.trim_start().starts_with('#') => continue,
+                Some(Line::Text(line)) if line.contains('\0') => {
+                    Err(Failure::new("The line contains a zero byte.")
+                        .next("write one input on each line, without -z or -print0."))
+                }
                 Some(Line::Text(line)) => self.parse_line(batch.purpose, &line),
             };
             let (subject, job) = match parsed {
@@ -354,9 +358,9 @@ fn check_listed_digest(
         (Some(method), Ok(digest)) => (method, digest),
         (Some(_), Err(failure)) if is_text => return Err(failure),
         _ if batch.method.hashes_input() => return Ok(None),
-        _ if batch.profile.key_type == CKK_RSA => {
+        _ if matches!(batch.method.usage.mechanism.params, ParamShape::Pss | ParamShape::HashSignContext) => {
             return Err(Failure::new("This line is the signature of a digest.")
-                .next("name the hash in --mechanism, as in sha256-rsa-pkcs-pss."));
+                .next("name the hash in --mechanism: sha256-rsa-pkcs-pss, or hash-ml-dsa-sha256."));
         }
         _ => {
             return Err(Failure::new("This line is the signature of a digest.")
