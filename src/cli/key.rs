@@ -36,9 +36,7 @@ use serde_json::json;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use strongroom_base::error::Error;
-use strongroom_client::admin::Session;
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
-use strongroom_model::token::Handle;
 use versions::VersionScope;
 
 #[derive(clap::Subcommand)]
@@ -229,7 +227,7 @@ impl Command {
                 session
                     .unshare(found, &*names)
                     .map_err(|error| explain_key_change_error(&session, found, error, key))?;
-                refuse_unsharing_owner(&session, found, &names)?;
+                refuse_unsharing_owner(&selection.owner, &names)?;
                 Ok(selection.add_versions_to_output(build_sharing_output(
                     format!("{key} can no longer be used by {}.", names.join(", ")),
                     key,
@@ -258,9 +256,8 @@ fn build_sharing_output(sentence: String, key: &str, names: &[String]) -> Output
 }
 
 /// Fails if the key's owner is among the users who were to lose access.
-fn refuse_unsharing_owner(session: &Session, key: Handle, names: &[String]) -> Result<(), Failure> {
-    let owner = state::read_text_attribute(session, key, CKA_STRONGROOM_OWNER)?;
-    if !names.contains(&owner) {
+fn refuse_unsharing_owner(owner: &str, names: &[String]) -> Result<(), Failure> {
+    if names.iter().all(|name| name != owner) {
         return Ok(());
     }
     let others = if names.len() > 1 { " The other users have lost their access." } else { "" };

@@ -9,6 +9,7 @@ use cryptoki_sys::CKA_LABEL;
 use serde_json::Value;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
+use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use strongroom_model::token::Handle;
 
 #[derive(Clone, Copy, clap::Args)]
@@ -21,6 +22,7 @@ pub(crate) struct VersionScope {
 /// The versions of a rotated key that a command applies to, including the version that the user named.
 pub(crate) struct SelectedVersions {
     pub(crate) keys: Vec<Handle>,
+    pub(crate) owner: String,
     labels: Vec<String>,
     /// The labels of the versions that are not selected.
     unselected: Vec<String>,
@@ -41,14 +43,19 @@ impl VersionScope {
             or_if_unsupported(session.change_one_version(), ())?;
         }
         let keys = or_if_unsupported(session.affected_versions(key), vec![key])?;
-        let (mut labels, mut unselected) = (vec![read_text_attribute(session, key, CKA_LABEL)?], Vec::new());
+        let values = session.attributes(key, [CKA_LABEL, CKA_STRONGROOM_OWNER])?;
+        let [label, owner] = [0, 1].map(|at: usize| {
+            let bytes = values.get(at).and_then(|value| value.as_ref().ok()?.bytes());
+            String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned()
+        });
+        let (mut labels, mut unselected) = (vec![label], Vec::new());
         for version in session.versions(key)? {
             if version != key {
                 let label = read_text_attribute(session, version, CKA_LABEL)?;
                 if keys.contains(&version) { &mut labels } else { &mut unselected }.push(label);
             }
         }
-        Ok(SelectedVersions { keys, labels, unselected })
+        Ok(SelectedVersions { keys, owner, labels, unselected })
     }
 }
 
