@@ -26,6 +26,7 @@ const DH_KEY_AGREEMENT_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2
 /// The OID of PKCS #5 (RFC 8018 §A.3). Its children numbered up to `LAST_PBES1_OID_ARC` identify the PBES1 ciphers.
 const PKCS5_OID: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.113549.1.5");
 const LAST_PBES1_OID_ARC: u32 = 11;
+const CERTIFICATE_DEPTH_IN_PKCS7: u8 = 4;
 /// The maximum length of `r` or `s` in an ECDSA signature, in bytes (P-521).
 const MAX_SIGNATURE_INTEGER_LENGTH: usize = 66;
 
@@ -72,7 +73,7 @@ pub fn diagnose_rejected_der(path: &Path, der: &[u8], label: Option<&str>) -> Pr
     if let Err(failure) = check_single_complete_element(path, der) {
         return failure;
     }
-    if has_unreadable_dates(der) {
+    if contains_unreadable_dates(der, CERTIFICATE_DEPTH_IN_PKCS7) {
         return unreadable_dates_error(path);
     }
     let known =
@@ -84,8 +85,16 @@ pub fn diagnose_rejected_der(path: &Path, der: &[u8], label: Option<&str>) -> Pr
     })
 }
 
+/// Returns whether this is a certificate with unreadable dates, or has one nested up to `depth` levels deep.
+fn contains_unreadable_dates(der: &[u8], depth: u8) -> bool {
+    let children =
+        ber::split_first_element(der).ok().filter(|_| depth > 0).and_then(|(element, _)| element.children());
+    has_unreadable_dates(der)
+        || children.iter().flatten().any(|child| contains_unreadable_dates(child.whole, depth - 1))
+}
+
 /// Returns the error for a certificate whose notBefore or notAfter is not a time.
-pub fn unreadable_dates_error(path: &Path) -> Problem {
+pub(crate) fn unreadable_dates_error(path: &Path) -> Problem {
     import_error(path, "its certificate is damaged: the validity dates cannot be read")
         .next("ask its issuer for a new certificate.")
 }

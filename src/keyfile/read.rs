@@ -353,6 +353,10 @@ fn parse_der(
     bytes: &[u8],
     passwords: &mut PasswordSource<'_>,
 ) -> Result<Vec<KeyFileItem>, Problem> {
+    // A certificate keeps its bytes, as it does in PEM.
+    if let Some(certificate) = parse_certificate(bytes) {
+        return Ok(unnamed_item(certificate));
+    }
     let der = &ber::to_der(bytes)[..];
     let parsers: [DerParser; 4] =
         [parse_any_private_key, parse_public_key_info, parse_unlabelled_pkcs1_public, parse_certificate];

@@ -6,7 +6,7 @@ use der::{Decode, Encode, Sequence};
 use strongroom_base::error::Error;
 use strongroom_crypto::random;
 use strongroom_model::x509::names::format_rfc4514;
-use strongroom_model::x509::{CertificateHead, may_be_ca};
+use strongroom_model::x509::{Certificate, CertificateHead, may_be_ca};
 use x509_cert::certificate::Version;
 use x509_cert::ext::Extensions;
 use x509_cert::name::Name;
@@ -90,7 +90,9 @@ impl SignedStructure {
 /// An end-entity certificate can always be replaced. A CA certificate can be replaced only by a CA certificate from the
 /// same issuer. With different issuers, one is a cross-certificate or a trusted root, and both are still needed.
 pub fn can_replace_certificate(old: &[u8], new: &[u8]) -> bool {
-    !may_be_ca(old) || (may_be_ca(new) && format_issuer(old) == format_issuer(new))
+    !may_be_ca(old)
+        || (Certificate::parse_prefix(new).is_some_and(|new| new.is_ca())
+            && format_issuer(old) == format_issuer(new))
 }
 
 /// Returns a DER certificate's issuer as RFC 4514 text, or `None` if it is malformed. Issuers are compared as text,

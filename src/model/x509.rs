@@ -93,7 +93,13 @@ pub fn validity_period(certificate: &[u8]) -> Option<[i64; 2]> {
 /// Returns whether this is a CA's certificate, or a certificate that is too malformed to tell.
 pub fn may_be_ca(certificate: &[u8]) -> bool {
     match Certificate::parse_prefix(certificate) {
-        Some(parsed) => parsed.is_ca() || parsed.find_extension(BasicConstraints::OID).is_err(),
+        Some(parsed) => {
+            parsed
+                .extension_elements(BasicConstraints::OID)
+                .first()
+                .is_some_and(|flag| flag.tag == BOOLEAN && flag.contents != [0])
+                || parsed.find_extension(BasicConstraints::OID).is_err()
+        }
         None => CertificateHead::parse(certificate).is_some(),
     }
 }

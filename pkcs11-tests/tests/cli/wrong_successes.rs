@@ -33,8 +33,10 @@ fn fixture_with_root() -> CliFixture {
 
 #[test]
 fn renewed_root_keeps_its_constraints() {
-    let text = fixture_with_root()
-        .run_shell("strongroom certificate self-sign root --ca | openssl x509 -noout -text");
+    let text = fixture_with_root().run_shell(
+        "strongroom key rotate root >&2
+        strongroom certificate self-sign root.next --ca | openssl x509 -noout -text",
+    );
     assert_contains(&text, "pathlen:0");
     assert_contains(&text, "DNS:example.org");
 }
@@ -51,7 +53,7 @@ fn id_option_parts_no_certificate_from_its_key() {
 }
 
 #[test]
-fn owner_is_not_told_that_the_key_was_unshared() {
+fn unsharing_a_key_from_its_owner_fails() {
     assert_contains(
         &fixture_with_root().expect_failure(1, &["key", "unshare", "root", "user"]),
         "can still use it",

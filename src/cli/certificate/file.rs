@@ -12,7 +12,7 @@ use serde_json::{Value as Json, json};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
-use strongroom_keyfile::{diagnosis, pem};
+use strongroom_keyfile::pem;
 use strongroom_model::config;
 use strongroom_model::x509::{CertificateHead, has_unreadable_dates};
 
@@ -96,7 +96,10 @@ pub(crate) fn read_document(
         documents.first().map_or("something else".into(), |(kind, _)| format!("a {}", kind.display_name()));
     match documents.into_iter().find(|(kind, _)| wanted.contains(kind)) {
         Some((_, der)) if is_truncated(&der) => Err(incomplete("is truncated: lines are missing")),
-        Some((_, der)) if has_unreadable_dates(&der) => Err(diagnosis::unreadable_dates_error(path).into()),
+        Some((_, der)) if has_unreadable_dates(&der) => {
+            Err(build_malformed_error(path, DocumentKind::Certificate)
+                .because("its validity dates cannot be read"))
+        }
         Some(document) => Ok(document),
         None => Err(unexpected(&found)),
     }

@@ -7,10 +7,10 @@ use super::verify::is_signed_by;
 use crate::key::find::find_by_name;
 use crate::output::{Failure, queue_notice};
 use cryptoki_sys::*;
-use der::Decode;
 use der::asn1::OctetString;
 use der::oid::AssociatedOid;
 use der::oid::db::rfc5280;
+use der::{Decode, Encode};
 use std::cmp::Reverse;
 use std::time::SystemTime;
 use strongroom_client::admin::Session;
@@ -66,28 +66,6 @@ impl StoredCertificate {
         self.parsed.copy_extension(SubjectAltName::OID)
     }
 
-    /// Returns the extensions by which the root CA with this key and subject restricts itself. Any user can store a
-    /// certificate, so one whose signature verifies is preferred.
-    pub(crate) fn root_constraints(&self, session: &Session) -> Result<Vec<Extension>, Failure> {
-        let (all, now) = (StoredCertificate::load_all(session)?, SystemTime::now());
-        let roots = all.iter().filter(|one| {
-            one.has_same_key(self)
-                && one.parsed.is_ca()
-                && self.has_issued(session, one)
-                && one.subject == one.issuer
-        });
-        let root = roots.max_by_key(|one| (self.has_signed(session, one), preference(&one.der, now)));
-        let constraints = [
-            rfc5280::ID_CE_BASIC_CONSTRAINTS,
-            rfc5280::ID_CE_NAME_CONSTRAINTS,
-            rfc5280::ID_CE_CERTIFICATE_POLICIES,
-            rfc5280::ID_CE_POLICY_CONSTRAINTS,
-            rfc5280::ID_CE_INHIBIT_ANY_POLICY,
-            rfc5280::ID_CE_EXT_KEY_USAGE,
-        ];
-        Ok(constraints.into_iter().filter_map(|oid| root?.parsed.copy_extension(oid)).collect())
-    }
-
     pub(crate) fn key_identifier(&self) -> Option<OctetString> {
         self.parsed.decode_extension::<SubjectKeyIdentifier>().ok().flatten().map(|identifier| identifier.0)
     }
@@ -102,9 +80,9 @@ impl StoredCertificate {
         self.parsed.public_key_bits == other.parsed.public_key_bits
     }
 
-    /// Verifies the signature of `other` with this certificate's key. Returns `None` if that is not possible.
-    fn has_signed(&self, session: &Session, other: &StoredCertificate) -> Option<bool> {
-        is_signed_by(session, &SignedStructure::from_der(&other.der).ok()?, &self.parsed.public_key_info).ok()
+    /// Verifies this certificate's signature with an encoded public key. Returns `None` if that is not possible.
+    fn verify_with(&self, session: &Session, key: &[u8]) -> Option<bool> {
+        is_signed_by(session, &SignedStructure::from_der(&self.der).ok()?, key).ok()
     }
 
     /// Returns whether the key of this certificate signed `other`. If the signature algorithm is not accepted (SHA-1,
@@ -113,7 +91,7 @@ impl StoredCertificate {
         if format_name(self.subject()).to_lowercase() != format_name(&other.issuer).to_lowercase() {
             return false;
         }
-        self.has_signed(session, other).unwrap_or_else(|| {
+        other.verify_with(session, &self.parsed.public_key_info).unwrap_or_else(|| {
             let authority = other.parsed.decode_extension::<AuthorityKeyIdentifier>().ok().flatten();
             let wanted = authority.and_then(|authority| authority.key_identifier);
             wanted.zip(self.key_identifier()).is_none_or(|(wanted, own)| wanted == own)
@@ -202,6 +180,47 @@ pub(crate) fn find_certificate_to_renew(
     {
         return Ok(Some(own.clone()));
     }
+    Ok(list_version_keys(session, key)?.iter().find_map(|key| find_preferred_certificate(&all, key)).cloned())
+}
+
+/// Returns the extensions by which the root CA with this subject, and any version of this key, restricts itself. Any user
+/// can store a certificate, so one whose signature verifies is preferred to one that cannot be checked.
+pub(crate) fn find_root_constraints(
+    session: &Session,
+    key: Handle,
+    subject: &Name,
+) -> Result<Vec<Extension>, Failure> {
+    let (mut roots, now, subject) =
+        (StoredCertificate::load_all(session)?, SystemTime::now(), format_name(subject));
+    roots.retain(|one| {
+        one.parsed.is_ca() && [&one.subject, &one.issuer].iter().all(|name| format_name(name) == subject)
+    });
+    let keys: Vec<_> =
+        read_public_key_info(session, key)?.into_iter().chain(list_version_keys(session, key)?).collect();
+    let candidates = roots.iter().filter_map(|root| {
+        let age = keys.iter().position(|key| root.is_for_key(key))?;
+        let verified = root.verify_with(session, &keys[age].to_der().ok()?);
+        (verified != Some(false)).then_some((verified, age, root))
+    });
+    let best =
+        candidates.max_by_key(|(verified, age, root)| (*verified, Reverse(*age), preference(&root.der, now)));
+    let Some((verified, _, root)) = best else { return Ok(Vec::new()) };
+    if verified.is_none() {
+        queue_notice(format!("Warning: the signature of the root {} cannot be checked.", root.label));
+    }
+    let constraints = [
+        rfc5280::ID_CE_BASIC_CONSTRAINTS,
+        rfc5280::ID_CE_NAME_CONSTRAINTS,
+        rfc5280::ID_CE_CERTIFICATE_POLICIES,
+        rfc5280::ID_CE_POLICY_CONSTRAINTS,
+        rfc5280::ID_CE_INHIBIT_ANY_POLICY,
+        rfc5280::ID_CE_EXT_KEY_USAGE,
+    ];
+    Ok(constraints.into_iter().filter_map(|oid| root.parsed.copy_extension(oid)).collect())
+}
+
+/// Returns the public keys of all versions of a rotated key, the newest first.
+fn list_version_keys(session: &Session, key: Handle) -> Result<Vec<SubjectPublicKeyInfoOwned>, Failure> {
     let series = bytes(session, key, CKA_STRONGROOM_SERIES)?;
     let mut versions = Vec::new();
     // All versions of a rotated key share a series ID, which is the unique ID of the first version. The first version
@@ -215,7 +234,7 @@ pub(crate) fn find_certificate_to_renew(
         }
     }
     versions.sort_by_key(|(number, _)| Reverse(*number));
-    Ok(versions.iter().find_map(|(_, key)| find_preferred_certificate(&all, key)).cloned())
+    Ok(versions.into_iter().map(|(_, key)| key).collect())
 }
 
 /// Builds the certificate chain, as DER, from `leaf` up to a self-signed root. Prints a warning if an issuer's

@@ -176,8 +176,8 @@ pub(crate) fn self_sign(
     if ca {
         extensions.push(build_extension(true, &KeyUsage(KeyUsages::KeyCertSign | KeyUsages::CRLSign))?);
     }
-    if let Some(renewed) = current.as_ref().filter(|current| ca && *current.subject() == subject) {
-        let mut constraints = renewed.root_constraints(&signer.session)?;
+    if ca && current.is_some() {
+        let mut constraints = lookup::find_root_constraints(&signer.session, signer.key, &subject)?;
         constraints.retain(|old| extensions.iter().all(|new| new.extn_value != old.extn_value));
         if !constraints.is_empty() {
             queue_notice("The root keeps its constraints and policies.".into());

@@ -254,16 +254,19 @@ impl Pkcs11 {
             let id = Some(Bytes(original.id.clone())).filter(|Bytes(id)| !id.is_empty());
             let placing = ImportOptions { id: placing.id.clone().or(id), ..placing.clone() };
             match original.kind(&session) {
-                Ok(kind) => import(
-                    own,
-                    &placing,
-                    &[KeyFileItem { kind, name: Some(original.label.clone()) }],
-                    &token.1).map(|mut result| {
-let is_dropped = |kind: u64| placing.attributes.iter().all(|(given, _)| *given != kind)
-&& matches!(session.attribute(original.handle, kind), Ok(Some(value)) if value.iter().any(|byte| *byte != 0));
-let dropped = RESTRICTIONS.iter().filter(|(kind, _)| result.has_new_key && is_dropped(*kind));
-result.notes.extend(dropped.map(|(_, name)| format!("Warning: the restriction {name} of {} is not imported.", original.name())));
-result }),
+                Ok(kind) => {
+                    let items = [KeyFileItem { kind, name: Some(original.label.clone()) }];
+                    let mut result = import(own, &placing, &items, &token.1)?;
+                    for &(kind, name) in RESTRICTIONS.iter().filter(|_| result.has_new_key) {
+                        let value = session.attribute(original.handle, kind).ok().flatten();
+                        let is_set = value.is_some_and(|value| value.iter().any(|byte| *byte != 0));
+                        if is_set && placing.attributes.iter().all(|(given, _)| *given != kind) {
+                            let key = original.name();
+                            result.notes.push(format!("Warning: {key} loses its restriction {name}."));
+                        }
+                    }
+                    Ok(result)
+                }
                 Err(refused @ ImportError::NotExtractable(_)) => {
                     original.find_existing_import(&session, own).ok_or(refused)
                 }

@@ -31,7 +31,7 @@ use strongroom_model::config::AllowSwitch;
 use strongroom_model::mechanism::{self, Mechanism};
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
-use strongroom_model::x509::{Certificate, CertificateHead, may_be_ca};
+use strongroom_model::x509::{Certificate, CertificateHead, has_unreadable_dates, may_be_ca};
 
 /// Options for the imported keys.
 #[derive(Clone, clap::Args)]
@@ -310,8 +310,10 @@ impl<'a> ImportPlanner<'a> {
 
     /// Plans the import of a certificate. `file` holds all certificates from the same source.
     fn plan_certificate(&mut self, der: &[u8], name: Option<&String>, file: &[&[u8]]) -> Result<(), Failure> {
-        let certificate =
-            Certificate::parse(der).ok_or_else(|| Failure::new("A certificate in the file is damaged."))?;
+        let certificate = Certificate::parse(der).ok_or_else(|| {
+            let detail = if has_unreadable_dates(der) { ": its validity dates cannot be read" } else { "" };
+            Failure::new(format!("A certificate in the file is damaged{detail}."))
+        })?;
         let validated_key = validate_public_key(&certificate.public_key_info).ok();
         let matching_key = validated_key
             .as_ref()

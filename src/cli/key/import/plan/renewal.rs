@@ -106,7 +106,7 @@ impl Renewal {
                     && extract_label_from_subject(&old.subject) == plan.key_label
             };
             let old = old.filter(|old| !keep_existing && (old.has_same_subject(new) || has_same_label(old)));
-            plan.keeps_ca_certificate |= old.is_some() && may_be_ca(&value) && !may_be_ca(der);
+            plan.keeps_ca_certificate |= old.is_some() && may_be_ca(&value) && !new.is_ca();
             let old = old.filter(|_| can_replace_certificate(&value, der));
             let is_replaced = old.as_ref().is_some_and(|old| {
                 let ends_earlier = old.not_after < new.not_after;
