@@ -6,7 +6,7 @@ mod new_file;
 pub(crate) use new_file::NewFile;
 
 use crate::context::Context;
-use crate::output::Failure;
+use crate::output::{Failure, queue_notice};
 use crate::system::{self, real_path};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
@@ -185,6 +185,7 @@ impl PendingFile {
             }
             let file = contents.options().create(true).open(&path)?;
             if is_narrowed {
+                queue_notice(format!("Warning: whoever has {} open can still read it.", path.display()));
                 system::make_private(&file).map_err(|_| {
                     io::Error::other("other accounts can read it, and only its owner can change that")
                 })?;

@@ -99,9 +99,11 @@ impl Execute<ExportAuditLog> for Host<'_> {
 fn check_export_start(host: &Host<'_>, from: u64) -> Result<(), Failure> {
     let (first, last) = host.token.audit_log_range().map_err(build_read_error)?.into_inner();
     if from > last.saturating_add(1) {
-        return Err(Failure::new(format!("The audit log ends with entry {last}, before entry {from}; nothing was exported."))
-.because("if an earlier export has later entries, it is another host's, or this token was rolled back or replaced")
-.next("keep the earlier exports, and export this log without --from."));
+        return Err(Failure::new(format!(
+            "The audit log ends with entry {last}, before entry {from}; nothing was exported."
+        ))
+        .because("The number may be another host's, or this token was rolled back or replaced.")
+        .next("keep the earlier exports, and export this log without --from."));
     } else if (2..first).contains(&from) {
         host.notice(format!("Warning: the entries before {first} were pruned, so the export begins there."));
     }

@@ -15,8 +15,9 @@ use strongroom_token::Token;
 
 impl Execute<InviteMember> for Host<'_> {
     fn execute(&mut self, request: InviteMember) -> CommandResult {
-        let (name, lifetime) = (&request.name, Duration::from_secs(request.seconds));
-        let (line, replaced) = invite(self, name, lifetime, request.replace)?;
+        let lifetime = Duration::from_secs(request.seconds);
+        let (line, replaced) = invite(self, &request.name, lifetime, request.replace)?;
+        let name = &line.name;
         let replaced: Vec<_> = replaced.iter().map(Id::to_string).collect();
         let data = json!({ "name": name, "line": line.to_string(), "seconds": request.seconds, "replaced": replaced });
         if lifetime.is_zero() {

@@ -83,7 +83,9 @@ pub(super) fn prune_log(context: &mut Context, before: String, exported: &Path) 
     let log = describe_log(context)?;
     let ExportProof { first, tip, digest } =
         ExportProof::from_export(export, log.key, log.first).map_err(|error| match error {
-Error::ActionProhibited => Failure::new("The audit log was not pruned.").next("export the entries first with `strongroom audit export --out FILE`; they can then be removed."),
-other => other.into(), })?;
+            Error::ActionProhibited => Failure::new("The audit log was not pruned.")
+                .next("export the entries first with `strongroom audit export --out FILE`."),
+            other => other.into(),
+        })?;
     context.administer(PruneAuditLog { before, first, tip: (tip.sequence, tip.hash), digest })
 }

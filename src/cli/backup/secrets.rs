@@ -72,7 +72,7 @@ pub(crate) fn parse_recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, 
     let parsed = |text: &String| {
         text.parse().map_err(|_| {
             let text = if text.contains("secret") { "A private key" } else { text };
-Failure::usage(format!("{text} is not a recovery public key, or is mistyped.")).next(
+            Failure::usage(format!("{text} is not a recovery public key, or is mistyped.")).next(
                 "run `strongroom backup recovery-key generate` to create a recovery key and print its public key.",
             )
         })

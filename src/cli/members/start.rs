@@ -70,7 +70,7 @@ impl Run for Start {
         let mut host = HostSetup::prepare(context, &options)?;
         host.refuse_external_etcd()?;
         let token = context.token()?;
-        if token.file_exists() && is_member(token, &own.name)? {
+        if token.file_exists() && is_member(token, &own.name, &self.hosts)? {
             host.write_configuration()?;
         } else {
             self.become_member(context, &mut host, own)?;
@@ -159,7 +159,7 @@ impl Start {
 }
 
 /// Returns whether the token is a member under this name. Fails if it was removed, or is another host's.
-fn is_member(token: &Token, name: &str) -> Result<bool, Failure> {
+fn is_member(token: &Token, name: &str, hosts: &[NamedHost]) -> Result<bool, Failure> {
     let path = token.path().display();
     if token.member_id()?.is_some() && token.was_removed_from_cluster()? {
         return Err(Failure::new(format!("The token {path} was removed from its cluster; nothing was changed.")).next(
@@ -168,11 +168,13 @@ fn is_member(token: &Token, name: &str) -> Result<bool, Failure> {
         ));
     }
     match find_own_member(token)? {
-        Some(own) if own.name != name => Err(Failure::new(format!(
-            "The token {path} belongs to the member {}, not to {name}; nothing was changed.",
-            own.name
-        ))
-        .next("give each host its own volume. A member cannot be renamed.")),
+        Some(own) if resolve_host_name(&own.name, hosts.iter().map(|host| &host.name)) != name => {
+            Err(Failure::new(format!(
+                "The token {path} belongs to the member {}, not to {name}; nothing was changed.",
+                own.name
+            ))
+            .next("give each host its own volume. A member cannot be renamed."))
+        }
         own => Ok(own.is_some()),
     }
 }

@@ -64,13 +64,9 @@ fn a_client_without_a_pin_cannot_forge_or_flood_the_service_log() {
     stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: here\r\n\r\n").expect("a request");
     stream.read_to_string(&mut response).expect("a response");
     assert!(response.contains(r#"program="bad\\u{1b}[2J""#), "{response:?}");
-    assert_escaped(&vault.checked_output(&[
-        "serve",
-        "logout",
-        TEXT_WITH_CONTROL_CHARACTERS,
-        "--socket",
-        "socket",
-    ]));
+    assert_escaped(
+        &vault.expect_failure(1, &["serve", "logout", TEXT_WITH_CONTROL_CHARACTERS, "--socket", "socket"]),
+    );
 
     vault.ran("kill", &[&service.0.id().to_string()]);
     assert!(service.0.wait().expect("wait for the process to exit").success());

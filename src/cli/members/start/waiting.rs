@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use strongroom_client::transport::enrolment::join_line::JoinLine;
 use strongroom_managed::join::{JoinError, JoinSecret, NamedHost, Refusal, RollCall, Unconfirmed};
+use strongroom_model::config::is_same_host;
 use strongroom_server::metrics::WaitingHostMetrics;
 use strongroom_server::metrics_endpoint;
 
@@ -129,7 +130,7 @@ impl<'a> WaitingHost<'a> {
             return Ok(None);
         }
         match JoinLine::parse(&text).map_err(|problem| problem.about(&path.to_string_lossy()))? {
-            line if line.name == self.own.name => Ok(Some(line)),
+            line if is_same_host(&line.name, &self.own.name) => Ok(Some(line)),
             line => Err(Failure::new(format!("The line in {} is for {}.", path.display(), line.name))),
         }
     }
