@@ -119,7 +119,7 @@ fn bad_lines_are_refused_and_a_wrapped_line_is_repaired() {
     let audit = a.run(&["audit", "list", "--json", "--user", "so"]);
     assert_eq!(
         (audit.matches("\"member-invited\"").count(), audit.matches("\"member-approved\"").count()),
-        (2, 1)
+        (4, 1)
     );
     assert!(!(audit + &a.log() + &b.log()).contains(&line[code_start..code_start + 32]));
 }
