@@ -86,16 +86,17 @@ struct Batch {
 struct Method {
     usage: MechanismChoice,
     params: Params,
+    /// Whether the signature of a file is also the signature of its digest.
+    hashes_input: bool,
 }
 
 impl Method {
-    /// Whether the signature of a file is also the signature of its digest.
-    fn hashes_input(&self) -> bool {
-        let mechanism = self.usage.mechanism;
-        match mechanism.keys {
-            [CKK_EC | CKK_RSA] => self.usage.signed_hash().is_some(),
-            _ => mechanism.name.contains("_HASH_") && mechanism.params == ParamShape::SignContext,
-        }
+    fn new(usage: MechanismChoice, params: Params) -> Method {
+        let hashes_input = match usage.mechanism.keys {
+            [CKK_EC | CKK_RSA] => usage.signed_hash().is_some(),
+            _ => usage.mechanism.name.contains("_HASH_") && usage.mechanism.params == ParamShape::SignContext,
+        };
+        Method { usage, params, hashes_input }
     }
 }
 
@@ -122,7 +123,7 @@ pub(super) fn run(
     let usage = choose_mechanism(work, &found, purpose, has_digests)?.with_pss_hash(work.parameters.hash());
     format.map(|format| format.check_applies_to(usage.mechanism)).transpose()?;
     let params = work.parameters.prepare_for_batch(usage.mechanism, has_digests)?;
-    let method = Method { usage, params };
+    let method = Method::new(usage, params);
     let listed_digest_method = (purpose == Purpose::Verify && !has_digests)
         .then(|| choose_listed_digest_method(work, &found, &method))
         .flatten();
@@ -166,12 +167,12 @@ fn choose_listed_digest_method(
     let takes_hash = matches!(of_files.usage.mechanism.params, ParamShape::Pss | ParamShape::HashSignContext);
     let asks_for_digests = ignored::was_given("--hash") && !takes_hash;
     // A named mechanism that hashes verifies the file itself.
-    let reads_digests = if of_files.hashes_input() { work.mechanism.is_none() } else { asks_for_digests };
+    let reads_digests = if of_files.hashes_input { work.mechanism.is_none() } else { asks_for_digests };
     if !reads_digests {
         return None;
     }
     let usage = choose_mechanism(work, found, Purpose::Verify, true).ok()?;
-    Some(Method { usage, params: work.parameters.prepare_for_batch(usage.mechanism, false).ok()? })
+    Some(Method::new(usage, work.parameters.prepare_for_batch(usage.mechanism, false).ok()?))
 }
 
 fn choose_mechanism(

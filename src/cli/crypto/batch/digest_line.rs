@@ -35,7 +35,9 @@ impl DigestLine<'_> {
 
 /// Fails if a line names another algorithm than `expected`.
 pub(super) fn check_algorithm(algorithm: &str, expected: Hash) -> Result<(), Failure> {
-    if algorithm.is_empty() {
+    // The usual names need no search, which would slow a batch down.
+    let is_usual = expected == Hash::Sha256 && matches!(algorithm, "SHA256" | "SHA2-256" | "sha256");
+    if algorithm.is_empty() || is_usual {
         return Ok(());
     }
     let name = algorithm.to_ascii_lowercase().replace("sha2-", "sha").replace("512t", "512").replace('/', "");

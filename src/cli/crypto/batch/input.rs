@@ -348,7 +348,7 @@ fn check_listed_digest(
     ignored::warn_unless_used(subject.digest.is_some(), "--base64", "the list has no digests");
     // The result names only the file, as `sha256sum --check` does.
     let Some(mut text) = subject.digest.take() else {
-        return match batch.listed_digest_method.is_some() && !batch.method.hashes_input() {
+        return match batch.listed_digest_method.is_some() && !batch.method.hashes_input {
             true => Err(Failure::new("This line has no digest.")
                 .next("if the files themselves were signed, omit --hash.")),
             false => Ok(None),
@@ -357,7 +357,7 @@ fn check_listed_digest(
     let (method, digest) = match (&batch.listed_digest_method, format.decode(&mut text)) {
         (Some(method), Ok(digest)) => (method, digest),
         (Some(_), Err(failure)) if is_text => return Err(failure),
-        _ if batch.method.hashes_input() => return Ok(None),
+        _ if batch.method.hashes_input => return Ok(None),
         _ if matches!(batch.method.usage.mechanism.params, ParamShape::Pss | ParamShape::HashSignContext) => {
             return Err(Failure::new("This line is the signature of a digest.")
                 .next("name the hash in --mechanism: sha256-rsa-pkcs-pss, or hash-ml-dsa-sha256."));

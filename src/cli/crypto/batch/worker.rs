@@ -64,7 +64,7 @@ impl<'a> Worker<'a> {
     }
 
     fn operation(&self, job: &Job) -> Operation {
-        let Method { usage, params } = self.batch.method_for(job.is_listed_digest);
+        let Method { usage, params, .. } = self.batch.method_for(job.is_listed_digest);
         Operation {
             purpose: self.batch.purpose,
             mechanism: usage.mechanism,
