@@ -7,7 +7,7 @@
 //! * The destruction of a data key is sent with the next call (see `destruction`).
 //!
 //! Only another process or the passing of a date could make the answer wrong. The operation's next call then returns
-//! the error. Deferred calls are sent before the program itself changes or destroys their key.
+//! the error. Deferred calls are sent before the program itself changes or destroys their key, or logs in as an officer.
 
 use crate::pkcs11::accepted_calls::{Epoch, InitArguments, OutputQuery};
 use crate::pkcs11::recovery::build_request;
@@ -56,6 +56,17 @@ impl Call<'_> {
     /// The total size of the call's input data, in bytes.
     pub fn input_length(&self) -> usize {
         self.request.input_length()
+    }
+
+    /// Returns whether the call reports on an operation, or may make the key of one unusable.
+    pub(crate) fn must_follow_deferred_calls(&self) -> bool {
+        use Function::*;
+        match self.function {
+            C_DestroyObject | C_SetAttributeValue | C_GetSessionValidationFlags => true,
+            // An officer may not use the public secret keys that everybody else may.
+            C_Login | C_LoginUser => self.request.words.get(1) == Some(&CKU_SO),
+            _ => false,
+        }
     }
 }
 

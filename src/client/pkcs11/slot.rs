@@ -259,10 +259,7 @@ impl Slot {
         if self.try_defer_destruction(call) {
             return Ok(CKR_OK);
         }
-        if matches!(
-            call.function,
-            Function::C_DestroyObject | Function::C_SetAttributeValue | Function::C_GetSessionValidationFlags
-        ) {
+        if call.must_follow_deferred_calls() {
             self.send_deferred_calls();
         }
         let _exclusive = calls.as_deref().filter(|_| call.needs_session_lock()).map(locked);

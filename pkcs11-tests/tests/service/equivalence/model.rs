@@ -118,7 +118,7 @@ impl Model {
                 self.close_sessions(|_| true);
                 self.saved_states.clear();
             }
-            "C_Login" if step.get("user") != "context" => self.login = Some(step.get("user").to_owned()),
+            "C_Login" if step.get("user") != "context" => self.log_in(step.get("user")),
             "C_Logout" => self.log_out(),
             "C_DestroyObject" => self.remove_objects(|name, _| name == key),
             "C_SetAttributeValue"
@@ -217,6 +217,14 @@ impl Model {
         if self.sessions.is_empty() {
             self.log_out();
         }
+    }
+
+    /// An officer may use only public keys.
+    fn log_in(&mut self, user: &str) {
+        self.login = Some(user.to_owned());
+        let unusable = self.objects.iter().filter(|(_, object)| user == "so" && object.kind != "public");
+        let unusable: Vec<_> = unusable.map(|(name, _)| name.clone()).collect();
+        unusable.iter().for_each(|name| self.mark_key_lost(name));
     }
 
     fn log_out(&mut self) {
