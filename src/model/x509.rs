@@ -93,15 +93,21 @@ pub fn validity_period(certificate: &[u8]) -> Option<[i64; 2]> {
 /// Returns whether this is a CA's certificate, or a certificate that is too malformed to tell.
 pub fn may_be_ca(certificate: &[u8]) -> bool {
     match Certificate::parse_prefix(certificate) {
-        Some(parsed) => {
-            parsed
-                .extension_elements(BasicConstraints::OID)
-                .first()
-                .is_some_and(|flag| flag.tag == BOOLEAN && flag.contents != [0])
-                || parsed.find_extension(BasicConstraints::OID).is_err()
-        }
+        Some(parsed) => match parsed.find_extension(BasicConstraints::OID) {
+            Ok(None) => false,
+            Ok(Some(constraints)) => !is_end_entity(&constraints.value),
+            Err(_) => true,
+        },
         None => CertificateHead::parse(certificate).is_some(),
     }
+}
+
+/// Returns whether a basicConstraints value is readable, and its `cA` is absent or false.
+fn is_end_entity(constraints: &[u8]) -> bool {
+    let fields = ElementReader(constraints).take(SEQUENCE).and_then(|sequence| sequence.children());
+    let is_harmless =
+        |field: &Element<'_>| matches!((field.tag, field.contents), (BOOLEAN, [0]) | (INTEGER, _));
+    fields.is_some_and(|fields| fields.iter().all(is_harmless))
 }
 
 /// Returns whether this has the structure of a certificate, but dates that cannot be read.

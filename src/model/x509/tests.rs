@@ -236,3 +236,24 @@ fn every_form_of_length_gives_the_same_dates_and_key() {
         assert_eq!(Certificate::parse(&ber).unwrap().public_key_info, plain.public_key_info);
     }
 }
+
+#[test]
+fn unreadable_basic_constraints_may_be_those_of_a_ca() {
+    let verdict = |value: &[u8]| {
+        let list = encode(SEQUENCE, &[&extension(BasicConstraints::OID, value)]);
+        may_be_ca(&TestFields { tail: encode(EXTENSIONS, &[&list]), ..TestFields::default() }.encode())
+    };
+    assert!(!may_be_ca(&TestFields::default().encode()));
+    for leaf in [&[SEQUENCE, 0][..], &[SEQUENCE, 3, BOOLEAN, 1, 0], &[SEQUENCE, 3, INTEGER, 1, 0]] {
+        assert!(!verdict(leaf), "{leaf:x?}");
+    }
+    for other in [
+        &[SEQUENCE, 3, BOOLEAN, 1, 1][..],
+        &[SEQUENCE, 6, INTEGER, 1, 0, BOOLEAN, 1, 0xff],
+        &[SEQUENCE, 2, BOOLEAN, 1],
+        &[SET, 3, BOOLEAN, 1, 0xff],
+        &[],
+    ] {
+        assert!(verdict(other), "{other:x?}");
+    }
+}
