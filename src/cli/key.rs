@@ -36,7 +36,6 @@ use serde_json::json;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use strongroom_base::error::Error;
-use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use versions::VersionScope;
 
 #[derive(clap::Subcommand)]
@@ -202,7 +201,8 @@ impl Command {
             Command::Share(sharing) => {
                 let (key, names) = (&sharing.key, sharing.names());
                 let found = find_private_or_secret(&session, key)?;
-                let owner = state::read_text_attribute(&session, found, CKA_STRONGROOM_OWNER)?;
+                let selection = sharing.only.select(&session, found)?;
+                let owner = selection.owner.clone();
                 if names.iter().all(|name| *name == owner) {
                     return Ok(build_sharing_output(
                         format!("{key} already belongs to {owner}."),
@@ -210,7 +210,6 @@ impl Command {
                         &names,
                     ));
                 }
-                let selection = sharing.only.select(&session, found)?;
                 session
                     .share(found, &*names)
                     .map_err(|error| explain_key_change_error(&session, found, error, key))?;

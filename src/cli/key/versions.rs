@@ -43,11 +43,12 @@ impl VersionScope {
             or_if_unsupported(session.change_one_version(), ())?;
         }
         let keys = or_if_unsupported(session.affected_versions(key), vec![key])?;
-        let values = session.attributes(key, [CKA_LABEL, CKA_STRONGROOM_OWNER])?;
-        let [label, owner] = [0, 1].map(|at: usize| {
-            let bytes = values.get(at).and_then(|value| value.as_ref().ok()?.bytes());
-            String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned()
-        });
+        let mut values = session.attributes(key, [CKA_LABEL, CKA_STRONGROOM_OWNER])?.into_iter();
+        let mut next_text = || {
+            let value = values.next().unwrap_or(Err(Error::GeneralError));
+            value.map(|value| String::from_utf8_lossy(value.bytes().unwrap_or_default()).into_owned())
+        };
+        let (label, owner) = (next_text()?, next_text()?);
         let (mut labels, mut unselected) = (vec![label], Vec::new());
         for version in session.versions(key)? {
             if version != key {
