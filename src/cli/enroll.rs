@@ -21,6 +21,7 @@ use strongroom_base::pasted::decode_pasted_bytes;
 use strongroom_client::admin::ConnectError;
 use strongroom_client::admin::requests::service::check_host_list;
 use strongroom_client::cluster::Membership;
+use strongroom_client::transport::enrolment::InvitingHost;
 use strongroom_client::transport::enrolment::checksum::ChecksumVerdict;
 use strongroom_client::transport::enrolment::line_parser::{self, EnrolmentLine};
 use strongroom_client::transport::identity::ClientIdentity;
@@ -126,7 +127,7 @@ impl Enroll {
         let file = config_path(context);
         let plan = EnrolmentPlan::prepare(&file, context.options.slot, &line.invitation)?;
         for host in &line.invitation.hosts[..unconfirmed] {
-            line.invitation.probe(host).map_err(|error| {
+            InvitingHost(&line.invitation).probe(host).map_err(|error| {
                 Failure::new(format!(
                     "No host responds at {host}, so this address may have a typo, or it was truncated: {error}."
                 ))
@@ -206,7 +207,7 @@ fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientId
         ""
     };
     let slot = RemoteSlot { service: line.invitation.hosts.clone(), ..slot.clone() };
-    line.invitation.accept().map_err(|cause| match cause {
+    InvitingHost(&line.invitation).accept().map_err(|cause| match cause {
         ConnectError::Refused(Error::PinIncorrect) => Failure::new(format!(
             "This enrolment line was already used, was cancelled, or was replaced by a newer one.{or_typo}"
         ))

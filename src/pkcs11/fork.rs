@@ -15,7 +15,9 @@ fn run_fork_handler(name: &str, handler: fn()) {
 
 extern "C" fn on_fork_prepare() {
     run_fork_handler("before fork", super::remote::before_fork);
-    run_fork_handler("before fork", Library::before_fork);
+    run_fork_handler("before fork", || {
+        Library::before_fork(|| Box::new(strongroom_client::pkcs11::fork::guard()))
+    });
 }
 
 extern "C" fn on_fork_parent() {

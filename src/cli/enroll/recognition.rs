@@ -3,7 +3,7 @@
 
 use crate::hosts::ClusterReport;
 use crate::output::queue_notice;
-use strongroom_client::transport::enrolment::Invitation;
+use strongroom_client::transport::enrolment::{Invitation, InvitingHost};
 use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_model::config::RemoteSlot;
 
@@ -28,7 +28,7 @@ pub(super) fn find_slot<'a>(
     {
         return Some(slot);
     }
-    let token = (!identities.is_empty()).then(|| invitation.identify_token().ok()).flatten();
+    let token = (!identities.is_empty()).then(|| InvitingHost(invitation).identify_token().ok()).flatten();
     let mut undecided = Vec::new();
     for (slot, identity) in identities {
         if identity.token.zip(token).is_some_and(|(own, other)| own != other) {
@@ -47,7 +47,7 @@ pub(super) fn find_slot<'a>(
             continue;
         }
         let has_same_id = token.is_some() && identity.token == token;
-        if has_same_id || wanted.is_some() || invitation.knows_client(&identity) {
+        if has_same_id || wanted.is_some() || InvitingHost(invitation).knows_client(&identity) {
             return Some(slot);
         }
         undecided.push(slot.id);

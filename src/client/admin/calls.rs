@@ -5,10 +5,10 @@
 //! because older clients do not send it. A row may end with `else FUNCTION`: the client then calls that function if the service
 //! is too old to know the call.
 
-use super::{Connection, Session, decide_and_rotate, frame};
+use super::{decide_and_rotate, frame};
 use std::sync::Arc;
 use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Writer};
-use strongroom_base::error::Result;
+use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::approval::{Approver, ApproverKey};
 use strongroom_model::mechanism::{Mechanism, Params};
@@ -48,7 +48,7 @@ impl CallEffect {
 
 /// An encoded call.
 #[derive(Clone)]
-pub(crate) struct Request {
+pub struct Request {
     /// The call's wire name.
     pub(super) name: &'static str,
     pub(super) effect: CallEffect,
@@ -68,6 +68,18 @@ impl Request {
         }
     }
 }
+
+/// Carries calls to a service.
+pub trait Transport {
+    /// Sends a request and reads its response.
+    fn request<T: Field>(&self, request: Request) -> Result<T>;
+
+    /// Like [`Transport::request`], but returns `None`, and logs nothing, if the service does not know the call.
+    fn request_if_supported<T: Field>(&self, request: Request) -> Result<Option<T>>;
+}
+
+/// Offers the [`Calls`] with arguments that need no explicit conversion.
+pub struct Caller<T: ?Sized = dyn Calls + Send>(pub T);
 
 /// Builds the request of one row.
 macro_rules! request {
@@ -93,11 +105,16 @@ macro_rules! calls {
     )*) => {
         /// The administration calls. Implemented by an in-process token, and by a connection to a service.
         pub trait Calls {
+            /// The PKCS#11 session handle, if the token is in this process. This is no call of the protocol.
+            fn handle(&self) -> Result<u64> {
+                Err(Error::FunctionNotSupported)
+            }
+
             $($(#[$meta])*
             fn $name(&self, $($argument: $kind),*) -> Result<$result>;)*
         }
 
-        impl Calls for Connection {
+        impl<T: Transport> Calls for T {
             $(fn $name(&self, $($argument: $kind),*) -> Result<$result> {
                 send!(self, request!($effect $wire($($argument as $field),*)), ($($argument),*) $(, $fallback)?)
             })*
@@ -110,10 +127,10 @@ macro_rules! calls {
             })*
         }
 
-        impl Session {
+        impl Caller {
             $($(#[$meta])*
             pub fn $name(&self, $($argument: impl Into<$kind>),*) -> Result<$result> {
-                self.backend.$name($($argument.into()),*)
+                self.0.$name($($argument.into()),*)
             })*
         }
 

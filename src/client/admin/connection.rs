@@ -2,7 +2,7 @@
 //! the hosts of a cluster.
 
 use super::administration::{Outcome, Sink, Ticket};
-use super::calls::Request;
+use super::calls::{Request, Transport};
 use super::failover::{Interruption, Placement, RemoteSession};
 use super::opening::ConnectError;
 use super::requests::Effect;
@@ -114,19 +114,6 @@ impl Connection {
         self.0.borrow().has_login()
     }
 
-    /// Sends a request and reads its response.
-    pub(super) fn request<T: Field>(&self, request: Request) -> Result<T> {
-        let name = request.name;
-        self.request_if_supported(request)?.ok_or_else(|| self.build_unknown_call_error(name))
-    }
-
-    /// Like [`Connection::request`], but returns `None`, and logs nothing, if the service does not know the call.
-    pub(super) fn request_if_supported<T: Field>(&self, request: Request) -> Result<Option<T>> {
-        self.check_length(&request)?;
-        self.send(&[request])?;
-        self.0.borrow_mut().receive()
-    }
-
     /// Fails if the service would not accept a request of this length.
     pub(super) fn check_length(&self, request: &Request) -> Result<()> {
         if (1..=self.max_request_length()).contains(&request.frame.len()) {
@@ -166,5 +153,18 @@ impl Connection {
 
     fn build_unknown_call_error(&self, name: &str) -> Error {
         self.0.borrow().host.link.build_protocol_error(&DecodeError::Unknown(name.to_owned()))
+    }
+}
+
+impl Transport for Connection {
+    fn request<T: Field>(&self, request: Request) -> Result<T> {
+        let name = request.name;
+        self.request_if_supported(request)?.ok_or_else(|| self.build_unknown_call_error(name))
+    }
+
+    fn request_if_supported<T: Field>(&self, request: Request) -> Result<Option<T>> {
+        self.check_length(&request)?;
+        self.send(&[request])?;
+        self.0.borrow_mut().receive()
     }
 }

@@ -42,7 +42,7 @@ pub use opening::{ConnectError, retry_while, retry_while_hung};
 pub use pipeline::{Operation, OperationInput};
 pub use retry::{FailedAttempt, retry};
 pub use rotation::decide_and_rotate;
-pub use session::{Backend, Session};
+pub use session::Session;
 
 /// The first byte of a connection, which selects the administration protocol. p11-kit clients send a small version
 /// number instead, and the PKCS#11 library sends `native::VERSION`.

@@ -1,59 +1,48 @@
 //! A session for administration calls, on either a local or a remote token.
 
 use super::attributes::read_display_name;
+use super::calls::Caller;
 use super::{Calls, ConnectError, Connection, Operation, OperationInput, Placement};
 use crate::cluster::HostSelector;
+use std::ops::Deref;
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::Result;
 use strongroom_crypto::guarded::heap;
 use strongroom_model::Id;
 use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::{AttributeType, Template};
 use strongroom_model::token::{AttributeResults, Handle, User};
 
-/// Executes the calls of a [`Session`]: an in-process token, or a connection to a service.
-pub trait Backend: Calls + Send {
-    /// The PKCS#11 session handle, if the token is in this process.
-    fn handle(&self) -> Result<u64> {
-        Err(Error::FunctionNotSupported)
-    }
-
-    /// The maximum length of the input data of one call, in bytes.
-    fn max_data_length(&self) -> usize {
-        usize::MAX
-    }
-
-    /// The connection, if the token is at a service.
-    fn connection(&self) -> Option<&Connection> {
-        None
-    }
-}
-
-impl Backend for Connection {
-    fn max_data_length(&self) -> usize {
-        // Allow only half the request size limit, because a call's output may be longer than its input and must still
-        // fit into a response.
-        self.max_request_length() / 2
-    }
-
-    fn connection(&self) -> Option<&Connection> {
-        Some(self)
-    }
-}
-
 /// A read-write session on a slot.
-pub struct Session {
-    pub(super) backend: Box<dyn Backend>,
+pub enum Session {
+    Local(Box<Caller>),
+    Remote(Box<Caller<Connection>>),
+}
+
+impl Deref for Session {
+    type Target = Caller;
+
+    fn deref(&self) -> &Caller {
+        match self {
+            Session::Local(token) => token,
+            Session::Remote(connection) => &**connection,
+        }
+    }
 }
 
 impl Session {
-    pub fn new(backend: impl Backend + 'static) -> Session {
-        Session { backend: Box::new(backend) }
+    /// Opens a session on a token in this process.
+    pub fn new(token: impl Calls + Send + 'static) -> Session {
+        Session::Local(Box::new(Caller(token)))
+    }
+
+    fn over(connection: Connection) -> Session {
+        Session::Remote(Box::new(Caller(connection)))
     }
 
     /// Opens a session on a remote slot.
     pub fn connect(slot: &RemoteSlot) -> std::result::Result<Session, ConnectError> {
-        Connection::open(slot, heap::check_allocation).map(Session::new)
+        Connection::open(slot, heap::check_allocation).map(Session::over)
     }
 
     /// Opens a session at one of the hosts that `selector` knows.
@@ -61,34 +50,40 @@ impl Session {
         selector: &Arc<HostSelector>,
         placement: Placement,
     ) -> std::result::Result<Session, ConnectError> {
-        Connection::open_with(Arc::clone(selector), placement, heap::check_allocation).map(Session::new)
+        Connection::open_with(Arc::clone(selector), placement, heap::check_allocation).map(Session::over)
     }
 
     /// The PKCS#11 session handle. Fails unless the token is in this process.
     pub fn handle(&self) -> Result<u64> {
-        self.backend.handle()
+        self.0.handle()
     }
 
     /// The maximum length in bytes of one part of an operation's data.
     pub fn max_part_length(&self) -> usize {
         /// Limits the CLI's memory use when it processes large files.
         const MAX_PART_LENGTH: usize = 4 << 20;
-        MAX_PART_LENGTH.min(self.backend.max_data_length())
+        // A call's output may be longer than its input, and must still fit into a response.
+        self.connection()
+            .map_or(usize::MAX, |connection| connection.max_request_length() / 2)
+            .min(MAX_PART_LENGTH)
     }
 
     /// Whether the connection was lost, and the session with it.
     pub fn is_closed(&self) -> bool {
-        self.backend.connection().is_some_and(Connection::is_closed)
+        self.connection().is_some_and(Connection::is_closed)
     }
 
     /// The connection, unless the token is in this process.
     pub fn connection(&self) -> Option<&Connection> {
-        self.backend.connection()
+        match self {
+            Session::Local(_) => None,
+            Session::Remote(connection) => Some(&connection.0),
+        }
     }
 
-    /// Like [`Session::logged_in`], but needs no round trip before the first login.
+    /// Like [`Calls::logged_in`], but needs no round trip before the first login.
     pub fn current_user(&self) -> Result<Option<User>> {
-        match self.backend.connection() {
+        match self.connection() {
             Some(connection) if !connection.has_login() => Ok(None),
             _ => self.logged_in(),
         }
@@ -96,7 +91,7 @@ impl Session {
 
     /// Runs several searches in one round trip, and returns the handles that each of them found.
     pub fn find_each(&self, templates: impl IntoIterator<Item = Template>) -> Result<Vec<Vec<Handle>>> {
-        match self.backend.connection() {
+        match self.connection() {
             Some(connection) => connection.pipeline_searches(templates.into_iter().collect()),
             None => templates.into_iter().map(|template| self.find(template)).collect(),
         }
@@ -105,9 +100,9 @@ impl Session {
     /// Signs or verifies each input, without a round trip for each, and returns one result per input. The output of a
     /// verification is empty. The operation is started for each input, so the token checks the key every time.
     pub fn run_each(&self, operation: &Operation, inputs: &[OperationInput<'_>]) -> Vec<Result<Vec<u8>>> {
-        match self.backend.connection() {
+        match self.connection() {
             Some(connection) => connection.pipeline_operations(operation, inputs),
-            None => inputs.iter().map(|input| operation.run(&*self.backend, *input)).collect(),
+            None => inputs.iter().map(|input| operation.run(&self.0, *input)).collect(),
         }
     }
 
@@ -115,7 +110,7 @@ impl Session {
     /// tries the label of a certificate with the same `CKA_ID`, then the `CKA_ID` as text, and finally returns an empty
     /// string.
     pub fn display_name(&self, key: Handle) -> Result<String> {
-        read_display_name(&*self.backend, key)
+        read_display_name(&self.0, key)
     }
 
     /// Reads attributes of up to `limit` matching token objects, in no particular order. Also returns an upper bound on

@@ -69,13 +69,18 @@ impl Invitation {
             host: host.try_into().ok()?,
         })
     }
+}
 
+/// The host that has issued an invitation.
+pub struct InvitingHost<'a>(pub &'a Invitation);
+
+impl InvitingHost<'_> {
     /// Redeems the invitation: generates the client's key pair, and obtains a certificate for it from the issuing host.
     /// Fails with `Refused(PinIncorrect)` if the invitation was already used or replaced, and with
     /// `Refused(PinExpired)` if it has expired.
     pub fn accept(&self) -> Result<ClientIdentity, ConnectError> {
         let (key, public) = identity::generate_key_pair()?;
-        let request = Request::new(ENROLL_REQUEST_NAME, &[("code", &self.code), ("key", &public)]);
+        let request = Request::new(ENROLL_REQUEST_NAME, &[("code", &self.0.code), ("key", &public)]);
         self.ask_issuer(&request, |response| {
             let (certificate, keys) = response.take("value")?;
             let mut identity = ClientIdentity::new(key.clone(), certificate, keys);
@@ -94,8 +99,8 @@ impl Invitation {
 
     /// Returns whether the issuing host has a record of this client, even a revoked or expired one.
     pub fn knows_client(&self, identity: &ClientIdentity) -> bool {
-        let dialer = Dialer::new(self.slot(), vec![self.host], Some(Arc::new(identity.clone())));
-        self.hosts.iter().any(|address| match connect(&dialer, address) {
+        let dialer = Dialer::new(self.slot(), vec![self.0.host], Some(Arc::new(identity.clone())));
+        self.0.hosts.iter().any(|address| match connect(&dialer, address) {
             Ok(_) => true,
             Err(cause) => {
                 matches!(cause.tls_auth_error(), Some(TlsAuthError::Revoked | TlsAuthError::Expired))
@@ -119,7 +124,7 @@ impl Invitation {
     fn connect_to_issuer(&self) -> Result<Link, ConnectError> {
         let dialer = self.dialer();
         let mut failure = ConnectError::ConnectionRejected;
-        for (index, address) in self.hosts.iter().enumerate() {
+        for (index, address) in self.0.hosts.iter().enumerate() {
             match connect(&dialer, address) {
                 Ok(link) => return Ok(link),
                 // The hung host may be the issuer.
@@ -149,16 +154,16 @@ impl Invitation {
     }
 
     fn dialer(&self) -> Dialer {
-        Dialer::for_enrolment(self.slot(), self.host)
+        Dialer::for_enrolment(self.slot(), self.0.host)
     }
 
     fn slot(&self) -> RemoteSlot {
         RemoteSlot {
             id: 0,
-            service: self.hosts.clone(),
+            service: self.0.hosts.clone(),
             account: None,
             identity: None,
-            service_slot: self.slot,
+            service_slot: self.0.slot,
             prefetch: None,
             removable: false,
             discovery: false,

@@ -4,7 +4,7 @@
 use super::{LocalSession, describe_hosts};
 use crate::session::{KeyToWrap, NewKeyRequest};
 use strongroom_base::error::{Error, Result};
-use strongroom_client::admin::{Backend, Calls, decide_and_rotate, read_default_user_record};
+use strongroom_client::admin::{Calls, decide_and_rotate, read_default_user_record};
 use strongroom_crypto::Secret;
 use strongroom_model::approval::{Approver, ApproverKey};
 use strongroom_model::mechanism::{Mechanism, Params};
@@ -17,13 +17,11 @@ use strongroom_model::token::{
 };
 use strongroom_model::{Id, Purpose};
 
-impl Backend for LocalSession {
+impl Calls for LocalSession {
     fn handle(&self) -> Result<u64> {
         self.session()
     }
-}
 
-impl Calls for LocalSession {
     fn info(&self) -> Result<TokenDetails> {
         self.token()?.info()
     }

@@ -23,7 +23,7 @@ struct ForkLocks {
     _passwords: argon2id::ForkGuard,
     _claims: library_claim::ForkGuard,
     _locks: process_lock::ForkGuard,
-    _client: strongroom_client::pkcs11::fork::ForkGuard,
+    _client: Box<dyn Any>,
     _gate: ForkGuard<'static, ()>,
     _tokens: Vec<ForkGuards<'static>>,
     _counts: Vec<ForkGuard<'static, SessionCounts>>,
@@ -41,8 +41,8 @@ thread_local! {
 
 impl Library {
     /// Prepares for `fork()`: takes every lock on shared state, which waits for running calls, and closes the tokens'
-    /// database connections.
-    pub fn before_fork() {
+    /// database connections. `lock_client` takes the locks of the network client, at their place in the order.
+    pub fn before_fork(lock_client: fn() -> Box<dyn Any>) {
         let library = Library::global();
         let slots = library.slots.write_for_fork();
         let logins = slots.iter().map(|slot| slot.login.write_for_fork()).collect();
@@ -54,7 +54,7 @@ impl Library {
         let gate = FORK_LOCK.write_for_fork();
         tokens.iter().for_each(ForkGuards::close_database_connections);
         let (copies, locks) = (library_claim::fork_guard(), process_lock::fork_guard());
-        let (client, passwords) = (strongroom_client::pkcs11::fork::guard(), argon2id::fork_guard());
+        let (client, passwords) = (lock_client(), argon2id::fork_guard());
         let held = ForkLocks {
             // This locks the allocator for secret memory, so nothing may allocate after this line.
             _memory: guarded::fork_guard(),
