@@ -7,12 +7,13 @@
 #[cfg(windows)]
 fn main() {
     use cryptoki_sys::{CKA_CLASS, CKA_LABEL, CKM_ECDSA, CKO_PRIVATE_KEY};
-    use strongroom_client::admin::{Calls, Connection};
+    use strongroom_client::admin::Connection;
     use strongroom_model::Purpose;
     use strongroom_model::config::{Address, RemoteSlot};
     use strongroom_model::mechanism::{self, Params};
     use strongroom_model::object::Value;
     use strongroom_model::token::Role;
+    use strongroom_protocol::admin::calls::Calls;
     const ROUNDS: u32 = 2000;
     let args: Vec<String> = std::env::args().collect();
     let (service, identity) = (Vec::from_iter(Address::tls(&args[1])), Some(args[2].clone().into()));

@@ -4,11 +4,11 @@ use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
 use std::time::Duration;
 use strongroom_base::error::{Error, with_reasons};
-use strongroom_client::admin::requests::approvals::{
+use strongroom_model::approval::{Approval, Approver, DEFAULT_LIFETIME};
+use strongroom_protocol::admin::requests::approvals::{
     AddApprover, ApproveRequest, BeginRequest, CancelRequest, FinishRequest, ListApprovers, ListRequests,
     RemoveApprover, ReplaceApprover, RequestList, RequestView, SetQuorum, ShowQuorum,
 };
-use strongroom_model::approval::{Approval, Approver, DEFAULT_LIFETIME};
 use strongroom_token::KeyMargin;
 use strongroom_token::approvals::{GivenApproval, PendingRequest, Progress, QuorumOutcome, Registry};
 

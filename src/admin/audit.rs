@@ -6,10 +6,10 @@ use crate::wording::build_unusable_token_error;
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::audit::{
+use strongroom_model::audit::{AuditTip, ExportProof};
+use strongroom_protocol::admin::requests::audit::{
     AuditLogInfo, AuditVerdict, DescribeAuditLog, PruneAuditLog, VerifyAuditLog,
 };
-use strongroom_model::audit::{AuditTip, ExportProof};
 
 impl Execute<DescribeAuditLog> for Host<'_> {
     fn execute(&mut self, _: DescribeAuditLog) -> Result<AuditLogInfo, Failure> {

@@ -5,14 +5,14 @@ use std::fs::File;
 use std::io::Read;
 use std::time::SystemTime;
 use strongroom_base::error::Error;
-use strongroom_client::admin::backup_listing::{
+use strongroom_model::backup::{BackupOrigin, Recipient, assign_origins, collect_sources};
+use strongroom_protocol::admin::backup_listing::{
     describe_backups, describe_missing_directory, read_backup_directory,
 };
-use strongroom_client::admin::requests::backup::{
+use strongroom_protocol::admin::requests::backup::{
     Chunk, ClassifyBackups, ConfirmBackup, CreateBackup, ListBackups,
 };
-use strongroom_client::admin::requests::encode;
-use strongroom_model::backup::{BackupOrigin, Recipient, assign_origins, collect_sources};
+use strongroom_protocol::admin::requests::encode;
 use strongroom_token::Access;
 
 /// The number of a backup's bytes in one chunk.

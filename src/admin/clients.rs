@@ -8,15 +8,14 @@ use serde::Serialize;
 use serde_json::json;
 use std::time::Duration;
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::service::{
-    InviteClient, ListClients, MAX_CLIENT_PERIOD, RenewClient, RevokeClient, check_host_list,
-};
-use strongroom_client::admin::wording::format_timestamp;
-use strongroom_client::transport::enrolment::Invitation;
-use strongroom_client::transport::enrolment::checksum;
 use strongroom_crypto::random;
 use strongroom_model::approval::acts::format_seconds;
 use strongroom_model::config::Address;
+use strongroom_protocol::admin::requests::service::{
+    InviteClient, ListClients, MAX_CLIENT_PERIOD, RenewClient, RevokeClient, check_host_list,
+};
+use strongroom_protocol::admin::wording::format_timestamp;
+use strongroom_protocol::enrolment::{Invitation, checksum};
 use strongroom_token::{Client, ClientLifetime};
 
 fn read_period(seconds: Option<u64>) -> Result<Option<Duration>, Failure> {

@@ -4,8 +4,8 @@
 use crate::Failure;
 use strongroom_base::error::Error;
 use strongroom_base::problem::Problem;
-use strongroom_client::admin::requests::{RequestKind, Right};
 use strongroom_model::Id;
+use strongroom_protocol::admin::requests::{RequestKind, Right};
 use strongroom_server::administration::ServiceConnection;
 use strongroom_token::policy::Operation;
 use strongroom_token::{RecentRequests, Refusal, RequestTrace, Requirement, Token};

@@ -6,11 +6,11 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use strongroom_base::codec::{DecodeError, DecodeResult, Fields};
-use strongroom_client::admin::report::Report;
-use strongroom_client::admin::requests::{self, Effect, RequestKind};
-use strongroom_client::admin::{ADMINISTER_CALL, CHECK_CALL, OUTCOME_CALL, Outcome, Ticket};
 use strongroom_crypto::stack::with_enough_stack;
 use strongroom_model::config::Config;
+use strongroom_protocol::admin::envelope::{ADMINISTER_CALL, CHECK_CALL, OUTCOME_CALL, Outcome, Ticket};
+use strongroom_protocol::admin::report::Report;
+use strongroom_protocol::admin::requests::{self, Effect, RequestKind};
 use strongroom_server::administration::{Administration, ChunkWriter, ServiceConnection};
 use strongroom_token::RecentRequests;
 

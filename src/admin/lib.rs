@@ -1,7 +1,7 @@
 //! The host's half of the administrative commands. A command is parsed and printed where it is typed, and executed here:
 //! in the command's own process if that has the token's file, and otherwise in the service.
 //!
-//! Each request of [`strongroom_client::admin::requests`] has one implementation of [`Execute`] for [`Host`]. This crate
+//! Each request of [`strongroom_protocol::admin::requests`] has one implementation of [`Execute`] for [`Host`]. This crate
 //! never prompts, prints or reads the environment, and takes no file name from a request.
 
 mod approvals;
@@ -28,5 +28,5 @@ pub use hook::ServiceHook;
 pub use host::Host;
 pub use notices::add_to_report;
 
-pub(crate) use strongroom_client::admin::report::{CommandResult, Failure, Output};
-pub(crate) use strongroom_client::admin::requests::Execute;
+pub(crate) use strongroom_protocol::admin::report::{CommandResult, Failure, Output};
+pub(crate) use strongroom_protocol::admin::requests::Execute;

@@ -5,12 +5,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 use strongroom_base::error::Error;
 use strongroom_base::lock::locked;
-use strongroom_client::admin::requests::approvals::RequestView;
-use strongroom_client::admin::requests::openings::{
-    CloseKey, ClosedOpenings, ListOpenings, ListOriginalHosts, OpeningView, RequestOpening,
-};
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
+use strongroom_protocol::admin::requests::approvals::RequestView;
+use strongroom_protocol::admin::requests::openings::{
+    CloseKey, ClosedOpenings, ListOpenings, ListOriginalHosts, OpeningView, RequestOpening,
+};
 use strongroom_server::{Server, account};
 use strongroom_token::approvals::PendingRequest;
 use strongroom_token::{OpeningClient, OpeningTerms, Token};

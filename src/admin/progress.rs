@@ -5,9 +5,9 @@ use parking_lot::Mutex;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::backup::Chunk;
-use strongroom_client::admin::requests::encode;
 use strongroom_model::audit::AuditProcess;
+use strongroom_protocol::admin::requests::backup::Chunk;
+use strongroom_protocol::admin::requests::encode;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 

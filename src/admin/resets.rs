@@ -4,8 +4,8 @@ use crate::{CommandResult, Execute, Host, Output};
 use serde::Serialize;
 use serde_json::json;
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::users::{ApproveReset, CancelReset, ListResets, RequestReset};
-use strongroom_client::admin::wording::format_timestamp;
+use strongroom_protocol::admin::requests::users::{ApproveReset, CancelReset, ListResets, RequestReset};
+use strongroom_protocol::admin::wording::format_timestamp;
 use strongroom_token::{Access, ShareholderStatus, Token, UserInfo};
 
 impl Execute<RequestReset> for Host<'_> {

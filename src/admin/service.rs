@@ -6,9 +6,9 @@ pub mod drain;
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
 use strongroom_base::error::Error;
-use strongroom_client::admin::confirmation::Confirmation;
-use strongroom_client::admin::requests::service::LogOutUser;
 use strongroom_client::pkcs11::IDLE_LOGIN_CHECK_INTERVAL;
+use strongroom_protocol::admin::confirmation::Confirmation;
+use strongroom_protocol::admin::requests::service::LogOutUser;
 use strongroom_server::administration::ServiceConnection;
 
 impl<'a> Host<'a> {

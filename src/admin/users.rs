@@ -9,11 +9,11 @@ mod second_factor;
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::users::{
+use strongroom_model::token::Role;
+use strongroom_protocol::admin::requests::users::{
     CreateUser, DeleteUser, LockUser, RenameUser, SetLockByApprovers, UnlockUser,
 };
-use strongroom_client::admin::wording::role_description;
-use strongroom_model::token::Role;
+use strongroom_protocol::admin::wording::role_description;
 use strongroom_token::ShareholderStatus;
 
 impl Execute<CreateUser> for Host<'_> {

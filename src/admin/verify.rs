@@ -3,7 +3,7 @@
 use crate::wording::build_unusable_token_error;
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
-use strongroom_client::admin::requests::backup::VerifyToken;
+use strongroom_protocol::admin::requests::backup::VerifyToken;
 
 /// The maximum number of faults that are listed, so that the report fits in one message.
 const MAX_LISTED_FAULTS: usize = 10_000;

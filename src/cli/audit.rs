@@ -14,9 +14,9 @@ use crate::output::{CommandResult, Failure, Output};
 use clap::builder::PossibleValue;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
-use strongroom_client::admin::requests::audit::{AuditSelection, FollowAuditLog, ListAuditEntries};
 use strongroom_keyfile::pem;
 use strongroom_model::audit::{Event, format_audit_timestamp};
+use strongroom_protocol::admin::requests::audit::{AuditSelection, FollowAuditLog, ListAuditEntries};
 
 fn list_event_values() -> Vec<PossibleValue> {
     Event::ALL.iter().map(|event| PossibleValue::new(event.name()).help(event.description())).collect()

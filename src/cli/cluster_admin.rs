@@ -10,11 +10,11 @@ use crate::output::CommandResult;
 use crate::progress::Progress;
 use other_host::{administer_elsewhere, check_remote_recovery};
 use std::time::Duration;
-use strongroom_client::admin::requests::cluster::{
+use strongroom_protocol::admin::requests::cluster::{
     InviteMember, ListMembers, MAX_INVITATION_LIFETIME, RecoverCluster, RemoveMember, RotateEpoch,
     VerifyCluster,
 };
-use strongroom_client::transport::enrolment::join_line::JoinLine;
+use strongroom_protocol::enrolment::join_line::JoinLine;
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {

@@ -24,13 +24,13 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::rc::Rc;
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::RequestKind;
 use strongroom_client::admin::{ConnectError, Session, retry_while_hung};
 use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_crypto::Secret;
 use strongroom_model::config::{Config, Durability, RemoteSlot};
 use strongroom_model::second_factor::Credential;
 use strongroom_model::token::{Role, User};
+use strongroom_protocol::admin::requests::RequestKind;
 
 /// Options of every command.
 #[derive(clap::Args, Clone, Default)]

@@ -1,15 +1,14 @@
 //! `strongroom emergency`: regains control of a token without approval. It opens the token's file itself, and there is
 //! no administrative request for it.
 
-use crate::Run;
 use crate::context::Context;
 use crate::identity::read_officer_credential;
 use crate::output::{CommandResult, Failure, print_stderr};
-use crate::prompt;
+use crate::{Run, prompt};
 use serde_json::json;
 use strongroom_base::error::{Error, printable};
-use strongroom_client::admin::confirmation::Confirmation;
 use strongroom_model::Id;
+use strongroom_protocol::admin::confirmation::Confirmation;
 use strongroom_token::Token;
 
 #[derive(clap::Args)]

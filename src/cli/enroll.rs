@@ -19,14 +19,14 @@ use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
 use strongroom_base::pasted::decode_pasted_bytes;
 use strongroom_client::admin::ConnectError;
-use strongroom_client::admin::requests::service::check_host_list;
 use strongroom_client::cluster::Membership;
 use strongroom_client::transport::enrolment::InvitingHost;
-use strongroom_client::transport::enrolment::checksum::ChecksumVerdict;
-use strongroom_client::transport::enrolment::line_parser::{self, EnrolmentLine};
 use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_model::config::{Address, Config, RemoteSlot};
+use strongroom_protocol::admin::requests::service::check_host_list;
+use strongroom_protocol::enrolment::checksum::ChecksumVerdict;
+use strongroom_protocol::enrolment::line_parser::{self, EnrolmentLine};
 
 /// Make this machine a client of a token on other hosts.
 ///

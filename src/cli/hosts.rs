@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 use strongroom_client::admin::{ConnectError, Connection, Placement, Session};
 use strongroom_client::cluster::{Affinity, HostSelector, Membership};
 use strongroom_client::transport::identity::ClientIdentity;
-use strongroom_client::transport::tls::{PublicKey, TlsAuthError};
+use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_model::config::{Address, RemoteSlot};
 use strongroom_model::token::HostsInfo;
+use strongroom_protocol::directory::PublicKey;
 use strongroom_protocol::notice::Availability;
 
 /// The number of round trips measured for each host. The shortest time is reported.

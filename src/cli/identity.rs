@@ -39,7 +39,7 @@ pub(crate) use login::log_in;
 #[cfg(unix)]
 pub(crate) use login::read_officer_credential;
 pub(crate) use second_factor::{derive_factor, second_factor_of_login};
-pub(crate) use strongroom_client::admin::wording::role_description;
+pub(crate) use strongroom_protocol::admin::wording::role_description;
 
 #[derive(clap::Args, Clone, Default)]
 #[command(next_help_heading = "Who acts")]

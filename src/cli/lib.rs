@@ -93,7 +93,7 @@ use std::ffi::OsString;
 use std::mem::ManuallyDrop;
 use std::process::ExitCode;
 use std::sync::{LazyLock, OnceLock};
-use strongroom_client::admin::confirmation;
+use strongroom_protocol::admin::confirmation;
 #[cfg(windows)]
 use windows::{serve, system};
 

@@ -14,8 +14,8 @@ pub(crate) use line_breaks::set_typed_words;
 #[cfg(unix)]
 pub(crate) use service_log::{log_line, start_service_log, start_service_log_with};
 pub(crate) use strongroom_base::path::quoted;
-pub(crate) use strongroom_client::admin::report::{CommandResult, Failure, Output};
-pub(crate) use strongroom_client::admin::wording::format_timestamp;
+pub(crate) use strongroom_protocol::admin::report::{CommandResult, Failure, Output};
+pub(crate) use strongroom_protocol::admin::wording::format_timestamp;
 
 use crate::suggestions;
 use advice::add_token_options;

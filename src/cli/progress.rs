@@ -6,8 +6,8 @@ use indicatif::{HumanDuration, ProgressBar, ProgressState, ProgressStyle};
 use std::borrow::Cow;
 use std::fmt::Write;
 use std::time::Duration;
-use strongroom_client::admin::requests::AdminRequest;
-use strongroom_client::admin::requests::backup::Chunk;
+use strongroom_protocol::admin::requests::AdminRequest;
+use strongroom_protocol::admin::requests::backup::Chunk;
 
 pub(crate) struct Progress {
     bar: ProgressBar,

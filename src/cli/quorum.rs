@@ -12,9 +12,9 @@ use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
 use hosts::{HeldRequest, find_request, requests_of_all_hosts};
 use serde_json::json;
-use strongroom_client::admin::requests::approvals::{CancelRequest, RequestView, SetQuorum, ShowQuorum};
 use strongroom_model::approval::{Act, acts};
 use strongroom_model::token::Role;
+use strongroom_protocol::admin::requests::approvals::{CancelRequest, RequestView, SetQuorum, ShowQuorum};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {

@@ -4,7 +4,7 @@
 use crate::Run;
 use crate::context::Context;
 use crate::output::CommandResult;
-use strongroom_client::admin::requests::users::{ApproveReset, CancelReset, ListResets, RequestReset};
+use strongroom_protocol::admin::requests::users::{ApproveReset, CancelReset, ListResets, RequestReset};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {

@@ -8,11 +8,11 @@ use crate::output::{CommandResult, Failure, print_stderr};
 use crate::serve::control::SocketOption;
 use std::time::Duration;
 use strongroom_base::text::printable;
-use strongroom_client::admin::requests::service::{
+use strongroom_model::config::Address;
+use strongroom_protocol::admin::requests::service::{
     self, InviteClient, ListClients, LogOutUser, MAX_CLIENT_PERIOD, RenewClient, RevokeClient, UndoDrain,
     check_host_list,
 };
-use strongroom_model::config::Address;
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {

@@ -11,7 +11,7 @@ use crate::output::CommandResult;
 use crate::replicate;
 use std::io::IsTerminal;
 use std::path::PathBuf;
-use strongroom_client::admin::requests::users::{
+use strongroom_protocol::admin::requests::users::{
     DeleteUser, ListUsers, LockUser, RenameUser, SetLockByApprovers, UnlockUser,
 };
 

@@ -4,7 +4,7 @@ use crate::Run;
 use crate::context::Context;
 use crate::output::CommandResult;
 use crate::progress::Progress;
-use strongroom_client::admin::requests::backup::VerifyToken;
+use strongroom_protocol::admin::requests::backup::VerifyToken;
 
 #[derive(clap::Args)]
 pub(crate) struct Verify {}

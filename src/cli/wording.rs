@@ -12,8 +12,8 @@ use strongroom_model::config::SealConfig;
 #[cfg(unix)]
 pub(crate) use strongroom_admin::wording::build_password_length_error;
 #[cfg(unix)]
-pub(crate) use strongroom_client::admin::wording::describe_reset_policy;
-pub(crate) use strongroom_client::admin::wording::format_count;
+pub(crate) use strongroom_protocol::admin::wording::describe_reset_policy;
+pub(crate) use strongroom_protocol::admin::wording::format_count;
 
 /// Describes the secret that unlocks the token's file: a key file, a systemd credential or a passphrase.
 #[cfg(unix)]

@@ -19,9 +19,10 @@ use strongroom_base::codec::{
     DecodeError, DecodeLimits, DecodeResult as Outcome, Field, Fields, Reader, Writer,
 };
 use strongroom_base::error::{Error, Result, with_reasons};
-use strongroom_client::admin::{ADMIN_PROTOCOL_BYTE, ADMINISTRATIVE_CALLS, RESUME_MESSAGE_NAME, frame};
 use strongroom_client::transport::stream::Stream;
 use strongroom_crypto::guarded::heap;
+use strongroom_protocol::admin::envelope::ADMINISTRATIVE_CALLS;
+use strongroom_protocol::admin::{ADMIN_PROTOCOL_BYTE, RESUME_MESSAGE_NAME, frame};
 use strongroom_protocol::notice::{Availability, HostNotice};
 use strongroom_protocol::receive_buffer::ReceiveBuffer;
 use strongroom_token::admin::LocalSession;
@@ -256,7 +257,7 @@ impl Connection<'_> {
                 return Err(DecodeError::TooLarge);
             }
             let kind = CallKind::of_typed_call(name, arguments.peek("purpose"));
-            let result = strongroom_client::admin::dispatch(session, name, arguments);
+            let result = strongroom_protocol::admin::calls::dispatch(session, name, arguments);
             let code = match &result {
                 Ok(Ok(_)) => CKR_OK,
                 Ok(Err(error)) => error.code(),

@@ -38,7 +38,7 @@ impl ServiceConnection<'_> {
 pub type ChunkWriter<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
 
 pub trait Administration: Send + Sync {
-    /// Serves one of the calls in [`strongroom_client::admin::ADMINISTRATIVE_CALLS`], and returns its encoded result.
+    /// Serves one of the calls in [`strongroom_protocol::admin::envelope::ADMINISTRATIVE_CALLS`], and returns its encoded result.
     fn serve(
         &self,
         connection: &ServiceConnection<'_>,

@@ -1,13 +1,12 @@
 //! The service's TCP listener for remote clients. It identifies the client and its token by mutual TLS, and enrols new
 //! clients. Connections from the other hosts of a cluster go to a hook.
 
-use crate::certificates;
 use crate::health_probe::answer_health_probe;
 use crate::host_connections::{HostConnection, HostConnectionHook, HostProtocol};
 use crate::listeners::{self, ConnectionAdmission, HANDSHAKE_TIMEOUT};
 use crate::pending_connections::{PendingConnection, ReadLimitedStream};
 use crate::supervision::classify_bind_failure;
-use crate::{EnrolledClient, Server};
+use crate::{EnrolledClient, Server, certificates};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::{Arc, OnceLock};
@@ -15,12 +14,12 @@ use std::time::Duration;
 use strongroom_base::codec::{DecodeLimits, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::problem::Problem;
-use strongroom_client::admin::{ADMIN_PROTOCOL_BYTE, frame};
-use strongroom_client::cluster::ALPN_PROTOCOL;
-use strongroom_client::transport::enrolment::{ENROLL_REQUEST_NAME, EnrolmentCode, IDENTIFY_REQUEST_NAME};
 use strongroom_client::transport::health::STATUS_REQUEST_BYTE;
 use strongroom_client::transport::stream::Stream;
-use strongroom_client::transport::tls::{self, PublicKey};
+use strongroom_client::transport::tls;
+use strongroom_protocol::admin::{ADMIN_PROTOCOL_BYTE, frame};
+use strongroom_protocol::directory::{ALPN_PROTOCOL, PublicKey};
+use strongroom_protocol::enrolment::{ENROLL_REQUEST_NAME, EnrolmentCode, IDENTIFY_REQUEST_NAME};
 use strongroom_token::audit::AuditProcess;
 use strongroom_token::{Client, Refusal, Token};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -9,10 +9,11 @@ use cryptoki_sys::*;
 use std::sync::{Arc, Mutex};
 use strongroom_base::error::{self, Error};
 use strongroom_base::lock::locked;
-use strongroom_client::admin::{Calls, Connection};
+use strongroom_client::admin::Connection;
 use strongroom_model::object::{Template, Value};
 use strongroom_model::token::AttributeResults;
 use strongroom_model::{Purpose, mechanism};
+use strongroom_protocol::admin::calls::Calls;
 use windows_sys::Win32::Foundation::*;
 use windows_sys::Win32::Security::Cryptography::*;
 

@@ -10,11 +10,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{self, Error};
 use strongroom_base::lock::locked;
-use strongroom_client::admin::{Calls, ConnectError, Connection, FailedAttempt, Placement, retry};
+use strongroom_client::admin::{ConnectError, Connection, FailedAttempt, Placement, retry};
 use strongroom_client::cluster::{Affinity, HostIndex, HostSelector, MAX_OUTAGE_WAIT};
 use strongroom_crypto::Secret;
 use strongroom_model::config::{RemoteSlot, windows as windows_config};
 use strongroom_model::token::Role;
+use strongroom_protocol::admin::calls::Calls;
 use windows_sys::Win32::Foundation::*;
 use windows_sys::core::HRESULT;
 

@@ -11,13 +11,7 @@ use crate::{frame, join_messages, read_frame};
 use cryptoki_sys::*;
 use std::io::{Read, Write};
 use strongroom_base::codec::{DecodeLimits, Field, Fields, Reader, Writer};
-use strongroom_client::admin::report::Report;
-use strongroom_client::admin::requests::approvals::{ApproveRequest, ListRequests, RequestList};
-use strongroom_client::admin::requests::audit::FollowAuditLog;
-use strongroom_client::admin::requests::openings::encrypt_share;
-use strongroom_client::admin::requests::users::LockUser;
-use strongroom_client::admin::requests::{self, AdminRequest, Effect};
-use strongroom_client::admin::{ADMIN_PROTOCOL_BYTE, ADMINISTER_CALL, CHECK_CALL, OUTCOME_CALL, Session};
+use strongroom_client::admin::Session;
 use strongroom_crypto::{Hash, Secret};
 use strongroom_model::mechanism::{self, Mechanism, Params};
 use strongroom_model::object::closed::Dealing;
@@ -25,6 +19,14 @@ use strongroom_model::object::{Template, Value, text};
 use strongroom_model::rotation::RotationMode;
 use strongroom_model::token::Role;
 use strongroom_model::{Id, Purpose};
+use strongroom_protocol::admin::ADMIN_PROTOCOL_BYTE;
+use strongroom_protocol::admin::envelope::{ADMINISTER_CALL, CHECK_CALL, OUTCOME_CALL};
+use strongroom_protocol::admin::report::Report;
+use strongroom_protocol::admin::requests::approvals::{ApproveRequest, ListRequests, RequestList};
+use strongroom_protocol::admin::requests::audit::FollowAuditLog;
+use strongroom_protocol::admin::requests::openings::encrypt_share;
+use strongroom_protocol::admin::requests::users::LockUser;
+use strongroom_protocol::admin::requests::{self, AdminRequest, Effect};
 
 /// A message that begins with this byte is an administrative request: its name, a space, and its encoded arguments. The
 /// target adds the rest, with a new ticket.

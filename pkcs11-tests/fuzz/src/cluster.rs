@@ -8,18 +8,18 @@ use crate::{join_messages, split_messages, state_directory};
 use std::collections::BTreeSet;
 use std::sync::{LazyLock, Mutex};
 use std::time::Duration;
-use strongroom_client::cluster::directory::{
-    Directory, DirectoryResponse, MemberAddress, MemberList, Signature, SignedMemberList,
-};
-use strongroom_client::cluster::trust::TrustedHosts;
-use strongroom_client::transport::enrolment::join_line::{InvitationId, JoinLine};
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_crypto::hpke;
 use strongroom_managed::{join, peer};
 use strongroom_model::Id;
 use strongroom_model::config::{Address, SlotConfig};
 use strongroom_model::token::Role;
+use strongroom_protocol::directory::{
+    Directory, DirectoryResponse, MemberAddress, MemberList, Signature, SignedMemberList,
+};
+use strongroom_protocol::enrolment::join_line::{InvitationId, JoinLine};
 use strongroom_protocol::notice::{Availability, HostNotice};
+use strongroom_protocol::trust::TrustedHosts;
 use strongroom_token::store::ReadRecords;
 use strongroom_token::{Access, JoinRequest, PendingJoin, Token};
 

@@ -9,11 +9,11 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use strongroom_base::format::hex;
 use strongroom_cli::fuzzing::check_list;
-use strongroom_client::admin::Outcome;
-use strongroom_client::admin::report::Failure;
-use strongroom_client::admin::requests::audit::FollowAuditLog;
-use strongroom_client::admin::requests::backup::Chunk;
-use strongroom_client::admin::requests::{self, AdminRequest, Execute, RequestKind, decode, encode};
+use strongroom_protocol::admin::envelope::Outcome;
+use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::requests::audit::FollowAuditLog;
+use strongroom_protocol::admin::requests::backup::Chunk;
+use strongroom_protocol::admin::requests::{self, AdminRequest, Execute, RequestKind, decode, encode};
 
 const LIST: u8 = 0;
 /// These two are followed by a byte that selects a row of the table of requests.

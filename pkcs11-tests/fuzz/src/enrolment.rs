@@ -2,14 +2,13 @@
 //!
 //! Whatever is found must be found again, unchanged, after it was printed with its checksum.
 
-use strongroom_client::cluster::trust::TrustedHosts;
-use strongroom_client::transport::enrolment::Invitation;
-use strongroom_client::transport::enrolment::checksum::{self, ChecksumVerdict};
-use strongroom_client::transport::enrolment::join_line::JoinLine;
-use strongroom_client::transport::enrolment::line_parser;
-use strongroom_client::transport::enrolment::trust_line::TrustLine;
 use strongroom_model::Id;
 use strongroom_model::config::Address;
+use strongroom_protocol::enrolment::checksum::{self, ChecksumVerdict};
+use strongroom_protocol::enrolment::join_line::JoinLine;
+use strongroom_protocol::enrolment::trust_line::TrustLine;
+use strongroom_protocol::enrolment::{Invitation, line_parser};
+use strongroom_protocol::trust::TrustedHosts;
 
 pub fn run(input: &[u8]) {
     let text = strongroom_base::text::text(input).unwrap_or_else(|_| String::from_utf8_lossy(input).into());

@@ -9,8 +9,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock, Mutex};
 use strongroom_base::error::Error;
-use strongroom_client::admin::ADMIN_PROTOCOL_BYTE;
 use strongroom_model::config::{Address, RemoteSlot};
+use strongroom_protocol::admin::ADMIN_PROTOCOL_BYTE;
 use strongroom_protocol::native::{CHANGE_NOTICE, MemoryRegion, Request, VERSION, Writer};
 use strongroom_protocol::response::{OperationStatus, Response, SealedObject, Trailer};
 

@@ -7,10 +7,10 @@ mod refusals;
 use pkcs11_tests::officer::Machine;
 use serde_json::Value;
 use strongroom_client::admin::Session;
-use strongroom_client::admin::report::{Failure, Output, Report};
-use strongroom_client::admin::requests::{self, AdminRequest};
 use strongroom_model::config::Config;
 use strongroom_model::token::Role;
+use strongroom_protocol::admin::report::{Failure, Output, Report};
+use strongroom_protocol::admin::requests::{self, AdminRequest};
 
 /// A client that sends requests without the command's own checks.
 struct RawClient(Session);

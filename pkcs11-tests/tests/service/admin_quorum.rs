@@ -7,12 +7,12 @@ use pkcs11_tests::clock::shifted_clock_env;
 use pkcs11_tests::officer::{AdministeredToken, Machine};
 use serde_json::{Value, json};
 use strongroom_client::admin::Session;
-use strongroom_client::admin::report::{Failure, Report};
-use strongroom_client::admin::requests::approvals::{ApproveRequest, ListRequests};
-use strongroom_client::admin::requests::{self, AdminRequest};
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, ApproverKeyFile, ApproverSecret, Named, Statement, acts};
 use strongroom_model::config::Config;
+use strongroom_protocol::admin::report::{Failure, Report};
+use strongroom_protocol::admin::requests::approvals::{ApproveRequest, ListRequests};
+use strongroom_protocol::admin::requests::{self, AdminRequest};
 
 fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()

@@ -5,11 +5,11 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::audit::{
-    AuditSelection, ExportAuditLog, ExportedEntries, FollowAuditLog, ListAuditEntries,
-};
 use strongroom_model::Id;
 use strongroom_model::audit::AuditEntry;
+use strongroom_protocol::admin::requests::audit::{
+    AuditSelection, ExportAuditLog, ExportedEntries, FollowAuditLog, ListAuditEntries,
+};
 use strongroom_token::{Access, AuditFilter, AuditUserFilter};
 
 const CHUNK_LENGTH: usize = 64 << 10;

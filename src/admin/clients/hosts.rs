@@ -3,9 +3,9 @@
 use crate::Failure;
 use crate::cluster::name_or_hostname;
 use std::net::{SocketAddr, ToSocketAddrs};
-use strongroom_client::cluster::trust::TrustedHosts;
-use strongroom_client::transport::enrolment::trust_line::TrustLine;
 use strongroom_model::config::{Address, MAX_HOSTS, ServiceConfig};
+use strongroom_protocol::enrolment::trust_line::TrustLine;
+use strongroom_protocol::trust::TrustedHosts;
 use strongroom_server::directory::default_address;
 use strongroom_token::records::directory::PublishedAddress;
 use strongroom_token::{Member, Token};

@@ -4,7 +4,7 @@ use super::{build_replication_error, etcd_config, map_not_a_member_error};
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::cluster::RotateEpoch;
+use strongroom_protocol::admin::requests::cluster::RotateEpoch;
 use strongroom_replication::{ReplicationError, epochs};
 
 pub(super) fn map_rotation_error(result: Result<u32, ReplicationError>, what: &str) -> Result<u32, Failure> {

@@ -6,9 +6,9 @@ use crate::Output;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::net::IpAddr;
-use strongroom_client::admin::wording::format_count;
 use strongroom_managed::control::{ClusterView, ControlError, HostView};
 use strongroom_managed::report::{EtcdState, HostReport};
+use strongroom_protocol::admin::wording::format_count;
 
 /// A host in the JSON output.
 #[derive(Serialize)]

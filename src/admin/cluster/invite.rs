@@ -5,12 +5,11 @@ use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
 use std::time::Duration;
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::cluster::{InviteMember, MAX_INVITATION_LIFETIME};
-use strongroom_client::transport::enrolment::join_line::JoinLine;
 use strongroom_managed::control::ControlClient;
 use strongroom_model::Id;
-use strongroom_model::config::Address;
-use strongroom_model::config::resolve_host_name;
+use strongroom_model::config::{Address, resolve_host_name};
+use strongroom_protocol::admin::requests::cluster::{InviteMember, MAX_INVITATION_LIFETIME};
+use strongroom_protocol::enrolment::join_line::JoinLine;
 use strongroom_token::Token;
 
 impl Execute<InviteMember> for Host<'_> {

@@ -5,10 +5,10 @@ use crate::clients::hosts::{build_trust_line, format_trust_command};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use strongroom_client::cluster::directory::{Directory, MemberList, SignedMemberList};
-use strongroom_client::cluster::trust::TrustedHosts;
 use strongroom_managed::control::ClusterView;
 use strongroom_model::config::ServiceConfig;
+use strongroom_protocol::directory::{Directory, MemberList, SignedMemberList};
+use strongroom_protocol::trust::TrustedHosts;
 use strongroom_token::Token;
 use strongroom_token::records::host::HostIdentity;
 

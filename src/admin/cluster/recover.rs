@@ -11,10 +11,10 @@ use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
 use std::time::Duration;
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::cluster::RecoverCluster;
 use strongroom_managed::control::{ClusterView, HostView};
 use strongroom_model::Id;
 use strongroom_model::config::resolve_host_name;
+use strongroom_protocol::admin::requests::cluster::RecoverCluster;
 
 /// How long the command reads each surviving etcd member.
 const SALVAGE_TIMEOUT: Duration = Duration::from_secs(120);

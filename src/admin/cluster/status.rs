@@ -9,9 +9,9 @@ use super::{etcd_config, map_not_a_member_error};
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::cluster::{CheckCluster, ShowClusterStatus};
 use strongroom_managed::control::ControlClient;
 use strongroom_model::config::ClusterConfig;
+use strongroom_protocol::admin::requests::cluster::{CheckCluster, ShowClusterStatus};
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
 
 /// How long `cluster status` waits for lagging members to catch up before reporting them. Each member publishes its

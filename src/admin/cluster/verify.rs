@@ -4,7 +4,7 @@ use super::{build_replication_error, etcd_config, map_not_a_member_error};
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde::Serialize;
 use serde_json::json;
-use strongroom_client::admin::requests::cluster::VerifyCluster;
+use strongroom_protocol::admin::requests::cluster::VerifyCluster;
 use strongroom_replication::compare::{ComparisonFinding, RecordDifference, compare_with_etcd};
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
 use strongroom_token::store::sync_lock::MemberSyncState;

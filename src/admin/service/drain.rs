@@ -3,7 +3,7 @@
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
 use std::time::{Duration, Instant};
-use strongroom_client::admin::requests::service::{Drain, UndoDrain};
+use strongroom_protocol::admin::requests::service::{Drain, UndoDrain};
 use strongroom_server::control::{ControlCommand, RunningWork, ServiceState};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -3,10 +3,10 @@
 use crate::{CommandResult, Execute, Host, Output};
 use serde::Serialize;
 use std::collections::HashMap;
-use strongroom_client::admin::requests::users::ListUsers;
 use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::token::Role;
+use strongroom_protocol::admin::requests::users::ListUsers;
 use strongroom_token::ShareholderStatus;
 use strongroom_token::records::host;
 

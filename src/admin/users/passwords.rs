@@ -5,13 +5,13 @@ use super::programs::list_programs_using_token;
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::users::{
-    ChangePassword, PasswordChangePreview, PreviewChangePassword, PreviewSetPassword, SetPassword,
-    UseFormerPassword,
-};
 use strongroom_crypto::Secret;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::token::Role;
+use strongroom_protocol::admin::requests::users::{
+    ChangePassword, PasswordChangePreview, PreviewChangePassword, PreviewSetPassword, SetPassword,
+    UseFormerPassword,
+};
 use strongroom_token::ShareholderStatus;
 
 impl Execute<PreviewSetPassword> for Host<'_> {

@@ -3,9 +3,9 @@
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::users::{DisableSecondFactor, EnableSecondFactor};
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::token::Role;
+use strongroom_protocol::admin::requests::users::{DisableSecondFactor, EnableSecondFactor};
 use strongroom_token::NewSecondFactor;
 
 impl Execute<EnableSecondFactor> for Host<'_> {

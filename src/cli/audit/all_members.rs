@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, printable};
-use strongroom_client::admin::requests::AdminRequest;
+use strongroom_protocol::admin::requests::AdminRequest;
 
 /// What the members have answered.
 pub(super) struct Survey<T> {

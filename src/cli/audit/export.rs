@@ -12,8 +12,8 @@ use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::Path;
 use strongroom_base::error::Error;
 use strongroom_base::text::printable_lines;
-use strongroom_client::admin::requests::audit::{ExportAuditLog, ExportedEntries, PruneAuditLog};
 use strongroom_model::audit::ExportProof;
+use strongroom_protocol::admin::requests::audit::{ExportAuditLog, ExportedEntries, PruneAuditLog};
 
 const WRITE_BUFFER_LENGTH: usize = 64 << 10;
 

@@ -2,9 +2,9 @@
 
 use crate::context::Context;
 use crate::output::Failure;
-use strongroom_client::admin::requests::AdminRequest;
 use strongroom_model::audit::AuditEntry;
 use strongroom_model::audit::chain::MAX_LINE_LENGTH;
+use strongroom_protocol::admin::requests::AdminRequest;
 
 /// Executes a request, and passes each line that it sends to `visit`, with its newline.
 pub(super) fn receive_lines<R: AdminRequest>(

@@ -10,9 +10,9 @@ use serde_json::Value;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, LineWriter, Seek, Write};
 use strongroom_base::text::escape_json;
-use strongroom_client::admin::requests::AdminRequest;
-use strongroom_client::admin::requests::audit::{AuditSelection, FollowAuditLog, ListAuditEntries};
 use strongroom_model::audit::AuditEntry;
+use strongroom_protocol::admin::requests::AdminRequest;
+use strongroom_protocol::admin::requests::audit::{AuditSelection, FollowAuditLog, ListAuditEntries};
 
 /// Prints the entries that a request sends. If standard output is closed (`| head`), the request ends.
 pub(super) fn print_entries<R: AdminRequest>(context: &mut Context, request: R) -> CommandResult {

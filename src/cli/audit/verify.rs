@@ -8,11 +8,11 @@ use serde::Serialize;
 use std::fs::File;
 use std::io::{self, BufReader};
 use std::path::Path;
-use strongroom_client::admin::requests::audit::{
-    AuditLogInfo, AuditVerdict, DescribeAuditLog, VerifyAuditLog,
-};
 use strongroom_keyfile::pem;
 use strongroom_model::audit::chain::{AuditChainReport, verify_exported_audit_log};
+use strongroom_protocol::admin::requests::audit::{
+    AuditLogInfo, AuditVerdict, DescribeAuditLog, VerifyAuditLog,
+};
 
 /// The result of `audit verify`.
 #[derive(Serialize)]

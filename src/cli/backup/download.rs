@@ -8,8 +8,8 @@ use crate::progress::Progress;
 use std::io::Write;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
-use strongroom_client::admin::requests::backup::{Chunk, ConfirmBackup, CreateBackup};
 use strongroom_model::backup::{BackupFile, BackupHeader, Recipient, find_unused_path};
+use strongroom_protocol::admin::requests::backup::{Chunk, ConfirmBackup, CreateBackup};
 
 const NEXT_STEP: &str = match cfg!(windows) {
     true => "Next: on a Linux machine, run `strongroom backup verify` with the passphrase or recovery key.",

@@ -5,9 +5,9 @@ use crate::context::Context;
 use crate::output::{CommandResult, Failure, FailureText, queue_notice};
 use crate::progress::Progress;
 use std::path::{Path, PathBuf};
-use strongroom_client::admin::backup_listing::{describe_backups, read_backup_directory};
-use strongroom_client::admin::requests::backup::{ClassifyBackups, ListBackups};
 use strongroom_model::backup::{BackupOrigin, BackupSource, assign_origins, collect_sources};
+use strongroom_protocol::admin::backup_listing::{describe_backups, read_backup_directory};
+use strongroom_protocol::admin::requests::backup::{ClassifyBackups, ListBackups};
 
 /// The number of backups that one request asks about, so that it fits in a message.
 const BACKUPS_PER_REQUEST: usize = 2000;
@@ -32,7 +32,7 @@ impl Run for List {
             let folder = context.token()?.backup_directory();
             return match folder.is_dir() {
                 true => list_own_directory(context, &folder),
-                false => Ok(strongroom_client::admin::backup_listing::describe_missing_directory(&folder)),
+                false => Ok(strongroom_protocol::admin::backup_listing::describe_missing_directory(&folder)),
             };
         }
         Progress::follow_host_request(context, ListBackups {}, "backups")

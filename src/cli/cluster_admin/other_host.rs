@@ -8,11 +8,10 @@ use crate::context::{Context, MemberHost};
 use crate::output::{CommandResult, Failure, Output};
 use crate::quorum::request::lacks_approval;
 use crate::serve_admin::require_named_host;
-use strongroom_client::admin::requests::AdminRequest;
-use strongroom_client::transport::tls::PublicKey;
-use strongroom_model::config::Address;
-use strongroom_model::config::is_same_host;
+use strongroom_model::config::{Address, is_same_host};
 use strongroom_model::token::member_id_of_key;
+use strongroom_protocol::admin::requests::AdminRequest;
+use strongroom_protocol::directory::PublicKey;
 
 /// Executes a request at the best host that is none of the members with these names or ids.
 pub(super) fn administer_elsewhere<R: AdminRequest<Reply = Output>>(

@@ -4,9 +4,9 @@
 use crate::context::Context;
 use crate::output::{Output, queue_notice};
 use strongroom_base::error::without_error_logging;
-use strongroom_client::admin::outdated::{OutdatedMembers, Risk};
-use strongroom_client::admin::requests::cluster::ListOutdatedMembers;
-use strongroom_client::admin::requests::{AdminRequest, encode};
+use strongroom_protocol::admin::outdated::{OutdatedMembers, Risk};
+use strongroom_protocol::admin::requests::cluster::ListOutdatedMembers;
+use strongroom_protocol::admin::requests::{AdminRequest, encode};
 
 const RESTRICTING_COMMANDS: [&str; 3] = ["key suspend", "key set-validity", "key unshare"];
 

@@ -7,7 +7,7 @@ use crate::output::{self, CommandResult, FailureText, Output};
 use serde_json::Value;
 use std::io::IsTerminal;
 use std::time::Duration;
-use strongroom_client::admin::requests::cluster::{CheckCluster, ShowClusterStatus};
+use strongroom_protocol::admin::requests::cluster::{CheckCluster, ShowClusterStatus};
 
 #[derive(clap::Args)]
 pub(crate) struct Status {

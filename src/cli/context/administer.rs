@@ -4,10 +4,10 @@ use super::{Context, LoggedIn};
 use crate::output::{Failure, queue_notice};
 use std::rc::Rc;
 use strongroom_base::codec::Field;
-use strongroom_client::admin::Sink;
-use strongroom_client::admin::report::Report;
-use strongroom_client::admin::requests::{self, AdminRequest, Effect, RequestKind, Right};
 use strongroom_model::token::Role;
+use strongroom_protocol::admin::envelope::Sink;
+use strongroom_protocol::admin::report::Report;
+use strongroom_protocol::admin::requests::{self, AdminRequest, Effect, RequestKind, Right};
 
 impl Context {
     /// Executes a request, after a login if it needs one, and queues its notices.

@@ -8,9 +8,8 @@ use std::sync::Arc;
 use strongroom_base::error::printable;
 use strongroom_client::admin::{ConnectError, Connection, Placement, Session, retry_while, retry_while_hung};
 use strongroom_client::cluster::{Affinity, HostSelector};
-use strongroom_client::transport::tls::PublicKey;
-use strongroom_model::config::{Address, RemoteSlot};
-use strongroom_model::config::{is_same_host, resolve_host_name};
+use strongroom_model::config::{Address, RemoteSlot, is_same_host, resolve_host_name};
+use strongroom_protocol::directory::PublicKey;
 use strongroom_protocol::notice::Availability;
 
 /// One host of a remote slot.

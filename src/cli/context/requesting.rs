@@ -6,9 +6,11 @@ use crate::quorum::request::lacks_approval;
 use std::rc::Rc;
 use std::time::Duration;
 use strongroom_base::error::without_error_logging;
-use strongroom_client::admin::requests::approvals::{BeginRequest, FinishRequest, ListRequests, RequestView};
-use strongroom_client::admin::requests::{self, AdminRequest};
 use strongroom_client::admin::{Connection, Placement, Session};
+use strongroom_protocol::admin::requests::approvals::{
+    BeginRequest, FinishRequest, ListRequests, RequestView,
+};
+use strongroom_protocol::admin::requests::{self, AdminRequest};
 
 /// Sends a request that needs no login over this very connection.
 fn send<R: AdminRequest>(connection: &Connection, request: &R) -> Result<R::Reply, Failure> {

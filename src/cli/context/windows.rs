@@ -4,11 +4,12 @@ use super::Context;
 use crate::identity::TerminalLogin;
 use crate::output::{Failure, Output};
 use std::rc::Rc;
-use strongroom_client::admin::report::Report;
-use strongroom_client::admin::requests::RequestKind;
-use strongroom_client::admin::{Session, Sink};
+use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_model::token::{Role, User};
+use strongroom_protocol::admin::envelope::Sink;
+use strongroom_protocol::admin::report::Report;
+use strongroom_protocol::admin::requests::RequestKind;
 
 #[derive(Default)]
 pub(super) struct LocalState {}

@@ -9,9 +9,9 @@ use strongroom_admin::cluster::etcd_report::{
     describe_tolerance, list_critical_problems, list_etcd_problems,
 };
 use strongroom_admin::cluster::managed_etcd::START_SERVICE_ADVICE;
-use strongroom_client::admin::outdated::OUTDATED_MEMBER_ADVICE;
 use strongroom_managed::control::ControlClient;
 use strongroom_managed::etcd::{check_program, find_program};
+use strongroom_protocol::admin::outdated::OUTDATED_MEMBER_ADVICE;
 use strongroom_replication::versions;
 use strongroom_token::Token;
 use strongroom_token::cluster::freshness::SyncVerdict;

@@ -2,7 +2,7 @@
 //! has bypassed approval.
 
 use super::Finding;
-use strongroom_client::admin::wording::format_count;
+use strongroom_protocol::admin::wording::format_count;
 use strongroom_token::{KeyMargin, Token};
 
 /// The maximum number of keys that one finding names.

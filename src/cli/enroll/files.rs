@@ -13,9 +13,9 @@ use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
 use strongroom_base::path::parent_directory;
-use strongroom_client::transport::enrolment::Invitation;
 use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_model::config::{Config, RemoteSlot, read_small};
+use strongroom_protocol::enrolment::Invitation;
 use tempfile::NamedTempFile;
 
 /// The disk space reserved for the client's identity file. It is enough for the pinned host keys of a large cluster.

@@ -3,9 +3,10 @@
 
 use crate::hosts::ClusterReport;
 use crate::output::queue_notice;
-use strongroom_client::transport::enrolment::{Invitation, InvitingHost};
+use strongroom_client::transport::enrolment::InvitingHost;
 use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_model::config::RemoteSlot;
+use strongroom_protocol::enrolment::Invitation;
 
 /// Returns the slot that the invitation's enrolment replaces. `wanted` is the slot that the user chose, if any.
 pub(super) fn find_slot<'a>(

@@ -10,8 +10,8 @@ use crate::hosts::ClusterReport;
 use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
 use strongroom_client::cluster::HostSelector;
-use strongroom_client::transport::enrolment::trust_line::TrustLine;
 use strongroom_model::config::{Address, MAX_HOSTS, RemoteSlot};
+use strongroom_protocol::enrolment::trust_line::TrustLine;
 
 /// `hosts` are the addresses from `--hosts`, which replace those in the line.
 pub(super) fn trust(context: &mut Context, line: TrustLine, hosts: &[Address], force: bool) -> CommandResult {

@@ -9,9 +9,9 @@ use crate::output::{CommandResult, Failure, FailureText, Output};
 use serde_json::{Value, json};
 use std::io::ErrorKind;
 use std::path::Path;
-use strongroom_client::cluster::trust::TrustedHosts;
 use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_model::config::RemoteSlot;
+use strongroom_protocol::trust::TrustedHosts;
 
 /// Which of the hosts' statements an update believes.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -11,9 +11,9 @@ use crate::output::Failure;
 use cryptoki_sys::CKF_WRITE_PROTECTED;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
-use strongroom_client::admin::requests::RequestKind;
 use strongroom_crypto::Secret;
 use strongroom_model::token::{APPLIANCE_NAME, Role, User};
+use strongroom_protocol::admin::requests::RequestKind;
 
 /// The user who runs the command.
 struct Actor {

@@ -15,14 +15,14 @@ use serde_json::json;
 use std::path::Path;
 use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
-use strongroom_client::admin::requests::openings::OpeningView;
-use strongroom_client::admin::wording::format_timestamp;
 use strongroom_crypto::{Curve, Edwards, Hash, Montgomery};
 use strongroom_keyfile::names::curve_name;
 use strongroom_keyfile::pem;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
 use strongroom_model::token::Handle;
+use strongroom_protocol::admin::requests::openings::OpeningView;
+use strongroom_protocol::admin::wording::format_timestamp;
 
 /// The uses of a key, and the attribute that allows each.
 const KEY_USAGES: [(&str, AttributeType); 9] = [

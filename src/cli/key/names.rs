@@ -6,11 +6,12 @@ use cryptoki_sys::*;
 use std::collections::HashMap;
 use std::path::Path;
 use strongroom_base::error;
-use strongroom_client::admin::{Session, key_id_as_text};
+use strongroom_client::admin::Session;
 use strongroom_model::object::attribute::AttributeType;
 use strongroom_model::object::certificate::strip_validity_suffix;
 use strongroom_model::object::{Template, Value};
 use strongroom_model::token::Handle;
+use strongroom_protocol::admin::attributes::key_id_as_text;
 
 /// Reads an attribute as bytes. The result is empty if the object does not have the attribute.
 fn read_bytes(session: &Session, object: Handle, attribute: AttributeType) -> Vec<u8> {

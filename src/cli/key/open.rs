@@ -7,25 +7,24 @@ mod program;
 use super::approvers::identify_key;
 use super::find::find_private_or_secret;
 use super::openings::find_key_hosts;
-use crate::Run;
 use crate::context::{Context, TargetHost};
 use crate::output::{self, CommandResult, Failure, Output, print_stderr, queue_notice};
 use crate::parameters::{Bytes, hex};
-use crate::prompt;
 use crate::quorum::approve::{Consent, ShareOptions, SignedRequest, sign_request};
+use crate::{Run, prompt};
 use serde_json::json;
 use std::ffi::OsString;
 use std::process::Command;
 use std::time::Duration;
 use strongroom_base::error::printable;
-use strongroom_client::admin::requests::approvals::{CancelRequest, RequestView};
-use strongroom_client::admin::requests::openings::{
-    CloseKey, ClosedOpenings, MAX_OPENING_TIME, RequestOpening,
-};
-use strongroom_client::admin::wording::format_count;
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::token::Handle;
+use strongroom_protocol::admin::requests::approvals::{CancelRequest, RequestView};
+use strongroom_protocol::admin::requests::openings::{
+    CloseKey, ClosedOpenings, MAX_OPENING_TIME, RequestOpening,
+};
+use strongroom_protocol::admin::wording::format_count;
 
 /// Ask the approvers of a closed key to open it, for one client and a limited time.
 ///

@@ -2,8 +2,8 @@
 
 use crate::context::{Context, TargetHost};
 use crate::output::Failure;
-use strongroom_client::admin::requests::openings::{ListOpenings, OpeningView};
 use strongroom_model::token::{Handle, HostsInfo};
+use strongroom_protocol::admin::requests::openings::{ListOpenings, OpeningView};
 
 /// Returns every host of the slot, or the one that `--member` names.
 pub(super) fn find_key_hosts(context: &mut Context) -> Result<Vec<TargetHost>, Failure> {

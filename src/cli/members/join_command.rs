@@ -15,13 +15,13 @@ use std::path::{Path, PathBuf};
 use strongroom_base::error::without_error_logging;
 use strongroom_base::pasted::decode_pasted_bytes;
 use strongroom_base::text::read_small;
-use strongroom_client::transport::enrolment::join_line::JoinLine;
 use strongroom_crypto::Secret;
 use strongroom_managed::control::{ClusterView, ControlClient};
 use strongroom_managed::etcd::voter_target;
 use strongroom_managed::join::{JoinError, Joiner};
 use strongroom_managed::report::EtcdState;
 use strongroom_model::config::Address;
+use strongroom_protocol::enrolment::join_line::JoinLine;
 use strongroom_token::store::create_directory;
 use strongroom_token::{PendingJoin, Token};
 

@@ -17,11 +17,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 use strongroom_admin::cluster::name_or_hostname;
 use strongroom_base::text::read_small;
-use strongroom_client::cluster::directory::MAX_MEMBERS;
-use strongroom_client::transport::enrolment::join_line::JoinLine;
 use strongroom_crypto::Secret;
 use strongroom_managed::join::{JoinSecret, NamedHost};
 use strongroom_model::config::resolve_host_name;
+use strongroom_protocol::directory::MAX_MEMBERS;
+use strongroom_protocol::enrolment::join_line::JoinLine;
 use strongroom_token::Token;
 use waiting::{Outcome, WaitingHost};
 

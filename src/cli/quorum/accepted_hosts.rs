@@ -14,15 +14,15 @@ use std::path::PathBuf;
 use strongroom_base::error::printable;
 use strongroom_base::format::{from_hex, hex};
 use strongroom_base::pasted::JoinedWords;
-use strongroom_client::admin::requests::openings::ListOriginalHosts;
 use strongroom_client::transport::identity::ClientIdentity;
-use strongroom_client::transport::tls::PublicKey;
 use strongroom_crypto::Hash;
 use strongroom_model::Id;
 use strongroom_model::approval::{Fingerprint, Named};
 use strongroom_model::object::closed::DealingSummary;
 use strongroom_model::object::version::{strip_pending_suffix, strip_version_suffix};
 use strongroom_model::token::{format_fingerprint, member_id_of_key};
+use strongroom_protocol::admin::requests::openings::ListOriginalHosts;
+use strongroom_protocol::directory::PublicKey;
 
 const FILE_NAME: &str = "accepted-hosts";
 /// Stands for all keys in the line of a host that the approver has confirmed.

@@ -12,11 +12,11 @@ use crate::ignored::warn_unless_used;
 use crate::output::{CommandResult, Failure, Output, print_stderr, queue_notice};
 use crate::prompt;
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::approvals::{ApproveRequest, RequestView};
 use strongroom_model::Id;
 use strongroom_model::approval::{ActKind, Named, Statement, acts};
 use strongroom_model::object::closed::{Dealing, DealingSummary};
 use strongroom_model::token::member_id_of_key;
+use strongroom_protocol::admin::requests::approvals::{ApproveRequest, RequestView};
 
 /// One approver's approval of a request at one host, before it is signed.
 struct Task<'a> {

@@ -4,7 +4,7 @@ use crate::Run;
 use crate::approver::read_public_key;
 use crate::context::Context;
 use crate::output::CommandResult;
-use strongroom_client::admin::requests::approvals::{
+use strongroom_protocol::admin::requests::approvals::{
     AddApprover, ListApprovers, RemoveApprover, ReplaceApprover,
 };
 

@@ -3,10 +3,10 @@
 use crate::context::{Context, TargetHost};
 use crate::output::{Failure, queue_notice};
 use strongroom_base::error::printable;
-use strongroom_client::admin::requests::approvals::{ListRequests, RequestList, RequestView};
-use strongroom_client::admin::wording::format_count;
-use strongroom_client::transport::tls::PublicKey;
 use strongroom_model::Id;
+use strongroom_protocol::admin::requests::approvals::{ListRequests, RequestList, RequestView};
+use strongroom_protocol::admin::wording::format_count;
+use strongroom_protocol::directory::PublicKey;
 
 /// The number of characters of a request's ID that must be given.
 const MIN_ID_LENGTH: usize = 8;

@@ -10,8 +10,8 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
 use strongroom_base::released_words::Cause;
-use strongroom_client::admin::requests::approvals::MAX_REQUEST_LIFETIME;
 use strongroom_model::approval::acts;
+use strongroom_protocol::admin::requests::approvals::MAX_REQUEST_LIFETIME;
 
 /// The commands of the table of acts that make their own requests.
 const SELF_REQUESTING_COMMANDS: [&str; 2] = ["quorum set", "key open"];
@@ -162,7 +162,7 @@ fn explain_missing_approval(arguments: &Arguments, refusal: &Failure) -> Failure
 mod tests {
     use super::*;
     use clap::CommandFactory;
-    use strongroom_client::admin::requests::{self, Effect};
+    use strongroom_protocol::admin::requests::{self, Effect};
 
     /// The commands that change neither a token nor its service. A name also stands for its subcommands.
     const READING_COMMANDS: &str = "agent, approver change-passphrase, approver keygen, approver list, approver show, audit export, audit follow, \

@@ -7,10 +7,10 @@ use super::hosts::HeldRequest;
 use crate::approver::Signer;
 use crate::output::{Failure, queue_notice};
 use strongroom_base::error::printable;
-use strongroom_client::admin::requests::approvals::RequestView;
-use strongroom_client::admin::requests::openings::encrypt_share;
 use strongroom_model::approval::{Act, acts};
 use strongroom_model::object::closed::{Dealing, DealingSummary, Share};
+use strongroom_protocol::admin::requests::approvals::RequestView;
+use strongroom_protocol::admin::requests::openings::encrypt_share;
 
 pub(super) const DISAGREEMENT_ADVICE: &str = "ask the requester to cancel the request, and to make a new one. If this \
     happens again, a host is lying: name one that you trust with --member, and have an officer remove the other.";

@@ -11,7 +11,7 @@ use strongroom_admin::connections::send_request;
 use strongroom_admin::service::drain::{DrainedService, drain, undo_drain};
 use strongroom_admin::service::{build_unstored_logout_error, report_logout, report_unknown_user};
 use strongroom_base::error::Error;
-use strongroom_client::admin::outdated::Risk;
+use strongroom_protocol::admin::outdated::Risk;
 use strongroom_protocol::native::LOGOUT_REQUEST_BYTE;
 use strongroom_server::control::{ControlCommand, ServiceState};
 

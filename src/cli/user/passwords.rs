@@ -7,14 +7,14 @@ use crate::output::{CommandResult, Failure};
 use crate::{ignored, prompt};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::users::{
-    ChangePassword, CreateUser, PasswordChangePreview, PreviewChangePassword, PreviewSetPassword,
-    SetPassword, UseFormerPassword,
-};
 use strongroom_crypto::Secret;
 use strongroom_model::approval::acts::NO_APPROVAL_NEEDED;
 use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;
+use strongroom_protocol::admin::requests::users::{
+    ChangePassword, CreateUser, PasswordChangePreview, PreviewChangePassword, PreviewSetPassword,
+    SetPassword, UseFormerPassword,
+};
 
 /// The arguments of `user change-password`.
 #[derive(clap::Args)]

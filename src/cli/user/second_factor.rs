@@ -6,9 +6,9 @@ use crate::context::{Context, LoggedIn};
 use crate::identity::derive_factor;
 use crate::output::{CommandResult, Failure, Output};
 use strongroom_base::error::Error;
-use strongroom_client::admin::requests::users::{DisableSecondFactor, EnableSecondFactor};
 use strongroom_crypto::Secret;
 use strongroom_model::second_factor::Credential;
+use strongroom_protocol::admin::requests::users::{DisableSecondFactor, EnableSecondFactor};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {

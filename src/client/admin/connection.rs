@@ -1,11 +1,8 @@
 //! The client's connection for the administration protocol. It carries one session, which `failover` may move between
 //! the hosts of a cluster.
 
-use super::administration::{Outcome, Sink, Ticket};
-use super::calls::{Request, Transport};
 use super::failover::{Interruption, Placement, RemoteSession};
 use super::opening::ConnectError;
-use super::requests::Effect;
 use crate::cluster::{Affinity, HostIndex, HostSelector};
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -14,6 +11,9 @@ use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, Field};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::{Address, RemoteSlot};
+use strongroom_protocol::admin::calls::{Request, Transport};
+use strongroom_protocol::admin::envelope::{Outcome, Sink, Ticket};
+use strongroom_protocol::admin::requests::Effect;
 use strongroom_protocol::notice::Availability;
 
 pub struct Connection(RefCell<RemoteSession>);
@@ -51,7 +51,7 @@ impl Connection {
     }
 
     /// The key that the host has proved in the TLS handshake. `None` at a Unix socket.
-    pub fn host_key(&self) -> Option<crate::transport::tls::PublicKey> {
+    pub fn host_key(&self) -> Option<strongroom_protocol::directory::PublicKey> {
         self.0.borrow().host.link.stream.host_key().copied()
     }
 

@@ -8,7 +8,6 @@ mod streaming;
 
 pub(super) use streaming::Interruption;
 
-use super::calls::{CallEffect, Request};
 use super::link::{self, Reply, take_value};
 use super::opening::{ACCEPTED_WHEN_OPENING, ConnectError, OpenHost};
 use crate::cluster::{HostIndex, HostSelector, HostSet};
@@ -21,6 +20,7 @@ use std::time::{Duration, Instant};
 use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, Field};
 use strongroom_base::error::{Error, Result};
+use strongroom_protocol::admin::calls::{CallEffect, Request};
 use strongroom_protocol::notice::Availability;
 
 /// How long a session that cannot move waits for the other hosts to turn stale too. When etcd fails, they do so at

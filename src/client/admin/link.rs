@@ -1,7 +1,5 @@
 //! One connection of the administration protocol to one host. It reads and writes messages, and decides nothing.
 
-use super::calls::Request;
-use super::{ADMIN_PROTOCOL_BYTE, RESUME_MESSAGE_NAME, frame};
 use crate::transport::dial::{self, ConnectionTimeouts};
 use crate::transport::health;
 use crate::transport::stream::Stream;
@@ -11,6 +9,8 @@ use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, DecodeLimits, DecodeResult, Field, Fields, Reader};
 use strongroom_base::error::{Error, Reasons, Result};
 use strongroom_model::config::Address;
+use strongroom_protocol::admin::calls::Request;
+use strongroom_protocol::admin::{ADMIN_PROTOCOL_BYTE, RESUME_MESSAGE_NAME, frame};
 use strongroom_protocol::native::is_closed_key_reason;
 use strongroom_protocol::notice::{Availability, HostNotice};
 use strongroom_protocol::receive_buffer::ReceiveBuffer;

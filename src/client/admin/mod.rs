@@ -1,53 +1,19 @@
-//! The administration protocol: the typed calls of the `strongroom` command and the Windows provider.
+//! The client of the administration protocol, for the `strongroom` command and the Windows provider.
 //!
-//! Callers use a [`Session`], and need not know whether its token is local or remote. The server runs each request with
-//! the rights of the client's own PKCS#11 application. No request names a file on the server.
-//!
-//! A connection begins with the byte [`ADMIN_PROTOCOL_BYTE`] from each side. Requests and responses follow, each
-//! prefixed by its length. They are CBOR (RFC 8949) with named fields, so client and server may have different
-//! versions: an unknown name is reported as an error. A client may pipeline requests, and the service responds in order.
-//!
-//! On a `strongroom/2` connection each response also carries the host's notice, and a host that is not fresh may decline
-//! a request. docs/protocol.md specifies both.
+//! Callers use a [`Session`], and need not know whether its token is local or remote.
 
 mod administration;
-mod attributes;
-pub mod backup_listing;
-mod calls;
-pub mod confirmation;
 mod connection;
 mod failover;
-pub mod frame;
-mod key_stores;
 pub(crate) mod link;
 mod opening;
-pub mod outdated;
 mod pipeline;
-pub mod report;
-pub mod requests;
 mod retry;
-mod rotation;
 mod session;
-pub mod wording;
 
-pub use administration::{
-    ADMINISTER_CALL, ADMINISTRATIVE_CALLS, CHECK_CALL, MAX_CHUNK_LENGTH, OUTCOME_CALL, Outcome, Sink, Ticket,
-};
-pub use attributes::key_id_as_text;
-pub(crate) use calls::Request;
-pub use calls::{Calls, dispatch, read_default_user_record};
 pub use connection::Connection;
 pub use failover::Placement;
 pub use opening::{ConnectError, retry_while, retry_while_hung};
 pub use pipeline::{Operation, OperationInput};
 pub use retry::{FailedAttempt, retry};
-pub use rotation::decide_and_rotate;
 pub use session::Session;
-
-/// The first byte of a connection, which selects the administration protocol. p11-kit clients send a small version
-/// number instead, and the PKCS#11 library sends `native::VERSION`.
-pub const ADMIN_PROTOCOL_BYTE: u8 = 0x82;
-
-/// The name of the only message that has no response. Its field `accepted` is the worst state of the host in which the
-/// client wants its next requests executed.
-pub const RESUME_MESSAGE_NAME: &str = "resume";

@@ -1,6 +1,5 @@
 //! Opens a session of the administration protocol at one host, or at the best host that the selector knows.
 
-use super::calls::Request;
 use super::link::{self, Link, Reply, take_value};
 use crate::cluster::{HostIndex, HostSelector, HostSet};
 use crate::transport::dial::AddressChoice;
@@ -14,6 +13,7 @@ use std::time::Instant;
 use strongroom_base::AllocationCheck;
 use strongroom_base::error::Error;
 use strongroom_model::token::HostsInfo;
+use strongroom_protocol::admin::calls::Request;
 use strongroom_protocol::notice::Availability;
 
 /// The reason why a session could not be opened on a remote slot.

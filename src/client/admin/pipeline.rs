@@ -1,14 +1,14 @@
 //! Calls that share a round trip. A connection sends their requests without waiting for the responses, which services of
 //! all releases answer in order. An in-process token runs the same calls one by one.
 
-use super::calls::Request;
-use super::{Calls, Connection};
+use super::Connection;
 use std::collections::VecDeque;
 use strongroom_base::error::Result;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::Template;
 use strongroom_model::token::Handle;
+use strongroom_protocol::admin::calls::{Calls, Request};
 
 /// The maximum total length of the requests that await a response. They must fit into the sockets' buffers: the client
 /// does not read while it writes, and a service that cannot write its responses stops reading.

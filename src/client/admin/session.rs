@@ -1,8 +1,6 @@
 //! A session for administration calls, on either a local or a remote token.
 
-use super::attributes::read_display_name;
-use super::calls::Caller;
-use super::{Calls, ConnectError, Connection, Operation, OperationInput, Placement};
+use super::{ConnectError, Connection, Operation, OperationInput, Placement};
 use crate::cluster::HostSelector;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -12,6 +10,8 @@ use strongroom_model::Id;
 use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::{AttributeType, Template};
 use strongroom_model::token::{AttributeResults, Handle, User};
+use strongroom_protocol::admin::attributes::read_display_name;
+use strongroom_protocol::admin::calls::{Caller, Calls};
 
 /// A read-write session on a slot.
 pub enum Session {

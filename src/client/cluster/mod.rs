@@ -3,8 +3,6 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `directory` | the signed member lists and addresses that hosts publish |
-//! | `trust` | the hosts that a client trusts, and the rule by which it accepts a newer member list |
 //! | `host_state` | what a client knows about one host: its standing, its distance and its backoff |
 //! | `host_set` | names for hosts, and sets of them |
 //! | `outage` | the circuit breaker, for the time in which no host responds |
@@ -13,7 +11,6 @@
 //! | `selector` | [`HostSelector`], through which every client chooses a host and connects to it |
 #![cfg_attr(windows, allow(dead_code, reason = "some of the table serves only the PKCS#11 library"))]
 
-pub mod directory;
 mod host_set;
 mod host_state;
 mod outage;
@@ -22,7 +19,8 @@ mod survey;
 mod table;
 #[cfg(test)]
 mod testing;
-pub mod trust;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use host_set::MAX_HOSTS;
 pub use host_set::{HostIndex, HostSet};
@@ -32,7 +30,3 @@ pub use selector::{HostReport, HostSelector, SurveyReport};
 #[cfg(unix)]
 pub(crate) use selector::{HostView, RegistryGuard, lock};
 pub use table::{Affinity, Membership};
-
-/// The ALPN protocol name (RFC 7301) by which a client and a host agree to use the messages of this module. Older
-/// clients do not offer it, and older hosts do not select it.
-pub const ALPN_PROTOCOL: &[u8] = b"strongroom/2";

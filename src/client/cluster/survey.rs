@@ -3,19 +3,21 @@
 //! The handshake accepts any key, so this module sends nothing but the directory request. The host selector decides
 //! which answers to believe, and which connection to keep.
 
-use super::directory::{DIRECTORY_REQUEST_BYTE, DirectoryResponse, MAX_DIRECTORY_LENGTH};
 use super::host_state::Standing;
 use crate::cluster::{HostIndex, HostSet, MAX_HOSTS};
 use crate::transport::identity::ClientIdentity;
 use crate::transport::polling::{CONNECTION_ATTEMPT_DELAY, ConnectAttempt, poll_until};
 use crate::transport::stream::{NO_SIGPIPE, Stream};
-use crate::transport::tls::{self, AcceptedKeys, PublicKey};
+use crate::transport::tls::{self, AcceptedKeys};
 use rustix::event::{PollFd, PollFlags};
 use rustix::net::send;
 use rustls::ClientConnection;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
+use strongroom_protocol::directory::{
+    DIRECTORY_REQUEST_BYTE, DirectoryResponse, MAX_DIRECTORY_LENGTH, PublicKey,
+};
 
 /// The maximum number of IP addresses that a survey tries, beyond the first of each host.
 const MAX_ADDITIONAL_ADDRESSES: usize = MAX_HOSTS;

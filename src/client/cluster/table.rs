@@ -12,19 +12,18 @@ mod tests;
 pub use membership::Membership;
 pub use ranking::Affinity;
 
-use super::directory::MemberAddress;
 use super::host_state::{HostState, MIN_BACKOFF, Standing};
 use super::outage::CircuitBreaker;
-use super::trust::TrustedHosts;
 use crate::cluster::{HostIndex, HostSet, MAX_HOSTS};
 use crate::transport::identity::ClientIdentity;
-use crate::transport::tls::PublicKey;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_model::Id;
 use strongroom_model::config::{Address, RemoteSlot};
+use strongroom_protocol::directory::{MemberAddress, PublicKey};
 use strongroom_protocol::notice::HostNotice;
+use strongroom_protocol::trust::TrustedHosts;
 
 /// The number of directory digests that a client remembers. Hosts that lag behind each other have different ones.
 const MAX_KNOWN_DIGESTS: usize = 2 * MAX_HOSTS;

@@ -1,13 +1,8 @@
 //! Signed directories, and mock hosts on loopback. Each letter names a host and determines its key.
 
-use super::ALPN_PROTOCOL;
-use super::directory::{
-    DIRECTORY_REQUEST_BYTE, Directory, DirectoryResponse, MemberAddress, MemberList, SignedMemberList,
-};
-use super::trust::TrustedHosts;
 use crate::transport::health::STATUS_REQUEST_BYTE;
 use crate::transport::identity::ClientIdentity;
-use crate::transport::tls::{self, PublicKey};
+use crate::transport::tls;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -20,7 +15,12 @@ use std::time::Duration;
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::Id;
 use strongroom_model::config::{Address, RemoteSlot};
+use strongroom_protocol::directory::{
+    ALPN_PROTOCOL, DIRECTORY_REQUEST_BYTE, Directory, DirectoryResponse, MemberAddress, MemberList,
+    PublicKey, SignedMemberList,
+};
 use strongroom_protocol::notice::{Availability, HostNotice};
+use strongroom_protocol::trust::TrustedHosts;
 
 pub(super) fn key(host: u8) -> PublicKey {
     PrivateKey::new(&[host; 32]).unwrap().public()
@@ -161,7 +161,10 @@ fn serve(mut socket: TcpStream, shared: &Mutex<Behavior>) -> io::Result<()> {
         let directory = host.directory.after(u64::from_le_bytes(number));
         let response =
             DirectoryResponse { notice: host.notice().unwrap(), list_number: host.list_number, directory };
-        let frame = crate::admin::frame::end(response.encode(crate::admin::frame::begin())).unwrap();
+        let frame = strongroom_protocol::admin::frame::end(
+            response.encode(strongroom_protocol::admin::frame::begin()),
+        )
+        .unwrap();
         std::thread::sleep(host.round_trip_time);
         tls.write_all(host.raw_response.as_ref().unwrap_or(&frame))?;
     }

@@ -4,7 +4,7 @@ use crate::transport::dns_cache::{self, LookupUrgency};
 use crate::transport::health::{self, HealthMonitor};
 use crate::transport::identity::ClientIdentity;
 use crate::transport::stream::Stream;
-use crate::transport::tls::{self, AcceptedKeys, PublicKey};
+use crate::transport::tls::{self, AcceptedKeys};
 use crate::transport::{polling, socket};
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_model::config::{Address, RemoteSlot};
+use strongroom_protocol::directory::PublicKey;
 
 /// The client's timeouts for one service.
 #[derive(Clone, Copy, Debug)]

@@ -4,10 +4,7 @@
 //! What the client knows about its cluster is in lines between the PEM sections, which older releases skip.
 //! docs/file-format.md specifies them.
 
-use crate::cluster::directory::MemberAddress;
-use crate::cluster::trust::TrustedHosts;
-use crate::transport::dns_cache;
-use crate::transport::tls::{self, PublicKey};
+use crate::transport::{dns_cache, tls};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use once_cell::race::OnceBox;
@@ -20,6 +17,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use strongroom_model::Id;
 use strongroom_model::config::{Address, RemoteSlot};
+use strongroom_protocol::directory::{MemberAddress, PublicKey};
+use strongroom_protocol::trust::TrustedHosts;
 
 const TOKEN_FIELD: &str = "Token";
 const MEMBER_LIST_FIELD: &str = "Member-List";

@@ -2,7 +2,7 @@
 
 use crate::transport::health::HealthMonitor;
 use crate::transport::polling::{ConnectAttempt, wait_until_ready};
-use crate::transport::tls::{self, PublicKey, handshake_to_io_error, to_io_error};
+use crate::transport::tls::{self, handshake_to_io_error, to_io_error};
 use crate::transport::waiting::SpinReader;
 use rustix::event::{PollFd, PollFlags};
 use rustix::net::{SendFlags, send};
@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 #[cfg(unix)]
 use strongroom_base::descriptors::DescriptorRegistration;
+use strongroom_protocol::directory::PublicKey;
 
 /// The idle time before TCP keepalives, which keep firewalls from dropping the connection.
 const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(15);
@@ -162,7 +163,7 @@ impl Stream {
         Ok(stream)
     }
 
-    /// Whether both ends have agreed on [`ALPN_PROTOCOL`](crate::cluster::ALPN_PROTOCOL).
+    /// Whether both ends have agreed on [`ALPN_PROTOCOL`](strongroom_protocol::directory::ALPN_PROTOCOL).
     pub fn has_alpn(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls::has_alpn(tls))
     }

@@ -4,7 +4,6 @@
 //! the public keys of the token's hosts, and the token has the certificate of each client. A CA's key would have to be
 //! on every host, and a removed host would keep it.
 
-use crate::cluster::ALPN_PROTOCOL;
 use crate::transport::identity::ClientIdentity;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, ring};
@@ -17,9 +16,7 @@ use rustls::{
 };
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-
-/// An Ed25519 public key.
-pub type PublicKey = [u8; 32];
+use strongroom_protocol::directory::{ALPN_PROTOCOL, PublicKey};
 
 /// The DER bytes that precede an Ed25519 key in its SubjectPublicKeyInfo (RFC 8410 §4).
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];

@@ -10,7 +10,7 @@ use crate::report::{EtcdState, Generation, HostReport};
 use std::fmt::Debug;
 use strongroom_base::codec::Field;
 use strongroom_base::text::needs_escape;
-use strongroom_client::transport::tls::PublicKey;
+use strongroom_protocol::directory::PublicKey;
 use strongroom_token::Token;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;

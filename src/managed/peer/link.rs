@@ -6,8 +6,8 @@ use crate::report::HostReport;
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
-use strongroom_client::cluster::directory::MemberAddress;
 use strongroom_model::config::Address;
+use strongroom_protocol::directory::MemberAddress;
 use strongroom_token::Member;
 use tokio::sync::{Notify, Semaphore};
 

@@ -6,8 +6,8 @@ use crate::report::{Generation, HostReport};
 use std::io::{self, ErrorKind};
 use strongroom_base::codec::{DecodeError, DecodeLimits, DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::text::log_message;
-use strongroom_client::cluster::directory::{MAX_MEMBERS, MemberAddress, SignedMemberList};
 use strongroom_model::Id;
+use strongroom_protocol::directory::{MAX_MEMBERS, MemberAddress, SignedMemberList};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// The maximum length of a message, in bytes.
@@ -223,7 +223,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
-    use strongroom_client::cluster::directory::MemberList;
+    use strongroom_protocol::directory::MemberList;
 
     fn build_update(entries: usize) -> Update {
         let list = MemberList { number: 3, token: Id([1; 16]), hosts: vec![[2; 32]] };

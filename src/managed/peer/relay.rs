@@ -1,11 +1,10 @@
 //! The state that all connections of one token share, and the task that keeps it in sync with the token.
 
-use super::Quarantine;
 use super::counters::Counters;
 use super::link::Link;
 use super::message::MAX_UPDATE_ENTRIES;
-use super::outbound;
 use super::roster::Roster;
+use super::{Quarantine, outbound};
 use crate::layout::EtcdLayout;
 use crate::report::HostReport;
 use parking_lot::Mutex;
@@ -15,9 +14,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Result, without_error_logging};
-use strongroom_client::cluster::directory::MemberAddress;
-use strongroom_client::cluster::trust::TrustedHosts;
 use strongroom_model::Id;
+use strongroom_protocol::directory::MemberAddress;
+use strongroom_protocol::trust::TrustedHosts;
 use strongroom_replication::member_records;
 use strongroom_token::Token;
 use tokio::runtime::Handle;

@@ -8,7 +8,7 @@ use super::test_hosts::{
 use super::tls::Identity;
 use crate::layout::connect_socket;
 use crate::report::Generation;
-use strongroom_client::cluster::trust::TrustedHosts;
+use strongroom_protocol::trust::TrustedHosts;
 use strongroom_replication::member_records;
 use strongroom_token::store::ReadRecords;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

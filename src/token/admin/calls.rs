@@ -4,7 +4,6 @@
 use super::{LocalSession, describe_hosts};
 use crate::session::{KeyToWrap, NewKeyRequest};
 use strongroom_base::error::{Error, Result};
-use strongroom_client::admin::{Calls, decide_and_rotate, read_default_user_record};
 use strongroom_crypto::Secret;
 use strongroom_model::approval::{Approver, ApproverKey};
 use strongroom_model::mechanism::{Mechanism, Params};
@@ -16,6 +15,8 @@ use strongroom_model::token::{
     User,
 };
 use strongroom_model::{Id, Purpose};
+use strongroom_protocol::admin::calls::{Calls, read_default_user_record};
+use strongroom_protocol::admin::rotation::decide_and_rotate;
 
 impl Calls for LocalSession {
     fn handle(&self) -> Result<u64> {

@@ -10,10 +10,10 @@ use crate::token::{Access, Login, Token};
 use std::path::Path;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_client::admin::wording::format_timestamp;
 use strongroom_crypto::Secret;
 use strongroom_model::approval::acts;
 use strongroom_model::config::{PassphraseSource, SealConfig};
+use strongroom_protocol::admin::wording::format_timestamp;
 
 /// The result of rotating a seal (a key or passphrase that unlocks the token file).
 #[derive(Clone, Debug, PartialEq, Eq)]

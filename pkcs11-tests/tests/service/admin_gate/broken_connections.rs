@@ -13,9 +13,9 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::{Child, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
-use strongroom_client::admin::ADMINISTER_CALL;
-use strongroom_client::admin::requests::users::CreateUser;
 use strongroom_model::token::Role;
+use strongroom_protocol::admin::envelope::ADMINISTER_CALL;
+use strongroom_protocol::admin::requests::users::CreateUser;
 
 /// A proxy for the service's socket. It hands a connection over to the test when the client sends `create_user`. It
 /// forwards one response to each request, so it cannot carry a stream.

@@ -5,8 +5,9 @@ use pkcs11_tests::cli::{RunCommand, assert_contains};
 use pkcs11_tests::officer::{AdministeredToken, Machine};
 use pkcs11_tests::{PIN, SO_PIN};
 use std::collections::BTreeSet;
-use strongroom_client::admin::requests::{self, Effect, users::UnlockUser};
 use strongroom_model::token::Role;
+use strongroom_protocol::admin::requests::users::UnlockUser;
+use strongroom_protocol::admin::requests::{self, Effect};
 
 /// Runs `user list` as an officer who was created with the password [`PIN`].
 fn lists_users(machine: &Machine, officer: &str) -> bool {

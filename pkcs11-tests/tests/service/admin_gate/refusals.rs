@@ -12,8 +12,9 @@ use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 use strongroom_base::error::with_reasons;
-use strongroom_client::admin::requests::{self, RequestKind, users::LockUser};
 use strongroom_model::token::Role;
+use strongroom_protocol::admin::requests::users::LockUser;
+use strongroom_protocol::admin::requests::{self, RequestKind};
 
 /// The requests that every client may make, because approvers have no account.
 const NO_LOGIN: &[&str] = &[

@@ -13,15 +13,17 @@ use std::io::{Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Mutex};
 use strongroom_base::codec::{DecodeLimits, Field, Fields, Reader};
-use strongroom_client::admin::report::{Failure, Output, Report};
-use strongroom_client::admin::requests::{self, AdminRequest, Effect, Execute};
-use strongroom_client::admin::{Outcome, Session, dispatch};
-use strongroom_client::cluster::directory::{MemberAddress, SignedMemberList};
+use strongroom_client::admin::Session;
 use strongroom_managed::control::ClusterView;
 use strongroom_managed::join::Refusal;
 use strongroom_managed::report::HostReport;
 use strongroom_model::approval::Statement;
 use strongroom_model::config::Config;
+use strongroom_protocol::admin::calls::dispatch;
+use strongroom_protocol::admin::envelope::Outcome;
+use strongroom_protocol::admin::report::{Failure, Output, Report};
+use strongroom_protocol::admin::requests::{self, AdminRequest, Effect, Execute};
+use strongroom_protocol::directory::{MemberAddress, SignedMemberList};
 use strongroom_server::control::ServiceState;
 
 const MAX_ITEMS: usize = 1000;
@@ -217,7 +219,7 @@ fn release_has_a_sample_of_each_call_and_request() {
     if read("CHANGELOG.md").contains(concat!("## ", env!("CARGO_PKG_VERSION"), " (unreleased)")) {
         return;
     }
-    let table = read("src/client/admin/calls.rs");
+    let table = read("src/protocol/admin/calls.rs");
     let pattern = regex::Regex::new(r#"(?m)^ +fn \w+ as "(\w+)""#).expect("a pattern");
     let calls: Vec<_> = pattern.captures_iter(&table).map(|row| row.extract::<1>().1[0]).collect();
     assert!(calls.len() > 50, "only {} calls found: the scan is broken", calls.len());

@@ -8,9 +8,9 @@ use std::net::TcpListener;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::path::Path;
 use std::time::{Duration, Instant};
-use strongroom_client::transport::enrolment::join_line::JoinLine;
 use strongroom_managed::join::{JoinError, JoinSecret, NamedHost, Refusal, RollCall, Unconfirmed};
 use strongroom_model::config::is_same_host;
+use strongroom_protocol::enrolment::join_line::JoinLine;
 use strongroom_server::metrics::WaitingHostMetrics;
 use strongroom_server::metrics_endpoint;
 

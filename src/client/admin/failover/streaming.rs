@@ -1,13 +1,8 @@
 //! Sends one administrative request, and reads its chunks and its report.
 
-use super::super::administration::{
-    MAX_CHUNK_LENGTH, MAX_REPORT_LENGTH, OUTCOME_CALL, Outcome, Sink, Ticket,
-};
-use super::super::calls::Request;
+use super::super::administration::MAX_REPORT_LENGTH;
 use super::super::link::{Reply, take_value};
 use super::super::opening::OpenHost;
-use super::super::report::Failure;
-use super::super::requests::{self, Effect};
 use super::{MAX_RESENDS, RemoteSession};
 use crate::cluster::HostSet;
 use std::io;
@@ -15,6 +10,10 @@ use std::net::Shutdown;
 use std::time::{Duration, Instant};
 use strongroom_base::codec::{DecodeError, DecodeResult, Fields};
 use strongroom_base::error::{Error, without_error_logging};
+use strongroom_protocol::admin::calls::Request;
+use strongroom_protocol::admin::envelope::{MAX_CHUNK_LENGTH, OUTCOME_CALL, Outcome, Sink, Ticket};
+use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::requests::{self, Effect};
 use strongroom_protocol::notice::Availability;
 
 /// How long a client tries to reach the host again, in order to ask for the outcome of a change.

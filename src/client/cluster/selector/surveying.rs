@@ -2,21 +2,21 @@
 
 use super::HostSelector;
 use super::connecting::SurveyResults;
-use crate::cluster::directory::MAX_LISTS_PER_RESPONSE;
 use crate::cluster::host_state::{MIN_BACKOFF, Standing};
 use crate::cluster::survey::{Answer, Failure, Survey};
 use crate::cluster::table::{FirstSurvey, HostTable};
-use crate::cluster::trust::TrustedHosts;
 use crate::cluster::{HostIndex, HostSet};
 use crate::transport::dial::ConnectionTimeouts;
 use crate::transport::dns_cache::{self, LookupUrgency};
 use crate::transport::health::HealthMonitor;
 use crate::transport::identity::ClientIdentity;
-use crate::transport::tls::{PublicKey, TlsAuthError};
+use crate::transport::tls::TlsAuthError;
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 use strongroom_base::lock::locked;
 use strongroom_model::config::Address;
+use strongroom_protocol::directory::{MAX_LISTS_PER_RESPONSE, PublicKey};
+use strongroom_protocol::trust::TrustedHosts;
 
 /// How long a survey waits for a majority of the hosts.
 const SURVEY_TIMEOUT: Duration = ConnectionTimeouts::WITH_FAILOVER.connect;

@@ -1,14 +1,14 @@
 //! Surveys, probes and connections, against mock hosts on loopback.
 
 use super::*;
-use crate::cluster::directory::{Directory, MAX_LISTS_PER_RESPONSE};
 use crate::cluster::testing::{MockHost, directory, identity, member_address, slot, trusted};
-use crate::cluster::trust::TrustedHosts;
 use crate::transport::dial::{AddressChoice, ConnectionTimeouts};
 use crate::transport::dns_cache::LookupUrgency;
 use crate::transport::tls::TlsAuthError;
 use std::io::{Read, Write};
+use strongroom_protocol::directory::{Directory, MAX_LISTS_PER_RESPONSE};
 use strongroom_protocol::notice::Availability;
+use strongroom_protocol::trust::TrustedHosts;
 
 const ALL_REPLACED: [(u64, &str, &str); 3] = [(5, "abd", "ab"), (7, "ade", "ad"), (9, "def", "de")];
 

@@ -1,16 +1,15 @@
 //! Keeps a slot's trusted keys and hosts consistent with its identity file and with the cluster's directory.
 
 use super::HostTable;
-use crate::cluster::directory::MemberAddress;
 use crate::cluster::host_state::HostState;
-use crate::cluster::trust::TrustedHosts;
 use crate::cluster::{HostIndex, HostSet};
 use crate::transport::identity::ClientIdentity;
-use crate::transport::tls::PublicKey;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_model::Id;
 use strongroom_model::config::Address;
+use strongroom_protocol::directory::{MemberAddress, PublicKey};
+use strongroom_protocol::trust::TrustedHosts;
 
 /// What a client has learned about its cluster's members, and stores in its identity file.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,10 +3,10 @@
 use super::HostTable;
 use crate::cluster::host_state::Standing;
 use crate::cluster::{HostIndex, HostSet};
-use crate::transport::tls::PublicKey;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::time::{Duration, Instant};
 use strongroom_model::config::Address;
+use strongroom_protocol::directory::PublicKey;
 
 /// Round-trip times that differ by no more than this count as equal. It covers the jitter of a busy machine.
 const NEAR_MARGIN: Duration = Duration::from_millis(8);

@@ -13,10 +13,10 @@ use crate::token::{Access, Login, Token};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
-use strongroom_client::transport::enrolment::EnrolmentCode;
 use strongroom_crypto::{Hash, Secret};
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, acts};
+use strongroom_protocol::enrolment::EnrolmentCode;
 
 /// How long an invitation (a remote client's one-time enrolment code) is valid.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);

@@ -7,9 +7,9 @@ use crate::store::{BodyKey, ReadRecords, Record, RecordHeader, RecordKind, Write
 use crate::token::Token;
 use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result};
-use strongroom_client::admin::requests::{decode, encode};
 use strongroom_model::Id;
 use strongroom_model::approval::{Approver, ApproverKey, MAX_APPROVERS};
+use strongroom_protocol::admin::requests::{decode, encode};
 
 /// The reserved owner id of the registry. To releases up to 02bb76b, it is a private object of a user who does not exist.
 const REGISTRY_OWNER: Id = Id([0xfb; 16]);

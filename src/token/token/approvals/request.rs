@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result, without_error_logging};
-use strongroom_client::admin::requests::approvals::MAX_REQUEST_LIFETIME;
-use strongroom_client::admin::requests::{decode, encode};
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, Approval, ApproverKey, Named, Statement};
+use strongroom_protocol::admin::requests::approvals::MAX_REQUEST_LIFETIME;
+use strongroom_protocol::admin::requests::{decode, encode};
 
 /// The row with this host's requests. Its name is also the label of its key.
 const REQUESTS_ROW_NAME: &str = "requests";

@@ -15,13 +15,12 @@ use crate::token::records::host::{self, HostIdentity};
 use crate::token::transaction::WriteDurability;
 use std::collections::{BTreeMap, BTreeSet};
 use strongroom_base::error::{Error, Result};
-use strongroom_client::cluster::directory::{
-    Directory, MAX_MEMBERS, MemberAddress, MemberList, Signature, SignedMemberList,
-};
-use strongroom_client::transport::tls::PublicKey;
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::Id;
 use strongroom_model::config::Address;
+use strongroom_protocol::directory::{
+    Directory, MAX_MEMBERS, MemberAddress, MemberList, PublicKey, Signature, SignedMemberList,
+};
 
 /// The maximum length of a published address: a DNS name, a colon and a port.
 const MAX_ADDRESS_LENGTH: usize = 260;

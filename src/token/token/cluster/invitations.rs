@@ -20,13 +20,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_base::format::hex;
-use strongroom_client::admin::requests::cluster::MAX_INVITATION_LIFETIME;
-use strongroom_client::cluster::directory::MAX_MEMBERS;
-use strongroom_client::transport::enrolment::join_line::{InvitationId, JoinLine};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::config::Address;
+use strongroom_protocol::admin::requests::cluster::MAX_INVITATION_LIFETIME;
+use strongroom_protocol::directory::MAX_MEMBERS;
+use strongroom_protocol::enrolment::join_line::{InvitationId, JoinLine};
 
 /// The row with the invitations that this host has issued. Its name is also the label of its key.
 const INVITATIONS_ROW_NAME: &str = "invitations";

@@ -24,7 +24,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_base::format::hex;
-use strongroom_client::transport::enrolment::join_line::{InvitationId, JoinLine};
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey};
 use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{Hash, Secret, derive, hpke};
@@ -32,6 +31,7 @@ use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::config::SlotConfig;
 use strongroom_model::object::{Object, Value};
+use strongroom_protocol::enrolment::join_line::{InvitationId, JoinLine};
 
 /// The field tag of the name in a member record.
 const MEMBER_NAME_FIELD_TAG: u64 = 1;

@@ -14,7 +14,7 @@ mod shares;
 
 pub(crate) use guard::{Guardable, OpeningGuard};
 pub(crate) use opening::Opening;
-pub use opening::{OpeningClient, OpeningTerms};
+pub use opening::{OpeningClient, OpeningTerms, take_closed_key_refusal};
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::token::approvals::PendingRequest;
@@ -23,7 +23,6 @@ use crate::token::records::object::DecryptedObject;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use cryptoki_sys::*;
-pub use opening::take_closed_key_refusal;
 use opening::{EndReason, KeyRevision, build_closed_error};
 use shares::ShareRecipient;
 use std::collections::BTreeSet;
@@ -31,7 +30,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
-use strongroom_client::admin::requests::openings::{MAX_OPENING_TIME, OpeningView};
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, DEFAULT_LIFETIME, Named, Statement, acts};
 use strongroom_model::mechanism::Key;
@@ -39,6 +37,7 @@ use strongroom_model::object::Value;
 use strongroom_model::object::attribute::CKA_STRONGROOM_AUDIT_USE;
 use strongroom_model::object::closed::is_same_closed_key;
 use strongroom_model::token::Handle;
+use strongroom_protocol::admin::requests::openings::{MAX_OPENING_TIME, OpeningView};
 
 /// The longest path on Linux.
 const MAX_COMMAND_NAME_LENGTH: usize = 4096;

@@ -13,9 +13,9 @@ use crate::store::{
 use crate::token::records::directory::is_directory_record;
 use crate::token::records::issuer::Issuer;
 use strongroom_base::error::{Error, Result};
-use strongroom_client::admin::requests::{decode, encode};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
+use strongroom_protocol::admin::requests::{decode, encode};
 
 /// The reserved owner id of client records.
 const CLIENT_OWNER: Id = Id([0xfe; 16]);

@@ -10,8 +10,8 @@ use crate::token::records::client::{LOGOUT_COUNTER_OWNER, RECORD_KEY_DERIVATION_
 use crate::token::records::issuer::Issuer;
 use strongroom_base::codec::{DecodeLimits, Fields, Reader, Writer};
 use strongroom_base::error::{Result, without_error_logging};
-use strongroom_client::cluster::directory::{MAX_MEMBERS, MemberAddress, SignedMemberList};
 use strongroom_model::Id;
+use strongroom_protocol::directory::{MAX_MEMBERS, MemberAddress, SignedMemberList};
 
 /// The start of each directory record's id, which distinguishes it from a logout counter.
 const ID_PREFIX: &[u8] = b"director";

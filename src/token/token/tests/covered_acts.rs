@@ -5,9 +5,9 @@ use super::*;
 use crate::token::approvals::{GivenApproval, PendingRequest, QuorumOutcome};
 use crate::token::{JoinRequest, PendingJoin};
 use std::time::Duration;
-use strongroom_client::transport::enrolment::join_line::JoinLine;
 use strongroom_model::approval::{Approval, ApproverSecret, DEFAULT_LIFETIME};
 use strongroom_model::config::Address;
+use strongroom_protocol::enrolment::join_line::JoinLine;
 
 /// An officer's login, and two approvers who are both needed.
 struct Quorum {

@@ -7,10 +7,10 @@ use crate::store::{BodyKey, RecordHeader, RecordKind};
 use crate::token::cluster::members::is_replicable;
 use crate::token::records::directory::{self, DirectoryEntry, PublishedAddress};
 use crate::token::records::host;
-use strongroom_client::cluster::directory::{MemberAddress, MemberList, SignedMemberList};
-use strongroom_client::cluster::trust::TrustedHosts;
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::config::Address;
+use strongroom_protocol::directory::{MemberAddress, MemberList, SignedMemberList};
+use strongroom_protocol::trust::TrustedHosts;
 
 /// Lets these hosts exchange their changes, sign the member list, and exchange their signatures.
 fn replicate_and_sign(hosts: &[&Token]) {

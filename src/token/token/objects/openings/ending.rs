@@ -8,10 +8,10 @@ use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token};
 use std::sync::Arc;
 use strongroom_base::error::Result;
-use strongroom_client::admin::requests::openings::ClosedOpenings;
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::token::Handle;
+use strongroom_protocol::admin::requests::openings::ClosedOpenings;
 
 impl Token {
     /// Closes a key at this host for all clients, and withdraws the requests to open it. With `only`, that concerns just

@@ -11,10 +11,10 @@ use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
 use strongroom_base::released_words::Cause;
-use strongroom_client::admin::requests::openings::OpeningView;
 use strongroom_model::Id;
 use strongroom_model::approval::Statement;
 use strongroom_model::mechanism::Key;
+use strongroom_protocol::admin::requests::openings::OpeningView;
 
 /// The programs that may use an open key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,12 +9,12 @@ use crate::token::Token;
 use crate::token::approvals::{Approved, GivenApproval, PendingRequest};
 use std::time::Duration;
 use strongroom_base::error::{Error, Result, without_error_logging};
-use strongroom_client::admin::requests::openings::decrypt_share;
 use strongroom_crypto::{Secret, hpke};
 use strongroom_model::Id;
 use strongroom_model::approval::Statement;
 use strongroom_model::object::Object;
 use strongroom_model::object::closed::{self, Dealing, Share};
+use strongroom_protocol::admin::requests::openings::decrypt_share;
 
 pub(super) struct ShareRecipient {
     request: Id,

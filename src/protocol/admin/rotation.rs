@@ -7,7 +7,8 @@
 //! can run it for an older service that lacks that call.
 
 use super::attributes::{read_bool_attribute, read_bytes, read_display_name, read_text, read_value};
-use super::{Calls, key_stores};
+use super::key_stores;
+use crate::admin::calls::Calls;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::key_state::date_days_from_now;

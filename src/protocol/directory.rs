@@ -3,12 +3,11 @@
 //! Everything in a directory is signed, so a client may read it from any host, even one that it does not trust yet.
 //! Decoding verifies nothing; `trust` decides what to believe.
 
-use crate::transport::tls::PublicKey;
+use crate::notice::HostNotice;
 use strongroom_base::codec::{DecodeError, DecodeLimits, DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_crypto::{Hash, ed25519};
 use strongroom_model::Id;
 use strongroom_model::config::Address;
-use strongroom_protocol::notice::HostNotice;
 
 /// The first byte of a directory request. A little-endian word follows: the number of the client's member list.
 pub const DIRECTORY_REQUEST_BYTE: u8 = 0x83;
@@ -133,7 +132,7 @@ impl Directory {
 
 impl DirectoryResponse {
     /// Whether the host lacks the member list with this number, as after it was reverted to a snapshot.
-    pub(super) fn is_behind(&self, number: u64) -> bool {
+    pub fn is_behind(&self, number: u64) -> bool {
         self.list_number.is_some_and(|own| own < number)
     }
 
@@ -211,3 +210,10 @@ impl Field for MemberAddress {
         })
     }
 }
+
+/// An Ed25519 public key.
+pub type PublicKey = [u8; 32];
+
+/// The ALPN protocol name (RFC 7301) by which a client and a host agree to use the messages of this module. Older
+/// clients do not offer it, and older hosts do not select it.
+pub const ALPN_PROTOCOL: &[u8] = b"strongroom/2";

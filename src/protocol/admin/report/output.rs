@@ -7,7 +7,7 @@ use unicode_width::UnicodeWidthStr;
 
 /// The output of a successful command: JSON data, and its human-readable layout.
 pub struct Output {
-    pub(super) data: Value,
+    pub data: Value,
     pub(super) layout: Layout,
 }
 

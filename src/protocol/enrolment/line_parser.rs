@@ -4,9 +4,9 @@
 use super::checksum::{self, ChecksumVerdict};
 use super::join_line::JoinLine;
 use super::trust_line::TrustLine;
-use crate::cluster::trust::TrustedHosts;
-use crate::transport::enrolment::Invitation;
-use crate::transport::tls::PublicKey;
+use crate::directory::PublicKey;
+use crate::enrolment::Invitation;
+use crate::trust::TrustedHosts;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use std::net::SocketAddr;

@@ -1,8 +1,8 @@
 //! Checks whether a key belongs to one of the user's AWS KMS external key stores, which affects rotation. The crate
 //! `strongroom_xks` creates the key stores' objects.
 
-use super::Calls;
 use super::attributes::{read_bool_attribute, read_text};
+use crate::admin::calls::Calls;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::key_store::{KEY_APPLICATION, KeyStoreSettings, STORE_APPLICATION};

@@ -7,7 +7,7 @@
 //! The part from `keys:` on is also valid alone. It comes last, so that a truncated line is never valid.
 
 use super::checksum::{format_keys, trust_prefix_checksum};
-use crate::cluster::trust::TrustedHosts;
+use crate::trust::TrustedHosts;
 use std::fmt;
 use strongroom_model::Id;
 use strongroom_model::config::Address;
@@ -35,7 +35,7 @@ impl fmt::Display for TrustLine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transport::enrolment::line_parser::parse_trust_line;
+    use crate::enrolment::line_parser::parse_trust_line;
 
     fn line(addresses: &[&str]) -> TrustLine {
         TrustLine {

@@ -19,7 +19,7 @@ impl Failure {
         Problem::new(what).into()
     }
 
-    pub(crate) fn unsupported(what: String) -> Failure {
+    pub fn unsupported(what: String) -> Failure {
         Failure { is_unsupported: true, ..Failure::new(what) }
     }
 

@@ -1,6 +1,6 @@
 //! Reads single attributes and display names of objects through the administration calls.
 
-use super::Calls;
+use crate::admin::calls::Calls;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::object::{AttributeType, Value};
@@ -27,7 +27,7 @@ pub(super) fn read_bool_attribute(
 }
 
 /// Returns a key's name for display: its label, else its certificate's label, else its `CKA_ID` as text.
-pub(super) fn read_display_name(token: &dyn Calls, key: Handle) -> Result<String> {
+pub fn read_display_name(token: &dyn Calls, key: Handle) -> Result<String> {
     let read_label = |object| read_text(token, object, CKA_LABEL).ok().filter(|label| !label.is_empty());
     if let Some(label) = read_label(key) {
         return Ok(label);

@@ -1,7 +1,7 @@
 //! What a command has to say, as plain data: its output or failure, and its notices. A host builds a [`Report`], and the
 //! command prints it.
 
-mod failure;
+pub(crate) mod failure;
 mod output;
 mod wire;
 

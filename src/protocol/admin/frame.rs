@@ -2,10 +2,10 @@
 //! reads such frames.
 
 /// The maximum message length, in bytes.
-pub(crate) const MAX_MESSAGE_LENGTH: usize = u32::MAX as usize;
+pub const MAX_MESSAGE_LENGTH: usize = u32::MAX as usize;
 
 /// The size of the length prefix, in bytes.
-pub(super) const PREFIX_LENGTH: usize = 4;
+pub const PREFIX_LENGTH: usize = 4;
 
 /// Starts a frame: returns a buffer with a placeholder for the length prefix.
 pub fn begin() -> Vec<u8> {
@@ -25,6 +25,6 @@ pub fn is_complete(bytes: &[u8]) -> bool {
 }
 
 /// Returns the length of the message whose frame begins with `bytes`.
-pub(super) fn announced_length(bytes: &[u8]) -> Option<usize> {
+pub fn announced_length(bytes: &[u8]) -> Option<usize> {
     bytes.first_chunk().map(|prefix| u32::from_le_bytes(*prefix) as usize)
 }

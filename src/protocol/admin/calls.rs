@@ -5,7 +5,8 @@
 //! because older clients do not send it. A row may end with `else FUNCTION`: the client then calls that function if the service
 //! is too old to know the call.
 
-use super::{decide_and_rotate, frame};
+use super::frame;
+use crate::admin::rotation::decide_and_rotate;
 use std::sync::Arc;
 use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Writer};
 use strongroom_base::error::{Error, Result};
@@ -23,7 +24,7 @@ use strongroom_model::{Id, Purpose};
 
 /// What a call leaves at its host, which decides whether the session may move to another.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum CallEffect {
+pub enum CallEffect {
     Reads,
     ReadsHost,
     /// Waits for the replication of this host's changes, which no other host can do in its stead.
@@ -36,12 +37,12 @@ pub(super) enum CallEffect {
 
 impl CallEffect {
     /// Whether another host may repeat the call, and continue after it.
-    pub(super) fn is_stateless(self) -> bool {
+    pub fn is_stateless(self) -> bool {
         !matches!(self, CallEffect::AwaitsHost | CallEffect::Changes)
     }
 
     /// Whether the call goes to the session's own host, even if that is stale.
-    pub(super) fn concerns_host(self) -> bool {
+    pub fn concerns_host(self) -> bool {
         matches!(self, CallEffect::ReadsHost | CallEffect::AwaitsHost | CallEffect::LogsOut)
     }
 }
@@ -50,14 +51,14 @@ impl CallEffect {
 #[derive(Clone)]
 pub struct Request {
     /// The call's wire name.
-    pub(super) name: &'static str,
-    pub(super) effect: CallEffect,
+    pub name: &'static str,
+    pub effect: CallEffect,
     /// The message with its length prefix. It is empty if the message is too long for a frame.
-    pub(crate) frame: Arc<Vec<u8>>,
+    pub frame: Arc<Vec<u8>>,
 }
 
 impl Request {
-    pub(crate) fn new(name: &'static str, arguments: &[(&str, &dyn Field)]) -> Request {
+    pub fn new(name: &'static str, arguments: &[(&str, &dyn Field)]) -> Request {
         let call: (&str, &dyn Field) = ("call", &name.to_owned());
         let mut message = Writer::with_prefix(frame::begin());
         message.fields(&[&[call], arguments].concat());
@@ -120,9 +121,8 @@ macro_rules! calls {
             })*
         }
 
-        #[allow(dead_code, reason = "only some calls are pipelined")]
         impl Request {
-            $(pub(super) fn $name($($argument: $kind),*) -> Request {
+            $(pub fn $name($($argument: $kind),*) -> Request {
                 request!($effect $wire($($argument as $field),*))
             })*
         }

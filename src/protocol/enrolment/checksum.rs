@@ -13,8 +13,8 @@
 //! Older hosts generate a fully random code, which matches neither checksum. If one part of a new invitation is
 //! damaged, the other checksum still matches, so a damaged invitation can be distinguished from an old one.
 
-use crate::transport::enrolment::Invitation;
-use crate::transport::tls::PublicKey;
+use crate::directory::PublicKey;
+use crate::enrolment::Invitation;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use strongroom_base::format::hex;
