@@ -18,7 +18,7 @@ use strongroom_model::config::ClusterConfig;
 use strongroom_token::audit::{Event, PendingAuditEntry};
 use strongroom_token::cluster::epochs;
 use strongroom_token::store::{OutboxMark, ReencryptCursor};
-use strongroom_token::{Access, Token};
+use strongroom_token::{Access, Token, WriteAuditLog};
 
 /// The number of records that are re-encrypted in one transaction.
 const REENCRYPT_BATCH_SIZE: usize = 64;

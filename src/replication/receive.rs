@@ -15,6 +15,7 @@ use super::replica::Replica;
 use super::wire::{self, ValueRejection};
 use strongroom_base::error::{Result, printable};
 use strongroom_model::Id;
+use strongroom_token::WriteAuditLog;
 use strongroom_token::audit::{Event, PendingAuditEntry};
 use strongroom_token::cluster::{epochs, members, reconciliation};
 use strongroom_token::store::merge::{MergeOutcome, resolve_conflict, resolve_conflict_with_unreplicated};

@@ -10,8 +10,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Stdio};
 use strongroom_model::config::Config;
-use strongroom_token::Token;
 use strongroom_token::audit::{Event, PendingAuditEntry};
+use strongroom_token::{Token, WriteAuditLog};
 
 /// The variable that sets the number of entries in [`export_takes_constant_memory_on_both_sides`]. `ci/bench audit` sets it.
 const ENTRIES_VARIABLE: &str = "AUDIT_EXPORT_ENTRIES";

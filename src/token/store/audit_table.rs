@@ -4,9 +4,9 @@
 use super::connection::sql_error;
 use super::digest::StateRow;
 use super::{Store, WriteTransaction, encryption};
-use crate::audit::AuditTip;
 use rusqlite::{Connection, OptionalExtension, params};
 use strongroom_base::error::{Error, Result};
+use strongroom_model::audit::AuditTip;
 
 /// The end of the audit log according to two sources, which differ only if the file was altered: the MAC-protected
 /// state row, and the `audit` table itself.

@@ -11,12 +11,12 @@ use super::connection::{read_meta, sql_error};
 use super::encryption::{StoreKeys, encode_record_header};
 use super::export::RecordRow;
 use super::{Id, Record, RecordKind};
-use crate::audit::AuditTip;
 use rusqlite::types::{FromSql, FromSqlResult, ValueRef};
 use rusqlite::{Connection, OptionalExtension, params};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_crypto::hash::Context;
+use strongroom_model::audit::AuditTip;
 
 const BUCKET_COUNT: u16 = 4096;
 

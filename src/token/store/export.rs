@@ -11,12 +11,12 @@ use super::{
     BodyKey, FORK_LOCK, HEADER_COLUMNS, Id, IndexTerm, KeyRing, KeySlotKey, Record, RecordKind, Store,
     WriteTransaction, audit_table, read_header_from_row,
 };
-use crate::audit::AuditTip;
 use rusqlite::{Connection, params};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
+use strongroom_model::audit::AuditTip;
 use strongroom_model::config::SlotConfig;
 
 /// The first item of a token export: the token's ID, its secrets, and the integrity data for verifying the rest of the

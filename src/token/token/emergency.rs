@@ -8,6 +8,7 @@ use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
 use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::accounts::locks;
 use crate::token::approvals::Registry;
+use crate::token::audit::WriteAuditLog;
 use crate::token::objects::closed;
 use crate::token::policy::Operation;
 use crate::token::records::login::check_login_valid;

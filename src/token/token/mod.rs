@@ -30,7 +30,7 @@ pub use accounts::administrators::{Admission, Refusal, Requirement};
 pub use accounts::client_cache::ClientCache;
 pub use accounts::enrolment::ClientLifetime;
 pub use accounts::second_factor::NewSecondFactor;
-pub use audit::{AuditFilter, AuditUserFilter};
+pub use audit::{AuditFilter, AuditUserFilter, WriteAuditLog};
 pub use audit::{RecentRequests, RequestTrace};
 pub use cluster::members::{ApprovedJoin, JoinApproval, JoinRequest, Member, PendingJoin};
 pub use objects::closed::KeyMargin;

@@ -3,6 +3,7 @@
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{KeySlotKey, SealInfo, SealProvider, SealRotation, Store, UnlockedKeySlot, passphrase};
+use crate::token::audit::WriteAuditLog;
 use crate::token::policy::Operation;
 use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;

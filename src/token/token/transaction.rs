@@ -2,6 +2,7 @@
 
 use crate::audit::syslog;
 use crate::store::{CommitMode, RecordHeader, ReplicationOutcome, Store, WriteTransaction, sync_lock};
+use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::majority::{PendingWrite, QuorumReachability, quorum_reachability};
 use crate::token::cluster::write_fence::check_not_fenced;
 use crate::token::{Token, write_tokens};

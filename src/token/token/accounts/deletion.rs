@@ -2,6 +2,7 @@
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::token::approvals::Authority;
+use crate::token::audit::WriteAuditLog;
 use crate::token::objects::closed;
 use crate::token::objects::sharing::remove_user_objects;
 use crate::token::policy::Operation;

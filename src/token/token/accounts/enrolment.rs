@@ -2,6 +2,7 @@
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{RecordKind, Store, WriteTransaction};
+use crate::token::audit::WriteAuditLog;
 use crate::token::policy::{Operation, may_manage};
 use crate::token::records::client::{Client, is_marked_as_revoked, mark_as_revoked};
 use crate::token::records::host;

@@ -3,6 +3,7 @@
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::RecordKind;
+use crate::token::audit::WriteAuditLog;
 use crate::token::objects::closed;
 use crate::token::policy::{Operation, may_manage};
 use crate::token::records::client::Client;

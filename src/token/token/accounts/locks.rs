@@ -7,6 +7,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::store::WriteTransaction;
 use crate::token::accounts::LocalFailures;
 use crate::token::approvals::Authority;
+use crate::token::audit::WriteAuditLog;
 use crate::token::policy::Operation;
 use crate::token::records::client;
 use crate::token::records::login::check_login_valid;

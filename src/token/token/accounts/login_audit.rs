@@ -8,6 +8,7 @@ use crate::store::{Store, with_short_busy_timeout};
 use crate::token::Token;
 use crate::token::accounts::failures::FailureSource;
 use crate::token::accounts::passwords::is_transient_write_error;
+use crate::token::audit::WriteAuditLog;
 use crate::token::records::login::seconds_since_boot;
 use crate::token::records::user::User;
 use crate::token::transaction::WriteDurability;

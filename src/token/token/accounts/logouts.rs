@@ -7,6 +7,7 @@
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, Store};
 use crate::token::Token;
+use crate::token::audit::WriteAuditLog;
 use crate::token::records::client;
 use crate::token::records::login::is_login_valid;
 use crate::token::records::user::ReadUsers;

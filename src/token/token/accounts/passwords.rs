@@ -6,6 +6,7 @@ use crate::store::{ReadRecords, Store, WriteTransaction, sync_lock, without_disk
 use crate::token::accounts::administrators::Refusal;
 use crate::token::accounts::failures::{self, FailureCounter};
 use crate::token::accounts::login_audit::{AuthenticationMethod, build_login_failed_entry};
+use crate::token::audit::WriteAuditLog;
 use crate::token::records::login::{audit_principal, check_login_valid};
 use crate::token::records::user::{FailureTag, ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;

@@ -6,6 +6,7 @@
 use super::enrolment::{find_clients_by_name, unix_time};
 use crate::audit::{AuditProcess, Event, PendingAuditEntry, format_audit_timestamp};
 use crate::store::Store;
+use crate::token::audit::WriteAuditLog;
 use crate::token::policy::Operation;
 use crate::token::records::client::Client;
 use crate::token::records::login::check_login_valid;

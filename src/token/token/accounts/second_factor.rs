@@ -8,6 +8,7 @@ use crate::store::{ReadRecords, RecordKind, Store, WriteTransaction};
 use crate::token::accounts::key_renewal::has_temporary_password;
 use crate::token::accounts::login_audit::build_login_failed_entry;
 use crate::token::accounts::users::CredentialChange;
+use crate::token::audit::WriteAuditLog;
 use crate::token::records::second_factor::FactorVerifier;
 use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::{ReadUsers, User};

@@ -6,6 +6,7 @@ use crate::token::Token;
 use crate::token::accounts::failures::{self, FailureCounter, FailureSource};
 use crate::token::accounts::login_audit::build_login_failed_entry;
 use crate::token::accounts::officers::validate_user_name;
+use crate::token::audit::WriteAuditLog;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
 use crate::token::transaction::WriteDurability;

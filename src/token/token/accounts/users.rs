@@ -3,6 +3,7 @@
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, RecordKind};
 use crate::token::accounts::key_renewal;
+use crate::token::audit::WriteAuditLog;
 use crate::token::formats::raise_formats;
 use crate::token::records::client;
 use crate::token::records::login::check_login_valid;

@@ -4,6 +4,7 @@ use super::request::{load_requests, remove_request};
 use super::{Authority, GivenApproval, PendingRequest, Registry};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::WriteTransaction;
+use crate::token::audit::WriteAuditLog;
 use crate::token::records::user::ReadUsers;
 use crate::token::{Login, Token};
 use std::fmt::Display;

@@ -7,6 +7,7 @@ use super::request::load_usable_requests;
 use super::{Authority, OfficerQuorum, PendingRequest, Registry, removals};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::token::accounts::officers::validate_user_name;
+use crate::token::audit::WriteAuditLog;
 use crate::token::policy::Operation;
 use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;

@@ -4,6 +4,7 @@ use super::{Authority, Registry};
 use crate::audit::{AuditProcess, Event, PendingAuditEntry};
 use crate::store::{ReadRecords, WriteTransaction};
 use crate::token::accounts::enrolment::unix_time;
+use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::members::load_members;
 use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::{host, user_keys};

@@ -4,6 +4,7 @@ use super::request::{describe_source, load_requests, remove_request, save_reques
 use super::{GivenApproval, PendingRequest, Registry};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::ReadRecords;
+use crate::token::audit::WriteAuditLog;
 use crate::token::policy::Operation;
 use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;

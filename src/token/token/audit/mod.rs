@@ -37,23 +37,29 @@ pub use requests::{RecentRequests, RequestTrace};
 /// A signed checkpoint is written at every sequence number that is a multiple of this interval.
 const CHECKPOINT_INTERVAL: u64 = 256;
 
-impl WriteTransaction<'_> {
+/// Appends to the audit log in a transaction.
+pub trait WriteAuditLog {
     /// Appends an audit entry to this transaction, with `actor` as its actor.
-    pub(in crate::token) fn audit(
-        &mut self,
-        actor: Option<&Arc<Login>>,
-        entry: PendingAuditEntry,
-    ) -> Result<()> {
+    fn audit(&mut self, actor: Option<&Arc<Login>>, entry: PendingAuditEntry) -> Result<()>;
+
+    /// Appends an audit entry whose actor is already set.
+    fn append_audit_entry(&mut self, entry: PendingAuditEntry) -> Result<()>;
+
+    /// Appends a checkpoint, which signs all entries so far.
+    fn append_checkpoint(&mut self, actor: Option<&Arc<Login>>) -> Result<()>;
+}
+
+impl WriteAuditLog for WriteTransaction<'_> {
+    fn audit(&mut self, actor: Option<&Arc<Login>>, entry: PendingAuditEntry) -> Result<()> {
         self.append_audit_entry(entry.with_actor(actor.map(|login| login.audit_principal())))
     }
 
-    /// Appends an audit entry whose actor is already set.
-    pub fn append_audit_entry(&mut self, entry: PendingAuditEntry) -> Result<()> {
+    fn append_audit_entry(&mut self, entry: PendingAuditEntry) -> Result<()> {
         self.has_act |= !entry.is_incidental();
         if self.is_using_reserve() {
             return Ok(());
         }
-        self.append_without_checkpoint(entry)?;
+        append_without_checkpoint(self, entry)?;
         if (self.audit_tip().sequence + 1).is_multiple_of(CHECKPOINT_INTERVAL) {
             self.append_checkpoint(None)
         } else {
@@ -61,17 +67,16 @@ impl WriteTransaction<'_> {
         }
     }
 
-    fn append_without_checkpoint(&mut self, entry: PendingAuditEntry) -> Result<()> {
-        let line = entry.into_entry(self.audit_tip(), SystemTime::now()).to_json_line()?;
-        self.append_audit_line(line)
-    }
-
-    /// Appends a checkpoint, which signs all entries so far.
-    pub(in crate::token) fn append_checkpoint(&mut self, actor: Option<&Arc<Login>>) -> Result<()> {
+    fn append_checkpoint(&mut self, actor: Option<&Arc<Login>>) -> Result<()> {
         let seed = audit_key_seed(&self.token_record()?.1)?;
         let entry = PendingAuditEntry::checkpoint(&seed, &self.token_id().to_string(), &self.audit_tip())?;
-        self.append_without_checkpoint(entry.with_actor(actor.map(|login| login.audit_principal())))
+        append_without_checkpoint(self, entry.with_actor(actor.map(|login| login.audit_principal())))
     }
+}
+
+fn append_without_checkpoint(change: &mut WriteTransaction<'_>, entry: PendingAuditEntry) -> Result<()> {
+    let line = entry.into_entry(change.audit_tip(), SystemTime::now()).to_json_line()?;
+    change.append_audit_line(line)
 }
 
 impl PendingAuditEntry {

@@ -2,6 +2,7 @@
 
 use crate::audit::{AuditEntry, AuditTip, Event, PendingAuditEntry, hash_line};
 use crate::store::{Store, WriteTransaction};
+use crate::token::audit::WriteAuditLog;
 use crate::token::audit::entries::for_each_line;
 use crate::token::records::login::check_login_valid;
 use crate::token::transaction::WriteDurability;

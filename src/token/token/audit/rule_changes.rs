@@ -4,6 +4,7 @@
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, Store, WriteTransaction};
+use crate::token::audit::WriteAuditLog;
 use crate::token::records::user_keys;
 use crate::token::transaction::{WriteDurability, ignore_disk_full};
 use crate::token::{Login, Token};

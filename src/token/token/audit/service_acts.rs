@@ -1,6 +1,7 @@
 //! Audits the acts of an officer that change a host's service, and no record of the token.
 
 use crate::audit::{Event, PendingAuditEntry};
+use crate::token::audit::WriteAuditLog;
 use crate::token::policy::{Operation, may_manage};
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token};

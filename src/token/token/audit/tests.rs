@@ -5,6 +5,7 @@ use super::super::tests::{
 };
 use super::*;
 use crate::audit::{AuditEntry, AuditTip, hash_line};
+use crate::token::audit::WriteAuditLog;
 use std::os::unix::net::UnixDatagram;
 use strongroom_base::error::Error;
 use strongroom_base::format::hex;

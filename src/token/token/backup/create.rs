@@ -12,6 +12,7 @@ use crate::store::{
     ExportVerifier, ExportedRow, ReadRecords, Store, TokenIdentity, create_anonymous_file, create_directory,
     create_file, file_error, sync_parent_directory,
 };
+use crate::token::audit::WriteAuditLog;
 use crate::token::policy::{self, Operation};
 use crate::token::records::host;
 use crate::token::records::login::check_login_valid;

@@ -16,6 +16,7 @@ use super::two_person;
 use crate::audit::hash_line;
 use crate::store::{ExportedRow, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
 use crate::token::approvals::{Authority, is_registry_record};
+use crate::token::audit::WriteAuditLog;
 use crate::token::audit::history::find_distrusted_keys;
 use crate::token::objects::{closed, restrictions};
 use crate::token::policy::Operation;

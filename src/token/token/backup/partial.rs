@@ -17,6 +17,7 @@ use crate::store::{
 };
 use crate::token::accounts::second_factor::SecondFactors;
 use crate::token::approvals::is_registry_record;
+use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::clone;
 use crate::token::objects::sharing::{remove_user_objects, shared_object_term};
 use crate::token::objects::{closed, restrictions};

@@ -10,15 +10,15 @@ use super::compare::LogComparator;
 use super::contents::{self, BackupContents};
 use super::details::RestoreDetails;
 use super::notices::{self, RestoreNotices};
-use super::public_objects;
 use super::revocations::{
     DistrustedObjects, UsersLockedSinceBackup, list_locked_users, relock_users, take_logout_counters,
 };
-use super::two_person;
+use super::{public_objects, two_person};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
 use crate::token::accounts::second_factor::SecondFactors;
 use crate::token::approvals::REGISTRY_ID;
+use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::{clone, members};
 use crate::token::objects::{closed, restrictions};
 use crate::token::policy::Operation;

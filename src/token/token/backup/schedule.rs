@@ -4,9 +4,10 @@
 use super::origin::BackupOriginClassifier;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::file_error;
+use crate::token::audit::WriteAuditLog;
 use crate::token::policy::{self, Operation};
 use crate::token::records::login::check_login_valid;
-use crate::token::records::token::ReadTokenRecord;
+use crate::token::records::token::{ReadTokenRecord, WriteTokenRecord};
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token};
 use serde::{Deserialize, Serialize};

@@ -12,11 +12,11 @@ use crate::store::{
     BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, WriteTransaction,
 };
 use crate::token::approvals::is_registry_record;
+use crate::token::audit::WriteAuditLog;
 use crate::token::audit::history::find_rotated_keys;
 use crate::token::objects::restrictions;
 use crate::token::policy::Operation;
 use crate::token::record_import::{Decryptability, ImportSource, RecordImporter};
-
 use crate::token::records::login::check_login_valid;
 use crate::token::records::object::{record_owner, series_term};
 use crate::token::records::user::ReadUsers;

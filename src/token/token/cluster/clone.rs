@@ -6,6 +6,7 @@
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{Store, WriteTransaction};
 use crate::token::Token;
+use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::members::{add_first_member, remove_former_cluster_records, validate_member_name};
 use crate::token::objects::closed;
 use crate::token::records::{client, host};

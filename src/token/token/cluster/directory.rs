@@ -8,6 +8,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::Token;
 use crate::token::accounts::enrolment::unix_time;
+use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::members::load_members;
 use crate::token::objects::closed;
 use crate::token::records::directory::{self, DirectoryEntry, PublishedAddress};

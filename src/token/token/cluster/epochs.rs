@@ -10,6 +10,7 @@ use crate::store::{
     BodyKey, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
 };
 use crate::token::approvals::Authority;
+use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::directory::sign_after_removal;
 use crate::token::cluster::members::{Member, load_members};
 use crate::token::policy::Operation;

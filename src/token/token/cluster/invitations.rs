@@ -6,6 +6,7 @@
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::accounts::enrolment::unix_time;
+use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::members::{self, JoinRequest, load_members};
 use crate::token::policy::{Operation, may_manage};
 use crate::token::records::directory::{self, AnnouncedInvitation, DirectoryEntry};

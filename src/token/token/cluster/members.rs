@@ -11,6 +11,7 @@ use crate::store::{
     BodyKey, KeyRing, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
 };
 use crate::token::approvals::Authority;
+use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::invitations::{self, JOINED_WITH_ROW_NAME};
 use crate::token::objects::closed;
 use crate::token::policy::{Operation, may_manage};

@@ -15,11 +15,12 @@
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
 use crate::token::accounts::key_renewal::{ReencryptionCounts, reencrypt_object};
+use crate::token::audit::WriteAuditLog;
 use crate::token::objects::restrictions;
 use crate::token::records::earlier_keys::UnlinkedKeys;
 use crate::token::records::login::check_login_valid;
 use crate::token::records::resets::ResetKeyId;
-use crate::token::records::token::ReadTokenRecord;
+use crate::token::records::token::{ReadTokenRecord, WriteTokenRecord};
 use crate::token::records::user::{ReadUsers, User, unlinked_keys_term};
 use crate::token::records::user_keys::UserKeys;
 use crate::token::resets::reset_key::load_reset_key;

@@ -15,6 +15,7 @@ pub use related_objects::{RelatedObject, RelatedObjectOutcome};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction, real_path};
 use crate::token::approvals::Authority;
+use crate::token::audit::WriteAuditLog;
 use crate::token::audit::history::{find_distrusted_keys, find_rotated_keys};
 use crate::token::objects::rotation::undecrypted::find_first_version_id;
 use crate::token::objects::{closed, restrictions, trusted};

@@ -10,6 +10,7 @@
 //! CKA_STRONGROOM_RETIRED. Every build understands that rule, which matters because a cluster can mix builds.
 
 use crate::audit::{Event, PendingAuditEntry};
+use crate::token::audit::WriteAuditLog;
 use crate::token::objects::rotation::{
     Activation, record_succession, retire_object, rewrite_object, shared_users, utc_date,
 };

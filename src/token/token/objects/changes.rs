@@ -10,6 +10,7 @@ use super::sharing::{self, SharingChange};
 use super::{format_attribute_names, restrictions};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{BodyKey, ReadRecords, WriteTransaction};
+use crate::token::audit::WriteAuditLog;
 use crate::token::policy::{self, Operation, attacks};
 use crate::token::records::login::{check_login_valid, open_data_key};
 use crate::token::records::object::DecryptedObject;

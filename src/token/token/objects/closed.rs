@@ -21,6 +21,7 @@ use super::sharing;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, RecordHeader, WriteTransaction};
 use crate::token::approvals::{ApproverGroup, Authority, Registry, find_indispensable};
+use crate::token::audit::WriteAuditLog;
 use crate::token::policy::Operation;
 use crate::token::records::login::check_login_valid;
 use crate::token::records::marks::Mark;

@@ -24,6 +24,7 @@ mod versions;
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
+use crate::token::audit::WriteAuditLog;
 use crate::token::objects::sharing::SharingChange;
 use crate::token::policy::{self, Operation, attacks};
 use crate::token::records::login::check_login_valid;

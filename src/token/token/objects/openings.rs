@@ -18,6 +18,7 @@ pub use opening::{OpeningClient, OpeningTerms, take_closed_key_refusal};
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::token::approvals::PendingRequest;
+use crate::token::audit::WriteAuditLog;
 use crate::token::objects::closed;
 use crate::token::records::object::DecryptedObject;
 use crate::token::transaction::WriteDurability;

@@ -13,6 +13,7 @@ mod without_active;
 
 use crate::audit::{Event, PendingAuditEntry, format_audit_timestamp};
 use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
+use crate::token::audit::WriteAuditLog;
 use crate::token::objects::sharing::{self, SharingChange};
 use crate::token::objects::{closed, restrictions};
 use crate::token::policy::{self, Operation, attacks};

@@ -8,6 +8,7 @@
 
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
 use crate::store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, Store, WriteTransaction};
+use crate::token::audit::WriteAuditLog;
 use crate::token::objects::{closed, restrictions};
 use crate::token::policy::{self, Operation};
 use crate::token::records::login::check_login_valid;

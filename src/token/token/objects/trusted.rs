@@ -11,6 +11,7 @@
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::approvals::Authority;
+use crate::token::audit::WriteAuditLog;
 use crate::token::objects::changes::with_attribute_values;
 use crate::token::objects::session_copies::fingerprint_key;
 use crate::token::objects::sharing;

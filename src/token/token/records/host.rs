@@ -13,6 +13,7 @@ pub use strongroom_model::token::APPLIANCE_NAME as NAME;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, Store, WriteTransaction};
 use crate::token::Token;
+use crate::token::audit::WriteAuditLog;
 use crate::token::records::user_keys;
 use crate::token::transaction::{WriteDurability, ignore_disk_full};
 use strongroom_base::error::{Error, Result};

@@ -73,9 +73,19 @@ pub(in crate::token) fn decode_reset_policy(fields: &Object) -> Result<ResetPoli
     }
 }
 
-impl WriteTransaction<'_> {
+/// Changes the token's metadata record.
+pub(in crate::token) trait WriteTokenRecord {
     /// Sets a field of the token record, or removes the field if `value` is `None`.
-    pub(in crate::token) fn set_token_field(&mut self, field: u64, value: Option<Value>) -> Result<()> {
+    fn set_token_field(&mut self, field: u64, value: Option<Value>) -> Result<()>;
+
+    fn set_label(&mut self, label: &str) -> Result<()>;
+
+    /// Writes the next version of the token's metadata record.
+    fn put_token_record(&mut self, header: RecordHeader, fields: &Object) -> Result<()>;
+}
+
+impl WriteTokenRecord for WriteTransaction<'_> {
+    fn set_token_field(&mut self, field: u64, value: Option<Value>) -> Result<()> {
         let (header, mut fields) = self.token_record()?;
         match value {
             Some(value) => fields.set(field, value),
@@ -84,12 +94,11 @@ impl WriteTransaction<'_> {
         self.put_token_record(header, &fields)
     }
 
-    pub(in crate::token) fn set_label(&mut self, label: &str) -> Result<()> {
+    fn set_label(&mut self, label: &str) -> Result<()> {
         self.set_token_field(LABEL_FIELD, Some(Value::Bytes(label.as_bytes().to_vec())))
     }
 
-    /// Writes the next version of the token's metadata record.
-    pub(in crate::token) fn put_token_record(&mut self, header: RecordHeader, fields: &Object) -> Result<()> {
+    fn put_token_record(&mut self, header: RecordHeader, fields: &Object) -> Result<()> {
         let next = RecordHeader { version: header.version + 1, ..header };
         self.put(next, BodyKey::Seal, &fields.encode(), &[])
     }

@@ -9,13 +9,14 @@
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, RecordKind, WriteTransaction};
+use crate::token::audit::WriteAuditLog;
 use crate::token::policy::{self, Operation};
 use crate::token::records::login::check_login_valid;
 use crate::token::records::resets::ResetRequest;
 use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::{ReadUsers, User, build_no_such_user_error, reset_request_index_term};
 use crate::token::records::user_keys::{self, UserKeys};
-use crate::token::resets::shareholders;
+use crate::token::resets::shareholders::{self, list_shareholders};
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token};
 use std::sync::Arc;
@@ -58,7 +59,7 @@ pub(crate) fn distribute_shares(
     keys: &UserKeys,
     threshold: u32,
 ) -> Result<()> {
-    let officers = change.shareholders()?;
+    let officers = list_shareholders(change)?;
     if officers.len() < threshold as usize {
         return Err(Error::ActionProhibited.because(format_args!(
             "reset policy quorum: a user needs {threshold} officers who hold shares, and there are {}; an officer \

@@ -12,7 +12,7 @@ use crate::store::{ReadRecords, RecordKind, WriteTransaction};
 use crate::token::Login;
 use crate::token::records::earlier_keys::UnlinkedKeys;
 use crate::token::records::resets::{RESET_PUBLIC_KEY_FIELD, ResetKeyId};
-use crate::token::records::token::ReadTokenRecord;
+use crate::token::records::token::{ReadTokenRecord, WriteTokenRecord};
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::{self, UserKeys};
 use crate::token::resets::shareholders;

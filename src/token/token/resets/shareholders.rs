@@ -10,21 +10,13 @@
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, RecordKind, WriteTransaction};
 use crate::token::Login;
+use crate::token::audit::WriteAuditLog;
 use crate::token::records::resets::{ResetRequest, ShareholderStatus};
 use crate::token::records::user::{ReadUsers, User, reset_request_index_term};
 use crate::token::resets::approvals::build_prohibited_error;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
-
-impl WriteTransaction<'_> {
-    /// Returns the officers who hold Shamir shares for password resets, as of this transaction.
-    pub(in crate::token) fn shareholders(&mut self) -> Result<Vec<User>> {
-        let mut officers = self.officers()?;
-        officers.retain(|officer| officer.shareholder_status == ShareholderStatus::Shareholder);
-        Ok(officers)
-    }
-}
 
 /// Cancels an officer's requests and approvals, before the officer is deleted or has their password reset. Fails with
 /// `ActionProhibited` if too few shareholders would remain.
@@ -33,7 +25,7 @@ pub(crate) fn withdraw_officer(
     officer: &User,
     threshold: u32,
 ) -> Result<()> {
-    let shareholders = change.shareholders()?;
+    let shareholders = list_shareholders(change)?;
     if officer.shareholder_status == ShareholderStatus::Shareholder
         && shareholders.len() == threshold as usize
     {
@@ -67,7 +59,7 @@ pub(crate) fn status_after_password_change(
     change: &mut WriteTransaction<'_>,
     threshold: u32,
 ) -> Result<ShareholderStatus> {
-    let enough = change.shareholders()?.len() >= threshold as usize;
+    let enough = list_shareholders(change)?.len() >= threshold as usize;
     Ok(if enough { ShareholderStatus::AwaitingApproval } else { ShareholderStatus::Shareholder })
 }
 
@@ -107,7 +99,7 @@ pub(crate) fn approve_new_shareholder(
     threshold: u32,
 ) -> Result<()> {
     let name = officer.name.clone();
-    let shareholders: Vec<Id> = change.shareholders()?.iter().map(|holder| holder.header.id).collect();
+    let shareholders: Vec<Id> = list_shareholders(change)?.iter().map(|holder| holder.header.id).collect();
     let request = officer.request.as_mut().filter(|request| !request.is_expired());
     let request = request.ok_or_else(|| {
         build_prohibited_error(&name, "nobody has requested that this officer become a shareholder")
@@ -129,4 +121,11 @@ pub(crate) fn approve_new_shareholder(
         )?;
     }
     Ok(())
+}
+
+/// Returns the officers who hold Shamir shares for password resets, as of this transaction.
+pub(in crate::token) fn list_shareholders(change: &mut WriteTransaction<'_>) -> Result<Vec<User>> {
+    let mut officers = change.officers()?;
+    officers.retain(|officer| officer.shareholder_status == ShareholderStatus::Shareholder);
+    Ok(officers)
 }

@@ -2,6 +2,7 @@
 
 use super::reset::login;
 use super::*;
+use crate::token::audit::WriteAuditLog;
 use crate::token::policy::Operation;
 use crate::token::{RecentRequests, Refusal, RequestTrace, Requirement};
 use strongroom_model::Id;

@@ -6,6 +6,7 @@
 
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, RecordKind, Store};
+use crate::token::audit::WriteAuditLog;
 use crate::token::objects::restrictions::active_version;
 use crate::token::objects::rotation::retire_object;
 use crate::token::objects::rotation::undecrypted::{PrivateKeyRecord, is_retired, owner_of, version_headers};
@@ -18,9 +19,8 @@ use cryptoki_sys::*;
 use std::collections::BTreeSet;
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
-use strongroom_model::Id;
 use strongroom_model::object::{Object, Value, certificate, version};
-use strongroom_model::x509;
+use strongroom_model::{Id, x509};
 
 /// The result of copying a public key or a certificate to a clone (an independent copy of this token).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,6 +4,7 @@ use super::build_audit_entry;
 use super::opening::{EndReason, Opening};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::token::approvals::remove_request;
+use crate::token::audit::WriteAuditLog;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Login, Token};
 use std::sync::Arc;

@@ -9,6 +9,7 @@ use super::{
 };
 use crate::audit::{Event, PendingAuditEntry};
 use crate::store::{ReadRecords, RecordKind};
+use crate::token::audit::WriteAuditLog;
 use crate::token::policy::{self, Operation, attacks};
 use crate::token::records::object::DecryptedObject;
 use crate::token::transaction::WriteDurability;
