@@ -309,7 +309,7 @@ pub fn run(build: BuildInfo) -> ExitCode {
     #[cfg(unix)]
     strongroom_replication::register();
     #[cfg(unix)]
-    strongroom_token::store::assume_descriptors_stay_open();
+    strongroom_store::assume_descriptors_stay_open();
     output::install_collecting_logger();
     #[cfg(unix)]
     completion::complete_if_requested();

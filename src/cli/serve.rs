@@ -20,16 +20,10 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
 use strongroom_managed::daemon::{Daemon, FailureCallback, host_connection_hook};
 use strongroom_model::config::{Config, parse_listen_address};
-use strongroom_server::Server;
-use strongroom_server::account;
-use strongroom_server::isolation;
-use strongroom_server::listeners;
-use strongroom_server::network;
-use strongroom_server::socket;
-use strongroom_server::undumpable;
+use strongroom_server::{Server, account, isolation, listeners, network, socket, undumpable};
+use strongroom_store::sync_time::{read_lease_start, revoke_lease};
 use strongroom_token::cluster::majority::{QuorumReachability, quorum_reachability};
 use strongroom_token::cluster::sync::cluster_sync;
-use strongroom_token::store::sync_time::{read_lease_start, revoke_lease};
 use tokio::sync::mpsc;
 
 /// How long a starting service waits for an agent that is already connected to renew the lease.

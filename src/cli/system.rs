@@ -1,7 +1,7 @@
 //! Linux implementations of platform-specific operations. `windows/system.rs` has the same interface.
 
 pub(crate) use std::os::unix::fs::FileExt;
-pub(crate) use strongroom_token::store::real_path;
+pub(crate) use strongroom_store::real_path;
 
 use rustix::fs::{AtFlags, CWD, OFlags, linkat};
 use std::fs::{File, Metadata, OpenOptions, Permissions};

@@ -9,8 +9,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use strongroom_model::config::{ClusterConfig, SlotConfig};
 use strongroom_replication::{AgentHooks, ReplicationMetrics, run_with_lock};
+use strongroom_store::sync_lock::AgentLock;
 use strongroom_token::Token;
-use strongroom_token::store::sync_lock::AgentLock;
 use tokio::sync::watch;
 
 /// The delay before replication starts again after a local error, such as a full disk.

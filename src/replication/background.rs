@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
 use strongroom_model::config::SlotConfig;
+use strongroom_store::sync_lock::{self, SyncLock};
 use strongroom_token::Token;
-use strongroom_token::store::sync_lock::{self, SyncLock};
 use tokio::sync::Notify;
 
 /// How often the thread checks whether another process replicates this token. It also waits this long before it first

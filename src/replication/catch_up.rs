@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_token::store::{ReadRecords, RecordKind, ReplicationPosition};
+use strongroom_store::{ReadRecords, RecordKind, ReplicationPosition};
 
 impl Replica<'_> {
     /// Reads and applies the changes in etcd since the last revision that this host has applied. `progress` receives

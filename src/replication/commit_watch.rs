@@ -9,7 +9,7 @@ use std::io::{ErrorKind, Result};
 use std::path::Path;
 use std::time::Duration;
 use strongroom_base::descriptors::DescriptorRegistration;
-use strongroom_token::store::sync_lock;
+use strongroom_store::sync_lock;
 use tokio::net::unix::pipe::Receiver;
 
 /// How often the queue of unsent changes is polled if inotify is unavailable.

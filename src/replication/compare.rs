@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
+use strongroom_store::merge::{MergeOutcome, resolve_conflict};
+use strongroom_store::sync_lock::{self, SyncLock};
+use strongroom_store::{ReadRecords, RecordKind, RecordRow};
 use strongroom_token::Token;
-use strongroom_token::store::merge::{MergeOutcome, resolve_conflict};
-use strongroom_token::store::sync_lock::{self, SyncLock};
-use strongroom_token::store::{ReadRecords, RecordKind, RecordRow};
 use tokio::time::sleep;
 
 /// How long a difference must persist before it is reported, because records may still be in transit.

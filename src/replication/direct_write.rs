@@ -4,22 +4,21 @@
 //! the unsent changes. The connection is kept for the process's next change, because opening one takes ten times as
 //! long as using it.
 
-use super::background;
 use super::canary::DescriptorCanary;
 use super::error::ReplicationError;
 use super::etcd_client::{EtcdClient, EtcdError};
 use super::name_lookup::LookupMode;
 use super::replica::Replica;
-use super::{build_runtime, recognition};
+use super::{background, build_runtime, recognition};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::stack::with_enough_stack;
 use strongroom_model::config::ClusterConfig;
+use strongroom_store::sync_lock::{self, SyncLock};
+use strongroom_store::{RecordHeader, ReplicationOutcome, ReplicationWait, Store};
 use strongroom_token::Token;
 use strongroom_token::cluster::majority::{self, PendingWrite, QuorumReachability, build_no_quorum_error};
-use strongroom_token::store::sync_lock::{self, SyncLock};
-use strongroom_token::store::{RecordHeader, ReplicationOutcome, ReplicationWait, Store};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout, timeout_at};
 

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
+use strongroom_store::sync_lock::MemberSyncState;
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind};
 use strongroom_token::records::directory::{DirectoryEntry, is_directory_record};
-use strongroom_token::store::sync_lock::MemberSyncState;
-use strongroom_token::store::{ReadRecords, RecordHeader, RecordKind};
 use strongroom_token::{Member, Token};
 use tokio::time::{sleep, timeout};
 

@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
+use strongroom_store::{OutboxMark, ReencryptCursor};
 use strongroom_token::audit::{Event, PendingAuditEntry};
 use strongroom_token::cluster::epochs;
-use strongroom_token::store::{OutboxMark, ReencryptCursor};
 use strongroom_token::{Access, Token, WriteAuditLog};
 
 /// The number of records that are re-encrypted in one transaction.

@@ -22,7 +22,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_token::store::create_directory;
+use strongroom_store::create_directory;
 use tokio::net::{UnixListener, UnixStream};
 
 /// etcd's client URL, relative to its working directory.

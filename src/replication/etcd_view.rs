@@ -7,7 +7,7 @@ use super::wire::ValueRejection;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_token::store::{RecordHeader, RecordKind, ReplicationPosition, Store};
+use strongroom_store::{RecordHeader, RecordKind, ReplicationPosition, Store};
 
 pub(crate) struct EtcdView {
     /// The etcd revision up to which this host has read all changes. The copy saved in the token file may lag behind.

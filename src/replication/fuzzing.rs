@@ -11,7 +11,7 @@ use crate::membership::Membership;
 use crate::replica::Replica;
 use crate::wire;
 use strongroom_base::error::{Error, Result};
-use strongroom_token::store::{BodyKey, ReadRecords, RecordHeader, RecordKind, RecordRow};
+use strongroom_store::{BodyKey, ReadRecords, RecordHeader, RecordKind, RecordRow};
 use strongroom_token::{JoinRequest, Token};
 
 const PREFIX: &str = "fuzz/";

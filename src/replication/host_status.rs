@@ -10,9 +10,9 @@ use std::time::SystemTime;
 use strongroom_base::error::Result;
 use strongroom_base::format::hex;
 use strongroom_model::Id;
+use strongroom_store::Store;
 use strongroom_token::Token;
 use strongroom_token::audit::{self, format_audit_timestamp};
-use strongroom_token::store::Store;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
-use strongroom_token::store::{ReadRecords, RecordKind, ReplicationPosition};
+use strongroom_store::{ReadRecords, RecordKind, ReplicationPosition};
 use strongroom_token::{Access, JoinApproval, JoinRequest, Token};
 use tokio::time::sleep;
 

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_token::store::{ReadRecords, Store};
+use strongroom_store::{ReadRecords, Store};
 
 /// A member is behind if it takes this long to receive or send a change. Statuses add up to two seconds of their own.
 pub(crate) const LAG_TOLERANCE: Duration = Duration::from_secs(10);

@@ -7,9 +7,9 @@ use super::receive::queue_record_for_resend;
 use super::replica::Replica;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, sync_lock};
 use strongroom_token::Token;
 use strongroom_token::records::host::HostIdentity;
-use strongroom_token::store::{ReadRecords, RecordHeader, RecordKind, sync_lock};
 
 /// Takes the place of the configured prefix in the key to which a value is bound.
 const KEY_PREFIX: &str = "peer/";

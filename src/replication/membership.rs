@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, RecordRow, Store, WriteTransaction};
 use strongroom_token::Token;
 use strongroom_token::cluster::members;
 use strongroom_token::records::host;
-use strongroom_token::store::{ReadRecords, RecordRow, Store, WriteTransaction};
 
 pub(crate) struct Membership<'a> {
     pub token: &'a Token,

@@ -11,8 +11,8 @@ use super::lag::{LAG_TOLERANCE, MAX_MEASURED_LAG, RevisionHistory};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use strongroom_model::Id;
+use strongroom_store::sync_lock::{MemberSyncState, MemberSyncStatus};
 use strongroom_token::cluster::clock::boot_time_by_clock;
-use strongroom_token::store::sync_lock::{MemberSyncState, MemberSyncStatus};
 
 /// A member counts as unresponsive if it publishes no status for this long. It normally publishes at least every
 /// `STATUS_INTERVAL` (`run.rs`).

@@ -15,11 +15,11 @@ use super::replica::Replica;
 use super::wire::{self, ValueRejection};
 use strongroom_base::error::{Result, printable};
 use strongroom_model::Id;
+use strongroom_store::merge::{MergeOutcome, resolve_conflict, resolve_conflict_with_unreplicated};
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
 use strongroom_token::WriteAuditLog;
 use strongroom_token::audit::{Event, PendingAuditEntry};
 use strongroom_token::cluster::{epochs, members, reconciliation};
-use strongroom_token::store::merge::{MergeOutcome, resolve_conflict, resolve_conflict_with_unreplicated};
-use strongroom_token::store::{ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
 
 /// A value from etcd: the record in it, or the reason why it was rejected.
 struct IncomingRecord {

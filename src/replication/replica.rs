@@ -6,8 +6,8 @@ use super::etcd_view::EtcdView;
 use super::membership::Membership;
 use super::report::ReplicationReport;
 use strongroom_base::error::Result;
+use strongroom_store::{ReadRecords, ReplicationPosition};
 use strongroom_token::Token;
-use strongroom_token::store::{ReadRecords, ReplicationPosition};
 
 /// The name under which the token file stores the flag "an etcd value was skipped". A later process that finds the flag
 /// set reads all values again.

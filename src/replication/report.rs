@@ -4,7 +4,7 @@ use super::lag::SendLag;
 use super::peer_monitor::PeerMonitor;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::printable;
-use strongroom_token::store::sync_lock::ReplicationStatus;
+use strongroom_store::sync_lock::ReplicationStatus;
 
 /// The maximum number of rejected etcd values that are logged per minute. The limit is needed because etcd could
 /// contain a large number of invalid values.
@@ -158,7 +158,7 @@ impl ReplicationReport {
 /// describe the etcd that is connected now.
 pub(crate) fn full_resync_reason(
     requested: bool,
-    position: strongroom_token::store::ReplicationPosition,
+    position: strongroom_store::ReplicationPosition,
     cluster_id: u64,
     revision: i64,
 ) -> Option<&'static str> {
@@ -185,7 +185,7 @@ pub(crate) fn unix_time_now() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use strongroom_token::store::ReplicationPosition;
+    use strongroom_store::ReplicationPosition;
 
     #[test]
     fn full_resync_reason_is_detected() {

@@ -5,7 +5,7 @@ use super::etcd_client::{self, EtcdClient, EtcdError};
 use super::etcd_messages::KeyValue;
 use strongroom_base::error::Result;
 use strongroom_crypto::Hash;
-use strongroom_token::store::{ReadRecords, Store, WriteTransaction};
+use strongroom_store::{ReadRecords, Store, WriteTransaction};
 
 /// The name under which the token file stores a fingerprint of the newest value seen in etcd. The stored bytes are the
 /// revision (u64), the first 8 bytes of the value's SHA-256, and the etcd key.

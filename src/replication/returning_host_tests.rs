@@ -6,7 +6,7 @@ use super::test_cluster::{TestCluster, access_for_login};
 use strongroom_model::Id;
 use strongroom_model::config::{ResetPolicy, SlotConfig};
 use strongroom_model::token::Role;
-use strongroom_token::store::ReadRecords;
+use strongroom_store::ReadRecords;
 use strongroom_token::{PendingJoin, Token};
 
 fn open_replica(token: &Token) -> Replica<'_> {

@@ -19,12 +19,12 @@ use std::pin::Pin;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::ClusterConfig;
-use strongroom_token::Token;
-use strongroom_token::store::OutboxMark;
-use strongroom_token::store::sync_lock::{self, AgentLock, DISK_FULL_ERROR, SyncLock};
-use strongroom_token::store::sync_time::{
+use strongroom_store::OutboxMark;
+use strongroom_store::sync_lock::{self, AgentLock, DISK_FULL_ERROR, SyncLock};
+use strongroom_store::sync_time::{
     boot_clock, read_request_time, revoke_lease, was_revoked_since, write_sync_time,
 };
+use strongroom_token::Token;
 use tokio::time::{MissedTickBehavior, sleep};
 
 /// How often this host checks that etcd has a quorum.

@@ -14,8 +14,8 @@ use super::{etcd_messages, recognition, report, versions, wire};
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::error::Result;
 use strongroom_model::config::ClusterConfig;
+use strongroom_store::sync_lock::{MemberSyncState, MemberSyncStatus, ReplicationStatus};
 use strongroom_token::cluster::freshness::{Freshness, StaleReason, SyncVerdict};
-use strongroom_token::store::sync_lock::{MemberSyncState, MemberSyncStatus, ReplicationStatus};
 use strongroom_token::{Member, Token};
 
 /// The longest pause between two checkpoints of a host that has changes in transit.

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use strongroom_base::error::Error;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::token::Role;
+use strongroom_store::{ReadRecords, RecordKind};
 use strongroom_token::audit::{Event, PendingAuditEntry};
-use strongroom_token::store::{ReadRecords, RecordKind};
 use strongroom_token::{Login, Token};
 
 const QUORUM_RESET_POLICY: ResetPolicy = ResetPolicy::Quorum { threshold: 2 };

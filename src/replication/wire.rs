@@ -21,8 +21,8 @@ use strongroom_base::released_words::Cause;
 use strongroom_crypto::Secret;
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey, Signed, verify_all};
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, RecordKind, RecordRow, Store};
 use strongroom_token::cluster::members::is_replicable;
-use strongroom_token::store::{ReadRecords, RecordKind, RecordRow, Store};
 
 const ENCRYPTION_LABEL: &str = "strongroom cluster";
 /// The domain separation prefixes for the signatures on etcd values. The second is for values that include the number
@@ -123,7 +123,7 @@ impl EtcdKeys {
         self.key_for_header(&whole.record.header)
     }
 
-    pub(crate) fn key_for_header(&self, header: &strongroom_token::store::RecordHeader) -> Vec<u8> {
+    pub(crate) fn key_for_header(&self, header: &strongroom_store::RecordHeader) -> Vec<u8> {
         self.key_for(
             if header.is_tombstone_of(RecordKind::Member) { RecordKind::Member } else { header.kind },
             header.id,
@@ -375,7 +375,7 @@ pub(crate) fn unpack_record_with_batch_result(
 mod tests {
     use super::*;
     use strongroom_model::config::SlotConfig;
-    use strongroom_token::store::{BodyKey, RecordHeader};
+    use strongroom_store::{BodyKey, RecordHeader};
 
     fn generate_signer(id: u8) -> (MemberSigner, [u8; 32]) {
         let key = PrivateKey::new(&PrivateKey::generate().unwrap()).unwrap();
@@ -500,7 +500,7 @@ mod tests {
         in_anothers_name[..16].copy_from_slice(&member.id.0);
         assert_eq!(take(&in_anothers_name), Err(ValueRejection::Invalid("the signature is invalid")));
         // Re-encrypt all records, and then discard the old cluster key (epoch 1).
-        let mut mark = strongroom_token::store::ReencryptCursor::default();
+        let mut mark = strongroom_store::ReencryptCursor::default();
         while let Some(next) = store.write(|change| change.reencrypt_batch(mark, 9)).unwrap() {
             mark = next;
         }

@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 use strongroom_client::transport::stream::Stream;
+use strongroom_store::sync_time::boot_clock;
 use strongroom_token::audit::AuditProcess;
-use strongroom_token::store::sync_time::boot_clock;
 
 pub const CONTROL_REQUEST_BYTE: u8 = 0xfd;
 

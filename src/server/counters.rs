@@ -10,9 +10,10 @@ use cryptoki_sys::{CK_RV, CKR_BUFFER_TOO_SMALL, CKR_OK};
 use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use strongroom_token::store::sync_time::boot_clock;
+use strongroom_store::sync_time::boot_clock;
 
 /// The maximum number of programs per account that get their own usage counters. Further programs share one counter, so
 /// that a client cannot exhaust memory by connecting under thousands of program names.

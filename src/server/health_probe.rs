@@ -4,7 +4,7 @@ use crate::Server;
 use std::io;
 use std::time::Duration;
 use strongroom_protocol::notice::Availability;
-use strongroom_token::store::sync_time::boot_clock;
+use strongroom_store::sync_time::boot_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 

@@ -6,12 +6,13 @@
 use crate::drain::DrainSwitch;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use strongroom_protocol::notice::{Availability, HostNotice};
+use strongroom_store::sync_time::boot_clock;
 use strongroom_token::Token;
 use strongroom_token::cluster::freshness::{Freshness, STALE_AFTER};
-use strongroom_token::store::sync_time::boot_clock;
 
 /// How long the state is cached at most while the host is fresh.
 const FRESH_RECHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use strongroom_base::problem::Problem;
 use strongroom_protocol::notice::Availability;
+use strongroom_store::sync_time::boot_clock;
 use strongroom_token::ClientCache;
-use strongroom_token::store::sync_time::boot_clock;
 
 /// The label value for accounts and programs that are aggregated rather than counted individually.
 const AGGREGATED_LABEL_VALUE: &str = "other";

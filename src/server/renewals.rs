@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::without_error_logging;
 use strongroom_base::lock::locked;
 use strongroom_model::Id;
+use strongroom_store::with_short_busy_timeout;
 use strongroom_token::Token;
 use strongroom_token::audit::AuditProcess;
-use strongroom_token::store::with_short_busy_timeout;
 
 /// The clients of one token whose renewal is due.
 #[derive(Default)]

@@ -25,7 +25,7 @@ pub fn spawn_deleted_wal_watcher(tokens: &'static [Token]) {
     let watch = move || {
         loop {
             std::thread::sleep(POLL_INTERVAL);
-            if strongroom_token::store::is_sole_user_of_unlinked_wal() {
+            if strongroom_store::is_sole_user_of_unlinked_wal() {
                 let stores =
                     tokens.iter().filter(|token| token.file_exists()).filter_map(|token| token.store().ok());
                 stores.for_each(|store| store.release_unlinked_wal());

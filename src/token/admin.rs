@@ -4,7 +4,6 @@
 mod calls;
 
 use crate::session::{Library, OperationOutput};
-use crate::store::create_file;
 use crate::token::cluster::freshness::SyncVerdict;
 use crate::token::{Access, Login, Token, UserInfo};
 use cryptoki_sys::CKU_CONTEXT_SPECIFIC;
@@ -18,8 +17,8 @@ use strongroom_crypto::guarded::heap;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::Template;
-use strongroom_model::token::{Handle, Role};
-use strongroom_model::token::{HostsInfo, SlotSettings, User};
+use strongroom_model::token::{Handle, HostsInfo, Role, SlotSettings, User};
+use strongroom_store::create_file;
 
 pub struct LocalSession {
     library: &'static Library,

@@ -12,7 +12,6 @@
 pub mod admin;
 pub mod audit;
 pub mod session;
-pub mod store;
 mod token;
 
 pub use token::*;

@@ -8,9 +8,9 @@ use serde_json::{Value as Json, json};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::Value;
+use strongroom_store::sync_lock::MemberSyncState;
 use strongroom_token::Token;
 use strongroom_token::cluster::freshness::SyncVerdict;
-use strongroom_token::store::sync_lock::MemberSyncState;
 
 /// The maximum number of hosts listed in a response.
 const MAX_LISTED_HOSTS: usize = 10;

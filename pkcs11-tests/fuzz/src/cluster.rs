@@ -20,7 +20,7 @@ use strongroom_protocol::directory::{
 use strongroom_protocol::enrolment::join_line::{InvitationId, JoinLine};
 use strongroom_protocol::notice::{Availability, HostNotice};
 use strongroom_protocol::trust::TrustedHosts;
-use strongroom_token::store::ReadRecords;
+use strongroom_store::ReadRecords;
 use strongroom_token::{Access, JoinRequest, PendingJoin, Token};
 
 /// A directory response, whose lists the target also signs with the stolen key of one host.

@@ -4,12 +4,13 @@ use crate::support::{A, B, TestCluster};
 use pkcs11_tests::cli::{assert_contains, combined_output};
 use pkcs11_tests::network::Host;
 use pkcs11_tests::wait::wait_until;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
 use strongroom_model::config::Config;
 use strongroom_replication::{AgentHooks, ReplicationMetrics};
+use strongroom_store::sync_time::boot_clock;
 use strongroom_token::Token;
-use strongroom_token::store::sync_time::boot_clock;
 
 const DOUBT: &str = "another host has a newer member list";
 

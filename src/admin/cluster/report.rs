@@ -10,8 +10,8 @@ use strongroom_protocol::admin::wording::format_timestamp;
 use strongroom_replication::HostStatus;
 use strongroom_replication::status::{ClusterOverview, MemberOverview};
 use strongroom_replication::versions::FEATURE_LEVEL;
+use strongroom_store::sync_lock::{MemberSyncState, ReplicationStatus};
 use strongroom_token::cluster::freshness::{StaleReason, SyncVerdict};
-use strongroom_token::store::sync_lock::{MemberSyncState, ReplicationStatus};
 
 /// How many seconds a cluster member must stay behind before `cluster status --check` raises an alert.
 const BEHIND_ALERT_SECONDS: u64 = 60;
@@ -495,8 +495,8 @@ fn seconds_now() -> u64 {
 mod tests {
     use super::*;
     use strongroom_model::Id;
+    use strongroom_store::sync_lock::MemberSyncStatus;
     use strongroom_token::Member;
-    use strongroom_token::store::sync_lock::MemberSyncStatus;
 
     #[test]
     fn state_change_resets_duration() {

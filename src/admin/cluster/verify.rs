@@ -7,7 +7,7 @@ use serde_json::json;
 use strongroom_protocol::admin::requests::cluster::VerifyCluster;
 use strongroom_replication::compare::{ComparisonFinding, RecordDifference, compare_with_etcd};
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
-use strongroom_token::store::sync_lock::MemberSyncState;
+use strongroom_store::sync_lock::MemberSyncState;
 
 #[derive(Serialize)]
 struct FindingRow {

@@ -4,7 +4,7 @@
 use crate::Host;
 use crate::connections::{fetch_connected_clients, parse_client_list};
 use strongroom_model::token::Role;
-use strongroom_token::store::other_processes_using;
+use strongroom_store::other_processes_using;
 
 /// The process name of the service, which is the same executable as the command.
 const SERVICE_PROCESS_NAME: &str = "strongroom";

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use strongroom_replication::{HostStatus, ReplicationMetrics};
 use strongroom_server::metrics_endpoint as metrics;
 use strongroom_server::readiness::Readiness;
+use strongroom_store::sync_lock::{self, MemberSyncState};
 use strongroom_token::Token;
-use strongroom_token::store::sync_lock::{self, MemberSyncState};
 
 /// The most recent metrics from the replication loop, shared with the metrics endpoint.
 #[derive(Clone, Default)]

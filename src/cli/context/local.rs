@@ -18,8 +18,8 @@ use strongroom_model::token::{Role, User};
 use strongroom_protocol::admin::envelope::Sink;
 use strongroom_protocol::admin::report::Report;
 use strongroom_protocol::admin::requests::{self, RequestKind};
+use strongroom_store::real_path;
 use strongroom_token::session::Library;
-use strongroom_token::store::real_path;
 use strongroom_token::{Access, Login, Token};
 
 #[derive(Default)]

@@ -13,9 +13,9 @@ use strongroom_managed::control::ControlClient;
 use strongroom_managed::etcd::{check_program, find_program};
 use strongroom_protocol::admin::outdated::OUTDATED_MEMBER_ADVICE;
 use strongroom_replication::versions;
+use strongroom_store::sync_lock;
 use strongroom_token::Token;
 use strongroom_token::cluster::freshness::SyncVerdict;
-use strongroom_token::store::sync_lock;
 
 /// Checks this host's connection to its cluster, its certificates for etcd and its clock, and reports members that run
 /// outdated versions.

@@ -12,8 +12,8 @@ use std::path::Path;
 use std::time::SystemTime;
 use strongroom_base::error::Error;
 use strongroom_model::config::{PassphraseSource, SealConfig, SlotConfig};
+use strongroom_store::{explain_kubernetes_mode, forbidden_mode_bits, free_disk_space};
 use strongroom_token::policy::defaults::skipped_defaults;
-use strongroom_token::store::{explain_kubernetes_mode, forbidden_mode_bits, free_disk_space};
 use strongroom_token::{SealState, Token};
 
 pub(crate) fn check_module_installed() -> Finding {

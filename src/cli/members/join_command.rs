@@ -22,7 +22,7 @@ use strongroom_managed::join::{JoinError, Joiner};
 use strongroom_managed::report::EtcdState;
 use strongroom_model::config::Address;
 use strongroom_protocol::enrolment::join_line::JoinLine;
-use strongroom_token::store::create_directory;
+use strongroom_store::create_directory;
 use strongroom_token::{PendingJoin, Token};
 
 const SALT_LENGTH: usize = 32;

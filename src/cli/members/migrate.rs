@@ -17,7 +17,7 @@ use strongroom_managed::peer;
 use strongroom_model::config::ClusterConfig;
 use strongroom_replication::ReplicationError;
 use strongroom_replication::compare::{ResyncError, resync};
-use strongroom_token::store::sync_lock;
+use strongroom_store::sync_lock;
 use strongroom_token::{Member, Token};
 
 /// Move this host from an etcd of your own to the managed etcd. Needs no login.

@@ -13,7 +13,7 @@ use strongroom_base::problem::Problem;
 use strongroom_model::Id;
 use strongroom_model::config::ManagedEtcd;
 use strongroom_replication::etcd_client::{EtcdClient, EtcdMember, StatusResponse};
-use strongroom_token::store::sync_lock;
+use strongroom_store::sync_lock;
 
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(100);
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(5);

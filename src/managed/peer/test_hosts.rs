@@ -16,7 +16,7 @@ use strongroom_model::config::{Address, SlotConfig};
 use strongroom_model::token::Role;
 use strongroom_server::host_connections::{HostConnection, HostProtocol, load_certified_host_key};
 use strongroom_server::pending_connections::{PendingConnections, ReadLimitedStream};
-use strongroom_token::store::ReadRecords;
+use strongroom_store::ReadRecords;
 use strongroom_token::{Access, PendingJoin, Token};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UnixStream};

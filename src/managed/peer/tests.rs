@@ -10,7 +10,7 @@ use crate::layout::connect_socket;
 use crate::report::Generation;
 use strongroom_protocol::trust::TrustedHosts;
 use strongroom_replication::member_records;
-use strongroom_token::store::ReadRecords;
+use strongroom_store::ReadRecords;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 async fn start_hosts<const N: usize>() -> [Host; N] {

@@ -57,7 +57,7 @@ pub(super) fn look_up_key<T>(
     let login = session.slot.login.read();
     let token = &session.slot.token;
     origin.generation = token.key_cache_generation();
-    crate::store::with_one_descriptor_check(|| {
+    strongroom_store::with_one_descriptor_check(|| {
         then(&token.key_for_use(session.access(&login), origin.key, &describe_key_use(origin, params))?)
     })
 }

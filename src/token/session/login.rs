@@ -3,7 +3,6 @@
 use super::library::Library;
 use super::slot::Slot;
 use super::state::Session;
-use crate::store;
 use crate::token::{Access, Login, NewSecondFactor, Token};
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -31,7 +30,7 @@ fn warn_if_user_name_omitted(token: &Token, role: Role, pin: &[u8]) {
             "login failed: the PIN has no user name, so it was checked as {default}'s password, and was wrong; to \
              log in as another user, use the PIN format NAME:PASSWORD"
         );
-        store::report_setup_error(Error::PinIncorrect, hint);
+        strongroom_store::report_setup_error(Error::PinIncorrect, hint);
     }
 }
 

@@ -3,12 +3,12 @@
 //!
 //! No lock is taken, not even Rust's lock on standard error, because a forked child could inherit it locked.
 
-use crate::store::create_file;
 use std::fs::{File, Metadata, OpenOptions};
 use std::io::{Result, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use strongroom_base::path::parent_directory;
+use strongroom_store::create_file;
 
 pub(crate) enum LogSink {
     StandardError,

@@ -5,7 +5,6 @@
 //! never carries them out. None reveals a key, and each is audited and counted.
 
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
-use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::accounts::locks;
 use crate::token::approvals::Registry;
 use crate::token::audit::WriteAuditLog;
@@ -18,6 +17,7 @@ use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
 fn load_closed_key(records: &impl ReadRecords, id: Id) -> Result<RecordHeader> {
     let key = records.full_record(id)?.filter(|row| closed::is_closed(records, row));

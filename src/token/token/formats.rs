@@ -5,11 +5,11 @@
 //! file format 5, and writes backups and join responses of format 2. The marker has the form of a logout counter, so it
 //! is replicated and backed up, counts as no object, and survives every restore.
 
-use crate::store::{FORMAT_MARKER_ID, ReadRecords, RecordKind, RecordRow, WriteTransaction};
 use crate::token::approvals::REGISTRY_ID;
 use crate::token::cluster::feature_levels::{self, TWO_PERSON_CONTROL_LEVEL};
 use crate::token::records::client;
 use strongroom_base::error::{Error, Result};
+use strongroom_store::{FORMAT_MARKER_ID, ReadRecords, RecordKind, RecordRow, WriteTransaction};
 
 /// Returns whether the token has the marker.
 pub(in crate::token) fn are_raised(records: &impl ReadRecords) -> Result<bool> {

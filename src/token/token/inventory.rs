@@ -7,7 +7,6 @@
 
 mod series;
 
-use crate::store::{BodyKey, IndexEntry, ObjectOutline, ReadRecords, RecordKind, Store, skip_if_tampered};
 use crate::token::Token;
 use crate::token::approvals::is_registry_record;
 use crate::token::objects::restrictions::is_restrictions_record;
@@ -18,6 +17,9 @@ use std::collections::{BTreeSet, HashMap};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value, search};
+use strongroom_store::{
+    BodyKey, IndexEntry, ObjectOutline, ReadRecords, RecordKind, Store, skip_if_tampered,
+};
 
 /// The maximum number of records that one step of the feed examines.
 const RECORDS_PER_STEP: usize = 256;

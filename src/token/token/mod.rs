@@ -25,20 +25,26 @@ mod tests;
 mod transaction;
 pub mod write_tokens;
 
-pub use crate::store::sync_time::boot_id;
+use crate::token::records::token::ReadTokenRecord;
+use crate::token::records::user::ReadUsers;
 pub use accounts::administrators::{Admission, Refusal, Requirement};
 pub use accounts::client_cache::ClientCache;
 pub use accounts::enrolment::ClientLifetime;
 pub use accounts::second_factor::NewSecondFactor;
-pub use audit::{AuditFilter, AuditUserFilter, WriteAuditLog};
-pub use audit::{RecentRequests, RequestTrace};
+use accounts::{LocalFailures, PasswordCache};
+use approvals::ApprovalState;
+use audit::PendingLoginCounts;
+pub use audit::{AuditFilter, AuditUserFilter, RecentRequests, RequestTrace, WriteAuditLog};
+use cluster::majority::{AgentOnlyWriter, MajorityWriter};
 pub use cluster::members::{ApprovedJoin, JoinApproval, JoinRequest, Member, PendingJoin};
+use cryptoki_sys::*;
 pub use objects::closed::KeyMargin;
+use objects::handles::HandleTable;
 pub use objects::idempotency;
 pub(crate) use objects::key_use::{KeyUse, UsableKey};
-pub use objects::openings::take_closed_key_refusal;
+use objects::openings::Openings;
 pub(crate) use objects::openings::{Guardable, OpeningGuard};
-pub use objects::openings::{OpeningClient, OpeningTerms};
+pub use objects::openings::{OpeningClient, OpeningTerms, take_closed_key_refusal};
 pub(crate) use objects::profile;
 pub use objects::restrictions::is_restrictions_record;
 pub use objects::sealed::SealedObject;
@@ -47,23 +53,9 @@ pub use objects::sealed::fuzzing as sealed_fuzzing;
 pub use open_check::OpenFailure;
 pub use record_import::ImportOutcome;
 pub use records::client::Client;
+use records::host;
 pub use records::login::Login;
 pub use records::resets::ShareholderStatus;
-use strongroom_model::token::{Handle, Role, TokenDetails};
-
-pub use crate::store::SealState;
-
-use crate::store::{IntegrityReport, ReadRecords, Store};
-use crate::token::records::token::ReadTokenRecord;
-use crate::token::records::user::ReadUsers;
-use accounts::{LocalFailures, PasswordCache};
-use approvals::ApprovalState;
-use audit::PendingLoginCounts;
-use cluster::majority::{AgentOnlyWriter, MajorityWriter};
-use cryptoki_sys::*;
-use objects::handles::HandleTable;
-use objects::openings::Openings;
-use records::host;
 use records::shared_cache::SharedCaches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -74,6 +66,10 @@ use strongroom_crypto::random;
 use strongroom_model::Id;
 use strongroom_model::approval::Fingerprint;
 use strongroom_model::config::{AllowedSwitches, SlotConfig};
+use strongroom_model::token::{Handle, Role, TokenDetails};
+pub use strongroom_store::SealState;
+pub use strongroom_store::sync_time::boot_id;
+use strongroom_store::{IntegrityReport, ReadRecords, Store};
 
 /// The login and the session that a call comes from.
 #[derive(Clone, Copy)]
@@ -333,7 +329,7 @@ impl Token {
         if self.is_cache_fresh() && self.store.read().is_some() {
             return Ok(());
         }
-        crate::store::with_one_descriptor_check(|| {
+        strongroom_store::with_one_descriptor_check(|| {
             let (store, version) = self.store_with_version()?;
             // Ignore errors here. Corruption in the file is reported later, when the affected data is used.
             let _ = self.refresh_cache_at_version(&store, version);

@@ -13,8 +13,6 @@
 //! (`backup/restore.rs`). Cluster members must all reach the same decision with nobody logged in (`receive.rs` in the
 //! replication crate).
 
-use crate::store::merge::{MergeOutcome, resolve_conflict};
-use crate::store::{ReadRecords, RecordKind, RecordRow, WriteTransaction};
 use crate::token::cluster::reconciliation::merge_discarded_version;
 use crate::token::objects::restrictions::{AllRestrictions, restored_marker_term};
 use crate::token::objects::{closed, trusted};
@@ -32,6 +30,8 @@ use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::restrictions::Restrictions;
 use strongroom_model::token::Role;
+use strongroom_store::merge::{MergeOutcome, resolve_conflict};
+use strongroom_store::{ReadRecords, RecordKind, RecordRow, WriteTransaction};
 
 /// The outcome of importing one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,6 @@
 //! unaffected, because the file key that they hold does not change.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{KeySlotKey, SealInfo, SealProvider, SealRotation, Store, UnlockedKeySlot, passphrase};
 use crate::token::audit::WriteAuditLog;
 use crate::token::policy::Operation;
 use crate::token::records::login::check_login_valid;
@@ -15,6 +14,9 @@ use strongroom_crypto::Secret;
 use strongroom_model::approval::acts;
 use strongroom_model::config::{PassphraseSource, SealConfig};
 use strongroom_protocol::admin::wording::format_timestamp;
+use strongroom_store::{
+    KeySlotKey, SealInfo, SealProvider, SealRotation, Store, UnlockedKeySlot, passphrase,
+};
 
 /// The result of rotating a seal (a key or passphrase that unlocks the token file).
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -16,10 +16,10 @@ mod tampering;
 
 use super::*;
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::WorkCounter;
 use strongroom_model::config::SealConfig;
 use strongroom_model::object::template::{ObjectBuilder, Origin};
 use strongroom_model::object::{Object, Value};
+use strongroom_store::WorkCounter;
 
 mod key_renewal;
 mod logins;
@@ -106,8 +106,8 @@ pub(crate) fn insert_object(token: &Token, access: Access<'_>, object: Object) -
 
 /// Returns the headers of all PKCS#11 objects in the store. It excludes internal records, such as enrolled clients and
 /// logout counters, that are also stored as `RecordKind::Object`.
-fn list_object_headers(store: &Store) -> Vec<crate::store::RecordHeader> {
-    let all = store.list(crate::store::RecordKind::Object).unwrap();
+fn list_object_headers(store: &Store) -> Vec<strongroom_store::RecordHeader> {
+    let all = store.list(strongroom_store::RecordKind::Object).unwrap();
     all.into_iter().filter(|header| !records::client::is_client_record(header)).collect()
 }
 

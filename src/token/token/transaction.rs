@@ -1,7 +1,6 @@
 //! Write transactions on the token file: their audit entries, and the durability that they wait for.
 
 use crate::audit::syslog;
-use crate::store::{CommitMode, RecordHeader, ReplicationOutcome, Store, WriteTransaction, sync_lock};
 use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::majority::{PendingWrite, QuorumReachability, quorum_reachability};
 use crate::token::cluster::write_fence::check_not_fenced;
@@ -9,6 +8,7 @@ use crate::token::{Token, write_tokens};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_model::config::{ClusterConfig, Durability};
+use strongroom_store::{CommitMode, RecordHeader, ReplicationOutcome, Store, WriteTransaction, sync_lock};
 
 /// How long a revocation waits for this host to catch up with the cluster, before it is committed regardless.
 const REVOCATION_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);

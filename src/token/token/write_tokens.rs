@@ -2,13 +2,15 @@
 //! which waits until it has replicated that change.
 
 use super::Token;
-use crate::store::{ReadRecords, RecordHeader, RecordKind, RecordRow, ReplicationWait, Store, WriteEffects};
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
 use std::time::Instant;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_protocol::native::{CATCH_UP_TIMEOUT, MAX_WRITE_TOKEN_LENGTH};
+use strongroom_store::{
+    ReadRecords, RecordHeader, RecordKind, RecordRow, ReplicationWait, Store, WriteEffects,
+};
 
 /// The length of a read-your-writes token in bytes: the record id, then the header fields that decide replication
 /// conflicts, most significant first.

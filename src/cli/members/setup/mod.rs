@@ -38,7 +38,7 @@ use strongroom_model::config::{
     variable,
 };
 use strongroom_server::tcp;
-use strongroom_token::store::{check_key_material, sync_lock};
+use strongroom_store::{check_key_material, sync_lock};
 use strongroom_token::{Member, Token};
 
 #[derive(clap::Args, Clone, Default)]

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use strongroom_base::path::parent_directory;
 use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig};
-use strongroom_token::store::real_path;
+use strongroom_store::real_path;
 
 const SERVICE: &str = "strongroom-serve.service";
 const AGENT: &str = "strongroom-agent.service";

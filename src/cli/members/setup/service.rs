@@ -16,8 +16,8 @@ use strongroom_base::path::parent_directory;
 use strongroom_managed::control::ControlClient;
 use strongroom_managed::layout::EtcdLayout;
 use strongroom_model::config::ServiceConfig;
-use strongroom_token::store::sync_lock;
-use strongroom_token::store::sync_time::boot_clock;
+use strongroom_store::sync_lock;
+use strongroom_store::sync_time::boot_clock;
 
 /// How long a command waits while the reason for waiting does not change.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

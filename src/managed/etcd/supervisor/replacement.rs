@@ -14,7 +14,7 @@ use strongroom_base::problem::Problem;
 use strongroom_model::Id;
 use strongroom_replication::etcd_client::EtcdMember;
 use strongroom_replication::salvage::salvage_changes;
-use strongroom_token::store::{sync_lock, sync_time};
+use strongroom_store::{sync_lock, sync_time};
 
 /// How long the reports must show two etcds in one generation. A deposed leader steps down sooner.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(4);

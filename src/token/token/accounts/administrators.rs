@@ -5,7 +5,6 @@
 
 use crate::audit::request::AuditedRequest;
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
-use crate::store::{ReadRecords, Store};
 use crate::token::policy::{Operation, may_role_manage};
 use crate::token::records::client::{self, Client};
 use crate::token::records::login::is_login_valid;
@@ -15,6 +14,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Result, without_error_logging};
 use strongroom_model::Id;
 use strongroom_model::token::Role;
+use strongroom_store::{ReadRecords, Store};
 
 /// What an administrative request demands of its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

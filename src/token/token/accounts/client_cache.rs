@@ -1,11 +1,11 @@
 //! A service's cache of its enrolled clients. It follows the token's change log, so that an unchanged client costs no read.
 
-use crate::store::RecordKind;
 use crate::token::{Client, Token};
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
+use strongroom_store::RecordKind;
 
 #[derive(Default)]
 pub struct ClientCache {

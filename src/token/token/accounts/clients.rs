@@ -2,7 +2,6 @@
 //! lock out other clients' users by guessing.
 
 use crate::audit::AuditProcess;
-use crate::store::Store;
 use crate::token::Token;
 use crate::token::accounts::failures::FailureSource;
 use crate::token::records::user::{ReadUsers, User};
@@ -10,6 +9,7 @@ use std::sync::atomic::Ordering;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::token::Role;
+use strongroom_store::Store;
 
 impl Token {
     /// Restricts this application (the program or service client that uses this `Token`) to logging in as the given

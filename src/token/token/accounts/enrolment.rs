@@ -1,7 +1,6 @@
 //! Client enrolment: inviting, enrolling and revoking remote machines (`records/client.rs`).
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{RecordKind, Store, WriteTransaction};
 use crate::token::audit::WriteAuditLog;
 use crate::token::policy::{Operation, may_manage};
 use crate::token::records::client::{Client, is_marked_as_revoked, mark_as_revoked};
@@ -18,6 +17,7 @@ use strongroom_crypto::{Hash, Secret};
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, acts};
 use strongroom_protocol::enrolment::EnrolmentCode;
+use strongroom_store::{RecordKind, Store, WriteTransaction};
 
 /// How long an invitation (a remote client's one-time enrolment code) is valid.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);

@@ -5,12 +5,12 @@
 //! `meta` table instead, and block only their [`FailureSource`].
 
 use crate::audit::AuditProcess;
-use crate::store::{ReadRecords, WriteTransaction};
 use crate::token::records::user::{FailureTag, User};
 use strongroom_base::error::Result;
 use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{Hash, Secret};
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, WriteTransaction};
 
 /// Limits the total number of guesses at an officer's password, across all callers, to this multiple of `max_failures`.
 /// A per-caller limit is not enough, because one attacker may control many accounts.

@@ -2,7 +2,6 @@
 //! host.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::RecordKind;
 use crate::token::audit::WriteAuditLog;
 use crate::token::objects::closed;
 use crate::token::policy::{Operation, may_manage};
@@ -13,6 +12,7 @@ use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
+use strongroom_store::RecordKind;
 
 impl Token {
     /// Generates a new identity key for this host. Requires an officer. Fails with `ActionProhibited` on a cluster

@@ -9,7 +9,6 @@
 //! is in the token record.
 
 use crate::audit::PendingAuditEntry;
-use crate::store::{BodyKey, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::Login;
 use crate::token::objects::sharing::{self, rekey_required_term, rewrapped_term};
 use crate::token::objects::trusted;
@@ -25,6 +24,7 @@ use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Object;
 use strongroom_model::token::Role;
+use strongroom_store::{BodyKey, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
 /// Returns whether the user's password is temporary, that is, set by someone else. For an officer under the password
 /// reset policy `quorum`, the answer is stored in `shareholder_status`.

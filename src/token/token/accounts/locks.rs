@@ -4,7 +4,6 @@
 //! therefore lock and unlock officers without any login.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::WriteTransaction;
 use crate::token::accounts::LocalFailures;
 use crate::token::approvals::Authority;
 use crate::token::audit::WriteAuditLog;
@@ -21,6 +20,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::approval::acts;
 use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;
+use strongroom_store::WriteTransaction;
 
 /// Loads the user whom an officer, or without one the approvers, may lock or unlock.
 fn load_target(change: &mut WriteTransaction<'_>, officer: Option<&Arc<Login>>, name: &str) -> Result<User> {

@@ -4,7 +4,6 @@
 //! fill the disk with entries.
 
 use crate::audit::{AuditEntry, AuditPrincipal, AuditProcess, AuditTip, Event, PendingAuditEntry};
-use crate::store::{Store, with_short_busy_timeout};
 use crate::token::Token;
 use crate::token::accounts::failures::FailureSource;
 use crate::token::accounts::passwords::is_transient_write_error;
@@ -16,6 +15,7 @@ use std::collections::HashMap;
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_store::{Store, with_short_busy_timeout};
 
 /// The interval in seconds after which a repeating event is logged again.
 const AUDIT_REPEAT_INTERVAL_SECS: u64 = 3600;

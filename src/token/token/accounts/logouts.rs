@@ -5,7 +5,6 @@
 //! restore cannot revive a login.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ReadRecords, Store};
 use crate::token::Token;
 use crate::token::audit::WriteAuditLog;
 use crate::token::records::client;
@@ -15,6 +14,7 @@ use crate::token::transaction::WriteDurability;
 use std::collections::BTreeSet;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, Store};
 
 impl Token {
     /// Ends all logins of a user, in every process and on every host. The account is not locked, so the user can log in

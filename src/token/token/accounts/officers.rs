@@ -1,7 +1,6 @@
 //! Officer operations: initialising the token, creating and renaming users, and resetting their passwords.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{BodyKey, ReadRecords, RecordHeader, RecordKind, Store, WriteTransaction};
 use crate::token::accounts::{key_renewal, second_factor};
 use crate::token::approvals::{Approved, Authority};
 use crate::token::audit::WriteAuditLog;
@@ -28,6 +27,7 @@ use strongroom_model::approval::acts;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Value;
 use strongroom_model::token::Role;
+use strongroom_store::{BodyKey, ReadRecords, RecordHeader, RecordKind, Store, WriteTransaction};
 
 const MAX_USER_NAME_LENGTH: usize = 64;
 

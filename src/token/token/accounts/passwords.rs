@@ -2,7 +2,6 @@
 //! for users.
 
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
-use crate::store::{ReadRecords, Store, WriteTransaction, sync_lock, without_disk_full_logging};
 use crate::token::accounts::administrators::Refusal;
 use crate::token::accounts::failures::{self, FailureCounter};
 use crate::token::accounts::login_audit::{AuthenticationMethod, build_login_failed_entry};
@@ -18,6 +17,7 @@ use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;
+use strongroom_store::{ReadRecords, Store, WriteTransaction, sync_lock, without_disk_full_logging};
 
 /// A password attempt after key derivation. It holds the key-encryption key (KEK) derived from the password, and any
 /// earlier user keys that the password decrypts.

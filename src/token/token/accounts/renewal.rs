@@ -5,7 +5,6 @@
 
 use super::enrolment::{find_clients_by_name, unix_time};
 use crate::audit::{AuditProcess, Event, PendingAuditEntry, format_audit_timestamp};
-use crate::store::Store;
 use crate::token::audit::WriteAuditLog;
 use crate::token::policy::Operation;
 use crate::token::records::client::Client;
@@ -17,6 +16,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::token::Enrolment;
+use strongroom_store::Store;
 
 /// The delay between the renewals by successive members, in seconds. It keeps the hosts that a client is connected to
 /// from all writing the same record at once.

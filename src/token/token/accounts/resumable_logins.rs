@@ -8,8 +8,6 @@
 //! processes, such as a web server's later workers, have the secret, so such a file stays until the next reboot.
 
 use super::login_audit::AuthenticationMethod;
-use crate::store::sync_time::boot_id;
-use crate::store::{ReadRecords, Store};
 use crate::token::records::client;
 use crate::token::records::login::seconds_since_boot;
 use crate::token::records::user::ReadUsers;
@@ -24,6 +22,8 @@ use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, Secret, derive};
 use strongroom_model::Id;
+use strongroom_store::sync_time::boot_id;
+use strongroom_store::{ReadRecords, Store};
 
 /// The length of the encrypted user keys at the end of a saved-login file. They are encrypted as in the user record.
 ///

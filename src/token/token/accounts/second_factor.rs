@@ -4,7 +4,6 @@
 //! removes it.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ReadRecords, RecordKind, Store, WriteTransaction};
 use crate::token::accounts::key_renewal::has_temporary_password;
 use crate::token::accounts::login_audit::build_login_failed_entry;
 use crate::token::accounts::users::CredentialChange;
@@ -17,6 +16,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::approval::Fingerprint;
 use strongroom_model::second_factor::{Credential, FACTOR_LENGTH};
+use strongroom_store::{ReadRecords, RecordKind, Store, WriteTransaction};
 
 /// A second factor to turn on.
 #[derive(Clone, Copy)]

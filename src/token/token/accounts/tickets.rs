@@ -5,7 +5,6 @@
 //! client, and only until the client is revoked. Hosts do not store tickets.
 
 use super::login_audit::AuthenticationMethod;
-use crate::store::{ReadRecords, Store};
 use crate::token::records::client::{self, Client};
 use crate::token::records::user::ReadUsers;
 use crate::token::records::user_keys::UserKeys;
@@ -16,6 +15,7 @@ use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Secret, derive};
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, Store};
 
 /// The length of a login ticket's plaintext header. It holds the write token (record id and version, for
 /// read-your-writes) of the user record, the login time, and the user's logout counter at that time.

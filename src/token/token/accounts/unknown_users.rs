@@ -1,7 +1,6 @@
 //! Login attempts with an unknown user name: a user who was deleted or renamed, or has not been replicated to this host
 //! yet.
 
-use crate::store::Store;
 use crate::token::Token;
 use crate::token::accounts::failures::{self, FailureCounter, FailureSource};
 use crate::token::accounts::login_audit::build_login_failed_entry;
@@ -12,6 +11,7 @@ use crate::token::records::user_keys::UserKeys;
 use crate::token::transaction::WriteDurability;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::second_factor::Credential;
+use strongroom_store::Store;
 
 impl Token {
     /// Handles a PIN of the form `name:password` in which `name` matches no user: the whole PIN is tried as the default

@@ -1,7 +1,6 @@
 //! Password changes by users themselves, and the listing of users.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ReadRecords, RecordKind};
 use crate::token::accounts::key_renewal;
 use crate::token::audit::WriteAuditLog;
 use crate::token::formats::raise_formats;
@@ -18,6 +17,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;
+use strongroom_store::{ReadRecords, RecordKind};
 
 /// A user's change to their own password or second factor.
 pub(super) struct CredentialChange<'a> {

@@ -1,12 +1,12 @@
 //! Whose signatures an act needs.
 
 use super::Registry;
-use crate::store::ReadRecords;
 use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::Result;
 use strongroom_crypto::Hash;
 use strongroom_model::approval::{Approver, ApproverKey};
 use strongroom_protocol::admin::requests::encode;
+use strongroom_store::ReadRecords;
 
 /// Approvers of whom `needs` must sign. A key counts only while it is in the registry, or is indispensable.
 #[derive(Clone, Debug, PartialEq, Eq)]

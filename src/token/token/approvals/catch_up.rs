@@ -2,8 +2,6 @@
 //! approver, so once the token has approvers, it first catches up with its cluster.
 
 use super::{REGISTRY_ID, Registry};
-use crate::store::sync_time::{SyncRequest, boot_clock, read_sync_time};
-use crate::store::{ReadRecords, RecordKind, ReplicationWait, Store, WriteTransaction};
 use crate::token::cluster::freshness::STALE_AFTER;
 use crate::token::cluster::majority::{QuorumReachability, quorum_reachability};
 use crate::token::transaction::WriteDurability;
@@ -12,6 +10,8 @@ use std::fmt::Display;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_model::Id;
+use strongroom_store::sync_time::{SyncRequest, boot_clock, read_sync_time};
+use strongroom_store::{ReadRecords, RecordKind, ReplicationWait, Store, WriteTransaction};
 
 /// An act that is checked and then carried out within this time catches up only once.
 const CATCH_UP_VALIDITY: Duration = Duration::from_secs(1);

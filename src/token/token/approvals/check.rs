@@ -3,7 +3,6 @@
 use super::request::{load_requests, remove_request};
 use super::{Authority, GivenApproval, PendingRequest, Registry};
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::WriteTransaction;
 use crate::token::audit::WriteAuditLog;
 use crate::token::records::user::ReadUsers;
 use crate::token::{Login, Token};
@@ -13,6 +12,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::acts::APPROVAL_NEEDED;
 use strongroom_model::approval::{Act, Statement, audit_details};
+use strongroom_store::WriteTransaction;
 
 /// A request that was spent.
 pub struct Approved {

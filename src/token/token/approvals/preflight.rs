@@ -1,13 +1,13 @@
 //! Keeps an act that lacks approval, or is only being requested, from having any effect.
 
 use super::{Approved, Authority};
-use crate::store::WriteTransaction;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Login, Token};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::approval::Act;
 use strongroom_model::approval::acts::NO_APPROVAL_NEEDED;
+use strongroom_store::WriteTransaction;
 
 impl Token {
     /// Fails as [`Token::require_approval`] would, but spends nothing. It is for an act that has effects outside the token

@@ -3,13 +3,13 @@
 //! Both are in one record, so a conflict between hosts selects one whole state and never mixes two. The record's strictness
 //! counts the approved changes, so no number of changes that an officer makes alone outranks one of them.
 
-use crate::store::{BodyKey, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::Token;
 use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::{Approver, ApproverKey, MAX_APPROVERS};
 use strongroom_protocol::admin::requests::{decode, encode};
+use strongroom_store::{BodyKey, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction};
 
 /// The reserved owner id of the registry. To releases up to 02bb76b, it is a private object of a user who does not exist.
 const REGISTRY_OWNER: Id = Id([0xfb; 16]);

@@ -4,13 +4,13 @@
 //! Otherwise one officer could destroy it by removing its approvers. Removing more never brings back an earlier one.
 
 use super::Registry;
-use crate::store::{ReadRecords, WriteTransaction};
 use crate::token::objects::closed;
 use crate::token::records::marks::Mark;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::{ApproverKey, Fingerprint};
 use strongroom_model::object::closed::Dealing;
+use strongroom_store::{ReadRecords, WriteTransaction};
 
 /// The position in the order of removals of a key that a release without marks has removed.
 const EARLIEST_REMOVAL: u64 = 1;

@@ -2,7 +2,6 @@
 
 use super::{Authority, Registry};
 use crate::audit::{AuditProcess, Event, PendingAuditEntry};
-use crate::store::{ReadRecords, WriteTransaction};
 use crate::token::accounts::enrolment::unix_time;
 use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::members::load_members;
@@ -17,6 +16,7 @@ use strongroom_model::Id;
 use strongroom_model::approval::{Act, Approval, ApproverKey, Named, Statement};
 use strongroom_protocol::admin::requests::approvals::MAX_REQUEST_LIFETIME;
 use strongroom_protocol::admin::requests::{decode, encode};
+use strongroom_store::{ReadRecords, WriteTransaction};
 
 /// The row with this host's requests. Its name is also the label of its key.
 const REQUESTS_ROW_NAME: &str = "requests";

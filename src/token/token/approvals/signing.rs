@@ -3,7 +3,6 @@
 use super::request::{describe_source, load_requests, remove_request, save_requests};
 use super::{GivenApproval, PendingRequest, Registry};
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::ReadRecords;
 use crate::token::audit::WriteAuditLog;
 use crate::token::policy::Operation;
 use crate::token::records::login::check_login_valid;
@@ -11,6 +10,7 @@ use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Requirement, Token};
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_model::Id;
+use strongroom_store::ReadRecords;
 
 const MAX_ATTACHMENT_LENGTH: usize = 4 << 10;
 

@@ -3,7 +3,6 @@
 
 use super::for_each_entry;
 use crate::audit::Event;
-use crate::store::{ReadRecords, RecordKind, Store};
 use crate::token::Token;
 use crate::token::approvals::{REGISTRY_ID, record_earlier_removal};
 use crate::token::audit::history::{find_distrusted_keys, find_locked_users};
@@ -12,6 +11,7 @@ use crate::token::transaction::WriteDurability;
 use std::collections::BTreeSet;
 use strongroom_base::error::Result;
 use strongroom_model::approval::Fingerprint;
+use strongroom_store::{ReadRecords, RecordKind, Store};
 
 /// Returns the approvers' keys that this host's log shows as removed or replaced.
 pub(in crate::token) fn find_removed_approvers(store: &Store) -> Result<BTreeSet<Fingerprint>> {

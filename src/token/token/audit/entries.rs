@@ -1,8 +1,8 @@
 //! Reads the audit log for the token's internal use, without an access check.
 
 use crate::audit::AuditEntry;
-use crate::store::Store;
 use strongroom_base::error::Result;
+use strongroom_store::Store;
 
 /// How many audit entries are read from the database at once, to bound memory use and avoid blocking other readers.
 const ENTRIES_PER_READ: usize = 1000;

@@ -2,10 +2,10 @@
 
 use super::for_each_entry;
 use crate::audit::Event;
-use crate::store::Store;
 use std::collections::BTreeSet;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
+use strongroom_store::Store;
 
 /// Returns the ids of all rotated keys, including first versions that have since been deleted.
 pub(in crate::token) fn find_rotated_keys(store: &Store) -> Result<BTreeSet<Id>> {

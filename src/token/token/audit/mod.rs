@@ -5,7 +5,6 @@
 //! process's aggregated login events, and forwards the entries to syslog after the commit.
 
 use crate::audit::{self, Event, PendingAuditEntry};
-use crate::store::{ReadRecords, WriteTransaction};
 use crate::token::records::token::ReadTokenRecord;
 use crate::token::records::user::AUDIT_KEY_FIELD;
 use crate::token::transaction::WriteDurability;
@@ -17,6 +16,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::Object;
+use strongroom_store::{ReadRecords, WriteTransaction};
 
 mod earlier_revocations;
 mod entries;

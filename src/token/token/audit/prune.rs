@@ -1,7 +1,6 @@
 //! Pruning of old audit entries, which is allowed only once they have been exported.
 
 use crate::audit::{AuditEntry, AuditTip, Event, PendingAuditEntry, hash_line};
-use crate::store::{Store, WriteTransaction};
 use crate::token::audit::WriteAuditLog;
 use crate::token::audit::entries::for_each_line;
 use crate::token::records::login::check_login_valid;
@@ -10,6 +9,7 @@ use crate::token::{Access, Token, policy};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::approval::acts;
 use strongroom_model::audit::{ExportProof, build_prune_error};
+use strongroom_store::{Store, WriteTransaction};
 
 /// The result of pruning the audit log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

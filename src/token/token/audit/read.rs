@@ -4,7 +4,6 @@
 use crate::audit::chain::{AuditChainReport, ChainVerifier};
 use crate::audit::request::REQUEST_ID_DETAIL;
 use crate::audit::{AuditEntry, AuditPrincipal, AuditTip, Event};
-use crate::store::{BodyKey, ReadRecords, RecordKind, Store};
 use crate::token::audit::entries::for_each_line;
 use crate::token::audit::prune::matches_saved_log_tip;
 use crate::token::audit::{WriteAuditLog, audit_key_seed};
@@ -15,6 +14,7 @@ use std::ops::RangeInclusive;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::object::Object;
+use strongroom_store::{BodyKey, ReadRecords, RecordKind, Store};
 
 /// Criteria for selecting audit entries. A field that is `None` matches everything.
 #[derive(Clone, Debug, Default)]

@@ -2,12 +2,12 @@
 
 use crate::audit::request::REQUEST_ID_DETAIL;
 use crate::audit::{AuditEntry, AuditProcess};
-use crate::store::Store;
 use crate::token::Token;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
+use strongroom_store::Store;
 
 /// A command asks for an outcome within minutes, so the search ends at entries of this age.
 const MAX_REQUEST_AGE: Duration = Duration::from_secs(60 * 60);

@@ -3,7 +3,6 @@
 //! configuration file was edited.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ReadRecords, Store, WriteTransaction};
 use crate::token::audit::WriteAuditLog;
 use crate::token::records::user_keys;
 use crate::token::transaction::{WriteDurability, ignore_disk_full};
@@ -12,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
+use strongroom_store::{ReadRecords, Store, WriteTransaction};
 
 const RULES_KEY_DERIVATION_LABEL: &[u8] = b"rules against attacks";
 /// The name of the row in the `meta` table that stores the relaxed key-protection rules as they were last audited. The

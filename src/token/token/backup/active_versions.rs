@@ -11,7 +11,6 @@
 use super::notices::RestoredKeyNotice;
 use super::restore::RestoreOutcome;
 use crate::audit::Event;
-use crate::store::{ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
 use crate::token::audit::for_each_entry;
 use crate::token::objects::{restrictions, sharing};
 use crate::token::records::object::series_term;
@@ -19,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::object::restrictions::{ActiveVersion, Restrictions};
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
 
 /// The key rotations recorded in this host's audit log. Incomplete if the log was pruned, or if other hosts rotated
 /// keys.

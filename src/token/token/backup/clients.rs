@@ -1,13 +1,13 @@
 //! Keeps a backup's clients in a restore that starts a new cluster (`--with-clients`).
 
 use crate::audit::Event;
-use crate::store::{ReadRecords, RecordKind, Store, WriteTransaction};
 use crate::token::audit::for_each_entry;
 use crate::token::records::client::{Client, is_marked_as_revoked};
 use std::collections::BTreeSet;
 use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, RecordKind, Store, WriteTransaction};
 
 /// Returns the ids of the clients that an older build may have revoked in this token. Such a build leaves no mark, but
 /// an audit entry on its own host, and a tombstone on the others.

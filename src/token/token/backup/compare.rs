@@ -3,10 +3,10 @@
 
 use super::contents::BackupReadState;
 use crate::audit::{AuditEntry, AuditTip, Event, hash_line};
-use crate::store::{AuditLine, ExportedRow, Store, WriteTransaction};
 use std::collections::VecDeque;
 use strongroom_base::error::Result;
 use strongroom_base::format::hex;
+use strongroom_store::{AuditLine, ExportedRow, Store, WriteTransaction};
 
 /// Number of entries of the current log to read at a time.
 const LOG_BATCH_SIZE: usize = 1000;

@@ -6,7 +6,6 @@ use super::key_slots::unlock;
 use super::rows;
 use crate::audit::AuditTip;
 use crate::audit::chain::{AuditChainReport, ChainVerifier};
-use crate::store::{ExportVerifier, ExportedRow, RecordKind, RecordRow, TokenIdentity};
 use crate::token::Token;
 use crate::token::approvals::is_registry_record;
 use crate::token::audit::audit_key_seed;
@@ -23,6 +22,7 @@ use strongroom_model::Id;
 use strongroom_model::backup::{BackupFile, BackupHeader, BackupSecret};
 use strongroom_model::object::Object;
 use strongroom_model::token::{Role, format_fingerprint};
+use strongroom_store::{ExportVerifier, ExportedRow, RecordKind, RecordRow, TokenIdentity};
 
 /// Counts of the users, objects and audit entries in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

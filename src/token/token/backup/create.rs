@@ -8,10 +8,6 @@ use super::rows;
 use super::schedule::BackupSchedule;
 use super::stream::{HashingFile, StreamEncryptor};
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{
-    ExportVerifier, ExportedRow, ReadRecords, Store, TokenIdentity, create_anonymous_file, create_directory,
-    create_file, file_error, sync_parent_directory,
-};
 use crate::token::audit::WriteAuditLog;
 use crate::token::policy::{self, Operation};
 use crate::token::records::host;
@@ -27,7 +23,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
-use strongroom_base::path::parent_directory;
+use strongroom_base::path::{file_error, parent_directory};
 use strongroom_crypto::Secret;
 use strongroom_model::approval::{Act, acts};
 use strongroom_model::backup::{
@@ -35,6 +31,10 @@ use strongroom_model::backup::{
     build_too_many_recipients_error, find_unused_path, format_timestamp,
 };
 use strongroom_model::token::Role;
+use strongroom_store::{
+    ExportVerifier, ExportedRow, ReadRecords, Store, TokenIdentity, create_anonymous_file, create_directory,
+    create_file, sync_parent_directory,
+};
 
 /// Where a backup is written.
 pub enum BackupDestination {

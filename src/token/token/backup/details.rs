@@ -1,7 +1,6 @@
 //! Reports what a single-user or single-key restore brought back. A restore can reinstate something that was revoked
 //! since the backup (a share, an officer's trust, a password), so the operator is shown the details.
 
-use crate::store::{BodyKey, ReadRecords, RecordKind, WriteTransaction};
 use crate::token::records::object::record_owner;
 use crate::token::records::user::ReadUsers;
 use cryptoki_sys::*;
@@ -12,6 +11,7 @@ use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Object;
 use strongroom_model::object::restrictions::Restrictions;
 use strongroom_model::token::KMS_STORE_APPLICATION;
+use strongroom_store::{BodyKey, ReadRecords, RecordKind, WriteTransaction};
 
 /// A restored object, described only by what an officer may see.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

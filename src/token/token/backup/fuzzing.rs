@@ -8,7 +8,6 @@ use super::key_slots::{unlock, wrap_backup_key};
 use super::stream::{HashingFile, StreamEncryptor};
 use super::{BackupDestination, contents, rows};
 use crate::audit::chain::ChainVerifier;
-use crate::store::{ExportVerifier, ExportedRow, RecordHeader, RecordRow, TokenIdentity};
 use crate::token::audit::audit_key_seed;
 use crate::token::records::host;
 use crate::token::records::user::User;
@@ -23,6 +22,7 @@ use strongroom_model::backup::{BackupFile, BackupHeader, BackupSecret, Recipient
 use strongroom_model::config::KdfCost;
 use strongroom_model::object::Object;
 use strongroom_model::object::restrictions::Restrictions;
+use strongroom_store::{ExportVerifier, ExportedRow, RecordHeader, RecordRow, TokenIdentity};
 
 /// First byte of a fuzz input whose remainder is a whole backup file.
 const INPUT_KIND_FILE: u8 = 0;

@@ -1,13 +1,13 @@
 //! The time of the last backup that a client has stored. The host has no file of that backup, so it keeps the time in the
 //! token file. The record is neither replicated nor part of a backup.
 
-use crate::store::ReadRecords;
 use crate::token::policy::{self, Operation};
 use crate::token::records::user_keys;
 use crate::token::transaction::WriteDurability;
 use crate::token::{Access, Token};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::Result;
+use strongroom_store::ReadRecords;
 
 const ROW_NAME: &str = "last-client-backup";
 const WRAPPING_KEY_LABEL: &[u8] = b"last client backup";

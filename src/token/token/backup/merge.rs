@@ -14,7 +14,6 @@ use super::restore::{MergeCounts, RestoreOutcome, build_restore_act, build_resto
 use super::revocations::take_logout_counters;
 use super::two_person;
 use crate::audit::hash_line;
-use crate::store::{ExportedRow, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
 use crate::token::approvals::{Authority, is_registry_record};
 use crate::token::audit::WriteAuditLog;
 use crate::token::audit::history::find_distrusted_keys;
@@ -34,6 +33,9 @@ use strongroom_model::Id;
 use strongroom_model::approval::Act;
 use strongroom_model::backup::BackupSecret;
 use strongroom_model::token::Role;
+use strongroom_store::{
+    ExportedRow, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
+};
 
 /// How many records one transaction stores.
 const RECORDS_PER_TRANSACTION: usize = 500;

@@ -1,6 +1,5 @@
 //! Warnings for the operator after a restore: where the token differs from the backup, and what was lost.
 
-use crate::store::{ReadRecords, RecordKind};
 use crate::token::approvals::is_registry_record;
 use crate::token::objects::restrictions;
 use crate::token::records::client;
@@ -8,6 +7,7 @@ use serde::Serialize;
 use std::collections::HashSet;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, RecordKind};
 
 /// The warnings from one restore. Objects are identified by CKA_UNIQUE_ID, because an officer cannot read a private
 /// object's label.

@@ -7,7 +7,6 @@
 //! pruned.
 
 use crate::audit::{AuditEntry, Event, hash_line};
-use crate::store::{ReadRecords, RecordKind, Store};
 use crate::token::Token;
 use crate::token::audit::for_each_entry;
 use crate::token::records::host::{self, HostIdentity};
@@ -17,6 +16,7 @@ use strongroom_base::error::Result;
 use strongroom_base::format::hex;
 use strongroom_model::Id;
 use strongroom_model::backup::{BackupOrigin, BackupSource};
+use strongroom_store::{ReadRecords, RecordKind, Store};
 
 impl Token {
     /// Returns the origin of each backup. If this host has no token, all belong to another one.

@@ -12,9 +12,6 @@ use super::revocations::{
 };
 use super::versions::{ObjectLookup, ObjectSelector};
 use super::{notices, public_objects, two_person};
-use crate::store::{
-    BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction,
-};
 use crate::token::accounts::second_factor::SecondFactors;
 use crate::token::approvals::is_registry_record;
 use crate::token::audit::WriteAuditLog;
@@ -37,6 +34,9 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::backup::BackupSecret;
 use strongroom_model::token::Role;
+use strongroom_store::{
+    BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction,
+};
 
 fn build_no_such_user_error(name: &str) -> Error {
     Error::ArgumentsBad.because(format_args!("the backup has no user {name}"))

@@ -8,9 +8,6 @@
 use super::active_versions::ChangedKey;
 use super::contents::{self, BackupContents};
 use super::notices::RestoreNotices;
-use crate::store::{
-    BodyKey, ExportedRow, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction,
-};
 use crate::token::objects::sharing;
 use cryptoki_sys::*;
 use std::collections::BTreeMap;
@@ -20,6 +17,9 @@ use strongroom_model::Id;
 use strongroom_model::backup::BackupSecret;
 use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED};
 use strongroom_model::object::{Object, Value, search, version};
+use strongroom_store::{
+    BodyKey, ExportedRow, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction,
+};
 
 const PUBLIC_OBJECT_CLASSES: [CK_OBJECT_CLASS; 2] = [CKO_PUBLIC_KEY, CKO_CERTIFICATE];
 

@@ -15,7 +15,6 @@ use super::revocations::{
 };
 use super::{public_objects, two_person};
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
 use crate::token::accounts::second_factor::SecondFactors;
 use crate::token::approvals::REGISTRY_ID;
 use crate::token::audit::WriteAuditLog;
@@ -34,6 +33,7 @@ use strongroom_base::format::hex;
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, acts};
 use strongroom_model::backup::{BackupHeader, BackupSecret};
+use strongroom_store::{ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
 
 /// What to restore.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,6 @@
 
 use super::active_versions::list_index_scopes;
 use super::contents::{BackupContents, BackupReadState};
-use crate::store::{BodyKey, ExportedRow, ReadRecords, RecordKind, Store, WriteTransaction};
 use crate::token::audit::history::{find_distrusted_keys, find_locked_users};
 use crate::token::objects::trusted;
 use crate::token::records::client::raise_logout_counters;
@@ -14,6 +13,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::Object;
 use strongroom_model::token::Role;
+use strongroom_store::{BodyKey, ExportedRow, ReadRecords, RecordKind, Store, WriteTransaction};
 
 /// The ids of the objects from which an officer has withdrawn trust (`CKA_TRUSTED`).
 pub(super) struct DistrustedObjects(pub BTreeSet<Id>);

@@ -9,10 +9,10 @@
 //! Variable-length values are prefixed with their length (u32 LE), unless they end the payload.
 
 use super::stream::{StreamDecryptor, StreamEncryptor};
-use crate::store::{ExportedRow, KeyRing, RecordRow, TokenIdentity};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
+use strongroom_store::{ExportedRow, KeyRing, RecordRow, TokenIdentity};
 
 const RECORD_ROW_TAG: u8 = 2;
 const AUDIT_ENTRY_TAG: u8 = 3;

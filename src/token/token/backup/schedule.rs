@@ -3,7 +3,6 @@
 
 use super::origin::BackupOriginClassifier;
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::file_error;
 use crate::token::audit::WriteAuditLog;
 use crate::token::policy::{self, Operation};
 use crate::token::records::login::check_login_valid;
@@ -15,6 +14,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
+use strongroom_base::path::file_error;
 use strongroom_model::approval::{Act, acts};
 use strongroom_model::backup::{
     BackupFile, BackupOrigin, ListedBackup, MAX_RECIPIENTS, RecoveryKey, assign_origins,

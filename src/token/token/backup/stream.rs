@@ -6,15 +6,16 @@
 //!
 //! The last chunk is followed by the SHA-256 of everything before it, which can be checked without the key.
 
-use crate::store::{file_error, free_disk_space};
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, Result};
+use strongroom_base::path::file_error;
 use strongroom_crypto::aes::GcmKey;
 use strongroom_crypto::hash::Context;
 use strongroom_crypto::{Hash, Secret, derive};
 use strongroom_model::backup::EncryptedStream;
+use strongroom_store::free_disk_space;
 
 const CHUNK_SIZE: usize = 64 * 1024;
 const GCM_TAG_LENGTH: usize = 16;

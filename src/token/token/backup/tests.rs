@@ -18,7 +18,6 @@ use super::super::tests::{
 use super::contents;
 use super::*;
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::ExportedRow;
 use crate::token::{Access, Login, Token};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,6 +30,7 @@ use strongroom_model::backup::{
 };
 use strongroom_model::config::SlotConfig;
 use strongroom_model::token::Role;
+use strongroom_store::ExportedRow;
 
 pub(crate) const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: true, session: 1 };
 /// The `CKA_VALUE` of every test key that `make_aes_key` creates.

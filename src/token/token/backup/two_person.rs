@@ -1,6 +1,5 @@
 //! Preserves two-person control across a restore: the approvers, the officers' quorum and the closed keys.
 
-use crate::store::{ReadRecords, Record, RecordKind, RecordRow, WriteTransaction};
 use crate::token::approvals::{Approved, Authority, REGISTRY_ID, Registry};
 use crate::token::objects::closed;
 use crate::token::records::marks::Mark;
@@ -9,6 +8,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::approval::Act;
 use strongroom_model::backup::{BackupFormat, BackupHeader};
+use strongroom_store::{ReadRecords, Record, RecordKind, RecordRow, WriteTransaction};
 
 /// Raises the token's formats if the backup's are raised. Call it before storing part of a backup.
 pub(super) fn raise_formats_for(change: &mut WriteTransaction<'_>, header: &BackupHeader) -> Result<()> {

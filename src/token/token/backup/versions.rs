@@ -8,9 +8,6 @@ use super::partial::is_awaiting_quorum;
 use super::restore::{RestoreOutcome, RestoreScope, build_restore_act, build_restore_audit_entry};
 use super::revocations::{DistrustedObjects, take_logout_counters};
 use super::{public_objects, two_person};
-use crate::store::{
-    BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, WriteTransaction,
-};
 use crate::token::approvals::is_registry_record;
 use crate::token::audit::WriteAuditLog;
 use crate::token::audit::history::find_rotated_keys;
@@ -28,6 +25,9 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::backup::BackupSecret;
+use strongroom_store::{
+    BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, WriteTransaction,
+};
 
 fn build_prohibited_error(reason: impl std::fmt::Display) -> Error {
     Error::ActionProhibited.because(reason)

@@ -4,10 +4,10 @@
 //! The other clocks come from the members' statuses in etcd, which is untrusted and can replay an old one. So they must
 //! never make a host accept something that has expired by its own clock.
 
-use crate::store::sync_lock::{self, MemberSyncState, MemberSyncStatus};
 use crate::token::Token;
 use crate::token::accounts::enrolment::unix_time;
 use crate::token::records::login::seconds_since_boot;
+use strongroom_store::sync_lock::{self, MemberSyncState, MemberSyncStatus};
 
 /// Clocks that differ by no more than this many seconds count as equal. A status takes a few seconds to be read.
 const CLOCK_TOLERANCE_SECONDS: u64 = 30;

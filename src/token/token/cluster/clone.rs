@@ -4,7 +4,6 @@
 //! share no member, so each rejects what the other's members sign. Nothing is replicated between them automatically.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{Store, WriteTransaction};
 use crate::token::Token;
 use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::members::{add_first_member, remove_former_cluster_records, validate_member_name};
@@ -12,6 +11,7 @@ use crate::token::objects::closed;
 use crate::token::records::{client, host};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
+use strongroom_store::{Store, WriteTransaction};
 
 /// Removes this token file from its cluster, and gives the host a new identity that the former members do not know.
 pub(in crate::token) fn leave_cluster(change: &mut WriteTransaction<'_>) -> Result<()> {

@@ -5,7 +5,6 @@
 //! same records. Concurrent changes therefore converge without coordination.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::Token;
 use crate::token::accounts::enrolment::unix_time;
 use crate::token::audit::WriteAuditLog;
@@ -22,6 +21,7 @@ use strongroom_model::config::Address;
 use strongroom_protocol::directory::{
     Directory, MAX_MEMBERS, MemberAddress, MemberList, PublicKey, Signature, SignedMemberList,
 };
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
 /// The maximum length of a published address: a DNS name, a colon and a port.
 const MAX_ADDRESS_LENGTH: usize = 260;

@@ -6,9 +6,6 @@
 //! replication crate). Every member, including that host, then reads the secret from the record.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{
-    BodyKey, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
-};
 use crate::token::approvals::Authority;
 use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::directory::sign_after_removal;
@@ -24,6 +21,9 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Hash, Secret, hpke};
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, acts};
+use strongroom_store::{
+    BodyKey, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
+};
 
 const EPOCH_HPKE_INFO: &[u8] = b"strongroom cluster epoch";
 /// The format version of an epoch record. It is followed by the epoch number (u32 LE), then each member's id and

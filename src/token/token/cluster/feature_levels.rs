@@ -3,12 +3,12 @@
 //! Each member publishes its level in its status. This host caches the levels in its token file, because a command that
 //! revokes a right must list outdated members without waiting for etcd.
 
-use crate::store::{ReadRecords, RecordKind, WriteTransaction};
 use crate::token::cluster::members::load_members;
 use crate::token::{Token, formats};
 use std::collections::BTreeMap;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, RecordKind, WriteTransaction};
 
 /// From this level on, restrictions hold for all versions of a key, and a lock, logout or revocation ends every earlier
 /// login. Builds before it publish no level, which counts as 0.

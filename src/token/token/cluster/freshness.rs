@@ -4,13 +4,13 @@
 //! it has applied. It is stale when that time is too long ago, or its lease has been revoked since. Nothing has to work
 //! for a host to become stale; the status of the replicating process supplies the reason.
 
-use crate::store::sync_lock::{self, DISK_FULL_ERROR, MemberSyncState, ReplicationStatus};
-use crate::store::sync_time::{self, boot_clock};
 use crate::token::Token;
 use std::fmt;
 use std::time::Duration;
 use strongroom_base::error::{Error, printable, without_error_logging};
 use strongroom_base::released_words::Cause;
+use strongroom_store::sync_lock::{self, DISK_FULL_ERROR, MemberSyncState, ReplicationStatus};
+use strongroom_store::sync_time::{self, boot_clock};
 
 /// How long a host stays fresh after it was last in sync. Clients are promised 5 s. A healthy host confirms its state
 /// once a second, so it can be delayed by 3.5 s without turning stale.
@@ -205,8 +205,8 @@ impl Token {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::sync_lock::SyncLock;
     use strongroom_model::config::SlotConfig;
+    use strongroom_store::sync_lock::SyncLock;
 
     #[test]
     fn connected_counts_only_for_an_agent_that_records_no_time() {

@@ -4,7 +4,6 @@
 //! up, so a code can be redeemed at only one place, in one transaction. The other members only get an announcement.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::accounts::enrolment::unix_time;
 use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::members::{self, JoinRequest, load_members};
@@ -28,6 +27,7 @@ use strongroom_model::config::Address;
 use strongroom_protocol::admin::requests::cluster::MAX_INVITATION_LIFETIME;
 use strongroom_protocol::directory::MAX_MEMBERS;
 use strongroom_protocol::enrolment::join_line::{InvitationId, JoinLine};
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
 /// The row with the invitations that this host has issued. Its name is also the label of its key.
 const INVITATIONS_ROW_NAME: &str = "invitations";

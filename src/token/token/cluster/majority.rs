@@ -5,12 +5,12 @@
 //! changes in the token file). If no agent is running, a [`MajorityWriter`] supplied by a higher layer replicates the
 //! change on the caller's thread.
 
-use crate::store::{RecordHeader, ReplicationOutcome, ReplicationWait, Store, sync_lock};
 use crate::token::cluster::freshness::SyncVerdict;
 use crate::token::{Member, Token};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::ClusterConfig;
+use strongroom_store::{RecordHeader, ReplicationOutcome, ReplicationWait, Store, sync_lock};
 
 /// Replicates changes to a majority of the cluster.
 pub trait MajorityWriter: Send + Sync {

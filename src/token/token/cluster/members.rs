@@ -7,9 +7,6 @@
 //! An officer can also approve a host in advance (see `invitations`).
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{
-    BodyKey, KeyRing, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
-};
 use crate::token::approvals::Authority;
 use crate::token::audit::WriteAuditLog;
 use crate::token::cluster::invitations::{self, JOINED_WITH_ROW_NAME};
@@ -33,6 +30,9 @@ use strongroom_model::approval::acts;
 use strongroom_model::config::SlotConfig;
 use strongroom_model::object::{Object, Value};
 use strongroom_protocol::enrolment::join_line::{InvitationId, JoinLine};
+use strongroom_store::{
+    BodyKey, KeyRing, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
+};
 
 /// The field tag of the name in a member record.
 const MEMBER_NAME_FIELD_TAG: u64 = 1;

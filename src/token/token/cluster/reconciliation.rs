@@ -13,7 +13,6 @@
 //! All repairs can be repeated, on any host. A failed repair never blocks a login, and is retried at the next one.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
 use crate::token::accounts::key_renewal::{ReencryptionCounts, reencrypt_object};
 use crate::token::audit::WriteAuditLog;
 use crate::token::objects::restrictions;
@@ -32,6 +31,7 @@ use strongroom_crypto::Hash;
 use strongroom_model::Id;
 use strongroom_model::object::Object;
 use strongroom_model::token::Role;
+use strongroom_store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
 
 /// Accessors for tests.
 impl Login {

@@ -13,7 +13,6 @@ mod related_objects;
 pub use related_objects::{RelatedObject, RelatedObjectOutcome};
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction, real_path};
 use crate::token::approvals::Authority;
 use crate::token::audit::WriteAuditLog;
 use crate::token::audit::history::{find_distrusted_keys, find_rotated_keys};
@@ -39,6 +38,7 @@ use strongroom_model::approval::{Act, acts};
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Object;
 use strongroom_model::token::{Handle, Role};
+use strongroom_store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction, real_path};
 
 impl ImportOutcome {
     /// Returns the error to report for this outcome if no other record was copied.

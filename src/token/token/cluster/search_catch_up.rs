@@ -3,14 +3,14 @@
 //! Programs look for a key, and create it if it is missing. Two workers on one machine may use different hosts, and
 //! would otherwise make duplicates.
 
-use crate::store::ReplicationWait;
-use crate::store::sync_time::SyncRequest;
 use crate::token::Token;
 use crate::token::cluster::freshness::{Freshness, SyncVerdict};
 use cryptoki_sys::CKA_TOKEN;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_model::object::{Template, Value, is_search_by_name};
+use strongroom_store::ReplicationWait;
+use strongroom_store::sync_time::SyncRequest;
 
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 

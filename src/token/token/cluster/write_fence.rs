@@ -3,8 +3,6 @@
 //! The fence is a row of the token file, and each transaction reads it under the write lock. So it holds for all
 //! processes, and a change is either committed before it or refused. It expires by itself.
 
-use crate::store::sync_time::{boot_clock, boot_id};
-use crate::store::{ReadRecords, RecordKind, Store, WriteTransaction};
 use crate::token::Token;
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -12,6 +10,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_crypto::hash::Context;
 use strongroom_model::Id;
+use strongroom_store::sync_time::{boot_clock, boot_id};
+use strongroom_store::{ReadRecords, RecordKind, Store, WriteTransaction};
 
 /// How long a host refuses changes after a request. This is part of the peer protocol.
 pub const FENCE_DURATION: Duration = Duration::from_secs(20);

@@ -1,7 +1,6 @@
 //! Tracks the keys that have versions or restrictions, so that a changed record leads to its key without a search.
 
 use super::InventoryEvent;
-use crate::store::{IndexEntry, ObjectOutline, ReadRecords, RecordKind, Store, skip_if_tampered};
 use crate::token::objects::restrictions::{self, is_restrictions_record, restored_marker_term};
 use crate::token::objects::rotation::pending::UnretiredVersions;
 use crate::token::records::object::series_term;
@@ -11,6 +10,7 @@ use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::object::restrictions::Restrictions;
 use strongroom_model::object::{Object, Value};
+use strongroom_store::{IndexEntry, ObjectOutline, ReadRecords, RecordKind, Store, skip_if_tampered};
 
 /// Maps the ids of a key's records, and the index entry that its versions share, to the id of its first version. Both have
 /// 16 bytes, and cannot collide. Entries of deleted keys stay until the next scan, as their restrictions records do.

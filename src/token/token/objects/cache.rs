@@ -1,7 +1,6 @@
 //! The cache of decrypted objects, and its invalidation. Every object lookup sees other processes' commits immediately;
 //! key operations see them within [`MAX_CACHE_AGE_MS`].
 
-use crate::store::{BodyKey, ReadRecords, RecordKind, Store};
 use crate::token::objects::handles::HandleTarget;
 use crate::token::objects::{restrictions, trusted};
 use crate::token::policy::{self, Operation};
@@ -21,6 +20,7 @@ use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::{Object, Template};
 use strongroom_model::token::Handle;
+use strongroom_store::{BodyKey, ReadRecords, RecordKind, Store};
 
 /// How long after the last check for changes a cached key may still be used, in milliseconds.
 const MAX_CACHE_AGE_MS: u64 = 50;

@@ -3,13 +3,13 @@
 //! The cache follows the file's change log on its own, and catches up whenever a view is created. A hit is therefore as
 //! current as a read of the file, whatever the other programs have or have not seen.
 
-use crate::store::{RecordKind, Store};
 use crate::token::objects::restrictions;
 use crate::token::records::shared_cache::{CachedRecord, FilePosition, MAX_CACHED_RECORDS, SharedCache};
 use crate::token::{Login, Token};
 use std::sync::Arc;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
+use strongroom_store::{RecordKind, Store};
 
 pub(super) struct CacheView {
     pub cache: Arc<SharedCache>,

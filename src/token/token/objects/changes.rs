@@ -9,7 +9,6 @@ use super::rotation::{self, rewrite_object};
 use super::sharing::{self, SharingChange};
 use super::{format_attribute_names, restrictions};
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{BodyKey, ReadRecords, WriteTransaction};
 use crate::token::audit::WriteAuditLog;
 use crate::token::policy::{self, Operation, attacks};
 use crate::token::records::login::{check_login_valid, open_data_key};
@@ -29,6 +28,7 @@ use strongroom_model::object::restrictions::{
 };
 use strongroom_model::object::{Object, Template, Value, rules, template, version};
 use strongroom_model::token::Handle;
+use strongroom_store::{BodyKey, ReadRecords, WriteTransaction};
 
 /// Adds the new value of each changed boolean or date attribute to an audit entry, under the attribute's name. Values
 /// of other types are omitted, because they may be secret.

@@ -19,7 +19,6 @@ use super::changes::load_stored_object;
 use super::rotation::Activation;
 use super::sharing;
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ReadRecords, RecordHeader, WriteTransaction};
 use crate::token::approvals::{ApproverGroup, Authority, Registry, find_indispensable};
 use crate::token::audit::WriteAuditLog;
 use crate::token::policy::Operation;
@@ -37,6 +36,7 @@ use strongroom_model::approval::{Act, Approver, ApproverKey, Named};
 use strongroom_model::object::Object;
 use strongroom_model::object::closed::{CKA_STRONGROOM_DEALING, Dealing, KeyApprovers, close};
 use strongroom_model::token::Handle;
+use strongroom_store::{ReadRecords, RecordHeader, WriteTransaction};
 
 /// Returns a key as an argument of an act.
 pub(in crate::token) fn key_name(key: &DecryptedObject) -> Named {

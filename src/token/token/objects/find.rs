@@ -15,7 +15,6 @@
 //!
 //! A search with an empty template decrypts no record, so it knows neither of these, nor who created a public object.
 
-use crate::store::{RecordKind, RowId, Store};
 use crate::token::objects::handles::BUILT_IN_OBJECTS_SESSION;
 use crate::token::objects::{profile, restrictions, sharing};
 use crate::token::policy::{self, Operation};
@@ -31,12 +30,12 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::unix_seconds;
-use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER};
 use strongroom_model::object::{Object, Template, Value, rules, search, version};
 use strongroom_model::token::Handle;
-use strongroom_model::x509;
+use strongroom_model::{Id, x509};
+use strongroom_store::{RecordKind, RowId, Store};
 
 /// The token objects that a search found, in their final order.
 struct SearchResults {

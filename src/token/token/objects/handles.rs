@@ -1,6 +1,5 @@
 //! The handle table: maps PKCS#11 object handles to records and session objects, and caches decrypted records.
 
-use crate::store::{ReadRecords, Store};
 use crate::token::objects::profile;
 use crate::token::records::shared_cache::{CachedRecord, HandleDirectory, MAX_CACHED_RECORDS, SharedCache};
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -12,6 +11,7 @@ use strongroom_crypto::hash::KeyedHmac;
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::token::Handle;
+use strongroom_store::{ReadRecords, Store};
 
 /// A fast, non-cryptographic hasher (about a nanosecond). It suffices for handles and ids, which are small numbers or
 /// random bytes.
@@ -106,7 +106,7 @@ pub(crate) struct HandleTable {
     /// The change log position up to which `entries` is current. `version` is the file's data version at that point.
     pub(crate) change_log_position: u64,
     pub version: Option<i64>,
-    /// The instance id of the token file that this table belongs to. See [`crate::store::Store::instance_id`].
+    /// The instance id of the token file that this table belongs to. See [`strongroom_store::Store::instance_id`].
     pub file: Option<u32>,
     /// The token file's data version and the user id for which all visible records have already been assigned handles.
     handles_assigned_for: Option<(i64, Id)>,
@@ -520,8 +520,8 @@ impl HandleTable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::{RecordHeader, RecordKind, RowId};
     use crate::token::records::object::DecryptedObject;
+    use strongroom_store::{RecordHeader, RecordKind, RowId};
 
     /// Scans all records three times, and returns the number of cache misses in the last scan.
     fn count_cache_misses(index: &mut HandleTable, records: u128) -> usize {

@@ -5,7 +5,6 @@
 //! The client chooses the key, and can send different requests with it to different hosts. So an id or a handle proves
 //! nothing about what it names.
 
-use crate::store::{RecordKind, WriteTransaction};
 use crate::token::objects::handles::IDEMPOTENT_HANDLE_BIT;
 use crate::token::objects::restrictions;
 use std::cell::Cell;
@@ -15,6 +14,7 @@ use strongroom_model::Id;
 use strongroom_model::object::Object;
 use strongroom_model::token::Handle;
 use strongroom_protocol::native::{IdempotencyKey, Request};
+use strongroom_store::{RecordKind, WriteTransaction};
 
 /// The number of leading bytes of a new object's id that are derived from the idempotency key on a host without a
 /// cluster. The remaining bytes are random.

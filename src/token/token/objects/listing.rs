@@ -1,6 +1,5 @@
 //! Bulk reads for listings and searches. Records are loaded in batches, and each user name is looked up only once.
 
-use crate::store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, skip_if_tampered};
 use crate::token::objects::find::matches_readable_attributes;
 use crate::token::objects::sharing::{self, UserLookup};
 use crate::token::objects::trusted;
@@ -19,6 +18,7 @@ use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::{AttributeType, Object, Template, Value};
 use strongroom_model::token::{AttributeResults, ObjectPage};
+use strongroom_store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, skip_if_tampered};
 
 /// Below this many uncached records, each is loaded individually instead of in a batch.
 const MIN_RECORDS_FOR_BATCH_LOAD: usize = 32;

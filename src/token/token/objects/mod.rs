@@ -23,7 +23,6 @@ pub(crate) mod trusted;
 mod versions;
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::audit::WriteAuditLog;
 use crate::token::objects::sharing::SharingChange;
 use crate::token::policy::{self, Operation, attacks};
@@ -43,6 +42,7 @@ use strongroom_model::object::attribute::{
 };
 use strongroom_model::object::{Object, Template, Value};
 use strongroom_model::token::Handle;
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
 /// Formats the attribute names in a template for the audit log.
 fn format_attribute_names(template: &Template) -> String {

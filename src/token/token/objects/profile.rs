@@ -1,7 +1,6 @@
 //! The built-in objects that advertise conformance: a CKO_PROFILE object per supported profile (PKCS#11 Profiles 3.1)
 //! and, in the `fips` build, a CKO_VALIDATION object that names the cryptographic module.
 
-use crate::store::{ReadRecords, RecordKind, Store};
 use crate::token::Token;
 use crate::token::records::object::public_object_creator;
 use cryptoki_sys::*;
@@ -9,6 +8,7 @@ use std::collections::HashSet;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Template, Value, search};
+use strongroom_store::{ReadRecords, RecordKind, Store};
 
 const PROFILES: &[(CK_PROFILE_ID, &str)] = &[
     (CKP_BASELINE_PROVIDER, "baseline provider"),

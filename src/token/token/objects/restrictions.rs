@@ -11,9 +11,6 @@
 //! Older builds replicate these records, but enforce only the key's attributes. A stricter attribute written by such a
 //! build overrides the record: see [`reconciled_marker_term`].
 
-use crate::store::{
-    BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
-};
 use crate::token::records::host;
 use crate::token::records::object::is_version_of;
 use crate::token::{Login, Token};
@@ -25,6 +22,9 @@ use strongroom_model::Id;
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
 use strongroom_model::object::restrictions::{Restrictions, StatementAuthor, has_reversible_restriction};
 use strongroom_model::object::{Object, version};
+use strongroom_store::{
+    BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
+};
 
 /// The placeholder owner of restrictions records. It matches no user, so searches never return them.
 const RESTRICTIONS_OWNER: Id = Id([0xff; 16]);

@@ -12,7 +12,6 @@ pub(in crate::token) mod undecrypted;
 mod without_active;
 
 use crate::audit::{Event, PendingAuditEntry, format_audit_timestamp};
-use crate::store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::audit::WriteAuditLog;
 use crate::token::objects::sharing::{self, SharingChange};
 use crate::token::objects::{closed, restrictions};
@@ -37,6 +36,7 @@ use strongroom_model::object::restrictions::ActiveVersion;
 use strongroom_model::object::template::{ObjectBuilder, Origin};
 use strongroom_model::object::{Object, Template, Value, version};
 use strongroom_model::token::{Handle, RotatedKey};
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
 /// Whether a new version is active immediately or pending.
 #[derive(Clone, Copy, PartialEq, Eq)]

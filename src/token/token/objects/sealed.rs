@@ -11,7 +11,6 @@
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 
-use crate::store::{ReadRecords, Store};
 use crate::token::objects::handles::HandleTarget;
 use crate::token::policy::{self, attacks};
 use crate::token::records::user_keys;
@@ -25,6 +24,7 @@ use strongroom_model::object::Object;
 use strongroom_model::object::attribute::CKA_STRONGROOM_MADE_AT;
 use strongroom_model::object::session_copy::Original;
 use strongroom_model::token::Handle;
+use strongroom_store::{ReadRecords, Store};
 
 /// The bits of a sealed object's first byte.
 const PRIVATE_BIT: u8 = 1;

@@ -6,7 +6,6 @@
 use super::handles::JoinedCopy;
 use super::{changes, format_attribute_names};
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::ReadRecords;
 use crate::token::policy::{self, Operation, attacks};
 use crate::token::{Access, Token};
 use std::sync::Arc;
@@ -17,6 +16,7 @@ use strongroom_model::object::material::join_session_copy;
 use strongroom_model::object::session_copy::{limit_to_shared_use, refer_to_original};
 use strongroom_model::object::{Object, Template, template};
 use strongroom_model::token::Handle;
+use strongroom_store::ReadRecords;
 
 /// Returns the key of [`Object::fingerprint`] that all hosts of a token share.
 pub(in crate::token) fn fingerprint_key(records: &impl ReadRecords) -> Secret {

@@ -7,7 +7,6 @@
 //! PKCS#11 applications see this as two attributes, CKA_STRONGROOM_OWNER and CKA_STRONGROOM_SHARED_WITH.
 
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
-use crate::store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, Store, WriteTransaction};
 use crate::token::audit::WriteAuditLog;
 use crate::token::objects::{closed, restrictions};
 use crate::token::policy::{self, Operation};
@@ -31,6 +30,7 @@ use strongroom_model::object::attribute::{
 use strongroom_model::object::closed::Dealing;
 use strongroom_model::object::{Object, Template, Value, rules, search};
 use strongroom_model::token::{Handle, Role};
+use strongroom_store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, Store, WriteTransaction};
 
 /// One change to an object's owner, or to the users it is shared with.
 pub(crate) enum SharingChange {

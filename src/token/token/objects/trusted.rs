@@ -9,7 +9,6 @@
 //! object.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::approvals::Authority;
 use crate::token::audit::WriteAuditLog;
 use crate::token::objects::changes::with_attribute_values;
@@ -31,6 +30,7 @@ use strongroom_model::approval::acts;
 use strongroom_model::object::trust::grants_trust;
 use strongroom_model::object::{AttributeType, Object, Value, attribute};
 use strongroom_model::token::Role;
+use strongroom_store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
 /// Returns the blind-index term that records whether an officer trusts a key (CKA_TRUSTED). It is stored in the key
 /// owner's part of the index.

@@ -7,15 +7,15 @@
 //! They are stored as objects of reserved owner ids, so no object search finds them. Older builds preserve them
 //! unchanged.
 
-use crate::store::{
-    BodyKey, FORMAT_MARKER_ID, IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction,
-};
 use crate::token::records::directory::is_directory_record;
 use crate::token::records::issuer::Issuer;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 use strongroom_protocol::admin::requests::{decode, encode};
+use strongroom_store::{
+    BodyKey, FORMAT_MARKER_ID, IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction,
+};
 
 /// The reserved owner id of client records.
 const CLIENT_OWNER: Id = Id([0xfe; 16]);

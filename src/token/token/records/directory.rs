@@ -5,13 +5,13 @@
 //! count them as objects, and drop them when a token leaves its cluster. Each has a random id and one writer, so hosts
 //! never conflict over one. Nothing here verifies a signature.
 
-use crate::store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::records::client::{LOGOUT_COUNTER_OWNER, RECORD_KEY_DERIVATION_LABEL};
 use crate::token::records::issuer::Issuer;
 use strongroom_base::codec::{DecodeLimits, Fields, Reader, Writer};
 use strongroom_base::error::{Result, without_error_logging};
 use strongroom_model::Id;
 use strongroom_protocol::directory::{MAX_MEMBERS, MemberAddress, SignedMemberList};
+use strongroom_store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
 /// The start of each directory record's id, which distinguishes it from a logout counter.
 const ID_PREFIX: &[u8] = b"director";

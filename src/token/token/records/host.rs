@@ -11,7 +11,6 @@
 pub use strongroom_model::token::APPLIANCE_NAME as NAME;
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ReadRecords, Store, WriteTransaction};
 use crate::token::Token;
 use crate::token::audit::WriteAuditLog;
 use crate::token::records::user_keys;
@@ -21,6 +20,7 @@ use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_crypto::{Secret, derive, hpke};
 use strongroom_model::Id;
 use strongroom_model::token::format_fingerprint;
+use strongroom_store::{ReadRecords, Store, WriteTransaction};
 
 /// The name of the row in the token file that stores the seed of the host's key, as nonce, AES-256-GCM ciphertext and
 /// tag. The seed is encrypted under a secret of the token, and bound to the token's id.

@@ -1,13 +1,13 @@
 //! Who has issued an invitation for a host or a client. The invitation ends with that officer's login and client, so
 //! nothing that a thief has prepared outlives the remedy.
 
-use crate::store::{ReadRecords, RecordKind};
 use crate::token::records::client;
 use crate::token::records::login::Login;
 use crate::token::records::user::{ReadUsers, User};
 use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, RecordKind};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Issuer {

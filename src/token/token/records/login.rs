@@ -1,8 +1,6 @@
 //! An authenticated login: the user, the keys that their password decrypted, and the checks that it is still valid.
 
 use crate::audit::AuditPrincipal;
-use crate::store::sync_time::boot_clock;
-use crate::store::{ReadRecords, Store, WriteTransaction};
 use crate::token::records::earlier_keys::EarlierKeys;
 use crate::token::records::shared_cache::SharedCache;
 use crate::token::records::user::{ReadUsers, User};
@@ -16,6 +14,8 @@ use strongroom_base::lock::{Mutex, Rank};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::token::Role;
+use strongroom_store::sync_time::boot_clock;
+use strongroom_store::{ReadRecords, Store, WriteTransaction};
 
 /// An authenticated user with their decrypted keys, which are wiped on drop.
 pub struct Login {

@@ -3,11 +3,11 @@
 //! A mark has the form of a logout counter (`client.rs`), which every release replicates, backs up and never lowers.
 //! A counter is raised by counting up, so a mark's value must stay small.
 
-use crate::store::{ReadRecords, WriteTransaction};
 use crate::token::records::client;
 use strongroom_base::error::Result;
 use strongroom_crypto::Hash;
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, WriteTransaction};
 
 /// The start of the id that stands in for a user's in a mark.
 const SUBJECT_PREFIX: &[u8] = b"mark";

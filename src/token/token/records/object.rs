@@ -1,6 +1,5 @@
 //! Stored objects in decrypted form, and lookups of their owner and key versions.
 
-use crate::store::{IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
@@ -8,6 +7,7 @@ use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::Object;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES};
+use strongroom_store::{IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow};
 
 /// A stored token object in decrypted form.
 #[derive(Clone)]

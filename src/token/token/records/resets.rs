@@ -1,9 +1,9 @@
 //! Record fields for password resets: reset key ids, reset requests and approvals, and an officer's shareholder status.
 
-use crate::store::IndexTerm;
 use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
+use strongroom_store::IndexTerm;
 
 /// How long a reset request is valid, in seconds: one day.
 const REQUEST_LIFETIME_SECS: u64 = 24 * 60 * 60;

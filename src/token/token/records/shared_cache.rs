@@ -3,7 +3,6 @@
 //! Only logins own a cache, and only logins with the same keys share one. It is unreachable without the user's
 //! password, and it is wiped when the last of those logins ends. `objects/cache_view.rs` keeps it up to date.
 
-use crate::store::RowId;
 use crate::token::records::login::Login;
 use crate::token::records::object::DecryptedObject;
 use std::collections::HashMap;
@@ -13,6 +12,7 @@ use strongroom_base::lock::{Mutex, Rank, RwLock};
 use strongroom_crypto::guarded::heap::{self, quota};
 use strongroom_model::Id;
 use strongroom_model::token::Handle;
+use strongroom_store::RowId;
 
 /// Maximum number of decrypted records in a cache, at about 2 KiB each. Other records are decrypted on each use.
 pub(crate) const MAX_CACHED_RECORDS: usize = 1 << 16;
@@ -85,7 +85,7 @@ impl Drop for SharedCache {
 /// A state of a token file's records.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FilePosition {
-    /// See [`crate::store::Store::instance_id`].
+    /// See [`strongroom_store::Store::instance_id`].
     pub file: u32,
     pub change_log_position: u64,
 }

@@ -2,11 +2,11 @@
 //!
 //! Field 20 is defined in `user.rs`, 22 and 27 in `resets.rs`, and 30 in `backup/schedule.rs`.
 
-use crate::store::{BodyKey, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 use crate::token::Token;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::{Object, Value};
+use strongroom_store::{BodyKey, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
 /// Field tags of the token record. They share one number space with those of user records.
 const LABEL_FIELD: u64 = 12;

@@ -3,9 +3,6 @@
 //!
 //! User records and the token record share one range of field tags. Tags 19, 21, 29, and 35 and above are unused.
 
-use crate::store::{
-    AUDITOR_OWNER, BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction,
-};
 use crate::token::records::earlier_keys::EarlierKeys;
 use crate::token::records::host;
 use crate::token::records::resets::{
@@ -19,6 +16,9 @@ use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 use strongroom_model::token::Role;
+use strongroom_store::{
+    AUDITOR_OWNER, BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction,
+};
 
 const NAME_FIELD: u64 = 1;
 /// The role: 0 for an officer, 1 for a user, 2 for an auditor.

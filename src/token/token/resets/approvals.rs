@@ -8,7 +8,6 @@
 //! threshold reveal nothing at all.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ReadRecords, RecordKind, WriteTransaction};
 use crate::token::audit::WriteAuditLog;
 use crate::token::policy::{self, Operation};
 use crate::token::records::login::check_login_valid;
@@ -25,6 +24,7 @@ use strongroom_crypto::{Secret, random, shamir};
 use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::token::Role;
+use strongroom_store::{ReadRecords, RecordKind, WriteTransaction};
 
 /// A password reset request that awaits approval, as listed for officers.
 #[derive(Clone, Debug)]

@@ -8,7 +8,6 @@
 //! never encrypts to a stored reset public key, and never gives an officer a reset key: anyone who can write the file
 //! could have planted that public key or that officer.
 
-use crate::store::{ReadRecords, RecordKind, WriteTransaction};
 use crate::token::Login;
 use crate::token::records::earlier_keys::UnlinkedKeys;
 use crate::token::records::resets::{RESET_PUBLIC_KEY_FIELD, ResetKeyId};
@@ -21,6 +20,7 @@ use strongroom_crypto::Secret;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Value;
 use strongroom_model::token::Role;
+use strongroom_store::{ReadRecords, RecordKind, WriteTransaction};
 
 /// How many earlier reset keys (escrow keys for password resets) an officer keeps.
 const MAX_FORMER_RESET_KEYS: usize = 16;

@@ -8,7 +8,6 @@
 //! become shareholders without approval.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ReadRecords, RecordKind, WriteTransaction};
 use crate::token::Login;
 use crate::token::audit::WriteAuditLog;
 use crate::token::records::resets::{ResetRequest, ShareholderStatus};
@@ -17,6 +16,7 @@ use crate::token::resets::approvals::build_prohibited_error;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, RecordKind, WriteTransaction};
 
 /// Cancels an officer's requests and approvals, before the officer is deleted or has their password reset. Fails with
 /// `ActionProhibited` if too few shareholders would remain.

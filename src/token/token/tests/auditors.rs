@@ -2,11 +2,11 @@
 
 use super::reset::login;
 use super::*;
-use crate::store::{ReadRecords, RecordKind};
 use crate::token::records::login::check_login_valid;
 use crate::token::records::user::{ReadUsers, User};
 use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
+use strongroom_store::{ReadRecords, RecordKind};
 
 pub(in crate::token) const AUDITOR: &str = "audrey";
 

@@ -3,7 +3,6 @@
 use super::epochs::{deliver_records, join_new_host};
 use super::members::{drain_outbox, found_test_cluster};
 use super::*;
-use crate::store::{BodyKey, RecordHeader, RecordKind};
 use crate::token::cluster::members::is_replicable;
 use crate::token::records::directory::{self, DirectoryEntry, PublishedAddress};
 use crate::token::records::host;
@@ -11,6 +10,7 @@ use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::config::Address;
 use strongroom_protocol::directory::{MemberAddress, MemberList, SignedMemberList};
 use strongroom_protocol::trust::TrustedHosts;
+use strongroom_store::{BodyKey, RecordHeader, RecordKind};
 
 /// Lets these hosts exchange their changes, sign the member list, and exchange their signatures.
 fn replicate_and_sign(hosts: &[&Token]) {

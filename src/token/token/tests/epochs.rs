@@ -3,9 +3,9 @@
 
 use super::members::{drain_outbox, found_test_cluster};
 use super::*;
-use crate::store::{BodyKey, RecordKind, RecordRow, ReencryptCursor, WriteTransaction};
 use crate::token::PendingJoin;
 use crate::token::cluster::epochs::{EpochImportResult, import_epoch_secrets};
+use strongroom_store::{BodyKey, RecordKind, RecordRow, ReencryptCursor, WriteTransaction};
 
 /// Joins a new host to the cluster, and copies all records to it.
 pub(super) fn join_new_host(first: &Token, name: &str) -> (tempfile::TempDir, Token) {

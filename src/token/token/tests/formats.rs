@@ -2,9 +2,9 @@
 
 use super::members::{drain_outbox, found_test_cluster};
 use super::*;
-use crate::store::FORMAT_MARKER_ID;
 use crate::token::cluster::feature_levels::{FEATURE_LEVEL, REVOCATION_LEVEL, save_cached};
 use crate::token::formats::{are_raised, raise_formats};
+use strongroom_store::FORMAT_MARKER_ID;
 
 fn file_format(token: &Token) -> i64 {
     let file = rusqlite::Connection::open(token.path()).unwrap();
@@ -46,7 +46,8 @@ fn formats_are_raised_only_when_every_member_has_reported_the_level() {
     let sent = drain_outbox(&token);
     assert_eq!(sent.iter().map(|row| row.record.header.id).collect::<Vec<_>>(), [FORMAT_MARKER_ID]);
     assert_eq!([file_format(&token), file_format(&second)], [5, 4]);
-    let receive = |change: &mut crate::store::WriteTransaction<'_>| change.insert_new_remote_records(&sent);
+    let receive =
+        |change: &mut strongroom_store::WriteTransaction<'_>| change.insert_new_remote_records(&sent);
     second.write_replicated_changes((&second.store().unwrap(), second_id), receive).unwrap();
     assert_eq!(file_format(&second), 5);
 

@@ -2,8 +2,8 @@
 //! token file, and its creation.
 
 use super::*;
-use crate::store::RecordKind;
 use crate::token::records::host::{HostIdentity, NAME, load_host_identity};
+use strongroom_store::RecordKind;
 
 /// Attempts each kind of operation as the appliance user (AU), the account that represents the host itself.
 #[test]

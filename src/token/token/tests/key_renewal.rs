@@ -4,9 +4,9 @@
 use super::reset::{OfflineAttacker, QUORUM, fixture_with_objects, login};
 use super::shareholders::log_in_named_officer;
 use super::*;
-use crate::store::RecordKind;
 use std::collections::BTreeMap;
 use strongroom_model::config::ResetPolicy;
+use strongroom_store::RecordKind;
 
 const ALL_RESET_POLICIES: [ResetPolicy; 3] = [ResetPolicy::Keeps, QUORUM, ResetPolicy::Destroys];
 

@@ -1,9 +1,9 @@
 //! Tests of failed-login counting, including concurrent logins from many processes and threads.
 
 use super::*;
-use crate::store::{BodyKey, RecordKind};
 use crate::token::records::user::{ReadUsers, User};
 use strongroom_crypto::argon2id::probe::computed;
+use strongroom_store::{BodyKey, RecordKind};
 
 fn load_user_record(token: &Token, name: &str) -> User {
     token.store().unwrap().user_named(name).unwrap().unwrap()
@@ -162,11 +162,11 @@ fn legacy_attempt_counter_is_ignored() {
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let (store, id) = (token.store().unwrap(), load_user_record(&token, "bob").header.id);
-    let with_attempts = |change: &mut crate::store::WriteTransaction<'_>| {
+    let with_attempts = |change: &mut strongroom_store::WriteTransaction<'_>| {
         let record = change.load(RecordKind::User, id)?.unwrap();
         let mut fields = Object::decode(&change.decrypt_body(&record, BodyKey::Seal)?)?;
         fields.set(LEGACY_ATTEMPT_COUNTER_FIELD, Value::Ulong(5));
-        let next = crate::store::RecordHeader { version: record.header.version + 1, ..record.header };
+        let next = strongroom_store::RecordHeader { version: record.header.version + 1, ..record.header };
         change.put(next, BodyKey::Seal, &fields.encode(), &[])
     };
     store.write(with_attempts).unwrap();
@@ -186,7 +186,7 @@ fn failures_are_counted_later_if_the_file_is_busy() {
     let token = Token::new(SlotConfig { max_failures: 2, ..fixture.config.clone() });
     let file = rusqlite::Connection::open(&fixture.config.path).unwrap();
     let try_login = |password: &[u8]| {
-        crate::store::with_short_busy_timeout(|| token.log_in(Role::User, Some("bob"), password).err())
+        strongroom_store::with_short_busy_timeout(|| token.log_in(Role::User, Some("bob"), password).err())
     };
     file.execute_batch("BEGIN IMMEDIATE").unwrap();
     assert_eq!(try_login(b"guess 0"), Some(Error::FunctionFailed));

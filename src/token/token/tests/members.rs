@@ -2,10 +2,10 @@
 //! majority. The tests simulate the other members.
 
 use super::*;
-use crate::store::sync_lock::{ReplicationStatus, SyncLock};
-use crate::store::{RecordKind, RecordRow, WriteTransaction};
 use crate::token::{JoinRequest, PendingJoin};
 use strongroom_model::config::{Address, ClusterConfig};
+use strongroom_store::sync_lock::{ReplicationStatus, SyncLock};
+use strongroom_store::{RecordKind, RecordRow, WriteTransaction};
 
 fn quorum_config(fixture: &TokenFixture) -> SlotConfig {
     let cluster = ClusterConfig::for_test();
@@ -238,7 +238,7 @@ fn quorum_write_reports_its_outcome() {
             while std::time::Instant::now() < end {
                 let waiting = store.list_unreplicated_records(100, |_| true).unwrap();
                 if waiting.iter().any(|whole| whole.record.header.kind == RecordKind::Object) {
-                    let settled = |change: &mut crate::store::WriteTransaction<'_>| {
+                    let settled = |change: &mut strongroom_store::WriteTransaction<'_>| {
                         waiting.iter().try_for_each(|whole| match overrules {
                             true => change
                                 .record_lost_conflict(whole.record.header.id, whole.record.header.version),

@@ -2,10 +2,10 @@
 //! token.
 
 use super::*;
-use crate::store::RecordRow;
 use crate::token::ImportOutcome;
 use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
+use strongroom_store::RecordRow;
 
 struct TokenAndClone {
     _directory: tempfile::TempDir,

@@ -2,11 +2,11 @@
 //! passwords, and uses the store and the keys directly.
 
 use super::*;
-use crate::store::{BodyKey, RecordKind};
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
 use strongroom_crypto::{Secret, shamir};
 use strongroom_model::config::ResetPolicy;
+use strongroom_store::{BodyKey, RecordKind};
 
 pub(crate) const QUORUM: ResetPolicy = ResetPolicy::Quorum { threshold: 2 };
 
@@ -37,7 +37,7 @@ impl<'a> OfflineAttacker<'a> {
     /// Reloads the user records, and recovers every user's keys that the known secrets decrypt.
     pub(crate) fn reload(&mut self) {
         let store = self.store;
-        let load = |header: crate::store::RecordHeader| {
+        let load = |header: strongroom_store::RecordHeader| {
             let record = store.load(RecordKind::User, header.id).unwrap().unwrap();
             User::decode(header, &store.decrypt_body(&record, BodyKey::Seal).unwrap()).unwrap()
         };
@@ -119,7 +119,7 @@ impl<'a> OfflineAttacker<'a> {
     pub(crate) fn decryptable_objects(&self) -> (usize, usize) {
         let private: Vec<_> =
             list_object_headers(self.store).into_iter().filter(|header| header.owner != Id::NONE).collect();
-        let can_decrypt = |header: &&crate::store::RecordHeader| {
+        let can_decrypt = |header: &&strongroom_store::RecordHeader| {
             let record = self.store.load(RecordKind::Object, header.id).unwrap().unwrap();
             let data_keys = self.data_keys(header.id);
             let mut data_keys = data_keys.iter().chain(&self.saved_data_keys);

@@ -349,8 +349,8 @@ fn data_key_is_replaced_at_next_change_after_grantee_is_deleted() {
     let id = token.resolve_handle(read_write_access(&alice), handle).unwrap().0.unwrap().header.id;
     let kept = bob.keys.open_data_key(id, bob.user, &store.load_key(id, bob.user).unwrap().unwrap()).unwrap();
     let opens = || {
-        let record = store.load(crate::store::RecordKind::Object, id).unwrap().unwrap();
-        store.decrypt_body(&record, crate::store::BodyKey::Data(&kept)).is_ok()
+        let record = store.load(strongroom_store::RecordKind::Object, id).unwrap().unwrap();
+        store.decrypt_body(&record, strongroom_store::BodyKey::Data(&kept)).is_ok()
     };
     token.delete_user(read_write_access(&officer), "bob", false).unwrap();
     assert!(opens(), "nobody but the owner can seal it anew");
@@ -370,7 +370,7 @@ fn data_key_is_replaced_at_next_change_after_grantee_is_deleted() {
     assert!(token.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
 
-fn grantee_removed_term() -> crate::store::IndexTerm {
+fn grantee_removed_term() -> strongroom_store::IndexTerm {
     crate::token::objects::sharing::rekey_required_term()
 }
 

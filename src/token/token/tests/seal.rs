@@ -92,7 +92,7 @@ fn failed_seal_rotation_is_rolled_back() {
     // slot.
     let store = token.store().unwrap();
     let opened = store.unlock_key_slot(&fixture.config.seal).unwrap().unwrap();
-    let rotation = crate::store::SealRotation::begin(opened, &fixture.config.seal, None).unwrap();
+    let rotation = strongroom_store::SealRotation::begin(opened, &fixture.config.seal, None).unwrap();
     let number = token.add_replacement_seal(&officer, &store, &rotation).unwrap().unwrap();
     token.roll_back_replacement_seal(&officer, &store, &rotation, number);
     assert_eq!(token.seals().unwrap().len(), 1);
@@ -108,7 +108,7 @@ fn rollback_keeps_key_slot_of_installed_but_unreadable_seal_key() {
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
     let (store, seal) = (token.store().unwrap(), &fixture.config.seal);
     let opened = store.unlock_key_slot(seal).unwrap().unwrap();
-    let rotation = crate::store::SealRotation::begin(opened, seal, None).unwrap();
+    let rotation = strongroom_store::SealRotation::begin(opened, seal, None).unwrap();
     let number = token.add_replacement_seal(&officer, &store, &rotation).unwrap();
     let broken: Result<()> = token.write(&store, WriteDurability::AsConfigured, |change| {
         rotation.finish(change, seal, number)?;
@@ -141,7 +141,7 @@ fn next_rotation_cleans_up_interrupted_rotations() {
     let (store, seal) = (token.store().unwrap(), &fixture.config.seal);
     for is_in_place in [false, true, true, false] {
         let opened = store.unlock_key_slot(seal).unwrap().unwrap();
-        let rotation = crate::store::SealRotation::begin(opened, seal, None).unwrap();
+        let rotation = strongroom_store::SealRotation::begin(opened, seal, None).unwrap();
         let number = token.add_replacement_seal(&officer, &store, &rotation).unwrap();
         if is_in_place {
             let _: Result<()> = token.write(&store, WriteDurability::AsConfigured, |change| {

@@ -1,11 +1,11 @@
 //! Tests that a session copy of a token key stays tied to that key, also when it is sealed and restored.
 
 use super::*;
-use crate::store::{RecordHeader, RecordKind};
 use crate::token::objects::sharing::write_object;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
 use strongroom_model::object::{AttributeType, Template};
+use strongroom_store::{RecordHeader, RecordKind};
 
 const CLIENT: &[u8] = b"a client";
 

@@ -7,10 +7,10 @@ use super::reset::{
     login,
 };
 use super::*;
-use crate::store::RecordKind;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::UserKeys;
 use strongroom_model::config::ResetPolicy;
+use strongroom_store::RecordKind;
 
 const ACTION_PROHIBITED_ERROR: Option<Error> = Some(Error::ActionProhibited);
 

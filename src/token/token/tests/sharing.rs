@@ -1,10 +1,10 @@
 //! Tests of object ownership, sharing and transfer: which users can access an object, and when.
 
 use super::*;
-use crate::store::{BodyKey, RecordKind};
 use std::time::Duration;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH};
 use strongroom_model::object::rules;
+use strongroom_store::{BodyKey, RecordKind};
 
 fn log_in_user(token: &Token, name: &str) -> Arc<Login> {
     token.log_in(Role::User, Some(name), format!("pw-{name}").as_bytes()).unwrap()

@@ -4,10 +4,10 @@
 
 use super::reset::login;
 use super::*;
-use crate::store::RecordKind;
 use crate::token::records::user::{ReadUsers, User};
 use crate::token::records::user_keys::{KdfParams, UserKeys};
 use strongroom_model::config::ResetPolicy;
+use strongroom_store::RecordKind;
 
 /// What the attacker changes in a user's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

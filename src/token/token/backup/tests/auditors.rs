@@ -1,8 +1,8 @@
 //! Tests of auditors in backups, and in each kind of restore.
 
 use super::*;
-use crate::store::RecordKind;
 use crate::token::tests::auditors::{AUDITOR, assert_hidden_from_older_releases, create_auditor};
+use strongroom_store::RecordKind;
 
 fn log_in_auditor(token: &Token) -> Result<()> {
     token.log_in(Role::Auditor, Some(AUDITOR), b"pw-audrey").map(drop)

@@ -2,10 +2,10 @@
 //! password, and the details that the restore reports.
 
 use super::*;
-use crate::store::ReadRecords;
 use crate::token::records::client::{increment_logout_counter, logout_count};
 use cryptoki_sys::*;
 use strongroom_model::config::ResetPolicy;
+use strongroom_store::ReadRecords;
 
 /// Replaces the user's temporary password with `password`, and returns the new login. This also regenerates the user
 /// keys that protect the user's objects.

@@ -3,9 +3,9 @@
 mod clones;
 
 use super::*;
-use crate::store::merge::{MergeOutcome, resolve_conflict};
-use crate::store::{ReadRecords, RecordKind, RecordRow};
 use crate::token::PendingJoin;
+use strongroom_store::merge::{MergeOutcome, resolve_conflict};
+use strongroom_store::{ReadRecords, RecordKind, RecordRow};
 
 fn create_cluster(token: &Token) {
     token.create_cluster(read_write_access(&log_in_officer(token)), "one").unwrap();

@@ -2,12 +2,12 @@
 //! dates, only in its attributes, and ignore the separate restriction records.
 
 use super::*;
-use crate::store::{BodyKey, ReadRecords, RecordHeader, RecordKind};
 use crate::token::records::login::open_data_key;
 use cryptoki_sys::{CKA_END_DATE, CKA_LABEL, CKA_START_DATE};
 use strongroom_model::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SUSPENDED};
 use strongroom_model::object::{AttributeType, Object, Value, search};
 use strongroom_model::token::Handle;
+use strongroom_store::{BodyKey, ReadRecords, RecordHeader, RecordKind};
 
 /// Returns each attribute that can restrict a key's use, as (attribute type, restrictive value, permissive value).
 fn restriction_test_values() -> [(AttributeType, Value, Value); 4] {

@@ -1,8 +1,8 @@
 //! Tests of restoring an older backup over a newer token, and of restoring single users and objects.
 
 use super::*;
-use crate::store::ReadRecords;
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
+use strongroom_store::ReadRecords;
 
 fn read_restore_audit_entries(token: &Token) -> Vec<crate::audit::AuditEntry> {
     let (mut found, officer) = (Vec::new(), log_in_officer(token));

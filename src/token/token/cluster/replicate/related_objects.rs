@@ -5,7 +5,6 @@
 //! version. Every step is idempotent, so replicating again repairs a clone after an interruption.
 
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ReadRecords, RecordKind, Store};
 use crate::token::audit::WriteAuditLog;
 use crate::token::objects::restrictions::active_version;
 use crate::token::objects::rotation::retire_object;
@@ -21,6 +20,7 @@ use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::object::{Object, Value, certificate, version};
 use strongroom_model::{Id, x509};
+use strongroom_store::{ReadRecords, RecordKind, Store};
 
 /// The result of copying a public key or a certificate to a clone (an independent copy of this token).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

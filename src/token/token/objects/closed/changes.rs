@@ -2,7 +2,6 @@
 //!
 //! Turning a usage off is no such restriction. It cannot be undone, so it would let one person make the key useless.
 
-use crate::store::{ReadRecords, WriteTransaction};
 use crate::token::objects::restrictions::without_revoked_users;
 use crate::token::objects::sharing::SharingChange;
 use crate::token::records::object::DecryptedObject;
@@ -18,6 +17,7 @@ use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
 use strongroom_model::object::restrictions::{copy_stricter_restrictions, is_restriction};
 use strongroom_model::object::template::attribute_label;
 use strongroom_model::object::{AttributeEntry, Object, Template, Value, version};
+use strongroom_store::{ReadRecords, WriteTransaction};
 
 /// Returns whether an attribute's new value is a restriction that is at least as strict as the key's present one.
 fn only_restricts(key: &Object, (kind, value): &AttributeEntry) -> bool {

@@ -4,12 +4,12 @@
 //! Release 0.4.0 does not record them. For its keys, the hosts are recorded before they next change.
 
 use super::{closed_keys, is_closed};
-use crate::store::{ReadRecords, RecordKind, WriteTransaction};
 use crate::token::Token;
 use crate::token::records::host::{self, HostIdentity};
 use crate::token::records::marks::Mark;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, RecordKind, WriteTransaction};
 
 /// Returns the ids of the cluster's members, or of this host.
 fn list_hosts(records: &impl ReadRecords) -> Result<Vec<Id>> {

@@ -1,7 +1,6 @@
 //! What a host knows about a closed key without its owner: that it is closed, and how many of which approvers it needs.
 //! Each fact is a search term in the owner's scope, authenticated with the record.
 
-use crate::store::{IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
 use crate::token::Token;
 use crate::token::approvals::{ApproverGroup, Authority, Registry};
 use crate::token::audit::find_removed_approvers;
@@ -12,6 +11,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, Fingerprint};
 use strongroom_model::object::closed::{CKA_STRONGROOM_DEALING, Dealing, MAX_APPROVERS};
+use strongroom_store::{IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
 
 /// The position of a dealing's generation in its record's strictness. It is above every other bit, so that no concurrent
 /// change on another host brings back the former approvers.

@@ -1,7 +1,5 @@
 //! One opening: a closed key's plaintext, and the limits within which one client may use it.
 
-use crate::store::sync_time::boot_clock;
-use crate::store::{ReadRecords, RecordKind, Store};
 use crate::token::objects::restrictions;
 use cryptoki_sys::CKA_SIGN;
 use std::cell::Cell;
@@ -15,6 +13,8 @@ use strongroom_model::Id;
 use strongroom_model::approval::Statement;
 use strongroom_model::mechanism::Key;
 use strongroom_protocol::admin::requests::openings::OpeningView;
+use strongroom_store::sync_time::boot_clock;
+use strongroom_store::{ReadRecords, RecordKind, Store};
 
 /// The programs that may use an open key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

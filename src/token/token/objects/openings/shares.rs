@@ -4,7 +4,6 @@
 //! with the statement as associated data. The ciphertext is stored with the approval, and is useless once the key is gone.
 
 use super::Openings;
-use crate::store::sync_time::boot_clock;
 use crate::token::Token;
 use crate::token::approvals::{Approved, GivenApproval, PendingRequest};
 use std::time::Duration;
@@ -15,6 +14,7 @@ use strongroom_model::approval::Statement;
 use strongroom_model::object::Object;
 use strongroom_model::object::closed::{self, Dealing, Share};
 use strongroom_protocol::admin::requests::openings::decrypt_share;
+use strongroom_store::sync_time::boot_clock;
 
 pub(super) struct ShareRecipient {
     request: Id,

@@ -2,7 +2,6 @@
 //! by label, and rarely compare the public keys. The search needs no login.
 
 use super::undecrypted::{PrivateKeyRecord, find_first_version_id};
-use crate::store::{RecordKind, Store};
 use crate::token::objects::certified_rotation::extract_public_key_attribute;
 use crate::token::objects::profile::list_scopes_with_private_keys;
 use crate::token::objects::restrictions::active_version;
@@ -12,6 +11,7 @@ use cryptoki_sys::*;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::object::{AttributeType, Object, Value, search, version};
+use strongroom_store::{RecordKind, Store};
 
 const ANONYMOUS_ACCESS: Access<'static> = Access { login: None, write: false, session: 0 };
 

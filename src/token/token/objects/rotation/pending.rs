@@ -5,7 +5,6 @@
 
 use super::undecrypted::{is_retired, version_headers};
 use crate::audit::{AuditEntry, Event};
-use crate::store::{ReadRecords, RecordHeader, RecordKind, Store};
 use crate::token::audit::for_each_entry;
 use crate::token::objects::restrictions::{
     active_version, is_restrictions_record, list_restricted_key_ids, restored_marker_term,
@@ -17,6 +16,7 @@ use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::object::version;
 use strongroom_model::token::Handle;
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, Store};
 
 /// The information about a pending key version that is available without a login.
 pub struct PendingVersion {

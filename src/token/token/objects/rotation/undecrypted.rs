@@ -1,7 +1,6 @@
 //! Inspects private keys that the caller cannot decrypt, using only record headers and the blind index. This serves
 //! officers, and the `strongroom doctor` command, which does not log in.
 
-use crate::store::{ReadRecords, RecordHeader, RecordKind, RecordRow, Store};
 use crate::token::objects::certified_rotation::extract_public_key_attribute;
 use crate::token::objects::restrictions::list_restricted_key_ids;
 use crate::token::records::object::{DecryptedObject, public_object_creator, series_term};
@@ -10,6 +9,7 @@ use cryptoki_sys::*;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::object::{AttributeType, Object, Value, search, version};
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow, Store};
 
 /// The bit that mirrors `CKA_STRONGROOM_RETIRED` in a record header's `strictness` field (its priority in replication
 /// conflicts). It is part of the file format.

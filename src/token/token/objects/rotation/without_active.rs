@@ -8,7 +8,6 @@ use super::{
     retire_object, utc_date,
 };
 use crate::audit::{Event, PendingAuditEntry};
-use crate::store::{ReadRecords, RecordKind};
 use crate::token::audit::WriteAuditLog;
 use crate::token::policy::{self, Operation, attacks};
 use crate::token::records::object::DecryptedObject;
@@ -21,6 +20,7 @@ use strongroom_model::object::attribute::CKA_STRONGROOM_VERSION;
 use strongroom_model::object::restrictions::Restrictions;
 use strongroom_model::object::{Object, Value, version};
 use strongroom_model::token::RotatedKey;
+use strongroom_store::{ReadRecords, RecordKind};
 
 /// Pairs of (usage that retirement removes, usage that retirement keeps) for secret and public keys. If a retired key
 /// has the second usage, it is assumed to have had the first.

@@ -1,0 +1,92 @@
+//! Bulk reads of records. Each record gets the same integrity checks as in a single read, but checks that records have
+//! in common run only once.
+//!
+//! A single read verifies the record's whole bucket of the state digest. With 100,000 records, a bucket holds 24.
+//! Repeating that for each record would make the cost of a listing grow faster than the number of records.
+
+use super::export::{read_search_terms, read_wrapped_keys};
+use super::search::select_record_with_row_id;
+use super::{Id, ReadRecords, RecordKind, RecordRow, RowId, Store, digest};
+use rusqlite::Connection;
+use strongroom_base::error::{Error, Result};
+
+/// The number of records that a bulk read loads per transaction. Long listings use several short transactions, because
+/// an open reader prevents deleted data from being purged from SQLite's WAL.
+const RECORDS_PER_TRANSACTION: usize = 1000;
+
+/// The result of reading one record: the record with its SQLite row ID, or `None` if it does not exist.
+type LoadResult = Result<Option<(RecordRow, RowId)>>;
+
+impl Store {
+    /// Loads the records with these IDs and passes each result to `visit`, in no particular order. The result is `None`
+    /// for a missing record, and `DeviceError` for one that was tampered with.
+    pub fn load_many(
+        &self,
+        kind: RecordKind,
+        mut ids: Vec<Id>,
+        visit: &mut dyn FnMut(Id, LoadResult) -> Result<()>,
+    ) -> Result<()> {
+        ids.sort_unstable_by_key(|id| (digest::bucket_number_of(*id), id.0));
+        let mut checked = None;
+        for chunk in ids.chunks(RECORDS_PER_TRANSACTION) {
+            // Collect the rows first, and call `visit` only after the read transaction ends, because `visit` may read
+            // the token file itself.
+            let rows = self.read(|connection| {
+                self.verify_digest_root(connection)?;
+                // Discard the cached integrity check of the last digest bucket, because other connections may have
+                // changed it since the previous transaction.
+                checked = None;
+                let row = |id: &Id| self.load_with_cached_bucket(connection, kind, *id, &mut checked);
+                Ok(chunk.iter().map(row).collect::<Vec<_>>())
+            })?;
+            chunk.iter().zip(rows).try_for_each(|(id, row)| visit(*id, row))?;
+        }
+        Ok(())
+    }
+
+    /// Loads one record and verifies its integrity. Records are verified in groups (digest buckets), and `checked`
+    /// caches the result for the most recent bucket.
+    fn load_with_cached_bucket(
+        &self,
+        connection: &Connection,
+        kind: RecordKind,
+        id: Id,
+        checked: &mut Option<(u16, Result<digest::VerifiedBucket>)>,
+    ) -> LoadResult {
+        let number = digest::bucket_number_of(id);
+        checked.take_if(|(last, _)| *last != number);
+        let (_, bucket) = checked.get_or_insert_with(|| (number, digest::check_bucket(connection, id)));
+        let bucket = bucket.as_ref().map_err(|error| *error)?;
+        let Some((record, element, row_id)) = select_record_with_row_id(connection, kind, id)? else {
+            digest::check_record_is_absent(connection, kind, id)?;
+            return Ok(None);
+        };
+        bucket.check_contains(id, &element)?;
+        let row = RecordRow {
+            keys: read_wrapped_keys(connection, id)?,
+            terms: read_search_terms(connection, id)?,
+            record,
+        };
+        digest::verify_loaded_row_hmac(&self.keys, &row, &element)?;
+        Ok(Some((row, row_id)))
+    }
+
+    /// Loads all records of a kind. Returns `DeviceError` if any of them was tampered with.
+    pub fn load_all(&self, kind: RecordKind) -> Result<Vec<RecordRow>> {
+        let ids = self.list(kind)?.into_iter().map(|header| header.id).collect();
+        let mut rows = Vec::new();
+        self.load_many(kind, ids, &mut |_, row| {
+            rows.extend(row?.map(|(row, _)| row));
+            Ok(())
+        })?;
+        Ok(rows)
+    }
+}
+
+/// Maps a tampered record (`DeviceError`) to `None`, so that listings skip it. Other errors are passed on.
+pub fn skip_if_tampered<T>(row: Result<Option<T>>) -> Result<Option<T>> {
+    match row {
+        Err(Error::DeviceError) => Ok(None),
+        other => other,
+    }
+}

@@ -1,0 +1,157 @@
+//! Helpers for a SQLite connection to the token file: settings, WAL checkpoints and error conversion.
+//!
+//! The file is not memory-mapped, because a disk error would then kill the process with a signal. All connections are
+//! closed before a fork, because the child would rely on file locks that it does not inherit. `vfork` and `posix_spawn`
+//! do not incur this cost.
+
+use super::{WAL_PURGE_READER_TIMEOUT, busy, vfs};
+use rusqlite::config::DbConfig;
+use rusqlite::ffi::SQLITE_IOERR_SHMSIZE;
+use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension};
+use std::cell::Cell;
+use std::fmt::Display;
+use std::path::Path;
+use std::time::Duration;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::{Rank, RwLock};
+pub(crate) use strongroom_base::path::file_error as io_error;
+
+/// Prevents `fork()` while a SQLite connection is in use, because a child must not inherit SQLite's locks and memory
+/// mappings. Users of a connection take the read lock, and the fork handler takes the write lock.
+pub static FORK_LOCK: RwLock<()> = RwLock::new(Rank::StoreGate, ());
+
+/// The SQLite busy handler, which sleeps briefly while another process holds the write lock. It gives up by returning
+/// `false` after ten seconds, or after one second inside [`busy::with_short_busy_timeout`].
+///
+/// SQLite's default handler backs off to only ten polls per second, so a process that writes continuously could starve
+/// it.
+pub(crate) fn wait_for_writer(attempts: i32) -> bool {
+    let pause = match attempts {
+        _ if busy::has_lock_wait_timed_out(attempts) => return false,
+        0..20 => 100,
+        20..2_000 => 500,
+        _ => 2_000,
+    };
+    std::thread::sleep(Duration::from_micros(pause));
+    true
+}
+
+thread_local! {
+    // Whether the current thread expects disk-full errors, and so does not log them. The variable has no destructor, so
+    // it stays usable during thread exit.
+    static EXPECTS_FULL_DISK: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `f` without logging disk-full errors. Use it when `f` retries after such an error and reports the final result
+/// itself.
+pub fn without_disk_full_logging<T>(f: impl FnOnce() -> T) -> T {
+    let before = EXPECTS_FULL_DISK.replace(true);
+    let result = f();
+    EXPECTS_FULL_DISK.set(before);
+    result
+}
+
+/// Returns `DeviceMemory`, and logs the reason except within [`without_disk_full_logging`].
+pub(crate) fn disk_full_error(reason: impl Display) -> Error {
+    if EXPECTS_FULL_DISK.get() { Error::DeviceMemory } else { Error::DeviceMemory.because(reason) }
+}
+
+/// Converts a SQLite error to a PKCS#11 error, and logs the reason.
+pub(crate) fn sql_error(error: rusqlite::Error) -> Error {
+    if let Some(refused) = vfs::last_wal_conflict() {
+        return refused;
+    }
+    let mapped = match error.sqlite_error_code() {
+        Some(ErrorCode::DiskFull) => Error::DeviceMemory,
+        Some(ErrorCode::ReadOnly) => Error::TokenWriteProtected,
+        Some(ErrorCode::OutOfMemory) => Error::HostMemory,
+        Some(ErrorCode::DatabaseBusy) => Error::FunctionFailed,
+        // This error means that there is no disk space for the WAL index.
+        _ if error.sqlite_error().is_some_and(|e| e.extended_code == SQLITE_IOERR_SHMSIZE) => {
+            Error::DeviceMemory
+        }
+        _ => Error::DeviceError,
+    };
+    match mapped {
+        Error::DeviceMemory => disk_full_error("token file: the disk is full"),
+        _ => mapped.because(format_args!("token file: {error}")),
+    }
+}
+
+/// Returns whether a read failed only because SQLite cannot create the WAL or WAL index, for lack of space or
+/// permission.
+pub(crate) fn is_wal_unavailable(error: &rusqlite::Error) -> bool {
+    use rusqlite::ffi::{SQLITE_IOERR_SHMMAP, SQLITE_IOERR_SHMOPEN};
+    const WAL_INDEX_ERRORS: [i32; 3] = [SQLITE_IOERR_SHMSIZE, SQLITE_IOERR_SHMOPEN, SQLITE_IOERR_SHMMAP];
+    let code = error.sqlite_error_code();
+    matches!(code, Some(ErrorCode::CannotOpen | ErrorCode::ReadOnly | ErrorCode::DiskFull))
+        || error.sqlite_error().is_some_and(|error| WAL_INDEX_ERRORS.contains(&error.extended_code))
+}
+
+/// Opens a database for writing through the custom `vfs`. Temporary tables stay in memory, so that no data leaks into
+/// other files.
+pub(crate) fn open_with_vfs(path: &Path, flags: OpenFlags) -> Result<Connection> {
+    let connection =
+        Connection::open_with_flags_and_vfs(path, flags, vfs::register_and_get_name()?).map_err(sql_error)?;
+    connection.pragma_update(None, "temp_store", "MEMORY").map_err(sql_error)?;
+    Ok(connection)
+}
+
+/// Sets whether each commit is synced to disk. Unsynced commits still reach the disk in order: a power failure may lose
+/// the most recent ones, but leaves no gaps.
+pub(crate) fn set_synchronous(connection: &Connection, wait: bool) -> Result<()> {
+    connection.pragma_update(None, "synchronous", if wait { "FULL" } else { "NORMAL" }).map_err(sql_error)
+}
+
+/// The WAL size, in pages, at which a commit triggers a checkpoint and so a sync to disk. This is SQLite's default.
+/// Bulk writes use the higher `BULK_CHECKPOINT_PAGES`, because they modify the same pages repeatedly.
+pub(crate) const DEFAULT_CHECKPOINT_PAGES: u32 = 1_000;
+const BULK_CHECKPOINT_PAGES: u32 = 8_000;
+
+/// Raises the checkpoint threshold if `bulk` is set, and otherwise restores the default.
+pub(crate) fn set_checkpoint_threshold(connection: &Connection, bulk: bool) -> Result<()> {
+    let pages = if bulk { BULK_CHECKPOINT_PAGES } else { DEFAULT_CHECKPOINT_PAGES };
+    connection.pragma_update(None, "wal_autocheckpoint", pages).map_err(sql_error)
+}
+
+/// Syncs the WAL to disk, which makes all earlier unsynced commits durable.
+pub(crate) fn sync_wal(connection: &Connection) -> Result<()> {
+    // Commit a no-op update. Syncing this commit also makes all earlier commits in the WAL durable.
+    connection.execute("UPDATE meta SET value = value WHERE name = 'state'", []).map(drop).map_err(sql_error)
+}
+
+/// Closes a SQLite connection without checkpointing the WAL. This is used before `fork()`, where a checkpoint would
+/// take too long.
+pub(crate) fn close_without_checkpoint(connection: Option<Connection>) {
+    if let Some(connection) = connection {
+        let _ = connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+    }
+}
+
+/// Reads a value from the `meta` table.
+pub(crate) fn read_meta(connection: &Connection, name: &str) -> Result<Option<Vec<u8>>> {
+    let mut statement =
+        connection.prepare_cached("SELECT value FROM meta WHERE name = ?").map_err(sql_error)?;
+    statement.query_row([name], |row| row.get(0)).optional().map_err(sql_error)
+}
+
+/// Checkpoints the WAL as far as disk space allows. The next commit then writes from the start of the WAL and needs no
+/// new space. The WAL is not truncated, so that other files cannot take its disk space.
+pub(crate) fn restart_wal(connection: &mut Connection) {
+    let _ = connection.busy_timeout(WAL_PURGE_READER_TIMEOUT);
+    let _ = connection.query_row("PRAGMA wal_checkpoint(RESTART)", [], |_| Ok(()));
+    let _ = connection.busy_handler(Some(wait_for_writer));
+}
+
+/// Checkpoints and truncates the WAL, so that deleted data remains in neither the database nor the WAL. Also clears
+/// this connection's page cache, from which deleted data could otherwise be written back. Other connections drop their
+/// cached pages when they see that the WAL was restarted.
+///
+/// `wait` is how long to wait for active readers, which still need the WAL. Returns whether the WAL is now empty.
+pub(crate) fn truncate_wal(connection: &mut Connection, wait: Duration) -> bool {
+    let _ = connection.busy_timeout(wait);
+    let busy: rusqlite::Result<i64> =
+        connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0));
+    let _ = connection.busy_handler(Some(wait_for_writer));
+    busy == Ok(0) && connection.release_memory().is_ok()
+}

@@ -1,0 +1,300 @@
+//! Group commit: writes run one at a time, and concurrent ones share a commit.
+//!
+//! Syncing a commit takes much longer than the write itself. So a thread that finishes its write while others are
+//! queued leaves the transaction open, and the next thread adds to it. The last one commits for all. Every thread
+//! returns only after that commit, so no write is visible or acknowledged before it is on disk.
+
+use super::connection::{self, FORK_LOCK, sql_error};
+use super::{
+    CommitMode, DigestSum, Store, WAL_CLEAN, WAL_HOLDS_DELETED_DATA, WAL_MAY_HOLD_DELETED_DATA,
+    WAL_PURGE_READER_TIMEOUT, WriteTransaction, busy, change, vfs,
+};
+use rusqlite::Connection;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::{MutexGuard, locked};
+
+/// Maximum number of writes in one commit.
+const MAX_GROUP_SIZE: u32 = 64;
+
+/// The SQLite write connection, and the writes in its open transaction that are waiting for a shared commit.
+pub(crate) struct Writer {
+    pub connection: Connection,
+    open_group: Option<CommitGroup>,
+}
+
+/// The writes in the open transaction, which are waiting to be committed.
+struct CommitGroup {
+    write_count: u32,
+    /// The token file's integrity hash (the state digest root) before the group's first write and after its last.
+    roots: (DigestSum, DigestSum),
+    removed: bool,
+    signal: Arc<CommitSignal>,
+}
+
+/// Delivers the result of a shared commit to all threads whose writes it contains.
+#[derive(Default)]
+struct CommitSignal {
+    result: Mutex<Option<Result<()>>>,
+    ready: Condvar,
+}
+
+/// A write that has been added to the shared transaction, but may not be committed yet.
+struct AppliedWrite<T> {
+    result: T,
+    effects: change::WriteEffects,
+    signal: Arc<CommitSignal>,
+}
+
+/// Guard for a write in progress. Dropping it rolls the write back, unless `succeeded` is set.
+struct RollbackGuard<'a> {
+    writer: &'a mut Writer,
+    succeeded: bool,
+}
+
+/// A thread's exclusive access to the write connection. Dropping it commits the open transaction, unless another thread
+/// is waiting to add its own write and commit both.
+struct WriterGuard<'a> {
+    store: &'a Store,
+    slot: MutexGuard<'a, Option<Writer>>,
+}
+
+impl CommitSignal {
+    fn complete(&self, result: Result<()>) {
+        *locked(&self.result) = Some(result);
+        self.ready.notify_all();
+    }
+
+    fn wait(&self) -> Result<()> {
+        let mut result = locked(&self.result);
+        loop {
+            if let Some(result) = *result {
+                return result;
+            }
+            result = self.ready.wait(result).unwrap_or_else(PoisonError::into_inner);
+        }
+    }
+}
+
+impl Writer {
+    fn execute_sql(&self, command: &str) -> rusqlite::Result<()> {
+        self.connection.prepare_cached(command)?.execute([]).map(drop)
+    }
+
+    /// Runs one write in the shared transaction, and begins that transaction if necessary. A failed write is rolled
+    /// back without affecting the other writes in the transaction.
+    fn apply_write<T>(
+        &mut self,
+        f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
+    ) -> Result<AppliedWrite<T>> {
+        let begin = if self.open_group.is_none() { "BEGIN IMMEDIATE" } else { "SAVEPOINT one" };
+        busy::wait_for_write_lock(&self.connection, || self.execute_sql(begin))?;
+        let mut guard = RollbackGuard { writer: self, succeeded: false };
+        let (result, effects) = f(&guard.writer.connection)?;
+        if guard.writer.open_group.is_some() {
+            guard.writer.execute_sql("RELEASE one").map_err(sql_error)?;
+        }
+        guard.succeeded = true;
+        drop(guard);
+        let new =
+            || CommitGroup { write_count: 0, roots: effects.roots, removed: false, signal: Arc::default() };
+        let group = self.open_group.get_or_insert_with(new);
+        group.write_count += 1;
+        group.roots.1 = effects.roots.1;
+        group.removed |= effects.removed;
+        Ok(AppliedWrite { result, effects, signal: Arc::clone(&group.signal) })
+    }
+}
+
+impl Drop for RollbackGuard<'_> {
+    fn drop(&mut self) {
+        if self.succeeded {
+            return;
+        }
+        if self.writer.open_group.is_none() {
+            let _ = self.writer.execute_sql("ROLLBACK");
+        } else if self
+            .writer
+            .execute_sql("ROLLBACK TO one")
+            .and_then(|()| self.writer.execute_sql("RELEASE one"))
+            .is_err()
+        {
+            // The savepoint is gone, because on a full disk SQLite rolls back the whole transaction. Fail the other
+            // threads' writes in it too.
+            let _ = self.writer.execute_sql("ROLLBACK");
+            if let Some(group) = self.writer.open_group.take() {
+                group.signal.complete(Err(Error::DeviceMemory));
+            }
+        }
+    }
+}
+
+impl WriterGuard<'_> {
+    fn writer(&mut self) -> Result<&mut Writer> {
+        let revoked = self.slot.take_if(|writer| vfs::is_revoked(&writer.connection));
+        if let Some(group) = revoked.and_then(|writer| writer.open_group) {
+            group.signal.complete(Err(Error::DeviceError
+                .because("the application closed the token file's descriptor during a write to that file")));
+        }
+        if self.slot.is_none() {
+            if self.store.connector.is_wal_empty() {
+                let _ = self.store.wal_residue.compare_exchange(
+                    WAL_MAY_HOLD_DELETED_DATA,
+                    WAL_CLEAN,
+                    Ordering::Relaxed,
+                    Ordering::Relaxed,
+                );
+            }
+            *self.slot = Some(Writer { connection: self.store.connector.writer()?, open_group: None });
+        }
+        self.slot.as_mut().ok_or(Error::GeneralError)
+    }
+
+    /// Commits the shared transaction, and reports the result to every thread that has a write in it.
+    fn commit(&mut self) {
+        let Some(writer) = &mut *self.slot else { return };
+        let Some(group) = writer.open_group.take() else { return };
+        let commit_result = writer.execute_sql("COMMIT").map_err(sql_error);
+        if commit_result.is_ok() {
+            super::events::announce();
+            self.store.finish_committed_group(&mut writer.connection, &group);
+        } else {
+            let _ = writer.execute_sql("ROLLBACK");
+        }
+        group.signal.complete(commit_result);
+    }
+}
+
+impl Drop for WriterGuard<'_> {
+    fn drop(&mut self) {
+        let group = self.slot.as_ref().and_then(|writer| writer.open_group.as_ref());
+        let has_capacity = group.is_some_and(|group| group.write_count < MAX_GROUP_SIZE);
+        if !has_capacity || self.store.waiting_writers.load(Ordering::SeqCst) == 0 {
+            self.commit();
+        }
+    }
+}
+
+impl Store {
+    /// Runs `f` in one transaction, which is durable on `Ok` and has no effect on `Err`. Returns `TokenWriteProtected`
+    /// if the store is read-only, `DeviceMemory` if the disk is full, and `DeviceRemoved` if the file was removed or
+    /// replaced.
+    pub fn write<T>(&self, f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>) -> Result<T> {
+        self.write_with_durability(CommitMode::Durable, f).map(|(result, _)| result)
+    }
+
+    /// Like `write`, with a choice of durability. Also returns the write's side effects.
+    pub fn write_with_durability<T>(
+        &self,
+        commit: CommitMode,
+        f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
+    ) -> Result<(T, change::WriteEffects)> {
+        if self.read_only() {
+            return Err(Error::TokenWriteProtected);
+        }
+        self.connector.check_not_moved()?;
+        let _gate = FORK_LOCK.read();
+        self.prepare_to_write()?;
+        let f = |connection: &Connection| change::run_in_transaction(connection, &self.keys, f);
+        let changed = match commit {
+            CommitMode::Durable => self.write_grouped(f)?,
+            CommitMode::Ordered => self.write_unsynced(f)?,
+        };
+        Ok((changed.result, changed.effects))
+    }
+
+    fn write_grouped<T>(
+        &self,
+        f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
+    ) -> Result<AppliedWrite<T>> {
+        self.waiting_writers.fetch_add(1, Ordering::SeqCst);
+        let slot = self.writer.lock();
+        self.waiting_writers.fetch_sub(1, Ordering::SeqCst);
+        let mut writer_guard = WriterGuard { store: self, slot };
+        let changed = writer_guard.writer()?.apply_write(f)?;
+        drop(writer_guard);
+        changed.signal.wait().map(|()| changed)
+    }
+
+    fn write_unsynced<T>(
+        &self,
+        f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
+    ) -> Result<AppliedWrite<T>> {
+        let mut writer_guard = WriterGuard { store: self, slot: self.writer.lock() };
+        // Commit other threads' pending writes before turning off syncing, because those writes must be synced to disk.
+        writer_guard.commit();
+        let writer = writer_guard.writer()?;
+        connection::set_synchronous(&writer.connection, false)?;
+        connection::set_checkpoint_threshold(&writer.connection, self.bulk_mode.load(Ordering::Relaxed))?;
+        let changed = writer.apply_write(f);
+        writer_guard.commit();
+        let connection = &writer_guard.writer()?.connection;
+        if let Err(error) = connection::set_synchronous(connection, true) {
+            // Syncing could not be re-enabled, so close this connection. The next write opens a new one with syncing
+            // enabled.
+            drop(writer_guard.slot.take());
+            return Err(error);
+        }
+        let changed = changed?;
+        changed.signal.wait()?;
+        if changed.effects.audit_appended {
+            // Sync after all if audit entries were appended. Other processes may already have read them, so they must
+            // survive a power failure.
+            connection::sync_wal(connection)?;
+        }
+        Ok(changed)
+    }
+
+    fn finish_committed_group(&self, connection: &mut Connection, group: &CommitGroup) {
+        let mut verified_root = self.verified_root.lock();
+        if *verified_root == Some(group.roots.0) {
+            *verified_root = Some(group.roots.1);
+        }
+        drop(verified_root);
+        if group.removed {
+            self.wal_residue.store(WAL_HOLDS_DELETED_DATA, Ordering::Relaxed);
+        }
+        self.purge_deleted_data_with(
+            connection,
+            if group.removed { WAL_PURGE_READER_TIMEOUT } else { Duration::ZERO },
+        );
+        self.checkpoint_unlinked_wal_after_write(connection);
+    }
+
+    /// Turns bulk mode on or off. In bulk mode, unsynced ([`CommitMode::Ordered`]) commits let the WAL grow larger
+    /// between checkpoints, which speeds up a long series of writes.
+    pub fn set_bulk_mode(&self, bulk: bool) {
+        self.bulk_mode.store(bulk, Ordering::Relaxed);
+    }
+
+    /// Purges deleted data that had to stay in the WAL while readers were active. If this process deleted the data,
+    /// waits up to `wait` for the readers to finish. If there is nothing to purge, the call is cheap: one atomic load,
+    /// and a check that the WAL has not been unlinked.
+    pub fn purge_deleted_data(&self, wait: Duration) {
+        self.checkpoint_if_wal_unlinked();
+        if self.wal_residue.load(Ordering::Relaxed) == WAL_CLEAN {
+            return;
+        }
+        let _gate = FORK_LOCK.read();
+        // Another thread may be waiting for a long writer. It purges after its own commit.
+        let mut slot = if wait.is_zero() { self.writer.try_lock() } else { Some(self.writer.lock()) };
+        if let Some(writer) =
+            slot.as_mut().and_then(|slot| slot.as_mut()).filter(|writer| writer.open_group.is_none())
+        {
+            self.purge_deleted_data_with(&mut writer.connection, wait);
+        }
+    }
+
+    fn purge_deleted_data_with(&self, connection: &mut Connection, wait: Duration) {
+        let wait = match self.wal_residue.load(Ordering::Relaxed) {
+            WAL_CLEAN => return,
+            WAL_HOLDS_DELETED_DATA => wait,
+            _ => Duration::ZERO,
+        };
+        if connection::truncate_wal(connection, wait) {
+            self.wal_residue.store(WAL_CLEAN, Ordering::Relaxed);
+        }
+    }
+}

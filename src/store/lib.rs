@@ -1,0 +1,413 @@
+//! The record store: encrypted records in one SQLite file. It deals in bytes, ids and versions, and is independent of
+//! PKCS#11.
+//!
+//! Guarantees:
+//! * A `write` that returned `Ok` is on disk, and survives `kill -9` and power failure. A failed `write` changes
+//!   nothing.
+//! * A record that was modified, deleted, added or rolled back outside the store is detected on read and by `verify`,
+//!   and is never returned.
+//! * Many processes may have the same file open.
+//!
+//! docs/file-format.md describes the format, and `format.rs` defines its version.
+
+mod account_generation;
+mod audit_table;
+mod auditor_records;
+mod bulk_read;
+mod busy;
+mod change;
+mod connection;
+mod connector;
+mod digest;
+mod digest_snapshot;
+mod encoding;
+mod encryption;
+mod events;
+mod export;
+mod file_system;
+mod format;
+mod group_commit;
+mod key_ring;
+mod key_slot;
+mod last_close;
+pub mod library_claim;
+mod location;
+pub mod merge;
+mod new_file;
+mod opening;
+mod outline;
+pub mod process_lock;
+mod provider;
+mod read_records;
+mod reader;
+mod real_path;
+mod record;
+mod record_size;
+mod replica;
+mod reserve;
+mod restored;
+mod seals;
+mod search;
+pub mod sync_lock;
+pub mod sync_time;
+mod temp_file;
+mod unlinked_wal;
+mod verify;
+mod vfs;
+
+#[cfg(test)]
+mod tests;
+
+pub use audit_table::AuditLine;
+pub use auditor_records::AUDITOR_OWNER;
+pub use bulk_read::skip_if_tampered;
+pub use busy::{other_processes_using, with_short_busy_timeout};
+pub use change::{WriteEffects, WriteTransaction};
+pub use connection::{FORK_LOCK, without_disk_full_logging};
+use connector::Connector;
+use digest::DigestSum;
+pub use digest_snapshot::DigestSnapshot;
+use encryption::StoreKeys;
+pub use events::ReplicationWait;
+pub use export::{ExportVerifier, ExportedRow, RecordRow, TokenIdentity};
+pub use format::FORMAT_MARKER_ID;
+use group_commit::Writer;
+pub use key_ring::{KeyRing, ReencryptCursor};
+pub use key_slot::{KeySlotKey, UnlockedKeySlot};
+pub use location::report_setup_error;
+pub use new_file::{create_directory, create_file};
+pub use outline::{IndexEntry, ObjectOutline};
+pub use provider::{
+    SealProvider, check_key_material, explain_kubernetes_mode, forbidden_mode_bits, passphrase,
+};
+pub use read_records::ReadRecords;
+use read_records::RecordSource;
+use reader::Reader;
+pub use real_path::real_path;
+pub use record::{BodyKey, IndexTerm, Record, RecordHeader, RecordKind};
+use record::{HEADER_COLUMNS, read_header_from_row};
+pub use replica::{OutboxMark, ReplicationOutcome, ReplicationPosition};
+pub use reserve::free_disk_space;
+use rusqlite::Connection;
+pub use seals::{SealInfo, SealRotation, SealState};
+pub use search::RowId;
+use search::{find, select_record, select_record_with_row_id};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, Ordering};
+use std::time::Duration;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::Mutex;
+use strongroom_base::path::parent_directory;
+use strongroom_crypto::Secret;
+use strongroom_model::Id;
+pub use temp_file::{create_anonymous_file, sync_parent_directory};
+pub use unlinked_wal::is_sole_user_of_unlinked_wal;
+#[cfg(any(test, feature = "testing"))]
+pub use vfs::work_counter::WorkCounter;
+pub use vfs::{assume_descriptors_stay_open, with_one_descriptor_check};
+
+/// The records changed since a given position in the change log.
+#[derive(Clone, Debug, Default)]
+pub struct ChangeSet {
+    /// The current position in the change log. Pass it to the next call.
+    pub upto: u64,
+    pub records: Vec<(RecordKind, Id)>,
+    /// Whether the change log has been pruned beyond the requested position. The caller must then discard all cached
+    /// records.
+    pub reset: bool,
+}
+
+/// A record, its SQLite row ID, and its encryption key wrapped for the requested user (`None` if that user has no
+/// access).
+pub(crate) type RecordWithKey = (Record, RowId, Option<Vec<u8>>);
+
+/// The durability of a transaction that has returned `Ok`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CommitMode {
+    /// Survives `kill -9` and power failure.
+    Durable,
+    /// The commit is not synced to disk, but survives `kill -9`. A power failure may lose the latest commits, always
+    /// from the end. Use this for data that can be fetched again.
+    Ordered,
+}
+
+/// The result of checking a whole token file's integrity with `Store::verify`.
+#[derive(Clone, Debug, Default)]
+pub struct IntegrityReport {
+    pub records: u64,
+    /// Number of audit log entries.
+    pub audit_entries: u64,
+    /// One message per problem found; empty if the file is intact.
+    pub faults: Vec<String>,
+}
+
+/// How long a deletion waits for active readers to finish, so that the deleted data can be purged from the WAL.
+const WAL_PURGE_READER_TIMEOUT: Duration = Duration::from_millis(50);
+
+const WAL_CLEAN: u8 = 0;
+/// WAL state: a killed process may have left deleted data in the WAL. Writes try to purge that data, but do not wait
+/// for readers.
+const WAL_MAY_HOLD_DELETED_DATA: u8 = 1;
+/// Data deleted by this process is still in the WAL, for example because a reader was active.
+const WAL_HOLDS_DELETED_DATA: u8 = 2;
+
+/// Attempt limit for a read that has to restart because other processes changed the file.
+const MAX_READ_ATTEMPTS: u32 = 100;
+
+/// The placeholder for `Store::confirmed_version` while no SQLite `data_version` has been confirmed.
+const NO_DATA_VERSION: i64 = -1;
+
+/// Returns the next value of a process-wide counter of opened connections.
+fn next_connection_serial() -> u32 {
+    static CONNECTIONS_OPENED: AtomicU32 = AtomicU32::new(0);
+    CONNECTIONS_OPENED.fetch_add(1, Ordering::Relaxed).wrapping_add(1)
+}
+
+/// An open token file.
+pub struct Store {
+    keys: StoreKeys,
+    reader: Mutex<Option<Reader>>,
+    writer: Mutex<Option<Writer>>,
+    /// Number of threads waiting to write.
+    waiting_writers: AtomicU32,
+    /// The token file's integrity hash (the state digest root) as of its last full check. The check is skipped while
+    /// the hash is unchanged.
+    verified_root: Mutex<Option<DigestSum>>,
+    /// The serial number of the read connection ([`next_connection_serial`]).
+    reader_serial: AtomicU32,
+    /// An ID that distinguishes this `Store` from every other one that the process has opened.
+    instance_id: u32,
+    /// The value of [`Store::data_version`] when the file was last checked for reinitialisation by another process, or
+    /// [`NO_DATA_VERSION`].
+    confirmed_version: AtomicI64,
+    /// Whether the WAL may still hold deleted data. The value is [`WAL_CLEAN`], [`WAL_MAY_HOLD_DELETED_DATA`] or
+    /// [`WAL_HOLDS_DELETED_DATA`].
+    wal_residue: AtomicU8,
+    /// Whether a long run of commits is expected, so that the WAL is checkpointed less often. Set by
+    /// [`Store::set_bulk_mode`].
+    bulk_mode: AtomicBool,
+    /// Whether [`Store::list_private_objects`] has run.
+    has_listed_objects: AtomicBool,
+    /// This field is declared after the connections so that it is dropped after them. Dropping the connector releases
+    /// this process's claim on the token file.
+    connector: Connector,
+}
+
+impl Store {
+    pub fn read_only(&self) -> bool {
+        self.connector.read_only()
+    }
+
+    /// Returns an id that differs from that of every store opened earlier in this process.
+    pub fn instance_id(&self) -> u32 {
+        self.instance_id
+    }
+
+    /// Runs `f` in one read transaction. `f` may run again if another process changes the file during the read, which
+    /// SQLite cannot prevent for some read-only connections.
+    fn read<T>(&self, mut f: impl FnMut(&Connection) -> Result<T>) -> Result<T> {
+        self.with_reader(|reader| reader.read(&mut f))
+    }
+
+    /// Runs `attempt` on the read connection. If `attempt` returns `None`, or the application has closed the
+    /// connection's file descriptors, reopens the connection and retries.
+    fn with_reader<T>(&self, mut attempt: impl FnMut(&Reader) -> Option<Result<T>>) -> Result<T> {
+        let _gate = FORK_LOCK.read();
+        let mut slot = self.reader.lock();
+        for _ in 0..MAX_READ_ATTEMPTS {
+            slot.take_if(|reader| reader.has_externally_closed_descriptors());
+            if slot.is_none() {
+                *slot = Some(self.connector.reader()?);
+                self.reader_serial.store(next_connection_serial(), Ordering::Relaxed);
+            }
+            if let Some(reader) = slot.as_ref()
+                && let Some(result) = attempt(reader)
+                && (result.is_ok() || !reader.has_externally_closed_descriptors())
+            {
+                return result;
+            }
+            // Close the old connection before opening a new one, because POSIX locks belong to the process rather than
+            // to a connection.
+            *slot = None;
+        }
+        Err(self.connector.build_too_many_retries_error())
+    }
+
+    /// Closes the read connection if it was opened read-only, since it would prevent this process from writing.
+    pub fn close_read_only_reader(&self) {
+        if self.connector.is_reader_read_only() {
+            *self.reader.lock() = None;
+        }
+    }
+
+    fn load_verified_record(
+        &self,
+        connection: &Connection,
+        kind: RecordKind,
+        id: Id,
+    ) -> Result<Option<(Record, RowId)>> {
+        let record = select_record_with_row_id(connection, kind, id)?;
+        let bucket = digest::check_bucket(connection, id)?;
+        self.verify_digest_root(connection)?;
+        let Some((record, element, row)) = record else {
+            digest::check_record_is_absent(connection, kind, id)?;
+            return Ok(None);
+        };
+        bucket.check_contains(id, &element)?;
+        digest::verify_record_hmac(connection, &self.keys, &record, &element)?;
+        Ok(Some((record, row)))
+    }
+
+    /// Verifies the token file's integrity hash (the state digest root) against the `digest` table. Skips the check if
+    /// the hash is unchanged since the last one.
+    fn verify_digest_root(&self, connection: &Connection) -> Result<()> {
+        let root = digest::StateRow::load(connection, &self.keys)?.root;
+        if *self.verified_root.lock() != Some(root) {
+            if digest::compute_root_from_table(connection, &self.keys)? != root {
+                return Err(
+                    Error::DeviceError.because("the state digest does not match: the token file was altered")
+                );
+            }
+            *self.verified_root.lock() = Some(root);
+        }
+        Ok(())
+    }
+
+    /// Loads and verifies a record. Also returns its SQLite row ID, and its encryption key wrapped for the user
+    /// `grantee`.
+    pub fn load_with_key(&self, kind: RecordKind, id: Id, grantee: Id) -> Result<Option<RecordWithKey>> {
+        self.read(|connection| {
+            let record = self.load_verified_record(connection, kind, id)?;
+            record
+                .map(|(record, row)| Ok((record, row, change::load_key(connection, id, grantee)?)))
+                .transpose()
+        })
+    }
+
+    /// Returns a user's private objects in two lists, each sorted by [`RowId`]. The first list has the objects that the
+    /// user owns and whose wrapped data key is `own_length` bytes long. The second list has the rest of the user's
+    /// objects, and the objects that are indexed for the user under the search term `shared`.
+    pub fn list_private_objects(
+        &self,
+        user: Id,
+        own_length: usize,
+        shared: &IndexTerm,
+    ) -> Result<(Vec<Id>, Vec<Id>)> {
+        // Most programs list once. Fresh memory for all pages would take them longer than reading the pages.
+        let is_first = !self.has_listed_objects.swap(true, Ordering::Relaxed);
+        self.read(|connection| {
+            let list = || search::list_private_objects(connection, &self.keys, user, own_length, shared);
+            if is_first { reader::with_small_page_cache(connection, list) } else { list() }
+        })
+    }
+
+    /// Returns the IDs of the records that have all the search `terms` in one of the `scopes` (per-user indexes). For
+    /// large results, it is twice as fast as `find`, which returns headers.
+    pub fn find_ids(&self, kind: RecordKind, scopes: &[Id], terms: &[IndexTerm]) -> Result<Vec<Id>> {
+        self.read(|connection| find(connection, &self.keys, kind, scopes, terms))
+    }
+
+    /// Returns a value that changes whenever any process commits to the token file, and after a fork.
+    pub fn data_version(&self) -> Result<i64> {
+        let unchanged = {
+            let _gate = FORK_LOCK.read();
+            self.reader.lock().as_ref().and_then(Reader::unchanged_data_version)
+        };
+        let version = unchanged.map_or_else(|| self.with_reader(Reader::data_version), Ok)?;
+        // SQLite's `data_version` counter restarts with each connection, so a value could repeat after a fork. The
+        // connection's serial number in the upper 32 bits prevents that.
+        Ok((i64::from(self.reader_serial.load(Ordering::Relaxed)) << 32) | version)
+    }
+
+    /// Returns whether the file still holds the token that was opened. Another process may have reinitialised it.
+    pub fn still_holds_opened_token(&self) -> Result<bool> {
+        self.current_version().map(|version| version.is_some())
+    }
+
+    /// Like [`Store::data_version`], but returns `None` if the file no longer holds the token that was opened.
+    pub fn current_version(&self) -> Result<Option<i64>> {
+        let version = self.data_version()?;
+        if self.confirmed_version.load(Ordering::Acquire) == version {
+            return Ok(Some(version));
+        }
+        let token = self.with_reader(|reader| {
+            reader.read_statement(|connection| connection::read_meta(connection, "token"))
+        })?;
+        let same = token.is_some_and(|id| id == self.keys.token.0);
+        self.confirmed_version.store(if same { version } else { NO_DATA_VERSION }, Ordering::Release);
+        Ok(same.then_some(version))
+    }
+
+    /// Returns the records changed after position `since`. With `u64::MAX`, returns only the current position.
+    pub fn changes_since(&self, since: u64) -> Result<ChangeSet> {
+        self.read(|connection| change::change_set(connection, &self.keys, since))
+    }
+
+    /// Verifies the whole file against the state digest. Never modifies the file.
+    pub fn verify(&self) -> Result<IntegrityReport> {
+        self.verify_with_progress(&mut |_, _| {})
+    }
+
+    /// Like [`Store::verify`], calling `progress` with the number of records verified and the total. It uses a separate
+    /// connection, so that the other threads of a service can read meanwhile.
+    pub fn verify_with_progress(&self, progress: &mut dyn FnMut(u64, u64)) -> Result<IntegrityReport> {
+        let _gate = FORK_LOCK.read();
+        for _ in 0..MAX_READ_ATTEMPTS {
+            let reader = self.connector.reader()?;
+            if let Some(report) = reader.read(|connection| verify::verify(connection, &self.keys, progress)) {
+                return report;
+            }
+        }
+        Err(self.connector.build_too_many_retries_error())
+    }
+
+    /// Closes the SQLite connections so that a forked child inherits none. They are reopened on next use. The caller
+    /// must hold the write lock on [`FORK_LOCK`].
+    pub fn close_for_fork(&self) {
+        self.checkpoint_unlinked_wal_before_close();
+        connection::close_without_checkpoint(self.reader.lock().take().map(Reader::into_connection));
+        connection::close_without_checkpoint(self.writer.lock().take().map(|writer| writer.connection));
+    }
+}
+
+impl RecordSource for Store {
+    fn keys(&self) -> &StoreKeys {
+        &self.keys
+    }
+
+    fn with_connection<T>(&self, f: impl FnMut(&Connection) -> Result<T>) -> Result<T> {
+        self.read(f)
+    }
+
+    fn is_modified_in_transaction(&self, _: RecordKind, _: Id) -> bool {
+        false
+    }
+}
+
+impl ReadRecords for Store {
+    fn load(&self, kind: RecordKind, id: Id) -> Result<Option<Record>> {
+        Ok(self.read(|connection| self.load_verified_record(connection, kind, id))?.map(|(record, _)| record))
+    }
+
+    fn decrypt_body(&self, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
+        self.ensure_epoch_loaded(record)?;
+        let ring = self.keys.ring();
+        encryption::decrypt_record(&self.keys, record, key).or_else(|error| {
+            // Decryption failed, so reload the token's keys and retry. Another process may have replaced them by
+            // restoring a backup.
+            self.refresh()?;
+            if std::ptr::eq(ring, self.keys.ring()) {
+                return Err(error);
+            }
+            encryption::decrypt_record(&self.keys, record, key)
+        })
+    }
+}
+
+impl Drop for Store {
+    fn drop(&mut self) {
+        // If the WAL file was deleted while in use, checkpoint it now. Its commits would be lost when the last
+        // connection closes.
+        self.checkpoint_unlinked_wal_before_close();
+        self.close_connections_and_refill_reserve();
+    }
+}

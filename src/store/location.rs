@@ -1,0 +1,133 @@
+//! Checks that a token file's location is safe to use, and that the file has not been moved or replaced.
+
+use super::file_system::{is_mounted_separately, network_file_system_of};
+use super::real_path;
+use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::locked;
+use strongroom_base::warning::print_warning;
+use strongroom_model::config::SlotConfig;
+
+/// Device and inode of a file.
+pub(crate) type FileId = (u64, u64);
+
+/// Returns `DeviceRemoved` if the opened file is no longer at its path. Later writes would be lost with the file, and
+/// SQLite would not notice.
+pub(crate) fn check_not_moved(path: &Path, opened: Option<FileId>) -> Result<()> {
+    let reason = match file_id(path) {
+        Ok(now) if opened.is_none_or(|file| file == now) => return Ok(()),
+        Ok(_) => "the token file was replaced by another file; restart the programs that use it",
+        Err(error) if error.kind() == ErrorKind::NotFound => "the token file was removed",
+        // Ignore other errors, because a process that has changed its uid may no longer be able to see the token file.
+        Err(_) => return Ok(()),
+    };
+    Err(Error::DeviceRemoved.because(format_args!("{}: {reason}", path.display())))
+}
+
+pub(crate) fn file_id(path: &Path) -> std::io::Result<FileId> {
+    fs::metadata(path).map(|file| (file.dev(), file.ino()))
+}
+
+/// Returns `TokenNotRecognized`, with the reason and a remedy, if a token file could lose data at the configured path.
+/// The file need not exist yet.
+pub(crate) fn check_location_is_safe(slot: &SlotConfig) -> Result<()> {
+    match find_location_problem(&slot.path, slot.one_host_only) {
+        Some(reason) => {
+            Err(report_setup_error(Error::TokenNotRecognized, format!("{}: {reason}", slot.path.display())))
+        }
+        None => Ok(()),
+    }
+}
+
+fn find_location_problem(path: &Path, one_host_only: bool) -> Option<String> {
+    // SQLite follows symlinks, and puts the WAL next to the target.
+    let found = real_path(path).and_then(|file| fs::metadata(&file).map(|found| (file, found)));
+    let directory = match found {
+        Ok((_, found)) if found.is_dir() => {
+            return Some("a directory, not a file; `path` must name the token file, which can be inside this directory".into());
+        }
+        Ok((_, found)) if !found.is_file() => return Some("not a regular file".into()),
+        Ok((file, _)) => {
+            let directory = file.parent()?.to_owned();
+            if is_mounted_separately(&file, &directory) {
+                return Some(format!(
+                    "the token file is mounted without its directory, so changes would be lost: mount the \
+                     directory {}",
+                    directory.display()
+                ));
+            }
+            directory
+        }
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+            return Some(describe_inaccessible_directory(path));
+        }
+        Err(_) => nearest_existing_directory(path)?,
+    };
+    let network = network_file_system_of(&directory).filter(|_| !one_host_only)?;
+    Some(format!(
+        "the token file is on {network}, where programs on two hosts would corrupt it: put it on a local disk; \
+         or, if only this host uses it, set `one_host_only = true` in its [[slot]]"
+    ))
+}
+
+/// Describes the ancestor directory that this user cannot enter, and its owner.
+fn describe_inaccessible_directory(path: &Path) -> String {
+    let inaccessible =
+        path.ancestors().skip(1).find_map(|directory| Some((directory, fs::metadata(directory).ok()?)));
+    let Some((directory, found)) = inaccessible else {
+        return "the token file's directory is not accessible".into();
+    };
+    let owner = if found.uid() == 0 { "root".into() } else { format!("user {}", found.uid()) };
+    format!(
+        "cannot access the directory {} (mode {:o}, owned by {owner}) as user {}: run the program as its owner, \
+         share the token through a group, or choose another `path`",
+        directory.display(),
+        found.mode() & 0o777,
+        rustix::process::geteuid().as_raw()
+    )
+}
+
+/// Returns the nearest existing ancestor directory of `path`.
+fn nearest_existing_directory(path: &Path) -> Option<PathBuf> {
+    let ancestors = path.ancestors().skip(1).map(|directory| match directory.as_os_str().is_empty() {
+        true => Path::new("."),
+        false => directory,
+    });
+    ancestors.filter_map(|directory| real_path(directory).ok()).find(|directory| directory.is_dir())
+}
+
+/// Logs `reason` for a setup problem and returns `error`. If logging is off, the reason is printed to standard error
+/// instead, but only once, because clients keep retrying.
+pub fn report_setup_error(error: Error, reason: String) -> Error {
+    static REPORTED_REASONS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    let mut reported = locked(&REPORTED_REASONS);
+    if log::max_level() == log::LevelFilter::Off && !reported.contains(&reason) {
+        print_warning(&reason);
+        reported.push(reason.clone());
+    }
+    error.because(reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unsuitable_paths_are_reported() {
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| find_location_problem(&directory.path().join(name), false);
+        assert!(at("").unwrap().starts_with("a directory"));
+        assert!(
+            find_location_problem(Path::new("/dev/null"), false).unwrap().starts_with("not a regular file")
+        );
+        assert_eq!(at("token.db"), None);
+        assert_eq!(at("not/there/yet/token.db"), None);
+        fs::write(directory.path().join("token.db"), "").unwrap();
+        std::os::unix::fs::symlink("token.db", directory.path().join("link")).unwrap();
+        assert_eq!((at("token.db"), at("link")), (None, None));
+    }
+}
