@@ -13,7 +13,7 @@ use strongroom_protocol::admin::report::Report;
 use strongroom_protocol::admin::requests::{self, AnyReply, RequestKind};
 use strongroom_server::administration::ServiceConnection;
 use strongroom_server::{Caller, Server, is_caused_by_caller_input};
-use strongroom_token::session::Library;
+use strongroom_session::Library;
 use strongroom_token::{Access, Login, Token};
 
 /// The state of the host during one request.

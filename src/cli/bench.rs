@@ -15,7 +15,7 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::Params;
 use strongroom_model::object::{Template, Value};
 use strongroom_model::token::Handle;
-use strongroom_token::session::{Library, OperationOutput};
+use strongroom_session::{Library, OperationOutput};
 
 /// The number of persistent keys (`CKA_TOKEN`) that the benchmark creates to measure write throughput.
 const STORED_KEY_COUNT: usize = 20;

@@ -1,12 +1,11 @@
 //! The asynchronous functions (PKCS#11 3.2 §5.21). This token completes every call synchronously, and C_OpenSession
 //! rejects CKF_ASYNC_SESSION. These functions therefore never find a pending call.
 
-use super::c_functions;
 use super::memory::read_c_string;
-use super::{require_non_null, trace};
+use super::{c_functions, require_non_null, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_token::session::Library;
+use strongroom_session::Library;
 
 /// The maximum length of a function name, in bytes.
 const MAX_FUNCTION_NAME_LENGTH: usize = 64;

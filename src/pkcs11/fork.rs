@@ -3,7 +3,7 @@
 use super::catch_to_rv;
 use std::sync::Once;
 use strongroom_base::descriptors::Descriptor;
-use strongroom_token::session::Library;
+use strongroom_session::Library;
 
 /// Runs a fork handler, and catches any panic, which would otherwise abort the program.
 fn run_fork_handler(name: &str, handler: fn()) {

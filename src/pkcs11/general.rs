@@ -4,7 +4,7 @@ use super::memory::{pad_with_spaces, read_c_string, read_if_mapped, write};
 use super::{c_functions, early_c_functions, fork, intercept_traced_calls, remote, trace};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_token::session::Library;
+use strongroom_session::Library;
 
 pub const MANUFACTURER: &str = "Strongroom";
 /// The hardware and firmware version reported for slots and tokens. It never changes, so that hosts running different

@@ -11,7 +11,7 @@ use super::{c_functions, require_non_null};
 use cryptoki_sys::*;
 use std::ptr::null;
 use strongroom_model::mechanism::ParamShape;
-use strongroom_token::session::{KeyToWrap, NewKeyRequest};
+use strongroom_session::{KeyToWrap, NewKeyRequest};
 
 c_functions! {
     fn C_GenerateKey(

@@ -34,8 +34,8 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::guarded::heap;
 use strongroom_model::config;
 use strongroom_protocol::function::{Class, Function};
+use strongroom_session::{Library, tracer};
 use strongroom_store::with_one_descriptor_check;
-use strongroom_token::session::{Library, tracer};
 
 pub use attributes::limit_attribute_buffer;
 pub use general::{C_Finalize, C_Initialize, MANUFACTURER};

@@ -18,7 +18,7 @@ use cryptoki_sys::CK_ULONG;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_crypto::guarded::heap;
-use strongroom_token::session::OperationOutput;
+use strongroom_session::OperationOutput;
 
 /// Converts a C length to `usize`. Returns `ArgumentsBad` if it exceeds `isize::MAX`, the largest possible allocation.
 fn length(length: CK_ULONG) -> Result<usize> {

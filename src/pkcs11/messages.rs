@@ -11,7 +11,7 @@ use std::os::raw::c_void;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{MessageParams, MessageParamsType, Params};
-use strongroom_token::session::Library;
+use strongroom_session::Library;
 
 /// Implements C_MessageEncryptInit and C_MessageDecryptInit. The mechanism parameter is ignored, because each message
 /// has its own parameter; callers pass either the first message's parameter or none. Message-based signing is

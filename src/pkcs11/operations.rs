@@ -9,7 +9,7 @@ use std::ptr::null;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::Params;
-use strongroom_token::session::{Library, OperationOutput};
+use strongroom_session::{Library, OperationOutput};
 
 /// Implements the `C_…Init` functions. A NULL mechanism cancels the active operation (since PKCS#11 3.0).
 #[inline(never)]

@@ -7,7 +7,7 @@ use cryptoki_sys::*;
 use std::ptr::null;
 use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
-use strongroom_token::session::MAX_SAVED_STATE_LENGTH;
+use strongroom_session::MAX_SAVED_STATE_LENGTH;
 
 /// A session flag: changes succeed as soon as this host has stored them, without waiting for the cluster
 /// (`include/strongroom.h`).

@@ -8,7 +8,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::config::AllowedSwitches;
 use strongroom_model::mechanism;
 use strongroom_model::token::TokenDetails;
-use strongroom_token::session::{Library, SessionCounts};
+use strongroom_session::{Library, SessionCounts};
 
 const LABEL_LENGTH: usize = 32;
 

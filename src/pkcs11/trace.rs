@@ -7,9 +7,8 @@
 //!
 //! A new function needs no change here. New code that reads the caller's memory must add an annotation.
 
-use super::catch_to_rv;
 use super::memory::read;
-use super::trace_format;
+use super::{catch_to_rv, trace_format};
 use cryptoki_sys::*;
 use std::any::TypeId;
 use std::cell::RefCell;
@@ -17,7 +16,7 @@ use std::fmt::Write;
 use std::mem::ManuallyDrop;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::{Error, Reasons, with_reasons};
-use strongroom_token::session::tracer;
+use strongroom_session::tracer;
 
 /// The maximum length of a trace line, in bytes. Longer lines are truncated.
 const MAX_LINE_LENGTH: usize = 16 << 10;

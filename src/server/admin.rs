@@ -25,9 +25,9 @@ use strongroom_protocol::admin::envelope::ADMINISTRATIVE_CALLS;
 use strongroom_protocol::admin::{ADMIN_PROTOCOL_BYTE, RESUME_MESSAGE_NAME, frame};
 use strongroom_protocol::notice::{Availability, HostNotice};
 use strongroom_protocol::receive_buffer::ReceiveBuffer;
-use strongroom_token::admin::LocalSession;
-use strongroom_token::session::Library;
-use strongroom_token::session::application::ApplicationHost;
+use strongroom_session::Library;
+use strongroom_session::admin::LocalSession;
+use strongroom_session::application::ApplicationHost;
 
 /// The maximum total number of list items in one request.
 const MAX_REQUEST_ITEMS: usize = 100_000;

@@ -5,9 +5,9 @@ use crate::{Caller, Server};
 use std::io;
 use strongroom_base::codec::{DecodeResult, Fields};
 use strongroom_protocol::notice::Availability;
+use strongroom_session::Library;
+use strongroom_session::admin::LocalSession;
 use strongroom_token::Token;
-use strongroom_token::admin::LocalSession;
-use strongroom_token::session::Library;
 
 /// The connection on which a request has arrived.
 pub struct ServiceConnection<'a> {

@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 use strongroom_base::error::Result;
+use strongroom_session::application::{Application, ApplicationHost};
 use strongroom_token::Client;
 use strongroom_token::audit::AuditProcess;
-use strongroom_token::session::application::{Application, ApplicationHost};
 
 /// The local Unix account or remote client that a connection belongs to. Quotas and metrics are kept per `Account`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use strongroom_client::transport::stream::Socket;
 use strongroom_model::config::ServiceConfig;
+use strongroom_session::Library;
 use strongroom_token::audit::{AuditProcess, format_audit_timestamp};
-use strongroom_token::session::Library;
 
 /// How long shutdown waits for calls in progress.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -98,7 +98,7 @@ impl AddressPublisher<'_> {
     /// Returns false if another service holds the lock.
     fn try_lock(&mut self) -> bool {
         if self.lock_file.is_none() {
-            self.lock_file = strongroom_token::admin::open_lock_file(self.token, "address-lock").ok();
+            self.lock_file = strongroom_session::admin::open_lock_file(self.token, "address-lock").ok();
         }
         !self.lock_file.as_ref().is_some_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
     }

@@ -5,8 +5,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
+use strongroom_session::Library;
 use strongroom_store::sync_time::boot_clock;
-use strongroom_token::session::Library;
 
 /// A call that began during the drain counts as running only once it has lasted this long. Otherwise programs that have
 /// no other host, and sign without a pause, would keep the drain from ever completing.

@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use strongroom_protocol::function::{Class, Function, OperationStep};
 use strongroom_protocol::notice::{Availability, HostNotice};
+use strongroom_session::Library;
 use strongroom_store::sync_time::boot_clock;
-use strongroom_token::session::Library;
 
 pub(crate) use crate::drain::RunningCall;
 

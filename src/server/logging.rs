@@ -1,8 +1,8 @@
 //! Log formatting for the service. Each line is prefixed with the client whose request caused it.
 
 use strongroom_model::config::Config;
+use strongroom_session::logger::LogFile;
 use strongroom_token::audit::AuditProcess;
-use strongroom_token::session::logger::LogFile;
 
 /// Returns a function that formats a log record for standard error, prefixed with the client that caused it. The
 /// function also appends the line to the file named by the `log` option, if any. Both outputs are escaped and limited

@@ -22,7 +22,7 @@ use strongroom_crypto::guarded::heap;
 use strongroom_crypto::random;
 use strongroom_protocol::native::{self, CHANGE_NOTICE, Request, VERSION, Writer};
 use strongroom_protocol::receive_buffer::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
-use strongroom_token::session::application::{Application, ApplicationHost};
+use strongroom_session::application::{Application, ApplicationHost};
 use strongroom_token::write_tokens;
 use subtle::ConstantTimeEq;
 

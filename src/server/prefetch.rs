@@ -7,7 +7,7 @@ use strongroom_protocol::function::Function;
 use strongroom_protocol::native::{Request, Writer};
 use strongroom_protocol::prefetch::{MAX_BATCH_LENGTH, encode_mechanisms};
 use strongroom_protocol::response::Trailer;
-use strongroom_token::session::Library;
+use strongroom_session::Library;
 
 /// The prefetched data for the trailer of one response.
 #[derive(Default)]

@@ -12,7 +12,7 @@ use strongroom_pkcs11::remote::reply;
 use strongroom_protocol::function::Function;
 use strongroom_protocol::native::{Request, Writer};
 use strongroom_protocol::response::{self, Trailer};
-use strongroom_token::session::application::Application;
+use strongroom_session::application::Application;
 use strongroom_token::{SealedObject, Token, boot_id, idempotency, take_closed_key_refusal};
 
 pub(crate) struct RequestExecutor<'a> {

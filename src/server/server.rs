@@ -37,9 +37,9 @@ use strongroom_pkcs11::intercept_calls;
 use strongroom_protocol::admin::ADMIN_PROTOCOL_BYTE;
 use strongroom_protocol::native::{LOGOUT_REQUEST_BYTE, negotiate_version};
 use strongroom_protocol::notice::{Availability, HostNotice};
+use strongroom_session::application::{Application, ApplicationHost};
 use strongroom_store::sync_time::boot_clock;
 use strongroom_token::audit::AuditProcess;
-use strongroom_token::session::application::{Application, ApplicationHost};
 use strongroom_token::{ClientCache, Token};
 
 /// Serves the tokens to clients for the lifetime of the process.

@@ -9,9 +9,7 @@
 //!
 //! This crate does not depend on etcd. `strongroom-replication` plugs in through [`cluster::sync`].
 
-pub mod admin;
 pub mod audit;
-pub mod session;
 mod token;
 
 pub use token::*;

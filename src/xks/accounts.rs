@@ -18,9 +18,9 @@ use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
 use strongroom_model::config::{KmsAccessRule, principal_may_use_key};
 use strongroom_model::mechanism::{self, Params};
+use strongroom_session::application::{Application, ApplicationHost};
+use strongroom_session::{Library, OperationOutput};
 use strongroom_token::Token;
-use strongroom_token::session::application::{Application, ApplicationHost};
-use strongroom_token::session::{Library, OperationOutput};
 
 /// How long data read from the token is cached.
 const CACHE_TTL: Duration = Duration::from_secs(1);

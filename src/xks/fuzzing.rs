@@ -18,7 +18,7 @@ use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{Hash, Secret};
 use strongroom_model::config::SlotConfig;
 use strongroom_model::key_store::KeyStoreSettings;
-use strongroom_token::session::application::ApplicationHost;
+use strongroom_session::application::ApplicationHost;
 
 const ACCESS_KEY_ID: &str = "AAAABBBBCCCCDDDDEEEE";
 const REGION: &str = "eu-west-1";

@@ -18,7 +18,7 @@ use strongroom_model::key_state::{self, KeyState};
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::Value;
 use strongroom_model::token::Handle;
-use strongroom_token::session::{Library, OperationOutput};
+use strongroom_session::{Library, OperationOutput};
 
 const TAG_LENGTH: usize = 16;
 /// The IV length in bytes. With random 16-byte IVs, collisions are negligible. With 12-byte IVs, a key would have to be

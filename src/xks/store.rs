@@ -19,7 +19,7 @@ use strongroom_model::object::attribute::{
 };
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
-use strongroom_token::session::Library;
+use strongroom_session::Library;
 use strongroom_token::{Access, Login, Token};
 
 /// The maximum number of valid credentials per key store.

@@ -14,8 +14,8 @@ use strongroom_model::mechanism;
 use strongroom_model::object::closed::KeyApprovers;
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Role;
-use strongroom_token::admin::LocalSession;
-use strongroom_token::session::application::ApplicationHost;
+use strongroom_session::admin::LocalSession;
+use strongroom_session::application::ApplicationHost;
 use strongroom_token::{Access, Login, Token};
 
 /// The password of every account.

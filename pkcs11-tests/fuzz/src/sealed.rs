@@ -11,10 +11,10 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::{self, ParamShape, Params};
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::{Handle, Role};
-use strongroom_token::admin::LocalSession;
+use strongroom_session::Library;
+use strongroom_session::admin::LocalSession;
+use strongroom_session::application::{Application, ApplicationHost};
 use strongroom_token::sealed_fuzzing::{self as fuzzing, HANDLE, SCOPE};
-use strongroom_token::session::Library;
-use strongroom_token::session::application::{Application, ApplicationHost};
 use strongroom_token::{Login, Token};
 
 /// Bytes that are XORed onto a genuine sealed object. They also set its length.

@@ -13,7 +13,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("token", "admin > session > token > store > audit"),
     ("token/token", "backup > cluster > accounts > resets > objects > audit > policy > records"),
     (
-        "token/session",
+        "session",
         "application derive dual fork login messages objects random saved_state wrap > keys operation > key_check parameter \
          > sessions > library > logger state tracer > running sink slot table",
     ),
@@ -269,11 +269,11 @@ const KEY_MATERIAL_EXITS: &[(&str, &[&str])] = &[
     ("read_borrowed(", &["model/object/rules/mod.rs", "model/object/search.rs", "model/object/template.rs"]),
     (
         "rules::read(",
-        &["token/session/operation.rs", "token/token/objects/changes.rs", "token/token/objects/sharing.rs"],
+        &["session/operation.rs", "token/token/objects/changes.rs", "token/token/objects/sharing.rs"],
     ),
     ("join_session_copy(", &["token/token/objects/session_copies.rs"]),
-    ("WrappableKey::new(", &["token/session/wrap.rs"]),
-    ("KeyInput::of(", &["token/session/derive.rs"]),
+    ("WrappableKey::new(", &["session/wrap.rs"]),
+    ("KeyInput::of(", &["session/derive.rs"]),
 ];
 
 #[test]

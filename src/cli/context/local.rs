@@ -18,8 +18,8 @@ use strongroom_model::token::{Role, User};
 use strongroom_protocol::admin::envelope::Sink;
 use strongroom_protocol::admin::report::Report;
 use strongroom_protocol::admin::requests::{self, RequestKind};
+use strongroom_session::Library;
 use strongroom_store::real_path;
-use strongroom_token::session::Library;
 use strongroom_token::{Access, Login, Token};
 
 #[derive(Default)]
@@ -220,7 +220,7 @@ impl Context {
     /// Creates a session on the slot's local token. Fails if the token cannot be used.
     pub(super) fn open_local_session(&mut self) -> Result<Session, Failure> {
         self.require_ready_token()?;
-        Ok(Session::new(strongroom_token::admin::LocalSession::new(
+        Ok(Session::new(strongroom_session::admin::LocalSession::new(
             self.library()?,
             self.slot_id(),
             usize::MAX,

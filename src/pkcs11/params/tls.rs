@@ -8,7 +8,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_model::mechanism::params::{TlsKeys, TlsSecretParams};
 use strongroom_model::mechanism::{ParamShape, Params};
-use strongroom_token::session::DerivedKeys;
+use strongroom_session::DerivedKeys;
 
 const TLS_RANDOM_LENGTH: CK_ULONG = 32;
 

@@ -1,7 +1,7 @@
 //! The table of typed calls. Each row has the effect, the name, the arguments and the result of one call. The quoted names are the wire
 //! protocol and never change; the Rust names before them may.
 //!
-//! To add a call, add a row, and implement it in `strongroom_token::admin`. An argument that is added later must be an `Option`,
+//! To add a call, add a row, and implement it in `strongroom_session::admin`. An argument that is added later must be an `Option`,
 //! because older clients do not send it. A row may end with `else FUNCTION`: the client then calls that function if the service
 //! is too old to know the call.
 

@@ -16,12 +16,11 @@ use strongroom_crypto::{Hash, Secret};
 use strongroom_model::config::{Address, RemoteSlot, SlotConfig};
 use strongroom_model::mechanism::{Mechanism, Params, all};
 use strongroom_model::object::{Template, Value};
-use strongroom_model::token::Role;
-use strongroom_model::token::{SlotSettings, User};
+use strongroom_model::token::{Role, SlotSettings, User};
 use strongroom_model::{Id, Purpose};
+use strongroom_session::Library;
+use strongroom_session::application::ApplicationHost;
 use strongroom_token::Access;
-use strongroom_token::session::Library;
-use strongroom_token::session::application::ApplicationHost;
 
 const PASSWORD: &[u8] = b"pw-of-all";
 const MAX_REQUEST_LENGTH: usize = 1 << 20;
@@ -181,7 +180,7 @@ fn initialize_token(host: &ApplicationHost) {
         }
         library.logout(session).unwrap();
         for name in ["user", "bob"] {
-            let local = Session::new(strongroom_token::admin::LocalSession::new(library, 0, usize::MAX));
+            let local = Session::new(strongroom_session::admin::LocalSession::new(library, 0, usize::MAX));
             local.login(Role::User, name, PASSWORD).unwrap();
             local.generate_key(aes_key_gen_mechanism(), aes_key_template(name)).unwrap();
             local.logout().unwrap();

@@ -22,7 +22,7 @@ use strongroom_model::audit::truncate_text;
 /// An event to record. The sequence number, time and process are added when it is written.
 #[derive(Clone, Debug)]
 pub struct PendingAuditEntry {
-    pub(crate) event: Event,
+    pub event: Event,
     actor: Option<AuditPrincipal>,
     user: Option<AuditPrincipal>,
     objects: Vec<String>,
@@ -91,7 +91,7 @@ pub fn with_audit_details<T>(details: &mut AuditDetails, f: impl FnOnce() -> T) 
 
 impl PendingAuditEntry {
     /// Creates a signed checkpoint that covers the log up to `tip`.
-    pub(crate) fn checkpoint(seed: &[u8], token: &str, tip: &AuditTip) -> Result<PendingAuditEntry> {
+    pub fn checkpoint(seed: &[u8], token: &str, tip: &AuditTip) -> Result<PendingAuditEntry> {
         let details = chain::sign_checkpoint(seed, token, tip)?;
         Ok(PendingAuditEntry { details, ..PendingAuditEntry::of(Event::Checkpoint) })
     }

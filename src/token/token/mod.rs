@@ -40,16 +40,14 @@ pub use cluster::members::{ApprovedJoin, JoinApproval, JoinRequest, Member, Pend
 use cryptoki_sys::*;
 pub use objects::closed::KeyMargin;
 use objects::handles::HandleTable;
-pub use objects::idempotency;
-pub(crate) use objects::key_use::{KeyUse, UsableKey};
+pub use objects::key_use::{KeyUse, UsableKey};
 use objects::openings::Openings;
-pub(crate) use objects::openings::{Guardable, OpeningGuard};
-pub use objects::openings::{OpeningClient, OpeningTerms, take_closed_key_refusal};
-pub(crate) use objects::profile;
+pub use objects::openings::{Guardable, OpeningClient, OpeningGuard, OpeningTerms, take_closed_key_refusal};
 pub use objects::restrictions::is_restrictions_record;
 pub use objects::sealed::SealedObject;
 #[cfg(feature = "fuzzing")]
 pub use objects::sealed::fuzzing as sealed_fuzzing;
+pub use objects::{idempotency, profile};
 pub use open_check::OpenFailure;
 pub use record_import::ImportOutcome;
 pub use records::client::Client;
@@ -159,7 +157,7 @@ struct CachedTokenInfo {
 }
 
 /// Guards for all of a token's locks, held across a fork.
-pub(crate) struct ForkGuards<'a> {
+pub struct ForkGuards<'a> {
     store: ForkGuard<'a, Option<Arc<Store>>>,
     _verifiers: ForkGuard<'a, PasswordCache>,
     _index: ForkGuard<'a, HandleTable>,
@@ -169,7 +167,7 @@ pub(crate) struct ForkGuards<'a> {
 
 impl ForkGuards<'_> {
     /// Closes the database connections before a fork. The caller must hold `store::FORK_LOCK` for writing.
-    pub(crate) fn close_database_connections(&self) {
+    pub fn close_database_connections(&self) {
         if let Some(store) = &*self.store {
             store.close_for_fork();
         }
@@ -179,7 +177,7 @@ impl ForkGuards<'_> {
 impl Token {
     /// Creates a token with the same configuration, for use in a forked child. The password cache is moved to the new
     /// token, so that a web server's workers do not each run the KDF on the same PIN.
-    pub(crate) fn for_forked_child(&self) -> Token {
+    pub fn for_forked_child(&self) -> Token {
         let token = Token::new(SlotConfig::clone(&self.config)).with_majority_writer(self.majority_writer);
         let password_cache = std::mem::take(&mut *self.verifiers.write());
         *token.verifiers.write() = password_cache;
@@ -247,7 +245,7 @@ impl Token {
 
     /// Clears the handles, session objects and login allowlist, so that the service can reuse this `Token` for another
     /// client. The token file stays open.
-    pub(crate) fn reset_application_state(&self) {
+    pub fn reset_application_state(&self) {
         self.flush_login_counts();
         self.end_own_openings();
         self.set_allowed_users(&[]);
@@ -260,7 +258,7 @@ impl Token {
     }
 
     /// Sets the writer that replicates changes to the other cluster members when no agent is running on this host.
-    pub(crate) fn with_majority_writer(mut self, majority_writer: &'static dyn MajorityWriter) -> Token {
+    pub fn with_majority_writer(mut self, majority_writer: &'static dyn MajorityWriter) -> Token {
         self.majority_writer = majority_writer;
         self
     }
@@ -303,7 +301,7 @@ impl Token {
     }
 
     /// Returns a counter that changes whenever previously looked-up keys may have become invalid.
-    pub(crate) fn key_cache_generation(&self) -> u64 {
+    pub fn key_cache_generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
     }
 
@@ -405,7 +403,7 @@ impl Token {
 
     /// Closes the token permanently. Also empties the handle table, because threads that are still inside a call keep
     /// this `Token` from being dropped.
-    pub(crate) fn close_permanently(&self) {
+    pub fn close_permanently(&self) {
         self.close();
         *self.lock_handles_for_change() = HandleTable::empty();
     }
@@ -452,7 +450,7 @@ impl Token {
     }
 
     /// Takes all of this token's locks, to be held across a fork.
-    pub(crate) fn lock_for_fork(&self) -> ForkGuards<'_> {
+    pub fn lock_for_fork(&self) -> ForkGuards<'_> {
         ForkGuards {
             store: self.store.write_for_fork(),
             _verifiers: self.verifiers.write_for_fork(),

@@ -4,13 +4,15 @@
 //! objects' own attributes (CKA_DESTROYABLE, CKA_SIGN and so on) apply in addition. To add an operation, add a variant
 //! to [`Operation`], its rows, and a call to [`check_object_permission`] where it is performed.
 
-pub(crate) mod attacks;
+pub mod attacks;
 pub mod defaults;
 #[cfg(test)]
 mod page;
 
 use super::records::object::DecryptedObject;
 use super::{Access, Login, Role};
+use Operation::*;
+use PolicyTarget::*;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -98,9 +100,6 @@ pub(crate) enum PolicyTarget {
     /// The operation acts on the token as a whole, not on an object.
     Token,
 }
-
-use Operation::*;
-use PolicyTarget::*;
 
 type Verdict = std::result::Result<(), Error>;
 
@@ -283,7 +282,7 @@ fn role_for_object(login: Option<&Arc<Login>>, found: &DecryptedObject) -> Princ
     if owner.is_empty() || owner == login.user.0 { Principal::User } else { Principal::OtherUser }
 }
 
-pub(crate) fn caller_role(login: Option<&Arc<Login>>) -> CallerRole {
+pub fn caller_role(login: Option<&Arc<Login>>) -> CallerRole {
     match principal_for_login(login) {
         Principal::Anonymous | Principal::Auditor | Principal::Appliance => CallerRole::Public,
         Principal::Officer => CallerRole::Officer,
@@ -298,7 +297,7 @@ fn check_session_writable(access: Access<'_>, operation: Operation, target: Poli
 }
 
 /// Checks that the caller may create this object. Fails with `UserNotLoggedIn` or `SessionReadOnly`.
-pub(crate) fn may_create(access: Access<'_>, object: &Object) -> Result<()> {
+pub fn may_create(access: Access<'_>, object: &Object) -> Result<()> {
     let target = PolicyTarget::of(object.is_token(), object.is_private());
     look_up_verdict(principal_for_login(access.login), Make, target)?;
     check_session_writable(access, Make, target)

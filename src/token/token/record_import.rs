@@ -104,7 +104,7 @@ pub(crate) struct RecordImporter<'a> {
 impl<'a> RecordImporter<'a> {
     /// Creates an importer. `distrusted` lists the keys that an officer marked as distrusted (`audit/history.rs`).
     /// The caller must store any imported restrictions first.
-    pub(crate) fn new(
+    pub(super) fn new(
         change: &WriteTransaction<'_>,
         login: &'a Login,
         origin: ImportSource<'a>,
@@ -136,7 +136,7 @@ impl<'a> RecordImporter<'a> {
 
     /// Stores a record unless the local version wins the conflict. `by_name` means that an officer explicitly requested
     /// this record, in which case it replaces any local version.
-    pub(crate) fn import(
+    pub(super) fn import(
         &mut self,
         change: &mut WriteTransaction<'_>,
         row: &RecordRow,

@@ -14,28 +14,28 @@ use strongroom_store::Store;
 impl Token {
     /// Restricts this application (the program or service client that uses this `Token`) to logging in as the given
     /// users. An empty list allows any user.
-    pub(crate) fn set_allowed_users(&self, users: &[String]) {
+    pub fn set_allowed_users(&self, users: &[String]) {
         *self.allowed_users.write() = users.to_vec();
     }
 
-    pub(crate) fn set_enrolled_client(&self, client: Option<Id>) {
+    pub fn set_enrolled_client(&self, client: Option<Id>) {
         *self.enrolled_client.write() = client;
     }
 
     /// Returns whether the caller is a client of the service that has no access rights to the token file. Such a client
     /// may not initialise the token, even if none exists yet, because it would become the security officer.
-    pub(crate) fn is_unprivileged_client(&self) -> bool {
+    pub fn is_unprivileged_client(&self) -> bool {
         self.unprivileged_client.load(Ordering::Relaxed)
     }
 
     /// Marks the service's client as privileged: it runs as the service's Unix account or as root, so it could create
     /// the token file itself.
-    pub(crate) fn mark_client_privileged(&self) {
+    pub fn mark_client_privileged(&self) {
         self.unprivileged_client.store(false, Ordering::Relaxed);
     }
 
     /// Returns whether the calling client's allowlist permits logging in as the user `name`.
-    pub(crate) fn is_user_allowed(&self, name: &str) -> bool {
+    pub fn is_user_allowed(&self, name: &str) -> bool {
         let allowed = self.allowed_users.read();
         allowed.is_empty() || allowed.iter().any(|one| one == name)
     }

@@ -106,7 +106,7 @@ pub(super) struct FailureCounter {
 }
 
 impl FailureCounter {
-    pub(crate) fn new(
+    pub(super) fn new(
         records: &impl ReadRecords,
         user: User,
         source: Option<FailureSource>,
@@ -120,7 +120,7 @@ impl FailureCounter {
         self.local.as_ref().map(|(source, _)| *source)
     }
 
-    pub(crate) fn count(&self) -> u32 {
+    pub(super) fn count(&self) -> u32 {
         self.source_failure_count().max(self.user.failures)
     }
 

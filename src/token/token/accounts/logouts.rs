@@ -19,7 +19,7 @@ use strongroom_store::{ReadRecords, Store};
 impl Token {
     /// Ends all logins of a user, in every process and on every host. The account is not locked, so the user can log in
     /// again.
-    pub(crate) fn log_out_everywhere(&self, user: Id) -> Result<()> {
+    pub fn log_out_everywhere(&self, user: Id) -> Result<()> {
         self.prune_resumable_logins(Some(user));
         let store = self.store()?;
         // Logging out must also work on a host that is partitioned from the cluster, so this write does not wait for a

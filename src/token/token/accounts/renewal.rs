@@ -120,7 +120,7 @@ impl Token {
 
     /// Returns the dates of the calling client, which has this certificate. Fails with `ArgumentsBad` for any other
     /// certificate.
-    pub(crate) fn enrolment_of_caller(&self, certificate: &[u8]) -> Result<Enrolment> {
+    pub fn enrolment_of_caller(&self, certificate: &[u8]) -> Result<Enrolment> {
         let (client, caller) = (self.client_by_certificate(certificate)?, AuditProcess::caller().client);
         let own = client.filter(|client| caller.as_ref() == Some(&client.name));
         own.map(|client| client.enrolment()).ok_or(Error::ArgumentsBad)

@@ -97,7 +97,7 @@ impl Token {
 
     /// Removes saved-login files that are unreadable or from an earlier boot. If `ended` names a user, also removes all
     /// of that user's saved-login files.
-    pub(crate) fn prune_resumable_logins(&self, ended: Option<Id>) {
+    pub fn prune_resumable_logins(&self, ended: Option<Id>) {
         let Ok(boot) = boot_id() else { return };
         for file in std::fs::read_dir(self.login_directory()).into_iter().flatten().flatten() {
             let user =

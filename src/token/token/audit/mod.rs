@@ -122,7 +122,7 @@ impl Token {
 
     /// Like [`Token::record_audit_event`], for an entry whose actor is already set. If the entry exceeds its rate limit, it is
     /// counted instead of being written.
-    pub(crate) fn record_audit_entry(&self, mut entry: PendingAuditEntry) -> Result<()> {
+    pub fn record_audit_entry(&self, mut entry: PendingAuditEntry) -> Result<()> {
         let store = self.store()?;
         if store.read_only() {
             return Ok(());
@@ -152,13 +152,7 @@ impl Token {
     }
 
     /// Records that a key was wrapped. For a session key, does so only if its use is audited.
-    pub(crate) fn record_wrap(
-        &self,
-        access: Access<'_>,
-        key: &Key,
-        wrapping: &Key,
-        mechanism: &str,
-    ) -> Result<()> {
+    pub fn record_wrap(&self, access: Access<'_>, key: &Key, wrapping: &Key, mechanism: &str) -> Result<()> {
         if !key.is_token() && !key.audits_use() {
             return Ok(());
         }

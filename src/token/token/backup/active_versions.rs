@@ -32,7 +32,7 @@ pub(super) struct RotationLog {
 }
 
 impl RotationLog {
-    pub(crate) fn read(store: &Store) -> Result<RotationLog> {
+    pub(super) fn read(store: &Store) -> Result<RotationLog> {
         let mut log = RotationLog::default();
         for_each_entry(store, 1, &mut |_, entry| {
             let detail = |name: &str| entry.details.get(name).filter(|_| entry.event == Event::Rotate.name());
@@ -165,7 +165,7 @@ pub(super) struct ActiveVersions<'a> {
 
 impl<'a> ActiveVersions<'a> {
     /// Reads the current rotation state of all keys, or only of the key `only`. Call this before anything is restored.
-    pub(crate) fn read(
+    pub(super) fn read(
         change: &WriteTransaction<'_>,
         log: &'a RotationLog,
         only: Option<Id>,

@@ -94,7 +94,7 @@ pub(crate) struct LogComparison {
 }
 
 impl<'a> LogComparator<'a> {
-    pub(crate) fn new(store: &'a Store) -> Result<LogComparator<'a>> {
+    pub(super) fn new(store: &'a Store) -> Result<LogComparator<'a>> {
         Ok(LogComparator {
             store,
             current_tip: store.audit_log_end()?.tip,
@@ -122,7 +122,7 @@ impl<'a> LogComparator<'a> {
     }
 
     /// Finishes comparing the two audit logs. `backup` is the last sequence number and hash of the backup's log.
-    pub(crate) fn finish(self, backup: AuditTip) -> Result<LogComparison> {
+    pub(super) fn finish(self, backup: AuditTip) -> Result<LogComparison> {
         let mut comparison = LogComparison {
             current_tip: self.current_tip,
             contains_backup_log: self.last_common_sequence == backup.sequence,

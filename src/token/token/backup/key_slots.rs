@@ -10,8 +10,7 @@ use strongroom_model::backup::{
     BackupFile, BackupHeader, BackupSecret, MIN_PASSPHRASE_LENGTH, Recipient, RecipientSlot,
     build_damaged_file_error, parse_id,
 };
-use strongroom_model::config::KdfCost;
-use strongroom_model::config::passphrase_spellings;
+use strongroom_model::config::{KdfCost, passphrase_spellings};
 
 const BACKUP_KEY_WRAP_CONTEXT: &[u8] = b"strongroom backup key";
 /// Limits on the Argon2id work that an untrusted header can cause. A higher configured cost is capped at these limits.

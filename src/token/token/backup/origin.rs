@@ -42,7 +42,7 @@ pub(super) struct BackupOriginClassifier<'a> {
 }
 
 impl<'a> BackupOriginClassifier<'a> {
-    pub(crate) fn new(token: &Token, store: &'a Store) -> Result<BackupOriginClassifier<'a>> {
+    pub(super) fn new(token: &Token, store: &'a Store) -> Result<BackupOriginClassifier<'a>> {
         let own = host::load_host_identity(store).ok().flatten();
         let is_member = store.member_id()?.is_some() && !token.was_removed_from_cluster()?;
         let members = if is_member { store.list(RecordKind::Member)? } else { Vec::new() };

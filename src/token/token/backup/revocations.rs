@@ -21,7 +21,7 @@ pub(super) struct DistrustedObjects(pub BTreeSet<Id>);
 impl DistrustedObjects {
     /// Reads what releases up to 0.4.0 record of withdrawn trust: audit entries, and terms on private keys.
     /// [`DistrustedObjects::process_row`] adds the objects that have a mark.
-    pub(crate) fn read(store: &Store) -> Result<DistrustedObjects> {
+    pub(super) fn read(store: &Store) -> Result<DistrustedObjects> {
         let (mut ids, scopes) = (find_distrusted_keys(store)?, list_index_scopes(store)?);
         ids.extend(
             store
@@ -126,7 +126,7 @@ pub(super) fn relock_users(change: &mut WriteTransaction<'_>, locked: &[User]) -
 pub(super) struct UsersLockedSinceBackup(BTreeSet<Id>);
 
 impl UsersLockedSinceBackup {
-    pub(crate) fn read(store: &Store, backup: &BackupContents) -> Result<UsersLockedSinceBackup> {
+    pub(super) fn read(store: &Store, backup: &BackupContents) -> Result<UsersLockedSinceBackup> {
         // Releases up to 0.4.0 record a lock only in the log.
         let mut users = find_locked_users(store, backup.header.sequence + 1)?;
         for (id, then) in &backup.accounts {

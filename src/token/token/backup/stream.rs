@@ -47,7 +47,7 @@ pub(crate) struct HashingFile {
 
 impl HashingFile {
     /// Wraps `file`, so that everything written to it is hashed. `path` is used only in error messages.
-    pub(crate) fn new(file: File, path: &Path) -> HashingFile {
+    pub(super) fn new(file: File, path: &Path) -> HashingFile {
         HashingFile {
             file,
             path: path.to_owned(),
@@ -64,7 +64,7 @@ impl HashingFile {
     }
 
     /// Writes and hashes `bytes`. Fails with `DeviceMemory` if the disk is full.
-    pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<()> {
+    pub(super) fn write(&mut self, bytes: &[u8]) -> Result<()> {
         if let Some(margin) = self.free_space_margin
             && free_disk_space(&self.path).is_some_and(|free| free < margin)
         {
@@ -115,14 +115,14 @@ pub(crate) struct StreamEncryptor {
 
 impl StreamEncryptor {
     /// Starts the encrypted stream. The header, and nothing else, must already have been written to `out`.
-    pub(crate) fn new(out: HashingFile, backup_key: &Secret) -> Result<StreamEncryptor> {
+    pub(super) fn new(out: HashingFile, backup_key: &Secret) -> Result<StreamEncryptor> {
         let header = out.current_hash();
         let key = derive_stream_key(backup_key, &header)?;
         let (chunk, ciphertext) = (Secret::zeroed(CHUNK_SIZE), vec![0; CHUNK_SIZE + GCM_TAG_LENGTH]);
         Ok(StreamEncryptor { out, key, header, chunk, chunk_length: 0, ciphertext, chunk_index: 0 })
     }
 
-    pub(crate) fn write(&mut self, mut bytes: &[u8]) -> Result<()> {
+    pub(super) fn write(&mut self, mut bytes: &[u8]) -> Result<()> {
         while !bytes.is_empty() {
             if self.chunk_length == CHUNK_SIZE {
                 self.encrypt_and_write_chunk(false)?;
@@ -151,7 +151,7 @@ impl StreamEncryptor {
     }
 
     /// Writes the last chunk and the checksum, and syncs the file. Returns the file's length.
-    pub(crate) fn finish(mut self) -> Result<u64> {
+    pub(super) fn finish(mut self) -> Result<u64> {
         self.encrypt_and_write_chunk(true)?;
         self.out.finish()
     }
@@ -176,7 +176,7 @@ pub(crate) struct StreamDecryptor {
 
 impl StreamDecryptor {
     /// Creates a decryptor. `path` is used only in error messages.
-    pub(crate) fn new(stream: EncryptedStream, path: &Path, backup_key: &Secret) -> Result<StreamDecryptor> {
+    pub(super) fn new(stream: EncryptedStream, path: &Path, backup_key: &Secret) -> Result<StreamDecryptor> {
         let EncryptedStream { file, hash, length: remaining } = stream;
         let mut header = [0; 32];
         hash.clone().finish(&mut header);
@@ -255,7 +255,7 @@ impl StreamDecryptor {
         }
     }
 
-    pub(crate) fn read(&mut self, mut out: &mut [u8]) -> Result<()> {
+    pub(super) fn read(&mut self, mut out: &mut [u8]) -> Result<()> {
         while !out.is_empty() {
             if self.ready.is_empty() && !self.decrypt_next_chunk()? {
                 return Err(self.build_corruption_error("the backup ends in the middle of a row"));

@@ -46,7 +46,7 @@ pub(super) enum ObjectSelector {
 }
 
 impl ObjectSelector {
-    pub(crate) fn matches(self, check: &ExportVerifier, row: &RecordRow) -> bool {
+    pub(super) fn matches(self, check: &ExportVerifier, row: &RecordRow) -> bool {
         let id = row.record.header.id;
         match self {
             ObjectSelector::One(wanted) => id == wanted,
@@ -64,7 +64,7 @@ pub(super) struct ObjectLookup {
 }
 
 impl ObjectLookup {
-    pub(crate) fn new(id: Id) -> ObjectLookup {
+    pub(super) fn new(id: Id) -> ObjectLookup {
         ObjectLookup { id, ..ObjectLookup::default() }
     }
 

@@ -25,7 +25,7 @@ fn can_catch_up(freshness: &Freshness) -> bool {
 impl Token {
     /// Runs a program's search. At a service in a cluster, a search by label or ID that finds nothing is repeated once
     /// this host has caught up.
-    pub(crate) fn search_with_catch_up<T>(
+    pub fn search_with_catch_up<T>(
         &self,
         template: &Template,
         search: impl Fn() -> Result<T>,

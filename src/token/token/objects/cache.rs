@@ -302,13 +302,13 @@ impl Token {
 
     /// Checks that the caller may perform `operation` on an object. Fails with `ObjectHandleInvalid`, or with the
     /// errors of `policy::check_object_permission`.
-    pub(crate) fn authorize(&self, access: Access<'_>, operation: Operation, handle: Handle) -> Result<()> {
+    pub fn authorize(&self, access: Access<'_>, operation: Operation, handle: Handle) -> Result<()> {
         self.resolve_and_authorize(access, operation, handle).map(drop)
     }
 
     /// Returns whether a key looked up at `generation` may be reused without refreshing the cache.
     #[inline(always)]
-    pub(crate) fn is_cached_key_valid(&self, key: &Key, generation: u64) -> bool {
+    pub fn is_cached_key_valid(&self, key: &Key, generation: u64) -> bool {
         generation == self.key_cache_generation() && (!key.depends_on_token_file() || self.is_cache_fresh())
     }
 
@@ -320,13 +320,13 @@ impl Token {
 
     /// Whether this process checked the file for changes recently enough to begin an operation.
     #[inline(always)]
-    pub(crate) fn is_cache_fresh(&self) -> bool {
+    pub fn is_cache_fresh(&self) -> bool {
         self.cache_age_ms() <= MAX_CACHE_AGE_AT_INIT_MS
     }
 
     /// Returns whether an active operation may keep using a private or token key that was looked up at `generation`.
     #[inline(always)]
-    pub(crate) fn can_continue_operation(&self, generation: u64) -> bool {
+    pub fn can_continue_operation(&self, generation: u64) -> bool {
         generation == self.key_cache_generation() && self.cache_age_ms() <= MAX_CACHE_AGE_MS
     }
 

@@ -218,7 +218,7 @@ impl Token {
 
     /// Makes this session's later changes apply only to the key version whose handle is passed, instead of to all
     /// versions.
-    pub(crate) fn limit_changes_to_one_version(&self, session: u64) {
+    pub fn limit_changes_to_one_version(&self, session: u64) {
         self.index.write().set_single_version(session);
     }
 

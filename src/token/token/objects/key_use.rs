@@ -19,7 +19,7 @@ use strongroom_model::token::Handle;
 
 /// A requested use of a key.
 #[derive(Clone, Copy)]
-pub(crate) struct KeyUse<'a> {
+pub struct KeyUse<'a> {
     pub mechanism: &'static Mechanism,
     pub params: &'a Params,
     /// The usage attribute, such as `CKA_SIGN`, that must be true on the key. 0 means that only the key's public part
@@ -27,16 +27,16 @@ pub(crate) struct KeyUse<'a> {
     pub usage: u64,
     /// Whether the token generates the nonce when wrapping a key. Wrapping with a caller-supplied nonce must be enabled
     /// in the configuration.
-    pub(crate) generates_nonce: bool,
+    pub generates_nonce: bool,
 }
 
 impl<'a> KeyUse<'a> {
-    pub(crate) fn new(mechanism: &'static Mechanism, usage: u64, params: &'a Params) -> KeyUse<'a> {
+    pub fn new(mechanism: &'static Mechanism, usage: u64, params: &'a Params) -> KeyUse<'a> {
         KeyUse { mechanism, params, usage, generates_nonce: false }
     }
 
     /// Describes this use as a FIPS 140-3 service, so that it can be checked for approval.
-    pub(crate) fn as_fips_service(&self, key: Option<&'a Key>) -> FipsService<'a> {
+    pub fn as_fips_service(&self, key: Option<&'a Key>) -> FipsService<'a> {
         FipsService {
             mechanism: self.mechanism,
             usage: self.usage,
@@ -75,7 +75,7 @@ impl<'a> KeyUse<'a> {
 
 /// A key that has passed every check for one use. Its attributes can be read directly. To perform the operation, the
 /// caller obtains the key from [`UsableKey::record_use`], which ensures that the use is audited.
-pub(crate) struct UsableKey<'a> {
+pub struct UsableKey<'a> {
     key: Arc<Key>,
     token: &'a Token,
     access: Access<'a>,
@@ -87,7 +87,7 @@ pub(crate) struct UsableKey<'a> {
 
 impl UsableKey<'_> {
     /// Counts the use of a closed key, audits the use if the key has CKA_STRONGROOM_AUDIT_USE, and returns the key.
-    pub(crate) fn record_use(&self) -> Result<&Arc<Key>> {
+    pub fn record_use(&self) -> Result<&Arc<Key>> {
         if self.key.records_use() {
             self.count_and_audit_use()?;
         }
@@ -106,7 +106,7 @@ impl UsableKey<'_> {
 
     /// Returns the guard that an operation with this key must have, if the key is a closed one.
     #[inline]
-    pub(crate) fn opening_guard(&self, mechanism: &'static Mechanism) -> Result<Option<Box<OpeningGuard>>> {
+    pub fn opening_guard(&self, mechanism: &'static Mechanism) -> Result<Option<Box<OpeningGuard>>> {
         match &self.opening {
             None => Ok(None),
             Some((opening, usage)) => {
@@ -116,7 +116,7 @@ impl UsableKey<'_> {
     }
 
     /// Applies [`UsableKey::opening_guard`] to an operation that `mechanism` has started with this key.
-    pub(crate) fn guard<T: Guardable>(&self, mechanism: &'static Mechanism, started: T) -> Result<T> {
+    pub fn guard<T: Guardable>(&self, mechanism: &'static Mechanism, started: T) -> Result<T> {
         Ok(match self.opening_guard(mechanism)? {
             None => started,
             Some(guard) => started.guarded_by(*guard),
@@ -125,7 +125,7 @@ impl UsableKey<'_> {
 
     /// Builds the audit entry for this use. The caller adds details and writes it with [`Token::record_audit_entry`].
     #[cold]
-    pub(crate) fn audit_entry(&self) -> PendingAuditEntry {
+    pub fn audit_entry(&self) -> PendingAuditEntry {
         let (purpose, mechanism) = self.audit_names;
         let entry = self.token.build_key_use_entry(self.access, &self.key);
         let entry = entry.detail("purpose", purpose).detail("mechanism", mechanism);
@@ -134,7 +134,7 @@ impl UsableKey<'_> {
 
     /// Returns the key without auditing. The caller must record the use before releasing any result. A length query,
     /// which does not count as a use, also calls this.
-    pub(crate) fn key_without_audit(&self) -> &Arc<Key> {
+    pub fn key_without_audit(&self) -> &Arc<Key> {
         &self.key
     }
 }
@@ -186,7 +186,7 @@ fn add_error_reason(error: Error, key: &Key, key_use: &KeyUse<'_>) -> Error {
 impl Token {
     /// Checks a use of a key that was already looked up: the mechanism is enabled, and the key's type, flags, dates and
     /// size allow it. In approved-only mode, the use must also be an approved service.
-    pub(crate) fn check_key_use(&self, key: &Key, key_use: &KeyUse<'_>) -> Result<()> {
+    pub fn check_key_use(&self, key: &Key, key_use: &KeyUse<'_>) -> Result<()> {
         let (allowed, mechanism) = (self.relaxed_rules(), key_use.mechanism);
         mechanism.check_enabled(allowed, key_use.mechanism_flag())?;
         attacks::check_key_permits_use(key, mechanism, key_use.usage)
@@ -210,7 +210,7 @@ impl Token {
     /// Looks up a key and checks that the caller may use it as requested. Fails with `KeyHandleInvalid`, with
     /// `UserNotLoggedIn` if the login has ended, with the errors of `policy::check_object_permission`, or as
     /// [`Token::check_key_use`] does.
-    pub(crate) fn key_for_use<'a>(
+    pub fn key_for_use<'a>(
         &'a self,
         access: Access<'a>,
         handle: Handle,
@@ -222,7 +222,7 @@ impl Token {
     }
 
     /// Like [`Token::key_for_use`], for a key that the session has cached.
-    pub(crate) fn authorize_cached_key<'a>(
+    pub fn authorize_cached_key<'a>(
         &'a self,
         access: Access<'a>,
         key: Arc<Key>,
@@ -249,11 +249,7 @@ impl Token {
 
     /// Looks up a secret key for `C_DigestKey`. Fails with `KeyIndigestible` unless the caller may read the key's
     /// value.
-    pub(crate) fn get_key_for_digest<'a>(
-        &'a self,
-        access: Access<'a>,
-        handle: Handle,
-    ) -> Result<UsableKey<'a>> {
+    pub fn get_key_for_digest<'a>(&'a self, access: Access<'a>, handle: Handle) -> Result<UsableKey<'a>> {
         let key = self.key(access, handle)?;
         let readable = || self.attributes(access, handle, &[CKA_VALUE]);
         if key.class() != CKO_SECRET_KEY || key.is_closed() || !matches!(readable()?[..], [Ok(_)]) {
@@ -265,7 +261,7 @@ impl Token {
 
     /// Returns a key that may be exported under `wrapping`. `intermediate_bits` is the strength of the intermediate
     /// key, if the mechanism uses one.
-    pub(crate) fn get_key_to_wrap(
+    pub fn get_key_to_wrap(
         &self,
         access: Access<'_>,
         handle: Handle,

@@ -7,19 +7,19 @@ pub(crate) mod certified_rotation;
 mod changes;
 pub(in crate::token) mod closed;
 mod find;
-pub(crate) mod handles;
+pub(super) mod handles;
 pub mod idempotency;
-pub(crate) mod key_use;
+pub(super) mod key_use;
 pub(crate) mod listing;
 pub(crate) mod openings;
 mod prefetch;
-pub(crate) mod profile;
+pub mod profile;
 pub(crate) mod restrictions;
-pub(crate) mod rotation;
-pub(crate) mod sealed;
+pub(super) mod rotation;
+pub(super) mod sealed;
 mod session_copies;
 pub(crate) mod sharing;
-pub(crate) mod trusted;
+pub(super) mod trusted;
 mod versions;
 
 use crate::audit::{Event, PendingAuditEntry};
@@ -149,7 +149,7 @@ impl Token {
     }
 
     /// A fast path of [`Token::insert_all`] for one session object. Some programs create one per message.
-    pub(crate) fn insert_session_object(&self, access: Access<'_>, mut object: Object) -> Result<Handle> {
+    pub fn insert_session_object(&self, access: Access<'_>, mut object: Object) -> Result<Handle> {
         attacks::check_new_object(self.relaxed_rules(), &object)?;
         self.assign_new_id(access, &mut object)?;
         let key = Arc::new(Key::new(object));
@@ -283,12 +283,12 @@ impl Token {
     }
 
     /// Invalidates cached key lookups after a login, because the login changes which keys may be used.
-    pub(crate) fn on_login_changed(&self) {
+    pub fn on_login_changed(&self) {
         drop(self.lock_handles_for_change());
     }
 
     /// Ends a login whose password was correct, but that completed too late to be used. The logout is audited.
-    pub(crate) fn end_unused_login(&self, login: &Login) {
+    pub fn end_unused_login(&self, login: &Login) {
         login.end();
         self.record_logout(login);
     }

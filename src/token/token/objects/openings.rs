@@ -12,7 +12,7 @@ mod guard;
 mod opening;
 mod shares;
 
-pub(crate) use guard::{Guardable, OpeningGuard};
+pub use guard::{Guardable, OpeningGuard};
 pub(crate) use opening::Opening;
 pub use opening::{OpeningClient, OpeningTerms, take_closed_key_refusal};
 
@@ -217,7 +217,7 @@ impl Token {
             .or_else(|| self.served_account.read().map(OpeningClient::Account))
     }
 
-    pub(crate) fn set_served_account(&self, uid: Option<u32>) {
+    pub fn set_served_account(&self, uid: Option<u32>) {
         *self.served_account.write() = uid;
     }
 

@@ -18,7 +18,7 @@ use strongroom_protocol::prefetch::{MAX_BATCH_LENGTH, MAX_OBJECTS, MAX_VALUE_LEN
 impl Token {
     /// Returns the encoded attributes of the first of these objects, as many as the limits of a prefetch allow. Session
     /// objects are left out, and so are objects that the caller cannot read.
-    pub(crate) fn prefetch(&self, access: Access<'_>, handles: &[Handle]) -> Vec<(Handle, Writer)> {
+    pub fn prefetch(&self, access: Access<'_>, handles: &[Handle]) -> Vec<(Handle, Writer)> {
         let (mut objects, mut encoded_length, mut decrypted_length) = (Vec::new(), 0, 0);
         for &handle in handles.iter().take(MAX_OBJECTS) {
             let Ok((found, key)) = self.resolve_handle(access, handle) else { continue };

@@ -19,7 +19,7 @@ const PROFILES: &[(CK_PROFILE_ID, &str)] = &[
 
 /// The value of `CKA_VALIDATION_FLAG` in the token's `CKO_VALIDATION` object. `C_GetSessionValidationFlags` returns it
 /// after a FIPS-approved operation.
-pub(crate) const VALIDATION_FLAG: u64 = 1;
+pub const VALIDATION_FLAG: u64 = 1;
 
 /// Creates a read-only built-in object.
 fn create_built_in_object(class: u64, id: String, label: &str, extra: Template) -> Object {

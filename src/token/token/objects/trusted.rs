@@ -156,7 +156,7 @@ impl Token {
 
     /// Lets an officer grant or withdraw trust in a private secret key, by id. Fails with `ArgumentsBad` if there is no
     /// such key. Officers can see other objects, and set CKA_TRUSTED on them like any attribute.
-    pub(crate) fn set_key_trust(&self, access: Access<'_>, id: Id, trusted: bool) -> Result<()> {
+    pub fn set_key_trust(&self, access: Access<'_>, id: Id, trusted: bool) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let not_found = || {
             Error::ArgumentsBad

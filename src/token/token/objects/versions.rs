@@ -135,7 +135,7 @@ impl Token {
     }
 
     /// Returns the pending version that will replace this key, if any.
-    pub(crate) fn find_pending_successor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
+    pub fn find_pending_successor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
         let (_, key) = self.resolve_handle(access, key)?;
         let next = self.pending_versions_of(access, key.object())?.pop();
         Ok(next.filter(|_| !version::is_retired(key.object())).map(|next| self.handle_of(&next)))
@@ -193,7 +193,7 @@ impl Token {
     }
 
     /// Returns handles to the caller's public key objects for a private key.
-    pub(crate) fn public_key_handles(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
+    pub fn public_key_handles(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
         let (_, key) = self.resolve_handle(access, key)?;
         if key.class() != CKO_PRIVATE_KEY {
             return Ok(Vec::new());

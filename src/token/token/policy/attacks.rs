@@ -14,10 +14,10 @@ mod sources;
 mod wrapping;
 
 pub(crate) use derivation::*;
-pub(crate) use rule::Rule;
-pub(crate) use sources::*;
-pub(crate) use wrapping::*;
+pub use sources::*;
+pub use wrapping::*;
 
+use crate::token::policy::attacks::rule::Rule;
 use cryptoki_sys::*;
 use rule::is_enforced;
 use strongroom_base::error::{Error, Result};
@@ -122,7 +122,7 @@ pub(crate) fn is_confined_to_token(object: &impl KeyAttributes) -> bool {
 }
 
 /// Checks the key-protection rules that apply to every new object, however it is created.
-pub(crate) fn check_new_object(allowed: AllowedSwitches, object: &Object) -> Result<()> {
+pub fn check_new_object(allowed: AllowedSwitches, object: &Object) -> Result<()> {
     if allowed.is_approved_only() {
         approval::object(object).map_err(ApprovalFailure::into_error)?;
     }
@@ -207,7 +207,7 @@ pub(crate) fn get_template_attribute(key: &Key, kind: AttributeType) -> Option<&
 }
 
 /// Merges the template attribute `kind` of `key`, if set, into the template for a new key.
-pub(crate) fn apply_key_template(key: &Key, kind: AttributeType, template: Template) -> Result<Template> {
+pub fn apply_key_template(key: &Key, kind: AttributeType, template: Template) -> Result<Template> {
     match get_template_attribute(key, kind) {
         Some(imposed) => merge_templates(template, imposed),
         None => Ok(template),

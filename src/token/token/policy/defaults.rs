@@ -207,7 +207,7 @@ pub(crate) fn apply_defaults<T>(
 impl Token {
     /// Calls [`apply_defaults`] with this slot's configuration. The template is unchanged if no other token is
     /// emulated.
-    pub(crate) fn apply_slot_defaults<T>(
+    pub fn apply_slot_defaults<T>(
         &self,
         origin: Origin,
         class_and_type: (Option<u64>, Option<u64>),

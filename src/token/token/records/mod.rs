@@ -10,7 +10,7 @@ pub mod login;
 pub(crate) mod marks;
 pub mod object;
 pub mod resets;
-pub(crate) mod second_factor;
+pub mod second_factor;
 pub(crate) mod shared_cache;
 pub mod token;
 pub mod user;

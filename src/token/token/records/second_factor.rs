@@ -11,7 +11,7 @@ const CHECK_LENGTH: usize = 16;
 /// Recognises a user's second factor. The factor has 256 random bits, so a fast check value helps no guesser, and a login
 /// without the factor can be refused before its password is tested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FactorVerifier {
+pub struct FactorVerifier {
     /// The key file, as the user stated it. It only tells the command which file to open.
     pub key: Fingerprint,
     check: [u8; CHECK_LENGTH],
@@ -25,7 +25,7 @@ fn derive_check(factor: &[u8; FACTOR_LENGTH]) -> [u8; CHECK_LENGTH] {
 }
 
 impl FactorVerifier {
-    pub(crate) fn new(key: Fingerprint, factor: &[u8; FACTOR_LENGTH]) -> FactorVerifier {
+    pub fn new(key: Fingerprint, factor: &[u8; FACTOR_LENGTH]) -> FactorVerifier {
         FactorVerifier { key, check: derive_check(factor), is_in_password_key: true }
     }
 
@@ -34,12 +34,12 @@ impl FactorVerifier {
         Secret::from(&derive_check(factor)[..]) == Secret::from(&self.check[..])
     }
 
-    pub(crate) fn encode(&self) -> Value {
+    pub fn encode(&self) -> Value {
         Value::Bytes([&self.key.0[..], &self.check, &[self.is_in_password_key.into()]].concat())
     }
 
     /// Decodes an optional field. The outer `None` means that the field is malformed.
-    pub(crate) fn decode(field: Option<&Value>) -> Option<Option<FactorVerifier>> {
+    pub fn decode(field: Option<&Value>) -> Option<Option<FactorVerifier>> {
         let Some(field) = field else { return Some(None) };
         let (key, rest) = field.bytes()?.split_first_chunk()?;
         let (check, &[flag @ (0 | 1)]) = rest.split_first_chunk()? else { return None };

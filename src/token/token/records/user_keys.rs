@@ -100,7 +100,7 @@ pub struct KdfParams {
     pub salt: [u8; 16],
     pub memory_kib: u32,
     pub passes: u32,
-    pub(crate) second_factor: Option<FactorVerifier>,
+    pub second_factor: Option<FactorVerifier>,
 }
 
 impl KdfParams {

@@ -71,7 +71,7 @@ impl DigestCheck {
 }
 
 /// The state of an operation that uses an open key.
-pub(crate) struct OpeningGuard {
+pub struct OpeningGuard {
     opening: Arc<Opening>,
     digest_check: Option<DigestCheck>,
     /// Whether steps before the last one have output.
@@ -80,11 +80,7 @@ pub(crate) struct OpeningGuard {
 }
 
 impl OpeningGuard {
-    pub(crate) fn new(
-        opening: &Arc<Opening>,
-        mechanism: &'static Mechanism,
-        usage: u64,
-    ) -> Result<OpeningGuard> {
+    pub fn new(opening: &Arc<Opening>, mechanism: &'static Mechanism, usage: u64) -> Result<OpeningGuard> {
         let digest_check = opening.terms.digest.as_ref().map(|digest| DigestCheck::new(mechanism, digest));
         Ok(OpeningGuard {
             opening: Arc::clone(opening),
@@ -116,7 +112,7 @@ impl OpeningGuard {
 }
 
 /// A mechanism's running operation, which can be tied to an opening.
-pub(crate) trait Guardable {
+pub trait Guardable {
     fn guarded_by(self, guard: OpeningGuard) -> Self;
 }
 

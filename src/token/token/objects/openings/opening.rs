@@ -129,7 +129,7 @@ struct UseCounts {
     running: u32,
 }
 
-pub(crate) struct Opening {
+pub struct Opening {
     /// The id of the request that the approvers signed.
     pub(in crate::token::objects) id: Id,
     /// The name of this host in that request.

@@ -12,7 +12,7 @@ use strongroom_model::object::template::{CallerRole, ObjectBuilder, Origin, merg
 use strongroom_model::object::{AttributeType, Object, Template, Value};
 
 /// The input keys of one derivation.
-pub(crate) struct DerivationSources<K> {
+pub struct DerivationSources<K> {
     pub base: K,
     pub inputs: Vec<K>,
     mechanism: &'static Mechanism,
@@ -43,7 +43,7 @@ fn is_ike_truncation(mechanism: &Mechanism, params: &Params, length: Option<u64>
 }
 
 /// Returns whether reading the new key, of `length` bytes, would reveal its sources.
-pub(crate) fn reveals_sources(mechanism: &Mechanism, params: &Params, length: Option<u64>) -> bool {
+pub fn reveals_sources(mechanism: &Mechanism, params: &Params, length: Option<u64>) -> bool {
     contains_source_bytes(mechanism, params, length)
         || params.prf_key_input().is_some_and(|over| over.is_cipher_mac)
 }
@@ -54,7 +54,7 @@ const MIN_HMAC_BLOCK_SIZE: usize = 64;
 impl<K: Deref<Target = Key>> DerivationSources<K> {
     /// Collects the input keys of a derivation, and checks the key-protection rules that do not depend on the new key's
     /// template.
-    pub(crate) fn new(
+    pub fn new(
         allowed: AllowedSwitches,
         mechanism: &'static Mechanism,
         params: &Params,
@@ -92,7 +92,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         Ok(sources)
     }
 
-    pub(crate) fn all(&self) -> impl Iterator<Item = &K> {
+    pub fn all(&self) -> impl Iterator<Item = &K> {
         std::iter::once(&self.base).chain(&self.inputs)
     }
 
@@ -110,7 +110,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
         }
     }
 
-    pub(crate) fn origin(&self) -> Origin {
+    pub fn origin(&self) -> Origin {
         let is = |kind| {
             let (base, mut inputs) =
                 (self.base.object().flag(kind), self.inputs.iter().map(|key| key.object().flag(kind)));
@@ -188,7 +188,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
 
     /// Describes the derivation for the FIPS approval check. If one of the source keys is not approved, the description
     /// names that key.
-    pub(crate) fn as_fips_service<'a>(&'a self, params: &'a Params, makes: Option<u64>) -> FipsService<'a> {
+    pub fn as_fips_service<'a>(&'a self, params: &'a Params, makes: Option<u64>) -> FipsService<'a> {
         let as_fips_service = |key| FipsService {
             mechanism: self.mechanism,
             usage: CKA_DERIVE,
@@ -202,7 +202,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
 
     /// Checks and completes the template of a derived key. Also returns its length in bytes, if the template or key
     /// type determines it. `key_count` is the number of keys that the call derives.
-    pub(crate) fn prepare_derived_key(
+    pub fn prepare_derived_key(
         &self,
         allowed: AllowedSwitches,
         caller_role: CallerRole,
@@ -227,7 +227,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
     }
 
     /// Checks and completes the template of a derived data object. CKA_PRIVATE defaults to the base key's value.
-    pub(crate) fn prepare_derived_data_object(
+    pub fn prepare_derived_data_object(
         &self,
         caller_role: CallerRole,
         mut template: Template,
@@ -281,7 +281,7 @@ fn validate_requested_length(requested: Option<u64>) -> Result<Option<usize>> {
 
 /// Copies the base key's values for the flags in `kinds` into the template, unless the template or CKA_DERIVE_TEMPLATE
 /// already sets them.
-pub(crate) fn inherit_flags(mut template: Template, base: &Key, kinds: &[u64]) -> Template {
+pub fn inherit_flags(mut template: Template, base: &Key, kinds: &[u64]) -> Template {
     let imposed = get_template_attribute(base, CKA_DERIVE_TEMPLATE);
     for kind in kinds {
         let mut requested = template.iter().chain(imposed.into_iter().flatten());
@@ -295,7 +295,7 @@ pub(crate) fn inherit_flags(mut template: Template, base: &Key, kinds: &[u64]) -
 }
 
 /// Defaults the key type to generic secret.
-pub(crate) fn default_to_generic_secret(mut template: Template) -> Template {
+pub fn default_to_generic_secret(mut template: Template) -> Template {
     if !template.iter().any(|(kind, _)| *kind == CKA_KEY_TYPE) {
         template.push((CKA_KEY_TYPE, Value::Ulong(CKK_GENERIC_SECRET)));
     }

@@ -162,7 +162,7 @@ fn check_unwrapped_key_usages(allowed: AllowedSwitches, unwrapping: &Key, new: &
 }
 
 /// Checks and completes the template of a key to unwrap.
-pub(crate) fn prepare_unwrapped_key(
+pub fn prepare_unwrapped_key(
     allowed: AllowedSwitches,
     unwrapping: &Key,
     template: Template,

@@ -5,7 +5,8 @@
 //! Part of a test (`#[cfg(test)]`). To add a kind of derivation, add a variant to [`Derivation`], and its calls to
 //! [`derivation_calls`].
 
-use super::kinds::{self, KeyKind, KeyKind::*, SearchGranularity};
+use super::kinds::KeyKind::*;
+use super::kinds::{self, KeyKind, SearchGranularity};
 use super::leaks::MechanismLeak;
 use super::memo::{self, RuleMemo};
 use super::shape_set::ShapeSet;
@@ -124,7 +125,7 @@ impl Derivation {
     ];
 
     /// Returns the derivations available to keys of this kind.
-    pub(crate) fn of(kind: KeyKind) -> &'static [Derivation] {
+    pub fn of(kind: KeyKind) -> &'static [Derivation] {
         match kind {
             Aes256 | Aes128 | Generic => {
                 &[Derivation::Expand, Derivation::Extract, Derivation::Cipher, Derivation::Copy]
@@ -250,7 +251,7 @@ pub(crate) struct AttributeSetTable {
 const ALL_KEY_KINDS: [KeyKind; 9] = [Aes256, Aes128, Generic, LongGeneric, Xts, Rsa, RsaPublic, Ec, EcPublic];
 
 impl AttributeSetTable {
-    pub(crate) fn new(allowed: AllowedSwitches, grid: SearchGranularity) -> AttributeSetTable {
+    pub fn new(allowed: AllowedSwitches, grid: SearchGranularity) -> AttributeSetTable {
         let whole = |kind: KeyKind, template: Template| {
             let (class, key_type) = kind.class_and_type();
             [vec![(CKA_CLASS, Value::Ulong(class)), (CKA_KEY_TYPE, Value::Ulong(key_type))], template]

@@ -4,6 +4,7 @@
 //! Part of a test (`#[cfg(test)]`). To add a kind, add a variant to [`KeyKind`], and an arm to each of its methods and
 //! to [`dummy_key_material`].
 
+use KeyKind::*;
 use cryptoki_sys::*;
 use strongroom_model::mechanism::KeyMaterial;
 use strongroom_model::object::{Template, Value};
@@ -22,8 +23,6 @@ pub(crate) enum KeyKind {
     Ec,
     EcPublic,
 }
-
-use KeyKind::*;
 
 /// How finely the search enumerates templates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

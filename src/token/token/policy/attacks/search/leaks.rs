@@ -30,7 +30,7 @@ pub(crate) struct MechanismLeaks {
     /// A mechanism that wraps two keys under the same nonce.
     pub(crate) nonce_reuse: Option<MechanismLeak>,
     /// A mechanism that derives a key containing bits of its base key.
-    pub(crate) copies: Option<MechanismLeak>,
+    pub copies: Option<MechanismLeak>,
     /// A mechanism that returns part of its derived output as IVs.
     pub(crate) exposes_ivs: Option<MechanismLeak>,
 }

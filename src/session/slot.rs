@@ -1,11 +1,11 @@
 //! A PKCS#11 slot: its token, its login state and its session counts.
 
-use crate::token::cluster::sync::cluster_sync;
-use crate::token::{Login, Token};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use strongroom_base::lock::{Rank, RwLock};
 use strongroom_model::config::SlotConfig;
+use strongroom_token::cluster::sync::cluster_sync;
+use strongroom_token::{Login, Token};
 
 /// One slot: its token, and what all its sessions share.
 pub(super) struct Slot {

@@ -9,6 +9,7 @@
 //! Functions here take owned values or byte slices; C pointers stay in the `pkcs11` crate. Each call finds its session
 //! without a lock, and then locks only that session.
 
+pub mod admin;
 pub mod application;
 mod audited_signature;
 mod derive;

@@ -8,12 +8,12 @@ use super::key_check::describe_key_use;
 use super::library::Library;
 use super::running::{MessageOperation, MessageProgress, OperationContext, OperationOrigin, OperationOutput};
 use super::state::Session;
-use crate::token::Guardable;
 use std::sync::Arc;
 use std::time::Instant;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::{Direction, Secret};
 use strongroom_model::mechanism::{Key, MessageParams, MessageParamsType, Params, Transform};
+use strongroom_token::Guardable;
 
 /// The session, key and parameters needed to start the next message of a PKCS#11 message-based operation.
 struct NewMessageContext {

@@ -5,8 +5,6 @@ use super::slot::{SessionCounts, Slot};
 use super::state::SessionState;
 use super::table::SessionTable;
 use super::{logger, tracer};
-use crate::token::cluster::sync::cluster_sync;
-use crate::token::{Login, Token};
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -15,6 +13,8 @@ use strongroom_base::lock::{Rank, RwLock};
 use strongroom_crypto as crypto;
 use strongroom_model::config::{AllowedSwitches, Config, RemoteSlot};
 use strongroom_model::token::TokenDetails;
+use strongroom_token::cluster::sync::cluster_sync;
+use strongroom_token::{Login, Token};
 
 pub struct Library {
     open: AtomicBool,

@@ -1,9 +1,9 @@
 //! Deterministic tests of race conditions: the slot's state changes while a login is checking the password.
 
 use super::*;
-use crate::session::application::ApplicationHost;
-use crate::token::{Access, AuditFilter, Token};
+use crate::application::ApplicationHost;
 use strongroom_model::config::SlotConfig;
+use strongroom_token::{Access, AuditFilter, Token};
 
 const OFFICER_PIN: &[u8] = b"officer-1";
 const USER_PIN: &[u8] = b"pw-user";
@@ -18,7 +18,7 @@ fn count_audited_logins_and_logouts(token: &Token) -> (u64, u64) {
     let user = token.resolve_audit_user(access, "user").expect("the user");
     let wanted = AuditFilter { user: Some(user), ..AuditFilter::default() };
     let (mut logins, mut logouts) = (0, 0);
-    let visit = |entry: crate::audit::AuditEntry, _: &[u8]| {
+    let visit = |entry: strongroom_token::audit::AuditEntry, _: &[u8]| {
         let counted = |name: &str| entry.details.get(name).map_or(0, |count| count.parse().expect("count"));
         if wanted.matches(&entry) {
             logins += u64::from(entry.event == "login") + counted("logins");

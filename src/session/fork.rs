@@ -4,8 +4,6 @@
 use super::library::Library;
 use super::slot::{SessionCounts, Slot};
 use super::table::FreeList;
-use crate::token::cluster::sync::cluster_sync;
-use crate::token::{ForkGuards, Login};
 use std::any::Any;
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
@@ -15,6 +13,8 @@ use strongroom_base::lock::ForkGuard;
 use strongroom_crypto::{argon2id, guarded};
 use strongroom_model::Id;
 use strongroom_store::{FORK_LOCK, library_claim, process_lock};
+use strongroom_token::cluster::sync::cluster_sync;
+use strongroom_token::{ForkGuards, Login};
 
 /// Guards for every lock on shared state, which the forking thread holds across `fork()`. The fields are declared in
 /// the order in which the locks must be released.

@@ -6,7 +6,6 @@
 mod gcm;
 
 use super::Purpose;
-use crate::token::Token;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,6 +15,7 @@ use strongroom_model::mechanism::{Key, Mechanism, Params, Transform, Verifier};
 use strongroom_model::token::Handle;
 use strongroom_protocol::function::{OperationSet, VERIFY_SIGNATURE};
 use strongroom_protocol::response::OperationStatus;
+use strongroom_token::Token;
 
 /// The output buffer of a PKCS#11 call. `buffer` is `None` if the caller only queries the length. `length` is set to
 /// the number of bytes written, or to the number needed after a length query or `BufferTooSmall`.

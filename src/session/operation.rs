@@ -2,17 +2,14 @@
 //! too-small buffers, and completion (PKCS#11 3.2 §5.2, §5.8 to §5.14). `running` decides whether an operation
 //! continues or ends.
 
-use super::Purpose;
 use super::audited_signature::{AuditedSignature, is_audited_signature};
 use super::key_check::{describe_key_use, key_requirements, look_up_key};
 use super::library::Library;
-use super::parameter;
 use super::running::{
     KeyCacheLookup, KeyRevalidationMode, MessageOperation, NO_KEY_HANDLE, Operation, OperationContext,
     OperationOrigin, OperationOutput, SessionOperations, purpose_flag,
 };
-use crate::audit::PendingAuditEntry;
-use crate::token::{Guardable, OpeningGuard, Token};
+use super::{Purpose, parameter};
 use cryptoki_sys::*;
 use std::mem::take;
 use std::sync::Arc;
@@ -25,6 +22,8 @@ use strongroom_model::object::rules;
 use strongroom_model::token::Handle;
 use strongroom_protocol::function::VERIFY_SIGNATURE;
 use strongroom_protocol::response::OperationStatus;
+use strongroom_token::audit::PendingAuditEntry;
+use strongroom_token::{Guardable, OpeningGuard, Token};
 
 /// Creates the cryptographic state for one kind of operation (`purpose`), such as signing. Returns `MechanismInvalid`
 /// if the mechanism does not support that kind.
@@ -73,7 +72,7 @@ fn create_context(
 }
 
 impl Operation {
-    /// Creates an operation with a key obtained from [`crate::token::Token::key_for_use`].
+    /// Creates an operation with a key obtained from [`strongroom_token::Token::key_for_use`].
     pub(crate) fn with_key(origin: OperationOrigin, params: Params, key: Arc<Key>) -> Result<Operation> {
         let (_, secret) = key_requirements(origin.purpose);
         let (awaits_login, private) = (secret && key.always_authenticate(), key.is_private());

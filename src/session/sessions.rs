@@ -2,13 +2,13 @@
 
 use super::library::Library;
 use super::state::{Session, SessionState};
-use crate::token::profile::VALIDATION_FLAG;
 use cryptoki_sys::*;
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::MutexGuard;
 use strongroom_crypto as crypto;
 use strongroom_model::token::Role;
+use strongroom_token::profile::VALIDATION_FLAG;
 
 /// What C_GetSessionInfo returns.
 #[derive(Clone, Copy, Debug)]

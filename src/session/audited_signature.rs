@@ -5,8 +5,6 @@
 //! could be guessed from its hash, such as a password or card number.
 
 use super::Purpose;
-use crate::audit::PendingAuditEntry;
-use crate::token::Token;
 use cryptoki_sys::CKO_PRIVATE_KEY;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
@@ -14,6 +12,8 @@ use strongroom_crypto::Secret;
 use strongroom_crypto::hash::{Context, Hash};
 use strongroom_crypto::resumable::Resumable;
 use strongroom_model::mechanism::{Key, Mechanism, Transform, prehashed};
+use strongroom_token::Token;
+use strongroom_token::audit::PendingAuditEntry;
 use zeroize::Zeroizing;
 
 /// Returns whether the operation is a signature with a private key whose use is audited. Such a signature must go
@@ -39,7 +39,7 @@ pub(super) struct AuditedSignature {
 
 impl AuditedSignature {
     /// Wraps `signer` so that `audit_entry` is written when the signature is complete. The entry comes from
-    /// [`crate::token::UsableKey::audit_entry`].
+    /// [`strongroom_token::UsableKey::audit_entry`].
     pub(crate) fn wrap(
         signer: Box<dyn Transform>,
         mechanism: &'static Mechanism,

@@ -12,13 +12,13 @@ use super::Purpose;
 use super::library::Library;
 use super::running::{KeyRevalidationMode, Operation, OperationContext, OperationOrigin};
 use super::state::{Session, SessionState};
-use crate::token::{KeyUse, UsableKey};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::MutexGuard;
 use strongroom_model::mechanism::{Key, Params};
+use strongroom_token::{KeyUse, UsableKey};
 
 /// The minimum interval between audit entries for the steps of one multi-part operation. Auditing every step would
 /// flood the log.

@@ -3,9 +3,7 @@
 
 mod calls;
 
-use crate::session::{Library, OperationOutput};
-use crate::token::cluster::freshness::SyncVerdict;
-use crate::token::{Access, Login, Token, UserInfo};
+use crate::{Library, OperationOutput};
 use cryptoki_sys::CKU_CONTEXT_SPECIFIC;
 use std::cell::OnceCell;
 use std::fs::{File, OpenOptions};
@@ -19,6 +17,8 @@ use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::Template;
 use strongroom_model::token::{Handle, HostsInfo, Role, SlotSettings, User};
 use strongroom_store::create_file;
+use strongroom_token::cluster::freshness::SyncVerdict;
+use strongroom_token::{Access, Login, Token, UserInfo};
 
 pub struct LocalSession {
     library: &'static Library,

@@ -2,15 +2,15 @@
 
 use super::keys::check_may_create;
 use super::library::Library;
-use crate::audit::{Event, PendingAuditEntry};
-use crate::token::policy::{self, attacks};
-use crate::token::{Access, SealedObject, Token};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::import;
 use strongroom_model::object::template::{ObjectBuilder, Origin};
 use strongroom_model::object::{AttributeType, Object, Template, Value};
 use strongroom_model::token::Handle;
 use strongroom_protocol::native::Writer;
+use strongroom_token::audit::{Event, PendingAuditEntry};
+use strongroom_token::policy::{self, attacks};
+use strongroom_token::{Access, SealedObject, Token};
 
 /// Builds and validates the object that a template of C_CreateObject describes.
 fn build_object(token: &Token, access: Access<'_>, template: Template) -> Result<Object> {
@@ -98,7 +98,7 @@ impl Library {
     }
 
     /// Encrypts a session object so that a client of the service can restore it after reconnecting. `scope` identifies
-    /// that client. See [`crate::token::Token::seal_object`].
+    /// that client. See [`strongroom_token::Token::seal_object`].
     pub fn seal_object(&self, session: u64, scope: &[u8], object: Handle) -> Result<Option<SealedObject>> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();

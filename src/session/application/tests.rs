@@ -2,14 +2,14 @@
 //! token file.
 
 use super::*;
-use crate::session::OperationOutput;
-use crate::token::Access;
+use crate::OperationOutput;
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Params, find};
 use strongroom_model::object::{Template, Value};
 use strongroom_model::token::Role;
+use strongroom_token::Access;
 
 const OFFICER_PIN: &[u8] = b"officer-1";
 const USER_PIN: &[u8] = b"pw-user";

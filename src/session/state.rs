@@ -3,8 +3,6 @@
 use super::running::SessionOperations;
 use super::slot::Slot;
 use super::table::SessionTable;
-use crate::audit::PendingAuditEntry;
-use crate::token::{Access, KeyUse, Login, UsableKey};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::MutexGuard;
@@ -12,6 +10,8 @@ use strongroom_model::mechanism::Key;
 use strongroom_model::mechanism::approval::{self, ApprovalFailure, FipsService};
 use strongroom_model::object::Object;
 use strongroom_model::token::Handle;
+use strongroom_token::audit::PendingAuditEntry;
+use strongroom_token::{Access, KeyUse, Login, UsableKey};
 
 /// An open session. It is small enough to be copied, so a call needs no reference counting.
 #[derive(Clone, Copy)]

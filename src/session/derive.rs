@@ -3,10 +3,6 @@
 use super::keys::{NewKeyRequest, build_new_key_audit_entry, complete_secret_key};
 use super::library::Library;
 use super::state::Session;
-use crate::audit::Event;
-use crate::token::policy::attacks::{DerivationSources, inherit_flags, reveals_sources};
-use crate::token::policy::{self, Operation};
-use crate::token::{KeyUse, Login};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -15,6 +11,10 @@ use strongroom_model::mechanism::{Key, Mechanism, Params, import, tls12};
 use strongroom_model::object::template::{ObjectBuilder, Origin, merge_templates};
 use strongroom_model::object::{Object, Template, Value};
 use strongroom_model::token::Handle;
+use strongroom_token::audit::Event;
+use strongroom_token::policy::attacks::{DerivationSources, inherit_flags, reveals_sources};
+use strongroom_token::policy::{self, Operation};
+use strongroom_token::{KeyUse, Login};
 
 /// Returns the templates of all keys that a call derives, in the order of the derived bytes.
 fn collect_derived_key_templates(

@@ -2,7 +2,7 @@
 //! `strongroom_client::admin`.
 
 use super::{LocalSession, describe_hosts};
-use crate::session::{KeyToWrap, NewKeyRequest};
+use crate::{KeyToWrap, NewKeyRequest};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::approval::{Approver, ApproverKey};

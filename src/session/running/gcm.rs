@@ -5,11 +5,11 @@
 //! C_EncryptInit and C_Encrypt. They decline every unusual call, and leave it to the general path.
 
 use super::{Operation, OperationContext, OperationOutput, OperationPhase, Purpose, SessionOperations};
-use crate::token::Token;
 use cryptoki_sys::CKM_AES_GCM;
 use strongroom_base::error::Result;
 use strongroom_model::mechanism::{GcmEncryption, GcmParams, Transform};
 use strongroom_model::token::Handle;
+use strongroom_token::Token;
 
 impl OperationContext {
     #[inline(always)]

@@ -5,13 +5,13 @@ use super::library::Library;
 use super::operation::generate_token_iv;
 use super::running::OperationOutput;
 use super::state::Session;
-use crate::token::{Access, KeyUse, Login, Token, UsableKey};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_model::mechanism::{Key, Mechanism, MessageParams, Params, WrappableKey};
 use strongroom_model::token::Handle;
+use strongroom_token::{Access, KeyUse, Login, Token, UsableKey};
 
 /// The key to wrap, the mechanism, and the wrapping key.
 #[derive(Clone, Copy)]

@@ -3,11 +3,11 @@
 use super::library::Library;
 use super::slot::Slot;
 use super::state::Session;
-use crate::token::{Access, Login, NewSecondFactor, Token};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::token::Role;
+use strongroom_token::{Access, Login, NewSecondFactor, Token};
 
 fn role_for_user_type(user_type: u64) -> Result<Role> {
     match user_type {
