@@ -10,11 +10,10 @@ use std::process::Command;
 /// Modules that are not listed are unrestricted in both directions.
 const LAYERS: &[(&str, &str)] = &[
     ("model", "mechanism > object > config"),
-    ("token", "admin > session > token > store > audit"),
-    ("token/token", "backup > cluster > accounts > resets > objects > audit > policy > records"),
+    ("token", "backup > cluster > accounts > resets > objects > audit_log > policy > records > audit"),
     (
         "session",
-        "application derive dual fork login messages objects random saved_state wrap > keys operation > key_check parameter \
+        "admin > application derive dual fork login messages objects random saved_state wrap > keys operation > key_check parameter \
          > sessions > library > logger state tracer > running sink slot table",
     ),
     ("cli", "certificate > crypto kms > key > replicate"),
@@ -263,15 +262,12 @@ const KEY_MATERIAL_EXITS: &[(&str, &[&str])] = &[
     ("material_for_mechanism(", &["model/mechanism/key.rs"]),
     (
         "encode_with_material(",
-        &["model/object/closed.rs", "token/token/objects/sealed.rs", "token/token/objects/sharing.rs"],
+        &["model/object/closed.rs", "token/objects/sealed.rs", "token/objects/sharing.rs"],
     ),
     ("material::reveal(", &["model/object/rules/mod.rs"]),
     ("read_borrowed(", &["model/object/rules/mod.rs", "model/object/search.rs", "model/object/template.rs"]),
-    (
-        "rules::read(",
-        &["session/operation.rs", "token/token/objects/changes.rs", "token/token/objects/sharing.rs"],
-    ),
-    ("join_session_copy(", &["token/token/objects/session_copies.rs"]),
+    ("rules::read(", &["session/operation.rs", "token/objects/changes.rs", "token/objects/sharing.rs"]),
+    ("join_session_copy(", &["token/objects/session_copies.rs"]),
     ("WrappableKey::new(", &["session/wrap.rs"]),
     ("KeyInput::of(", &["session/derive.rs"]),
 ];

@@ -111,7 +111,7 @@ fn reset_under_destroys_policy_discards_the_users_keys() {
 }
 
 /// The first `C_SetPIN` after `C_InitPIN` replaces the user's internal encryption keys. The calling process must stay
-/// logged in, with valid handles. (`src/token/token/tests/key_renewal.rs` tests that other processes are logged out.)
+/// logged in, with valid handles. (`src/token/tests/key_renewal.rs` tests that other processes are logged out.)
 #[test]
 fn replacing_a_temporary_pin_rekeys_the_user() {
     let _guard = MODULE_LOCK.lock();

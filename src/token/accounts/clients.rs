@@ -1,0 +1,85 @@
+//! Per-client login allowlists. A service checks the allowlist before it verifies a password, so that a client cannot
+//! lock out other clients' users by guessing.
+
+use crate::Token;
+use crate::accounts::failures::FailureSource;
+use crate::audit::AuditProcess;
+use crate::records::user::{ReadUsers, User};
+use std::sync::atomic::Ordering;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_model::token::Role;
+use strongroom_store::Store;
+
+impl Token {
+    /// Restricts this application (the program or service client that uses this `Token`) to logging in as the given
+    /// users. An empty list allows any user.
+    pub fn set_allowed_users(&self, users: &[String]) {
+        *self.allowed_users.write() = users.to_vec();
+    }
+
+    pub fn set_enrolled_client(&self, client: Option<Id>) {
+        *self.enrolled_client.write() = client;
+    }
+
+    /// Returns whether the caller is a client of the service that has no access rights to the token file. Such a client
+    /// may not initialise the token, even if none exists yet, because it would become the security officer.
+    pub fn is_unprivileged_client(&self) -> bool {
+        self.unprivileged_client.load(Ordering::Relaxed)
+    }
+
+    /// Marks the service's client as privileged: it runs as the service's Unix account or as root, so it could create
+    /// the token file itself.
+    pub fn mark_client_privileged(&self) {
+        self.unprivileged_client.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns whether the calling client's allowlist permits logging in as the user `name`.
+    pub fn is_user_allowed(&self, name: &str) -> bool {
+        let allowed = self.allowed_users.read();
+        allowed.is_empty() || allowed.iter().any(|one| one == name)
+    }
+
+    /// Returns the caller to which failed logins for this user are charged, or `None` if they count against the user's
+    /// account.
+    ///
+    /// Failures for an officer or auditor are charged to the calling service client, unless that person is on the
+    /// client's allowlist. Otherwise a client could lock out those who are about to detect and revoke it.
+    pub(crate) fn failure_source(&self, user: &User) -> Option<FailureSource> {
+        if user.role == Role::User { None } else { self.officer_failure_source(&user.name) }
+    }
+
+    pub(crate) fn officer_failure_source(&self, name: &str) -> Option<FailureSource> {
+        FailureSource::for_current_caller()
+            .filter(|_| !self.allowed_users.read().iter().any(|one| one == name))
+    }
+
+    /// Fails with `ActionProhibited` if the calling client's allowlist does not permit logging in as the user `name`.
+    pub(crate) fn check_user_allowed(&self, name: &str) -> Result<()> {
+        if self.is_user_allowed(name) {
+            return Ok(());
+        }
+        let process = AuditProcess::caller();
+        let list = if process.client.is_some() { "`strongroom serve clients`" } else { "[[service.client]]" };
+        Err(Error::ActionProhibited.because(format_args!("{process} may not log in as {name}: see {list}")))
+    }
+
+    /// Returns the user that a PIN without a user name refers to: the slot's default user or default officer. If that
+    /// user is not on the client's login allowlist, returns the first allowed user with this role.
+    pub(crate) fn default_user(&self, store: &Store, role: Role) -> Result<Option<User>> {
+        let default = match role {
+            Role::User => &self.config.default_user,
+            _ => &self.config.default_officer,
+        };
+        let allowed = self.allowed_users.read().clone();
+        if allowed.is_empty() || allowed.contains(default) {
+            return store.user_named(default);
+        }
+        for name in &allowed {
+            if let Some(user) = store.user_named(name)?.filter(|user| user.role == role) {
+                return Ok(Some(user));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,74 @@
+//! Global logout: ends all logins of a user, in every process and on every host.
+//!
+//! Every operation that ends logins increments the user's logout counter (`records/client.rs`), and each login stores
+//! the value that it started with. So a program that was idle while the user was locked is logged out too, and a
+//! restore cannot revive a login.
+
+use crate::Token;
+use crate::audit::{Event, PendingAuditEntry};
+use crate::audit_log::WriteAuditLog;
+use crate::records::client;
+use crate::records::login::is_login_valid;
+use crate::records::user::ReadUsers;
+use crate::transaction::WriteDurability;
+use std::collections::BTreeSet;
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+use strongroom_store::{ReadRecords, Store};
+
+impl Token {
+    /// Ends all logins of a user, in every process and on every host. The account is not locked, so the user can log in
+    /// again.
+    pub fn log_out_everywhere(&self, user: Id) -> Result<()> {
+        self.prune_resumable_logins(Some(user));
+        let store = self.store()?;
+        // Logging out must also work on a host that is partitioned from the cluster, so this write does not wait for a
+        // quorum.
+        self.write(&store, WriteDurability::OnDisk, |change| {
+            let Some(user) = change.user(user)? else { return Ok(()) };
+            client::increment_logout_counter(change, user.header.id)?;
+            change.append_audit_entry(
+                PendingAuditEntry::of(Event::Logout).user(user.audit_principal()).detail("logins", "all"),
+            )
+        })?;
+        self.check_revocation_precedes_fence(&store)?;
+        self.refresh_cache(&store)
+    }
+
+    /// Returns a user's logout counter, which is incremented to invalidate all of the user's logins. Uses the cached
+    /// value if the token file's data version is still `version`.
+    pub(super) fn cached_logout_count(&self, store: &Store, version: i64, user: Id) -> Result<u64> {
+        if let Some((_, count)) = self.verifiers.read().logouts.get(&user).filter(|(at, _)| *at == version) {
+            return Ok(*count);
+        }
+        let count = client::logout_count(store, user)?;
+        self.verifiers.write().logouts.insert(user, (version, count));
+        Ok(count)
+    }
+
+    /// Ends this process's logins to the previous token, after the token was reinitialised.
+    pub(crate) fn end_logins_of_previous_token(&self, store: &Store) {
+        let logins = self.verifiers.read().logins();
+        logins.iter().filter(|login| login.token != store.token_id()).for_each(|login| login.end());
+    }
+
+    /// Ends the logins of this process that are no longer valid ([`is_login_valid`]). Checks only the users that `changed` selects.
+    pub(crate) fn end_invalid_logins(&self, store: &Store, changed: impl Fn(Id) -> bool) -> Result<()> {
+        let mut logins = self.verifiers.read().logins();
+        logins.retain(|login| !login.has_ended() && changed(login.user));
+        // Load each user only once: many threads may each hold a login of the same user.
+        let users: BTreeSet<Id> = logins.iter().map(|login| login.user).collect();
+        for id in users {
+            let (user, logouts) = (store.user(id)?, client::logout_count(store, id)?);
+            for login in logins.iter().filter(|login| login.user == id) {
+                match &user {
+                    Some(user) if is_login_valid(user, logouts, login) => {
+                        login.earlier.update(user.earlier_keys.clone())
+                    }
+                    _ => login.end(),
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,26 @@
+//! Accounts and authentication: passwords and logins of users and officers, user management, client enrolment, and key
+//! renewal when a user replaces a temporary password.
+
+pub(crate) mod administrators;
+pub(crate) mod client_cache;
+mod clients;
+mod deletion;
+pub(super) mod enrolment;
+mod failures;
+mod host_key;
+pub(crate) mod key_renewal;
+pub(super) mod locks;
+mod login_audit;
+mod logouts;
+pub(crate) mod officers;
+mod password_cache;
+mod passwords;
+mod renewal;
+pub(crate) mod resumable_logins;
+pub(super) mod second_factor;
+mod tickets;
+mod unknown_users;
+mod users;
+
+pub(crate) use failures::LocalFailures;
+pub(crate) use password_cache::PasswordCache;

@@ -1,0 +1,179 @@
+//! Password changes by users themselves, and the listing of users.
+
+use crate::accounts::key_renewal;
+use crate::audit::{Event, PendingAuditEntry};
+use crate::audit_log::WriteAuditLog;
+use crate::formats::raise_formats;
+use crate::records::client;
+use crate::records::login::check_login_valid;
+use crate::records::second_factor::FactorVerifier;
+use crate::records::token::ReadTokenRecord;
+use crate::records::user::{ReadUsers, User};
+use crate::records::user_keys::KdfParams;
+use crate::transaction::WriteDurability;
+use crate::{Access, Login, Token, UserInfo};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::config::ResetPolicy;
+use strongroom_model::second_factor::Credential;
+use strongroom_model::token::Role;
+use strongroom_store::{ReadRecords, RecordKind};
+
+/// A user's change to their own password or second factor.
+pub(super) struct CredentialChange<'a> {
+    pub credential: Credential<'a>,
+    /// The verifier of the credential's factor, if the user's logins are to need it.
+    pub second_factor: Option<FactorVerifier>,
+    pub end_logins: bool,
+    pub event: Event,
+}
+
+impl Token {
+    /// C_SetPIN: changes the password of the logged-in user, or of the default user in a public session. Both PINs may
+    /// start with the user's `name:`. If the change renews the user's keys (`key_renewal.rs`), earlier logins end and
+    /// the replacement login is returned.
+    pub fn set_pin(&self, access: Access<'_>, old: &[u8], new: &[u8]) -> Result<Option<Arc<Login>>> {
+        self.change_password(access, old, new, false)
+    }
+
+    /// Like `set_pin`. With `end_logins`, the user also gets new encryption keys. That ends the user's logins
+    /// everywhere, even in processes and on hosts that run an older version of this library.
+    pub fn change_password(
+        &self,
+        access: Access<'_>,
+        old: &[u8],
+        new: &[u8],
+        end_logins: bool,
+    ) -> Result<Option<Arc<Login>>> {
+        if !access.write {
+            return Err(Error::SessionReadOnly);
+        }
+        let (login, new) = self.verify_old_password(access, old, new)?;
+        self.change_own_password(&login, Credential { password: new, ..Credential::parse(old) }, end_logins)
+    }
+
+    /// Verifies the old password. Returns the resulting login, and the new password without its `name:` prefix.
+    pub(crate) fn verify_old_password<'a>(
+        &self,
+        access: Access<'_>,
+        old: &[u8],
+        new: &'a [u8],
+    ) -> Result<(Arc<Login>, &'a [u8])> {
+        let role = access.login.map_or(Role::User, |login| login.role);
+        let store = self.store()?;
+        let (named, old_password) = self.split_pin_for_login(&store, old)?;
+        let (name, user_id) = match (access.login, named) {
+            (Some(login), Some(user)) if user.header.id != login.user => return Err(Error::PinIncorrect),
+            (Some(login), _) => (login.name.clone(), Some(login.user.to_string())),
+            (None, Some(user)) => (user.name, Some(user.header.id.to_string())),
+            (None, None) => (self.config.default_user.clone(), None),
+        };
+        let prefix = [name.as_bytes(), b":"].concat();
+        let new = new.strip_prefix(&prefix[..]).unwrap_or(new);
+        Ok((self.authenticate(role, user_id.as_deref(), old_password, None)?, new))
+    }
+
+    /// Changes the user's own password. A second factor stays, and must be in `new`.
+    pub(crate) fn change_own_password(
+        &self,
+        login: &Arc<Login>,
+        new: Credential<'_>,
+        end_logins: bool,
+    ) -> Result<Option<Arc<Login>>> {
+        self.check_password_length(new.password)?;
+        let mut second_factor =
+            self.store()?.user(login.user)?.and_then(|user| user.kdf_params.second_factor);
+        if let Some(verifier) = &mut second_factor {
+            verifier.is_in_password_key = true;
+        }
+        let change =
+            CredentialChange { credential: new, second_factor, end_logins, event: Event::PasswordChanged };
+        self.replace_credential(login, change)
+    }
+
+    /// Stores the user's new credential. Fails with `PinIncorrect` if an officer reset the password or deleted the user
+    /// after the old password was verified: the officer's later change wins.
+    pub(super) fn replace_credential(
+        &self,
+        login: &Arc<Login>,
+        CredentialChange { credential, second_factor, end_logins, event }: CredentialChange<'_>,
+    ) -> Result<Option<Arc<Login>>> {
+        let store = self.store()?;
+        let kdf_params = KdfParams { second_factor, ..KdfParams::with_random_salt(self.config.kdf)? };
+        let kek = kdf_params.derive_kek(&credential.encode(), &store.pepper())?;
+        let policy = store.reset_policy()?;
+        let renewed = self.write(&store, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, login).map_err(|error| match error {
+                Error::UserNotLoggedIn => Error::PinIncorrect,
+                other => other,
+            })?;
+            let user =
+                change.user(login.user)?.filter(|user| user.credential_version == login.credential_version);
+            let mut user = user.ok_or(Error::PinIncorrect)?;
+            if second_factor.is_some() {
+                raise_formats(change)?;
+            }
+            login.earlier.update(user.earlier_keys.clone());
+            // In a cluster, the user may have different keys on another host. Objects encrypted for those keys can be
+            // replicated to this host before the keys are, and cannot be decrypted yet.
+            let skip_unreadable = change.member_id().is_some() || !user.earlier_keys.unlinked.is_empty();
+            let renewed =
+                key_renewal::renew_keys_on_password_change(change, policy, &mut user, login, end_logins)?;
+            user.set_password(kdf_params, &kek, renewed.as_ref().unwrap_or(&login.keys))?;
+            if renewed.is_some() {
+                client::increment_logout_counter(change, login.user)?;
+            }
+            let logouts = client::logout_count(change, login.user)?;
+            user.save(change)?;
+            let mut note = PendingAuditEntry::of(event).user(user.audit_principal());
+            let renewed = renewed
+                .map(|keys| Arc::new(Login::new(change.token_id(), user, keys).with_logout_count(logouts)));
+            if let Some(renewed_login) = &renewed {
+                note = key_renewal::reencrypt_objects(change, login, renewed_login, skip_unreadable)?
+                    .add_to_audit_entry(note);
+            }
+            change.audit(Some(login), note)?;
+            Ok(renewed)
+        })?;
+        let Some(renewed_login) = renewed else { return Ok(None) };
+        self.lock_handles_for_change().evict_all(true);
+        // The password change stands even if the new login is already invalid because of a concurrent change to the
+        // user.
+        Ok(self.register_login(&store, renewed_login).ok())
+    }
+
+    pub fn users(&self) -> Result<Vec<UserInfo>> {
+        let store = self.store()?;
+        let policy = store.reset_policy()?;
+        let mut users = Vec::new();
+        for row in store.load_all(RecordKind::User)? {
+            users.push(self.user_info(policy, store.decrypt_user(&row.record)?));
+        }
+        for id in store.auditor_ids()? {
+            users.extend(store.user(id)?.map(|auditor| self.user_info(policy, auditor)));
+        }
+        users.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(users)
+    }
+
+    /// Returns the user with this name, if there is one.
+    pub fn user(&self, name: &str) -> Result<Option<UserInfo>> {
+        let store = self.store()?;
+        let policy = store.reset_policy()?;
+        Ok(store.user_named(name)?.map(|user| self.user_info(policy, user)))
+    }
+
+    fn user_info(&self, policy: ResetPolicy, user: User) -> UserInfo {
+        let shares = matches!(policy, ResetPolicy::Quorum { .. }) && user.role == Role::Officer;
+        UserInfo {
+            part: shares.then_some(user.shareholder_status),
+            id: user.header.id,
+            locked: user.failures >= self.config.max_failures,
+            failures: if user.is_locked_by_officer() { self.config.max_failures } else { user.failures },
+            has_temporary_password: key_renewal::has_temporary_password(policy, &user),
+            second_factor: user.kdf_params.second_factor.map(|verifier| verifier.key),
+            name: user.name,
+            role: user.role,
+        }
+    }
+}

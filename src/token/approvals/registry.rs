@@ -1,0 +1,116 @@
+//! The record that holds the approvers and the officers' quorum.
+//!
+//! Both are in one record, so a conflict between hosts selects one whole state and never mixes two. The record's strictness
+//! counts the approved changes, so no number of changes that an officer makes alone outranks one of them.
+
+use crate::Token;
+use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_model::approval::{Approver, ApproverKey, MAX_APPROVERS};
+use strongroom_protocol::admin::requests::{decode, encode};
+use strongroom_store::{BodyKey, ReadRecords, Record, RecordHeader, RecordKind, WriteTransaction};
+
+/// The reserved owner id of the registry. To releases up to 02bb76b, it is a private object of a user who does not exist.
+const REGISTRY_OWNER: Id = Id([0xfb; 16]);
+pub(crate) const REGISTRY_ID: Id = Id(*b"approverregistry");
+const KEY_LABEL: &[u8] = b"approvers";
+/// The maximum number of list items and fields in the record.
+const MAX_ITEMS: usize = 16 * MAX_APPROVERS;
+
+/// The rule that `needs` of some approvers must sign an officer's act.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OfficerQuorum {
+    /// Chosen when the quorum is turned on. Changes that the quorum approves keep it.
+    pub id: Id,
+    pub needs: usize,
+    /// Names of the registry's approvers, sorted.
+    pub approvers: Vec<String>,
+}
+
+/// The token's approvers, and its officers' quorum.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Registry {
+    /// Sorted by name. No two have the same name, or overlapping keys.
+    pub approvers: Vec<Approver>,
+    pub quorum: Option<OfficerQuorum>,
+    /// The number of approved changes.
+    pub generation: u32,
+}
+
+pub fn is_registry_record(header: &RecordHeader) -> bool {
+    header.kind == RecordKind::Object && header.owner == REGISTRY_OWNER
+}
+
+impl Registry {
+    /// Returns an empty registry if the token has never had an approver.
+    pub(crate) fn load(records: &impl ReadRecords) -> Result<Registry> {
+        match records.load(RecordKind::Object, REGISTRY_ID)? {
+            Some(record) => Registry::from_record(records, &record),
+            None => Ok(Registry::default()),
+        }
+    }
+
+    /// Decrypts the record, which may come from a backup of this token.
+    pub(crate) fn from_record(records: &impl ReadRecords, record: &Record) -> Result<Registry> {
+        let body = records.decrypt_body(record, BodyKey::Data(&records.derived_secret(KEY_LABEL)))?;
+        let registry =
+            decode::<Registry>(&body, MAX_ITEMS).ok().filter(|_| is_registry_record(&record.header));
+        let registry = registry
+            .ok_or_else(|| Error::DeviceError.because("the record of the approvers cannot be decoded"))?;
+        Ok(Registry { generation: record.header.strictness(), ..registry })
+    }
+
+    pub(crate) fn save(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
+        let stored = change.load(RecordKind::Object, REGISTRY_ID)?.map(|record| record.header);
+        let (version, flags) = stored.map_or((1, 0), |header| (header.version + 1, header.flags));
+        let (kind, id, author, owner) = (RecordKind::Object, REGISTRY_ID, change.author(), REGISTRY_OWNER);
+        let mut header = RecordHeader { kind, id, version, epoch: 1, author, owner, flags };
+        header.set_strictness(self.generation);
+        let key = change.derived_secret(KEY_LABEL);
+        change.put(header, BodyKey::Data(&key), &encode(self), &[])
+    }
+
+    pub fn named(&self, name: &str) -> Option<&Approver> {
+        self.approvers.iter().find(|approver| approver.name == name)
+    }
+
+    pub fn with_key(&self, key: &ApproverKey) -> Option<&Approver> {
+        self.approvers.iter().find(|approver| approver.key == *key)
+    }
+
+    pub fn is_in_quorum(&self, name: &str) -> bool {
+        self.quorum.iter().flat_map(|quorum| &quorum.approvers).any(|member| member == name)
+    }
+}
+
+impl Token {
+    /// Returns the approvers and the officers' quorum. This needs no login.
+    pub fn registry(&self) -> Result<Registry> {
+        Registry::load(&*self.store()?)
+    }
+}
+
+impl Field for Registry {
+    fn write(&self, to: &mut Writer) {
+        to.fields(&[("approvers", &self.approvers), ("quorum", &self.quorum)]);
+    }
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
+        let mut fields = Fields::read(from)?;
+        let registry =
+            Registry { approvers: fields.take("approvers")?, quorum: fields.take("quorum")?, generation: 0 };
+        // A field of a later release may be a rule, which must not be ignored.
+        fields.check_fully_consumed().map(|()| registry)
+    }
+}
+
+impl Field for OfficerQuorum {
+    fn write(&self, to: &mut Writer) {
+        to.fields(&[("id", &self.id), ("needs", &self.needs), ("approvers", &self.approvers)]);
+    }
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
+        let mut fields = Fields::read(from)?;
+        let (id, needs, approvers) = (fields.take("id")?, fields.take("needs")?, fields.take("approvers")?);
+        fields.check_fully_consumed().map(|()| OfficerQuorum { id, needs, approvers })
+    }
+}

@@ -1,0 +1,120 @@
+//! The mode in which a covered act becomes a request instead of being carried out.
+//!
+//! The act's own code describes it, so a request always matches the act that later spends it.
+
+use super::request::{describe_source, load_usable_requests, remove_request};
+use super::{Authority, PendingRequest};
+use crate::audit::AuditPrincipal;
+use crate::records::login::check_login_valid;
+use crate::transaction::WriteDurability;
+use crate::{Login, Token};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::{Mutex, Rank};
+use strongroom_model::Id;
+use strongroom_model::approval::acts::NO_APPROVAL_NEEDED;
+use strongroom_model::approval::{Act, DEFAULT_LIFETIME};
+
+/// An act that reached its check, and whose transaction was rolled back.
+struct InterceptedAct {
+    requester: Option<Arc<Login>>,
+    authority: Authority,
+    act: Act,
+}
+
+/// The state of one application.
+pub(crate) struct ApprovalState {
+    is_requesting: AtomicBool,
+    intercepted: Mutex<Option<InterceptedAct>>,
+    /// An act that lacked approval, with its requester. It is audited when its transaction has been rolled back.
+    pub(super) refused: Mutex<Option<(Option<AuditPrincipal>, &'static str)>>,
+    /// When this application last caught up with the cluster, on the boot clock.
+    pub(super) caught_up_at: Mutex<Option<Duration>>,
+}
+
+impl ApprovalState {
+    pub(crate) fn new() -> ApprovalState {
+        ApprovalState {
+            is_requesting: AtomicBool::new(false),
+            intercepted: Mutex::new(Rank::Leaf, None),
+            refused: Mutex::new(Rank::Leaf, None),
+            caught_up_at: Mutex::new(Rank::Leaf, None),
+        }
+    }
+
+    /// Fails while the mode is on, and remembers the first act that needs approval.
+    pub(super) fn intercept(
+        &self,
+        requester: Option<&Arc<Login>>,
+        authority: &Authority,
+        act: &Act,
+    ) -> Result<()> {
+        if !self.is_requesting.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        if authority.is_empty() {
+            return Err(Error::ActionProhibited.because(NO_APPROVAL_NEEDED));
+        }
+        self.intercepted.lock().get_or_insert_with(|| InterceptedAct {
+            requester: requester.cloned(),
+            authority: authority.clone(),
+            act: act.clone(),
+        });
+        Err(Error::ActionProhibited)
+    }
+
+    fn switch(&self, is_on: bool) -> Option<InterceptedAct> {
+        self.is_requesting.store(is_on, Ordering::Relaxed);
+        self.intercepted.lock().take()
+    }
+
+    pub(crate) fn reset(&self) {
+        self.switch(false);
+        *self.caught_up_at.lock() = None;
+    }
+}
+
+impl Token {
+    /// Makes this application's covered acts fail with `ActionProhibited`, until [`Token::finish_requesting`].
+    pub fn begin_requesting(&self) {
+        self.approval_state.switch(true);
+    }
+
+    pub fn is_requesting(&self) -> bool {
+        self.approval_state.is_requesting.load(Ordering::Relaxed)
+    }
+
+    /// Ends the mode, and stores a request for the first act that needed approval, if any did. If the requester has
+    /// requested the same before, that request is returned with its approvals.
+    pub fn finish_requesting(&self, lifetime: Duration) -> Result<Option<PendingRequest>> {
+        let Some(InterceptedAct { requester, authority, act }) = self.approval_state.switch(false) else {
+            return Ok(None);
+        };
+        let (requester, source) = (requester.as_ref(), describe_source(requester.as_ref()));
+        // Short lifetimes would let a caller without a login fill the audit log.
+        let lifetime = if requester.is_some() { lifetime } else { lifetime.max(DEFAULT_LIFETIME) };
+        let request = self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
+            requester.map_or(Ok(()), |login| check_login_valid(change, login))?;
+            let mut earlier = load_usable_requests(change)?.into_iter();
+            match earlier.find(|request| request.source == source && request.statement.act == act) {
+                // Shares are encrypted for a key that a restart loses, so a request that collects them starts again.
+                Some(same)
+                    if same.authority == authority
+                        && same.statement.authority == authority.digest()
+                        && same.attachment().is_empty() =>
+                {
+                    return Ok(same);
+                }
+                Some(superseded) => {
+                    remove_request(change, superseded.id())?;
+                    self.forget_shares(superseded.id());
+                }
+                None => {}
+            }
+            self.create_request(change, requester, &authority, &act, Id::random()?, lifetime)
+        });
+        request.map(Some)
+    }
+}

@@ -1,0 +1,185 @@
+//! Writes audit entries, in the same transaction as the action that they record, and signs checkpoints.
+//!
+//! To record an event, call `change.audit(access.login, PendingAuditEntry::of(Event::…).object(id))` inside the write
+//! that performs it. Always write through [`Token::write`], never directly to the store: `Token::write` adds this
+//! process's aggregated login events, and forwards the entries to syslog after the commit.
+
+use crate::audit::{self, Event, PendingAuditEntry};
+use crate::records::token::ReadTokenRecord;
+use crate::records::user::AUDIT_KEY_FIELD;
+use crate::transaction::WriteDurability;
+use crate::{Access, Login, Token};
+use cryptoki_sys::{CKA_PUBLIC_KEY_INFO, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY};
+use std::sync::Arc;
+use std::time::SystemTime;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+use strongroom_model::mechanism::Key;
+use strongroom_model::object::Object;
+use strongroom_store::{ReadRecords, WriteTransaction};
+
+mod earlier_revocations;
+mod entries;
+pub(crate) mod history;
+mod login_counts;
+mod prune;
+mod read;
+mod requests;
+mod rule_changes;
+mod service_acts;
+
+pub(crate) use earlier_revocations::find_removed_approvers;
+pub(crate) use entries::for_each_entry;
+pub(crate) use login_counts::PendingLoginCounts;
+pub use read::{AuditFilter, AuditUserFilter};
+pub use requests::{RecentRequests, RequestTrace};
+
+/// A signed checkpoint is written at every sequence number that is a multiple of this interval.
+const CHECKPOINT_INTERVAL: u64 = 256;
+
+/// Appends to the audit log in a transaction.
+pub trait WriteAuditLog {
+    /// Appends an audit entry to this transaction, with `actor` as its actor.
+    fn audit(&mut self, actor: Option<&Arc<Login>>, entry: PendingAuditEntry) -> Result<()>;
+
+    /// Appends an audit entry whose actor is already set.
+    fn append_audit_entry(&mut self, entry: PendingAuditEntry) -> Result<()>;
+
+    /// Appends a checkpoint, which signs all entries so far.
+    fn append_checkpoint(&mut self, actor: Option<&Arc<Login>>) -> Result<()>;
+}
+
+impl WriteAuditLog for WriteTransaction<'_> {
+    fn audit(&mut self, actor: Option<&Arc<Login>>, entry: PendingAuditEntry) -> Result<()> {
+        self.append_audit_entry(entry.with_actor(actor.map(|login| login.audit_principal())))
+    }
+
+    fn append_audit_entry(&mut self, entry: PendingAuditEntry) -> Result<()> {
+        self.has_act |= !entry.is_incidental();
+        if self.is_using_reserve() {
+            return Ok(());
+        }
+        append_without_checkpoint(self, entry)?;
+        if (self.audit_tip().sequence + 1).is_multiple_of(CHECKPOINT_INTERVAL) {
+            self.append_checkpoint(None)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn append_checkpoint(&mut self, actor: Option<&Arc<Login>>) -> Result<()> {
+        let seed = audit_key_seed(&self.token_record()?.1)?;
+        let entry = PendingAuditEntry::checkpoint(&seed, &self.token_id().to_string(), &self.audit_tip())?;
+        append_without_checkpoint(self, entry.with_actor(actor.map(|login| login.audit_principal())))
+    }
+}
+
+fn append_without_checkpoint(change: &mut WriteTransaction<'_>, entry: PendingAuditEntry) -> Result<()> {
+    let line = entry.into_entry(change.audit_tip(), SystemTime::now()).to_json_line()?;
+    change.append_audit_line(line)
+}
+
+impl PendingAuditEntry {
+    /// Adds the SHA-256 of the SubjectPublicKeyInfo of each public or private key among these objects. A key pair
+    /// yields one hash; several hashes are separated by spaces.
+    pub(crate) fn with_public_key_hashes<'a>(
+        self,
+        objects: impl IntoIterator<Item = &'a Object>,
+    ) -> PendingAuditEntry {
+        let keys =
+            objects.into_iter().filter(|object| matches!(object.class(), CKO_PUBLIC_KEY | CKO_PRIVATE_KEY));
+        let mut hashes = Vec::new();
+        for info in keys.map(|key| key.bytes(CKA_PUBLIC_KEY_INFO)).filter(|info| !info.is_empty()) {
+            let hash = strongroom_base::format::hex(&audit::hash_line(info));
+            if !hashes.contains(&hash) {
+                hashes.push(hash);
+            }
+        }
+        if hashes.is_empty() { self } else { self.detail("public_key_sha256", hashes.join(" ")) }
+    }
+}
+
+/// Returns the name of the rate-limit bucket for an audit event about `key`. Each persistent (token) key has its own
+/// bucket. Session keys share one, because a caller can create any number of them.
+fn rate_limit_bucket(event: Event, key: &Key) -> String {
+    if key.is_token() { format!("{} {}", event.name(), key.id()) } else { event.name().to_owned() }
+}
+
+/// Returns the seed of the audit signing key from the token's metadata record.
+pub(crate) fn audit_key_seed(fields: &Object) -> Result<Secret> {
+    let seed = Some(fields.bytes(AUDIT_KEY_FIELD)).filter(|seed| !seed.is_empty()).map(Secret::from);
+    seed.ok_or_else(|| {
+        Error::DeviceError.because("the token's metadata record has no audit key for signing the log")
+    })
+}
+
+impl Token {
+    /// Writes an audit entry for an action that changes nothing else. Does nothing if the token file is read-only. This
+    /// does not weaken auditing: anyone who can write-protect the file could also use a copy of it.
+    pub(crate) fn record_audit_event(&self, access: Access<'_>, entry: PendingAuditEntry) -> Result<()> {
+        self.record_audit_entry(entry.with_actor(access.login.map(|login| login.audit_principal())))
+    }
+
+    /// Like [`Token::record_audit_event`], for an entry whose actor is already set. If the entry exceeds its rate limit, it is
+    /// counted instead of being written.
+    pub fn record_audit_entry(&self, mut entry: PendingAuditEntry) -> Result<()> {
+        let store = self.store()?;
+        if store.read_only() {
+            return Ok(());
+        }
+        let admitted = match entry.limit_subject.take() {
+            Some(subject) => self.throttle_audit_entry(subject, entry)?,
+            None => Some(entry),
+        };
+        admitted.map_or(Ok(()), |entry| {
+            self.write(&store, WriteDurability::OnDisk, |change| change.append_audit_entry(entry))
+        })
+    }
+
+    /// Builds the audit entry for a use of a key. Without a login the entry is rate-limited, because anyone can use
+    /// public keys and create session keys, and so could flood the log. Secret and private token keys are exempt from
+    /// the limit: their owner asked to audit every use, and chose not to require a login.
+    pub(crate) fn build_key_use_entry(&self, access: Access<'_>, key: &Key) -> PendingAuditEntry {
+        let mut entry = PendingAuditEntry::of(Event::Use)
+            .with_actor(access.login.map(|login| login.audit_principal()))
+            .object(key.id());
+        if access.login.is_none()
+            && (key.class() == CKO_PUBLIC_KEY || !key.is_token() && !key.is_session_copy())
+        {
+            entry.limit_subject = Some(rate_limit_bucket(Event::Use, key));
+        }
+        entry
+    }
+
+    /// Records that a key was wrapped. For a session key, does so only if its use is audited.
+    pub fn record_wrap(&self, access: Access<'_>, key: &Key, wrapping: &Key, mechanism: &str) -> Result<()> {
+        if !key.is_token() && !key.audits_use() {
+            return Ok(());
+        }
+        let mut entry = PendingAuditEntry::of(Event::Wrap).object(key.id());
+        entry.limit_subject = access.login.is_none().then(|| rate_limit_bucket(Event::Wrap, key));
+        self.record_audit_event(access, entry.detail("under", wrapping.id()).detail("mechanism", mechanism))
+    }
+
+    /// Counts a logout in memory. The count is added to the audit log with the next write to the token.
+    pub(crate) fn record_logout(&self, login: &Login) {
+        let same = self.store.read().as_ref().is_some_and(|store| store.token_id() == login.token);
+        // Do not count the logout in a forked child: it only ends its inherited copy of the login, and the parent stays
+        // logged in.
+        if same && login.process == std::process::id() {
+            self.pending_login_counts.write().record_event(login.user, login.audit_principal(), false);
+        }
+    }
+
+    /// Writes the aggregated logins and logouts when the library is finalised. Errors are ignored.
+    pub(crate) fn flush_login_counts(&self) {
+        let store = self.store.read().clone();
+        let has_counts = !self.pending_login_counts.read().audit_entries().is_empty();
+        if let Some(store) = store.filter(|store| has_counts && !store.read_only()) {
+            let _ = self.write(&store, WriteDurability::OnDisk, |_| Ok(()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

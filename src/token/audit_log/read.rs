@@ -1,0 +1,167 @@
+//! Reading and verifying the audit log. Only officers and auditors may read entries, but anyone who can open the token file may
+//! verify it.
+
+use crate::audit::chain::{AuditChainReport, ChainVerifier};
+use crate::audit::request::REQUEST_ID_DETAIL;
+use crate::audit::{AuditEntry, AuditPrincipal, AuditTip, Event};
+use crate::audit_log::entries::for_each_line;
+use crate::audit_log::prune::matches_saved_log_tip;
+use crate::audit_log::{WriteAuditLog, audit_key_seed};
+use crate::transaction::WriteDurability;
+use crate::{Access, Token, policy};
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::ed25519::PrivateKey;
+use strongroom_model::object::Object;
+use strongroom_store::{BodyKey, ReadRecords, RecordKind, Store};
+
+/// Criteria for selecting audit entries. A field that is `None` matches everything.
+#[derive(Clone, Debug, Default)]
+pub struct AuditFilter {
+    /// The earliest time to include, in the entries' format (RFC 3339, UTC).
+    pub since: Option<String>,
+    /// Selects only entries with this event name.
+    pub event: Option<String>,
+    /// Selects only entries in which this user is the actor or the affected user.
+    pub user: Option<AuditUserFilter>,
+    /// Selects only entries that mention the object with this id.
+    pub object: Option<String>,
+    /// Selects only the entries of the administrative request with this id.
+    pub request: Option<String>,
+}
+
+/// The users that a name or id refers to. Users can be renamed, so entries are matched by id.
+#[derive(Clone, Debug, Default)]
+pub struct AuditUserFilter {
+    pub name: String,
+    pub ids: BTreeSet<String>,
+}
+
+impl AuditUserFilter {
+    /// Returns whether the user named in an audit entry matches this filter. An entry for an unknown user name has no
+    /// user id, and is matched by name.
+    pub fn matches(&self, person: &AuditPrincipal) -> bool {
+        self.ids.contains(&person.id) || person.id.is_empty() && person.name == self.name
+    }
+}
+
+impl AuditFilter {
+    pub fn matches(&self, entry: &AuditEntry) -> bool {
+        self.since.as_ref().is_none_or(|since| entry.time >= *since)
+            && self.event.as_ref().is_none_or(|event| entry.event == *event)
+            && self.user.as_ref().is_none_or(|user| entry.principals().any(|person| user.matches(person)))
+            && self.request.as_ref().is_none_or(|id| entry.details.get(REQUEST_ID_DETAIL) == Some(id))
+            && self.object.as_ref().is_none_or(|id| {
+                entry.objects.contains(id) || entry.details.values().any(|detail| detail == id)
+            })
+    }
+}
+
+/// The result of verifying the whole audit log.
+#[derive(Clone, Debug, Default)]
+pub struct AuditVerification {
+    pub chain_report: AuditChainReport,
+    /// Whether the log contains the previously saved log tip that the caller passed in. `None` if the caller passed
+    /// none.
+    pub contains_remembered: Option<bool>,
+}
+
+impl Token {
+    /// Passes the entries starting at sequence number `from` to `visit`, in order, until it returns false. Returns the
+    /// sequence number to continue from. Fails with `UserNotLoggedIn` unless the caller may read the log, or `DeviceError`
+    /// if an entry cannot be decrypted.
+    pub fn read_audit_log(
+        &self,
+        access: Access<'_>,
+        from: u64,
+        mut visit: impl FnMut(AuditEntry, &[u8]) -> bool,
+    ) -> Result<u64> {
+        policy::may_manage(access, policy::Operation::ReadLog)?;
+        let mut next = from.max(1);
+        for_each_line(&*self.store()?, next, |sequence, line| {
+            let entry = line.and_then(|line| Some((AuditEntry::parse(line)?, line)));
+            let (entry, line) = entry.ok_or_else(|| {
+                Error::DeviceError.because(format_args!("entry {sequence} of the audit log was altered"))
+            })?;
+            next = sequence + 1;
+            Ok(visit(entry, line))
+        })?;
+        Ok(next)
+    }
+
+    /// Returns the sequence numbers of the log's first and last entries. The range is empty if the log is.
+    pub fn audit_log_range(&self) -> Result<RangeInclusive<u64>> {
+        let store = self.store()?;
+        let first = store.audit_lines(1, 1)?.first().map_or(1, |(sequence, _)| *sequence);
+        Ok(first..=store.audit_log_end()?.last)
+    }
+
+    /// Resolves a user name or id to a filter for the audit log. If a user currently has the name, the filter matches
+    /// that user, also under earlier names. Otherwise it matches every user who once had the name. Errors are as for
+    /// [`Token::read_audit_log`].
+    pub fn resolve_audit_user(&self, access: Access<'_>, name: &str) -> Result<AuditUserFilter> {
+        policy::may_manage(access, policy::Operation::ReadLog)?;
+        let mut named = AuditUserFilter { name: name.to_owned(), ids: BTreeSet::new() };
+        if let Some(user) = self.user(name)? {
+            named.ids.insert(user.id.to_string());
+            return Ok(named);
+        }
+        self.read_audit_log(access, 1, |entry, _| {
+            let had = entry.details.get("former").is_some_and(|former| former == name);
+            let renamed = entry.user.iter().filter(|_| had && entry.event == Event::UserRenamed.name());
+            let principals = entry.principals().filter(|person| person.name == name || person.id == name);
+            named.ids.extend(principals.chain(renamed).map(|person| person.id.clone()));
+            true
+        })?;
+        named.ids.remove("");
+        Ok(named)
+    }
+
+    /// Appends a signed checkpoint that covers all audit entries so far, and returns its sequence number. Requires
+    /// an officer or an auditor.
+    pub fn create_audit_checkpoint(&self, access: Access<'_>) -> Result<u64> {
+        policy::may_manage(access, policy::Operation::ReadLog)?;
+        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+            change.append_checkpoint(access.login)?;
+            Ok(change.audit_tip().sequence)
+        })
+    }
+
+    /// Returns the Ed25519 public key (32 bytes) for verifying checkpoints, or `None` if this host has joined a cluster
+    /// but not yet received the token's metadata record.
+    pub fn audit_key(&self) -> Result<Option<[u8; 32]>> {
+        load_audit_public_key(&*self.store()?)
+    }
+
+    /// Verifies the audit log's whole hash chain, and checks its last entry against the tip (sequence number and hash)
+    /// recorded in the token file. `remembered` is an earlier tip, stored elsewhere, that the log must contain.
+    pub fn verify_audit_log(&self, remembered: Option<AuditTip>) -> Result<AuditVerification> {
+        let store = self.store()?;
+        let log = store.audit_log_end()?;
+        let mut chain =
+            ChainVerifier::for_complete_log(store.token_id().to_string(), load_audit_public_key(&store)?);
+        let mut contains_remembered = remembered.map(|tip| tip == AuditTip::default());
+        // Entries that are appended while this verification runs are not checked.
+        let end = log.tip.sequence.max(log.last);
+        for_each_line(&store, 1, |sequence, line| {
+            match line {
+                _ if sequence > end => return Ok(false),
+                Some(line) => {
+                    chain.verify_line(line);
+                    contains_remembered = contains_remembered
+                        .map(|is_found| is_found || matches_saved_log_tip(sequence, line, remembered));
+                }
+                None => chain.record_unreadable(sequence),
+            }
+            Ok(true)
+        })?;
+        Ok(AuditVerification { chain_report: chain.finish(Some(log.tip)), contains_remembered })
+    }
+}
+
+fn load_audit_public_key(store: &Store) -> Result<Option<[u8; 32]>> {
+    let Some(record) = store.load(RecordKind::Token, store.token_id())? else { return Ok(None) };
+    let seed = audit_key_seed(&Object::decode(&store.decrypt_body(&record, BodyKey::Seal)?)?)?;
+    Ok(Some(PrivateKey::new(&seed)?.public()))
+}

@@ -1,0 +1,444 @@
+//! Decides which version of each key is active after a restore.
+//!
+//! A key's restrictions record names the active version, and is preserved across a restore. The restored key versions
+//! may be older or newer than that record. The currently active version stays active if the restore neither overwrites
+//! it nor brings back a newer active version. Otherwise the key returns to its state in the backup, with the same
+//! active and pending versions.
+//!
+//! An officer cannot decrypt a private key. This module therefore knows only a version's id, whether its record is
+//! marked as retired, and its version number if the restrictions record or the audit log contains it.
+
+use super::notices::RestoredKeyNotice;
+use super::restore::RestoreOutcome;
+use crate::audit::Event;
+use crate::audit_log::for_each_entry;
+use crate::objects::{restrictions, sharing};
+use crate::records::object::series_term;
+use std::collections::{BTreeMap, BTreeSet};
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+use strongroom_model::object::restrictions::{ActiveVersion, Restrictions};
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
+
+/// The key rotations recorded in this host's audit log. Incomplete if the log was pruned, or if other hosts rotated
+/// keys.
+#[derive(Default)]
+pub(super) struct RotationLog {
+    version_numbers: BTreeMap<Id, u64>,
+    /// The ids of the key versions that the log shows becoming active.
+    activated: BTreeSet<Id>,
+    /// The ids of the key versions from which a newer version was created.
+    rotated: BTreeSet<Id>,
+}
+
+impl RotationLog {
+    pub(super) fn read(store: &Store) -> Result<RotationLog> {
+        let mut log = RotationLog::default();
+        for_each_entry(store, 1, &mut |_, entry| {
+            let detail = |name: &str| entry.details.get(name).filter(|_| entry.event == Event::Rotate.name());
+            let number = detail("version").and_then(|number| number.parse().ok());
+            let new = entry.objects.first().and_then(|id| Id::parse(id.as_bytes()));
+            if let (Some(number), Some(new)) = (number, new) {
+                log.version_numbers.insert(new, number);
+                log.activated.extend(detail("begins").is_none().then_some(new));
+                log.rotated.extend(detail("from").and_then(|from| Id::parse(from.as_bytes())));
+            }
+            true
+        })?;
+        Ok(log)
+    }
+
+    /// Returns the id of version 1 of each key that the audit log shows as rotated.
+    fn first_versions(&self) -> impl Iterator<Item = Id> {
+        self.rotated.iter().copied().filter(|id| !self.version_numbers.contains_key(id))
+    }
+}
+
+/// The rotation state of one key, in the token or in a backup.
+#[derive(Clone, Default)]
+struct KeyRotationState {
+    restrictions: Restrictions,
+    /// Maps each version's id to whether that version's record is marked as retired.
+    versions: BTreeMap<Id, bool>,
+    /// The active version, which may have been deleted.
+    active: Option<ActiveVersion>,
+}
+
+impl KeyRotationState {
+    fn unretired_versions(&self) -> impl Iterator<Item = Id> {
+        self.versions.iter().filter(|(_, retired)| !**retired).map(|(id, _)| *id)
+    }
+
+    fn is_active(&self, id: Id) -> bool {
+        self.active.is_some_and(|active| active.id == id.0)
+    }
+}
+
+/// One key's state before a restore, next to its state in the backup.
+struct RotationStateComparison<'a> {
+    series: Id,
+    log: &'a RotationLog,
+    before: &'a KeyRotationState,
+    backup: KeyRotationState,
+}
+
+impl<'a> RotationStateComparison<'a> {
+    fn new(
+        series: Id,
+        log: &'a RotationLog,
+        before: &'a KeyRotationState,
+        backup: KeyRotationState,
+    ) -> RotationStateComparison<'a> {
+        let mut key = RotationStateComparison { series, log, before, backup };
+        key.backup.active = key.backup.restrictions.active().or_else(|| key.infer_active_version());
+        key
+    }
+
+    fn version_number(&self, id: Id) -> Option<u64> {
+        let active =
+            [self.before.active, self.backup.active].into_iter().flatten().find(|one| one.id == id.0);
+        let logged = || self.log.version_numbers.get(&id).copied();
+        (id == self.series).then_some(1).or(active.map(|active| active.number)).or_else(logged)
+    }
+
+    /// Infers which version of a key was active in the backup, if the backup does not record that. Returns `None` if
+    /// the answer is ambiguous.
+    fn infer_active_version(&self) -> Option<ActiveVersion> {
+        let all: Vec<_> = self.backup.unretired_versions().map(|id| (self.version_number(id), id)).collect();
+        let (number, id) = match all[..] {
+            _ if all.contains(&(Some(1), self.series)) => (1, self.series),
+            // The version number is unknown, so assume the lowest possible one. A number that is too low is safe,
+            // because it cannot cause a later version to be retired.
+            [(None, id)] => (2, id),
+            _ => all.into_iter().min().and_then(|(number, id)| Some((number?, id)))?,
+        };
+        Some(ActiveVersion { number, id: id.0 })
+    }
+
+    /// Returns whether key version `id` is newer than the version `active`, and so would be pending (created but not
+    /// yet activated). An unknown version number counts as newer.
+    fn is_newer(&self, id: Id, active: Option<ActiveVersion>) -> bool {
+        self.version_number(id).zip(active).is_none_or(|(number, active)| number > active.number)
+    }
+
+    /// Returns whether version `id` is active or pending in `state`.
+    fn is_active_or_pending(&self, state: &KeyRotationState, id: Id) -> bool {
+        state.versions.get(&id) == Some(&false)
+            && !state.restrictions.is_marked_retired(id.0)
+            && (state.is_active(id) || self.is_newer(id, state.active))
+    }
+
+    /// Returns whether the key's active version must be reset to the one that was active in the backup. `restored`
+    /// holds the ids of the restored versions. `exists` reports whether a version exists after the restore.
+    fn should_revert_to_backup(&self, restored: &BTreeSet<Id>, exists: impl Fn(Id) -> bool) -> bool {
+        match self.before.active {
+            Some(now) if restored.contains(&Id(now.id)) => true,
+            Some(now) if exists(Id(now.id)) => self
+                .backup
+                .active
+                .is_some_and(|then| then.number > now.number && restored.contains(&Id(then.id))),
+            _ => restored.iter().any(|id| self.is_active_or_pending(&self.backup, *id)),
+        }
+    }
+}
+
+/// A key whose active version was changed by the restore.
+pub(super) struct ChangedKey {
+    /// The index of this key's entry in `RestoreNotices::keys`.
+    pub(crate) notice_index: usize,
+    /// The id of the active key version, followed by the ids of the pending ones, each with its version number if
+    /// known.
+    pub current: Vec<(Id, Option<u64>)>,
+    /// The number of the key version that was active before the restore.
+    pub(crate) previous_number: u64,
+}
+
+/// Holds the rotation state, from before the restore, of every key that was ever rotated.
+pub(super) struct ActiveVersions<'a> {
+    log: &'a RotationLog,
+    before: BTreeMap<Id, KeyRotationState>,
+    in_backup: BTreeMap<Id, Restrictions>,
+    /// For each key that may be only partly restored: the ids of all its versions in the backup, each mapped to whether
+    /// that version is retired.
+    backup_versions: BTreeMap<Id, BTreeMap<Id, bool>>,
+}
+
+impl<'a> ActiveVersions<'a> {
+    /// Reads the current rotation state of all keys, or only of the key `only`. Call this before anything is restored.
+    pub(super) fn read(
+        change: &WriteTransaction<'_>,
+        log: &'a RotationLog,
+        only: Option<Id>,
+    ) -> Result<ActiveVersions<'a>> {
+        let mut recorded = restrictions::decrypt_restrictions_by_key(
+            change,
+            &restrictions::load_restrictions_rows(change)?,
+        )?;
+        let rotated = recorded
+            .iter()
+            .filter(|(_, key_restrictions)| key_restrictions.active().is_some())
+            .map(|(series, _)| *series);
+        let all: BTreeSet<Id> = match only {
+            Some(series) => [series].into(),
+            None => rotated.chain(log.first_versions()).collect(),
+        };
+        let (scopes, mut before) = (list_index_scopes(change)?, BTreeMap::new());
+        for series in all {
+            let restrictions = recorded.remove(&series).unwrap_or_default();
+            let mut key = KeyRotationState {
+                restrictions,
+                versions: load_version_states(change, &scopes, series)?,
+                active: None,
+            };
+            // Older Strongroom versions did not record which version of a key is active. For keys that they rotated,
+            // only the audit log distinguishes an active version from a pending one.
+            let activated = key.unretired_versions().filter(|id| log.activated.contains(id));
+            let (number, id) = activated
+                .filter_map(|id| Some((*log.version_numbers.get(&id)?, id)))
+                .max()
+                .unwrap_or((1, series));
+            key.active = key.restrictions.active().or(Some(ActiveVersion { number, id: id.0 }));
+            before.insert(series, key);
+        }
+        Ok(ActiveVersions { log, before, in_backup: BTreeMap::new(), backup_versions: BTreeMap::new() })
+    }
+
+    /// Loads the backup's restrictions records, which name each key's active version, for comparison with the token's.
+    pub(crate) fn load_backup_restrictions(
+        &mut self,
+        change: &WriteTransaction<'_>,
+        records: &[RecordRow],
+    ) -> Result<()> {
+        self.in_backup = restrictions::decrypt_restrictions_by_key(change, records)?;
+        Ok(())
+    }
+
+    /// Records all of a key's versions in the backup, including those that will not be restored.
+    pub(crate) fn set_backup_versions(&mut self, series: Id, rows: &[RecordRow]) {
+        let headers = rows.iter().map(|row| &row.record.header);
+        self.backup_versions.insert(series, headers.map(|one| (one.id, sharing::is_retired(one))).collect());
+    }
+
+    /// Returns the other versions of the key that must be restored along with the versions in `restored`, because they
+    /// become active or pending again. Call [`Self::set_backup_versions`] first.
+    pub(crate) fn find_dependent_versions(&self, series: Id, restored: &BTreeSet<Id>) -> Vec<Id> {
+        let Some(before) = self.before.get(&series) else { return Vec::new() };
+        let key = self.build_comparison(
+            series,
+            before,
+            self.backup_versions.get(&series).cloned().unwrap_or_default(),
+        );
+        let is_same = before.active.map(|one| one.id) == key.backup.active.map(|one| one.id);
+        if is_same || !key.should_revert_to_backup(restored, |id| before.versions.contains_key(&id)) {
+            return Vec::new();
+        }
+        let is_needed = |id: &Id| before.versions.contains_key(id) && !restored.contains(id);
+        key.backup
+            .unretired_versions()
+            .filter(|id| key.is_active_or_pending(&key.backup, *id))
+            .filter(is_needed)
+            .collect()
+    }
+
+    fn build_comparison<'s>(
+        &'s self,
+        series: Id,
+        before: &'s KeyRotationState,
+        versions: BTreeMap<Id, bool>,
+    ) -> RotationStateComparison<'s> {
+        let restrictions = self.in_backup.get(&series).cloned().unwrap_or_default();
+        RotationStateComparison::new(
+            series,
+            self.log,
+            before,
+            KeyRotationState { restrictions, versions, active: None },
+        )
+    }
+
+    /// Records which version of each restored key is active. Returns the keys whose active version changed.
+    /// `is_restored` reports whether an object was restored from the backup.
+    ///
+    /// Call this after the keys' records are stored and their restrictions records are merged.
+    pub(crate) fn record_active_versions(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        is_restored: impl Fn(Id) -> bool,
+        result: &mut RestoreOutcome,
+    ) -> Result<Vec<ChangedKey>> {
+        let rotated =
+            self.in_backup.iter().filter(|(_, key_restrictions)| key_restrictions.active().is_some());
+        let all: BTreeSet<Id> =
+            rotated.map(|(series, _)| series).chain(self.before.keys()).copied().collect();
+        let (scopes, mut changed) = (list_index_scopes(change)?, Vec::new());
+        self.flag_objects_with_outdated_attributes(change, &scopes, &is_restored)?;
+        for series in all {
+            let after = load_version_states(change, &scopes, series)?;
+            let restored: BTreeSet<Id> = after.keys().copied().filter(|id| is_restored(*id)).collect();
+            if restored.is_empty() {
+                continue;
+            }
+            let never_rotated = KeyRotationState {
+                active: Some(ActiveVersion { number: 1, id: series.0 }),
+                ..KeyRotationState::default()
+            };
+            let before = self.before.get(&series).unwrap_or(&never_rotated);
+            let in_backup = self.backup_versions.get(&series).cloned().unwrap_or_else(|| {
+                // Restoring a user skips a key's first version if another user owns that version. If the first version
+                // is still active now, it was also active when the backup was made, so treat it as part of the backup.
+                let is_known = |id: &Id| restored.contains(id) || *id == series && before.is_active(series);
+                after.clone().into_iter().filter(|(id, _)| is_known(id)).collect()
+            });
+            changed.extend(
+                self.build_comparison(series, before, in_backup)
+                    .record_active_versions(change, &restored, &after, result)?,
+            );
+        }
+        Ok(changed)
+    }
+
+    /// Flags restored objects whose owner changed the key's restrictions (such as a suspension) after the backup was
+    /// made. The flag tells later readers that the object's attributes are older than the key's restrictions record.
+    fn flag_objects_with_outdated_attributes(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        scopes: &[Id],
+        is_restored: impl Fn(Id) -> bool,
+    ) -> Result<()> {
+        let none = Restrictions::default();
+        for (series, key_restrictions) in
+            restrictions::decrypt_restrictions_by_key(change, &restrictions::load_restrictions_rows(change)?)?
+        {
+            if !key_restrictions.changed_since(self.in_backup.get(&series).unwrap_or(&none)) {
+                continue;
+            }
+            for header in
+                load_version_headers(change, scopes, series)?.iter().filter(|header| is_restored(header.id))
+            {
+                change.add_terms(header.id, header.owner, &[restrictions::reconciled_marker_term()])?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl RotationStateComparison<'_> {
+    /// Writes this key's active, pending and retired versions to its restrictions record. `after` maps the id of each
+    /// version that exists after the restore to whether it is retired. Returns `None` unless the active version
+    /// changed.
+    fn record_active_versions(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        restored: &BTreeSet<Id>,
+        after: &BTreeMap<Id, bool>,
+        result: &mut RestoreOutcome,
+    ) -> Result<Option<ChangedKey>> {
+        let (before, backup) = (self.before, &self.backup);
+        let should_revert = self.should_revert_to_backup(restored, |id| after.contains_key(&id));
+        let active = if should_revert { backup.active } else { before.active };
+        let unretired_versions: Vec<Id> =
+            after.iter().filter(|(_, retired)| !**retired).map(|(id, _)| *id).collect();
+        let is_active = |id: Id| active.is_some_and(|active| active.id == id.0);
+        let is_pending = |id: Id| {
+            let state = if restored.contains(&id) { backup } else { before };
+            self.is_active_or_pending(state, id) && !state.is_active(id) && self.is_newer(id, active)
+        };
+        let mut current: Vec<Id> =
+            unretired_versions.iter().copied().filter(|id| is_active(*id) || is_pending(*id)).collect();
+        current.sort_by_key(|id| (!is_active(*id), self.version_number(*id)));
+
+        let compromised_below =
+            before.restrictions.compromised_below().max(backup.restrictions.compromised_below());
+        let is_compromised = |id: &Id| {
+            let number = self.version_number(*id).or(active.map(|active| active.number + 1));
+            !before.is_active(*id)
+                && !self.is_active_or_pending(before, *id)
+                && number.is_some_and(|n| n < compromised_below)
+        };
+        let suspended: Vec<Id> = current.iter().copied().filter(is_compromised).collect();
+        let is_changed = before.active.map(|one| one.id) != active.map(|one| one.id);
+        restrictions::update(change, self.series, |key_restrictions, author| {
+            // A key that was never rotated needs no active version in its restrictions record: version 1 is implied.
+            let is_implied = !is_changed
+                && key_restrictions.active().is_none()
+                && active.is_some_and(|one| one.number == 1);
+            match active {
+                Some(active) if !is_implied && key_restrictions.active() != Some(active) => {
+                    key_restrictions.record_restored_active_version(
+                        author,
+                        active,
+                        [&before.restrictions, &backup.restrictions],
+                    );
+                }
+                None if !current.is_empty() => key_restrictions.clear_active_version(),
+                _ => {}
+            }
+            for id in &unretired_versions {
+                key_restrictions.mark_retired(
+                    author,
+                    id.0,
+                    !current.contains(id) && self.is_newer(*id, active),
+                );
+            }
+            suspended.iter().for_each(|id| key_restrictions.suspend(author, id.0));
+        })?;
+
+        let first = current.first().map(Id::to_string);
+        let (versions, suspended) = (format_ids(after.keys()), format_ids(&suspended));
+        for object in result.details.objects.iter_mut().filter(|object| versions.contains(&object.id)) {
+            object.in_place = first.clone().filter(|first| *first != object.id);
+            object.suspended |= suspended.contains(&object.id);
+        }
+        if !is_changed && suspended.is_empty() && first.is_some() {
+            return Ok(None);
+        }
+        let notices = &mut result.notices.keys;
+        notices.push(RestoredKeyNotice {
+            key: self.series.to_string(),
+            label: None,
+            active: first,
+            previous: before
+                .active
+                .map(|one| Id(one.id))
+                .filter(|id| before.versions.contains_key(id))
+                .map(|id| id.to_string()),
+            suspended,
+        });
+        let current: Vec<_> = current.into_iter().map(|id| (id, self.version_number(id))).collect();
+        let previous_number = before.active.map_or(1, |one| one.number);
+        let changed = ChangedKey { notice_index: notices.len() - 1, current, previous_number };
+        Ok(Some(changed).filter(|key| is_changed && !key.current.is_empty()))
+    }
+}
+
+fn format_ids<'a>(ids: impl IntoIterator<Item = &'a Id>) -> Vec<String> {
+    ids.into_iter().map(Id::to_string).collect()
+}
+
+/// Returns all scopes (partitions) of the blind search index: one for each user, and `Id::NONE` for public objects.
+pub(super) fn list_index_scopes(records: &impl ReadRecords) -> Result<Vec<Id>> {
+    Ok(records.list(RecordKind::User)?.into_iter().map(|user| user.id).chain([Id::NONE]).collect())
+}
+
+/// Returns the ids of a key's stored versions, and whether each version's record is marked as retired.
+fn load_version_states(
+    change: &WriteTransaction<'_>,
+    scopes: &[Id],
+    series: Id,
+) -> Result<BTreeMap<Id, bool>> {
+    Ok(load_version_headers(change, scopes, series)?
+        .iter()
+        .map(|header| (header.id, sharing::is_retired(header)))
+        .collect())
+}
+
+/// Returns the headers of a key's versions, possibly with duplicates.
+fn load_version_headers(
+    change: &WriteTransaction<'_>,
+    scopes: &[Id],
+    series: Id,
+) -> Result<Vec<RecordHeader>> {
+    let mut version_headers = change.find(RecordKind::Object, scopes, &[series_term(series)])?;
+    // Ignore load errors, so that a damaged record can still be replaced from the backup.
+    version_headers.extend(change.load(RecordKind::Object, series).ok().flatten().map(|first| first.header));
+    Ok(version_headers)
+}

@@ -1,0 +1,415 @@
+//! Creates online backups: the token stays usable while the file is written.
+//!
+//! A backup reads one snapshot of the token file, and SQLite's WAL grows for as long as that snapshot is open. A backup
+//! for a client is therefore written to an anonymous file first, so that the client's speed has no effect on the token.
+
+use super::key_slots::wrap_backup_key;
+use super::rows;
+use super::schedule::BackupSchedule;
+use super::stream::{HashingFile, StreamEncryptor};
+use crate::audit::{Event, PendingAuditEntry};
+use crate::audit_log::WriteAuditLog;
+use crate::policy::{self, Operation};
+use crate::records::host;
+use crate::records::login::check_login_valid;
+use crate::records::token::ReadTokenRecord;
+use crate::records::user::ReadUsers;
+use crate::transaction::WriteDurability;
+use crate::{Access, Login, Token, formats};
+use std::fs;
+use std::io::{ErrorKind, Seek};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use strongroom_base::error::{Error, Result};
+use strongroom_base::format::hex;
+use strongroom_base::path::{file_error, parent_directory};
+use strongroom_crypto::Secret;
+use strongroom_model::approval::{Act, acts};
+use strongroom_model::backup::{
+    BACKUP_EXTENSION, BackupFormat, BackupHeader, MAX_RECIPIENTS, Recipient, RecoveryKey,
+    build_too_many_recipients_error, find_unused_path, format_timestamp,
+};
+use strongroom_model::token::Role;
+use strongroom_store::{
+    ExportVerifier, ExportedRow, ReadRecords, Store, TokenIdentity, create_anonymous_file, create_directory,
+    create_file, sync_parent_directory,
+};
+
+/// Where a backup is written.
+pub enum BackupDestination {
+    /// A directory. The file name is built from the token's label and the time.
+    Directory(PathBuf),
+    File(PathBuf),
+}
+
+/// A newly created backup.
+pub struct CreatedBackup {
+    pub path: PathBuf,
+    pub header: BackupHeader,
+    pub bytes: u64,
+    pub records: u64,
+}
+
+/// A backup for a client, in a file that has no name. Only [`Token::release_backup`] gives access to its contents.
+pub struct StagedBackup {
+    file: fs::File,
+    audit_entry: PendingAuditEntry,
+    act: Option<Act>,
+    pub bytes: u64,
+    pub records: u64,
+}
+
+/// A backup that has been written and synced, but is not in the audit log yet.
+struct WrittenBackup {
+    header: BackupHeader,
+    bytes: u64,
+    records: u64,
+}
+
+impl WrittenBackup {
+    /// Completes an audit entry that already names the backup's destination.
+    fn describe(&self, audit_entry: PendingAuditEntry, recipients: &[Recipient]) -> PendingAuditEntry {
+        let recipient_names: Vec<_> = recipients.iter().map(Recipient::audit_name).collect();
+        audit_entry
+            .detail("sequence", self.header.sequence)
+            .detail("hash", &self.header.hash)
+            .detail("records", self.records)
+            .detail("recipients", recipient_names.join(", "))
+    }
+}
+
+/// The disk space in bytes that staged backups leave free for changes to the token.
+const STAGING_FREE_SPACE_MARGIN: u64 = 16 << 20;
+
+/// A temporary file unmodified for this long is assumed to be left over from a crashed process.
+const STALE_TEMP_FILE_AGE: Duration = Duration::from_secs(600);
+
+/// The temporary file of an unfinished backup. It is removed on drop unless it has been persisted.
+struct TempBackupFile(PathBuf);
+
+impl TempBackupFile {
+    /// Creates a temporary file next to `path`, after removing stale ones.
+    fn new(path: &Path) -> Result<(TempBackupFile, fs::File)> {
+        let temp_file =
+            path.with_file_name(format!("{}.draft", path.file_name().unwrap_or_default().to_string_lossy()));
+        remove_stale_temp_files(path, &temp_file);
+        // If root creates the backup in the service's directory, the file is made readable by the service. In any other
+        // directory the file belongs to root.
+        let file = create_file(&temp_file, 0o600, Some(parent_directory(&temp_file)));
+        let file = file.map_err(|e| match e.kind() {
+            ErrorKind::AlreadyExists => Error::ArgumentsBad.because(format_args!(
+                "{} exists: another backup to this name is in progress, or crashed within the last {} minutes",
+                temp_file.display(),
+                STALE_TEMP_FILE_AGE.as_secs() / 60
+            )),
+            _ => file_error(&temp_file, &e),
+        })?;
+        Ok((TempBackupFile(temp_file), file))
+    }
+
+    /// Renames the temporary file to `path`. Fails if `path` already exists.
+    fn persist(self, path: &Path) -> Result<()> {
+        let failed = |e: std::io::Error| file_error(path, &e);
+        check_path_does_not_exist(path)?;
+        fs::rename(&self.0, path).map_err(failed)?;
+        sync_parent_directory(path).map_err(failed)
+    }
+}
+
+impl Drop for TempBackupFile {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// Removes stale temporary backup files from the directory of `path`. `own` is this backup's temporary file name, which
+/// is considered even if it lacks the standard extension.
+fn remove_stale_temp_files(path: &Path, own: &Path) {
+    let Ok(entries) = fs::read_dir(parent_directory(path)) else { return };
+    for entry in entries.flatten() {
+        let name = entry.file_name();
+        let is_temp_file = name.to_string_lossy().ends_with(&format!(".{BACKUP_EXTENSION}.draft"))
+            || Some(name.as_os_str()) == own.file_name();
+        let modified = entry.metadata().and_then(|file| file.modified()).ok();
+        let stale = modified.and_then(|at| at.elapsed().ok()).is_some_and(|age| age > STALE_TEMP_FILE_AGE);
+        if is_temp_file && stale {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
+fn check_path_does_not_exist(path: &Path) -> Result<()> {
+    match fs::symlink_metadata(path) {
+        Ok(_) => Err(Error::ArgumentsBad.because(format_args!("{} already exists", path.display()))),
+        Err(_) => Ok(()),
+    }
+}
+
+impl Token {
+    /// Checks that the caller may create a backup for these recipients. An officer may choose any recipient. A
+    /// scheduled backup runs without an officer, and may only use the recovery keys that an officer registered in the
+    /// schedule.
+    fn authorize_backup(
+        &self,
+        access: Access<'_>,
+        recipients: &[Recipient],
+        schedule: Option<&BackupSchedule>,
+    ) -> Result<()> {
+        let Some(schedule) = schedule else { return policy::may_manage(access, Operation::Backup) };
+        let registered = schedule.recovery_keys()?;
+        let is_registered = |recipient: &Recipient| match recipient {
+            Recipient::Recovery(key) => registered.contains(key),
+            Recipient::Passphrase(_) => false,
+        };
+        if recipients.iter().all(is_registered) { Ok(()) } else { Err(Error::UserNotLoggedIn) }
+    }
+
+    /// Creates a point-in-time backup of the token. Requires an officer. `progress` receives the rows written and the
+    /// total.
+    ///
+    /// Fails with `DeviceMemory` if the disk is full, `ArgumentsBad` if the destination exists, and `DeviceError` if
+    /// the token is damaged. No file is left behind on failure.
+    pub fn back_up(
+        &self,
+        access: Access<'_>,
+        destination: &BackupDestination,
+        recipients: &[Recipient],
+        now: SystemTime,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<CreatedBackup> {
+        self.authorize_backup(access, recipients, None)?;
+        self.write_backup(access, destination, recipients, now, progress)
+    }
+
+    /// Creates a backup for a client, in an anonymous file beside the token file. Requires an officer.
+    ///
+    /// Errors are those of [`Token::back_up`].
+    pub fn stage_backup(
+        &self,
+        access: Access<'_>,
+        recipients: &[Recipient],
+        now: SystemTime,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<StagedBackup> {
+        self.authorize_backup(access, recipients, None)?;
+        check_recipient_count(recipients)?;
+        let store = self.store()?;
+        self.recheck_officer(&store, access)?;
+        let act = self.check_backup_approval(access, recipients)?;
+        let directory = parent_directory(self.path());
+        let failed = |e| file_error(directory, &e);
+        let mut file = create_anonymous_file(self.path()).map_err(failed)?;
+        let out = HashingFile::new(file.try_clone().map_err(failed)?, directory)
+            .leaving_free(STAGING_FREE_SPACE_MARGIN);
+        let written = self.encrypt_token(&store, out, recipients, now, progress)?;
+        file.rewind().map_err(failed)?;
+        let audit_entry = PendingAuditEntry::of(Event::Backup).detail("destination", "client");
+        let audit_entry = written.describe(audit_entry, recipients);
+        Ok(StagedBackup { file, audit_entry, act, bytes: written.bytes, records: written.records })
+    }
+
+    /// Writes the audit entry of a staged backup, and returns its file, positioned at the start. Requires an officer.
+    ///
+    /// The entry precedes the transfer, because even a backup's first bytes hold the token's secrets. So this fails with
+    /// `TokenWriteProtected` if the token is read-only.
+    pub fn release_backup(&self, access: Access<'_>, staged: StagedBackup) -> Result<fs::File> {
+        policy::may_manage(access, Operation::Backup)?;
+        let store = self.store()?;
+        if store.read_only() {
+            return Err(Error::TokenWriteProtected
+                .because("the token is read-only, so the audit log cannot record a backup for a client"));
+        }
+        self.audit_backup_event(&store, access, staged.audit_entry, staged.act).map(|()| staged.file)
+    }
+
+    /// Creates the scheduled backup. Requires no login. Fails with `ArgumentsBad` if there is no schedule.
+    pub fn back_up_as_scheduled(
+        &self,
+        access: Access<'_>,
+        now: SystemTime,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<CreatedBackup> {
+        let schedule = self
+            .backup_schedule()?
+            .ok_or_else(|| Error::ArgumentsBad.because("no backup schedule is configured"))?;
+        let keys: Vec<RecoveryKey> = schedule.recovery_keys()?;
+        let recipients: Vec<_> = keys.into_iter().map(Recipient::Recovery).collect();
+        self.authorize_backup(access, &recipients, Some(&schedule))?;
+        // A scheduled backup has no logged-in user, so the audit log names the host's own identity (the appliance user)
+        // as the actor.
+        let host = Login::for_appliance_user(&*self.store()?)?;
+        let access = Access { login: Some(&host), ..access };
+        self.write_backup(
+            access,
+            &BackupDestination::Directory(schedule.folder.clone()),
+            &recipients,
+            now,
+            progress,
+        )
+    }
+
+    /// Checks that the logged-in officer's account is still valid in the token file, since another process may have
+    /// deleted it. Fails with `UserNotLoggedIn` otherwise.
+    fn recheck_officer(&self, store: &Store, access: Access<'_>) -> Result<()> {
+        let Some(officer) = logged_in_officer(access) else { return Ok(()) };
+        let now = store.user(officer.user)?;
+        let same = officer.token == store.token_id()
+            && now.is_some_and(|user| user.role == Role::Officer && user.public == officer.keys.public);
+        if same { Ok(()) } else { Err(Error::UserNotLoggedIn) }
+    }
+
+    /// Fails if a backup for these recipients lacks approval. Returns its act, or `None` if it goes only to the schedule's
+    /// recovery keys, and so needs none.
+    fn check_backup_approval(&self, access: Access<'_>, recipients: &[Recipient]) -> Result<Option<Act>> {
+        let schedule = self.backup_schedule().ok().flatten();
+        if schedule.is_some_and(|schedule| self.authorize_backup(access, recipients, Some(&schedule)).is_ok())
+        {
+            return self.refuse_while_requesting().map(|()| None);
+        }
+        let describe = |recipient: &Recipient| match recipient {
+            Recipient::Recovery(key) => key.to_string(),
+            Recipient::Passphrase(_) => "a passphrase that the requester chooses".to_owned(),
+        };
+        let act = Act::new(&acts::BACKUP_CREATE).with_each("recipient", recipients.iter().map(describe));
+        self.check_officers_approval(access.login, &act).map(|()| Some(act))
+    }
+
+    /// Writes an audit entry for a backup operation, after checking that the caller is still authorised. It spends the
+    /// approval of `act`, which must have been checked before.
+    pub(super) fn audit_backup_event(
+        &self,
+        store: &Store,
+        access: Access<'_>,
+        audit_entry: PendingAuditEntry,
+        act: Option<Act>,
+    ) -> Result<()> {
+        if store.read_only() {
+            return self.recheck_officer(store, access);
+        }
+        if act.is_some() {
+            self.catch_up_for_act()?;
+        }
+        self.write(store, WriteDurability::OnDisk, |change| {
+            logged_in_officer(access).map_or(Ok(()), |officer| check_login_valid(change, officer))?;
+            act.map_or(Ok(()), |act| self.require_officers_approval(change, access.login, || act))?;
+            change.audit(access.login, audit_entry)
+        })
+    }
+
+    fn write_backup(
+        &self,
+        access: Access<'_>,
+        destination: &BackupDestination,
+        recipients: &[Recipient],
+        now: SystemTime,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<CreatedBackup> {
+        check_recipient_count(recipients)?;
+        let store = self.store()?;
+        let act = self.check_backup_approval(access, recipients)?;
+        let path = match destination {
+            BackupDestination::File(path) => path.clone(),
+            BackupDestination::Directory(directory) => {
+                create_directory(directory, Some(&self.config.path))?;
+                find_unused_path(&directory.join(BackupHeader::file_name(&store.label()?, now)))
+            }
+        };
+        check_path_does_not_exist(&path)?;
+        self.recheck_officer(&store, access)?;
+        let (temp_file, file) = TempBackupFile::new(&path)?;
+        let written = self.encrypt_token(&store, HashingFile::new(file, &path), recipients, now, progress)?;
+        // Write the audit entry before the temporary file gets its final name, so that no backup exists without an
+        // audit entry.
+        let audit_entry = PendingAuditEntry::of(Event::Backup).detail("file", path.display());
+        self.audit_backup_event(&store, access, written.describe(audit_entry, recipients), act)?;
+        temp_file.persist(&path)?;
+        let WrittenBackup { header, bytes, records } = written;
+        Ok(CreatedBackup { path, header, bytes, records })
+    }
+
+    /// Writes an encrypted snapshot of the token to the empty file `out`.
+    fn encrypt_token(
+        &self,
+        store: &Store,
+        mut out: HashingFile,
+        recipients: &[Recipient],
+        now: SystemTime,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<WrittenBackup> {
+        // Wrap the backup key before starting to read the token, because deriving a key from a passphrase is slow.
+        let backup_key = Secret::random(32)?;
+        let slot = |recipient| wrap_backup_key(recipient, self.config.kdf, store.token_id(), &backup_key);
+        let slots = recipients.iter().map(slot).collect::<Result<Vec<_>>>()?;
+        let (label, host) = (store.label()?, host::load_host_identity(store).ok().flatten());
+        let is_raised = formats::are_raised(store)?;
+        let begin = |identity: &TokenIdentity| {
+            let tip = ExportVerifier::new(identity)?.expected_audit_tip();
+            let header = BackupHeader {
+                format: if is_raised { BackupFormat::V2 } else { BackupFormat::V1 },
+                token: identity.token.to_string(),
+                label,
+                made: format_timestamp(now),
+                sequence: tip.sequence,
+                hash: hex(&tip.hash),
+                host: host.map(|host| host.id.to_string()),
+                recipients: slots,
+            };
+            out.write(&header.encode()?)?;
+            Ok((header, StreamEncryptor::new(out, &backup_key)?))
+        };
+        let written = export_rows(store, begin, progress);
+        // Purge SQLite's write-ahead log, which still contains any data that was deleted while the backup was reading
+        // the file.
+        store.purge_wal();
+        let (header, stream, records) = written?;
+        if formats::are_raised(store)? != is_raised {
+            return Err(Error::FunctionFailed
+                .because("two-person control was turned on during the backup: try again"));
+        }
+        Ok(WrittenBackup { header, bytes: stream.finish()?, records })
+    }
+}
+
+fn check_recipient_count(recipients: &[Recipient]) -> Result<()> {
+    match recipients.len() {
+        0 => Err(Error::ArgumentsBad.because("a backup needs a passphrase or a recovery key")),
+        1..=MAX_RECIPIENTS => Ok(()),
+        _ => Err(build_too_many_recipients_error()),
+    }
+}
+
+/// Returns the logged-in officer, or `None` for a scheduled backup, which runs as the host.
+fn logged_in_officer(access: Access<'_>) -> Option<&Arc<Login>> {
+    access.login.filter(|login| login.role != Role::Appliance)
+}
+
+/// Writes all rows to the stream that `begin` opens. Returns the header, the unfinished stream and the number of
+/// records.
+fn export_rows(
+    store: &Store,
+    begin: impl FnOnce(&TokenIdentity) -> Result<(BackupHeader, StreamEncryptor)>,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<(BackupHeader, StreamEncryptor, u64)> {
+    let (mut begin, mut started) = (Some(begin), None);
+    let (mut total, mut done, mut records) = (0, 0, 0);
+    store.export(&mut |row| {
+        if let (ExportedRow::TokenIdentity(identity), Some(begin)) = (&row, begin.take()) {
+            let check = ExportVerifier::new(identity)?;
+            total = check.expected_record_count() + check.expected_audit_tip().sequence;
+            started = Some(begin(identity)?);
+        }
+        let (_, stream) = started.as_mut().ok_or(Error::GeneralError)?;
+        rows::write_row(stream, &row)?;
+        match row {
+            ExportedRow::TokenIdentity(_) => return Ok(()),
+            ExportedRow::Record(_) => records += 1,
+            ExportedRow::Line(..) => {}
+        }
+        done += 1;
+        progress(done, total);
+        Ok(())
+    })?;
+    let (header, stream) = started.ok_or(Error::GeneralError)?;
+    Ok((header, stream, records))
+}

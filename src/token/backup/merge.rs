@@ -1,0 +1,313 @@
+//! Merges a full backup into a running cluster. Restored records replicate to the other members like any change. Newer
+//! records are kept, and destroyed records stay destroyed.
+//!
+//! The backup is read twice. The first pass selects the records. The second stores them in small transactions, so that
+//! other writers are not blocked for long. Each transaction leaves the token consistent, and a merge can be repeated.
+//!
+//! Destroyed records leave a tombstone (kind `Gone`) only in a cluster. A record that is missing altogether may
+//! therefore have been destroyed before the cluster was founded. No member wrote such a record, and it is skipped
+//! unless the operator asks for it.
+
+use super::contents::{BackupContents, BackupReadState, read_and_verify_backup};
+use super::partial::is_awaiting_quorum;
+use super::restore::{MergeCounts, RestoreOutcome, build_restore_act, build_restore_audit_entry};
+use super::revocations::take_logout_counters;
+use super::two_person;
+use crate::approvals::{Authority, is_registry_record};
+use crate::audit::hash_line;
+use crate::audit_log::WriteAuditLog;
+use crate::audit_log::history::find_distrusted_keys;
+use crate::objects::{closed, restrictions};
+use crate::policy::Operation;
+use crate::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
+use crate::records::client;
+use crate::records::login::check_login_valid;
+use crate::records::user::ReadUsers;
+use crate::transaction::WriteDurability;
+use crate::{Access, Login, Token};
+use std::collections::{BTreeSet, HashMap};
+use std::path::Path;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_model::approval::Act;
+use strongroom_model::backup::BackupSecret;
+use strongroom_model::token::Role;
+use strongroom_store::{
+    ExportedRow, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
+};
+
+/// How many records one transaction stores.
+const RECORDS_PER_TRANSACTION: usize = 500;
+
+/// The plan for merging a backup into a cluster, built in a first pass over the backup: which records to restore, and
+/// counts of those skipped.
+struct MergePlan<'a> {
+    store: &'a Store,
+    /// The ids of all present and former cluster members.
+    members: BTreeSet<Id>,
+    /// Whether to also restore records that were not written by any present or former member of this cluster.
+    include_unknown: bool,
+    /// The ids and hashes of the records to restore. The second pass checks that it reads records with the same hashes.
+    selected: HashMap<Id, [u8; 32]>,
+    merged: MergeCounts,
+    /// Records that an earlier merge stored locally, but that have not been replicated yet.
+    unreplicated: Vec<Id>,
+    skipped: u64,
+}
+
+impl<'a> MergePlan<'a> {
+    fn new(store: &'a Store, include_unknown: bool) -> Result<MergePlan<'a>> {
+        Ok(MergePlan {
+            store,
+            members: store.list_present_and_removed_members()?.into_iter().collect(),
+            include_unknown,
+            selected: HashMap::new(),
+            merged: MergeCounts::default(),
+            unreplicated: Vec::new(),
+            skipped: 0,
+        })
+    }
+
+    fn process_row(&mut self, read_state: &BackupReadState, row: &ExportedRow) -> Result<()> {
+        let ExportedRow::Record(row) = row else { return Ok(()) };
+        let header = row.record.header;
+        // Cluster members, epochs (cluster key generations) and enrolled clients are never restored: the running
+        // cluster is authoritative for them.
+        let is_or_was = |kind: &RecordKind| header.kind == *kind || header.is_tombstone_of(*kind);
+        if [RecordKind::Member, RecordKind::Epoch].iter().any(is_or_was) || client::is_client_record(&header)
+        {
+            return Ok(());
+        }
+        let resealed =
+            self.store.reencrypt_for_current_epoch(row, |record| read_state.check.decrypt_body(record))?;
+        let local = self.store.full_record(header.id)?;
+        if is_registry_record(&header) && !self.members.contains(&header.author) && !self.include_unknown {
+            return Ok(());
+        }
+        if is_registry_record(&header)
+            || header.kind == RecordKind::Object && restrictions::is_restrictions_record(header.id)
+        {
+            if local.as_ref() != Some(&resealed) {
+                self.selected.insert(header.id, hash_line(&row.encode()));
+            }
+            return Ok(());
+        }
+        match reason_to_skip(local.as_ref(), &resealed) {
+            Some(ImportOutcome::Unchanged) => {
+                self.merged.same += 1;
+                if self.store.is_awaiting_replication(header.id)? {
+                    self.unreplicated.push(header.id);
+                }
+            }
+            Some(ImportOutcome::Destroyed) => self.merged.destroyed += 1,
+            Some(ImportOutcome::LocalIsNewer) => self.merged.newer += 1,
+            Some(_) => self.skipped += 1,
+            None if !self.members.contains(&header.author) && !self.include_unknown => {
+                self.merged.unknown += 1
+            }
+            None if !self.may_restore(read_state, row)? => self.skipped += 1,
+            None => drop(self.selected.insert(header.id, hash_line(&row.encode()))),
+        }
+        Ok(())
+    }
+
+    /// Returns whether this record may be restored. The rules are stricter for records that were not written by a
+    /// member of this cluster.
+    fn may_restore(&self, read_state: &BackupReadState, row: &RecordRow) -> Result<bool> {
+        let RecordHeader { id, author, .. } = row.record.header;
+        let written_by_member = self.members.contains(&author);
+        if two_person::would_harm_closed_key(self.store, row, written_by_member)? {
+            return Ok(false);
+        }
+        match row.record.header.content_kind() {
+            RecordKind::User => {
+                let Some(user) = read_state.accounts.get(&id) else { return Ok(false) };
+                Ok(match self.store.user(id)? {
+                    // If the user's keys differ from the backup's, restoring the old keys would make newer objects
+                    // undecryptable.
+                    Some(present) => written_by_member || present.public == user.public,
+                    // An officer who is missing from the cluster is not restored. Either the account was deleted on
+                    // purpose, or another officer can recreate it.
+                    None => user.role != Role::Officer,
+                })
+            }
+            // Restore the token's metadata record only if a member of this cluster wrote it. Another cluster's record
+            // would bring in that cluster's password reset key and backup schedule.
+            RecordKind::Token => Ok(written_by_member),
+            RecordKind::Object | RecordKind::Gone | RecordKind::Member | RecordKind::Epoch => Ok(true),
+        }
+    }
+}
+
+/// Stores the selected records of a backup, in the second pass of a merge into a cluster.
+struct MergeWriter<'a> {
+    token: &'a Token,
+    store: &'a Store,
+    officer: &'a Arc<Login>,
+    path: &'a Path,
+    contents: &'a BackupContents,
+    /// The act whose approval the first batch spends.
+    act: Option<Act>,
+    distrusted: BTreeSet<Id>,
+    batch: Vec<RecordRow>,
+    restored: RestoreOutcome,
+}
+
+impl Token {
+    /// Restores everything in a backup that this cluster lacks.
+    pub(super) fn merge_backup(
+        &self,
+        access: Access<'_>,
+        (path, secrets): (&Path, &BackupSecret),
+        include_unknown: bool,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<RestoreOutcome> {
+        let officer = Self::require_officer(access, Operation::Backup)?;
+        let store = self.store()?;
+        let mut plan = MergePlan::new(&store, include_unknown)?;
+        let process_row =
+            &mut |read_state: &BackupReadState, row: &ExportedRow| plan.process_row(read_state, row);
+        let contents = self.read_backup_of_this_token(&store, path, secrets, progress, process_row)?;
+        let MergePlan { selected, merged, unreplicated, skipped, .. } = plan;
+        let mut writer = MergeWriter {
+            token: self,
+            store: &store,
+            officer,
+            path,
+            contents: &contents,
+            act: Some(build_restore_act(
+                "everything that the cluster lacks",
+                &contents.header,
+                &[("--merge", true), ("--with-unknown", include_unknown)],
+            )),
+            distrusted: find_distrusted_keys(&store)?,
+            batch: Vec::new(),
+            restored: RestoreOutcome { merged, skipped, ..RestoreOutcome::default() },
+        };
+        let second_pass =
+            read_and_verify_backup(path, secrets, progress, &mut |read_state, row| match row {
+                ExportedRow::Record(row) if selected.contains_key(&row.record.header.id) => {
+                    if selected[&row.record.header.id] != hash_line(&row.encode()) {
+                        return Err(Error::FunctionFailed
+                            .because("the backup file was replaced while it was being read"));
+                    }
+                    writer.queue_record(
+                        store.reencrypt_for_current_epoch(row, |record| {
+                            read_state.check.decrypt_body(record)
+                        })?,
+                    )
+                }
+                _ => Ok(()),
+            })?;
+        second_pass.check_unchanged(&contents)?;
+        writer.write_batch(true)?;
+        let mut restored = writer.restored;
+        for id in unreplicated {
+            restored.merged.pending |= store.is_awaiting_replication(id)?;
+        }
+        self.clear_password_cache();
+        let _ = self.refresh_cache(&store);
+        Ok(restored)
+    }
+}
+
+impl MergeWriter<'_> {
+    fn queue_record(&mut self, row: RecordRow) -> Result<()> {
+        self.batch.push(row);
+        if self.batch.len() < RECORDS_PER_TRANSACTION { Ok(()) } else { self.write_batch(false) }
+    }
+
+    /// Stores the batch in one transaction. The last batch's audit entry also counts the skipped records.
+    fn write_batch(&mut self, last: bool) -> Result<()> {
+        let (batch, before) = (std::mem::take(&mut self.batch), self.restored.clone());
+        let (mut restored, act) = (before.clone(), self.act.take());
+        // Only the first batch decides about approval.
+        let write = if act.is_some() { Token::write_act } else { Token::write };
+        let written = write(
+            self.token,
+            self.store,
+            WriteDurability::AsConfigured,
+            |change: &mut WriteTransaction<'_>| {
+                restored = before.clone();
+                check_login_valid(change, self.officer)?;
+                if change.member_id().is_none() {
+                    return Err(
+                        Error::ActionProhibited.because("this token left its cluster during the merge")
+                    );
+                }
+                two_person::raise_formats_for(change, &self.contents.header)?;
+                if let Some(act) = &act {
+                    closed::record_original_hosts(change)?;
+                    let authority = Authority::officers(change)?;
+                    self.token.require_approval(change, Some(self.officer), &authority, act)?;
+                }
+                let mut audit_entry =
+                    build_restore_audit_entry("merge", self.path, &self.contents.header, false);
+                let origin = ImportSource::Backup(&self.contents.accounts);
+                let mut importer = RecordImporter::new(change, self.officer, origin, &self.distrusted)?;
+                for row in &batch {
+                    if Self::write_record(change, &mut importer, row, &mut restored)? {
+                        audit_entry = audit_entry.object(row.record.header.id);
+                    }
+                }
+                audit_entry = audit_entry.detail("users", restored.users - before.users);
+                audit_entry = audit_entry.detail("objects", restored.objects - before.objects);
+                audit_entry = audit_entry.detail("updated", restored.merged.updated - before.merged.updated);
+                audit_entry = audit_entry.detail("removed", restored.merged.removed - before.merged.removed);
+                if last {
+                    take_logout_counters(change, self.contents)?;
+                    let MergeCounts { newer, destroyed, unknown, .. } = restored.merged;
+                    audit_entry = audit_entry.detail("newer_here", newer).detail("destroyed_here", destroyed);
+                    audit_entry = audit_entry.detail("unknown", unknown).detail("left_out", restored.skipped);
+                }
+                change.audit(Some(self.officer), audit_entry)
+            },
+        );
+        let pending = is_awaiting_quorum(written)?;
+        self.restored = restored;
+        self.restored.merged.pending |= pending;
+        Ok(())
+    }
+
+    /// Stores one record from the backup. Returns false if it was skipped, for example because the cluster's copy
+    /// changed after the merge was planned.
+    fn write_record(
+        change: &mut WriteTransaction<'_>,
+        importer: &mut RecordImporter<'_>,
+        row: &RecordRow,
+        restored: &mut RestoreOutcome,
+    ) -> Result<bool> {
+        let (kind, id) = (row.record.header.content_kind(), row.record.header.id);
+        if kind == RecordKind::Object && restrictions::is_restrictions_record(id) {
+            return restrictions::merge(change, row);
+        }
+        let local = change.full_record(id)?;
+        if is_registry_record(&row.record.header) {
+            let is_taken = two_person::may_replace_registry(
+                change,
+                local.as_ref().map(|local| &local.record),
+                &row.record,
+            )?;
+            return if is_taken { change.apply_remote(row).map(|()| true) } else { Ok(false) };
+        }
+        let existed = local.is_some();
+        let count = match (importer.import(change, row, false)?, existed, kind) {
+            (ImportOutcome::Imported, true, RecordKind::Gone) => &mut restored.merged.removed,
+            (ImportOutcome::Imported, true, _) => &mut restored.merged.updated,
+            (ImportOutcome::Imported, false, RecordKind::User) => &mut restored.users,
+            (ImportOutcome::Imported, false, RecordKind::Object) => &mut restored.objects,
+            (ImportOutcome::Imported, false, _) => return Ok(true),
+            (ImportOutcome::Rejected(_), ..) => {
+                restored.skipped += 1;
+                return Ok(false);
+            }
+            _ => {
+                restored.merged.newer += 1;
+                return Ok(false);
+            }
+        };
+        *count += 1;
+        Ok(true)
+    }
+}

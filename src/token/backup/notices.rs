@@ -1,0 +1,58 @@
+//! Warnings for the operator after a restore: where the token differs from the backup, and what was lost.
+
+use crate::approvals::is_registry_record;
+use crate::objects::restrictions;
+use crate::records::client;
+use serde::Serialize;
+use std::collections::HashSet;
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+use strongroom_store::{ReadRecords, RecordKind};
+
+/// The warnings from one restore. Objects are identified by CKA_UNIQUE_ID, because an officer cannot read a private
+/// object's label.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct RestoreNotices {
+    /// The keys that need the operator's attention: the active version changed, the restore suspended a version, or no
+    /// version is active.
+    pub keys: Vec<RestoredKeyNotice>,
+    /// The objects that the restore destroyed because they are not in the backup. Private objects are listed first.
+    pub dropped: Vec<String>,
+    /// Restored users whom an officer has locked.
+    pub locked: Vec<String>,
+    /// Restored objects from which an officer has withdrawn trust (`CKA_TRUSTED`).
+    pub untrusted: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct RestoredKeyNotice {
+    /// The id of the key's first version.
+    pub key: String,
+    /// The label of the active version's public key or certificate, if the token has one.
+    pub label: Option<String>,
+    /// The id of the key's active version, or `None` if only retired versions are left.
+    pub active: Option<String>,
+    /// The id of the key version that was active before the restore.
+    pub previous: Option<String>,
+    /// Versions that the restore suspended, because they had been retired as compromised.
+    pub suspended: Vec<String>,
+}
+
+/// Returns the ids of all objects in the token, private objects first.
+pub(super) fn list_object_ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
+    let mut headers = records.list(RecordKind::Object)?;
+    headers.retain(|header| {
+        !restrictions::is_restrictions_record(header.id)
+            && !client::is_client_record(header)
+            && !header.is_auditor()
+            && !is_registry_record(header)
+    });
+    headers.sort_by_key(|header| header.owner == Id::NONE);
+    Ok(headers.into_iter().map(|header| header.id).collect())
+}
+
+/// Returns the ids in `before` that are not in `after`.
+pub(super) fn find_dropped_objects(before: &[Id], after: impl IntoIterator<Item = Id>) -> Vec<String> {
+    let after: HashSet<Id> = after.into_iter().collect();
+    before.iter().filter(|id| !after.contains(id)).map(Id::to_string).collect()
+}

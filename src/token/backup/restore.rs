@@ -1,0 +1,467 @@
+//! Restores a full backup, either onto a host without a token or over the same token.
+//!
+//! When restoring over an existing token, its audit log is kept and the restore is appended, so no history is lost. The
+//! backup's log replaces it only if nothing but logins and restores would be lost. That happens when the token was
+//! previously rolled back to an older file copy or an older backup.
+
+use super::active_versions::{ActiveVersions, RotationLog};
+use super::clients::{find_revoked_without_mark, keep_clients, read_clients_to_keep, remove_revoked_clients};
+use super::compare::LogComparator;
+use super::contents::{self, BackupContents};
+use super::details::RestoreDetails;
+use super::notices::{self, RestoreNotices};
+use super::revocations::{
+    DistrustedObjects, UsersLockedSinceBackup, list_locked_users, relock_users, take_logout_counters,
+};
+use super::{public_objects, two_person};
+use crate::accounts::second_factor::SecondFactors;
+use crate::approvals::REGISTRY_ID;
+use crate::audit::{Event, PendingAuditEntry};
+use crate::audit_log::WriteAuditLog;
+use crate::cluster::{clone, members};
+use crate::objects::{closed, restrictions};
+use crate::policy::Operation;
+use crate::records::client;
+use crate::records::login::check_login_valid;
+use crate::records::user::{ReadUsers, User, reset_request_index_term};
+use crate::transaction::WriteDurability;
+use crate::{Access, MAX_WRITE_ATTEMPTS, Token};
+use serde::Serialize;
+use std::path::Path;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::format::hex;
+use strongroom_model::Id;
+use strongroom_model::approval::{Act, acts};
+use strongroom_model::backup::{BackupHeader, BackupSecret};
+use strongroom_store::{ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
+
+/// What to restore.
+#[derive(Clone, Copy, Debug)]
+pub enum RestoreScope<'a> {
+    Whole,
+    /// The user with this name, including their keys, the objects that they own, and their access to shared objects.
+    User(&'a str),
+    /// The key or other object with this id, including all versions of the key.
+    Key(Id),
+    /// A single object, without the key's other versions.
+    Version(Id),
+}
+
+/// How a restore treats cluster membership. The caller must choose if the token or the backup belongs to a cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ClusterRestoreMode {
+    /// The caller did not choose between merging the backup into the cluster and starting a new cluster.
+    #[default]
+    Unspecified,
+    /// The token stays a member, and the restored records replicate to the other members.
+    Merge,
+    /// The restored token is in no cluster, so it can found or join a new one.
+    New,
+}
+
+/// Options for a restore.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RestoreOptions {
+    /// Whether to restore even if that overwrites data that is newer than the backup.
+    pub force: bool,
+    /// The public key with which the backup's audit log must be signed, or `None` to accept any key. For a restore over
+    /// an existing token, it is compared with that token's key: the backup must have the same token secrets anyway.
+    pub audit_key: Option<[u8; 32]>,
+    pub cluster: ClusterRestoreMode,
+    /// Whether a merge into a cluster also restores records that no member of the cluster wrote. Such records may have
+    /// been destroyed before the cluster was founded.
+    pub include_unknown: bool,
+    /// Whether to keep the backup's enrolled clients. Only for a whole backup, with [`ClusterRestoreMode::New`].
+    pub with_clients: bool,
+}
+
+/// The result of a restore.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RestoreOutcome {
+    /// Whether the restore created the token.
+    pub created_token: bool,
+    pub users: u64,
+    pub objects: u64,
+    /// Number of objects not restored because they now have a different owner, or no remaining user could decrypt them.
+    /// A merge also counts skipped users: officers, and users whose name is now taken.
+    pub skipped: u64,
+    pub merged: MergeCounts,
+    /// Details of what a single-user or single-key restore brought back into an existing token.
+    pub details: RestoreDetails,
+    pub notices: RestoreNotices,
+}
+
+/// Record counts from merging a backup into a cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct MergeCounts {
+    /// Records that were already identical to the backup's.
+    pub same: u64,
+    /// Records that were older in the cluster, and were updated from the backup.
+    pub updated: u64,
+    /// Records that are newer in the cluster, and were kept.
+    pub newer: u64,
+    /// Records that were destroyed in the cluster, and stay destroyed.
+    pub destroyed: u64,
+    /// The number of records that were skipped because no member of this cluster wrote them. They were destroyed before
+    /// the cluster was founded, or come from another cluster.
+    pub unknown: u64,
+    /// Records that were removed because the backup has a tombstone for them.
+    pub removed: u64,
+    /// Whether some changes are not yet confirmed by the cluster's majority. They are stored locally and will
+    /// replicate.
+    pub pending: bool,
+}
+
+/// Builds the act of a restore. `options` has the command's options, each with whether it is given.
+pub(super) fn build_restore_act(what: &str, header: &BackupHeader, options: &[(&str, bool)]) -> Act {
+    let BackupHeader { made, sequence, hash, .. } = header;
+    let given: Vec<_> = options.iter().filter(|(_, is_given)| *is_given).map(|(name, _)| *name).collect();
+    acts::BACKUP_RESTORE.with(&[
+        &what,
+        &format_args!("made {made}, at audit entry {sequence} ({hash})"),
+        &given.join(" "),
+    ])
+}
+
+pub(super) fn build_restore_audit_entry(
+    what: &str,
+    path: &Path,
+    header: &BackupHeader,
+    forced: bool,
+) -> PendingAuditEntry {
+    let restore_audit_entry =
+        PendingAuditEntry::of(Event::Restore).detail("what", what).detail("file", path.display());
+    let restore_audit_entry =
+        restore_audit_entry.detail("backup_sequence", header.sequence).detail("backup_hash", &header.hash);
+    if forced { restore_audit_entry.detail("forced", true) } else { restore_audit_entry }
+}
+
+impl Token {
+    /// Restores a backup. On a host without a token this needs no login. An existing token must be the backup's token,
+    /// and an officer must be logged in.
+    ///
+    /// The restore is atomic, except for a full merge, which runs in batches and can be repeated.
+    ///
+    /// Fails as [`contents::read_and_verify_backup`] does. Also fails with `ActionProhibited` if `force` is needed or
+    /// the audit key differs, and with `ArgumentsBad` if the existing token is a different one, or the backup has no
+    /// such user or object.
+    pub fn restore_backup(
+        &self,
+        access: Access<'_>,
+        path: &Path,
+        secrets: &BackupSecret,
+        scope: RestoreScope<'_>,
+        options: RestoreOptions,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<RestoreOutcome> {
+        let RestoreOptions { force, audit_key, cluster, include_unknown: unknown, with_clients } = options;
+        if with_clients && !(cluster == ClusterRestoreMode::New && matches!(scope, RestoreScope::Whole)) {
+            return Err(Error::ArgumentsBad
+                .because("clients are restored only with a whole backup, for a new cluster"));
+        }
+        let from = (path, secrets);
+        if !self.file_exists() {
+            self.refuse_while_requesting()?;
+            return self.restore_to_new_token(from, scope, options, None, progress);
+        }
+        if audit_key.is_some() && self.audit_key()? != audit_key {
+            return Err(build_audit_key_mismatch_error());
+        }
+        let member = self.member_id()?.is_some();
+        check_cluster_mode(cluster, member, member)?;
+        // A host that leaves its cluster changes only its own file, and may be all that is left of that cluster.
+        if cluster != ClusterRestoreMode::New {
+            self.catch_up_for_act()?;
+        }
+        match scope {
+            RestoreScope::Whole if cluster == ClusterRestoreMode::Merge => {
+                self.merge_backup(access, from, unknown, progress)
+            }
+            // Retry, because another process may change the token while the backup is being compared with it.
+            RestoreScope::Whole => (0..MAX_WRITE_ATTEMPTS)
+                .find_map(|_| self.restore_over_existing(access, from, options, progress).transpose())
+                .unwrap_or_else(|| {
+                    Err(Error::FunctionFailed.because("the token was modified during the restore: try again"))
+                }),
+            _ if cluster == ClusterRestoreMode::New => Err(Error::ArgumentsBad.because(
+                "a new cluster can only be created from a whole backup, or on a host without a token",
+            )),
+            RestoreScope::User(name) => self.restore_user(access, from, name, force, progress),
+            RestoreScope::Key(_) | RestoreScope::Version(_) => {
+                self.restore_key(access, from, scope, force, progress)
+            }
+        }
+    }
+
+    /// Creates a token from a full backup, as the first member of a new cluster. `name` is this host's member name, as
+    /// for [`Token::create_cluster`]. Requires no login. Fails like `restore_backup`, and with `ActionProhibited` if a
+    /// token already exists.
+    pub fn clone_from_backup(
+        &self,
+        (path, secrets): (&Path, &BackupSecret),
+        name: &str,
+        audit_key: Option<[u8; 32]>,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<RestoreOutcome> {
+        members::validate_member_name(name)?;
+        if self.file_exists() {
+            return Err(Error::ActionProhibited.because("a token already exists in this slot"));
+        }
+        let options =
+            RestoreOptions { audit_key, cluster: ClusterRestoreMode::New, ..RestoreOptions::default() };
+        self.restore_to_new_token((path, secrets), RestoreScope::Whole, options, Some(name), progress)
+    }
+
+    /// Restores a full backup over the existing token. Returns `None`, with nothing restored, if the token changed
+    /// concurrently.
+    fn restore_over_existing(
+        &self,
+        access: Access<'_>,
+        (path, secrets): (&Path, &BackupSecret),
+        RestoreOptions { force, cluster, with_clients, .. }: RestoreOptions,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<Option<RestoreOutcome>> {
+        let officer = Self::require_officer(access, Operation::Backup)?;
+        let store = self.store()?;
+        // Write the pending login counts now, so that this process adds no audit entry after its log has been compared
+        // with the backup's.
+        self.flush_login_counts();
+        let mut comparator = LogComparator::new(&store)?;
+        let (mut distrusted, log) = (DistrustedObjects::read(&store)?, RotationLog::read(&store)?);
+        let mut closed_keys = Vec::new();
+        let on_row = &mut |read_state: &contents::BackupReadState, row: &ExportedRow| {
+            if let ExportedRow::Record(row) = row
+                && closed::is_closed(&*store, row)
+            {
+                closed_keys.push(row.clone());
+            }
+            distrusted.process_row(&store, read_state, row)?;
+            comparator.process_row(read_state, row)
+        };
+        let contents = self.read_backup_of_this_token(&store, path, secrets, progress, on_row)?;
+        check_cluster_mode(cluster, false, contents.counts.members > 0)?;
+        let comparison = comparator.finish(contents.tip)?;
+        let force_reason = comparison.reason_to_require_force();
+        let forced = force_reason.is_some();
+        if let Some(reason) = force_reason.filter(|_| !force) {
+            return Err(Error::ActionProhibited.because(reason));
+        }
+        let with_log = comparison.should_use_backup_log();
+        let audit_entry = build_restore_audit_entry("whole", path, &contents.header, forced)
+            .with_actor(Some(officer.audit_principal()));
+        let audit_entry = if with_clients { audit_entry.detail("clients", "kept") } else { audit_entry };
+        let locked_since = UsersLockedSinceBackup::read(&store, &contents)?;
+        let revoked =
+            with_clients.then(|| find_revoked_without_mark(&store)).transpose()?.unwrap_or_default();
+        let is_new_cluster = cluster == ClusterRestoreMode::New;
+        let options =
+            [("--force", force), ("--new-cluster", is_new_cluster), ("--with-clients", with_clients)];
+        let act = build_restore_act(
+            "the whole token, replacing all its users and keys",
+            &contents.header,
+            &options,
+        );
+        let restored = self.write(&store, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, officer)?;
+            let member = change.member_id().is_some();
+            check_cluster_mode(cluster, member, member)?;
+            let tip = change.audit_tip();
+            if !comparison.is_still_valid(change)? {
+                return Ok(None);
+            }
+            let audit_entry =
+                audit_entry.detail("over_sequence", tip.sequence).detail("over_hash", hex(&tip.hash));
+            let keys = (closed::closed_keys(change)?, &closed_keys[..]);
+            // Leave the cluster first: otherwise removing the records would destroy them on every member.
+            change.leave_cluster()?;
+            let approved = self.require_restore_approval(change, officer, act, keys)?;
+            closed_keys
+                .iter()
+                .try_for_each(|key| closed::record_restored_key(change, key.record.header.id))?;
+            let before = PreRestoreState::read(change, &log)?;
+            change.delete_all_records()?;
+            if with_log {
+                change.delete_audit_log()?;
+            }
+            let mut restored = restore_all_records(change, (path, secrets), &contents, with_log, progress)?;
+            restored.notices.untrusted = distrusted.apply(change)?;
+            locked_since.apply(change, |_| true)?;
+            let mut clients = read_clients_to_keep(change, with_clients)?;
+            clients.retain(|client| !revoked.contains(&client.id));
+            before.reapply(change, cluster, &mut restored)?;
+            take_logout_counters(change, &contents)?;
+            keep_clients(change, clients)?;
+            remove_revoked_clients(change)?;
+            if let Some(approved) = approved.filter(|_| with_log) {
+                change.append_audit_entry(approved.audit_entry())?;
+            }
+            change.append_audit_entry(audit_entry)?;
+            Ok(Some(restored))
+        })?;
+        self.clear_password_cache();
+        // The restore has already committed, so ignore a failure to refresh the cache. The next check for changes will
+        // refresh it.
+        let _ = self.refresh_cache(&store);
+        Ok(restored)
+    }
+
+    /// Reads and verifies an entire backup, and checks that it belongs to this token.
+    pub(super) fn read_backup_of_this_token(
+        &self,
+        store: &Store,
+        path: &Path,
+        secrets: &BackupSecret,
+        progress: &mut dyn FnMut(u64, u64),
+        on_row: &mut dyn FnMut(&contents::BackupReadState, &ExportedRow) -> Result<()>,
+    ) -> Result<BackupContents> {
+        let contents = contents::read_and_verify_backup(path, secrets, progress, on_row)?;
+        if !store.has_identity(&contents.identity) {
+            return Err(Error::ArgumentsBad.because(format_args!(
+                "this backup is of token {}, but the current token is {}, and a different token is never \
+                 overwritten. To restore the backup, move the current token's file away, or configure another \
+                 slot",
+                contents.identity.token,
+                store.token_id()
+            )));
+        }
+        Ok(contents)
+    }
+
+    /// Clears the cached password verifiers, since the restore may have brought back older passwords.
+    pub(super) fn clear_password_cache(&self) {
+        self.verifiers.write().clear_passwords();
+        *self.info.write() = None;
+    }
+}
+
+/// The state of the existing token that a full restore preserves or compares against.
+struct PreRestoreState<'a> {
+    restrictions: Vec<RecordRow>,
+    keys: ActiveVersions<'a>,
+    /// The records of the enrolled clients and of the users' logout counters.
+    clients: Vec<RecordRow>,
+    registry: Option<RecordRow>,
+    locked: Vec<User>,
+    second_factors: SecondFactors,
+    objects: Vec<Id>,
+}
+
+impl<'a> PreRestoreState<'a> {
+    fn read(change: &WriteTransaction<'_>, log: &'a RotationLog) -> Result<PreRestoreState<'a>> {
+        Ok(PreRestoreState {
+            restrictions: restrictions::load_restrictions_rows(change)?,
+            keys: ActiveVersions::read(change, log, None)?,
+            clients: client::load_client_rows(change)?,
+            registry: change.full_record(REGISTRY_ID)?,
+            locked: list_locked_users(change)?,
+            second_factors: SecondFactors::read(change)?,
+            objects: notices::list_object_ids(change)?,
+        })
+    }
+
+    /// Reapplies the state that must survive a full restore: the approvers, key restrictions, user locks, enrolled
+    /// clients and logout counters. Call this when the token file holds exactly the backup's records.
+    fn reapply(
+        mut self,
+        change: &mut WriteTransaction<'_>,
+        cluster: ClusterRestoreMode,
+        restored: &mut RestoreOutcome,
+    ) -> Result<()> {
+        two_person::keep_registry(change, self.registry.as_ref())?;
+        self.keys.load_backup_restrictions(change, &restrictions::load_restrictions_rows(change)?)?;
+        for row in &self.restrictions {
+            restrictions::merge(change, row)?;
+        }
+        let changed = self.keys.record_active_versions(change, |_| true, restored)?;
+        public_objects::add_labels_to_notices(change, &changed, &mut restored.notices)?;
+        restored.notices.dropped =
+            notices::find_dropped_objects(&self.objects, notices::list_object_ids(change)?);
+        self.second_factors.reapply(change)?;
+        relock_users(change, &self.locked)?;
+        restored.notices.locked = list_locked_users(change)?.into_iter().map(|user| user.name).collect();
+        client::replace_client_rows(change, &self.clients)?;
+        if cluster == ClusterRestoreMode::New { clone::leave_cluster(change) } else { Ok(()) }
+    }
+}
+
+pub(super) fn build_audit_key_mismatch_error() -> Error {
+    Error::ActionProhibited.because("the audit log is signed with a different key than the one required")
+}
+
+/// Checks the caller's choice between `--merge` and `--new-cluster`. A choice is required if the token is a cluster
+/// member (`member`) or the backup was made in a cluster. Fails with `ActionProhibited` and a message that lists the
+/// choices.
+pub(super) fn check_cluster_mode(
+    cluster: ClusterRestoreMode,
+    member: bool,
+    cluster_involved: bool,
+) -> Result<()> {
+    match cluster {
+        ClusterRestoreMode::Unspecified if member => Err(Error::ActionProhibited.because(
+            "this token is a member of a cluster. Use --merge to stay in the cluster and add the missing data to \
+             all members, or --new-cluster to leave the cluster, replace this token with the whole backup, and \
+             start a separate cluster",
+        )),
+        ClusterRestoreMode::Unspecified if cluster_involved => Err(Error::ActionProhibited.because(
+            "this backup was made in a cluster. If that cluster still exists, run `strongroom cluster join` and \
+             then restore with --merge; otherwise use --new-cluster to create a standalone token, which can start \
+             a new cluster",
+        )),
+        ClusterRestoreMode::Merge if !member => {
+            Err(Error::ActionProhibited.because("cannot merge the backup: this host is not a member of a cluster"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Drops the password reset requests that were pending at the time of the backup. They may have been withdrawn since,
+/// or come from a deleted officer.
+pub(super) fn drop_pending_password_reset_requests(change: &mut WriteTransaction<'_>) -> Result<()> {
+    for header in change.find(RecordKind::User, &[Id::NONE], &[reset_request_index_term()])? {
+        if let Some(user) = change.user(header.id)? {
+            User { request: None, ..user }.save(change)?;
+        }
+    }
+    Ok(())
+}
+
+/// Objects are inserted in batches of this size, so that each database page is updated for many objects at once.
+const INSERT_BATCH_SIZE: usize = 4096;
+
+/// Stores all of a backup's records in an empty token, and its audit log if `with_log` is set. `before` is the result
+/// of an earlier read of the backup, which must not have changed since.
+pub(super) fn restore_all_records(
+    change: &mut WriteTransaction<'_>,
+    (path, secrets): (&Path, &BackupSecret),
+    before: &BackupContents,
+    with_log: bool,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<RestoreOutcome> {
+    let mut objects: Vec<RecordRow> = Vec::new();
+    let contents = contents::read_and_verify_backup(path, secrets, progress, &mut |_, row| match row {
+        // Restore the backup's epochs (generations of the cluster key), so that data encrypted under them can be
+        // decrypted even if the key has been rotated since.
+        ExportedRow::TokenIdentity(identity) => change.replace_epochs(&identity.ring.epochs),
+        ExportedRow::Record(row) if row.record.header.kind == RecordKind::Object => {
+            objects.push(row.clone());
+            match objects.len() {
+                INSERT_BATCH_SIZE => {
+                    change.bulk_insert(&std::mem::take(&mut objects).iter().collect::<Vec<_>>())
+                }
+                _ => Ok(()),
+            }
+        }
+        ExportedRow::Record(row) => change.import_record(row),
+        ExportedRow::Line(sequence, body) if with_log => change.import_audit_line(*sequence, body),
+        ExportedRow::Line(..) => Ok(()),
+    })?;
+    change.bulk_insert(&objects.iter().collect::<Vec<_>>())?;
+    contents.check_unchanged(before)?;
+    if !change.matches_exported_state(&contents.identity)? {
+        return Err(Error::DeviceError.because("the restored data does not match the backup"));
+    }
+    drop_pending_password_reset_requests(change)?;
+    let counts = &contents.counts;
+    let (users, objects) = (counts.officers + counts.users + counts.auditors, counts.objects());
+    Ok(RestoreOutcome { users, objects, ..RestoreOutcome::default() })
+}

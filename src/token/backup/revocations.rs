@@ -1,0 +1,168 @@
+//! Preserves revocations across a restore: users locked by an officer, withdrawn trust, and logouts.
+
+use super::active_versions::list_index_scopes;
+use super::contents::{BackupContents, BackupReadState};
+use crate::audit_log::history::{find_distrusted_keys, find_locked_users};
+use crate::objects::trusted;
+use crate::records::client::raise_logout_counters;
+use crate::records::marks::{Mark, is_mark};
+use crate::records::user::{ReadUsers, User};
+use cryptoki_sys::{CKA_CLASS, CKA_TRUSTED, CKO_DATA};
+use std::collections::BTreeSet;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_model::object::Object;
+use strongroom_model::token::Role;
+use strongroom_store::{BodyKey, ExportedRow, ReadRecords, RecordKind, Store, WriteTransaction};
+
+/// The ids of the objects from which an officer has withdrawn trust (`CKA_TRUSTED`).
+pub(super) struct DistrustedObjects(pub BTreeSet<Id>);
+
+impl DistrustedObjects {
+    /// Reads what releases up to 0.4.0 record of withdrawn trust: audit entries, and terms on private keys.
+    /// [`DistrustedObjects::process_row`] adds the objects that have a mark.
+    pub(super) fn read(store: &Store) -> Result<DistrustedObjects> {
+        let (mut ids, scopes) = (find_distrusted_keys(store)?, list_index_scopes(store)?);
+        ids.extend(
+            store
+                .find(RecordKind::Object, &scopes, &[trusted::trust_index_term(false)])?
+                .iter()
+                .map(|key| key.id),
+        );
+        for key in store.find(RecordKind::Object, &scopes, &[trusted::trust_index_term(true)])? {
+            ids.remove(&key.id);
+        }
+        Ok(DistrustedObjects(ids))
+    }
+
+    /// Updates the set of distrusted objects from the backup's next row. A public object that is trusted in the backup
+    /// counts as distrusted if the token's current copy is not trusted.
+    pub(crate) fn process_row(
+        &mut self,
+        store: &Store,
+        read_state: &BackupReadState,
+        row: &ExportedRow,
+    ) -> Result<()> {
+        let ExportedRow::Record(row) = row else { return Ok(()) };
+        let header = row.record.header;
+        if header.kind == RecordKind::Object && Mark::Distrust(header.id).is_on(store)? {
+            self.0.insert(header.id);
+        }
+        let is_data = || read_state.check.has_term(row, &(CKA_CLASS, CKO_DATA.to_le_bytes().to_vec()));
+        if header.kind != RecordKind::Object || header.owner != Id::NONE || is_data() {
+            return Ok(());
+        }
+        if !Object::decode(&read_state.check.decrypt_body(&row.record)?)?.flag(CKA_TRUSTED) {
+            self.0.remove(&header.id);
+            return Ok(());
+        }
+        // Ignore load errors, so that a damaged record can still be replaced from the backup.
+        let present = store.load(RecordKind::Object, header.id).ok().flatten();
+        let present =
+            present.and_then(|record| Object::decode(&store.decrypt_body(&record, BodyKey::Seal).ok()?).ok());
+        match present.map(|object| object.flag(CKA_TRUSTED)) {
+            Some(true) => drop(self.0.remove(&header.id)),
+            Some(false) => drop(self.0.insert(header.id)),
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Withdraws trust from these objects again after a full restore. Returns the ids of those that exist in the
+    /// restored token.
+    pub(crate) fn apply(&self, change: &mut WriteTransaction<'_>) -> Result<Vec<String>> {
+        let mut untrusted = Vec::new();
+        for id in &self.0 {
+            if let Some(record) = change.load(RecordKind::Object, *id)? {
+                trusted::withdraw_trust(change, *id, record.header.owner)?;
+                untrusted.push(id.to_string());
+            }
+        }
+        Ok(untrusted)
+    }
+
+    pub(crate) fn filter_restored(&self, restored: &BTreeSet<Id>) -> Vec<String> {
+        self.0.intersection(restored).map(Id::to_string).collect()
+    }
+}
+
+/// Returns the users whom an officer has locked. Skips damaged records, which the restore will replace.
+pub(super) fn list_locked_users(records: &impl ReadRecords) -> Result<Vec<User>> {
+    let ids = records.list(RecordKind::User)?.into_iter().map(|user| user.id).chain(records.auditor_ids()?);
+    let users = ids.filter_map(|id| records.user(id).ok().flatten());
+    Ok(users.filter(User::is_locked_by_officer).collect())
+}
+
+/// Relocks any of these users that the restore unlocked. Fails with `ActionProhibited` if that leaves no officer able
+/// to log in.
+pub(super) fn relock_users(change: &mut WriteTransaction<'_>, locked: &[User]) -> Result<()> {
+    let mut officers = Vec::new();
+    for before in locked {
+        let Some(mut user) = change.user(before.header.id)?.filter(|user| !user.is_locked_by_officer())
+        else {
+            continue;
+        };
+        user.lock_by_officer();
+        user.save(change)?;
+        if user.role == Role::Officer {
+            officers.push(before.name.as_str());
+        }
+    }
+    match officers.first() {
+        Some(name) if change.officers()?.iter().all(User::is_locked_by_officer) => {
+            Err(Error::ActionProhibited.because(format_args!(
+                "every officer in the backup is locked now, and would stay locked after the restore, so nobody \
+                 could manage the token. Run `strongroom user unlock {name}` first, and change that password \
+                 after the restore"
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The crypto users and auditors whom an officer locked after the backup was made, and never explicitly unlocked. A
+/// restore brings back the password that the officer wanted to block. So these users must be locked again, even if a
+/// password reset or a deletion has ended the lock since.
+pub(super) struct UsersLockedSinceBackup(BTreeSet<Id>);
+
+impl UsersLockedSinceBackup {
+    pub(super) fn read(store: &Store, backup: &BackupContents) -> Result<UsersLockedSinceBackup> {
+        // Releases up to 0.4.0 record a lock only in the log.
+        let mut users = find_locked_users(store, backup.header.sequence + 1)?;
+        for (id, then) in &backup.accounts {
+            let mark = Mark::Lock(*id);
+            if mark.is_on(store)? && mark.read(store)? > mark.find_in(&backup.logout_counters) {
+                // The mark of a lock by 0.4.0 is younger than the lock itself, which the backup may have seen.
+                let last_lock = store.user(*id).ok().flatten().and_then(|now| now.last_lock);
+                if last_lock.filter(|time| *time > 0).is_none_or(|time| Some(time) != then.last_lock) {
+                    users.insert(*id);
+                }
+            }
+        }
+        Ok(UsersLockedSinceBackup(users))
+    }
+
+    /// Relocks the users for which `is_restored` is true.
+    pub(crate) fn apply(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        is_restored: impl Fn(Id) -> bool,
+    ) -> Result<()> {
+        for id in self.0.iter().copied().filter(|id| is_restored(*id)) {
+            if let Some(mut user) =
+                change.user(id)?.filter(|user| user.role != Role::Officer && !user.is_locked_by_officer())
+            {
+                user.lock_by_officer();
+                user.save(change)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Raises an existing token's logout counters to those of a backup, so that logins that were ended stay invalid. It takes
+/// no marks: an officer can set those as they like in a copy of the token, and back that up.
+pub(super) fn take_logout_counters(change: &mut WriteTransaction<'_>, backup: &BackupContents) -> Result<()> {
+    let counters = backup.logout_counters.iter().filter(|(subject, _)| !is_mark(*subject));
+    raise_logout_counters(change, &counters.copied().collect::<Vec<_>>())
+}

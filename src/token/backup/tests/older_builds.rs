@@ -1,0 +1,127 @@
+//! Compatibility tests with older builds. Those builds store a key's restrictions, such as suspension and validity
+//! dates, only in its attributes, and ignore the separate restriction records.
+
+use super::*;
+use crate::records::login::open_data_key;
+use cryptoki_sys::{CKA_END_DATE, CKA_LABEL, CKA_START_DATE};
+use strongroom_model::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SUSPENDED};
+use strongroom_model::object::{AttributeType, Object, Value, search};
+use strongroom_model::token::Handle;
+use strongroom_store::{BodyKey, ReadRecords, RecordHeader, RecordKind};
+
+/// Returns each attribute that can restrict a key's use, as (attribute type, restrictive value, permissive value).
+fn restriction_test_values() -> [(AttributeType, Value, Value); 4] {
+    [
+        (CKA_STRONGROOM_SUSPENDED, Value::Bool(true), Value::Bool(false)),
+        (CKA_STRONGROOM_AUDIT_USE, Value::Bool(true), Value::Bool(false)),
+        (CKA_START_DATE, Value::Date(Some(*b"29990101")), Value::Date(Some(*b"20010101"))),
+        (CKA_END_DATE, Value::Date(Some(*b"20020101")), Value::Date(Some(*b"29991231"))),
+    ]
+}
+
+struct KeyOwner {
+    token: Token,
+    login: Arc<Login>,
+}
+
+impl KeyOwner {
+    fn of(fixture: &BackupFixture) -> KeyOwner {
+        let token = fixture.token_fixture.open_token();
+        KeyOwner { login: log_in_user(&token, "alice"), token }
+    }
+
+    fn create_key(&self, label: &str) -> Handle {
+        insert_object(&self.token, read_write_access(&self.login), make_aes_key(label, true)).unwrap()
+    }
+
+    fn set_attribute(&self, key: Handle, kind: AttributeType, value: &Value) {
+        self.token.modify(read_write_access(&self.login), key, vec![(kind, value.clone())]).unwrap();
+    }
+
+    fn get_attribute(&self, key: Handle, kind: AttributeType) -> Value {
+        self.token.attributes(read_write_access(&self.login), key, &[kind]).unwrap().remove(0).unwrap()
+    }
+
+    /// Returns the key's header, data key and attributes as stored in its record.
+    fn load_stored_key(&self, key: Handle) -> (RecordHeader, Secret, Object) {
+        let id = self.token.resolve_handle(read_write_access(&self.login), key).unwrap().0.unwrap().header.id;
+        let store = self.token.store().unwrap();
+        let record = store.load(RecordKind::Object, id).unwrap().unwrap();
+        let wrapped = store.load_key(id, self.login.user).unwrap().unwrap();
+        let data_key = open_data_key(&self.login, id, &wrapped).unwrap();
+        let object = Object::decode(&store.decrypt_body(&record, BodyKey::Data(&data_key)).unwrap()).unwrap();
+        (record.header, data_key, object)
+    }
+
+    fn set_attribute_like_older_build(&self, key: Handle, kind: AttributeType, value: &Value) {
+        let (header, data_key, mut object) = self.load_stored_key(key);
+        object.set(kind, value.clone());
+        let (header, terms) =
+            (RecordHeader { version: header.version + 1, ..header }, search::index_terms_for_object(&object));
+        let store = self.token.store().unwrap();
+        store
+            .write(|change| {
+                change.put(header, BodyKey::Data(&data_key), &object.encode_with_material(), &terms)
+            })
+            .unwrap();
+    }
+}
+
+#[test]
+fn key_restriction_set_by_older_build_applies_until_removed() {
+    let fixture = BackupFixture::new();
+    let owner = KeyOwner::of(&fixture);
+    for (kind, strict, lax) in restriction_test_values() {
+        let retired = owner.create_key("k");
+        let active = owner.token.rotate(read_write_access(&owner.login), retired).unwrap().key;
+        owner.set_attribute(active, kind, &strict);
+        owner.set_attribute_like_older_build(active, kind, &lax);
+        assert_eq!(owner.get_attribute(active, kind), strict, "an older build lifts nothing");
+        owner.set_attribute(active, kind, &lax);
+        for key in [active, retired] {
+            assert_eq!(owner.get_attribute(key, kind), lax);
+            owner.set_attribute_like_older_build(key, kind, &strict);
+            assert_eq!(owner.get_attribute(key, kind), strict);
+            owner.set_attribute(key, CKA_LABEL, &Value::Bytes(b"renamed".to_vec()));
+            assert_eq!(owner.get_attribute(key, kind), strict, "an unrelated change lifts nothing");
+        }
+        owner.set_attribute(active, kind, &lax);
+        assert_eq!(owner.get_attribute(active, kind), lax);
+        assert_eq!(owner.get_attribute(retired, kind), if kind == CKA_END_DATE { strict } else { lax });
+    }
+}
+
+#[test]
+fn restrictions_are_written_to_the_attributes_of_all_versions() {
+    let fixture = BackupFixture::new();
+    let owner = KeyOwner::of(&fixture);
+    for (kind, strict, lax) in restriction_test_values() {
+        let retired = owner.create_key("k");
+        let active = owner.token.rotate(read_write_access(&owner.login), retired).unwrap().key;
+        let pending = owner.token.prepare_rotation(read_write_access(&owner.login), active).unwrap().key;
+        for value in [&strict, &lax] {
+            owner.set_attribute(active, kind, value);
+            for key in [retired, active, pending] {
+                assert_eq!(&owner.get_attribute(key, kind), value);
+                let is_written = key != retired || kind != CKA_END_DATE;
+                assert_eq!(owner.load_stored_key(key).2.get(kind) == Some(value), is_written);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_restored_attribute_does_not_override_a_later_change() {
+    let fixture = BackupFixture::new();
+    let owner = KeyOwner::of(&fixture);
+    let key = owner.create_key("k");
+    owner.set_attribute_like_older_build(key, CKA_STRONGROOM_SUSPENDED, &Value::Bool(true));
+    let (id, file) = (owner.load_stored_key(key).0.id, fixture.back_up(&owner.token));
+    owner.set_attribute(key, CKA_STRONGROOM_SUSPENDED, &Value::Bool(false));
+    for what in [RestoreScope::Key(id), RestoreScope::User("alice"), RestoreScope::Whole] {
+        fixture.restore_with_details(&owner.token, &file, what, true).unwrap();
+        let owner = KeyOwner::of(&fixture);
+        let key = owner.token.find(read_write_access(&owner.login), &label_template("k")).unwrap()[0];
+        assert_eq!(owner.get_attribute(key, CKA_STRONGROOM_SUSPENDED), Value::Bool(false), "{what:?}");
+    }
+}

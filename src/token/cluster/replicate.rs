@@ -1,0 +1,545 @@
+//! Copies keys and users to a *clone*: a token with the same id and secrets, whose cluster was created from this one or
+//! from a backup and has been independent since. Both token files are on this host; the clone replicates the copies to
+//! its other members.
+//!
+//! A record is copied in its stored form, so a private key stays encrypted and keeps its id, owner and grantees. These
+//! users must exist at the destination. If a password change gave a user different keys at the destination, the
+//! object's data key is rewrapped for those keys. Conflicts are resolved by `store::merge`, as in replication between
+//! hosts: nothing newer is overwritten. An object destroyed in a destination cluster stays destroyed; a standalone
+//! token keeps no tombstones.
+
+mod related_objects;
+
+pub use related_objects::{RelatedObject, RelatedObjectOutcome};
+
+use crate::approvals::Authority;
+use crate::audit::{Event, PendingAuditEntry};
+use crate::audit_log::WriteAuditLog;
+use crate::audit_log::history::{find_distrusted_keys, find_rotated_keys};
+use crate::objects::rotation::undecrypted::find_first_version_id;
+use crate::objects::{closed, restrictions, trusted};
+use crate::policy::{self, Operation};
+use crate::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
+use crate::records::login::{check_login_valid, open_data_key};
+use crate::records::object::{record_owner, series_term};
+use crate::records::token::ReadTokenRecord;
+use crate::records::user::{ReadUsers, User, build_no_such_user_error};
+use crate::records::{host, user_keys};
+use crate::resets::reset_key::{ResetKey, load_reset_key};
+use crate::transaction::WriteDurability;
+use crate::{Access, Login, Token};
+use cryptoki_sys::CKA_TRUSTED;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+use strongroom_model::Id;
+use strongroom_model::approval::{Act, acts};
+use strongroom_model::config::ResetPolicy;
+use strongroom_model::object::Object;
+use strongroom_model::token::{Handle, Role};
+use strongroom_store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction, real_path};
+
+impl ImportOutcome {
+    /// Returns the error to report for this outcome if no other record was copied.
+    fn to_error(self) -> Option<Error> {
+        match self {
+            ImportOutcome::LocalIsNewer => Some(build_prohibited_error(
+                "the destination token has a newer version of this record, which is kept",
+            )),
+            ImportOutcome::Destroyed => Some(build_prohibited_error(
+                "the record was destroyed at the destination, and replication does not recreate it: to restore it \
+                 by name, run `strongroom backup restore --merge` at the destination",
+            )),
+            ImportOutcome::Imported | ImportOutcome::Unchanged | ImportOutcome::Rejected(_) => None,
+        }
+    }
+}
+
+fn build_prohibited_error(reason: impl std::fmt::Display) -> Error {
+    Error::ActionProhibited.because(reason)
+}
+
+fn build_other_quorum_error(what: &str) -> Error {
+    build_prohibited_error(format_args!(
+        "the destination has an officers' quorum, and accepts {what} only from a clone with the same quorum"
+    ))
+}
+
+fn build_no_such_object_error(id: Id) -> Error {
+    Error::ArgumentsBad.because(format_args!("there is no object {id}"))
+}
+
+fn grantees(row: &RecordRow) -> impl Iterator<Item = Id> {
+    row.keys.iter().map(|(grantee, _)| *grantee)
+}
+
+/// The source and destination tokens of a copy, with the login at each.
+struct CloneTransfer<'a> {
+    to: &'a Token,
+    from: (Arc<Store>, &'a Arc<Login>),
+    destination: (Arc<Store>, &'a Arc<Login>),
+}
+
+/// An object prepared for the destination, in the form in which it will be stored.
+struct PreparedCopy {
+    row: RecordRow,
+    /// The destination token's records of the users who have access to the object.
+    grantees: Vec<User>,
+    result: ImportOutcome,
+}
+
+impl Token {
+    /// Copies the keys with these handles to another token. See [`Token::replicate_records`] for the rules.
+    pub fn replicate(
+        &self,
+        access: Access<'_>,
+        handles: &[Handle],
+        to: &Token,
+        destination: Access<'_>,
+    ) -> Result<Vec<ImportOutcome>> {
+        let id = |handle: &Handle| {
+            let (found, _) = self.resolve_and_authorize(access, Operation::Replicate, *handle)?;
+            let found =
+                found.ok_or_else(|| build_prohibited_error("a session object cannot be replicated"))?;
+            Ok(found.header.id)
+        };
+        let ids = handles.iter().map(id).collect::<Result<Vec<_>>>()?;
+        self.replicate_records(access, &ids, to, destination)
+    }
+
+    /// Returns the ids of all versions of the key with this record id, or just `id` if it has no other versions. For
+    /// officers. Fails with `ArgumentsBad` if there is no such object.
+    pub fn list_key_version_ids(&self, access: Access<'_>, id: Id) -> Result<Vec<Id>> {
+        policy::may_access_record(access, Operation::Replicate, Id::NONE, true)?;
+        let store = self.store()?;
+        let row = store.full_record(id)?.filter(|row| row.record.header.content_kind() == RecordKind::Object);
+        let row = row.ok_or_else(|| build_no_such_object_error(id))?;
+        let owner = row.record.header.owner;
+        let is_first = |first: &Id| store.row_has_term(&row, owner, &series_term(*first));
+        let first = match find_first_version_id(&store, &row)? {
+            Some(first) => first,
+            None => find_rotated_keys(&store)?.into_iter().find(is_first).unwrap_or(id),
+        };
+        let mut versions = store.find_ids(RecordKind::Object, &[owner], &[series_term(first)])?;
+        if !versions.contains(&id) {
+            versions.push(id);
+        }
+        Ok(versions)
+    }
+
+    /// Copies objects to another token, by id. The caller must be their owner or an officer, and be logged in at both
+    /// the source (`access`) and the destination. Newer versions at the destination are kept.
+    ///
+    /// Fails with `ArgumentsBad` if there is no such object, and with `ActionProhibited` if:
+    /// * the tokens have different root secrets;
+    /// * the destination has an officers' quorum that the source lacks, and the caller is an officer or the object is
+    ///   trusted;
+    /// * the owner or a grantee is missing at the destination, or has different keys there and the caller cannot
+    ///   decrypt the object for them;
+    /// * nothing was copied because the object is newer or destroyed at the destination.
+    pub fn replicate_records(
+        &self,
+        access: Access<'_>,
+        ids: &[Id],
+        to: &Token,
+        destination: Access<'_>,
+    ) -> Result<Vec<ImportOutcome>> {
+        let transfer = self.begin_transfer(access, to, destination)?;
+        let copies = ids
+            .iter()
+            .map(|id| self.prepare_copy(&transfer, access, destination, *id))
+            .collect::<Result<Vec<_>>>()?;
+        let new: Vec<_> = copies.iter().filter(|copied| copied.result == ImportOutcome::Imported).collect();
+        if new.is_empty()
+            && let Some(refusal) = copies.iter().find_map(|copied| copied.result.to_error())
+        {
+            return Err(refusal);
+        }
+        if !new.is_empty() {
+            let note = |event, copied: &PreparedCopy| {
+                PendingAuditEntry::of(event).object(copied.row.record.header.id)
+            };
+            let origin = self.audit_origin_name(&transfer.from.0)?;
+            let (distrusted, restriction_rows) = (
+                find_distrusted_keys(&transfer.destination.0)?,
+                restrictions::load_restrictions_rows(&*transfer.from.0)?,
+            );
+            let users = new.iter().flat_map(|copied| &copied.grantees);
+            let users = users.map(|user| (user.header.id, user.clone())).collect();
+            self.audit_export(&transfer, ids, new.iter().map(|copied| note(Event::ReplicatedOut, copied)))?;
+            to.write(&transfer.destination.0, WriteDurability::AsConfigured, |change| {
+                check_login_valid(change, transfer.destination.1)?;
+                restrictions::merge_for_keys(change, &restriction_rows, copies.iter().map(|copied| &copied.row))?;
+                let mut importer =
+                    RecordImporter::new(change, transfer.destination.1, ImportSource::Clone(&users, None), &distrusted)?;
+                for copied in &new {
+                    if let ImportOutcome::Rejected(_) = importer.import(change, &copied.row, false)? {
+                        return Err(build_prohibited_error(
+                            "a user with access to the key was changed at the destination in the meantime: try \
+                             again",
+                        ));
+                    }
+                    let import_note = note(Event::ReplicatedIn, copied).detail("from", &origin);
+                    change.audit(Some(transfer.destination.1), import_note)?;
+                }
+                Ok(())
+            })?;
+        }
+        Ok(copies.iter().map(|copied| copied.result).collect())
+    }
+
+    /// Checks that the caller may copy an object, and converts it to the form stored at the destination.
+    fn prepare_copy(
+        &self,
+        transfer: &CloneTransfer<'_>,
+        access: Access<'_>,
+        destination: Access<'_>,
+        id: Id,
+    ) -> Result<PreparedCopy> {
+        let row = transfer
+            .from
+            .0
+            .full_record(id)?
+            .filter(|row| row.record.header.content_kind() == RecordKind::Object);
+        let row = row.ok_or_else(|| build_no_such_object_error(id))?;
+        let owner = record_owner(&row.record, |record| transfer.from.0.decrypt_body(record, BodyKey::Seal))?;
+        let mut row = transfer.reencrypt_for_destination(&row)?;
+        let private = row.record.header.owner != Id::NONE;
+        for access in [access, destination] {
+            policy::may_access_record(access, Operation::Replicate, owner, private)?;
+        }
+        if closed::is_closed(&*transfer.from.0, &row) {
+            return Err(build_prohibited_error(format_args!(
+                "the key {id} has approvers, and such a key is never copied to another token"
+            )));
+        }
+        if transfer.bypasses_quorum()? {
+            if transfer.from.1.role == Role::Officer {
+                return Err(build_other_quorum_error("objects that an officer copies"));
+            } else if transfer.is_trusted(&row)? {
+                return Err(build_other_quorum_error("keys and certificates with CKA_TRUSTED"));
+            }
+        }
+        let present = transfer.destination.0.full_record(id)?;
+        if let Some(present) = present.as_ref().filter(|row| row.record.header.kind == RecordKind::Object) {
+            // The object may have a different owner at the destination by now.
+            let owner = record_owner(&present.record, |record| {
+                transfer.destination.0.decrypt_body(record, BodyKey::Seal)
+            })?;
+            let private = present.record.header.owner != Id::NONE;
+            policy::may_access_record(destination, Operation::Replicate, owner, private)?;
+        }
+        let grantees = self.resolve_grantees_at_destination(transfer, &mut row, owner)?;
+        transfer.check_integrity(&row)?;
+        let result = transfer.decide_import_outcome(present.as_ref(), &row)?;
+        Ok(PreparedCopy { row, grantees, result })
+    }
+
+    /// Copies a user, including the password but not the objects, to another token. The caller must be an officer
+    /// logged in at both tokens.
+    ///
+    /// Fails with `ArgumentsBad` if there is no such user. Fails with `ActionProhibited` as for objects, if the name is
+    /// taken at the destination, or if the user has different keys there that still protect objects.
+    pub fn replicate_user(
+        &self,
+        access: Access<'_>,
+        name: &str,
+        to: &Token,
+        destination: Access<'_>,
+    ) -> Result<ImportOutcome> {
+        let officer = Self::require_officer(access, Operation::ManageUsers)?;
+        Self::require_officer(destination, Operation::ManageUsers)?;
+        let transfer = self.begin_transfer(access, to, destination)?;
+        let user = transfer.from.0.user_named(name)?.ok_or_else(|| build_no_such_user_error(name))?;
+        let id = user.header.id;
+        let row = transfer.reencrypt_for_destination(
+            &transfer.from.0.full_record(id)?.ok_or_else(|| build_no_such_user_error(name))?,
+        )?;
+        let present = transfer.destination.0.full_record(id)?;
+        // The destination's user record may differ from the source's, because the record was adapted to the destination
+        // when it was first copied.
+        let import_outcome = transfer.decide_import_outcome(present.as_ref(), &row)?;
+        if let Some(refusal) = import_outcome.to_error() {
+            return Err(refusal);
+        }
+        if import_outcome == ImportOutcome::Unchanged {
+            return Ok(ImportOutcome::Unchanged);
+        }
+        let policy = transfer.from.0.reset_policy()?;
+        if transfer.destination.0.reset_policy()? != policy {
+            return Err(build_prohibited_error("the tokens have different reset policies"));
+        }
+        if transfer.bypasses_quorum()? {
+            return Err(build_other_quorum_error("users"));
+        }
+        let import_note = PendingAuditEntry::of(Event::ReplicatedIn)
+            .user(user.audit_principal())
+            .detail("from", self.audit_origin_name(&transfer.from.0)?);
+        let reset = self.audit_user_export(&transfer, officer, policy, &user)?;
+        to.write(&transfer.destination.0, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, transfer.destination.1)?;
+            let before = change.user(id)?;
+            let (users, distrusted) = (BTreeMap::new(), BTreeSet::new());
+            let origin = ImportSource::Clone(&users, reset);
+            match RecordImporter::new(change, transfer.destination.1, origin, &distrusted)?
+                .import(change, &row, false)?
+            {
+                ImportOutcome::Imported => {
+                    before.map_or(Ok(()), |before| check_objects_stay_readable(change, &before))?;
+                    change.audit(Some(transfer.destination.1), import_note)
+                }
+                ImportOutcome::Rejected(_) => Err(build_prohibited_error(format_args!(
+                    "the destination has another user named {}",
+                    user.name
+                ))),
+                ImportOutcome::Unchanged | ImportOutcome::LocalIsNewer | ImportOutcome::Destroyed => Ok(()),
+            }
+        })?;
+        to.verifiers.write().clear_passwords();
+        Ok(ImportOutcome::Imported)
+    }
+
+    fn begin_transfer<'a>(
+        &self,
+        access: Access<'a>,
+        to: &'a Token,
+        destination: Access<'a>,
+    ) -> Result<CloneTransfer<'a>> {
+        let login = |access: Access<'a>| access.login.ok_or(Error::UserNotLoggedIn);
+        let (source_store, destination_store) = (self.store()?, to.store()?);
+        let path = |token: &Token| real_path(token.path()).unwrap_or_else(|_| token.path().to_owned());
+        if path(self) == path(to) {
+            return Err(build_prohibited_error("a token cannot replicate to itself"));
+        }
+        if !destination_store.is_clone_of(&source_store) {
+            return Err(build_prohibited_error(
+                "the tokens have different root secrets: neither can decrypt what the other encrypted. Only \
+                 clones of one token can replicate (`strongroom cluster clone`)",
+            ));
+        }
+        Ok(CloneTransfer {
+            to,
+            from: (source_store, login(access)?),
+            destination: (destination_store, login(destination)?),
+        })
+    }
+
+    /// Returns the destination token's records of the users who have access to a private object, or of the owner of a
+    /// public object. All of them must exist there. Rewraps the object's data key for each user whose keys differ at
+    /// the destination.
+    fn resolve_grantees_at_destination(
+        &self,
+        transfer: &CloneTransfer<'_>,
+        row: &mut RecordRow,
+        owner: Id,
+    ) -> Result<Vec<User>> {
+        let (id, private) = (row.record.header.id, row.record.header.owner != Id::NONE);
+        let public_owner = Some(owner).filter(|owner| !private && *owner != Id::NONE);
+        let grantees: Vec<Id> = row.keys.iter().map(|(grantee, _)| *grantee).chain(public_owner).collect();
+        let (mut destination, mut missing, mut data_key) = (Vec::new(), Vec::new(), None);
+        for grantee in grantees {
+            // A user deleted at the source cannot decrypt the object at either token.
+            let Some(source_user) = transfer.from.0.user(grantee)? else { continue };
+            let Some(destination_user) = transfer.destination.0.user(grantee)? else {
+                missing.push(source_user.name);
+                continue;
+            };
+            let public = destination_user.public;
+            destination.push(destination_user);
+            if !private || public == source_user.public {
+                continue;
+            }
+            if data_key.is_none() {
+                data_key = self.unwrap_source_data_key(transfer, row, owner)?;
+            }
+            let Some(data_key) = &data_key else {
+                return Err(build_prohibited_error(format_args!(
+                    "{} has different keys at the destination after a password change, and this officer cannot \
+                     re-encrypt the object for that user: ask the object's owner to replicate it",
+                    source_user.name
+                )));
+            };
+            let rewrapped = user_keys::encrypt_data_key_for(&public, id, grantee, data_key)?;
+            row.keys
+                .iter_mut()
+                .filter(|(of, _)| *of == grantee)
+                .for_each(|(_, key)| key.clone_from(&rewrapped));
+        }
+        match &missing[..] {
+            [] => Ok(destination),
+            [first, ..] => Err(build_prohibited_error(format_args!(
+                "the destination lacks these owners or users of the object: {}; run `strongroom user \
+                 replicate {first} --to-slot NUMBER`",
+                missing.join(", ")
+            ))),
+        }
+    }
+
+    /// Returns the data key of a private object, if the user logged in at the source can unwrap it. With reset policy
+    /// `keeps`, an officer unwraps it with the owner's escrowed keys.
+    fn unwrap_source_data_key(
+        &self,
+        transfer: &CloneTransfer<'_>,
+        row: &RecordRow,
+        owner: Id,
+    ) -> Result<Option<Secret>> {
+        let (id, login) = (row.record.header.id, transfer.from.1);
+        let of = |grantee: Id| row.keys.iter().find(|(of, _)| *of == grantee).map(|(_, wrapped)| wrapped);
+        if let Some(wrapped) = of(login.user) {
+            return open_data_key(login, id, wrapped).map(Some);
+        }
+        let officer = transfer.from.0.user(login.user)?.filter(|user| !user.reset_key.is_empty());
+        let (Some(officer), Some(owner), Some(wrapped)) = (officer, transfer.from.0.user(owner)?, of(owner))
+        else {
+            return Ok(None);
+        };
+        let Some(secret) = login.current_reset_key(&officer) else { return Ok(None) };
+        let keys = ResetKey { secret, key_id: officer.reset_key_id }.recover_keys(&owner)?;
+        // The data key may be wrapped for the owner's earlier keys.
+        let all =
+            std::iter::once(keys.clone()).chain(owner.earlier_keys.decrypt_history(owner.header.id, &keys));
+        Ok(all.filter_map(|keys| keys.open_data_key(id, owner.header.id, wrapped).ok()).next())
+    }
+
+    /// Writes the source's audit entries, before the records are stored at the destination.
+    fn audit_export(
+        &self,
+        transfer: &CloneTransfer<'_>,
+        ids: &[Id],
+        notes: impl Iterator<Item = PendingAuditEntry>,
+    ) -> Result<()> {
+        let to = transfer.to.audit_origin_name(&transfer.destination.0)?;
+        if transfer.from.1.role == Role::Officer {
+            self.catch_up_for_act()?;
+        }
+        self.write(&transfer.from.0, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, transfer.from.1)?;
+            if transfer.from.1.role == Role::Officer {
+                self.require_officers_approval(change, Some(transfer.from.1), || {
+                    Act::new(&acts::KEY_REPLICATE)
+                        .with_each("object", BTreeSet::from_iter(ids))
+                        .with("clone", transfer.describe_destination(&to))
+                })?;
+            }
+            notes.into_iter().try_for_each(|note| change.audit(Some(transfer.from.1), note.detail("to", &to)))
+        })
+    }
+
+    /// Writes the source's audit entry for copying a user. With reset policy `keeps`, returns the source's reset key,
+    /// under which the user's keys are escrowed.
+    fn audit_user_export(
+        &self,
+        transfer: &CloneTransfer<'_>,
+        officer: &Arc<Login>,
+        policy: ResetPolicy,
+        user: &User,
+    ) -> Result<Option<ResetKey>> {
+        let to = transfer.to.audit_origin_name(&transfer.destination.0)?;
+        let note = PendingAuditEntry::of(Event::ReplicatedOut).user(user.audit_principal()).detail("to", &to);
+        self.write_act(&transfer.from.0, WriteDurability::AsConfigured, |change| {
+            check_login_valid(change, officer)?;
+            self.require_officers_approval(change, Some(officer), || {
+                acts::USER_REPLICATE.with(&[
+                    &user.name_and_id(),
+                    &user.role_name(),
+                    &transfer.describe_destination(&to),
+                ])
+            })?;
+            change.audit(Some(officer), note)?;
+            match policy {
+                ResetPolicy::Keeps => load_reset_key(change, officer).map(Some),
+                _ => Ok(None),
+            }
+        })
+    }
+
+    /// Returns the name under which this token appears in the other token's audit log. The name is the id of this
+    /// host's identity, which differs between clones.
+    fn audit_origin_name(&self, store: &Store) -> Result<String> {
+        let host = host::load_host_identity(store)?;
+        Ok(host.map_or_else(|| self.path().display().to_string(), |host| host.id.to_string()))
+    }
+}
+
+impl CloneTransfer<'_> {
+    /// Names the destination, whose host has this id, in an act.
+    fn describe_destination(&self, host: &str) -> String {
+        format!("{} ({host})", self.to.path().display())
+    }
+
+    /// Returns whether the destination has an officers' quorum whose approvers are not asked at the source.
+    fn bypasses_quorum(&self) -> Result<bool> {
+        let destination = Authority::officers(&*self.destination.0)?;
+        Ok(!destination.is_empty() && destination != Authority::officers(&*self.from.0)?)
+    }
+
+    /// Returns whether an officer has trusted an object of the user at the source. Trust is in an index term at first,
+    /// and in the record once its owner has rewritten it.
+    fn is_trusted(&self, row: &RecordRow) -> Result<bool> {
+        let (store, header) = (&self.destination.0, &row.record.header);
+        let wrapped = row.keys.iter().find(|(grantee, _)| *grantee == self.from.1.user);
+        let key = wrapped.map(|(_, wrapped)| open_data_key(self.from.1, header.id, wrapped)).transpose()?;
+        let body = store.decrypt_body(&row.record, key.as_ref().map_or(BodyKey::Seal, BodyKey::Data))?;
+        let has_term = |term: &_| Ok(store.row_has_term(row, header.owner, term));
+        Ok(trusted::apply_trust_with(header, Object::decode(&body)?, has_term)?.flag(CKA_TRUSTED))
+    }
+
+    /// Decides whether the source's or the destination's version of a record wins, by the same rules as replication
+    /// between hosts.
+    fn decide_import_outcome(
+        &self,
+        destination: Option<&RecordRow>,
+        row: &RecordRow,
+    ) -> Result<ImportOutcome> {
+        // Compare only the records and the grantee ids. The wrapped data keys may differ, because the same users can
+        // have different keys at the destination.
+        if destination.is_some_and(|destination| {
+            destination.record == row.record && grantees(destination).eq(grantees(row))
+        }) {
+            return Ok(ImportOutcome::Unchanged);
+        }
+        match reason_to_skip(destination, row).unwrap_or(ImportOutcome::Imported) {
+            ImportOutcome::Rejected(_) => {
+                Err(build_prohibited_error("the destination has a different kind of record with this id"))
+            }
+            known => Ok(known),
+        }
+    }
+
+    /// Re-encrypts the record under the destination's current cluster key (epoch secret). Each cluster has its own
+    /// keys.
+    fn reencrypt_for_destination(&self, row: &RecordRow) -> Result<RecordRow> {
+        self.destination
+            .0
+            .reencrypt_for_current_epoch(row, |record| self.from.0.decrypt_body(record, BodyKey::Seal))
+    }
+
+    /// Verifies the record's integrity, if the user logged in at the destination can decrypt it.
+    fn check_integrity(&self, row: &RecordRow) -> Result<()> {
+        let (id, login) = (row.record.header.id, self.destination.1);
+        let key = match row.keys.iter().find(|(grantee, _)| *grantee == login.user) {
+            Some((_, wrapped)) => Some(open_data_key(login, id, wrapped)?),
+            None if row.record.header.owner == Id::NONE => None,
+            None => return Ok(()),
+        };
+        let key = key.as_ref().map_or(BodyKey::Seal, BodyKey::Data);
+        Object::decode(&self.destination.0.decrypt_body(&row.record, key)?).map(drop)
+    }
+}
+
+/// Fails with `ActionProhibited` if the user's new keys cannot decrypt the objects encrypted for the previous keys.
+fn check_objects_stay_readable(change: &WriteTransaction<'_>, before: &User) -> Result<()> {
+    let id = before.header.id;
+    let Some(user) = change.user(id)?.filter(|user| user.role == Role::User) else { return Ok(()) };
+    if user.earlier_keys.can_decrypt(&user.public, &before.public)
+        || change.objects_granted_to(id)?.is_empty()
+    {
+        return Ok(());
+    }
+    Err(build_prohibited_error(format_args!(
+        "cannot replace user {0}: the user has different keys at the destination, and some objects there can only \
+         be decrypted with those keys. {0} can still copy keys to the destination with `strongroom key replicate`",
+        user.name
+    )))
+}

@@ -1,0 +1,42 @@
+//! The interface to the replication crate, which replicates tokens between cluster members. The token crate does not
+//! depend on etcd. If no implementation is registered, only an agent replicates this host's tokens.
+
+use super::majority::{AgentOnlyWriter, MajorityWriter};
+use crate::Token;
+use std::any::Any;
+use std::sync::OnceLock;
+use strongroom_model::config::SlotConfig;
+
+/// Replicates the tokens that this process uses, if no replication agent (a separate process) is running on this host.
+pub trait ClusterSync: MajorityWriter {
+    /// Starts a replication thread for a slot. Does no file access and does not block.
+    fn start(&self, _: &SlotConfig) {}
+
+    /// Stops and joins all replication threads of this process.
+    fn stop(&self) {}
+
+    /// Prepares for a fork. Returns the tokens used by the replication threads, so that the caller can close their
+    /// files, and a lock guard that must be held during the fork.
+    fn before_fork(&self) -> (Vec<&'static Token>, Box<dyn Any>) {
+        (Vec::new(), Box::new(()))
+    }
+
+    /// Resets the state in a forked child, which inherits none of its parent's threads.
+    fn after_fork_in_child(&self) {}
+}
+
+impl ClusterSync for AgentOnlyWriter {}
+
+static CLUSTER_SYNC: OnceLock<&'static dyn ClusterSync> = OnceLock::new();
+
+/// Returns the implementation registered with `set_cluster_sync`, or a default that leaves all replication to the
+/// agent.
+pub fn cluster_sync() -> &'static dyn ClusterSync {
+    CLUSTER_SYNC.get().copied().unwrap_or(&AgentOnlyWriter)
+}
+
+/// Registers the replication implementation. Must be called before this process uses a token. Later calls have no
+/// effect.
+pub fn set_cluster_sync(cluster_sync: &'static dyn ClusterSync) {
+    let _ = CLUSTER_SYNC.set(cluster_sync);
+}

@@ -1,0 +1,304 @@
+//! Two-phase rotation of key pairs: the new version stays pending until it has a certificate, and then becomes active.
+//!
+//! Peers know a key pair by its certificate or public key, and a server that finds a new key next to an old certificate
+//! fails to start. So the old key keeps signing, under its label, until the owner imports a certificate for the new
+//! version or confirms that one exists elsewhere. Even then the old key can sign until the end of the next day, because
+//! running programs keep the certificate that they loaded. A certificate that is expired, not yet valid or unreadable
+//! does not finish a rotation.
+//!
+//! No attribute marks a version as pending. It is pending while an earlier version in its series is not
+//! CKA_STRONGROOM_RETIRED. Every build understands that rule, which matters because a cluster can mix builds.
+
+use crate::audit::{Event, PendingAuditEntry};
+use crate::audit_log::WriteAuditLog;
+use crate::objects::rotation::{
+    Activation, record_succession, retire_object, rewrite_object, shared_users, utc_date,
+};
+use crate::objects::sharing::SharingChange;
+use crate::objects::versions::certificate_search_template;
+use crate::policy::{Operation, attacks};
+use crate::records::object::DecryptedObject;
+use crate::transaction::WriteDurability;
+use crate::{Access, MAX_WRITE_ATTEMPTS, Token};
+use cryptoki_sys::*;
+use std::time::SystemTime;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Hash;
+use strongroom_crypto::der::{OCTET_STRING, element};
+use strongroom_crypto::pkcs8::{self, PublicKey};
+use strongroom_model::approval::acts;
+use strongroom_model::object::certificate::{CertificateStatus, strip_validity_suffix};
+use strongroom_model::object::{AttributeType, Object, Value, restrictions, version};
+use strongroom_model::token::{Handle, RotatedKey};
+
+/// Returns the modulus or EC point of a certificate or public key, encoded as in the private key's attributes. Returns
+/// `None` for other key types.
+pub(super) fn extract_public_key_attribute(object: &Object) -> Option<(AttributeType, Value)> {
+    match pkcs8::decode_public(object.bytes(CKA_PUBLIC_KEY_INFO))? {
+        PublicKey::Rsa(key) => Some((CKA_MODULUS, Value::Bytes(key.modulus))),
+        PublicKey::Ec(_, point) | PublicKey::Edwards(_, point) => {
+            Some((CKA_EC_POINT, Value::Bytes(element(OCTET_STRING, &[&point]))))
+        }
+        _ => None,
+    }
+}
+
+/// Returns an attribute by which to search for a certificate's private key.
+fn private_key_search_attribute(certificate: &Object) -> Option<(AttributeType, Value)> {
+    extract_public_key_attribute(certificate).or_else(|| {
+        let info = certificate.bytes(CKA_PUBLIC_KEY_INFO);
+        let id = match pkcs8::decode_public(info) {
+            // Rotation sets the `CKA_ID` of a new key pair version to the SHA-1 hash of its public key.
+            Some(_) => Hash::Sha1.digest(pkcs8::public_bits(info)?).to_vec(),
+            None => certificate.bytes(CKA_ID).to_vec(),
+        };
+        (!id.is_empty()).then_some((CKA_ID, Value::Bytes(id)))
+    })
+}
+
+/// Returns the present status of a certificate, or `None` for another object.
+fn certificate_status(object: &Object) -> Option<CertificateStatus> {
+    (object.class() == CKO_CERTIFICATE)
+        .then(|| CertificateStatus::of(object.bytes(CKA_VALUE), SystemTime::now()))
+}
+
+/// Returns the `CKA_ID` values that programs commonly derive from a certificate's key: the SHA-1 hash of the public
+/// key, or (as NSS does) of the RSA modulus. Any other `CKA_ID` is assumed to be chosen by the user.
+fn compute_conventional_key_ids(certificate: &Object) -> Vec<Vec<u8>> {
+    let info = certificate.bytes(CKA_PUBLIC_KEY_INFO);
+    let modulus = match pkcs8::decode_public(info) {
+        Some(PublicKey::Rsa(key)) => Some(key.modulus),
+        _ => None,
+    };
+    let values = [pkcs8::public_bits(info).map(<[u8]>::to_vec), modulus];
+    values.into_iter().flatten().map(|value| Hash::Sha1.digest(&value)).collect()
+}
+
+/// A private key with its public keys and certificates.
+struct KeyPairObjects {
+    key: DecryptedObject,
+    others: Vec<DecryptedObject>,
+}
+
+impl KeyPairObjects {
+    fn all(&self) -> impl Iterator<Item = &DecryptedObject> {
+        std::iter::once(&self.key).chain(&self.others)
+    }
+
+    fn label(&self) -> &[u8] {
+        self.key.key.object().bytes(CKA_LABEL)
+    }
+
+    /// Returns the label that `object`, part of the new key version, inherits from the object of the same class in this
+    /// (old) version. Returns `None` if `object` keeps its current label. `pending_label` is the new key's temporary
+    /// label from before its activation.
+    fn inherited_label(&self, object: &Object, pending_label: &[u8]) -> Option<Vec<u8>> {
+        let plain_label = |object: &Object| {
+            let label = object.bytes(CKA_LABEL);
+            let text = str::from_utf8(label).ok().filter(|_| object.class() == CKO_CERTIFICATE);
+            text.map_or(label, |text| strip_validity_suffix(text).as_bytes()).to_vec()
+        };
+        let same = self.all().find(|one| one.key.class() == object.class());
+        let follows_key = object.class() == CKO_PUBLIC_KEY || plain_label(object) == pending_label;
+        same.map(|one| plain_label(one.key.object())).or(follows_key.then(|| self.label().to_vec()))
+    }
+
+    fn has_valid_certificate(&self) -> bool {
+        self.all().any(|one| certificate_status(one.key.object()) == Some(CertificateStatus::Valid))
+    }
+}
+
+impl Token {
+    /// Creates a pending version of a key pair. The old version keeps signing and keeps its label. If a pending version
+    /// already exists, returns that one, or for a secret key fails with `ActionProhibited`. Other errors are as for
+    /// [`Token::rotate`].
+    pub fn prepare_rotation(&self, access: Access<'_>, key: Handle) -> Result<RotatedKey> {
+        self.create_key_version(access, key, Activation::Pending)
+    }
+
+    /// Activates a key's pending version, which takes over the old version's labels and is shared with the same users.
+    /// The old version can sign until the end of the next day. Fails with `ActionProhibited` if the caller does not own
+    /// the key, or no version is pending.
+    pub fn finish_rotation(&self, access: Access<'_>, key: Handle) -> Result<RotatedKey> {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
+            match self.try_finish_rotation(access, key) {
+                Err(Error::FunctionFailed) => {}
+                result => return result,
+            }
+        }
+        Err(Error::FunctionFailed)
+    }
+
+    fn try_finish_rotation(&self, access: Access<'_>, handle: Handle) -> Result<RotatedKey> {
+        let (found, key) = self.resolve_and_authorize(access, Operation::Rotate, handle)?;
+        let login = access.login.ok_or(Error::UserNotLoggedIn)?;
+        let next = self.pending_versions_of(access, key.object())?.pop().ok_or(Error::ActionProhibited)?;
+        let old = self.collect_key_pair_objects(access, found.ok_or(Error::ActionProhibited)?)?;
+        let new = self.collect_key_pair_objects(access, next)?;
+        let (from, to) = (version::number(key.object()), version::number(new.key.key.object()));
+        let retired = version::retire_with_grace_period(key.object(), utc_date(1));
+        attacks::check_attribute_change(self.relaxed_rules(), key.object(), &retired)?;
+        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+            self.require_keys_approval(change, login, [&old.key, &new.key], &acts::KEY_ROTATE, |act| {
+                act.with("how", format_args!("activate the pending version {to}, and retire version {from}"))
+            })?;
+            let audit_entry =
+                PendingAuditEntry::of(Event::Rotate).detail("from", key.id()).detail("version", to);
+            change.audit(access.login, audit_entry.object(new.key.header.id))?;
+            let users = SharingChange::ShareWith(shared_users(change, &old.key.header)?);
+            rewrite_object(change, login, &old.key, &retired, &[])?;
+            for other in &old.others {
+                match other.key.class() {
+                    CKO_PUBLIC_KEY => {
+                        let retired = version::retire_with_grace_period(other.key.object(), utc_date(1));
+                        rewrite_object(change, login, other, &retired, &[])?;
+                    }
+                    _ => retire_object(change, login, other, from)?,
+                }
+            }
+            for one in new.all() {
+                // The new version must not inherit an end date that has already passed.
+                let mut object = version::clear_expired_end_date(one.key.object(), utc_date(0));
+                if let Some(mut label) = old.inherited_label(&object, new.label()) {
+                    if new.has_valid_certificate() && !label.is_empty() {
+                        label.extend(
+                            certificate_status(&object)
+                                .map_or("", CertificateStatus::label_suffix)
+                                .as_bytes(),
+                        );
+                    }
+                    object.set(CKA_LABEL, Value::Bytes(label));
+                }
+                version::copy_cka_id_from_replaced_key(&mut object, key.object());
+                if one.header.id != new.key.header.id {
+                    rewrite_object(change, login, one, &object, &[])?;
+                    continue;
+                }
+                // Restrictions placed on the old version in the meantime also apply to the new one.
+                restrictions::copy_stricter_restrictions(
+                    &version::clear_expired_end_date(key.object(), utc_date(0)),
+                    &mut object,
+                );
+                record_succession(change, &old.key, (&object, one.header.id), None)?;
+                rewrite_object(change, login, one, &object, std::slice::from_ref(&users))?;
+            }
+            Ok(())
+        })?;
+        {
+            let mut index = self.lock_handles_for_change();
+            index.invalidate_restrictions();
+            old.all().chain(new.all()).for_each(|one| index.evict(one.header.id));
+        }
+        self.build_rotation_result(access, &new.key)
+    }
+
+    /// Returns the handles and version number of a key version, for its owner.
+    pub(crate) fn build_rotation_result(
+        &self,
+        access: Access<'_>,
+        version: &DecryptedObject,
+    ) -> Result<RotatedKey> {
+        let public = self.unretired_public_keys(access, &version.key)?;
+        let mut index = self.index.write();
+        Ok(RotatedKey {
+            key: index.get_or_assign_handle(version.header.id),
+            public: public.first().map(|public_key| index.get_or_assign_handle(public_key.header.id)),
+            version: version::number(version.key.object()),
+        })
+    }
+
+    /// Gives a new certificate its key's CKA_ID, by which programs match the two. A user-chosen id is left unchanged.
+    pub(crate) fn assign_certificate_id(&self, access: Access<'_>, certificate: &mut Object) -> Result<()> {
+        let (id, computed) = (certificate.bytes(CKA_ID), compute_conventional_key_ids(certificate));
+        if !id.is_empty() && !computed.iter().any(|computed| computed == id) {
+            return Ok(());
+        }
+        let Some(term) = private_key_search_attribute(certificate).filter(|(kind, _)| *kind != CKA_ID) else {
+            return Ok(());
+        };
+        for key in self.find(access, &vec![(CKA_TOKEN, Value::Bool(true)), term])? {
+            let (_, key) = self.resolve_handle(access, key)?;
+            let own = key.object().bytes(CKA_ID);
+            if key.key_type().is_some() && !own.is_empty() {
+                certificate.set(CKA_ID, Value::Bytes(own.to_vec()));
+                return Ok(());
+            }
+        }
+        Ok(())
+    }
+
+    /// Activates any pending versions that these new certificates certify. The certificates are already stored, so
+    /// errors are only logged; `strongroom key rotate --finish` can complete the rotation later.
+    pub(crate) fn activate_certified_keys(&self, access: Access<'_>, certificates: &[Object]) {
+        for certificate in certificates {
+            if let Err(error) = self.activate_key_for_certificate(access, certificate) {
+                log::warn!(
+                    "the certificate was imported, but its pending key version could not be activated: {}",
+                    error.name()
+                );
+            }
+        }
+    }
+
+    fn activate_key_for_certificate(&self, access: Access<'_>, certificate: &Object) -> Result<()> {
+        let Some(term) = private_key_search_attribute(certificate) else { return Ok(()) };
+        for key in self.find(access, &vec![(CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)), term])? {
+            if let Some(before) = self.find_predecessor(access, key)? {
+                if self.resolve_handle(access, before)?.1.is_closed() {
+                    log::warn!(
+                        "the certificate's key is closed, so it stays a pending version until its approvers have signed \
+                         `strongroom quorum request key rotate KEY --finish`"
+                    );
+                } else if certificate_status(certificate) == Some(CertificateStatus::Valid) {
+                    self.finish_rotation(access, before)?;
+                } else {
+                    // Log at info level: the CLI prints warnings and already reports this case, so a warning would
+                    // appear twice.
+                    log::info!("the certificate is not valid today, so its key stays a pending version");
+                }
+                continue;
+            }
+            let key = self.resolve_handle(access, key)?.1;
+            if self.has_active_predecessor(access, &key)? {
+                log::warn!(
+                    "{} is still pending: its owner can activate it with `strongroom key rotate KEY --finish`",
+                    String::from_utf8_lossy(key.object().bytes(CKA_LABEL))
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the token has a certificate for a private key. Any user can import such a certificate, so the
+    /// result must not be used to decide whether to activate a pending version.
+    pub fn has_certificate(&self, access: Access<'_>, key: Handle) -> Result<bool> {
+        let (_, key) = self.resolve_handle(access, key)?;
+        let id = (CKA_ID, Value::Bytes(key.object().bytes(CKA_ID).to_vec()));
+        let certificate = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)), id];
+        let by_id = !key.object().bytes(CKA_ID).is_empty() && !self.find(access, &certificate)?.is_empty();
+        let by_key =
+            certificate_search_template(&key).map(|wanted| self.find(access, &wanted)).transpose()?;
+        Ok(by_id || by_key.is_some_and(|found| !found.is_empty()))
+    }
+
+    fn collect_key_pair_objects(&self, access: Access<'_>, key: DecryptedObject) -> Result<KeyPairObjects> {
+        let mut others = self.unretired_public_keys(access, &key.key)?;
+        others.extend(self.find_certificates(access, &key.key)?);
+        Ok(KeyPairObjects { key, others })
+    }
+
+    /// Returns an unused label for the pending version of a key labelled `label`.
+    pub(crate) fn pending_version_label(&self, access: Access<'_>, label: &[u8]) -> Result<Vec<u8>> {
+        if label.is_empty() {
+            return Ok(Vec::new());
+        }
+        let mut candidate = [label, b".next"].concat();
+        for number in 2.. {
+            if self.find(access, &vec![(CKA_LABEL, Value::Bytes(candidate.clone()))])?.is_empty() {
+                break;
+            }
+            candidate = [label, format!(".next-{number}").as_bytes()].concat();
+        }
+        Ok(candidate)
+    }
+}

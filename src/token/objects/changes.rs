@@ -1,0 +1,366 @@
+//! Modifies objects: attributes, suspension, ownership and sharing.
+//!
+//! Restrictions, ownership and sharing apply to all versions of a key. Restrictions are stored in a shared record
+//! (`restrictions.rs`) and, for older builds, also in each version's attributes. Ownership and sharing changes rewrite
+//! each version's record. Other attributes, such as the label, belong to one version. A session can also limit its
+//! changes to one version ([`Token::limit_changes_to_one_version`]).
+
+use super::rotation::{self, rewrite_object};
+use super::sharing::{self, SharingChange};
+use super::{format_attribute_names, restrictions};
+use crate::audit::{Event, PendingAuditEntry};
+use crate::audit_log::WriteAuditLog;
+use crate::policy::{self, Operation, attacks};
+use crate::records::login::{check_login_valid, open_data_key};
+use crate::records::object::DecryptedObject;
+use crate::transaction::WriteDurability;
+use crate::{Access, Login, MAX_WRITE_ATTEMPTS, Token};
+use cryptoki_sys::*;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_model::mechanism::Key;
+use strongroom_model::object::attribute::{
+    AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SUSPENDED,
+};
+use strongroom_model::object::restrictions::{
+    apply_restriction_changes, has_reversible_restriction, is_restriction,
+};
+use strongroom_model::object::{Object, Template, Value, rules, template, version};
+use strongroom_model::token::Handle;
+use strongroom_store::{BodyKey, ReadRecords, WriteTransaction};
+
+/// Adds the new value of each changed boolean or date attribute to an audit entry, under the attribute's name. Values
+/// of other types are omitted, because they may be secret.
+pub(super) fn with_attribute_values(audit_entry: PendingAuditEntry, changes: &Template) -> PendingAuditEntry {
+    changes.iter().fold(audit_entry, |audit_entry, (kind, value)| {
+        let text = match value {
+            Value::Bool(flag) => flag.to_string(),
+            Value::Date(Some(date)) => String::from_utf8_lossy(date).into_owned(),
+            Value::Date(None) => "-".to_owned(),
+            _ => return audit_entry,
+        };
+        // A restore reads the `trusted` detail to find keys from which trust was withdrawn (`audit/history.rs`).
+        let audit_entry =
+            if *kind == CKA_TRUSTED { audit_entry.detail("trusted", &text) } else { audit_entry };
+        audit_entry.detail(&format_attribute_names(&vec![(*kind, value.clone())]), text)
+    })
+}
+
+/// Builds the audit entries for changed attributes. Changes to a key's start or end date get a separate entry.
+fn build_change_audit_entries(object: &Object, changes: &Template) -> Vec<PendingAuditEntry> {
+    let is_date = |kind: AttributeType| matches!(kind, CKA_START_DATE | CKA_END_DATE);
+    let (dates, rest): (Template, Template) =
+        changes.iter().cloned().partition(|(kind, _)| is_date(*kind) && object.key_type().is_some());
+    let mut audit_entries = Vec::new();
+    if !rest.is_empty() || dates.is_empty() {
+        audit_entries.push(with_attribute_values(
+            PendingAuditEntry::of(Event::Modify).detail("attributes", format_attribute_names(&rest)),
+            &rest,
+        ));
+    }
+    if !dates.is_empty() {
+        audit_entries.push(rotation::validity_audit_entry(object));
+    }
+    audit_entries
+}
+
+/// A requested change to an object.
+struct ChangeRequest<'a> {
+    sharing_changes: &'a [SharingChange],
+    suspended: Option<Value>,
+    changes: Template,
+}
+
+impl ChangeRequest<'_> {
+    /// Returns the requested attribute changes, including suspension.
+    fn attributes(&self) -> Template {
+        let suspended = self.suspended.iter().map(|value| (CKA_STRONGROOM_SUSPENDED, value.clone()));
+        self.changes.iter().cloned().chain(suspended).collect()
+    }
+
+    /// Returns the requested attribute changes that restrict how the key may be used.
+    fn restrictions(&self) -> Template {
+        self.attributes().into_iter().filter(|(kind, _)| is_restriction(*kind)).collect()
+    }
+
+    /// Returns whether any part of the request applies to all versions of a key.
+    fn affects_all_versions(&self) -> bool {
+        !self.sharing_changes.is_empty() || !self.restrictions().is_empty()
+    }
+
+    /// Returns the durability of the change. A suspension must not wait for etcd, unless it comes with other changes.
+    fn durability(&self, session: u64) -> WriteDurability {
+        let has_other_changes = !(self.sharing_changes.is_empty() && self.changes.is_empty());
+        match self.suspended {
+            Some(Value::Bool(true)) if !has_other_changes => WriteDurability::Revocation(session),
+            _ => WriteDurability::ForSession(session),
+        }
+    }
+
+    fn authorize_sharing_changes(
+        &self,
+        access: Access<'_>,
+        key: &Key,
+        found: Option<&DecryptedObject>,
+    ) -> Result<()> {
+        self.sharing_changes.iter().try_for_each(|change| {
+            let operation = match change {
+                SharingChange::TransferTo(_) => Operation::Transfer,
+                _ => Operation::Share,
+            };
+            policy::check_object_permission(access, operation, key, found)
+        })
+    }
+}
+
+/// Returns the users who gain (true) or lose (false) access through these changes.
+fn compute_access_changes(
+    change: &mut WriteTransaction<'_>,
+    id: Id,
+    sharing_changes: &[SharingChange],
+) -> Result<Vec<(Id, bool)>> {
+    let mut shares = Vec::new();
+    for sharing_change in sharing_changes {
+        match sharing_change {
+            SharingChange::Share(user) => shares.push((*user, true)),
+            SharingChange::Unshare(user) => shares.push((*user, false)),
+            SharingChange::ShareWith(users) => {
+                let before = change.grantees(id)?.into_iter().filter(|grantee| !users.contains(grantee));
+                shares.extend(before.map(|grantee| (grantee, false)));
+                shares.extend(users.iter().map(|user| (*user, true)));
+            }
+            SharingChange::TransferTo(_) => {}
+        }
+    }
+    Ok(shares)
+}
+
+/// Writes the next revision of a record. A public object stores its owner as an attribute.
+fn write_next_revision(
+    change: &mut WriteTransaction<'_>,
+    login: &Arc<Login>,
+    (found, mut object): (&DecryptedObject, Object),
+    sharing_changes: &[SharingChange],
+) -> Result<()> {
+    if let [.., SharingChange::TransferTo(owner)] = sharing_changes {
+        object.set(CKA_STRONGROOM_GIVEN_BY, Value::Bytes(login.user.0.to_vec()));
+        if found.header.owner == Id::NONE {
+            object.set(CKA_STRONGROOM_OWNER, Value::Bytes(owner.0.to_vec()));
+        }
+    }
+    rewrite_object(change, login, found, &object, sharing_changes)
+}
+
+fn is_retired_version(object: &Object) -> bool {
+    version::is_rotatable_key(object) && version::is_retired(object)
+}
+
+/// Returns the object's attributes exactly as stored, without applying the key-wide restrictions (such as a suspension)
+/// that are kept in a separate record.
+pub(super) fn load_stored_object(
+    change: &WriteTransaction<'_>,
+    login: &Login,
+    found: &DecryptedObject,
+) -> Result<Object> {
+    let (id, record) = (found.header.id, found.load_unchanged_record(change)?.ok_or(Error::FunctionFailed)?);
+    if record.header.owner == Id::NONE {
+        return Object::decode(&change.decrypt_body(&record, BodyKey::Seal)?);
+    }
+    let data_key = open_data_key(login, id, &change.load_key(id, login.user)?.ok_or(Error::FunctionFailed)?)?;
+    Object::decode(&change.decrypt_body(&record, BodyKey::Data(&data_key))?)
+}
+
+/// Copies the stored end date into `object`. A retired version's end date must never be extended, so a retired version
+/// does not take on an end date that was set for the whole key.
+fn keep_end_date(stored_object: &Object, object: &mut Object) {
+    match stored_object.get(CKA_END_DATE) {
+        Some(date) => object.set(CKA_END_DATE, date.clone()),
+        None => drop(object.take(CKA_END_DATE)),
+    }
+}
+
+/// Writes a change to another version of the key, or to one of its public keys or certificates.
+fn write_related_object(
+    change: &mut WriteTransaction<'_>,
+    login: &Arc<Login>,
+    other: &DecryptedObject,
+    request: &ChangeRequest<'_>,
+) -> Result<()> {
+    let mut object = other.key.object().clone();
+    if version::is_rotatable_key(&object) {
+        let stored_object = load_stored_object(change, login, other)?;
+        apply_restriction_changes(&request.restrictions(), &mut object);
+        let is_pending = !version::is_retired(&object);
+        if !is_pending {
+            keep_end_date(&stored_object, &mut object);
+        }
+        // Avoid rewriting a pending version in a cluster, because another host may be activating it at the same time.
+        // If this write won the conflict, the activation would be lost and no version would have the key's label.
+        let may_conflict =
+            is_pending && change.member_id().is_some() && !has_reversible_restriction(&stored_object);
+        if request.sharing_changes.is_empty() && (object == stored_object || may_conflict) {
+            return Ok(());
+        }
+    }
+    write_next_revision(change, login, (other, object), request.sharing_changes)
+}
+
+impl Token {
+    /// Implements `C_SetAttributeValue`. Changes to the owner, the sharing and the other attributes are applied
+    /// atomically.
+    pub fn modify(&self, access: Access<'_>, handle: Handle, changes: Template) -> Result<()> {
+        let (sharing_changes, changes) = sharing::split_sharing_attributes(changes);
+        let (_, key) = self.resolve_handle(access, handle)?;
+        sharing_changes.iter().try_for_each(|(kind, _)| rules::read(key.object(), *kind).map(drop))?;
+        self.change_object(access, handle, &self.parse_sharing_changes(&sharing_changes)?, changes)
+    }
+
+    /// Makes this session's later changes apply only to the key version whose handle is passed, instead of to all
+    /// versions.
+    pub fn limit_changes_to_one_version(&self, session: u64) {
+        self.index.write().set_single_version(session);
+    }
+
+    pub(crate) fn change_object(
+        &self,
+        access: Access<'_>,
+        handle: Handle,
+        sharing_changes: &[SharingChange],
+        changes: Template,
+    ) -> Result<()> {
+        let (suspended, changes) = rotation::split_suspension(changes)?;
+        let request = ChangeRequest { sharing_changes, suspended, changes };
+        let mut applies_to_all = None;
+        for _ in 0..MAX_WRITE_ATTEMPTS {
+            let (found, key) = self.resolve_handle(access, handle)?;
+            let (object, audit_entries) =
+                self.authorize_and_build_change(access, (found.as_ref(), &key), &request)?;
+            let Some(found) = found else {
+                self.lock_handles_for_change()
+                    .replace_session_object(handle, Arc::new(key.with_attributes(object)));
+                return Ok(());
+            };
+            // Decide only on the first attempt whether the change applies to all versions. If a concurrent rotation
+            // activates another version, a retry then changes that version too.
+            let applies_to_all = match applies_to_all {
+                Some(applies_to_all) => applies_to_all,
+                None if !request.affects_all_versions() => false,
+                None => *applies_to_all.insert(self.should_apply_change_to_all_versions(access, &found)?),
+            };
+            match self.write_changes(access, found, (object, audit_entries), (&request, applies_to_all)) {
+                Err(Error::FunctionFailed) => {}
+                result => return result,
+            }
+        }
+        Err(Error::FunctionFailed)
+    }
+
+    /// Checks permissions, and returns the modified object with the audit entries for the change.
+    fn authorize_and_build_change(
+        &self,
+        access: Access<'_>,
+        (found, key): (Option<&DecryptedObject>, &Key),
+        request: &ChangeRequest<'_>,
+    ) -> Result<(Object, Vec<PendingAuditEntry>)> {
+        request.authorize_sharing_changes(access, key, found)?;
+        let (mut object, mut audit_entries) = (key.object().clone(), Vec::new());
+        // Owner, sharing and suspension may change even if an object is not CKA_MODIFIABLE.
+        if request.sharing_changes.is_empty() && request.suspended.is_none() || !request.changes.is_empty() {
+            policy::check_object_permission(access, Operation::Change, key, found)?;
+            let after =
+                template::modify(&object, request.changes.clone(), policy::caller_role(access.login))?;
+            attacks::check_attribute_change(self.relaxed_rules(), &object, &after)?;
+            self.refuse_trust_without_request(access, Some(&object), &after)?;
+            object = after;
+            audit_entries.extend(build_change_audit_entries(&object, &request.changes));
+        }
+        if let Some(value) = &request.suspended {
+            rules::read(&object, CKA_STRONGROOM_SUSPENDED)?;
+            policy::check_object_permission(access, Operation::Suspend, key, found)?;
+            audit_entries.extend(rotation::suspend(&mut object, value)?);
+        }
+        Ok((object, audit_entries))
+    }
+
+    /// Writes the change to the object and, if applicable, to the key's other versions, in one transaction.
+    fn write_changes(
+        &self,
+        access: Access<'_>,
+        found: DecryptedObject,
+        (object, audit_entries): (Object, Vec<PendingAuditEntry>),
+        (request, applies_to_all): (&ChangeRequest<'_>, bool),
+    ) -> Result<()> {
+        let login = access.login.ok_or(Error::UserNotLoggedIn)?;
+        let restriction_changes = request.restrictions();
+        let id = found.header.id;
+        let mut others = if request.affects_all_versions() {
+            self.find_other_own_versions(access, &found)?
+        } else {
+            Vec::new()
+        };
+        let other_ids: Vec<_> = others.iter().map(|other| other.header.id.0).collect();
+        let only_version = (!applies_to_all).then_some(id.0);
+        if !applies_to_all {
+            others.clear();
+        }
+        match request.sharing_changes {
+            [] if restriction_changes.is_empty() => others.clear(),
+            [.., SharingChange::TransferTo(_)] => {
+                others.extend(self.find_related_objects(access, others.iter().chain([&found]))?);
+            }
+            _ => {}
+        }
+        let written = self.write(&*self.store()?, request.durability(access.session), |change| {
+            check_login_valid(change, login)?;
+            self.apply_trust_rules(change, login, (&found, &object))?;
+            self.require_change_approval(
+                change,
+                login,
+                (&found, &others),
+                (&request.attributes(), request.sharing_changes),
+            )?;
+            let access_changes = compute_access_changes(change, id, request.sharing_changes)?;
+            if !(restriction_changes.is_empty() && access_changes.is_empty()) {
+                restrictions::update_for_object(change, (&object, id), |restrictions, author| {
+                    restrictions.record_changes(author, &restriction_changes, only_version);
+                    for (user, shared) in &access_changes {
+                        restrictions.record_sharing(author, user.0, *shared, only_version);
+                    }
+                })?;
+            }
+            for audit_entry in audit_entries {
+                let all =
+                    if applies_to_all && !restriction_changes.is_empty() { &other_ids[..] } else { &[] };
+                let audit_entry = all
+                    .iter()
+                    .fold(audit_entry.object(id), |audit_entry, other| audit_entry.object(Id(*other)));
+                change.audit(access.login, audit_entry)?;
+            }
+            // Rewrite a key's record even if its attributes seem unchanged. Suspension is stored twice: in the key's
+            // attributes and in a separate restrictions record. An older Strongroom version updates only the
+            // attributes, so the two may disagree.
+            let only_suspends = request.sharing_changes.is_empty() && request.changes.is_empty();
+            if !only_suspends || object != *found.key.object() || version::is_rotatable_key(&object) {
+                let mut object = object;
+                if request.changes.iter().all(|(kind, _)| *kind != CKA_END_DATE)
+                    && is_retired_version(&object)
+                {
+                    keep_end_date(&load_stored_object(change, login, &found)?, &mut object);
+                }
+                write_next_revision(change, login, (&found, object), request.sharing_changes)?;
+            }
+            others.iter().try_for_each(|other| write_related_object(change, login, other, request))
+        });
+        // A pending change is in effect on this host, so the cached keys are outdated then too.
+        if !matches!(written, Ok(()) | Err(Error::Pending)) {
+            return written;
+        }
+        let mut index = self.lock_handles_for_change();
+        if !restriction_changes.is_empty() || !request.sharing_changes.is_empty() {
+            index.invalidate_restrictions();
+        }
+        others.iter().chain([&found]).for_each(|one| index.evict(one.header.id));
+        written
+    }
+}

@@ -1,0 +1,210 @@
+//! Bulk reads for listings and searches. Records are loaded in batches, and each user name is looked up only once.
+
+use crate::objects::find::matches_readable_attributes;
+use crate::objects::sharing::{self, UserLookup};
+use crate::objects::trusted;
+use crate::records::login::open_data_key;
+use crate::records::object::DecryptedObject;
+use crate::records::shared_cache::{CachedRecord, MAX_CACHED_RECORDS};
+use crate::records::user_keys;
+use crate::{Access, Login, MAX_WRITE_ATTEMPTS, Token, policy};
+use cryptoki_sys::CKA_TRUSTED;
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::locked;
+use strongroom_model::Id;
+use strongroom_model::mechanism::Key;
+use strongroom_model::object::{AttributeType, Object, Template, Value};
+use strongroom_model::token::{AttributeResults, ObjectPage};
+use strongroom_store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, skip_if_tampered};
+
+/// Below this many uncached records, each is loaded individually instead of in a batch.
+const MIN_RECORDS_FOR_BATCH_LOAD: usize = 32;
+
+impl Token {
+    /// Returns one page of attributes of the matching token objects that the caller may see, in no particular order.
+    /// The page covers at most `limit` objects whose ids are greater than `after`. Nothing is cached. A damaged object
+    /// is logged and skipped.
+    pub fn list_objects(
+        &self,
+        access: Access<'_>,
+        template: &Template,
+        kinds: &[AttributeType],
+        (after, limit): (Id, usize),
+    ) -> Result<ObjectPage> {
+        let (sharing_attributes, plain) = sharing::split_search_template(template);
+        let store = self.refresh_and_get_store()?;
+        let mut page = ObjectPage::default();
+        for _ in 0..MAX_WRITE_ATTEMPTS {
+            let version = store.data_version()?;
+            let mut ids = self.find_candidate_ids(&store, access, &plain)?;
+            if after != Id::NONE || ids.len() > limit {
+                ids.retain(|id| *id > after);
+                // Sort only the ids on this page. A token with a million keys has about sixty pages, and sorting all
+                // ids for each page would be wasteful.
+                if ids.len() > limit {
+                    ids.select_nth_unstable(limit);
+                }
+                let length = limit.min(ids.len());
+                ids[..length].sort_unstable();
+            }
+            page = ObjectPage { remaining: ids.len().saturating_sub(limit), ..ObjectPage::default() };
+            ids.truncate(limit);
+            (page.scanned, page.last) = (ids.len(), ids.last().copied().unwrap_or_default());
+            self.read_attribute_rows(
+                &store,
+                access,
+                (&plain, &sharing_attributes),
+                kinds,
+                (ids, &mut page.rows),
+            )?;
+            // Retry if the file changed. Otherwise a search by label could find nothing while a concurrent rotation
+            // moves that label to another key.
+            if template.is_empty() || version == store.data_version()? {
+                break;
+            }
+        }
+        Ok(page)
+    }
+
+    fn read_attribute_rows(
+        &self,
+        store: &Store,
+        access: Access<'_>,
+        (template, sharing_attributes): (&Template, &Template),
+        kinds: &[AttributeType],
+        (ids, rows): (Vec<Id>, &mut Vec<AttributeResults>),
+    ) -> Result<()> {
+        let names = RefCell::new(HashMap::new());
+        let name = |id: Id| {
+            if let Some(name) = names.borrow().get(&id) {
+                return Ok(String::clone(name));
+            }
+            let name = self.user_name_by_id(id)?;
+            names.borrow_mut().insert(id, name.clone());
+            Ok(name)
+        };
+        // An officer's trust in a key is stored outside the key's record, and looking it up costs two hashes. So load
+        // it only if the caller reads or matches `CKA_TRUSTED`.
+        let load_trust =
+            kinds.contains(&CKA_TRUSTED) || template.iter().any(|(kind, _)| *kind == CKA_TRUSTED);
+        store.load_many(RecordKind::Object, ids, &mut |_, row| {
+            let Some((row, _)) = skip_if_tampered(row)? else { return Ok(()) };
+            let Some(opened) = skip_if_tampered(self.decrypt_row(store, access.login, &row, load_trust))?
+            else {
+                return Ok(());
+            };
+            let grantees = |_| Ok(row.keys.iter().map(|(grantee, _)| *grantee).collect());
+            let user_lookup = UserLookup { grantees: &grantees, name: &name };
+            let read = |kind| {
+                self.read_attribute_with_lookup(access, (Some(&opened), &opened.key), kind, &user_lookup)
+            };
+            let same = |(kind, wanted): &(AttributeType, Value)| {
+                read(*kind).is_ok_and(|value| value.has_same_value(wanted))
+            };
+            if matches_readable_attributes(access, &opened.key, Some(&opened), template)
+                && sharing_attributes.iter().all(same)
+            {
+                rows.push(kinds.iter().map(|kind| read(*kind)).collect());
+            }
+            Ok(())
+        })
+    }
+
+    /// Decrypts records for the caller and passes each to `on_record`, with `None` if it is gone, damaged or not
+    /// visible to the caller.
+    pub(super) fn decrypt_records(
+        &self,
+        store: &Store,
+        login: Option<&Arc<Login>>,
+        ids: Vec<Id>,
+        on_record: &mut dyn FnMut(Id, Option<&CachedRecord>) -> Result<()>,
+    ) -> Result<()> {
+        let before = (self.index.read().version, self.key_cache_generation());
+        let shared = self.view_shared_cache(store, login)?;
+        let mut visit_cached = |ids: Vec<Id>| {
+            let mut uncached = Vec::new();
+            for id in ids {
+                // Release the lock before calling `on_record`, which may need it.
+                let cached_record = match &shared {
+                    Some(shared) => shared.get(id),
+                    None => self.index.read().cached_record(id).cloned(),
+                };
+                match cached_record.filter(|cached_record| cached_record.opened.is_visible_to(login)) {
+                    Some(cached_record) => on_record(id, Some(&cached_record))?,
+                    None => {
+                        uncached.try_reserve(1).map_err(|_| Error::HostMemory)?;
+                        uncached.push(id);
+                    }
+                }
+            }
+            Ok::<_, Error>(uncached)
+        };
+        let mut uncached = visit_cached(ids)?;
+        // Another program of this user may be decrypting the same records. Wait for it, if they fit into the cache.
+        let is_worth_waiting = (MIN_RECORDS_FOR_BATCH_LOAD..=MAX_CACHED_RECORDS).contains(&uncached.len());
+        let bulk_load =
+            shared.as_ref().filter(|_| is_worth_waiting).map(|shared| locked(&shared.cache.bulk_load));
+        if bulk_load.is_some() {
+            uncached = visit_cached(uncached)?;
+        }
+        if uncached.len() < MIN_RECORDS_FOR_BATCH_LOAD {
+            let open =
+                |id| on_record(id, skip_if_tampered(self.open_cached_record(store, login, id))?.as_ref());
+            return uncached.into_iter().try_for_each(open);
+        }
+        store.load_many(RecordKind::Object, uncached, &mut |id, stored| {
+            let Some((stored, row)) = skip_if_tampered(stored)? else { return on_record(id, None) };
+            let Some(opened) = skip_if_tampered(self.decrypt_row(store, login, &stored, true))? else {
+                return on_record(id, None);
+            };
+            let has_own_data_key = stored
+                .keys
+                .iter()
+                .any(|(grantee, wrapped)| *grantee == opened.grantee && user_keys::is_self_wrapped(wrapped));
+            let cached = CachedRecord { opened, row, has_own_data_key, is_shared: shared.is_some() };
+            on_record(id, Some(&cached))?;
+            if let Some(shared) = &shared {
+                shared.insert_if_not_full(&cached);
+                return Ok(());
+            }
+            let mut index = self.index.write();
+            // As in `open_cached_record`, do not cache a result that may be stale.
+            if (index.version, self.key_cache_generation()) == before {
+                index.cache_if_not_full(id, cached);
+            }
+            Ok(())
+        })
+    }
+
+    /// Like `open_record`, for a record already loaded with its keys and terms. CKA_TRUSTED is only accurate if
+    /// `load_trust` is set.
+    fn decrypt_row(
+        &self,
+        store: &Store,
+        login: Option<&Arc<Login>>,
+        row: &RecordRow,
+        load_trust: bool,
+    ) -> Result<Option<DecryptedObject>> {
+        let header = row.record.header;
+        let private = header.owner != Id::NONE;
+        let grantee = login.filter(|_| private).map_or(Id::NONE, |login| login.user);
+        if !policy::may_see(login, true, private) {
+            return Ok(None);
+        }
+        let body = if private {
+            let wrapped = row.keys.iter().find(|(one, _)| *one == grantee);
+            let (Some(login), Some((_, wrapped))) = (login, wrapped) else { return Ok(None) };
+            store.decrypt_body(&row.record, BodyKey::Data(&open_data_key(login, header.id, wrapped)?))?
+        } else {
+            store.decrypt_body(&row.record, BodyKey::Seal)?
+        };
+        let has = |term: &_| Ok(store.row_has_term(row, header.owner, term));
+        let object = Object::decode(&body)?;
+        let object = if load_trust { trusted::apply_trust_with(&header, object, has)? } else { object };
+        let object = self.apply_restrictions(store, login, (&header, object))?;
+        Ok(object.map(|object| DecryptedObject { header, grantee, key: Arc::new(Key::new(object)) }))
+    }
+}

@@ -1,0 +1,378 @@
+//! Stores the restrictions that an owner places on a key, in a mergeable record that applies to all its versions on all
+//! hosts.
+//!
+//! A key's own record is encrypted for its grantees, so hosts cannot merge concurrent changes to it: one change wins
+//! the conflict and the other is discarded, along with any restriction in it. Each key that was ever restricted
+//! therefore has a second record (`object/restrictions.rs`), which every host can decrypt and merge, and which is
+//! applied whenever the key is read. It outlives the key, so a key restored from a backup is as restricted as before.
+//!
+//! The record's body is the id of the key's first version, followed by [`Restrictions::encode`].
+//!
+//! Older builds replicate these records, but enforce only the key's attributes. A stricter attribute written by such a
+//! build overrides the record: see [`reconciled_marker_term`].
+
+use crate::records::host;
+use crate::records::object::is_version_of;
+use crate::{Login, Token};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
+use strongroom_model::object::restrictions::{Restrictions, StatementAuthor, has_reversible_restriction};
+use strongroom_model::object::{Object, version};
+use strongroom_store::{
+    BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
+};
+
+/// The placeholder owner of restrictions records. It matches no user, so searches never return them.
+const RESTRICTIONS_OWNER: Id = Id([0xff; 16]);
+
+/// The derivation label for the key that encrypts restrictions records. The key is derived from the token's root
+/// secret, so it does not change when the cluster key is rotated.
+const KEY_DERIVATION_LABEL: &[u8] = b"restrictions";
+
+/// The number of leading bytes that a restrictions record's id shares with its key's id.
+const SHARED_ID_PREFIX_LENGTH: usize = 12;
+
+/// Computes the four-byte id suffix that identifies a restrictions record. The chance that an ordinary id has this
+/// suffix is one in four billion.
+fn compute_id_suffix(start: [u8; SHARED_ID_PREFIX_LENGTH]) -> [u8; 4] {
+    let words = start.as_chunks::<4>().0.iter().map(|word| u32::from_le_bytes(*word));
+    words
+        .fold(0x5352_4553_u32, |sum, word| (sum ^ word).wrapping_mul(0x9e37_79b1).rotate_left(13))
+        .to_le_bytes()
+}
+
+/// Returns the id of a key's restrictions record. `series` is the id of the key's first version.
+pub(super) fn restrictions_record_id(series: Id) -> Id {
+    let mut id = series;
+    if let Some(start) = series.0.first_chunk() {
+        id.0[SHARED_ID_PREFIX_LENGTH..].copy_from_slice(&compute_id_suffix(*start));
+    }
+    id
+}
+
+/// Returns the search index term that marks a key as restored from a backup.
+///
+/// Such a key version may have been retired and renamed after the backup, while its restored record is still indexed
+/// under the old name. Every search therefore examines keys with this mark. The mark is stored for each user who has
+/// access, and the owner's next change to the key removes it.
+pub(crate) fn restored_marker_term() -> IndexTerm {
+    (CKA_STRONGROOM_RETIRED, b"returned".to_vec())
+}
+
+/// Returns the search index term that marks a key as reconciled. A key's restrictions are stored both in its attributes
+/// and in a separate restrictions record. The mark means that the record is up to date and takes precedence.
+///
+/// Each write replaces a key's index terms, so the mark disappears when an older Strongroom version changes the key.
+pub(crate) fn reconciled_marker_term() -> IndexTerm {
+    (CKA_STRONGROOM_RETIRED, b"reconciled".to_vec())
+}
+
+/// Returns whether a key that is about to be written should get [`reconciled_marker_term`]. A key with no restrictions in its
+/// attributes does not need it.
+pub(crate) fn should_mark_key_as_reconciled(
+    change: &WriteTransaction<'_>,
+    header: &RecordHeader,
+    object: &Object,
+) -> Result<bool> {
+    let Some(series) =
+        has_reversible_restriction(object).then(|| first_version_id(object, header.id)).flatten()
+    else {
+        return Ok(false);
+    };
+    let entry = RestrictionsRecord::load(change, restrictions_record_id(series))?;
+    let is_stricter =
+        entry.is_some_and(|(_, entry)| entry.restrictions.has_stricter_attribute(object, header.id.0));
+    Ok(!is_stricter || change.has_term(header.id, header.owner, &reconciled_marker_term())?)
+}
+
+/// Returns whether `id` identifies a restrictions record, which stores the limits that an owner placed on all versions
+/// of a key.
+pub fn is_restrictions_record(id: Id) -> bool {
+    id.0.first_chunk().is_some_and(|start| id.0[SHARED_ID_PREFIX_LENGTH..] == compute_id_suffix(*start))
+}
+
+/// Returns the id of the key's first version, or `None` unless the object is a private or secret key stored in the
+/// token file.
+fn first_version_id(object: &Object, id: Id) -> Option<Id> {
+    version::is_rotatable_key(object).then(|| Id::parse(&version::series(object)).unwrap_or(id))
+}
+
+/// Returns the id that a key's restrictions record has, or would have. `id` is that of the key's own record.
+pub(super) fn record_id_for_key(object: &Object, id: Id) -> Option<Id> {
+    first_version_id(object, id).map(restrictions_record_id)
+}
+
+/// The restrictions of a key, and the id of its first version.
+#[derive(Clone, PartialEq, Eq)]
+struct RestrictionsRecord {
+    series: Id,
+    restrictions: Restrictions,
+}
+
+impl RestrictionsRecord {
+    fn decode(id: Id, body: &[u8]) -> Result<RestrictionsRecord> {
+        let split = body.split_first_chunk();
+        let read = split.and_then(|(series, rest)| Some((Id(*series), Restrictions::decode(rest)?)));
+        let read = read.filter(|(series, _)| restrictions_record_id(*series) == id);
+        let (series, restrictions) = read.ok_or_else(|| {
+            Error::DeviceError.because(format_args!(
+                "restrictions record {id} was written by a newer Strongroom version, or is damaged"
+            ))
+        })?;
+        Ok(RestrictionsRecord { series, restrictions })
+    }
+
+    fn decrypt(records: &impl ReadRecords, record: &Record) -> Result<RestrictionsRecord> {
+        let key = records.derived_secret(KEY_DERIVATION_LABEL);
+        RestrictionsRecord::decode(record.header.id, &records.decrypt_body(record, BodyKey::Data(&key))?)
+    }
+
+    fn load(records: &impl ReadRecords, id: Id) -> Result<Option<(RecordHeader, RestrictionsRecord)>> {
+        let Some(record) = records.load(RecordKind::Object, id)? else { return Ok(None) };
+        let entry = RestrictionsRecord::decrypt(records, &record)?;
+        Ok(Some((record.header, entry)))
+    }
+
+    fn save(&self, change: &mut WriteTransaction<'_>, before: Option<RecordHeader>) -> Result<()> {
+        let (kind, id, author) = (RecordKind::Object, restrictions_record_id(self.series), change.token_id());
+        let new =
+            RecordHeader { kind, id, version: 1, epoch: 1, author, owner: RESTRICTIONS_OWNER, flags: 0 };
+        let header = before.map_or(new, |before| RecordHeader { version: before.version + 1, ..before });
+        let (key, series) = (change.derived_secret(KEY_DERIVATION_LABEL), self.series.0);
+        change.put(header, BodyKey::Data(&key), &[&series[..], &self.restrictions.encode()].concat(), &[])
+    }
+}
+
+/// Updates the restrictions of the key that `object` is a version of. Does nothing for objects that have no versions.
+pub(crate) fn update_for_object(
+    change: &mut WriteTransaction<'_>,
+    (object, id): (&Object, Id),
+    update_for_object: impl FnOnce(&mut Restrictions, StatementAuthor),
+) -> Result<()> {
+    first_version_id(object, id).map_or(Ok(()), |series| update(change, series, update_for_object))
+}
+
+/// Changes the restrictions of the key whose first version has this id.
+pub(crate) fn update(
+    change: &mut WriteTransaction<'_>,
+    series: Id,
+    update_for_object: impl FnOnce(&mut Restrictions, StatementAuthor),
+) -> Result<()> {
+    let (before, mut entry) = match RestrictionsRecord::load(change, restrictions_record_id(series))? {
+        Some((header, entry)) => (Some(header), entry),
+        None => (None, RestrictionsRecord { series, restrictions: Restrictions::default() }),
+    };
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let unchanged = entry.clone();
+    update_for_object(
+        &mut entry.restrictions,
+        StatementAuthor { host: host::load_or_generate_identity(change)?.id.0, now },
+    );
+    if entry == unchanged { Ok(()) } else { entry.save(change, before) }
+}
+
+/// Filters out the users whose access to this key version was revoked.
+pub(crate) fn without_revoked_users(
+    change: &mut WriteTransaction<'_>,
+    (object, id): (&Object, Id),
+    users: BTreeSet<Id>,
+) -> Result<BTreeSet<Id>> {
+    let restrictions = match first_version_id(object, id) {
+        Some(series) => RestrictionsRecord::load(change, restrictions_record_id(series))?
+            .map(|(_, entry)| entry.restrictions),
+        None => None,
+    };
+    let is_revoked =
+        |user: &Id| restrictions.as_ref().is_some_and(|entry| entry.is_share_revoked(user.0, id.0));
+    Ok(users.into_iter().filter(|user| !is_revoked(user)).collect())
+}
+
+/// Merges another copy of a restrictions record into the local one: a copy that lost a conflict, or one from another
+/// host or a backup. Returns whether the local record changed.
+pub(crate) fn merge(change: &mut WriteTransaction<'_>, other: &RecordRow) -> Result<bool> {
+    let id = other.record.header.id;
+    let incoming = RestrictionsRecord::decrypt(change, &other.record)?;
+    let Some((header, local)) = RestrictionsRecord::load(change, id)? else {
+        change.apply_remote(other)?;
+        return Ok(true);
+    };
+    let mut merged = local.clone();
+    merged.restrictions.merge(&incoming.restrictions);
+    if merged == local {
+        return Ok(false);
+    }
+    merged.save(change, Some(header))?;
+    Ok(true)
+}
+
+/// Returns the id of the version that the last rotation activated, if one is recorded. `series` is the id of the key's
+/// first version.
+pub(crate) fn active_version(records: &impl ReadRecords, series: Id) -> Result<Option<Id>> {
+    Ok(load_for_series(records, series)?.and_then(|restrictions| restrictions.active_version_id()).map(Id))
+}
+
+/// Returns the restrictions of the key whose first version has this id, if it has any.
+pub(crate) fn load_for_series(records: &impl ReadRecords, series: Id) -> Result<Option<Restrictions>> {
+    Ok(RestrictionsRecord::load(records, restrictions_record_id(series))?
+        .map(|(_, entry)| entry.restrictions))
+}
+
+/// Returns the id of the first version of the key that the restrictions record `id` belongs to.
+pub(crate) fn series_of_record(records: &impl ReadRecords, id: Id) -> Result<Option<Id>> {
+    Ok(RestrictionsRecord::load(records, id)?.map(|(_, entry)| entry.series))
+}
+
+/// The ids of the first versions of all keys that have restrictions.
+pub(crate) fn list_restricted_key_ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
+    load_restrictions_rows(records)?
+        .iter()
+        .map(|row| Ok(RestrictionsRecord::decrypt(records, &row.record)?.series))
+        .collect()
+}
+
+/// Returns all restrictions records in the file.
+pub(crate) fn load_restrictions_rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
+    let headers = records.find(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])?;
+    let restrictions_rows = headers.into_iter().map(|header| records.full_record(header.id));
+    restrictions_rows.filter_map(Result::transpose).collect()
+}
+
+/// Decrypts restrictions records of this token. Returns a map from the id of each key's first version to the key's
+/// restrictions.
+pub(crate) fn decrypt_restrictions_by_key(
+    records: &impl ReadRecords,
+    rows: &[RecordRow],
+) -> Result<BTreeMap<Id, Restrictions>> {
+    rows.iter()
+        .map(|row| {
+            RestrictionsRecord::decrypt(records, &row.record).map(|entry| (entry.series, entry.restrictions))
+        })
+        .collect()
+}
+
+/// Merges into this token the restrictions records in `others` that apply to any of `keys`.
+pub(crate) fn merge_for_keys<'a>(
+    change: &mut WriteTransaction<'_>,
+    others: &[RecordRow],
+    keys: impl Iterator<Item = &'a RecordRow> + Clone,
+) -> Result<()> {
+    for other in others {
+        let first = RestrictionsRecord::decrypt(change, &other.record)?.series;
+        if keys.clone().any(|key| is_version_of(change, key, first)) {
+            merge(change, other)?;
+        }
+    }
+    Ok(())
+}
+
+/// The restrictions of all keys. This is for officers, who cannot decrypt a key but can match it by its index terms.
+pub(crate) struct AllRestrictions(Vec<RestrictionsRecord>);
+
+impl AllRestrictions {
+    pub(crate) fn load(change: &WriteTransaction<'_>) -> Result<AllRestrictions> {
+        let mut all = Vec::new();
+        for header in change.find(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])? {
+            all.extend(RestrictionsRecord::load(change, header.id)?.map(|(_, entry)| entry));
+        }
+        Ok(AllRestrictions(all))
+    }
+
+    /// Returns a key's restrictions, or `None` if it has none. `is_series` receives the id of a key's first version,
+    /// and returns whether that is the wanted key.
+    pub(crate) fn find(&self, is_series: impl Fn(Id) -> bool) -> Option<&Restrictions> {
+        self.0.iter().find(|entry| is_series(entry.series)).map(|entry| &entry.restrictions)
+    }
+}
+
+impl Token {
+    /// Returns the ids of all restrictions records. The result is cached until restrictions change.
+    pub(super) fn restriction_record_ids(&self, store: &Store) -> Result<Arc<HashSet<Id>>> {
+        if let Some(unchanged) = &self.index.read().restriction_ids {
+            return Ok(Arc::clone(unchanged));
+        }
+        let (before, all): (_, Arc<HashSet<Id>>) = (
+            self.key_cache_generation(),
+            Arc::new(store.find_ids(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])?.into_iter().collect()),
+        );
+        let mut index = self.index.write();
+        if self.key_cache_generation() == before {
+            index.restriction_ids = Some(Arc::clone(&all));
+        }
+        Ok(all)
+    }
+
+    /// Returns a key's restrictions, if it has any.
+    pub(super) fn load_key_restrictions(
+        &self,
+        store: &Store,
+        object: &Object,
+        id: Id,
+    ) -> Result<Option<Restrictions>> {
+        let Some(series) = first_version_id(object, id) else { return Ok(None) };
+        let id = restrictions_record_id(series);
+        if !self.restriction_record_ids(store)?.contains(&id) {
+            return Ok(None);
+        }
+        Ok(RestrictionsRecord::load(store, id)?.map(|(_, entry)| entry.restrictions))
+    }
+
+    /// Applies the key's restrictions record to an object. Returns `None` if the owner has revoked this user's access.
+    pub(crate) fn apply_restrictions(
+        &self,
+        store: &Store,
+        login: Option<&Arc<Login>>,
+        (header, mut object): (&RecordHeader, Object),
+    ) -> Result<Option<Object>> {
+        let Some(entry) = self.load_key_restrictions(store, &object, header.id)? else {
+            return Ok(Some(object));
+        };
+        let is_shared = |login: &&Arc<Login>| header.owner != Id::NONE && header.owner != login.user;
+        if login.filter(is_shared).is_some_and(|login| entry.is_share_revoked(login.user.0, header.id.0)) {
+            return Ok(None);
+        }
+        let id = header.id;
+        if entry.has_stricter_attribute(&object, id.0)
+            && !store.has_term(id, header.owner, &reconciled_marker_term())?
+        {
+            entry.apply_but_keep_stricter_attributes(&mut object, id.0);
+        } else {
+            entry.apply(&mut object, id.0);
+        }
+        Ok(Some(object))
+    }
+
+    /// Filters out the grantees whose access to the key was revoked.
+    pub(crate) fn filter_unrevoked_grantees(
+        &self,
+        object: &Object,
+        id: Id,
+        grantees: Vec<Id>,
+    ) -> Result<Vec<Id>> {
+        let Some(entry) = self.load_key_restrictions(&*self.store()?, object, id)? else {
+            return Ok(grantees);
+        };
+        Ok(grantees.into_iter().filter(|grantee| !entry.is_share_revoked(grantee.0, id.0)).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restrictions_record_is_recognized_by_its_id() {
+        for _ in 0..100 {
+            let key = Id::random().unwrap();
+            assert!(
+                is_restrictions_record(restrictions_record_id(key))
+                    && !is_restrictions_record(key)
+                    && restrictions_record_id(key) != key
+            );
+            assert_eq!(restrictions_record_id(key), restrictions_record_id(key));
+        }
+    }
+}

@@ -1,0 +1,491 @@
+//! Key rotation, which replaces a key with a new version, and key suspension.
+//!
+//! A rotation is one transaction. The old version, public and private key alike, loses the usages that protect new
+//! data. The new version is created and shared with the same users. It has fresh key material, so anyone who could once
+//! use or read the old key gains nothing against the new one.
+//!
+//! Pending versions, which wait for a certificate, are also created here. `certified_rotation.rs` activates them.
+
+mod pairing;
+pub(crate) mod pending;
+pub(crate) mod undecrypted;
+mod without_active;
+
+use crate::audit::{Event, PendingAuditEntry, format_audit_timestamp};
+use crate::audit_log::WriteAuditLog;
+use crate::objects::sharing::{self, SharingChange};
+use crate::objects::{closed, restrictions};
+use crate::policy::{self, Operation, attacks};
+use crate::records::object::DecryptedObject;
+use crate::records::user::ReadUsers;
+use crate::transaction::WriteDurability;
+use crate::{Access, Login, MAX_WRITE_ATTEMPTS, Token};
+use cryptoki_sys::*;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::{Hash, random};
+use strongroom_model::Id;
+use strongroom_model::config::AllowedSwitches;
+use strongroom_model::mechanism::{self, Key, KeyMaterial, Mechanism, Params, import, rsa_weakness};
+use strongroom_model::object::attribute::{
+    CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SUSPENDED,
+    CKA_STRONGROOM_VERSION,
+};
+use strongroom_model::object::restrictions::ActiveVersion;
+use strongroom_model::object::template::{ObjectBuilder, Origin};
+use strongroom_model::object::{Object, Template, Value, version};
+use strongroom_model::token::{Handle, RotatedKey};
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
+
+/// Whether a new version is active immediately or pending.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Activation {
+    /// The new version is active, and the old one is retired immediately. `compromised` means that the old key may have
+    /// leaked, so a restore must not put it back into use.
+    Immediate { compromised: bool },
+    /// The new key version is pending: it has a temporary label, and the old version stays in use until the new one is
+    /// activated.
+    Pending,
+}
+
+/// The old and new version of one object in a rotation. A new public key may have no predecessor.
+struct ObjectRotation {
+    old: Option<DecryptedObject>,
+    id: Id,
+    new: Object,
+}
+
+/// Returns the UTC date `days` days from now, as YYYYMMDD.
+pub(super) fn utc_date(days: u64) -> [u8; 8] {
+    let timestamp = format_audit_timestamp(SystemTime::now() + Duration::from_secs(days * 86_400));
+    let mut day = *b"00000000";
+    day.iter_mut().zip(timestamp.bytes().filter(u8::is_ascii_digit)).for_each(|(to, digit)| *to = digit);
+    day
+}
+
+/// Returns the current time as a value for CKA_STRONGROOM_MADE_AT.
+pub(crate) fn creation_timestamp() -> Value {
+    Value::Bytes(format_audit_timestamp(SystemTime::now()).into_bytes())
+}
+
+/// Separates CKA_STRONGROOM_SUSPENDED from the other changes. Fails with `TemplateInconsistent` if it occurs twice.
+pub(crate) fn split_suspension(changes: Template) -> Result<(Option<Value>, Template)> {
+    let (mut suspended, rest): (Template, Template) =
+        changes.into_iter().partition(|(kind, _)| *kind == CKA_STRONGROOM_SUSPENDED);
+    match suspended.len() {
+        0 | 1 => Ok((suspended.pop().map(|(_, value)| value), rest)),
+        _ => Err(Error::TemplateInconsistent),
+    }
+}
+
+/// Suspends or resumes a key. Returns the audit entry, or `None` if nothing changed.
+pub(crate) fn suspend(object: &mut Object, value: &Value) -> Result<Option<PendingAuditEntry>> {
+    let Value::Bool(suspended) = value else { return Err(Error::AttributeValueInvalid) };
+    if object.flag(CKA_STRONGROOM_SUSPENDED) == *suspended {
+        return Ok(None);
+    }
+    object.set(CKA_STRONGROOM_SUSPENDED, value.clone());
+    Ok(Some(PendingAuditEntry::of(if *suspended { Event::Suspend } else { Event::Resume })))
+}
+
+/// Builds the audit entry for a change to a key's start or end date.
+pub(crate) fn validity_audit_entry(object: &Object) -> PendingAuditEntry {
+    let day = |kind| match object.get(kind) {
+        Some(Value::Date(Some(date))) => String::from_utf8_lossy(date).into_owned(),
+        _ => "-".to_owned(),
+    };
+    PendingAuditEntry::of(Event::Validity)
+        .detail("from", day(CKA_START_DATE))
+        .detail("until", day(CKA_END_DATE))
+}
+
+/// Returns the mechanism that generates keys of this type, if it is enabled on this host.
+fn generation_mechanism(
+    allowed: AllowedSwitches,
+    key_type: u64,
+    can_generate: fn(&Mechanism) -> bool,
+) -> Result<&'static Mechanism> {
+    let found = mechanism::all().find(|row| can_generate(row) && row.keys.contains(&key_type));
+    let found = found
+        .ok_or_else(|| Error::KeyTypeInconsistent.because("no mechanism generates keys of this type"))?;
+    found.check_enabled(allowed, CKF_GENERATE).map(|()| found)
+}
+
+/// Builds the new version's object from generated material. The caller adds the version attributes.
+fn build_generated_object(
+    builder: ObjectBuilder,
+    mut material: KeyMaterial,
+    mechanism: &Mechanism,
+) -> Result<Object> {
+    material.push((CKA_KEY_GEN_MECHANISM, Value::Ulong(mechanism.id)));
+    builder.complete(material)
+}
+
+fn new_builder(template: Template, login: &Arc<Login>) -> Result<ObjectBuilder> {
+    ObjectBuilder::new(Origin::Generated, None, None, template, policy::caller_role(Some(login)))
+}
+
+/// Generates the next version of a secret key.
+fn generate_next_secret_key(allowed: AllowedSwitches, old: &Object, login: &Arc<Login>) -> Result<Object> {
+    let mechanism =
+        generation_mechanism(allowed, old.key_type().unwrap_or_default(), |row| row.generate.is_some())?;
+    let generate = mechanism.generate.ok_or(Error::MechanismInvalid)?;
+    let mut template = version::next_version_template(old, utc_date(0))?;
+    // A closed key has no CKA_VALUE to measure, and always has CKA_VALUE_LEN.
+    if let Some(length) = old.value_length() {
+        template.retain(|(kind, _)| *kind != CKA_VALUE_LEN);
+        template.push((CKA_VALUE_LEN, Value::Ulong(length as u64)));
+    }
+    let builder = new_builder(template, login)?;
+    let secret = generate(Params::None, builder.attributes())?;
+    let material = import::build_secret_key_attributes(old.key_type().unwrap_or_default(), secret)?;
+    let mut new = build_generated_object(builder, material.into(), mechanism)?;
+    let mut id = [0; 20];
+    random::fill(&mut id)?;
+    version::mark_as_next_version(old, &mut new, &id);
+    Ok(new)
+}
+
+/// Generates the next version of a key pair, as (public, private). By convention both get the SHA-1 of the public value
+/// as their CKA_ID.
+fn generate_next_key_pair(
+    allowed: AllowedSwitches,
+    (public, private): (Option<&Object>, &Object),
+    login: &Arc<Login>,
+) -> Result<(Object, Object)> {
+    let key_type = private.key_type().unwrap_or_default();
+    let mechanism = generation_mechanism(allowed, key_type, |row| row.generate_pair.is_some())?;
+    let generate = mechanism.generate_pair.ok_or(Error::MechanismInvalid)?;
+    let mut template = match public {
+        Some(public) => version::next_version_template(public, utc_date(0))?,
+        None => {
+            let key = vec![(CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)), (CKA_KEY_TYPE, Value::Ulong(key_type))];
+            [key, version::public_key_template(private)].concat()
+        }
+    };
+    if rsa_weakness::find_rsa_key_weakness(private).is_some() {
+        // The successor of a weak RSA key gets the default exponent, 65537.
+        template.retain(|(kind, _)| *kind != CKA_PUBLIC_EXPONENT);
+        template.push((CKA_PUBLIC_EXPONENT, Value::Bytes(vec![1, 0, 1])));
+    }
+    let public_builder = new_builder(template, login)?;
+    let private_builder = new_builder(version::next_version_template(private, utc_date(0))?, login)?;
+    let (public_material, private_material) =
+        generate(Params::None, public_builder.attributes(), private_builder.attributes())?;
+    let mut new_public = build_generated_object(public_builder, public_material, mechanism)?;
+    let mut new_private = build_generated_object(private_builder, private_material, mechanism)?;
+    let value = match version::pair_identifying_attribute(private.key_type()) {
+        CKA_PUBLIC_KEY_INFO => CKA_VALUE,
+        value => value,
+    };
+    let id = Hash::Sha1.digest(new_public.bytes(value));
+    version::mark_as_next_version(public.unwrap_or(private), &mut new_public, &id);
+    version::mark_as_next_version(private, &mut new_private, &id);
+    // Both keys of a pair have the same version number. If the old version had no public key object, the new public key
+    // is not linked to any earlier version.
+    new_public.set(CKA_STRONGROOM_VERSION, Value::Ulong(version::number(&new_private)));
+    if public.is_none() {
+        new_public.take(CKA_STRONGROOM_SERIES);
+    }
+    Ok((new_public, new_private))
+}
+
+impl Token {
+    /// Replaces the caller's private or secret key with a new version, along with its public key.
+    ///
+    /// * `ActionProhibited`: the key is not the caller's or not a token object, or it was replaced by a newer version
+    ///   that still exists.
+    /// * `KeyTypeInconsistent`: it is a public key.
+    /// * `KeySizeRange`: keys of this size can no longer be generated.
+    /// * `AttributeReadOnly`: the usages left to the retired version would conflict with its earlier ones
+    ///   ([`attacks::check_attribute_change`]).
+    pub fn rotate(&self, access: Access<'_>, key: Handle) -> Result<RotatedKey> {
+        self.create_key_version(access, key, Activation::Immediate { compromised: true })
+    }
+
+    /// As [`Token::rotate`], for a key that is not suspected to be compromised.
+    pub fn rotate_routinely(&self, access: Access<'_>, key: Handle) -> Result<RotatedKey> {
+        self.create_key_version(access, key, Activation::Immediate { compromised: false })
+    }
+
+    /// Creates a new version, and retries if another process changes the key at the same time.
+    pub(crate) fn create_key_version(
+        &self,
+        access: Access<'_>,
+        key: Handle,
+        activation: Activation,
+    ) -> Result<RotatedKey> {
+        for _ in 0..MAX_WRITE_ATTEMPTS {
+            match self.try_create_key_version(access, key, activation) {
+                Err(Error::FunctionFailed) => {}
+                result => return result,
+            }
+        }
+        Err(Error::FunctionFailed)
+    }
+
+    fn try_create_key_version(
+        &self,
+        access: Access<'_>,
+        handle: Handle,
+        activation: Activation,
+    ) -> Result<RotatedKey> {
+        let (found, key) = self.resolve_and_authorize(access, Operation::Rotate, handle)?;
+        let login = access.login.ok_or(Error::UserNotLoggedIn)?;
+        let found = found.ok_or(Error::ActionProhibited)?;
+        if version::is_retired(key.object()) {
+            return match activation {
+                Activation::Immediate { compromised } => {
+                    self.rotate_without_active(access, found, compromised)
+                }
+                Activation::Pending => {
+                    Err(Error::ActionProhibited.because("a newer version has replaced this one"))
+                }
+            };
+        }
+        let family = self.find_own_key_versions(access, key.object())?;
+        let is_later =
+            |other: &&DecryptedObject| version::number(other.key.object()) > version::number(key.object());
+        let is_pending =
+            |other: &&DecryptedObject| is_later(other) && !version::is_retired(other.key.object());
+        match (activation, family.iter().rfind(is_pending)) {
+            // Fail if a secret key already has a pending version. That version is never activated automatically, so
+            // reporting success would hide the fact that the key was not rotated.
+            (Activation::Pending, Some(_)) if key.class() == CKO_SECRET_KEY => {
+                let reason = "the key has a pending version already: run `strongroom key rotate KEY --finish` to activate it";
+                return Err(Error::ActionProhibited.because(reason));
+            }
+            (Activation::Pending, Some(next)) => return self.build_rotation_result(access, next),
+            (Activation::Pending, None) => {}
+            (Activation::Immediate { .. }, _) => {
+                attacks::check_attribute_change(
+                    self.relaxed_rules(),
+                    key.object(),
+                    &version::retire(key.object()),
+                )?;
+            }
+        }
+        let old_id = found.header.id;
+        // Never reuse a version number, whether of a pending version or of an active one that was deleted or dropped.
+        let highest_recorded = self
+            .load_key_restrictions(&*self.store()?, key.object(), old_id)?
+            .map_or(1, |key_restrictions| key_restrictions.highest_version_number());
+        let number = 1 + family
+            .iter()
+            .map(|other| version::number(other.key.object()))
+            .fold(highest_recorded.max(1), u64::max);
+        let (mut rotations, mut replaced) = self.generate_next_version(access, login, found, &key)?;
+        if activation != Activation::Pending {
+            replaced.extend(self.find_certificates(access, &key)?);
+            // Also retire pending versions, and replaced versions that may still sign for a short grace period. Anyone
+            // who could use the current version could use those too.
+            let is_usable = |other: &DecryptedObject| {
+                !version::is_retired(other.key.object())
+                    || version::is_retired_key_in_grace_period(other.key.object())
+            };
+            for other in family.into_iter().filter(|other| other.header.id != old_id && is_usable(other)) {
+                replaced.extend(self.unretired_public_keys(access, &other.key)?);
+                replaced.push(other);
+            }
+        }
+        for rotation in &mut rotations {
+            rotation.new.set(CKA_STRONGROOM_VERSION, Value::Ulong(number));
+            match activation {
+                // For a secret key, the new version does not inherit `CKA_ID`, because the old version keeps it. See
+                // `version::retire_immediately`.
+                Activation::Immediate { .. } if key.class() == CKO_SECRET_KEY => {}
+                Activation::Immediate { .. } => {
+                    version::copy_cka_id_from_replaced_key(&mut rotation.new, key.object())
+                }
+                Activation::Pending => {
+                    replaced.clear();
+                    let mut label = rotation.new.bytes(CKA_LABEL).to_vec();
+                    if label.is_empty() {
+                        // Java puts the label on the certificate and not on the key, so fall back to the certificate's
+                        // label.
+                        let certificates = self.find_certificates(access, &key)?;
+                        label = certificates
+                            .first()
+                            .map_or(label, |other| other.key.object().bytes(CKA_LABEL).to_vec());
+                    }
+                    rotation.new.set(CKA_LABEL, Value::Bytes(self.pending_version_label(access, &label)?));
+                }
+            }
+            attacks::check_new_object(self.relaxed_rules(), &rotation.new)?;
+        }
+        let audit_entry =
+            PendingAuditEntry::of(Event::Rotate).detail("from", key.id()).detail("version", number);
+        self.store_version(access, login, audit_entry, (&rotations, activation), &replaced)?;
+        let mut index = self.index.write();
+        let mut handles = rotations.iter().map(|rotation| index.get_or_assign_handle(rotation.id));
+        let key = handles.next().ok_or(Error::GeneralError)?;
+        Ok(RotatedKey { key, public: handles.next(), version: number })
+    }
+
+    /// Stores the new version and retires what it replaces, in one transaction.
+    fn store_version(
+        &self,
+        access: Access<'_>,
+        login: &Arc<Login>,
+        audit_entry: PendingAuditEntry,
+        (rotations, activation): (&[ObjectRotation], Activation),
+        replaced: &[DecryptedObject],
+    ) -> Result<()> {
+        let audit_entry = if activation == Activation::Pending {
+            audit_entry.detail("begins", "beside")
+        } else {
+            audit_entry
+        };
+        let audit_entry =
+            rotations.iter().fold(audit_entry, |audit_entry, rotation| audit_entry.object(rotation.id));
+        let audit_entry = audit_entry.with_public_key_hashes(rotations.iter().map(|rotation| &rotation.new));
+        let [ObjectRotation { old: Some(old), id, new }, ..] = rotations else {
+            return Err(Error::GeneralError);
+        };
+        self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
+            self.require_rotation_approval(change, login, (old, replaced), activation)?;
+            change.audit(access.login, audit_entry)?;
+            record_succession(change, old, (new, *id), Some(activation))?;
+            let number = version::number(old.key.object());
+            replaced.iter().try_for_each(|other| retire_object(change, login, other, number))?;
+            rotations.iter().try_for_each(|rotation| rotation.store(change, login, activation))
+        })?;
+        let mut index = self.lock_handles_for_change();
+        index.invalidate_restrictions();
+        let old_objects = rotations.iter().filter_map(|rotation| rotation.old.as_ref());
+        old_objects.chain(replaced).for_each(|old| index.evict(old.header.id));
+        Ok(())
+    }
+
+    /// Generates the next version's objects, private or secret key first. Also returns any additional public keys of
+    /// the old version.
+    fn generate_next_version(
+        &self,
+        access: Access<'_>,
+        login: &Arc<Login>,
+        found: DecryptedObject,
+        key: &Key,
+    ) -> Result<(Vec<ObjectRotation>, Vec<DecryptedObject>)> {
+        match key.class() {
+            CKO_SECRET_KEY => {
+                let next = generate_next_secret_key(self.relaxed_rules(), key.object(), login)?;
+                Ok((vec![ObjectRotation::new(Some(found), next)?], Vec::new()))
+            }
+            CKO_PRIVATE_KEY => {
+                let mut public_keys = self.unretired_public_keys(access, key)?;
+                let first = if public_keys.is_empty() { None } else { Some(public_keys.remove(0)) };
+                let old = first.as_ref().map(|opened| opened.key.object());
+                let (public, private) =
+                    generate_next_key_pair(self.relaxed_rules(), (old, key.object()), login)?;
+                Ok((
+                    vec![ObjectRotation::new(Some(found), private)?, ObjectRotation::new(first, public)?],
+                    public_keys,
+                ))
+            }
+            _ => Err(Error::KeyTypeInconsistent),
+        }
+    }
+}
+
+/// Records in the key's restrictions that a new version succeeds `old`. This retires all earlier versions, including
+/// any restored from a backup later. `activation` is how the version was just created, or `None` when a pending version
+/// is being activated.
+pub(super) fn record_succession(
+    change: &mut WriteTransaction<'_>,
+    old: &DecryptedObject,
+    (new, id): (&Object, Id),
+    activation: Option<Activation>,
+) -> Result<()> {
+    restrictions::update_for_object(change, (new, id), |key_restrictions, author| {
+        let active = ActiveVersion { number: version::number(new), id: id.0 };
+        match activation {
+            Some(Activation::Immediate { compromised }) => {
+                key_restrictions.rotate_immediately(author, active, compromised)
+            }
+            Some(Activation::Pending) => {}
+            None => key_restrictions.finish_rotation(author, active),
+        }
+        key_restrictions.inherit_version_exemptions(author, old.header.id.0, id.0);
+        key_restrictions.adopt_version_attributes(author, new, id.0);
+    })
+}
+
+/// Retires a key, or renames a certificate, that belongs to the superseded version `number`.
+pub(crate) fn retire_object(
+    change: &mut WriteTransaction<'_>,
+    login: &Arc<Login>,
+    old: &DecryptedObject,
+    number: u64,
+) -> Result<()> {
+    let mut object = old.key.object().clone();
+    match old.key.class() {
+        CKO_CERTIFICATE => version::add_version_suffix(&mut object, number),
+        _ => object = version::retire_immediately(&object),
+    }
+    rewrite_object(change, login, old, &object, &[])
+}
+
+/// Writes the next revision of a record that was read earlier. Fails with `FunctionFailed` if another process changed
+/// it first.
+pub(crate) fn rewrite_object(
+    change: &mut WriteTransaction<'_>,
+    login: &Arc<Login>,
+    old: &DecryptedObject,
+    next: &Object,
+    sharing_changes: &[SharingChange],
+) -> Result<()> {
+    old.load_unchanged_record(change)?;
+    let header = RecordHeader { version: old.header.version + 1, ..old.header };
+    sharing::write_object(change, login, header, next, sharing_changes)
+}
+
+/// Returns the users that an object is shared with, excluding its owner.
+pub(crate) fn shared_users(change: &mut WriteTransaction<'_>, header: &RecordHeader) -> Result<Vec<Id>> {
+    let mut users = Vec::new();
+    for grantee in change.grantees(header.id)? {
+        if grantee != header.owner && change.user(grantee)?.is_some() {
+            users.push(grantee);
+        }
+    }
+    Ok(users)
+}
+
+impl ObjectRotation {
+    fn new(old: Option<DecryptedObject>, mut new: Object) -> Result<ObjectRotation> {
+        let id = Id::random()?;
+        new.set(CKA_UNIQUE_ID, Value::Bytes(id.to_string().into_bytes()));
+        new.set(CKA_STRONGROOM_MADE_AT, creation_timestamp());
+        Ok(ObjectRotation { old, id, new })
+    }
+
+    /// Writes the old and the new version. Fails with `FunctionFailed` if another process changed the old one first.
+    fn store(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        login: &Arc<Login>,
+        activation: Activation,
+    ) -> Result<()> {
+        let mut shared = Vec::new();
+        if let Some(old) = &self.old {
+            shared = shared_users(change, &old.header)?;
+            let object = old.key.object();
+            let next = match activation {
+                Activation::Immediate { .. } => version::retire_immediately(object),
+                Activation::Pending => version::with_version_series_id(object),
+            };
+            rewrite_object(change, login, old, &next, &[])?;
+        }
+        let mut new = self.new.clone();
+        match &self.old {
+            Some(old) => closed::close_next_version(change, (self.id, &mut new), old)?,
+            None => closed::close_new_key(change, (self.id, &mut new))?,
+        }
+        if !new.is_private() {
+            new.set(CKA_STRONGROOM_OWNER, Value::Bytes(login.user.0.to_vec()));
+        }
+        let (kind, id, author) = (RecordKind::Object, self.id, change.token_id());
+        let header = RecordHeader { kind, id, version: 1, epoch: 1, author, owner: Id::NONE, flags: 0 };
+        sharing::write_object(change, login, header, &new, &[SharingChange::ShareWith(shared)])
+    }
+}

@@ -1,0 +1,244 @@
+//! Looks up the versions of a key, and its related public keys and certificates.
+//!
+//! A key's *family* consists of its active version, its retired versions, and possibly a pending one
+//! ([`Token::find_key_versions`]). A change to the active version applies to the whole family. A change to any other
+//! version applies only to that version.
+
+use crate::policy::{self, Operation};
+use crate::records::object::DecryptedObject;
+use crate::{Access, Token};
+use cryptoki_sys::*;
+use strongroom_base::error::Result;
+use strongroom_model::mechanism::Key;
+use strongroom_model::object::attribute::CKA_STRONGROOM_SERIES;
+use strongroom_model::object::{Object, Template, Value, version};
+use strongroom_model::token::Handle;
+
+/// Returns a search template for a key's certificates, regardless of CKA_ID. Returns `None` if the key has no
+/// CKA_PUBLIC_KEY_INFO.
+pub(super) fn certificate_search_template(key: &Key) -> Option<Template> {
+    let info = key.object().bytes(CKA_PUBLIC_KEY_INFO).to_vec();
+    let terms = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE)), (CKA_TOKEN, Value::Bool(true))];
+    (!info.is_empty()).then(|| [&terms[..], &[(CKA_PUBLIC_KEY_INFO, Value::Bytes(info))]].concat())
+}
+
+/// Returns whether `earlier` is an older version than `key` and is not yet retired. In that case `key` is still
+/// pending.
+fn is_pending_successor_of(key: &Object, earlier: &Object) -> bool {
+    !version::is_retired(earlier) && version::number(earlier) < version::number(key)
+}
+
+impl Token {
+    /// Returns all existing versions of a key that the caller can see, oldest first.
+    pub(crate) fn find_key_versions(
+        &self,
+        access: Access<'_>,
+        object: &Object,
+    ) -> Result<Vec<DecryptedObject>> {
+        let (series, class) = (version::series(object), (CKA_CLASS, Value::Ulong(object.class())));
+        let mut key_versions: Vec<DecryptedObject> = Vec::new();
+        // The first version of a key only gets CKA_STRONGROOM_SERIES when it is rotated. A first version restored from
+        // a backup may lack that attribute, so search by CKA_UNIQUE_ID as well.
+        for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID] {
+            for handle in self.find(access, &vec![(kind, Value::Bytes(series.clone())), class.clone()])? {
+                let found = self.resolve_handle(access, handle)?.0;
+                let known =
+                    |found: &DecryptedObject| key_versions.iter().any(|one| one.header.id == found.header.id);
+                key_versions.extend(found.filter(|found| !known(found)));
+            }
+        }
+        key_versions.sort_by_key(|one| (version::number(one.key.object()), one.header.id));
+        Ok(key_versions)
+    }
+
+    /// The versions of a key that belong to the caller.
+    pub(super) fn find_own_key_versions(
+        &self,
+        access: Access<'_>,
+        object: &Object,
+    ) -> Result<Vec<DecryptedObject>> {
+        let mut family = self.find_key_versions(access, object)?;
+        family.retain(|one| {
+            policy::check_object_permission(access, Operation::Rotate, &one.key, Some(one)).is_ok()
+        });
+        Ok(family)
+    }
+
+    /// Returns handles to all existing versions of a key, oldest first.
+    pub fn key_version_handles(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
+        let (found, known) = self.resolve_handle(access, key)?;
+        match found {
+            Some(_) => Ok(self
+                .find_key_versions(access, known.object())?
+                .iter()
+                .map(|one| self.handle_of(one))
+                .collect()),
+            None => Ok(vec![key]),
+        }
+    }
+
+    /// Returns whether a change to the key version `found` must also be applied to the key's other versions. That is
+    /// the case if it is the active version, unless the session limits changes to one version.
+    pub(super) fn should_apply_change_to_all_versions(
+        &self,
+        access: Access<'_>,
+        found: &DecryptedObject,
+    ) -> Result<bool> {
+        if !version::is_rotatable_key(found.key.object())
+            || self.index.read().is_single_version(access.session)
+        {
+            return Ok(false);
+        }
+        let family = self.find_own_key_versions(access, found.key.object())?;
+        let active = family.iter().find(|one| !version::is_retired(one.key.object()));
+        Ok(active.is_some_and(|one| one.header.id == found.header.id))
+    }
+
+    /// The other versions of a key that belong to the caller.
+    pub(super) fn find_other_own_versions(
+        &self,
+        access: Access<'_>,
+        found: &DecryptedObject,
+    ) -> Result<Vec<DecryptedObject>> {
+        if !version::is_rotatable_key(found.key.object()) {
+            return Ok(Vec::new());
+        }
+        let mut others = self.find_own_key_versions(access, found.key.object())?;
+        others.retain(|one| one.header.id != found.header.id);
+        Ok(others)
+    }
+
+    /// Returns the versions affected by a change to this one, oldest first.
+    pub fn affected_versions(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
+        let (found, _) = self.resolve_handle(access, key)?;
+        let Some(found) = found else { return Ok(vec![key]) };
+        if !self.should_apply_change_to_all_versions(access, &found)? {
+            return Ok(vec![key]);
+        }
+        let family = self.find_own_key_versions(access, found.key.object())?;
+        Ok(family.iter().map(|one| self.handle_of(one)).collect())
+    }
+
+    /// Returns a key's pending versions (created but not yet activated), newest last. These are the versions that are
+    /// newer than `object` and not retired.
+    pub(super) fn pending_versions_of(
+        &self,
+        access: Access<'_>,
+        object: &Object,
+    ) -> Result<Vec<DecryptedObject>> {
+        let mut later = self.find_own_key_versions(access, object)?;
+        later.retain(|one| {
+            !version::is_retired(one.key.object())
+                && version::number(one.key.object()) > version::number(object)
+        });
+        Ok(later)
+    }
+
+    /// Returns the pending version that will replace this key, if any.
+    pub fn find_pending_successor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
+        let (_, key) = self.resolve_handle(access, key)?;
+        let next = self.pending_versions_of(access, key.object())?.pop();
+        Ok(next.filter(|_| !version::is_retired(key.object())).map(|next| self.handle_of(&next)))
+    }
+
+    /// Returns the key that this pending version will replace, if any.
+    pub fn find_predecessor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
+        let (_, key) = self.resolve_handle(access, key)?;
+        if version::is_retired(key.object()) {
+            return Ok(None);
+        }
+        let before = |one: &&DecryptedObject| is_pending_successor_of(key.object(), one.key.object());
+        Ok(self
+            .find_own_key_versions(access, key.object())?
+            .iter()
+            .rfind(before)
+            .map(|one| self.handle_of(one)))
+    }
+
+    /// Returns whether a key is a pending version, that is, whether the caller can see an older version that is not yet
+    /// retired. The two versions may have different owners.
+    pub(super) fn has_active_predecessor(&self, access: Access<'_>, key: &Key) -> Result<bool> {
+        let family = self.find_key_versions(access, key.object())?;
+        Ok(!version::is_retired(key.object())
+            && family.iter().any(|one| is_pending_successor_of(key.object(), one.key.object())))
+    }
+
+    fn handle_of(&self, opened: &DecryptedObject) -> Handle {
+        self.index.write().get_or_assign_handle(opened.header.id)
+    }
+
+    /// Returns the caller's public key objects for a private key, including retired ones. A public key with the same
+    /// CKA_ID as the private key comes first.
+    pub(super) fn find_public_keys(&self, access: Access<'_>, private: &Key) -> Result<Vec<DecryptedObject>> {
+        let object = private.object();
+        let value = version::pair_identifying_attribute(private.key_type());
+        let same = |kind| (kind, Value::Bytes(object.bytes(kind).to_vec()));
+        let wanted =
+            vec![(CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)), (CKA_TOKEN, Value::Bool(true)), same(value)];
+        let mut public_keys = self.find_own_objects(access, &wanted)?;
+        public_keys.retain(|public_key| public_key.key.key_type() == private.key_type());
+        public_keys.sort_by_key(|public_key| public_key.key.object().bytes(CKA_ID) != object.bytes(CKA_ID));
+        Ok(public_keys)
+    }
+
+    /// Returns the caller's public key objects for a private key, except those that are already retired.
+    pub(super) fn unretired_public_keys(
+        &self,
+        access: Access<'_>,
+        private: &Key,
+    ) -> Result<Vec<DecryptedObject>> {
+        let mut public_keys = self.find_public_keys(access, private)?;
+        public_keys.retain(|public_key| !version::is_retired(public_key.key.object()));
+        Ok(public_keys)
+    }
+
+    /// Returns handles to the caller's public key objects for a private key.
+    pub fn public_key_handles(&self, access: Access<'_>, key: Handle) -> Result<Vec<Handle>> {
+        let (_, key) = self.resolve_handle(access, key)?;
+        if key.class() != CKO_PRIVATE_KEY {
+            return Ok(Vec::new());
+        }
+        let public_keys = self.find_public_keys(access, &key)?;
+        Ok(public_keys.iter().map(|public_key| self.handle_of(public_key)).collect())
+    }
+
+    /// Returns the matching objects that the caller may rotate.
+    fn find_own_objects(&self, access: Access<'_>, template: &Template) -> Result<Vec<DecryptedObject>> {
+        let mut own = Vec::new();
+        for handle in self.find(access, template)? {
+            let (found, key) = self.resolve_handle(access, handle)?;
+            own.extend(found.filter(|found| {
+                policy::check_object_permission(access, Operation::Rotate, &key, Some(found)).is_ok()
+            }));
+        }
+        Ok(own)
+    }
+
+    /// Returns a private key's certificates, regardless of who imported them.
+    pub(super) fn find_certificates(
+        &self,
+        access: Access<'_>,
+        private: &Key,
+    ) -> Result<Vec<DecryptedObject>> {
+        let Some(wanted) = certificate_search_template(private) else { return Ok(Vec::new()) };
+        let found = self.find(access, &wanted)?;
+        let opened = found.into_iter().map(|handle| self.resolve_handle(access, handle));
+        opened.filter_map(|one| one.map(|(found, _)| found).transpose()).collect()
+    }
+
+    /// Returns the caller's public keys and certificates, which are transferred along with these key versions.
+    pub(super) fn find_related_objects<'a>(
+        &self,
+        access: Access<'_>,
+        versions: impl Iterator<Item = &'a DecryptedObject>,
+    ) -> Result<Vec<DecryptedObject>> {
+        let mut belongings = Vec::new();
+        for version in versions.filter(|version| version.key.class() == CKO_PRIVATE_KEY) {
+            belongings.extend(self.find_public_keys(access, &version.key)?);
+            if let Some(certificates) = certificate_search_template(&version.key) {
+                belongings.extend(self.find_own_objects(access, &certificates)?);
+            }
+        }
+        Ok(belongings)
+    }
+}

@@ -1,0 +1,257 @@
+//! Records of enrolled clients (machines that reach the token over the network, each with its own certificate), the
+//! users' logout counters, and the marks of revoked certificates.
+//!
+//! A client trusts only the token's current hosts, so client records are tied to those hosts: by default a restore adds
+//! none, and a file whose host gets a new identity has none.
+//!
+//! They are stored as objects of reserved owner ids, so no object search finds them. Older builds preserve them
+//! unchanged.
+
+use crate::records::directory::is_directory_record;
+use crate::records::issuer::Issuer;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
+use strongroom_model::object::{Object, Value};
+use strongroom_protocol::admin::requests::{decode, encode};
+use strongroom_store::{
+    BodyKey, FORMAT_MARKER_ID, IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction,
+};
+
+/// The reserved owner id of client records.
+const CLIENT_OWNER: Id = Id([0xfe; 16]);
+/// The reserved owner id of logout counters: empty records, one per user whose logins were ever ended. The record id is
+/// the user id with all bits inverted, and the record version is the count.
+pub(super) const LOGOUT_COUNTER_OWNER: Id = Id([0xfd; 16]);
+
+/// The derivation label of the key that encrypts the records of enrolled clients and logout counters.
+pub(super) const RECORD_KEY_DERIVATION_LABEL: &[u8] = b"clients";
+
+/// The field tag of the name in a client record.
+const NAME_FIELD: u64 = 1;
+const USERS_FIELD: u64 = 40;
+const CREDENTIAL_DIGEST_FIELD: u64 = 41;
+const INVITED_UNTIL_FIELD: u64 = 42;
+const VALID_UNTIL_FIELD: u64 = 43;
+const TICKET_SECRET_FIELD: u64 = 44;
+const INVITED_BY_FIELD: u64 = 45;
+const PERIOD_FIELD: u64 = 46;
+const RENEWS_FIELD: u64 = 47;
+const ISSUER_FIELD: u64 = 48;
+/// The maximum number of fields in an encoded [`Issuer`].
+const MAX_ISSUER_ITEMS: usize = 16;
+
+/// An enrolled or invited client machine. Times are Unix seconds.
+#[derive(Clone)]
+pub struct Client {
+    pub id: Id,
+    pub name: String,
+    /// The users that the client may log in as. An empty list allows any user.
+    pub users: Vec<Id>,
+    /// When the client's invitation expires, or `None` once the client is enrolled.
+    pub invited_until: Option<u64>,
+    /// When the client's access ends, or `None` if it never does. After a renewal, the certificate has another date.
+    pub valid_until: Option<u64>,
+    /// How many seconds of access a renewal grants. `None` if access never ends, or an older build invited the client.
+    pub period: Option<u64>,
+    /// Whether hosts renew the client while it is connected.
+    pub renews: bool,
+    /// How often an officer has changed the dates. It is the record's strictness, so that such a change wins a conflict
+    /// with automatic renewals.
+    pub(crate) officer_changes: u32,
+    /// The host that invited the client, and the only one that can enrol it. `None` if that is unknown.
+    pub invited_by: Option<Id>,
+    /// Who has invited the client. `None` once it is enrolled, or if an older build invited it.
+    pub(crate) issuer: Option<Issuer>,
+    /// The SHA-256 digest of the client's credential. Before enrolment the credential is the invitation code and host
+    /// key; afterwards it is the certificate.
+    pub(crate) credential_digest: Vec<u8>,
+    /// The secret that encrypts the client's login tickets. The allocator wipes the memory when it is freed.
+    pub(crate) ticket_secret: Vec<u8>,
+}
+
+/// Returns whether a record is a client record, a logout counter or a directory record.
+pub fn is_client_record(header: &RecordHeader) -> bool {
+    header.kind == RecordKind::Object && [CLIENT_OWNER, LOGOUT_COUNTER_OWNER].contains(&header.owner)
+}
+
+fn credential_index_term(credential_digest: &[u8]) -> IndexTerm {
+    (CREDENTIAL_DIGEST_FIELD, credential_digest.to_vec())
+}
+
+impl Client {
+    /// Returns the secret to which the client's login tickets and encrypted session objects are bound. Only the hosts
+    /// know it; the client does not.
+    pub fn ticket_secret(&self) -> &[u8] {
+        &self.ticket_secret
+    }
+
+    pub(crate) fn load(records: &impl ReadRecords, id: Id) -> Result<Option<Client>> {
+        let Some(record) = records.load(RecordKind::Object, id)? else { return Ok(None) };
+        let fields = Object::decode(
+            &records
+                .decrypt_body(&record, BodyKey::Data(&records.derived_secret(RECORD_KEY_DERIVATION_LABEL)))?,
+        )?;
+        let (users, []) = fields.bytes(USERS_FIELD).as_chunks() else {
+            return Err(Error::DeviceError.because("a client's record cannot be decoded"));
+        };
+        // Older builds store no such field. In a cluster they never rewrite the record after the enrolment, so its author
+        // is that host. Outside a cluster, the author is the token.
+        let invited_by = fields.bytes(INVITED_BY_FIELD).try_into().map_or(record.header.author, Id);
+        Ok(Some(Client {
+            id,
+            name: String::from_utf8_lossy(fields.bytes(NAME_FIELD)).into_owned(),
+            users: users.iter().copied().map(Id).collect(),
+            invited_until: fields.number(INVITED_UNTIL_FIELD),
+            valid_until: fields.number(VALID_UNTIL_FIELD),
+            period: fields.number(PERIOD_FIELD),
+            renews: fields.number(RENEWS_FIELD).is_some(),
+            officer_changes: record.header.strictness(),
+            invited_by: Some(invited_by).filter(|host| ![Id::NONE, records.token_id()].contains(host)),
+            issuer: fields.get(ISSUER_FIELD).and_then(|field| decode(field.bytes()?, MAX_ISSUER_ITEMS).ok()),
+            credential_digest: fields.bytes(CREDENTIAL_DIGEST_FIELD).to_vec(),
+            ticket_secret: fields.bytes(TICKET_SECRET_FIELD).to_vec(),
+        }))
+    }
+
+    pub(crate) fn all(records: &impl ReadRecords) -> Result<Vec<Client>> {
+        Client::ids(records)?.into_iter().filter_map(|id| Client::load(records, id).transpose()).collect()
+    }
+
+    pub(crate) fn ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
+        Ok(records.find(RecordKind::Object, &[CLIENT_OWNER], &[])?.iter().map(|header| header.id).collect())
+    }
+
+    /// Finds the client with this credential digest.
+    pub(crate) fn find_by_credential(
+        records: &impl ReadRecords,
+        credential_digest: &[u8],
+    ) -> Result<Option<Client>> {
+        let Some(header) = records
+            .find(RecordKind::Object, &[CLIENT_OWNER], &[credential_index_term(credential_digest)])?
+            .pop()
+        else {
+            return Ok(None);
+        };
+        Ok(Client::load(records, header.id)?.filter(|client| client.credential_digest == credential_digest))
+    }
+
+    pub(crate) fn save(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
+        let mut fields = Object::new(vec![
+            (NAME_FIELD, Value::Bytes(self.name.as_bytes().to_vec())),
+            (USERS_FIELD, Value::Bytes(self.users.iter().flat_map(|user| user.0).collect())),
+            (CREDENTIAL_DIGEST_FIELD, Value::Bytes(self.credential_digest.clone())),
+            (TICKET_SECRET_FIELD, Value::Bytes(self.ticket_secret.clone())),
+            (INVITED_BY_FIELD, Value::Bytes(self.invited_by.unwrap_or(Id::NONE).0.to_vec())),
+        ]);
+        for (field, number) in [
+            (INVITED_UNTIL_FIELD, self.invited_until),
+            (VALID_UNTIL_FIELD, self.valid_until),
+            (PERIOD_FIELD, self.period),
+            (RENEWS_FIELD, self.renews.then_some(1)),
+        ] {
+            number.into_iter().for_each(|number| fields.set(field, Value::Ulong(number)));
+        }
+        self.issuer.iter().for_each(|issuer| fields.set(ISSUER_FIELD, Value::Bytes(encode(issuer))));
+        write_next_version(
+            change,
+            (CLIENT_OWNER, self.id),
+            self.officer_changes,
+            &fields.encode(),
+            &[credential_index_term(&self.credential_digest)],
+        )
+    }
+}
+
+/// Writes the next version of a record.
+fn write_next_version(
+    change: &mut WriteTransaction<'_>,
+    (owner, id): (Id, Id),
+    strictness: u32,
+    body: &[u8],
+    terms: &[IndexTerm],
+) -> Result<()> {
+    let version = load_record_version(change, id)? + 1;
+    let (author, key) = (change.token_id(), change.derived_secret(RECORD_KEY_DERIVATION_LABEL));
+    let mut header =
+        RecordHeader { kind: RecordKind::Object, id, version, epoch: 1, author, owner, flags: 0 };
+    header.set_strictness(strictness);
+    change.put(header, BodyKey::Data(&key), body, terms)
+}
+
+fn load_record_version(records: &impl ReadRecords, id: Id) -> Result<u64> {
+    Ok(records.load(RecordKind::Object, id)?.map_or(0, |record| record.header.version))
+}
+
+/// Converts a user id to the id of the record that holds the user's logout counter, or back, by inverting all bits.
+pub(crate) fn flip_user_and_counter_id(id: Id) -> Id {
+    Id(id.0.map(|byte| !byte))
+}
+
+/// Returns a user's logout counter: how many times all their logins were ended.
+pub(crate) fn logout_count(records: &impl ReadRecords, user: Id) -> Result<u64> {
+    load_record_version(records, flip_user_and_counter_id(user))
+}
+
+/// Returns the user id and the count if `header` belongs to a logout counter.
+pub(crate) fn parse_logout_counter(header: &RecordHeader) -> Option<(Id, u64)> {
+    (header.kind == RecordKind::Object
+        && header.owner == LOGOUT_COUNTER_OWNER
+        && !is_directory_record(header))
+    .then(|| (flip_user_and_counter_id(header.id), header.version))
+}
+
+/// Ends all current logins of a user. Call this before changing the user's record, so that other hosts receive the new
+/// counter before that change.
+pub(crate) fn increment_logout_counter(change: &mut WriteTransaction<'_>, user: Id) -> Result<()> {
+    write_next_version(change, (LOGOUT_COUNTER_OWNER, flip_user_and_counter_id(user)), 0, &[], &[])
+}
+
+/// Raises logout counters to at least these values, so that logins that were ended stay invalid after a restore.
+pub(crate) fn raise_logout_counters(change: &mut WriteTransaction<'_>, counters: &[(Id, u64)]) -> Result<()> {
+    for (user, count) in counters {
+        (logout_count(change, *user)?..*count).try_for_each(|_| increment_logout_counter(change, *user))?;
+    }
+    Ok(())
+}
+
+/// Returns all logout counters, and with them all marks (`marks.rs`).
+pub(crate) fn load_logout_counters(records: &impl ReadRecords) -> Result<Vec<(Id, u64)>> {
+    Ok(records
+        .find(RecordKind::Object, &[LOGOUT_COUNTER_OWNER], &[])?
+        .iter()
+        .filter_map(parse_logout_counter)
+        .collect())
+}
+
+/// Returns the id whose logout counter marks a certificate as revoked: the first half of the certificate's digest.
+///
+/// The mark has the form of a logout counter because older builds, too, replicate these counters, do not count them as
+/// objects, and never lower one in a restore.
+fn revocation_mark_id(certificate_digest: &[u8]) -> Id {
+    certificate_digest.first_chunk().copied().map_or(Id::NONE, Id)
+}
+
+pub(crate) fn mark_as_revoked(change: &mut WriteTransaction<'_>, certificate_digest: &[u8]) -> Result<()> {
+    increment_logout_counter(change, revocation_mark_id(certificate_digest))
+}
+
+pub(crate) fn is_marked_as_revoked(records: &impl ReadRecords, certificate_digest: &[u8]) -> Result<bool> {
+    Ok(logout_count(records, revocation_mark_id(certificate_digest))? > 0)
+}
+
+/// Returns all client records and logout counters.
+pub(crate) fn load_client_rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
+    let headers = records.find(RecordKind::Object, &[CLIENT_OWNER, LOGOUT_COUNTER_OWNER], &[])?;
+    headers.into_iter().filter_map(|header| records.full_record(header.id).transpose()).collect()
+}
+
+/// Replaces all client records and logout counters with `others`, but keeps the format marker. The token must not be in
+/// a cluster.
+pub(crate) fn replace_client_rows(change: &mut WriteTransaction<'_>, others: &[RecordRow]) -> Result<()> {
+    for header in change.find(RecordKind::Object, &[CLIENT_OWNER, LOGOUT_COUNTER_OWNER], &[])? {
+        if header.id != FORMAT_MARKER_ID {
+            change.remove(RecordKind::Object, header.id)?;
+        }
+    }
+    others.iter().try_for_each(|row| change.apply_remote(row))
+}

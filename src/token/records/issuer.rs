@@ -1,0 +1,63 @@
+//! Who has issued an invitation for a host or a client. The invitation ends with that officer's login and client, so
+//! nothing that a thief has prepared outlives the remedy.
+
+use crate::records::client;
+use crate::records::login::Login;
+use crate::records::user::{ReadUsers, User};
+use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+use strongroom_store::{ReadRecords, RecordKind};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Issuer {
+    pub(crate) officer: Id,
+    /// The officer's [`User::last_lock`] at the time.
+    pub(crate) last_lock: u64,
+    /// The officer's logout counter at the time. Release 0.4.0 did not record it.
+    pub(crate) logouts: Option<u64>,
+    /// The enrolled client at which the officer worked.
+    pub(crate) client: Option<Id>,
+}
+
+impl Issuer {
+    pub(crate) fn new(officer: &Login, client: Option<Id>) -> Issuer {
+        Issuer { officer: officer.user, last_lock: officer.last_lock, logouts: Some(officer.logouts), client }
+    }
+
+    /// Returns the officer, unless they were deleted, locked or logged out by force, or their client was revoked.
+    pub(crate) fn find_officer(&self, records: &impl ReadRecords) -> Result<Option<User>> {
+        let logouts = client::logout_count(records, self.officer)?;
+        let was_revoked = match self.client {
+            Some(client) => records.load(RecordKind::Object, client)?.is_none(),
+            None => false,
+        };
+        if was_revoked || self.logouts.is_some_and(|then| logouts > then) {
+            return Ok(None);
+        }
+        Ok(records.user(self.officer)?.filter(|officer| {
+            !officer.is_locked_by_officer() && officer.last_lock.unwrap_or_default() <= self.last_lock
+        }))
+    }
+}
+
+impl Field for Issuer {
+    fn write(&self, to: &mut Writer) {
+        let Issuer { officer, last_lock, logouts, client } = self;
+        to.fields(&[
+            ("officer", officer),
+            ("last_lock", last_lock),
+            ("logouts", logouts),
+            ("client", client),
+        ]);
+    }
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
+        let mut fields = Fields::read(from)?;
+        Ok(Issuer {
+            officer: fields.take("officer")?,
+            last_lock: fields.take("last_lock")?,
+            logouts: fields.take("logouts")?,
+            client: fields.take("client")?,
+        })
+    }
+}

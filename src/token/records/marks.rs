@@ -1,0 +1,118 @@
+//! Marks: small counters that record what no restore and no pruning of the audit log may undo.
+//!
+//! A mark has the form of a logout counter (`client.rs`), which every release replicates, backs up and never lowers.
+//! A counter is raised by counting up, so a mark's value must stay small.
+
+use crate::records::client;
+use strongroom_base::error::Result;
+use strongroom_crypto::Hash;
+use strongroom_model::Id;
+use strongroom_store::{ReadRecords, WriteTransaction};
+
+/// The start of the id that stands in for a user's in a mark.
+const SUBJECT_PREFIX: &[u8] = b"mark";
+
+/// Returns whether the logout counter of this subject is a mark.
+pub(crate) fn is_mark(subject: Id) -> bool {
+    subject.0.starts_with(SUBJECT_PREFIX)
+}
+
+/// What a mark is about. Its value is 0 until it is first written.
+#[derive(Clone, Copy)]
+pub(crate) enum Mark<'a> {
+    /// Odd from an officer's lock of this user until `user unlock`, whatever else ends the lock.
+    Lock(Id),
+    /// Odd while trust in this object is withdrawn.
+    Distrust(Id),
+    /// The number of approvers' keys that were removed.
+    ApproverRemovals,
+    /// For the fingerprint or a part of a removed approver's key: its position in the order of removals.
+    RemovedApprover(&'a [u8]),
+    /// How often the approvers of this closed key have changed. It outlives the key.
+    KeyGeneration(Id),
+    /// 1 more than the generation for which this closed key accepts all its approvers, registered or not.
+    Readmitted(Id),
+    /// 1 if the token had this host when the closed key was made.
+    OriginalHost { host: Id, key: Id },
+    /// 1 if the original hosts of this closed key have their marks.
+    HostsRecorded(Id),
+    /// How often `strongroom emergency` was used.
+    Emergencies,
+}
+
+impl Mark<'_> {
+    /// Returns the id that stands in for a user's. The names are part of the file format.
+    fn subject(self) -> Id {
+        let (name, parts): (&str, &[&[u8]]) = match &self {
+            Mark::Lock(user) => ("lock", &[&user.0]),
+            Mark::Distrust(object) => ("distrust", &[&object.0]),
+            Mark::ApproverRemovals => ("approver removals", &[]),
+            Mark::RemovedApprover(key) => ("removed approver", &[key]),
+            Mark::KeyGeneration(key) => ("key generation", &[&key.0]),
+            Mark::Readmitted(key) => ("readmitted", &[&key.0]),
+            Mark::OriginalHost { host, key } => ("original host", &[&host.0, &key.0]),
+            Mark::HostsRecorded(key) => ("hosts recorded", &[&key.0]),
+            Mark::Emergencies => ("emergencies", &[]),
+        };
+        let digest =
+            Hash::Sha256.digest(&[b"strongroom mark ", name.as_bytes(), b"\0", &parts.concat()].concat());
+        Id([SUBJECT_PREFIX, &digest].concat().first_chunk().copied().unwrap_or_default())
+    }
+
+    pub(crate) fn read(self, records: &impl ReadRecords) -> Result<u64> {
+        client::logout_count(records, self.subject())
+    }
+
+    /// Returns the mark's value among the counters of a backup.
+    pub(crate) fn find_in(self, counters: &[(Id, u64)]) -> u64 {
+        let subject = self.subject();
+        counters.iter().find(|(id, _)| *id == subject).map_or(0, |(_, value)| *value)
+    }
+
+    /// Sets the mark, unless it is already as high.
+    pub(crate) fn raise(self, change: &mut WriteTransaction<'_>, value: u64) -> Result<()> {
+        client::raise_logout_counters(change, &[(self.subject(), value)])
+    }
+
+    /// Adds 1, and returns the new value.
+    pub(crate) fn increment(self, change: &mut WriteTransaction<'_>) -> Result<u64> {
+        let value = self.read(change)? + 1;
+        self.raise(change, value).map(|()| value)
+    }
+
+    /// Returns whether a mark that is switched on and off is on.
+    pub(crate) fn is_on(self, records: &impl ReadRecords) -> Result<bool> {
+        Ok(self.read(records)? % 2 == 1)
+    }
+
+    /// Raises the mark to the next odd value to switch it on, or to the next even one.
+    pub(crate) fn switch(self, change: &mut WriteTransaction<'_>, is_on: bool) -> Result<()> {
+        let next = self.read(change)? + 1;
+        self.raise(change, next + u64::from((next % 2 == 1) != is_on))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use strongroom_base::format::hex;
+
+    /// Python computed the ids from docs/file-format.md.
+    #[test]
+    fn marks_have_the_documented_ids() {
+        let (one, two) = (Id([1; 16]), Id([2; 16]));
+        for (mark, id) in [
+            (Mark::Lock(one), "6d61726b8835fe787bcef3c1e6555400"),
+            (Mark::Distrust(one), "6d61726b3e3b68fe5ecae6c981598484"),
+            (Mark::ApproverRemovals, "6d61726bcd27a6fd8789bb154d8ea8eb"),
+            (Mark::RemovedApprover(&[2; 32]), "6d61726becbdc7705ab48a8d2d981673"),
+            (Mark::KeyGeneration(one), "6d61726b17bd6df45b21b0333befcef1"),
+            (Mark::Readmitted(one), "6d61726b65c47fe3565a729ecb99abf4"),
+            (Mark::OriginalHost { host: one, key: two }, "6d61726b2bfcac65b731de33f25dfdb1"),
+            (Mark::HostsRecorded(one), "6d61726b6956a99fa2c8dd12533ca050"),
+            (Mark::Emergencies, "6d61726bebfc729ffefae63f81bcdd47"),
+        ] {
+            assert_eq!(hex(&mark.subject().0), id);
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Stored objects in decrypted form, and lookups of their owner and key versions.
+
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
+use strongroom_model::Id;
+use strongroom_model::mechanism::Key;
+use strongroom_model::object::Object;
+use strongroom_model::object::attribute::{CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES};
+use strongroom_store::{IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow};
+
+/// A stored token object in decrypted form.
+#[derive(Clone)]
+pub(crate) struct DecryptedObject {
+    pub header: RecordHeader,
+    /// The user whose keys decrypted the object, or [`Id::NONE`] for a public object. A private object is served only
+    /// to this user.
+    pub(crate) grantee: Id,
+    pub key: Arc<Key>,
+}
+
+impl DecryptedObject {
+    /// Loads the record that this object was read from, unless it is gone. Fails with `FunctionFailed` if it has changed.
+    /// The version alone does not show that: another host's record may have replaced it, which can have the same version,
+    /// and even hold another key.
+    pub(crate) fn load_unchanged_record(&self, records: &impl ReadRecords) -> Result<Option<Record>> {
+        let revision =
+            |header: &RecordHeader| (header.version, header.author, header.owner, header.strictness());
+        match records.load(RecordKind::Object, self.header.id)? {
+            Some(record) if revision(&record.header) != revision(&self.header) => {
+                Err(Error::FunctionFailed.because("the object was modified concurrently by another process"))
+            }
+            record => Ok(record),
+        }
+    }
+}
+
+/// Returns the owner of a private object, or the creator of a public object. For a public object, `open` is called to
+/// decrypt the record's body.
+pub(crate) fn record_owner(record: &Record, open: impl FnOnce(&Record) -> Result<Secret>) -> Result<Id> {
+    if record.header.owner != Id::NONE {
+        return Ok(record.header.owner);
+    }
+    Ok(public_object_creator(&Object::decode(&open(record)?)?))
+}
+
+/// Returns the user who created a public object, or `Id::NONE` if it names none.
+pub(crate) fn public_object_creator(object: &Object) -> Id {
+    object.bytes(CKA_STRONGROOM_OWNER).try_into().map_or(Id::NONE, Id)
+}
+
+/// Returns the index term shared by all versions of the key whose first version is `first`. The first version gets this
+/// term only when a second one is created.
+pub(crate) fn series_term(first: Id) -> IndexTerm {
+    (CKA_STRONGROOM_SERIES, first.to_string().into_bytes())
+}
+
+/// Whether an object is a version of the key whose first version has this id.
+pub(crate) fn is_version_of(records: &impl ReadRecords, row: &RecordRow, first: Id) -> bool {
+    let RecordHeader { id, owner, .. } = row.record.header;
+    id == first || records.row_has_term(row, owner, &series_term(first))
+}

@@ -1,0 +1,156 @@
+//! The decrypted objects and the handles that the programs of one user share in a service.
+//!
+//! Only logins own a cache, and only logins with the same keys share one. It is unreachable without the user's
+//! password, and it is wiped when the last of those logins ends. `objects/cache_view.rs` keeps it up to date.
+
+use crate::records::login::Login;
+use crate::records::object::DecryptedObject;
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use strongroom_base::error::{Error, Result};
+use strongroom_base::lock::{Mutex, Rank, RwLock};
+use strongroom_crypto::guarded::heap::{self, quota};
+use strongroom_model::Id;
+use strongroom_model::token::Handle;
+use strongroom_store::RowId;
+
+/// Maximum number of decrypted records in a cache, at about 2 KiB each. Other records are decrypted on each use.
+pub(crate) const MAX_CACHED_RECORDS: usize = 1 << 16;
+
+/// The size of a cache, about 1 MiB, from which its memory is returned to the system when it is dropped.
+const MIN_RECORDS_TO_RELEASE: usize = 512;
+
+/// A decrypted record, with what a search needs to order it without reading the file again.
+#[derive(Clone)]
+pub(crate) struct CachedRecord {
+    pub opened: DecryptedObject,
+    pub row: RowId,
+    /// Whether the object's data key was wrapped by the user who is reading it. If so, that user created the object,
+    /// and it cannot have been given to them by another user. False for a public object.
+    pub(crate) has_own_data_key: bool,
+    /// Whether other applications may hold the same [`DecryptedObject::key`].
+    pub(crate) is_shared: bool,
+}
+
+/// The shared caches of all users who are logged in to a token.
+pub(crate) struct SharedCaches(Mutex<HashMap<CacheOwner, Weak<SharedCache>>>);
+
+/// The token's id, the user's id and the user's public key.
+type CacheOwner = (Id, Id, [u8; 32]);
+
+impl SharedCaches {
+    pub(crate) fn new() -> SharedCaches {
+        SharedCaches(Mutex::new(Rank::Store, HashMap::new()))
+    }
+
+    /// Returns the cache that `login` shares with the user's other logins, or `None` if the login has ended.
+    pub(crate) fn of(&self, login: &Login) -> Option<Arc<SharedCache>> {
+        if let Some(cache) = &*login.shared_cache.lock() {
+            return Some(Arc::clone(cache));
+        }
+        let mut caches = self.0.lock();
+        let mut own = login.shared_cache.lock();
+        // `Login::end` sets the flag before it takes this lock, so an ended login never keeps a cache.
+        if login.has_ended() {
+            return None;
+        }
+        caches.retain(|_, cache| cache.strong_count() > 0);
+        let shared = caches.entry((login.token, login.user, login.keys.public)).or_default();
+        let cache = shared.upgrade().unwrap_or_else(|| {
+            let contents = RwLock::new(Rank::Leaf, CacheContents::default());
+            Arc::new(SharedCache { contents, bulk_load: std::sync::Mutex::new(()) })
+        });
+        *shared = Arc::downgrade(&cache);
+        Some(Arc::clone(own.insert(cache)))
+    }
+}
+
+pub(crate) struct SharedCache {
+    pub contents: RwLock<CacheContents>,
+    /// Held while a search decrypts many records, so that programs that start together decrypt them only once. It has
+    /// no rank: it is taken before all of the token's locks, and its holder takes no lock of a slot or session.
+    pub bulk_load: std::sync::Mutex<()>,
+}
+
+impl Drop for SharedCache {
+    fn drop(&mut self) {
+        let contents = std::mem::take(&mut *self.contents.write());
+        if contents.records.capacity() >= MIN_RECORDS_TO_RELEASE {
+            drop(contents);
+            heap::release_free_memory();
+        }
+    }
+}
+
+/// A state of a token file's records.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct FilePosition {
+    /// See [`strongroom_store::Store::instance_id`].
+    pub file: u32,
+    pub change_log_position: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct CacheContents {
+    /// The state of the file that `records` reflects, and the file's data version when that was last confirmed.
+    pub current: Option<(FilePosition, i64)>,
+    /// Incremented whenever `current` moves to another position.
+    pub generation: u64,
+    pub records: HashMap<Id, CachedRecord>,
+    pub handles: HandleDirectory,
+}
+
+impl CacheContents {
+    /// Caches a record, and charges it to the calling account. The account cannot free it while another one uses the
+    /// cache, so nothing is cached once half of its quota is in use.
+    pub(crate) fn insert(&mut self, record: &CachedRecord) {
+        if self.records.len() < MAX_CACHED_RECORDS
+            && quota::is_half_unused()
+            && self.records.try_reserve(1).is_ok()
+        {
+            self.records.entry(record.opened.header.id).or_insert_with(|| record.clone());
+        }
+    }
+}
+
+/// The handles of stored objects, which are derived from their ids. It only saves work: a handle that is missing here
+/// is found again by listing the user's objects.
+#[derive(Default)]
+pub(crate) struct HandleDirectory {
+    ids: HashMap<Handle, Id>,
+    handles: HashMap<Id, Handle>,
+    /// The state of the file in which the directory had all objects that the user can see.
+    pub complete_at: Option<FilePosition>,
+    /// How many changes the listed objects have had. This is an upper bound on the number of destroyed ones.
+    change_count: usize,
+}
+
+impl HandleDirectory {
+    pub(crate) fn id(&self, handle: Handle) -> Option<Id> {
+        self.ids.get(&handle).copied()
+    }
+
+    pub(crate) fn handle(&self, id: Id) -> Option<Handle> {
+        self.handles.get(&id).copied()
+    }
+
+    /// Adds a handle, unless another object has it. Returns whether it was added. Fails with `HostMemory`.
+    pub(crate) fn insert(&mut self, handle: Handle, id: Id) -> Result<bool> {
+        if self.id(handle).is_some_and(|other| other != id) {
+            return Ok(false);
+        }
+        self.ids.try_reserve(1).and_then(|()| self.handles.try_reserve(1)).map_err(|_| Error::HostMemory)?;
+        self.ids.insert(handle, id);
+        self.handles.insert(id, handle);
+        Ok(true)
+    }
+
+    /// Notes that an object was modified or destroyed. The directory starts afresh when half of it may be obsolete.
+    pub(crate) fn note_change(&mut self, id: Id) {
+        const MIN_CHANGES: usize = 1024;
+        self.change_count += usize::from(self.handles.contains_key(&id));
+        if self.change_count > MIN_CHANGES.max(self.ids.len() / 2) {
+            *self = HandleDirectory::default();
+        }
+    }
+}
