@@ -10,7 +10,8 @@ use strongroom_protocol::admin::requests::approvals::{
     RemoveApprover, ReplaceApprover, RequestList, RequestView, SetQuorum, ShowQuorum,
 };
 use strongroom_token::KeyMargin;
-use strongroom_token::approvals::{GivenApproval, PendingRequest, Progress, QuorumOutcome, Registry};
+use strongroom_token::approvals::{GivenApproval, PendingRequest, Progress, Registry};
+use strongroom_token::quorum::QuorumOutcome;
 
 impl Host<'_> {
     /// Returns a request as the command gets it.

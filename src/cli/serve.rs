@@ -22,8 +22,8 @@ use strongroom_managed::daemon::{Daemon, FailureCallback, host_connection_hook};
 use strongroom_model::config::{Config, parse_listen_address};
 use strongroom_server::{Server, account, isolation, listeners, network, socket, undumpable};
 use strongroom_store::sync_time::{read_lease_start, revoke_lease};
-use strongroom_token::cluster::majority::{QuorumReachability, quorum_reachability};
-use strongroom_token::cluster::sync::cluster_sync;
+use strongroom_token::replica::majority::{QuorumReachability, quorum_reachability};
+use strongroom_token::replica::sync::cluster_sync;
 use tokio::sync::mpsc;
 
 /// How long a starting service waits for an agent that is already connected to renew the lease.

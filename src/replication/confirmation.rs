@@ -15,8 +15,8 @@ use strongroom_model::config::ClusterConfig;
 use strongroom_store::sync_lock::{self, MemberSyncState};
 use strongroom_store::{RecordHeader, RecordKind};
 use strongroom_token::approvals::is_registry_record;
-use strongroom_token::cluster::majority::{QuorumReachability, quorum_reachability};
 use strongroom_token::records::client::is_client_record;
+use strongroom_token::replica::majority::{QuorumReachability, quorum_reachability};
 use strongroom_token::{Member, Token, is_restrictions_record};
 use tokio::time::{sleep, timeout_at};
 

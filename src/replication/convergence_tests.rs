@@ -27,8 +27,8 @@ use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
 use strongroom_model::token::Role;
 use strongroom_store::merge::{MergeOutcome, resolve_conflict_with_unreplicated};
 use strongroom_store::{ReadRecords, RecordKind, RecordRow, ReplicationPosition};
+use strongroom_token::accounts::reconciliation::may_hold_unique_data;
 use strongroom_token::audit::{Event, PendingAuditEntry};
-use strongroom_token::cluster::reconciliation::may_hold_unique_data;
 use strongroom_token::{Login, Token};
 
 /// The simulated cluster: the hosts, their logins, and all replication messages sent in the current test run.

@@ -18,7 +18,7 @@ use strongroom_model::config::ClusterConfig;
 use strongroom_store::sync_lock::{self, SyncLock};
 use strongroom_store::{RecordHeader, ReplicationOutcome, ReplicationWait, Store};
 use strongroom_token::Token;
-use strongroom_token::cluster::majority::{self, PendingWrite, QuorumReachability, build_no_quorum_error};
+use strongroom_token::replica::majority::{self, PendingWrite, QuorumReachability, build_no_quorum_error};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout, timeout_at};
 

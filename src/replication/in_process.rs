@@ -6,8 +6,8 @@ use std::any::Any;
 use std::time::Instant;
 use strongroom_base::error::Result;
 use strongroom_model::config::{ClusterConfig, SlotConfig};
-use strongroom_token::cluster::majority::{MajorityWriter, PendingWrite};
-use strongroom_token::cluster::sync::ClusterSync;
+use strongroom_token::replica::majority::{MajorityWriter, PendingWrite};
+use strongroom_token::replica::sync::ClusterSync;
 use strongroom_token::{Member, Token};
 
 pub(crate) struct InProcessReplication;

@@ -100,7 +100,7 @@ pub use run::{AgentHooks, run, run_with_lock};
 
 /// Enables replication for the tokens that this process opens. Must be called before the process opens any token.
 pub fn register() {
-    strongroom_token::cluster::sync::set_cluster_sync(&in_process::InProcessReplication);
+    strongroom_token::replica::sync::set_cluster_sync(&in_process::InProcessReplication);
 }
 
 /// Builds a single-threaded tokio runtime, which runs on the caller's thread.

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use strongroom_model::Id;
 use strongroom_store::sync_lock::{MemberSyncState, MemberSyncStatus};
-use strongroom_token::cluster::clock::boot_time_by_clock;
+use strongroom_token::replica::clock::boot_time_by_clock;
 
 /// A member counts as unresponsive if it publishes no status for this long. It normally publishes at least every
 /// `STATUS_INTERVAL` (`run.rs`).

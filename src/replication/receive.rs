@@ -18,8 +18,9 @@ use strongroom_model::Id;
 use strongroom_store::merge::{MergeOutcome, resolve_conflict, resolve_conflict_with_unreplicated};
 use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
 use strongroom_token::WriteAuditLog;
+use strongroom_token::accounts::reconciliation;
 use strongroom_token::audit::{Event, PendingAuditEntry};
-use strongroom_token::cluster::{epochs, members, reconciliation};
+use strongroom_token::cluster::{epochs, members};
 
 /// A value from etcd: the record in it, or the reason why it was rejected.
 struct IncomingRecord {
@@ -250,7 +251,11 @@ impl Replica<'_> {
         if !matches!(self.member.store.has_tombstone(member.record.header.id), Ok(false)) {
             return;
         }
-        let Some(member) = members::Member::from_record(&*self.member.store, &member.record) else { return };
+        let Some(member) =
+            strongroom_token::records::member::Member::from_record(&*self.member.store, &member.record)
+        else {
+            return;
+        };
         if self.member.signers.insert(member.id, member.signing_key).is_none() {
             self.etcd.unsendable.clear();
             if std::mem::take(&mut self.etcd.saw_unknown_signer) {

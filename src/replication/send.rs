@@ -13,7 +13,7 @@ use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_store::merge::{MergeOutcome, resolve_conflict_with_unreplicated};
 use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow};
-use strongroom_token::cluster::reconciliation;
+use strongroom_token::accounts::reconciliation;
 
 /// The maximum number of records in one transaction. etcd's default limit is 128 operations.
 const MAX_BATCH_RECORDS: usize = 64;

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::error::Result;
 use strongroom_model::config::ClusterConfig;
 use strongroom_store::sync_lock::{MemberSyncState, MemberSyncStatus, ReplicationStatus};
-use strongroom_token::cluster::freshness::{Freshness, StaleReason, SyncVerdict};
+use strongroom_token::replica::freshness::{Freshness, StaleReason, SyncVerdict};
 use strongroom_token::{Member, Token};
 
 /// The longest pause between two checkpoints of a host that has changes in transit.

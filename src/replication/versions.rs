@@ -5,8 +5,8 @@ use super::host_status::HostStatus;
 use super::membership::Membership;
 use strongroom_base::error::{Result, without_error_logging};
 use strongroom_token::Token;
-use strongroom_token::cluster::feature_levels::{self, FeatureLevels, REVOCATION_LEVEL};
-pub use strongroom_token::cluster::feature_levels::{FEATURE_LEVEL, OutdatedMembers};
+use strongroom_token::replica::feature_levels::{self, FeatureLevels, REVOCATION_LEVEL};
+pub use strongroom_token::replica::feature_levels::{FEATURE_LEVEL, OutdatedMembers};
 
 /// Returns the cluster members whose builds might be too old to enforce a revocation. Uses cached feature levels, and
 /// does not contact etcd. The result is empty if the token is not in a cluster.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use strongroom_protocol::notice::{Availability, HostNotice};
 use strongroom_store::sync_time::boot_clock;
 use strongroom_token::Token;
-use strongroom_token::cluster::freshness::{Freshness, STALE_AFTER};
+use strongroom_token::replica::freshness::{Freshness, STALE_AFTER};
 
 /// How long the state is cached at most while the host is fresh.
 const FRESH_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -145,7 +145,7 @@ pub(crate) fn availability_name(availability: Availability) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use strongroom_token::cluster::freshness::StaleReason;
+    use strongroom_token::replica::freshness::StaleReason;
 
     #[test]
     fn no_state_is_cached_beyond_its_end() {

@@ -17,7 +17,7 @@ use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::Template;
 use strongroom_model::token::{Handle, HostsInfo, Role, SlotSettings, User};
 use strongroom_store::create_file;
-use strongroom_token::cluster::freshness::SyncVerdict;
+use strongroom_token::replica::freshness::SyncVerdict;
 use strongroom_token::{Access, Login, Token, UserInfo};
 
 pub struct LocalSession {

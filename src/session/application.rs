@@ -11,7 +11,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
 use strongroom_model::Id;
 use strongroom_model::config::SlotConfig;
-use strongroom_token::cluster::sync::cluster_sync;
+use strongroom_token::replica::sync::cluster_sync;
 use strongroom_token::{Login, Token};
 
 /// Owns the service's tokens, and creates one PKCS#11 application (a separate set of sessions and logins) for each

@@ -13,7 +13,7 @@ use strongroom_base::lock::ForkGuard;
 use strongroom_crypto::{argon2id, guarded};
 use strongroom_model::Id;
 use strongroom_store::{FORK_LOCK, library_claim, process_lock};
-use strongroom_token::cluster::sync::cluster_sync;
+use strongroom_token::replica::sync::cluster_sync;
 use strongroom_token::{ForkGuards, Login};
 
 /// Guards for every lock on shared state, which the forking thread holds across `fork()`. The fields are declared in

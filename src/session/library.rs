@@ -13,7 +13,7 @@ use strongroom_base::lock::{Rank, RwLock};
 use strongroom_crypto as crypto;
 use strongroom_model::config::{AllowedSwitches, Config, RemoteSlot};
 use strongroom_model::token::TokenDetails;
-use strongroom_token::cluster::sync::cluster_sync;
+use strongroom_token::replica::sync::cluster_sync;
 use strongroom_token::{Login, Token};
 
 pub struct Library {

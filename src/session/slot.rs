@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use strongroom_base::lock::{Rank, RwLock};
 use strongroom_model::config::SlotConfig;
-use strongroom_token::cluster::sync::cluster_sync;
+use strongroom_token::replica::sync::cluster_sync;
 use strongroom_token::{Login, Token};
 
 /// One slot: its token, and what all its sessions share.

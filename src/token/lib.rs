@@ -4,23 +4,25 @@
 //! and consult the table in `policy.rs`. No lock is held while a mechanism or a password KDF runs. Signing calls into
 //! this module only for [`Token::key_for_use`], at C_SignInit, which is served from memory.
 //!
-//! This crate does not depend on etcd. `strongroom-replication` plugs in through [`cluster::sync`].
+//! This crate does not depend on etcd. `strongroom-replication` plugs in through [`crate::replica::sync`].
 
-mod accounts;
-mod after_login;
+pub mod accounts;
 pub mod approvals;
 pub mod audit;
 mod audit_log;
 pub mod backup;
 pub mod cluster;
 mod emergency;
-mod formats;
 pub mod inventory;
+mod log_migration;
 mod objects;
 mod open_check;
 pub mod policy;
+mod pruning;
+pub mod quorum;
 mod record_import;
 pub mod records;
+pub mod replica;
 mod resets;
 mod seal;
 #[cfg(test)]
@@ -30,16 +32,18 @@ pub mod write_tokens;
 
 use crate::audit_log::PendingLoginCounts;
 pub use crate::audit_log::{AuditFilter, AuditUserFilter, RecentRequests, RequestTrace, WriteAuditLog};
+use crate::policy::Operation;
+pub use crate::records::member::Member;
 use crate::records::token::ReadTokenRecord;
 use crate::records::user::ReadUsers;
+use crate::replica::majority::{AgentOnlyWriter, MajorityWriter};
 pub use accounts::administrators::{Admission, Refusal, Requirement};
 pub use accounts::client_cache::ClientCache;
 pub use accounts::enrolment::ClientLifetime;
 pub use accounts::second_factor::NewSecondFactor;
 use accounts::{LocalFailures, PasswordCache};
 use approvals::ApprovalState;
-use cluster::majority::{AgentOnlyWriter, MajorityWriter};
-pub use cluster::members::{ApprovedJoin, JoinApproval, JoinRequest, Member, PendingJoin};
+pub use cluster::members::{ApprovedJoin, JoinApproval, JoinRequest, PendingJoin};
 use cryptoki_sys::*;
 pub use objects::closed::KeyMargin;
 use objects::handles::HandleTable;
@@ -461,5 +465,15 @@ impl Token {
             _pending_login_counts: self.pending_login_counts.write_for_fork(),
             _info: self.info.write_for_fork(),
         }
+    }
+}
+
+impl Token {
+    /// Checks that the caller may perform an officer operation, and returns the login. Fails with the errors of
+    /// `policy::may_manage` if the caller is not a logged-in officer, and with `SessionReadOnly` in a read-only
+    /// session.
+    pub(crate) fn require_officer<'a>(access: Access<'a>, operation: Operation) -> Result<&'a Arc<Login>> {
+        policy::may_manage(access, operation)?;
+        access.login.ok_or(Error::UserNotLoggedIn)
     }
 }

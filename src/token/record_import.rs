@@ -13,7 +13,8 @@
 //! (`backup/restore.rs`). Cluster members must all reach the same decision with nobody logged in (`receive.rs` in the
 //! replication crate).
 
-use crate::cluster::reconciliation::merge_discarded_version;
+use crate::Login;
+use crate::accounts::reconciliation::merge_discarded_version;
 use crate::objects::restrictions::{AllRestrictions, restored_marker_term};
 use crate::objects::{closed, trusted};
 use crate::records::marks::Mark;
@@ -22,8 +23,8 @@ use crate::records::resets::ShareholderStatus;
 use crate::records::token::ReadTokenRecord;
 use crate::records::user::{ReadUsers, User};
 use crate::records::user_keys::UserKeys;
+use crate::replica::formats;
 use crate::resets::reset_key::{ResetKey, rekey_imported_user};
-use crate::{Login, formats};
 use std::collections::{BTreeMap, BTreeSet};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;

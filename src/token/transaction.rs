@@ -2,8 +2,8 @@
 
 use crate::audit::syslog;
 use crate::audit_log::WriteAuditLog;
-use crate::cluster::majority::{PendingWrite, QuorumReachability, quorum_reachability};
-use crate::cluster::write_fence::check_not_fenced;
+use crate::replica::majority::{PendingWrite, QuorumReachability, quorum_reachability};
+use crate::replica::write_fence::check_not_fenced;
 use crate::{Token, write_tokens};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result, without_error_logging};
@@ -250,4 +250,10 @@ pub(crate) fn ignore_disk_full(written: Result<()>) -> Result<()> {
         }
         other => other,
     }
+}
+
+/// Returns whether a write error is transient: another process has the file locked, the disk is full, or it became
+/// read-only.
+pub(crate) fn is_transient_write_error(error: Error) -> bool {
+    matches!(error, Error::FunctionFailed | Error::DeviceMemory | Error::TokenWriteProtected)
 }

@@ -10,7 +10,7 @@ use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::Value;
 use strongroom_store::sync_lock::MemberSyncState;
 use strongroom_token::Token;
-use strongroom_token::cluster::freshness::SyncVerdict;
+use strongroom_token::replica::freshness::SyncVerdict;
 
 /// The maximum number of hosts listed in a response.
 const MAX_LISTED_HOSTS: usize = 10;

@@ -19,8 +19,8 @@ use strongroom_protocol::admin::wording::format_timestamp;
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
 use strongroom_replication::{ReplicationError, epochs};
 use strongroom_store::sync_lock::MemberSyncState;
-use strongroom_token::cluster::majority::{QuorumReachability, quorum_reachability};
-use strongroom_token::cluster::write_fence::FENCE_DURATION;
+use strongroom_token::replica::majority::{QuorumReachability, quorum_reachability};
+use strongroom_token::replica::write_fence::FENCE_DURATION;
 use strongroom_token::{Access, Client, Token};
 
 /// How long `cluster remove` waits for each answer from etcd, before it removes the member on this host regardless.

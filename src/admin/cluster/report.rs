@@ -11,7 +11,7 @@ use strongroom_replication::HostStatus;
 use strongroom_replication::status::{ClusterOverview, MemberOverview};
 use strongroom_replication::versions::FEATURE_LEVEL;
 use strongroom_store::sync_lock::{MemberSyncState, ReplicationStatus};
-use strongroom_token::cluster::freshness::{StaleReason, SyncVerdict};
+use strongroom_token::replica::freshness::{StaleReason, SyncVerdict};
 
 /// How many seconds a cluster member must stay behind before `cluster status --check` raises an alert.
 const BEHIND_ALERT_SECONDS: u64 = 60;

@@ -15,7 +15,7 @@ use strongroom_protocol::admin::outdated::OUTDATED_MEMBER_ADVICE;
 use strongroom_replication::versions;
 use strongroom_store::sync_lock;
 use strongroom_token::Token;
-use strongroom_token::cluster::freshness::SyncVerdict;
+use strongroom_token::replica::freshness::SyncVerdict;
 
 /// Checks this host's connection to its cluster, its certificates for etcd and its clock, and reports members that run
 /// outdated versions.

@@ -16,7 +16,7 @@ use strongroom_server::pending_connections::PendingConnections;
 use strongroom_server::supervision::{EXIT_NO_RESTART, classify_bind_failure};
 use strongroom_server::{undumpable, usable_memory};
 use strongroom_session::application::ApplicationHost;
-use strongroom_token::cluster::sync::cluster_sync;
+use strongroom_token::replica::sync::cluster_sync;
 use strongroom_xks::access_log::AccessLog;
 use strongroom_xks::accounts::XksAccount;
 use strongroom_xks::http::{MAX_CONNECTIONS, PENDING_CONNECTION_MEMORY, XksProxy};

@@ -4,7 +4,7 @@
 //! factor is a client whose allowlist names the person. A client that may log in as any user names nobody.
 
 use crate::audit::request::AuditedRequest;
-use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
+use crate::audit::{AuditPrincipal, PendingAuditEntry};
 use crate::policy::{Operation, may_role_manage};
 use crate::records::client::{self, Client};
 use crate::records::login::is_login_valid;
@@ -173,20 +173,6 @@ impl Token {
         self.record_refusal(name.unwrap_or_default(), Some(asked), "invalid-invitation", |entry| {
             name.into_iter().fold(entry, |entry, name| entry.detail("name", name))
         });
-    }
-
-    /// Writes a rate-limited entry. The refusal stands even if the entry cannot be written.
-    pub(crate) fn record_refusal(
-        &self,
-        person: &str,
-        request: Option<&str>,
-        reason: &str,
-        add_person: impl FnOnce(PendingAuditEntry) -> PendingAuditEntry,
-    ) {
-        let subject = format!("refused {} {reason} {person}", request.unwrap_or_default());
-        let entry = add_person(PendingAuditEntry::of(Event::AccessRefused).detail("reason", reason));
-        let entry = request.into_iter().fold(entry, |entry, request| entry.detail("asked", request));
-        let _ = self.store().and_then(|store| self.record_rejection(&store, subject, entry));
     }
 }
 

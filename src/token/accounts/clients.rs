@@ -2,8 +2,8 @@
 //! lock out other clients' users by guessing.
 
 use crate::Token;
-use crate::accounts::failures::FailureSource;
 use crate::audit::AuditProcess;
+use crate::audit::failure_source::FailureSource;
 use crate::records::user::{ReadUsers, User};
 use std::sync::atomic::Ordering;
 use strongroom_base::error::{Error, Result};

@@ -4,11 +4,11 @@
 //! Most failures are counted in the user record, and lock the user on all hosts. Two kinds are counted in this host's
 //! `meta` table instead, and block only their [`FailureSource`].
 
-use crate::audit::AuditProcess;
+use crate::audit::failure_source::{FAILURE_SOURCE_LENGTH, FailureSource};
 use crate::records::user::{FailureTag, User};
 use strongroom_base::error::Result;
+use strongroom_crypto::Secret;
 use strongroom_crypto::hash::Hmac;
-use strongroom_crypto::{Hash, Secret};
 use strongroom_model::Id;
 use strongroom_store::{ReadRecords, WriteTransaction};
 
@@ -16,40 +16,12 @@ use strongroom_store::{ReadRecords, WriteTransaction};
 /// A per-caller limit is not enough, because one attacker may control many accounts.
 const ALL_SOURCES_FAILURE_LIMIT_FACTOR: u32 = 20;
 
-const FAILURE_SOURCE_LENGTH: usize = 8;
 const FAILURE_ENTRY_LENGTH: usize = FAILURE_SOURCE_LENGTH + size_of::<FailureTag>();
 
 /// Returns a tag that identifies a wrong password. It is derived from the Argon2id output, so a stored tag is not a
 /// fast hash of a password that may be one typo away from the correct one.
 pub(super) fn derive_wrong_password_tag(kek: &Secret) -> FailureTag {
     Hmac::sha256(kek, &[b"failed password"]).first_chunk().copied().unwrap_or_default()
-}
-
-/// An origin of login attempts, such as an enrolled client or a Unix account, whose failed logins are counted
-/// separately.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct FailureSource([u8; FAILURE_SOURCE_LENGTH]);
-
-impl FailureSource {
-    /// Returns a separate failure source for this caller's `name:password` PINs in which the name matches no user. Such
-    /// a PIN is tried, as a whole, as the default user's password.
-    pub(crate) fn for_unknown_user_names() -> FailureSource {
-        FailureSource(
-            FailureSource::for_current_caller()
-                .map_or([0; FAILURE_SOURCE_LENGTH], |caller| caller.0.map(|byte| !byte)),
-        )
-    }
-
-    /// Returns the failure source for the enrolled client or Unix account whose request this thread is executing.
-    /// Returns `None` if the library runs in-process instead of in the service.
-    pub(crate) fn for_current_caller() -> Option<FailureSource> {
-        let AuditProcess { client, account, .. } = AuditProcess::client()?;
-        let name = match client {
-            Some(client) => format!("client {client}"),
-            None => format!("account {}", account?),
-        };
-        Hash::Sha256.digest(name.as_bytes()).first_chunk().copied().map(FailureSource)
-    }
 }
 
 /// One user's failed logins, as counted on this host for each source (client or Unix account).

@@ -8,10 +8,8 @@ use crate::Token;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::records::client;
-use crate::records::login::is_login_valid;
 use crate::records::user::ReadUsers;
 use crate::transaction::WriteDurability;
-use std::collections::BTreeSet;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_store::{ReadRecords, Store};
@@ -37,7 +35,7 @@ impl Token {
 
     /// Returns a user's logout counter, which is incremented to invalidate all of the user's logins. Uses the cached
     /// value if the token file's data version is still `version`.
-    pub(super) fn cached_logout_count(&self, store: &Store, version: i64, user: Id) -> Result<u64> {
+    pub(crate) fn cached_logout_count(&self, store: &Store, version: i64, user: Id) -> Result<u64> {
         if let Some((_, count)) = self.verifiers.read().logouts.get(&user).filter(|(at, _)| *at == version) {
             return Ok(*count);
         }
@@ -50,25 +48,5 @@ impl Token {
     pub(crate) fn end_logins_of_previous_token(&self, store: &Store) {
         let logins = self.verifiers.read().logins();
         logins.iter().filter(|login| login.token != store.token_id()).for_each(|login| login.end());
-    }
-
-    /// Ends the logins of this process that are no longer valid ([`is_login_valid`]). Checks only the users that `changed` selects.
-    pub(crate) fn end_invalid_logins(&self, store: &Store, changed: impl Fn(Id) -> bool) -> Result<()> {
-        let mut logins = self.verifiers.read().logins();
-        logins.retain(|login| !login.has_ended() && changed(login.user));
-        // Load each user only once: many threads may each hold a login of the same user.
-        let users: BTreeSet<Id> = logins.iter().map(|login| login.user).collect();
-        for id in users {
-            let (user, logouts) = (store.user(id)?, client::logout_count(store, id)?);
-            for login in logins.iter().filter(|login| login.user == id) {
-                match &user {
-                    Some(user) if is_login_valid(user, logouts, login) => {
-                        login.earlier.update(user.earlier_keys.clone())
-                    }
-                    _ => login.end(),
-                }
-            }
-        }
-        Ok(())
     }
 }

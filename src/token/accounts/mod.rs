@@ -2,6 +2,7 @@
 //! renewal when a user replaces a temporary password.
 
 pub(crate) mod administrators;
+mod after_login;
 pub(crate) mod client_cache;
 mod clients;
 mod deletion;
@@ -10,11 +11,11 @@ mod failures;
 mod host_key;
 pub(crate) mod key_renewal;
 pub(super) mod locks;
-mod login_audit;
 mod logouts;
 pub(crate) mod officers;
 mod password_cache;
 mod passwords;
+pub mod reconciliation;
 mod renewal;
 pub(crate) mod resumable_logins;
 pub(super) mod second_factor;

@@ -6,7 +6,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::objects::closed;
 use crate::objects::sharing::remove_user_objects;
-use crate::policy::{self, Operation};
+use crate::policy::Operation;
 use crate::records::login::check_login_valid;
 use crate::records::resets::ShareholderStatus;
 use crate::records::token::{ReadTokenRecord, WriteTokenRecord, build_token_fields};
@@ -267,14 +267,6 @@ impl Token {
             )));
         }
         self.check_initialization(officer, label).map(drop)
-    }
-
-    /// Checks that the caller may perform an officer operation, and returns the login. Fails with the errors of
-    /// `policy::may_manage` if the caller is not a logged-in officer, and with `SessionReadOnly` in a read-only
-    /// session.
-    pub(crate) fn require_officer<'a>(access: Access<'a>, operation: Operation) -> Result<&'a Arc<Login>> {
-        policy::may_manage(access, operation)?;
-        access.login.ok_or(Error::UserNotLoggedIn)
     }
 
     /// Changes the token's label. Requires an officer. Programs that find the token by its label must be reconfigured.

@@ -1,7 +1,8 @@
 //! The per-process password cache, which lets all but a user's first login skip Argon2id.
 
-use crate::accounts::failures::{FailureCounter, FailureSource};
-use crate::accounts::login_audit::RecentAuditEvents;
+use crate::accounts::failures::FailureCounter;
+use crate::audit::failure_source::FailureSource;
+use crate::audit_log::logins::RecentAuditEvents;
 use crate::records::login::Login;
 use crate::records::user::{FailureTag, User};
 use crate::records::user_keys::{self, KdfParams, UserKeys};
@@ -32,7 +33,7 @@ pub(crate) struct PasswordCache {
     /// Each user's logout counter (incremented to invalidate all of their logins), with the token file's data version
     /// at the time of reading.
     pub(super) logouts: HashMap<Id, (i64, u64)>,
-    pub(super) recent: RecentAuditEvents,
+    pub(crate) recent: RecentAuditEvents,
 }
 
 /// Identifies a group of failed logins that are not stored yet: the user id, the `strictness` value in the user's

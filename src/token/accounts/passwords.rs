@@ -3,13 +3,13 @@
 
 use crate::accounts::administrators::Refusal;
 use crate::accounts::failures::{self, FailureCounter};
-use crate::accounts::login_audit::{AuthenticationMethod, build_login_failed_entry};
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
+use crate::audit_log::logins::{AuthenticationMethod, build_login_failed_entry};
 use crate::records::login::{audit_principal, check_login_valid};
 use crate::records::user::{FailureTag, ReadUsers, User};
 use crate::records::user_keys::UserKeys;
-use crate::transaction::WriteDurability;
+use crate::transaction::{WriteDurability, is_transient_write_error};
 use crate::{Access, Login, Token};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -521,12 +521,6 @@ fn build_lockout_error(counter: &FailureCounter) -> Error {
          attempts, an officer runs `strongroom user unlock {0}` from elsewhere",
         counter.user.name
     ))
-}
-
-/// Returns whether a write error is transient: another process has the file locked, the disk is full, or it became
-/// read-only.
-pub(super) fn is_transient_write_error(error: Error) -> bool {
-    matches!(error, Error::FunctionFailed | Error::DeviceMemory | Error::TokenWriteProtected)
 }
 
 impl User {

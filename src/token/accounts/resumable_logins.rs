@@ -7,7 +7,7 @@
 //! The service removes the file when the client logs out or exits. After a service restart it is unknown whether other
 //! processes, such as a web server's later workers, have the secret, so such a file stays until the next reboot.
 
-use super::login_audit::AuthenticationMethod;
+use crate::audit_log::logins::AuthenticationMethod;
 use crate::records::client;
 use crate::records::login::seconds_since_boot;
 use crate::records::user::ReadUsers;

@@ -4,10 +4,10 @@
 //! removes it.
 
 use crate::accounts::key_renewal::has_temporary_password;
-use crate::accounts::login_audit::build_login_failed_entry;
 use crate::accounts::users::CredentialChange;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
+use crate::audit_log::logins::build_login_failed_entry;
 use crate::records::second_factor::FactorVerifier;
 use crate::records::token::ReadTokenRecord;
 use crate::records::user::{ReadUsers, User};

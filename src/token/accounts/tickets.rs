@@ -4,7 +4,7 @@
 //! of them can decrypt the ticket, even after they all restarted and without etcd. A ticket is valid only for that
 //! client, and only until the client is revoked. Hosts do not store tickets.
 
-use super::login_audit::AuthenticationMethod;
+use crate::audit_log::logins::AuthenticationMethod;
 use crate::records::client::{self, Client};
 use crate::records::user::ReadUsers;
 use crate::records::user_keys::UserKeys;

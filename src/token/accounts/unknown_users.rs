@@ -2,10 +2,11 @@
 //! yet.
 
 use crate::Token;
-use crate::accounts::failures::{self, FailureCounter, FailureSource};
-use crate::accounts::login_audit::build_login_failed_entry;
+use crate::accounts::failures::{self, FailureCounter};
 use crate::accounts::officers::validate_user_name;
+use crate::audit::failure_source::FailureSource;
 use crate::audit_log::WriteAuditLog;
+use crate::audit_log::logins::build_login_failed_entry;
 use crate::records::user::{ReadUsers, User};
 use crate::records::user_keys::UserKeys;
 use crate::transaction::WriteDurability;

@@ -3,13 +3,13 @@
 use crate::accounts::key_renewal;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
-use crate::formats::raise_formats;
 use crate::records::client;
 use crate::records::login::check_login_valid;
 use crate::records::second_factor::FactorVerifier;
 use crate::records::token::ReadTokenRecord;
 use crate::records::user::{ReadUsers, User};
 use crate::records::user_keys::KdfParams;
+use crate::replica::formats::raise_formats;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token, UserInfo};
 use std::sync::Arc;

@@ -54,7 +54,7 @@ impl Authority {
         Ok(Authority::of_quorum(&Registry::load(records)?))
     }
 
-    pub(super) fn of_quorum(registry: &Registry) -> Authority {
+    pub(crate) fn of_quorum(registry: &Registry) -> Authority {
         let members = registry.approvers.iter().filter(|approver| registry.is_in_quorum(&approver.name));
         let group = registry.quorum.as_ref().map(|quorum| ApproverGroup {
             title: "the officers' quorum".to_owned(),
@@ -83,7 +83,7 @@ impl Authority {
         self
     }
 
-    pub(super) fn with_new_approvers(self, new_approvers: Vec<Approver>) -> Authority {
+    pub(crate) fn with_new_approvers(self, new_approvers: Vec<Approver>) -> Authority {
         Authority { new_approvers, ..self }
     }
 
@@ -107,14 +107,14 @@ impl Authority {
     }
 
     /// Returns the name of the approver who has this key, if their signature counts.
-    pub(super) fn name_signer<'a>(&'a self, registry: &'a Registry, key: &ApproverKey) -> Option<&'a str> {
+    pub(crate) fn name_signer<'a>(&'a self, registry: &'a Registry, key: &ApproverKey) -> Option<&'a str> {
         let new_approver = || self.new_approvers.iter().find(|new_approver| new_approver.key == *key);
         let member = self.groups.iter().find_map(|group| group.name_member(registry, key));
         member.or_else(|| Some(&new_approver()?.name))
     }
 
     /// The digest that a statement contains. It covers neither titles, indispensable keys nor the order of the groups.
-    pub(super) fn digest(&self) -> [u8; 32] {
+    pub(crate) fn digest(&self) -> [u8; 32] {
         let encode_group =
             |group: &ApproverGroup| encode(&((group.needs, group.keys.clone()), group.binding.clone()));
         let mut groups: Vec<_> = self.groups.iter().map(encode_group).collect();

@@ -1,11 +1,13 @@
 //! Keeps a host that is behind from deciding about approval. It may have missed a quorum, a closed key or a removed
 //! approver, so once the token has approvers, it first catches up with its cluster.
 
-use super::{REGISTRY_ID, Registry};
-use crate::cluster::freshness::STALE_AFTER;
-use crate::cluster::majority::{QuorumReachability, quorum_reachability};
+use super::Registry;
+use crate::Token;
+use crate::records::REGISTRY_ID;
+use crate::replica::formats;
+use crate::replica::freshness::STALE_AFTER;
+use crate::replica::majority::{QuorumReachability, quorum_reachability};
 use crate::transaction::WriteDurability;
-use crate::{Token, formats};
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result, without_error_logging};

@@ -4,6 +4,7 @@
 //! counts the approved changes, so no number of changes that an officer makes alone outranks one of them.
 
 use crate::Token;
+use crate::records::REGISTRY_ID;
 use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
@@ -13,7 +14,6 @@ use strongroom_store::{BodyKey, ReadRecords, Record, RecordHeader, RecordKind, W
 
 /// The reserved owner id of the registry. To releases up to 02bb76b, it is a private object of a user who does not exist.
 const REGISTRY_OWNER: Id = Id([0xfb; 16]);
-pub(crate) const REGISTRY_ID: Id = Id(*b"approverregistry");
 const KEY_LABEL: &[u8] = b"approvers";
 /// The maximum number of list items and fields in the record.
 const MAX_ITEMS: usize = 16 * MAX_APPROVERS;

@@ -4,7 +4,7 @@ use super::{Authority, Registry};
 use crate::accounts::enrolment::unix_time;
 use crate::audit::{AuditProcess, Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
-use crate::cluster::members::load_members;
+use crate::records::member::load_members;
 use crate::records::token::ReadTokenRecord;
 use crate::records::{host, user_keys};
 use crate::{Login, Token};
@@ -22,7 +22,7 @@ use strongroom_store::{ReadRecords, WriteTransaction};
 const REQUESTS_ROW_NAME: &str = "requests";
 /// How many requests one user, or one client or account without a login, may have at a host. There is no common limit,
 /// with which one requester could keep out the others.
-const MAX_REQUESTS_PER_REQUESTER: usize = 16;
+pub(crate) const MAX_REQUESTS_PER_REQUESTER: usize = 16;
 /// The name of a host that is in no cluster.
 const STANDALONE_HOST_NAME: &str = "standalone";
 
@@ -36,7 +36,7 @@ pub struct GivenApproval {
 }
 
 impl GivenApproval {
-    pub(super) fn without_attachment(&self) -> Approval {
+    pub(crate) fn without_attachment(&self) -> Approval {
         Approval { key: self.key.clone(), signature: self.signature.clone() }
     }
 }
@@ -46,9 +46,9 @@ impl GivenApproval {
 pub struct PendingRequest {
     pub statement: Statement,
     pub approvals: Vec<GivenApproval>,
-    pub(super) authority: Authority,
+    pub(crate) authority: Authority,
     /// The result of [`describe_source`], against whose limit the request counts.
-    pub(super) source: String,
+    pub(crate) source: String,
 }
 
 /// How far a request has got.
@@ -110,16 +110,16 @@ impl PendingRequest {
         progress
     }
 
-    pub(super) fn has_expired(&self) -> bool {
+    pub(crate) fn has_expired(&self) -> bool {
         self.statement.expires <= unix_time()
     }
 
-    pub(super) fn requester_id(&self) -> Option<Id> {
+    pub(crate) fn requester_id(&self) -> Option<Id> {
         self.statement.requester.as_ref().map(|requester| requester.id)
     }
 
     /// Returns why no further approval can make the request usable, if that is so.
-    pub(super) fn find_obstacle(
+    pub(crate) fn find_obstacle(
         &self,
         records: &impl ReadRecords,
         registry: &Registry,
@@ -139,13 +139,13 @@ impl PendingRequest {
     }
 
     /// Starts an audit entry about this request.
-    pub(super) fn audit_entry(&self, event: Event) -> PendingAuditEntry {
+    pub(crate) fn audit_entry(&self, event: Event) -> PendingAuditEntry {
         PendingAuditEntry::of(event).detail("id", self.id()).detail("act", self.statement.act.kind().name)
     }
 }
 
 /// Names the requester, or without a login the client or account that this thread acts for.
-pub(super) fn describe_source(requester: Option<&Arc<Login>>) -> String {
+pub(crate) fn describe_source(requester: Option<&Arc<Login>>) -> String {
     match (requester, AuditProcess::caller()) {
         (Some(login), _) => format!("user {}", login.user),
         (None, AuditProcess { client: Some(client), .. }) => format!("client {client}"),
@@ -155,7 +155,7 @@ pub(super) fn describe_source(requester: Option<&Arc<Login>>) -> String {
 
 /// Loads the requests, oldest first, including those that can no longer be used. A row that cannot be decrypted holds
 /// none, and a request for an act that only another release knows is dropped.
-pub(super) fn load_requests(records: &impl ReadRecords) -> Result<Vec<PendingRequest>> {
+pub(crate) fn load_requests(records: &impl ReadRecords) -> Result<Vec<PendingRequest>> {
     let Some(row) = records.local_value(REQUESTS_ROW_NAME)? else { return Ok(Vec::new()) };
     let key = records.derived_secret(REQUESTS_ROW_NAME.as_bytes());
     Ok(without_error_logging(|| {
@@ -166,7 +166,7 @@ pub(super) fn load_requests(records: &impl ReadRecords) -> Result<Vec<PendingReq
 }
 
 /// Loads the requests that can still be approved and carried out.
-pub(super) fn load_usable_requests(records: &impl ReadRecords) -> Result<Vec<PendingRequest>> {
+pub(crate) fn load_usable_requests(records: &impl ReadRecords) -> Result<Vec<PendingRequest>> {
     let (requests, mut usable) = (load_requests(records)?, Vec::new());
     let registry = if requests.is_empty() { Registry::default() } else { Registry::load(records)? };
     for request in requests {
@@ -177,7 +177,7 @@ pub(super) fn load_usable_requests(records: &impl ReadRecords) -> Result<Vec<Pen
     Ok(usable)
 }
 
-pub(super) fn save_requests(change: &mut WriteTransaction<'_>, requests: &[PendingRequest]) -> Result<()> {
+pub(crate) fn save_requests(change: &mut WriteTransaction<'_>, requests: &[PendingRequest]) -> Result<()> {
     let plain = encode(&requests.iter().map(|request| encode(request)).collect::<Vec<_>>());
     let key = change.derived_secret(REQUESTS_ROW_NAME.as_bytes());
     change.set_local_value(REQUESTS_ROW_NAME, &user_keys::wrap(&key, &change.token_id().0, &plain)?)
@@ -195,7 +195,7 @@ pub(crate) fn remove_request(change: &mut WriteTransaction<'_>, id: Id) -> Resul
     save_requests(change, &kept).map(|()| true)
 }
 
-fn name_this_host(change: &mut WriteTransaction<'_>) -> Result<Named> {
+pub(crate) fn name_this_host(change: &mut WriteTransaction<'_>) -> Result<Named> {
     let id = host::load_or_generate_identity(change)?.id;
     let member = load_members(change)?.into_iter().find(|member| member.id == id);
     Ok(Named::new(member.as_ref().map_or(STANDALONE_HOST_NAME, |member| &member.name), id))
@@ -206,7 +206,44 @@ impl Token {
     pub fn pending_requests(&self) -> Result<Vec<PendingRequest>> {
         load_usable_requests(&*self.store()?)
     }
+}
 
+impl Field for PendingRequest {
+    fn write(&self, to: &mut Writer) {
+        let PendingRequest { statement, approvals, authority, source } = self;
+        to.fields(&[
+            ("statement", statement),
+            ("approvals", approvals),
+            ("authority", authority),
+            ("source", source),
+        ]);
+    }
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
+        let mut fields = Fields::read(from)?;
+        Ok(PendingRequest {
+            statement: fields.take("statement")?,
+            approvals: fields.take("approvals")?,
+            authority: fields.take("authority")?,
+            source: fields.take("source")?,
+        })
+    }
+}
+
+impl Field for GivenApproval {
+    fn write(&self, to: &mut Writer) {
+        to.fields(&[("key", &self.key), ("signature", &self.signature), ("attachment", &self.attachment)]);
+    }
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
+        let mut fields = Fields::read(from)?;
+        Ok(GivenApproval {
+            key: fields.take("key")?,
+            signature: fields.take("signature")?,
+            attachment: fields.take("attachment")?,
+        })
+    }
+}
+
+impl Token {
     /// Stores and audits a request. The caller has checked that the requester may carry out the act.
     ///
     /// Fails with `ArgumentsBad` for an invalid lifetime or an `id` that is in use, and with `ActionProhibited` if the
@@ -255,40 +292,5 @@ impl Token {
         let entry = request.audit_entry(Event::ApprovalRequested);
         change.audit(requester, entry.detail("expires", request.statement.format_expiry()))?;
         Ok(request)
-    }
-}
-
-impl Field for PendingRequest {
-    fn write(&self, to: &mut Writer) {
-        let PendingRequest { statement, approvals, authority, source } = self;
-        to.fields(&[
-            ("statement", statement),
-            ("approvals", approvals),
-            ("authority", authority),
-            ("source", source),
-        ]);
-    }
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let mut fields = Fields::read(from)?;
-        Ok(PendingRequest {
-            statement: fields.take("statement")?,
-            approvals: fields.take("approvals")?,
-            authority: fields.take("authority")?,
-            source: fields.take("source")?,
-        })
-    }
-}
-
-impl Field for GivenApproval {
-    fn write(&self, to: &mut Writer) {
-        to.fields(&[("key", &self.key), ("signature", &self.signature), ("attachment", &self.attachment)]);
-    }
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let mut fields = Fields::read(from)?;
-        Ok(GivenApproval {
-            key: fields.take("key")?,
-            signature: fields.take("signature")?,
-            attachment: fields.take("attachment")?,
-        })
     }
 }

@@ -2,26 +2,22 @@
 //!
 //! The act's own code describes it, so a request always matches the act that later spends it.
 
-use super::request::{describe_source, load_usable_requests, remove_request};
-use super::{Authority, PendingRequest};
+use super::Authority;
 use crate::audit::AuditPrincipal;
-use crate::records::login::check_login_valid;
-use crate::transaction::WriteDurability;
 use crate::{Login, Token};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
-use strongroom_model::Id;
+use strongroom_model::approval::Act;
 use strongroom_model::approval::acts::NO_APPROVAL_NEEDED;
-use strongroom_model::approval::{Act, DEFAULT_LIFETIME};
 
 /// An act that reached its check, and whose transaction was rolled back.
-struct InterceptedAct {
-    requester: Option<Arc<Login>>,
-    authority: Authority,
-    act: Act,
+pub(crate) struct InterceptedAct {
+    pub(crate) requester: Option<Arc<Login>>,
+    pub(crate) authority: Authority,
+    pub(crate) act: Act,
 }
 
 /// The state of one application.
@@ -65,7 +61,7 @@ impl ApprovalState {
         Err(Error::ActionProhibited)
     }
 
-    fn switch(&self, is_on: bool) -> Option<InterceptedAct> {
+    pub(crate) fn switch(&self, is_on: bool) -> Option<InterceptedAct> {
         self.is_requesting.store(is_on, Ordering::Relaxed);
         self.intercepted.lock().take()
     }
@@ -84,37 +80,5 @@ impl Token {
 
     pub fn is_requesting(&self) -> bool {
         self.approval_state.is_requesting.load(Ordering::Relaxed)
-    }
-
-    /// Ends the mode, and stores a request for the first act that needed approval, if any did. If the requester has
-    /// requested the same before, that request is returned with its approvals.
-    pub fn finish_requesting(&self, lifetime: Duration) -> Result<Option<PendingRequest>> {
-        let Some(InterceptedAct { requester, authority, act }) = self.approval_state.switch(false) else {
-            return Ok(None);
-        };
-        let (requester, source) = (requester.as_ref(), describe_source(requester.as_ref()));
-        // Short lifetimes would let a caller without a login fill the audit log.
-        let lifetime = if requester.is_some() { lifetime } else { lifetime.max(DEFAULT_LIFETIME) };
-        let request = self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
-            requester.map_or(Ok(()), |login| check_login_valid(change, login))?;
-            let mut earlier = load_usable_requests(change)?.into_iter();
-            match earlier.find(|request| request.source == source && request.statement.act == act) {
-                // Shares are encrypted for a key that a restart loses, so a request that collects them starts again.
-                Some(same)
-                    if same.authority == authority
-                        && same.statement.authority == authority.digest()
-                        && same.attachment().is_empty() =>
-                {
-                    return Ok(same);
-                }
-                Some(superseded) => {
-                    remove_request(change, superseded.id())?;
-                    self.forget_shares(superseded.id());
-                }
-                None => {}
-            }
-            self.create_request(change, requester, &authority, &act, Id::random()?, lifetime)
-        });
-        request.map(Some)
     }
 }

@@ -3,6 +3,7 @@
 //! This module does no file I/O: `token` records entries and `store` persists them. `syslog` forwards copies to the
 //! system logger.
 
+pub(crate) mod failure_source;
 pub(crate) mod request;
 pub(crate) mod syslog;
 

@@ -21,7 +21,7 @@ pub(crate) fn for_each_entry(
 
 /// Passes the lines starting at sequence number `from` to `visit`, in order, until it returns false. A line that cannot
 /// be decrypted is `None`. No lock is held while `visit` runs.
-pub(super) fn for_each_line(
+pub(crate) fn for_each_line(
     store: &Store,
     from: u64,
     mut visit: impl FnMut(u64, Option<&[u8]>) -> Result<bool>,

@@ -18,17 +18,16 @@ use strongroom_model::mechanism::Key;
 use strongroom_model::object::Object;
 use strongroom_store::{ReadRecords, WriteTransaction};
 
-mod earlier_revocations;
-mod entries;
+pub(crate) mod entries;
 pub(crate) mod history;
 mod login_counts;
-mod prune;
-mod read;
+pub(crate) mod logins;
+pub(crate) mod read;
 mod requests;
 mod rule_changes;
 mod service_acts;
 
-pub(crate) use earlier_revocations::find_removed_approvers;
+pub(crate) use crate::log_migration::find_removed_approvers;
 pub(crate) use entries::for_each_entry;
 pub(crate) use login_counts::PendingLoginCounts;
 pub use read::{AuditFilter, AuditUserFilter};

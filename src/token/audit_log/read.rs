@@ -3,9 +3,8 @@
 
 use crate::audit::chain::{AuditChainReport, ChainVerifier};
 use crate::audit::request::REQUEST_ID_DETAIL;
-use crate::audit::{AuditEntry, AuditPrincipal, AuditTip, Event};
+use crate::audit::{AuditEntry, AuditPrincipal, AuditTip, Event, hash_line};
 use crate::audit_log::entries::for_each_line;
-use crate::audit_log::prune::matches_saved_log_tip;
 use crate::audit_log::{WriteAuditLog, audit_key_seed};
 use crate::transaction::WriteDurability;
 use crate::{Access, Token, policy};
@@ -164,4 +163,15 @@ fn load_audit_public_key(store: &Store) -> Result<Option<[u8; 32]>> {
     let Some(record) = store.load(RecordKind::Token, store.token_id())? else { return Ok(None) };
     let seed = audit_key_seed(&Object::decode(&store.decrypt_body(&record, BodyKey::Seal)?)?)?;
     Ok(Some(PrivateKey::new(&seed)?.public()))
+}
+
+/// Returns whether `remembered`, a previously saved tip (last sequence number and hash) of the audit log, identifies
+/// the entry `line` or the entry just before it.
+pub(crate) fn matches_saved_log_tip(sequence: u64, line: &[u8], remembered: Option<AuditTip>) -> bool {
+    let here = AuditTip { sequence, hash: hash_line(line) };
+    let before = AuditEntry::parse(line).and_then(|entry| {
+        let previous = strongroom_base::format::from_hex(&entry.previous)?.try_into().ok()?;
+        Some(AuditTip { sequence: sequence.checked_sub(1)?, hash: previous })
+    });
+    remembered.is_some_and(|tip| tip == here || Some(tip) == before)
 }

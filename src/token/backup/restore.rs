@@ -15,15 +15,14 @@ use super::revocations::{
 };
 use super::{public_objects, two_person};
 use crate::accounts::second_factor::SecondFactors;
-use crate::approvals::REGISTRY_ID;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::cluster::{clone, members};
 use crate::objects::{closed, restrictions};
 use crate::policy::Operation;
-use crate::records::client;
 use crate::records::login::check_login_valid;
 use crate::records::user::{ReadUsers, User, reset_request_index_term};
+use crate::records::{REGISTRY_ID, client};
 use crate::transaction::WriteDurability;
 use crate::{Access, MAX_WRITE_ATTEMPTS, Token};
 use serde::Serialize;

@@ -1,9 +1,11 @@
 //! Preserves two-person control across a restore: the approvers, the officers' quorum and the closed keys.
 
-use crate::approvals::{Approved, Authority, REGISTRY_ID, Registry};
+use crate::approvals::{Approved, Authority, Registry};
 use crate::objects::closed;
+use crate::records::REGISTRY_ID;
 use crate::records::marks::Mark;
-use crate::{Login, Token, formats};
+use crate::replica::formats;
+use crate::{Login, Token};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::approval::Act;

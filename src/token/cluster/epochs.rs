@@ -9,10 +9,10 @@ use crate::approvals::Authority;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::cluster::directory::sign_after_removal;
-use crate::cluster::members::{Member, load_members};
 use crate::policy::Operation;
 use crate::records::host;
 use crate::records::login::check_login_valid;
+use crate::records::member::{Member, load_members};
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
 use std::collections::BTreeMap;
@@ -321,12 +321,6 @@ impl Token {
             change.audit(access.login, PendingAuditEntry::of(Event::EpochRotated).detail("epoch", new.number))
         })?;
         store.refresh()
-    }
-
-    /// Whether this host was removed from the cluster it was in.
-    pub fn was_removed_from_cluster(&self) -> Result<bool> {
-        let store = self.store()?;
-        store.member_id()?.map_or(Ok(false), |member| store.has_tombstone(member))
     }
 
     /// Returns the current epoch (cluster key generation), and the number of records still encrypted under an earlier

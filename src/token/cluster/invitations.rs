@@ -6,11 +6,12 @@
 use crate::accounts::enrolment::unix_time;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
-use crate::cluster::members::{self, JoinRequest, load_members};
+use crate::cluster::members::{self, JoinRequest};
 use crate::policy::{Operation, may_manage};
 use crate::records::directory::{self, AnnouncedInvitation, DirectoryEntry};
 use crate::records::issuer::Issuer;
 use crate::records::login::{Login, audit_principal, check_login_valid};
+use crate::records::member::load_members;
 use crate::records::user::User;
 use crate::records::user_keys;
 use crate::transaction::WriteDurability;

@@ -4,7 +4,7 @@
 //! would otherwise make duplicates.
 
 use crate::Token;
-use crate::cluster::freshness::{Freshness, SyncVerdict};
+use crate::replica::freshness::{Freshness, SyncVerdict};
 use cryptoki_sys::CKA_TOKEN;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Result;

@@ -8,6 +8,7 @@ pub mod host;
 pub mod issuer;
 pub mod login;
 pub(crate) mod marks;
+pub mod member;
 pub mod object;
 pub mod resets;
 pub mod second_factor;
@@ -15,3 +16,7 @@ pub(crate) mod shared_cache;
 pub mod token;
 pub mod user;
 pub(crate) mod user_keys;
+
+use strongroom_model::Id;
+
+pub(crate) const REGISTRY_ID: Id = Id(*b"approverregistry");

@@ -4,6 +4,7 @@
 
 use crate::Token;
 use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::{Object, Value};
 use strongroom_store::{BodyKey, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
@@ -109,5 +110,12 @@ impl Token {
     /// initialisation.
     pub fn reset_policy(&self) -> Result<ResetPolicy> {
         self.store()?.reset_policy()
+    }
+}
+
+impl Token {
+    /// Returns the token id, which is the same on all members and clones.
+    pub fn id(&self) -> Result<Id> {
+        Ok(self.store()?.token_id())
     }
 }

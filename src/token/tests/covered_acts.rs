@@ -2,7 +2,8 @@
 
 use super::session_copies::{make_key, replace_by_other_key};
 use super::*;
-use crate::approvals::{GivenApproval, PendingRequest, QuorumOutcome};
+use crate::approvals::{GivenApproval, PendingRequest};
+use crate::quorum::QuorumOutcome;
 use crate::{JoinRequest, PendingJoin};
 use std::time::Duration;
 use strongroom_model::approval::{Approval, ApproverSecret, DEFAULT_LIFETIME};

@@ -151,7 +151,7 @@ fn officer_lock_takes_effect_immediately_and_loses_no_keys() {
 /// password change wins. The account must still end up locked.
 #[test]
 fn officer_lock_survives_conflicting_password_change() {
-    use crate::cluster::reconciliation::merge_discarded_version;
+    use crate::accounts::reconciliation::merge_discarded_version;
     let fixture = TokenFixture::new();
     let token = fixture.open_token();
     let (store, so) = (token.store().unwrap(), login(&token, Role::Officer, "so"));

@@ -2,8 +2,8 @@
 
 use super::members::{drain_outbox, found_test_cluster};
 use super::*;
-use crate::cluster::feature_levels::{FEATURE_LEVEL, REVOCATION_LEVEL, save_cached};
-use crate::formats::{are_raised, raise_formats};
+use crate::replica::feature_levels::{FEATURE_LEVEL, REVOCATION_LEVEL, save_cached};
+use crate::replica::formats::{are_raised, raise_formats};
 use strongroom_store::FORMAT_MARKER_ID;
 
 fn file_format(token: &Token) -> i64 {

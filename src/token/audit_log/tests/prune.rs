@@ -1,7 +1,7 @@
 //! Tests that audit entries can be pruned only after they were exported.
 
 use super::*;
-use crate::audit_log::prune::AuditPruneResult;
+use crate::pruning::AuditPruneResult;
 use strongroom_model::audit::ExportProof;
 use strongroom_model::token::Role;
 

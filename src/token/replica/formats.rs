@@ -5,9 +5,8 @@
 //! file format 5, and writes backups and join responses of format 2. The marker has the form of a logout counter, so it
 //! is replicated and backed up, counts as no object, and survives every restore.
 
-use crate::approvals::REGISTRY_ID;
-use crate::cluster::feature_levels::{self, TWO_PERSON_CONTROL_LEVEL};
-use crate::records::client;
+use crate::records::{REGISTRY_ID, client};
+use crate::replica::feature_levels::{self, TWO_PERSON_CONTROL_LEVEL};
 use strongroom_base::error::{Error, Result};
 use strongroom_store::{FORMAT_MARKER_ID, ReadRecords, RecordKind, RecordRow, WriteTransaction};
 

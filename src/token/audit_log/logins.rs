@@ -4,13 +4,12 @@
 //! fill the disk with entries.
 
 use crate::Token;
-use crate::accounts::failures::FailureSource;
-use crate::accounts::passwords::is_transient_write_error;
+use crate::audit::failure_source::FailureSource;
 use crate::audit::{AuditEntry, AuditPrincipal, AuditProcess, AuditTip, Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::records::login::seconds_since_boot;
 use crate::records::user::User;
-use crate::transaction::WriteDurability;
+use crate::transaction::{WriteDurability, is_transient_write_error};
 use std::collections::HashMap;
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
@@ -34,7 +33,7 @@ const DUPLICATE_SEARCH_DEPTH: u64 = 32;
 
 /// How a login was authenticated.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum AuthenticationMethod {
+pub(crate) enum AuthenticationMethod {
     Password,
     /// A login ticket, with which an enrolled remote client restores its login without the PIN (`tickets.rs`).
     Ticket,
@@ -93,7 +92,7 @@ impl RecentAuditEvents {
     }
 }
 
-pub(super) fn build_login_failed_entry(user: AuditPrincipal, error: Error) -> PendingAuditEntry {
+pub(crate) fn build_login_failed_entry(user: AuditPrincipal, error: Error) -> PendingAuditEntry {
     PendingAuditEntry::of(Event::LoginFailed).user(user).detail("answer", error)
 }
 
@@ -136,7 +135,7 @@ impl Token {
     ///
     /// All other logins are counted in memory, and the count is written with the next change to the token. The same
     /// applies to a login whose entry cannot be written within a second.
-    pub(super) fn record_login(
+    pub(crate) fn record_login(
         &self,
         store: &Store,
         user: &User,
@@ -209,7 +208,7 @@ impl Token {
     }
 
     /// Audits a rejected attempt that does not count as a wrong password, and fails with `error`.
-    pub(super) fn reject_login<T>(&self, store: &Store, user: &User, error: Error) -> Result<T> {
+    pub(crate) fn reject_login<T>(&self, store: &Store, user: &User, error: Error) -> Result<T> {
         // An unlock or a password change alters the `strictness` field of the user's record header. The field is part
         // of the rate-limit key (`subject`), so the first rejection after such a change is always audited.
         let subject = format!("{} {} {error}", user.header.id, user.header.strictness());
@@ -222,7 +221,7 @@ impl Token {
     }
 
     /// Audits an attempt with an unknown user name, and fails with `error`.
-    pub(super) fn reject_unknown_user<T>(&self, store: &Store, name: &str, error: Error) -> Result<T> {
+    pub(crate) fn reject_unknown_user<T>(&self, store: &Store, name: &str, error: Error) -> Result<T> {
         let typed = AuditPrincipal { name: name.to_owned(), ..AuditPrincipal::default() };
         self.record_rejection(store, "unknown name".into(), build_login_failed_entry(typed, error))?;
         Err(error)
@@ -236,6 +235,22 @@ impl Token {
     ) -> Result<()> {
         self.throttle_audit_entry(subject, audit_entry)?
             .map_or(Ok(()), |audit_entry| self.try_write_audit_entry(store, audit_entry).map(drop))
+    }
+}
+
+impl Token {
+    /// Writes a rate-limited entry. The refusal stands even if the entry cannot be written.
+    pub(crate) fn record_refusal(
+        &self,
+        person: &str,
+        request: Option<&str>,
+        reason: &str,
+        add_person: impl FnOnce(PendingAuditEntry) -> PendingAuditEntry,
+    ) {
+        let subject = format!("refused {} {reason} {person}", request.unwrap_or_default());
+        let entry = add_person(PendingAuditEntry::of(Event::AccessRefused).detail("reason", reason));
+        let entry = request.into_iter().fold(entry, |entry, request| entry.detail("asked", request));
+        let _ = self.store().and_then(|store| self.record_rejection(&store, subject, entry));
     }
 }
 

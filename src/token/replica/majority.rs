@@ -5,7 +5,7 @@
 //! changes in the token file). If no agent is running, a [`MajorityWriter`] supplied by a higher layer replicates the
 //! change on the caller's thread.
 
-use crate::cluster::freshness::SyncVerdict;
+use crate::replica::freshness::SyncVerdict;
 use crate::{Member, Token};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};

@@ -2,7 +2,7 @@
 //!
 //! A full disk or a failed repair does not block the login: the next login tries again.
 
-use super::{Login, Role, Token};
+use crate::{Login, Role, Token};
 use std::sync::Arc;
 use strongroom_base::error::Result;
 

@@ -1,11 +1,12 @@
 //! Turns into marks what releases up to 0.4.0 recorded only in the audit log: locks, withdrawn trust and removed
 //! approvers.
 
-use super::for_each_entry;
 use crate::Token;
-use crate::approvals::{REGISTRY_ID, record_earlier_removal};
+use crate::approvals::record_earlier_removal;
 use crate::audit::Event;
+use crate::audit_log::for_each_entry;
 use crate::audit_log::history::{find_distrusted_keys, find_locked_users};
+use crate::records::REGISTRY_ID;
 use crate::records::marks::Mark;
 use crate::transaction::WriteDurability;
 use std::collections::BTreeSet;

@@ -3,6 +3,7 @@
 use crate::audit::{AuditEntry, AuditTip, Event, PendingAuditEntry, hash_line};
 use crate::audit_log::WriteAuditLog;
 use crate::audit_log::entries::for_each_line;
+use crate::audit_log::read::matches_saved_log_tip;
 use crate::records::login::check_login_valid;
 use crate::transaction::WriteDurability;
 use crate::{Access, Token, policy};
@@ -144,15 +145,4 @@ fn find_checkpoint_before(store: &Store, before: &str, exported: u64) -> Result<
         Ok(is_prunable)
     })?;
     Ok(last)
-}
-
-/// Returns whether `remembered`, a previously saved tip (last sequence number and hash) of the audit log, identifies
-/// the entry `line` or the entry just before it.
-pub(crate) fn matches_saved_log_tip(sequence: u64, line: &[u8], remembered: Option<AuditTip>) -> bool {
-    let here = AuditTip { sequence, hash: hash_line(line) };
-    let before = AuditEntry::parse(line).and_then(|entry| {
-        let previous = strongroom_base::format::from_hex(&entry.previous)?.try_into().ok()?;
-        Some(AuditTip { sequence: sequence.checked_sub(1)?, hash: previous })
-    });
-    remembered.is_some_and(|tip| tip == here || Some(tip) == before)
 }

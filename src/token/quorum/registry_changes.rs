@@ -3,18 +3,23 @@
 //! In a cluster each change waits for the majority, whatever durability is configured. Hosts that cannot reach each other
 //! therefore do not both change the registry, and a change that loses a conflict fails.
 
-use super::request::load_usable_requests;
-use super::{Authority, OfficerQuorum, PendingRequest, Registry, removals};
 use crate::accounts::officers::validate_user_name;
+use crate::approvals::removals::EARLIEST_REMOVAL;
+use crate::approvals::request::load_usable_requests;
+use crate::approvals::{Authority, OfficerQuorum, PendingRequest, Registry};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
+use crate::objects::closed;
 use crate::policy::Operation;
 use crate::records::login::check_login_valid;
+use crate::records::marks::Mark;
+use crate::replica::formats;
 use crate::transaction::WriteDurability;
-use crate::{Access, Token, formats};
+use crate::{Access, Token};
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, Approver, ApproverKey, DEFAULT_LIFETIME, MAX_APPROVERS, acts};
+use strongroom_store::{ReadRecords, WriteTransaction};
 
 /// The smallest number of approvers that a quorum may need.
 const MIN_NEEDED_APPROVERS: usize = 2;
@@ -221,7 +226,7 @@ impl Token {
             check_login_valid(change, officer)?;
             let before = Registry::load(change)?;
             let mut plan = plan(&before)?;
-            removals::record_change(change, &before, &plan.after)?;
+            crate::quorum::registry_changes::record_change(change, &before, &plan.after)?;
             if plan.after.quorum.is_some() {
                 formats::raise_formats(change)?;
             }
@@ -232,4 +237,38 @@ impl Token {
             change.audit(access.login, plan.entry)
         })
     }
+}
+
+/// Marks the keys that a change of the registry removes. Fails with `ArgumentsBad` if it adds one that was removed.
+pub(crate) fn record_change(
+    change: &mut WriteTransaction<'_>,
+    before: &Registry,
+    after: &Registry,
+) -> Result<()> {
+    for added in after.approvers.iter().filter(|approver| before.with_key(&approver.key).is_none()) {
+        // Only registered keys get shares, so this also finds a removal of which release 0.4.0 has left no trace.
+        if was_removed(change, &added.key)? || closed::holds_earlier_share(change, added.key.fingerprint())? {
+            return Err(Error::ArgumentsBad.because(format_args!(
+                "the key {} was removed from this token, and can never be registered again; make a new one with \
+                 `strongroom approver keygen`",
+                added.key.fingerprint()
+            )));
+        }
+    }
+    for removed in before.approvers.iter().filter(|approver| after.with_key(&approver.key).is_none()) {
+        let position = EARLIEST_REMOVAL + Mark::ApproverRemovals.increment(change)?;
+        for name in names_of(&removed.key) {
+            Mark::RemovedApprover(&name).raise(change, position)?;
+        }
+    }
+    Ok(())
+}
+
+/// The parts of a key are marked too, so that it cannot be registered in another form.
+fn names_of(key: &ApproverKey) -> impl Iterator<Item = Vec<u8>> {
+    [key.fingerprint().0.to_vec()].into_iter().chain(key.parts().map(Vec::from))
+}
+
+fn was_removed(records: &impl ReadRecords, key: &ApproverKey) -> Result<bool> {
+    names_of(key).try_fold(false, |found, name| Ok(found || Mark::RemovedApprover(&name).read(records)? > 0))
 }

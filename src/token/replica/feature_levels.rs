@@ -3,8 +3,9 @@
 //! Each member publishes its level in its status. This host caches the levels in its token file, because a command that
 //! revokes a right must list outdated members without waiting for etcd.
 
-use crate::cluster::members::load_members;
-use crate::{Token, formats};
+use crate::Token;
+use crate::records::member::load_members;
+use crate::replica::formats;
 use std::collections::BTreeMap;
 use strongroom_base::error::Result;
 use strongroom_model::Id;

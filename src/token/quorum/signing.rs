@@ -1,15 +1,20 @@
-//! Approving and cancelling requests.
+//! Recording, approving and cancelling requests.
 
-use super::request::{describe_source, load_requests, remove_request, save_requests};
-use super::{GivenApproval, PendingRequest, Registry};
+use crate::approvals::request::{
+    describe_source, load_requests, load_usable_requests, remove_request, save_requests,
+};
+use crate::approvals::requesting::InterceptedAct;
+use crate::approvals::{GivenApproval, PendingRequest, Registry};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::policy::Operation;
 use crate::records::login::check_login_valid;
 use crate::transaction::WriteDurability;
 use crate::{Access, Requirement, Token};
+use std::time::Duration;
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_model::Id;
+use strongroom_model::approval::DEFAULT_LIFETIME;
 use strongroom_store::ReadRecords;
 
 const MAX_ATTACHMENT_LENGTH: usize = 4 << 10;
@@ -138,5 +143,39 @@ impl Token {
             self.forget_shares(id);
             change.audit(access.login, request.audit_entry(Event::ApprovalCanceled))
         })
+    }
+}
+
+impl Token {
+    /// Ends the mode, and stores a request for the first act that needed approval, if any did. If the requester has
+    /// requested the same before, that request is returned with its approvals.
+    pub fn finish_requesting(&self, lifetime: Duration) -> Result<Option<PendingRequest>> {
+        let Some(InterceptedAct { requester, authority, act }) = self.approval_state.switch(false) else {
+            return Ok(None);
+        };
+        let (requester, source) = (requester.as_ref(), describe_source(requester.as_ref()));
+        // Short lifetimes would let a caller without a login fill the audit log.
+        let lifetime = if requester.is_some() { lifetime } else { lifetime.max(DEFAULT_LIFETIME) };
+        let request = self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
+            requester.map_or(Ok(()), |login| check_login_valid(change, login))?;
+            let mut earlier = load_usable_requests(change)?.into_iter();
+            match earlier.find(|request| request.source == source && request.statement.act == act) {
+                // Shares are encrypted for a key that a restart loses, so a request that collects them starts again.
+                Some(same)
+                    if same.authority == authority
+                        && same.statement.authority == authority.digest()
+                        && same.attachment().is_empty() =>
+                {
+                    return Ok(same);
+                }
+                Some(superseded) => {
+                    remove_request(change, superseded.id())?;
+                    self.forget_shares(superseded.id());
+                }
+                None => {}
+            }
+            self.create_request(change, requester, &authority, &act, Id::random()?, lifetime)
+        });
+        request.map(Some)
     }
 }
