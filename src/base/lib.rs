@@ -17,6 +17,7 @@ pub mod released_words;
 #[cfg(any(test, feature = "testing"))]
 pub mod seeded_rng;
 pub mod text;
+pub mod time;
 pub mod warning;
 
 /// A function that checks whether the given number of bytes can be allocated, and returns `HostMemory` if not.

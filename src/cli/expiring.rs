@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
-use strongroom_base::format::unix_seconds;
+use strongroom_base::time::unix_seconds;
 use strongroom_client::admin::Session;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;

@@ -5,7 +5,7 @@ use crate::object::attribute::{AttributeType, CKA_STRONGROOM_RETIRED, CKA_STRONG
 use cryptoki_sys::{CKA_END_DATE, CKA_START_DATE};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::Error;
-use strongroom_base::format::clamp_to_printable_time;
+use strongroom_base::time::clamp_to_printable_time;
 
 /// Returns the UTC date `days` days from now, in CK_DATE format.
 pub fn date_days_from_now(days: u32) -> [u8; 8] {

@@ -14,8 +14,9 @@ use std::any::TypeId;
 use std::cell::RefCell;
 use std::fmt::Write;
 use std::mem::ManuallyDrop;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 use strongroom_base::error::{Error, Reasons, with_reasons};
+use strongroom_base::time::since_epoch;
 use strongroom_session::tracer;
 
 /// The maximum length of a trace line, in bytes. Longer lines are truncated.
@@ -165,7 +166,7 @@ fn format_line(
     (code, reasons): (CK_RV, &Reasons),
     micros: u128,
 ) -> String {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = since_epoch();
     // SAFETY: the `gettid` system call takes no arguments and accesses no memory.
     let thread = unsafe { libc::syscall(libc::SYS_gettid) };
     let mut text =

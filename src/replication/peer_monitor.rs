@@ -9,7 +9,8 @@ use super::divergence::DivergenceCheck;
 use super::host_status::HostStatus;
 use super::lag::{LAG_TOLERANCE, MAX_MEASURED_LAG, RevisionHistory};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
+use strongroom_base::time::unix_seconds;
 use strongroom_model::Id;
 use strongroom_store::sync_lock::{MemberSyncState, MemberSyncStatus};
 use strongroom_token::replica::clock::boot_time_by_clock;
@@ -153,7 +154,7 @@ impl PeerMonitor {
     ) -> Vec<(bool, String)> {
         self.peers.retain(|id, _| all.iter().any(|peer| peer.id == *id));
         self.history.record(newest, now);
-        let time = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let time = unix_seconds(time);
         let mut lines = Vec::new();
         for peer in all {
             lines.extend(self.observe_member(peer, newest, (now, time)));

@@ -2,7 +2,7 @@
 
 use super::lag::SendLag;
 use super::peer_monitor::PeerMonitor;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use strongroom_base::error::printable;
 use strongroom_store::sync_lock::ReplicationStatus;
 
@@ -175,11 +175,6 @@ pub(crate) fn full_resync_reason(
 
 fn format_seconds(time: Duration) -> String {
     format!("{:.1} s", time.as_secs_f64())
-}
-
-/// The current Unix time, in seconds.
-pub(crate) fn unix_time_now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 #[cfg(test)]

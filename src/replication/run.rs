@@ -222,7 +222,7 @@ pub(crate) async fn replicate(
         // A broken connection does not mean that etcd has lost its quorum. If etcd responded recently, report this host
         // as reconnecting until the next attempt shows otherwise.
         let responded_recently = is_etcd_error
-            && super::report::unix_time_now().saturating_sub(report.metrics.last_contact)
+            && strongroom_base::time::unix_now().saturating_sub(report.metrics.last_contact)
                 < RECENT_CONTACT_SECONDS;
         // A starting host may connect to another host's etcd, and lose that connection as soon as its own etcd is up.
         let lost_first_connection =
@@ -528,7 +528,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         self.queued_at_catch_up = host.member.store.outbox_mark()?;
         self.sync_tracker = SyncTracker::new(host.etcd.position.revision);
         self.sync_tracker.record_read(began, host.etcd.position.revision);
-        host.report.metrics.last_contact = super::report::unix_time_now();
+        host.report.metrics.last_contact = strongroom_base::time::unix_now();
         host.report.log_caught_up(
             host.report.metrics.received - taken,
             start.elapsed(),

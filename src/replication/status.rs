@@ -10,9 +10,10 @@ use super::membership::Membership;
 use super::peer_monitor::{PeerStatus, SILENCE_TIMEOUT};
 use super::replica::Replica;
 use super::restore_detection::EtcdWitness;
-use super::{etcd_messages, recognition, report, versions, wire};
+use super::{etcd_messages, recognition, versions, wire};
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::error::Result;
+use strongroom_base::time::from_unix_seconds;
 use strongroom_model::config::ClusterConfig;
 use strongroom_store::sync_lock::{MemberSyncState, MemberSyncStatus, ReplicationStatus};
 use strongroom_token::replica::freshness::{Freshness, StaleReason, SyncVerdict};
@@ -120,7 +121,7 @@ pub(crate) async fn publish_host_status(
     interval: Duration,
 ) -> std::result::Result<(), ReplicationError> {
     let all = client.get_prefix(&host.member.etcd_keys.statuses_prefix()).await?;
-    host.report.metrics.last_contact = report::unix_time_now();
+    host.report.metrics.last_contact = strongroom_base::time::unix_now();
     host.report.metrics.etcd_revision = all.header.as_ref().map_or(0, |header| header.revision);
     let rejecting = recognition::members_rejecting_host(host, &all.kvs)?;
     let rejection = (!rejecting.is_empty()).then(|| ReplicationError::NotRecognised(rejecting.join(", ")));
@@ -195,7 +196,7 @@ pub(crate) async fn compare_digests(host: &mut Replica<'_>, client: &mut EtcdCli
     for (member, checkpoint) in host.report.peers.take_due_checkpoints(applied) {
         let began = Instant::now();
         let is_equal = host.digest_at(client, checkpoint.revision).await.map(|own| own == checkpoint.digest);
-        let now = (Instant::now(), report::unix_time_now());
+        let now = (Instant::now(), strongroom_base::time::unix_now());
         host.report.peers.record_comparison(member, is_equal, began.elapsed(), now);
     }
 }
@@ -337,8 +338,7 @@ impl<'a> ClusterObserver<'a> {
 /// Returns whether a member is unresponsive. Normally this host's replicating process detects that. If there is no such
 /// process, or it is not connected, its verdict lasts until the member's next status, whose timestamp then decides.
 fn is_silent(seen: Option<&MemberSyncStatus>, status_time: Option<u64>, is_connected: bool) -> bool {
-    let age =
-        status_time.and_then(|time| (SystemTime::UNIX_EPOCH + Duration::from_secs(time)).elapsed().ok());
+    let age = status_time.and_then(|time| from_unix_seconds(time).elapsed().ok());
     match seen {
         Some(seen) if is_connected => seen.standing == MemberSyncState::Silent,
         Some(seen) if seen.standing == MemberSyncState::Silent && seen.status_time == status_time => true,

@@ -4,8 +4,8 @@
 use der::Decode;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
+use strongroom_base::time::from_unix_seconds;
 use strongroom_client::transport::tls;
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_keyfile::x509::{CertificateFields, SignedStructure};
@@ -44,7 +44,7 @@ impl HostKey {
         let encoding_error = |error: der::Error| Error::GeneralError.because(error);
         let content = || {
             let named = |name| Name::from_str(&format!("CN={name}"));
-            let time = |seconds| Time::try_from(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
+            let time = |seconds| Time::try_from(from_unix_seconds(seconds));
             let end_entity = BasicConstraints { ca: false, path_len_constraint: None };
             der::Result::Ok(CertificateFields {
                 issuer: named(HOST_COMMON_NAME)?,

@@ -8,8 +8,9 @@ use std::fs::{File, TryLockError};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::time::unix_now;
 use strongroom_client::transport::stream::Stream;
 use strongroom_model::Id;
 use strongroom_model::config::Address;
@@ -134,7 +135,7 @@ impl Server {
     pub(crate) fn watch_directories(&self, listen: SocketAddr, advertise: Option<&Address>) -> ! {
         let start = |token| {
             let (lock_file, published_for, listed_version) = (None, None, None);
-            let started_at = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+            let started_at = unix_now();
             (
                 Instant::now(),
                 AddressPublisher {

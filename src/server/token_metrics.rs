@@ -15,8 +15,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::error::Result;
+use strongroom_base::time::unix_seconds;
 use strongroom_model::token::Role;
 use strongroom_token::Token;
 
@@ -118,7 +119,7 @@ impl MonitoredToken {
                 self.set(&gauges.objects, Some(("class", name)), totals.object_count(class));
             }
             self.set(&gauges.pending_rotations, None, totals.pending_rotations());
-            self.set_expiry(gauges, "certificate", totals.next_certificate_expiry(unix_time(now)));
+            self.set_expiry(gauges, "certificate", totals.next_certificate_expiry(unix_seconds(now)));
             self.set_expiry(gauges, "key", totals.next_key_expiry());
         }
         let users = inventory.users(self.token)?;
@@ -140,7 +141,7 @@ impl MonitoredToken {
 
     fn measure_clients(&self, gauges: &Gauges, now: SystemTime) -> Result<()> {
         let enrolled = self.token.clients()?.into_iter().filter(|client| client.invited_until.is_none());
-        let ends = enrolled.filter_map(|client| client.enrolment().end_of_access(unix_time(now)));
+        let ends = enrolled.filter_map(|client| client.enrolment().end_of_access(unix_seconds(now)));
         self.set_expiry(gauges, "client", ends.min());
         Ok(())
     }
@@ -151,14 +152,10 @@ impl MonitoredToken {
             self.set(&gauges.backup_interval, None, schedule.interval().as_secs());
         }
         if let Some(last) = self.backups.last_good_backup(self.token, schedule.as_ref(), now)? {
-            self.set(&gauges.last_backup, None, unix_time(last));
+            self.set(&gauges.last_backup, None, unix_seconds(last));
         }
         Ok(())
     }
-}
-
-fn unix_time(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 type GaugeFamily = Family<Vec<(&'static str, String)>, Gauge>;

@@ -6,8 +6,8 @@
 use super::sink::LogSink;
 use std::path::Path;
 use std::sync::OnceLock;
-use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_base::text::log_message;
+use strongroom_base::time::since_epoch;
 use strongroom_base::warning::print_warning;
 use strongroom_model::config::Config;
 
@@ -39,7 +39,7 @@ fn open_sink(config: &Config) -> Option<LogSink> {
 }
 
 fn format_line(level: log::Level, text: &str) -> String {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = since_epoch();
     format!("{}.{:03} {level} {}\n", since.as_secs(), since.subsec_millis(), log_message(text))
 }
 

@@ -11,8 +11,8 @@ use super::connection::{read_meta, sql_error};
 use super::provider::{self, SealProvider};
 use super::{Id, StoreKeys};
 use rusqlite::Connection;
-use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_base::error::{Error, Result};
+use strongroom_base::time::unix_now;
 use strongroom_crypto::aes::GcmKey;
 use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{Secret, random};
@@ -101,7 +101,7 @@ impl KeySlotKey {
     /// Wraps the file key in `keys`, and returns the encoded key slot numbered `number`. `replaces` is the number of
     /// the slot that it supersedes, or 0.
     fn wrap_file_key(&self, keys: &StoreKeys, number: u32, replaces: u32) -> Result<Vec<u8>> {
-        let created_at = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let created_at = unix_now();
         let mut row = vec![KEY_SLOT_FORMAT_VERSION, self.kdf.provider as u8];
         row.extend_from_slice(&number.to_le_bytes());
         row.extend_from_slice(&replaces.to_le_bytes());

@@ -17,9 +17,9 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::released_words::Cause;
+use strongroom_base::time::since_epoch;
 
 /// The value of [`ReplicationStatus::last_error`] while the token's disk has no space.
 pub const DISK_FULL_ERROR: &str = Cause::DiskFull.words();
@@ -146,7 +146,7 @@ fn overwrite_status(path: &Path, status: &ReplicationStatus) -> std::io::Result<
 /// Requests a full resync from the replicating process, and returns the request id. [`ReplicationStatus::resynced`]
 /// holds that id once the resync is complete.
 pub fn request_resync(token: &Path) -> Result<String> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = since_epoch();
     let name = format!("{}-{}", std::process::id(), now.as_nanos());
     write_atomically(token, &resync_request_path(token), name.as_bytes())?;
     Ok(name)

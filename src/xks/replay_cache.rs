@@ -9,6 +9,7 @@ use crate::signature::MAX_CLOCK_SKEW;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime};
+use strongroom_base::time::unix_seconds;
 
 /// How long after a request an identical request (same signature) is still accepted as a legitimate duplicate. After
 /// that it counts as a replay. This is generous: KMS waits only 250 ms for a response.
@@ -22,10 +23,6 @@ const MAX_SIGNATURES_PER_SECOND: usize = 10_000;
 /// signature's first 8 bytes.
 #[derive(Default)]
 pub(crate) struct SignatureReplayCache(Mutex<BTreeMap<u64, HashMap<[u8; 8], u64>>>);
-
-fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
-}
 
 impl SignatureReplayCache {
     /// Records a verified signature, and returns true if the request is a replay: the same signature was first seen

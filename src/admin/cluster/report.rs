@@ -3,8 +3,9 @@
 use crate::Output;
 use serde::Serialize;
 use serde_json::{Value, json};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 use strongroom_base::error::printable;
+use strongroom_base::time::unix_now;
 use strongroom_protocol::admin::outdated::OUTDATED_MEMBER_ADVICE;
 use strongroom_protocol::admin::wording::format_timestamp;
 use strongroom_replication::HostStatus;
@@ -143,7 +144,7 @@ pub(crate) fn build_cluster_report(
     overview: &ClusterOverview,
     etcd_problems: Vec<(AlertLevel, String)>,
 ) -> ClusterReport {
-    let now = seconds_now();
+    let now = unix_now();
     let rows: Vec<MemberJson> =
         overview.members.iter().map(|row| build_member_json(overview, row, now)).collect();
     let mut problems = find_persistent_problems(overview, now);
@@ -485,10 +486,6 @@ fn describe_agent(agent: &ReplicationStatus) -> String {
     let name = program.rsplit('/').next().filter(|name| !name.is_empty()).unwrap_or("a process");
     let command = words.find(|word| name == "strongroom" && ["agent", "serve"].contains(&word.as_str()));
     format!("{name}{}, pid {}", command.map(|word| format!(" {word}")).unwrap_or_default(), agent.pid)
-}
-
-fn seconds_now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
 }
 
 #[cfg(test)]

@@ -7,7 +7,8 @@ use crate::output_file::{FileSensitivity, NewFile, build_write_error};
 use crate::progress::Progress;
 use std::io::Write;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
+use strongroom_base::time::unix_seconds;
 use strongroom_model::backup::{BackupFile, BackupHeader, Recipient, find_unused_path};
 use strongroom_protocol::admin::requests::backup::{Chunk, ConfirmBackup, CreateBackup};
 
@@ -43,7 +44,7 @@ pub(super) fn download_backup(
     let path = out.map_or_else(|| name_in_folder(&header.label, made), Path::to_owned);
     file.commit_as(&path)?;
 
-    let made = made.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let made = unix_seconds(made);
     if let Err(failure) = context.administer(ConfirmBackup { made }) {
         let (reason, _) = failure.message_and_advice();
         queue_notice(format!(

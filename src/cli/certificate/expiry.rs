@@ -11,7 +11,7 @@ use serde::Serialize;
 use std::collections::HashMap;
 use std::time::SystemTime;
 use strongroom_base::error::Error;
-use strongroom_base::format::unix_seconds;
+use strongroom_base::time::unix_seconds;
 use strongroom_client::admin::{ConnectError, Session};
 use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_keyfile::pem;

@@ -21,7 +21,8 @@ use der::oid::db::rfc5912::RSA_ENCRYPTION;
 use der::{Decode, Encode};
 use serde_json::json;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
+use strongroom_base::time::since_epoch;
 use strongroom_client::admin::Session;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::x509::CertificateFields;
@@ -143,7 +144,7 @@ impl Sign {
 
     /// Returns a validity of `--days` from now, capped at the CA certificate's expiry.
     fn compute_validity(&self, issuer: &Certificate) -> Result<Validity, Failure> {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = since_epoch();
         let begin = Duration::from_secs(issuer.not_before.try_into().unwrap_or_default());
         if now < begin {
             let start = format_timestamp(begin.as_secs());

@@ -3,7 +3,7 @@
 use crate::output::format_timestamp;
 use std::cmp::Reverse;
 use std::time::SystemTime;
-use strongroom_base::format::unix_seconds;
+use strongroom_base::time::unix_seconds;
 use strongroom_model::object::certificate::CertificateStatus;
 use strongroom_model::x509::validity_period;
 

@@ -10,8 +10,8 @@ use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime};
-use strongroom_base::format::clamp_to_printable_time;
 use strongroom_base::text::log_message;
+use strongroom_base::time::clamp_to_printable_time;
 use strongroom_token::audit::AuditProcess;
 
 /// The maximum number of log lines with the same rate-limit key in each [`RATE_LIMIT_WINDOW`].

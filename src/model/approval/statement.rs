@@ -6,7 +6,8 @@ use crate::Id;
 use std::time::{Duration, SystemTime};
 use strongroom_base::codec::{DecodeError, DecodeResult, Field, Reader, Writer};
 use strongroom_base::error::{Error, Result};
-use strongroom_base::format::{clamp_to_printable_time, from_hex, hex};
+use strongroom_base::format::{from_hex, hex};
+use strongroom_base::time::clamp_to_printable_time;
 use strongroom_crypto::Hash;
 
 /// The first line, which separates these signatures from all others.

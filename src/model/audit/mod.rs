@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
-use strongroom_base::format::clamp_to_printable_time;
 use strongroom_base::text::escape_json;
+use strongroom_base::time::clamp_to_printable_time;
 use strongroom_crypto::Hash;
 
 /// A user, officer or host as identified in an audit entry.

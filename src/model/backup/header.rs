@@ -68,7 +68,7 @@ pub struct BackupHeader {
 
 /// Formats a time as it appears in backup headers.
 pub fn format_timestamp(at: SystemTime) -> String {
-    humantime::format_rfc3339_seconds(strongroom_base::format::clamp_to_printable_time(at)).to_string()
+    humantime::format_rfc3339_seconds(strongroom_base::time::clamp_to_printable_time(at)).to_string()
 }
 
 impl BackupHeader {

@@ -5,7 +5,7 @@ use crate::x509::{CertificateHead, validity_period};
 use cryptoki_sys::*;
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
-use strongroom_base::format::unix_seconds;
+use strongroom_base::time::unix_seconds;
 use strongroom_crypto::Hash;
 
 /// Fills in a certificate object's omitted attributes from the DER in CKA_VALUE: CKA_SUBJECT, CKA_ISSUER,

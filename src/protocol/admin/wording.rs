@@ -1,7 +1,7 @@
 //! Descriptions that both the command and the host put into messages.
 
 use std::time::{Duration, UNIX_EPOCH};
-use strongroom_base::format::clamp_to_printable_time;
+use strongroom_base::time::clamp_to_printable_time;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::token::Role;
 

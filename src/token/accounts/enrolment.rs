@@ -10,9 +10,10 @@ use crate::records::login::check_login_valid;
 use crate::records::user::{ReadUsers, User};
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
+use strongroom_base::time::unix_now;
 use strongroom_crypto::{Hash, Secret};
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, acts};
@@ -25,11 +26,6 @@ const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
 /// The maximum length of a client name, which is the limit for a certificate's common name.
 const MAX_CLIENT_NAME_LENGTH: usize = 64;
 
-/// Returns the Unix time in seconds, the only clock that hosts have in common.
-pub(crate) fn unix_time() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
-}
-
 /// How long a client has access.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientLifetime {
@@ -41,7 +37,7 @@ pub struct ClientLifetime {
 impl Client {
     /// Returns whether the client's invitation or access has expired.
     pub fn has_expired(&self) -> bool {
-        [self.invited_until, self.valid_until].into_iter().flatten().any(|until| until <= unix_time())
+        [self.invited_until, self.valid_until].into_iter().flatten().any(|until| until <= unix_now())
     }
 
     pub(super) fn build_audit_entry(&self, event: Event) -> PendingAuditEntry {
@@ -90,7 +86,7 @@ impl Token {
             id: Id::random()?,
             name: name.to_owned(),
             users: allowed.iter().map(|user| user.header.id).collect(),
-            invited_until: Some(unix_time() + INVITATION_LIFETIME.as_secs()),
+            invited_until: Some(unix_now() + INVITATION_LIFETIME.as_secs()),
             valid_until: period.map(|period| time.agreed().saturating_add(period)),
             period,
             renews: lifetime.is_some_and(|lifetime| lifetime.renews),

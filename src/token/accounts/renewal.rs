@@ -3,7 +3,7 @@
 //! Hosts of every release decide by the date in the record, and ignore the one in the certificate. A renewal is an
 //! ordinary new version of the record, so it loses a conflict with a revocation.
 
-use super::enrolment::{find_clients_by_name, unix_time};
+use super::enrolment::find_clients_by_name;
 use crate::audit::{AuditProcess, Event, PendingAuditEntry, format_audit_timestamp};
 use crate::audit_log::WriteAuditLog;
 use crate::policy::Operation;
@@ -11,8 +11,9 @@ use crate::records::client::Client;
 use crate::records::login::check_login_valid;
 use crate::transaction::WriteDurability;
 use crate::{Access, Token};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use strongroom_base::error::{Error, Result};
+use strongroom_base::time::{from_unix_seconds, unix_now};
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::token::Enrolment;
@@ -29,7 +30,7 @@ impl Client {
 
     /// Returns whether the client renews itself, and a third of its period has passed by this host's clock.
     pub fn is_renewal_due(&self) -> bool {
-        self.renewed_date(unix_time(), 0).is_some()
+        self.renewed_date(unix_now(), 0).is_some()
     }
 
     /// Returns the date that an automatic renewal sets at the time `now`, or `None` if none has been due for `delay`
@@ -41,7 +42,7 @@ impl Client {
     }
 
     fn build_renewal_audit_entry(&self) -> PendingAuditEntry {
-        let until = SystemTime::UNIX_EPOCH + Duration::from_secs(self.valid_until.unwrap_or_default());
+        let until = from_unix_seconds(self.valid_until.unwrap_or_default());
         self.build_audit_entry(Event::ClientRenewed)
             .detail("until", format_audit_timestamp(until))
             .detail("renews", self.renews)

@@ -1,7 +1,6 @@
 //! Requests for approval, and the local row that stores them. They are neither replicated nor backed up.
 
 use super::{Authority, Registry};
-use crate::accounts::enrolment::unix_time;
 use crate::audit::{AuditProcess, Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::records::member::load_members;
@@ -12,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result, without_error_logging};
+use strongroom_base::time::unix_now;
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, Approval, ApproverKey, Named, Statement};
 use strongroom_protocol::admin::requests::approvals::MAX_REQUEST_LIFETIME;
@@ -111,7 +111,7 @@ impl PendingRequest {
     }
 
     pub(crate) fn has_expired(&self) -> bool {
-        self.statement.expires <= unix_time()
+        self.statement.expires <= unix_now()
     }
 
     pub(crate) fn requester_id(&self) -> Option<Id> {
@@ -277,7 +277,7 @@ impl Token {
             token: Named::new(&change.label()?, change.token_id()),
             host: name_this_host(change)?,
             requester: requester.map(|login| Named::new(&login.name, login.user)),
-            expires: unix_time() + lifetime.as_secs(),
+            expires: unix_now() + lifetime.as_secs(),
             nonce: id,
             authority: authority.digest(),
         };

@@ -7,14 +7,11 @@ use crate::transaction::WriteDurability;
 use crate::{Access, Token};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::Result;
+use strongroom_base::time::unix_seconds;
 use strongroom_store::ReadRecords;
 
 const ROW_NAME: &str = "last-client-backup";
 const WRAPPING_KEY_LABEL: &[u8] = b"last client backup";
-
-fn unix_time(at: SystemTime) -> u64 {
-    at.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
-}
 
 impl Token {
     /// Returns the time in the header of the last backup that a client has stored, or `None` if this host has no authentic
@@ -31,9 +28,9 @@ impl Token {
     /// Requires an officer. A time after `now` counts as `now`.
     pub fn confirm_backup_on_client(&self, access: Access<'_>, made: u64, now: SystemTime) -> Result<()> {
         policy::may_manage(access, Operation::Backup)?;
-        let now = unix_time(now);
+        let now = unix_seconds(now);
         // A slow download can end after a newer backup.
-        if self.last_client_backup()?.map(unix_time).is_some_and(|last| made < last && last <= now) {
+        if self.last_client_backup()?.map(unix_seconds).is_some_and(|last| made < last && last <= now) {
             return Ok(());
         }
         self.write(&*self.store()?, WriteDurability::OnDisk, |change| {

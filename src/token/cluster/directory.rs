@@ -5,7 +5,6 @@
 //! same records. Concurrent changes therefore converge without coordination.
 
 use crate::Token;
-use crate::accounts::enrolment::unix_time;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::objects::closed;
@@ -15,6 +14,7 @@ use crate::records::member::load_members;
 use crate::transaction::WriteDurability;
 use std::collections::{BTreeMap, BTreeSet};
 use strongroom_base::error::{Error, Result};
+use strongroom_base::time::unix_now;
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::Id;
 use strongroom_model::config::Address;
@@ -232,7 +232,7 @@ impl Token {
                 return Ok(());
             }
             // The time keeps the version growing if the previous record was lost.
-            let version = old.map_or(0, |(_, old)| old.signed.version.saturating_add(1)).max(unix_time());
+            let version = old.map_or(0, |(_, old)| old.signed.version.saturating_add(1)).max(unix_now());
             let signature = sign(&key, &MemberAddress::signed_bytes(version, &address))?;
             let signed = MemberAddress { host, version, address, signature };
             let entry = DirectoryEntry::Address(PublishedAddress { signed, is_configured });

@@ -3,7 +3,6 @@
 //! Invitations are stored in one local row of the inviting host's token file. They are neither replicated nor backed
 //! up, so a code can be redeemed at only one place, in one transaction. The other members only get an announcement.
 
-use crate::accounts::enrolment::unix_time;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::cluster::members::{self, JoinRequest};
@@ -21,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_base::format::hex;
+use strongroom_base::time::unix_now;
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
@@ -117,7 +117,7 @@ fn load(records: &impl ReadRecords) -> Result<Vec<Invitation>> {
 
 /// Returns the announcements of those of this host's `invitations` that are neither used nor expired.
 fn describe_unused(invitations: &[Invitation], host: Id) -> Vec<AnnouncedInvitation> {
-    let unused = invitations.iter().filter(|one| one.used_by.is_none() && one.expires > unix_time());
+    let unused = invitations.iter().filter(|one| one.used_by.is_none() && one.expires > unix_now());
     let describe = |one: &Invitation| AnnouncedInvitation {
         name: one.name.clone(),
         expires: one.expires,
@@ -177,14 +177,14 @@ pub(super) fn issue(
     let mut invitations = load(change)?;
     invitations.retain(|earlier| earlier.name != name || earlier.used_by.is_some());
     if invitations.len() >= MAX_INVITATIONS {
-        let is_spent = |old: &Invitation| old.used_by.is_some() || old.expires <= unix_time();
+        let is_spent = |old: &Invitation| old.used_by.is_some() || old.expires <= unix_now();
         invitations.remove(invitations.iter().position(is_spent).unwrap_or(0));
     }
     invitations.push(Invitation {
         id: line.id(),
         proof_key: line.proof_key().to_vec(),
         name: name.to_owned(),
-        expires: unix_time() + lifetime.as_secs(),
+        expires: unix_now() + lifetime.as_secs(),
         officer: issuer.officer.0,
         officer_last_lock: issuer.last_lock,
         used_by: None,
@@ -213,7 +213,7 @@ fn authorize(
         Some(_) if members.contains(member) => return Ok(Ok(None)),
         _ if records.load(RecordKind::Gone, member.id)?.is_some() => InvitationRefusal::JoinerRemoved,
         Some(_) => InvitationRefusal::Used,
-        None if invitation.expires <= unix_time() => InvitationRefusal::Expired,
+        None if invitation.expires <= unix_now() => InvitationRefusal::Expired,
         None if officer.is_none() => InvitationRefusal::OfficerRevoked,
         None if members.iter().any(|other| other.name == member.name || other.id == member.id) => {
             InvitationRefusal::NameInUse
@@ -279,7 +279,7 @@ impl Token {
         let Some(own) = store.member_id()? else { return Ok(Vec::new()) };
         let (members, mut open) = (load_members(&*store)?, Vec::new());
         let announced = load_announcements(&*store)?.into_iter().map(|(_, announced)| announced);
-        let of_others = announced.filter(|one| one.host != own && one.expires > unix_time());
+        let of_others = announced.filter(|one| one.host != own && one.expires > unix_now());
         for AnnouncedInvitation { name, expires, host, issuer } in
             of_others.chain(describe_unused(&load(&*store)?, own))
         {

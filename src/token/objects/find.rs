@@ -29,7 +29,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
-use strongroom_base::format::unix_seconds;
+use strongroom_base::time::unix_seconds;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER};
 use strongroom_model::object::{Object, Template, Value, rules, search, version};

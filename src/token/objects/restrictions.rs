@@ -16,8 +16,8 @@ use crate::records::object::is_version_of;
 use crate::{Login, Token};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 use strongroom_base::error::{Error, Result};
+use strongroom_base::time::since_epoch;
 use strongroom_model::Id;
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
 use strongroom_model::object::restrictions::{Restrictions, StatementAuthor, has_reversible_restriction};
@@ -166,7 +166,7 @@ pub(crate) fn update(
         Some((header, entry)) => (Some(header), entry),
         None => (None, RestrictionsRecord { series, restrictions: Restrictions::default() }),
     };
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let now = since_epoch().as_millis() as u64;
     let unchanged = entry.clone();
     update_for_object(
         &mut entry.restrictions,

@@ -1,6 +1,6 @@
 //! Record fields for password resets: reset key ids, reset requests and approvals, and an officer's shareholder status.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use strongroom_base::time::unix_now;
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 use strongroom_store::IndexTerm;
@@ -143,7 +143,7 @@ const REQUEST_APPROVALS_FIELD: u64 = 4;
 
 impl ResetRequest {
     pub fn new(officer: Id, nonce: [u8; 16]) -> ResetRequest {
-        ResetRequest { officer, nonce, created_at: unix_time_secs(), approvals: Vec::new() }
+        ResetRequest { officer, nonce, created_at: unix_now(), approvals: Vec::new() }
     }
 
     /// Returns the expiry time, in Unix seconds.
@@ -174,7 +174,7 @@ impl ResetRequest {
     /// Returns whether the request has expired. A request dated in the future counts as expired, because a clock was
     /// changed.
     pub(crate) fn is_expired(&self) -> bool {
-        !(self.created_at..=self.expires_at()).contains(&unix_time_secs())
+        !(self.created_at..=self.expires_at()).contains(&unix_now())
     }
 
     /// Returns the associated data that binds an approval to this request.
@@ -198,8 +198,4 @@ pub(crate) fn decode_shares(value: Option<&Value>) -> Option<EncryptedShares> {
         Some((Id(*officer), sealed.to_vec()))
     };
     list.iter().map(one).collect()
-}
-
-fn unix_time_secs() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }

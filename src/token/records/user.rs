@@ -10,8 +10,8 @@ use crate::records::resets::{
 };
 use crate::records::second_factor::FactorVerifier;
 use crate::records::user_keys::{KdfParams, UserKeys};
-use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
+use strongroom_base::time::since_epoch;
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
@@ -323,7 +323,7 @@ impl User {
 
     /// Applies an officer's lock. Unlike a lockout after wrong passwords, it also ends the user's logins.
     pub(crate) fn lock_by_officer(&mut self) {
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let now = since_epoch().as_millis() as u64;
         self.lock_by_officer_at(now.max(self.last_lock.unwrap_or_default() + 1));
     }
 

@@ -5,8 +5,8 @@
 //! never make a host accept something that has expired by its own clock.
 
 use crate::Token;
-use crate::accounts::enrolment::unix_time;
 use crate::records::login::seconds_since_boot;
+use strongroom_base::time::unix_now;
 use strongroom_store::sync_lock::{self, MemberSyncState, MemberSyncStatus};
 
 /// Clocks that differ by no more than this many seconds count as equal. A status takes a few seconds to be read.
@@ -64,7 +64,7 @@ impl Token {
     pub fn cluster_time(&self) -> ClusterTime {
         let status = self.config.cluster.as_ref().and_then(|_| sync_lock::read_status(self.path()));
         let status = status.unwrap_or_default();
-        ClusterTime::new(unix_time(), seconds_since_boot(), &status.members, status.connected)
+        ClusterTime::new(unix_now(), seconds_since_boot(), &status.members, status.connected)
     }
 }
 

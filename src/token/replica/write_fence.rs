@@ -5,8 +5,9 @@
 
 use crate::Token;
 use serde::{Deserialize, Serialize};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 use strongroom_base::error::{Error, Result};
+use strongroom_base::time::since_epoch;
 use strongroom_crypto::Hash;
 use strongroom_crypto::hash::Context;
 use strongroom_model::Id;
@@ -32,7 +33,7 @@ struct WriteFence {
 
 impl Moment {
     fn now() -> Moment {
-        let system_time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let system_time = since_epoch();
         Moment { boot_id: boot_id().ok(), uptime: boot_clock(), system_time }
     }
 

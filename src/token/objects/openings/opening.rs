@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
 use strongroom_base::released_words::Cause;
+use strongroom_base::time::unix_seconds;
 use strongroom_model::Id;
 use strongroom_model::approval::Statement;
 use strongroom_model::mechanism::Key;
@@ -259,7 +260,7 @@ impl Opening {
             id: self.id,
             host: self.host.clone(),
             client: self.terms.describe_client(),
-            until: self.until.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs(),
+            until: unix_seconds(self.until),
             uses,
             remaining_uses: self.terms.uses.map(|limit| u64::from(limit).saturating_sub(uses)),
             command: self.terms.command.clone(),
