@@ -33,17 +33,6 @@ impl Token {
         self.refresh_cache(&store)
     }
 
-    /// Returns a user's logout counter, which is incremented to invalidate all of the user's logins. Uses the cached
-    /// value if the token file's data version is still `version`.
-    pub(crate) fn cached_logout_count(&self, store: &Store, version: i64, user: Id) -> Result<u64> {
-        if let Some((_, count)) = self.verifiers.read().logouts.get(&user).filter(|(at, _)| *at == version) {
-            return Ok(*count);
-        }
-        let count = client::logout_count(store, user)?;
-        self.verifiers.write().logouts.insert(user, (version, count));
-        Ok(count)
-    }
-
     /// Ends this process's logins to the previous token, after the token was reinitialised.
     pub(crate) fn end_logins_of_previous_token(&self, store: &Store) {
         let logins = self.verifiers.read().logins();

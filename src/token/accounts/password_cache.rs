@@ -32,7 +32,7 @@ pub(crate) struct PasswordCache {
     unwritten: HashMap<UnwrittenFailuresKey, Vec<FailureTag>>,
     /// Each user's logout counter (incremented to invalidate all of their logins), with the token file's data version
     /// at the time of reading.
-    pub(super) logouts: HashMap<Id, (i64, u64)>,
+    pub(crate) logouts: HashMap<Id, (i64, u64)>,
     pub(crate) recent: RecentAuditEvents,
 }
 

@@ -282,9 +282,6 @@ impl Token {
             authority: authority.digest(),
         };
         statement.validate()?;
-        if !authority.attachment.is_empty() {
-            self.expect_shares(id, lifetime)?;
-        }
         let request =
             PendingRequest { statement, approvals: Vec::new(), authority: authority.clone(), source };
         requests.push(request.clone());

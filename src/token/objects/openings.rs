@@ -109,7 +109,9 @@ impl Token {
             closed::authority_with_shares(&*self.store()?, record.header.id, record.key.object())?;
         let act = build_act(&closed::key_name(&record), &terms);
         let request = self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
-            self.create_request(change, access.login, &authority, &act, id, DEFAULT_LIFETIME)
+            let request =
+                self.create_request(change, access.login, &authority, &act, id, DEFAULT_LIFETIME)?;
+            self.expect_shares(&authority, id, DEFAULT_LIFETIME).map(|()| request)
         })?;
         if terms.command.is_some() {
             self.own_openings.write().push((record.header.id, id));

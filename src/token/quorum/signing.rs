@@ -174,7 +174,9 @@ impl Token {
                 }
                 None => {}
             }
-            self.create_request(change, requester, &authority, &act, Id::random()?, lifetime)
+            let request =
+                self.create_request(change, requester, &authority, &act, Id::random()?, lifetime)?;
+            self.expect_shares(&authority, request.id(), lifetime).map(|()| request)
         });
         request.map(Some)
     }

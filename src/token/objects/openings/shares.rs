@@ -5,7 +5,7 @@
 
 use super::Openings;
 use crate::Token;
-use crate::approvals::{Approved, GivenApproval, PendingRequest};
+use crate::approvals::{Approved, Authority, GivenApproval, PendingRequest};
 use std::time::Duration;
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_crypto::{Secret, hpke};
@@ -40,8 +40,11 @@ impl Openings {
 }
 
 impl Token {
-    /// Creates the recipient key of a new request whose approvals carry shares.
-    pub(crate) fn expect_shares(&self, request: Id, lifetime: Duration) -> Result<()> {
+    /// Creates the recipient key of a new request, if its approvals carry shares.
+    pub(crate) fn expect_shares(&self, authority: &Authority, request: Id, lifetime: Duration) -> Result<()> {
+        if authority.attachment.is_empty() {
+            return Ok(());
+        }
         let (private, public) = hpke::generate_key_pair()?;
         let mut openings = self.openings.write();
         openings.forget_expired_requests();
