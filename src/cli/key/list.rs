@@ -11,12 +11,14 @@ use std::collections::HashMap;
 use strongroom_base::error::Error;
 use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
+use strongroom_model::Id;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_APPROVALS_NEEDED, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER,
     CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_VERSION,
 };
 use strongroom_model::object::closed::MAX_APPROVERS;
+use strongroom_model::object::family::{KeyFamily, KeyVersion};
 use strongroom_model::token::{AttributeResults, Handle};
 
 #[derive(Clone, Serialize)]
@@ -80,39 +82,43 @@ fn lookup_row_attribute(values: &[Result<Value, Error>], kind: AttributeType) ->
 
 /// Returns a key version's series ID (shared by all versions of the key) and version number, or `None` if the version
 /// is retired.
-fn unretired_version(values: &[Result<Value, Error>]) -> Option<(&[u8], u64)> {
+fn unretired_version(values: &[Result<Value, Error>]) -> Option<(&[u8], KeyVersion)> {
     let Value::Ulong(number) = lookup_row_attribute(values, CKA_STRONGROOM_VERSION)? else { return None };
     let series =
         lookup_row_attribute(values, CKA_STRONGROOM_SERIES)?.bytes().filter(|series| !series.is_empty());
-    let series = series.or_else(|| lookup_row_attribute(values, CKA_UNIQUE_ID)?.bytes())?;
-    (lookup_row_attribute(values, CKA_STRONGROOM_RETIRED) != Some(&Value::Bool(true)))
-        .then_some((series, *number))
+    let id = lookup_row_attribute(values, CKA_UNIQUE_ID).and_then(Value::bytes);
+    let (series, id) = (series.or(id)?, id.and_then(Id::parse));
+    (lookup_row_attribute(values, CKA_STRONGROOM_RETIRED) != Some(&Value::Bool(true))).then_some((
+        series,
+        KeyVersion { id: id.unwrap_or_default().0, number: Some(*number), is_marked_retired: false },
+    ))
 }
 
-/// Maps each rotated key's series ID to the number of its active version, which is the lowest version that is not
-/// retired.
+/// Maps each rotated key's series ID to its versions that are not retired.
 #[derive(Default)]
-struct ActiveVersions(HashMap<Vec<u8>, u64>);
+struct RotatedKeys(HashMap<Vec<u8>, Vec<KeyVersion>>);
 
-impl ActiveVersions {
+impl RotatedKeys {
     /// Computes the active version of each key in `keys`. Set `is_complete` if `keys` already contains every version;
     /// otherwise the missing versions are looked up in the token.
     fn compute(
         session: &Session,
         keys: &[AttributeResults],
         is_complete: bool,
-    ) -> Result<ActiveVersions, Failure> {
-        let mut active = ActiveVersions::default();
-        let later_versions =
-            keys.iter().filter_map(|key| unretired_version(key)).filter(|(_, number)| *number > 1);
-        active.0.extend(later_versions.map(|(series, number)| (series.to_vec(), number)));
-        active.lower_to_oldest_version(keys);
+    ) -> Result<RotatedKeys, Failure> {
+        let mut active = RotatedKeys::default();
+        let later_versions = keys
+            .iter()
+            .filter_map(|key| unretired_version(key))
+            .filter(|(_, version)| version.number > Some(1));
+        active.0.extend(later_versions.map(|(series, _)| (series.to_vec(), Vec::new())));
+        active.add_versions(keys);
         if !is_complete {
             for series in active.0.keys().cloned().collect::<Vec<_>>() {
                 // Search by unique ID as well. A key's first version has no series attribute if it was restored from a
                 // backup made before the key was rotated.
                 for kind in [CKA_STRONGROOM_SERIES, CKA_UNIQUE_ID] {
-                    active.lower_to_oldest_version(
+                    active.add_versions(
                         &session.list([(kind, Value::Bytes(series.clone()))], ROW_ATTRIBUTES, usize::MAX)?.0,
                     );
                 }
@@ -121,17 +127,18 @@ impl ActiveVersions {
         Ok(active)
     }
 
-    fn lower_to_oldest_version(&mut self, keys: &[AttributeResults]) {
-        for (series, number) in keys.iter().filter_map(|key| unretired_version(key)) {
-            if let Some(active) = self.0.get_mut(series) {
-                *active = number.min(*active);
+    fn add_versions(&mut self, keys: &[AttributeResults]) {
+        for (series, version) in keys.iter().filter_map(|key| unretired_version(key)) {
+            if let Some(versions) = self.0.get_mut(series) {
+                versions.push(version);
             }
         }
     }
 
     fn is_pending(&self, values: &[Result<Value, Error>]) -> bool {
-        unretired_version(values)
-            .is_some_and(|(series, number)| self.0.get(series).is_some_and(|active| *active < number))
+        unretired_version(values).is_some_and(|(series, version)| {
+            self.0.get(series).is_some_and(|all| KeyFamily::of(all.iter().copied()).is_pending(version))
+        })
     }
 }
 
@@ -140,7 +147,7 @@ pub(crate) fn describe_key(session: &Session, key: Handle) -> Result<KeyRow, Fai
     let mut row = build_key_row(
         &values,
         date_days_from_now(0),
-        &ActiveVersions::compute(session, std::slice::from_ref(&values), false)?,
+        &RotatedKeys::compute(session, std::slice::from_ref(&values), false)?,
     );
     if row.label.is_empty() {
         row.label = session.display_name(key)?;
@@ -148,7 +155,7 @@ pub(crate) fn describe_key(session: &Session, key: Handle) -> Result<KeyRow, Fai
     Ok(row)
 }
 
-fn build_key_row(values: &[Result<Value, Error>], today: [u8; 8], active: &ActiveVersions) -> KeyRow {
+fn build_key_row(values: &[Result<Value, Error>], today: [u8; 8], active: &RotatedKeys) -> KeyRow {
     let text = |at: usize| match values.get(at) {
         Some(Ok(Value::Bytes(bytes))) => String::from_utf8_lossy(bytes).into_owned(),
         _ => String::new(),
@@ -234,7 +241,7 @@ pub(crate) fn list_keys(
         Some(Ok(Value::Bytes(id))) => id.clone(),
         _ => Vec::new(),
     };
-    let active = ActiveVersions::compute(session, &found, filter.is_empty() && more == 0)?;
+    let active = RotatedKeys::compute(session, &found, filter.is_empty() && more == 0)?;
     let rows = found.iter().map(|values| (build_key_row(values, today, &active), id(values)));
     let mut rows: Vec<_> = rows.filter(|(row, _)| row.key_class.is_some()).collect();
     fill_in_display_names(session, &mut rows)?;

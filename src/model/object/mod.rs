@@ -10,6 +10,7 @@ pub mod check_value;
 pub mod closed;
 pub mod defaults;
 mod encoding;
+pub mod family;
 pub mod material;
 pub mod restrictions;
 pub mod rules;

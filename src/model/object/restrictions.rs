@@ -16,7 +16,6 @@ mod legacy_attributes;
 #[cfg(test)]
 mod tests;
 
-pub use history::ActiveVersion;
 pub use legacy_attributes::{apply_restriction_changes, has_reversible_restriction};
 
 use super::attribute::{
@@ -24,6 +23,7 @@ use super::attribute::{
     CKA_STRONGROOM_VERSION,
 };
 use super::{Object, Template, Value, version};
+use crate::object::family::ActiveVersion;
 use cryptoki_sys::*;
 use legacy_attributes::WRITTEN_TO_VERSIONS_MARKER;
 use std::collections::BTreeMap;

@@ -45,7 +45,7 @@ pub(crate) struct Authority {
     officers: Option<[u8; 32]>,
     pub(super) allows_stale_host: bool,
     /// What approvers receive with the request, such as their encrypted shares. It is not signed.
-    pub(super) attachment: Vec<u8>,
+    pub(crate) attachment: Vec<u8>,
 }
 
 impl Authority {

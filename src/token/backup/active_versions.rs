@@ -12,12 +12,14 @@ use super::notices::RestoredKeyNotice;
 use super::restore::RestoreOutcome;
 use crate::audit::Event;
 use crate::audit_log::for_each_entry;
-use crate::objects::{restrictions, sharing};
+use crate::objects::restrictions;
+use crate::objects::rotation::undecrypted::is_retired;
 use crate::records::object::series_term;
 use std::collections::{BTreeMap, BTreeSet};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_model::object::restrictions::{ActiveVersion, Restrictions};
+use strongroom_model::object::family::{ActiveVersion, KeyFamily, KeyVersion, VersionState};
+use strongroom_model::object::restrictions::Restrictions;
 use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
 
 /// The key rotations recorded in this host's audit log. Incomplete if the log was pruned, or if other hosts rotated
@@ -118,14 +120,19 @@ impl<'a> RotationStateComparison<'a> {
     /// Returns whether key version `id` is newer than the version `active`, and so would be pending (created but not
     /// yet activated). An unknown version number counts as newer.
     fn is_newer(&self, id: Id, active: Option<ActiveVersion>) -> bool {
-        self.version_number(id).zip(active).is_none_or(|(number, active)| number > active.number)
+        KeyFamily { active }.is_pending(KeyVersion {
+            id: id.0,
+            number: self.version_number(id),
+            is_marked_retired: false,
+        })
     }
 
     /// Returns whether version `id` is active or pending in `state`.
     fn is_active_or_pending(&self, state: &KeyRotationState, id: Id) -> bool {
-        state.versions.get(&id) == Some(&false)
-            && !state.restrictions.is_marked_retired(id.0)
-            && (state.is_active(id) || self.is_newer(id, state.active))
+        let is_marked_retired =
+            state.versions.get(&id) != Some(&false) || state.restrictions.is_marked_retired(id.0);
+        let version = KeyVersion { id: id.0, number: self.version_number(id), is_marked_retired };
+        KeyFamily { active: state.active }.state(version) != VersionState::Retired
     }
 
     /// Returns whether the key's active version must be reset to the one that was active in the backup. `restored`
@@ -216,7 +223,7 @@ impl<'a> ActiveVersions<'a> {
     /// Records all of a key's versions in the backup, including those that will not be restored.
     pub(crate) fn set_backup_versions(&mut self, series: Id, rows: &[RecordRow]) {
         let headers = rows.iter().map(|row| &row.record.header);
-        self.backup_versions.insert(series, headers.map(|one| (one.id, sharing::is_retired(one))).collect());
+        self.backup_versions.insert(series, headers.map(|one| (one.id, is_retired(one))).collect());
     }
 
     /// Returns the other versions of the key that must be restored along with the versions in `restored`, because they
@@ -427,7 +434,7 @@ fn load_version_states(
 ) -> Result<BTreeMap<Id, bool>> {
     Ok(load_version_headers(change, scopes, series)?
         .iter()
-        .map(|header| (header.id, sharing::is_retired(header)))
+        .map(|header| (header.id, is_retired(header)))
         .collect())
 }
 

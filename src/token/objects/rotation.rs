@@ -14,6 +14,7 @@ mod without_active;
 use crate::audit::{Event, PendingAuditEntry, format_audit_timestamp};
 use crate::audit_log::WriteAuditLog;
 use crate::objects::sharing::{self, SharingChange};
+use crate::objects::versions::is_pending_successor_of;
 use crate::objects::{closed, restrictions};
 use crate::policy::{self, Operation, attacks};
 use crate::records::object::DecryptedObject;
@@ -32,7 +33,7 @@ use strongroom_model::object::attribute::{
     CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SUSPENDED,
     CKA_STRONGROOM_VERSION,
 };
-use strongroom_model::object::restrictions::ActiveVersion;
+use strongroom_model::object::family::ActiveVersion;
 use strongroom_model::object::template::{ObjectBuilder, Origin};
 use strongroom_model::object::{Object, Template, Value, version};
 use strongroom_model::token::{Handle, RotatedKey};
@@ -245,10 +246,7 @@ impl Token {
             };
         }
         let family = self.find_own_key_versions(access, key.object())?;
-        let is_later =
-            |other: &&DecryptedObject| version::number(other.key.object()) > version::number(key.object());
-        let is_pending =
-            |other: &&DecryptedObject| is_later(other) && !version::is_retired(other.key.object());
+        let is_pending = |other: &&DecryptedObject| is_pending_successor_of(other.key.object(), key.object());
         match (activation, family.iter().rfind(is_pending)) {
             // Fail if a secret key already has a pending version. That version is never activated automatically, so
             // reporting success would hide the fact that the key was not rotated.

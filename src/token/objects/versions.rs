@@ -11,6 +11,7 @@ use cryptoki_sys::*;
 use strongroom_base::error::Result;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::CKA_STRONGROOM_SERIES;
+use strongroom_model::object::family::{KeyFamily, KeyVersion};
 use strongroom_model::object::{Object, Template, Value, version};
 use strongroom_model::token::Handle;
 
@@ -22,10 +23,13 @@ pub(super) fn certificate_search_template(key: &Key) -> Option<Template> {
     (!info.is_empty()).then(|| [&terms[..], &[(CKA_PUBLIC_KEY_INFO, Value::Bytes(info))]].concat())
 }
 
-/// Returns whether `earlier` is an older version than `key` and is not yet retired. In that case `key` is still
-/// pending.
-fn is_pending_successor_of(key: &Object, earlier: &Object) -> bool {
-    !version::is_retired(earlier) && version::number(earlier) < version::number(key)
+fn family_of(versions: &[DecryptedObject]) -> KeyFamily {
+    KeyFamily::of(versions.iter().map(|one| KeyVersion::of(one.key.object())))
+}
+
+/// Returns whether `key` is pending, and `earlier` is one of the versions that it is to replace.
+pub(super) fn is_pending_successor_of(key: &Object, earlier: &Object) -> bool {
+    KeyFamily::of([earlier, key].map(KeyVersion::of)).is_pending(KeyVersion::of(key))
 }
 
 impl Token {
@@ -90,8 +94,7 @@ impl Token {
             return Ok(false);
         }
         let family = self.find_own_key_versions(access, found.key.object())?;
-        let active = family.iter().find(|one| !version::is_retired(one.key.object()));
-        Ok(active.is_some_and(|one| one.header.id == found.header.id))
+        Ok(family_of(&family).active.is_some_and(|active| active.id == found.header.id.0))
     }
 
     /// The other versions of a key that belong to the caller.
@@ -127,10 +130,9 @@ impl Token {
         object: &Object,
     ) -> Result<Vec<DecryptedObject>> {
         let mut later = self.find_own_key_versions(access, object)?;
-        later.retain(|one| {
-            !version::is_retired(one.key.object())
-                && version::number(one.key.object()) > version::number(object)
-        });
+        // A retired version, too, has the later ones as its successors.
+        let family = KeyFamily::of([KeyVersion { is_marked_retired: false, ..KeyVersion::of(object) }]);
+        later.retain(|one| family.is_pending(KeyVersion::of(one.key.object())));
         Ok(later)
     }
 
@@ -144,9 +146,7 @@ impl Token {
     /// Returns the key that this pending version will replace, if any.
     pub fn find_predecessor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
         let (_, key) = self.resolve_handle(access, key)?;
-        if version::is_retired(key.object()) {
-            return Ok(None);
-        }
+
         let before = |one: &&DecryptedObject| is_pending_successor_of(key.object(), one.key.object());
         Ok(self
             .find_own_key_versions(access, key.object())?
@@ -159,8 +159,7 @@ impl Token {
     /// retired. The two versions may have different owners.
     pub(super) fn has_active_predecessor(&self, access: Access<'_>, key: &Key) -> Result<bool> {
         let family = self.find_key_versions(access, key.object())?;
-        Ok(!version::is_retired(key.object())
-            && family.iter().any(|one| is_pending_successor_of(key.object(), one.key.object())))
+        Ok(family.iter().any(|one| is_pending_successor_of(key.object(), one.key.object())))
     }
 
     fn handle_of(&self, opened: &DecryptedObject) -> Handle {

@@ -6,17 +6,11 @@
 
 use super::{RawId, RestrictionTarget, Restrictions, StatementAuthor, StricterValue, WILDCARD_ID};
 use crate::object::attribute::{AttributeType, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED};
+use crate::object::family::ActiveVersion;
 
 /// The (attribute, user) pair under which rotation history is stored in the restrictions CRDT. The entry for all key
 /// versions holds a [`RotationHistory`]. An entry for one key version holds 1 if that version is explicitly retired.
 const ROTATION_HISTORY_TARGET: (AttributeType, RawId) = (CKA_STRONGROOM_RETIRED, WILDCARD_ID);
-
-/// A key's active version.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ActiveVersion {
-    pub number: u64,
-    pub id: RawId,
-}
 
 /// A key's rotation history. It is stored as three 8-byte big-endian numbers, in field order.
 #[derive(Clone, Copy, Default)]
