@@ -77,6 +77,8 @@ pub enum Action {
     Replicate,
     BackUp,
     Restore(Restore, Backup),
+    /// Leaves the token with its records alone, which is also all that another host of a cluster knows.
+    PruneLog,
     DeleteOwner,
     /// Starts applications that log in as the key's owner, and then stay idle until [`Action::WakePrograms`].
     StartPrograms,
@@ -102,7 +104,7 @@ impl Action {
         if rng.next_below(12) == 0 {
             let end =
                 rng.choose(&[FinishRotation, FinishRotation, ImportCertificate, AbortRotation, RetireNow]);
-            return vec![BeginRotation, BackUp, end, Restore(kind, Backup::Latest)];
+            return vec![BeginRotation, BackUp, end, PruneLog, Restore(kind, Backup::Latest)];
         }
         let restore = Restore(kind, rng.choose(&[Backup::First, Backup::Latest, Backup::Latest]));
         // Actions that are rarely applicable have high weights, so that they are likely to be chosen when they do
@@ -121,6 +123,7 @@ impl Action {
             (Replicate, 3),
             (BackUp, 3),
             (restore, 6),
+            (PruneLog, 2),
             (DeleteOwner, 1),
             (StartPrograms, 1),
             (Lock, 2),

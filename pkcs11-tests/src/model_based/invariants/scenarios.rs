@@ -51,6 +51,25 @@ pub const SCENARIOS: &[Scenario] = &[
         SharedWithKms,
         &[BeginRotation, BackUp, AbortRotation, Restore(Key, Latest)],
     ),
+    (
+        "a pruned log, and a pending first rotation",
+        Pair,
+        &[BeginRotation, BackUp, DeleteKey, PruneLog, Restore(NewestForced, Latest)],
+    ),
+    (
+        "a pruned log, and a version that was pending",
+        Pair,
+        &[
+            BeginRotation,
+            BackUp,
+            FinishRotation,
+            BeginRotation,
+            FinishRotation,
+            PruneLog,
+            Restore(NewestForced, Latest),
+        ],
+    ),
+    ("a pruned log, and a lock", Pair, &[Lock, PruneLog, Restore(Token, First)]),
     ("a pending version is replaced", Pair, &[BeginRotation, BackUp, Restore(NewestForced, Latest)]),
     ("the active version is deleted during a rotation", Pair, &[BeginRotation, DeleteActive]),
     (

@@ -13,6 +13,11 @@ impl Sequence<'_, '_> {
         let owner = self.key.owner();
         match (action, self.owner.clone()) {
             (Action::Restore(kind, backup), _) => self.restore(kind, backup),
+            (Action::PruneLog, _) => {
+                let export = format!("export-{}", self.played.len());
+                let prune = format!("audit prune --before 2999-01-01 --exported {export}");
+                Some(self.run(&format!("audit export --out {export}")).and_then(|()| self.run(&prune)))
+            }
             (Action::Unlock | Action::SetPassword, OwnerState::Locked) => {
                 self.must_be_locked = false;
                 let verb = if action == Action::Unlock { "unlock" } else { "set-password" };
