@@ -8,8 +8,7 @@
 //!   payload encoding).
 //! * Reading: `contents` verifies a backup, and `origin` determines which host created it.
 //! * Operations: `create`, `restore`, `merge` (into a cluster) and `schedule`. `last` records the last completed backup.
-//! * After a restore, `active_versions`, `public_objects`, `revocations` and `two_person` reconcile the restored records
-//!   with what happened since the backup, and `notices` reports the result.
+//! * `survivors` lists what a restore must not undo, and `notices` reports the result.
 
 mod active_versions;
 mod clients;
@@ -31,6 +30,7 @@ mod revocations;
 mod rows;
 mod schedule;
 mod stream;
+mod survivors;
 #[cfg(test)]
 mod tests;
 mod two_person;

@@ -79,7 +79,7 @@ impl Token {
         exported: AuditTip,
     ) -> Result<AuditPruneResult> {
         let upto = first.sequence - 1;
-        self.mark_earlier_revocations(store)?;
+        self.migrate_audit_log()?;
         self.write_act(store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, access.login.ok_or(Error::UserNotLoggedIn)?)?;
             if !is_log_unchanged(change, first, exported)? {

@@ -25,7 +25,7 @@ use crate::records::user::{ReadUsers, User};
 use crate::records::user_keys::UserKeys;
 use crate::replica::formats;
 use crate::resets::reset_key::{ResetKey, rekey_imported_user};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
@@ -99,17 +99,14 @@ pub(crate) struct RecordImporter<'a> {
     reset_keys: Vec<ResetKey>,
     can_decrypt: BTreeMap<Id, Decryptability>,
     restrictions: AllRestrictions,
-    distrusted: &'a BTreeSet<Id>,
 }
 
 impl<'a> RecordImporter<'a> {
-    /// Creates an importer. `distrusted` lists the keys that an officer marked as distrusted (`audit/history.rs`).
-    /// The caller must store any imported restrictions first.
+    /// Creates an importer. The caller must store any imported restrictions first.
     pub(super) fn new(
         change: &WriteTransaction<'_>,
         login: &'a Login,
         origin: ImportSource<'a>,
-        distrusted: &'a BTreeSet<Id>,
     ) -> Result<RecordImporter<'a>> {
         let (users, from_backup, of_clone) = match origin {
             ImportSource::Backup(users) => (users, true, None),
@@ -131,7 +128,6 @@ impl<'a> RecordImporter<'a> {
             reset_keys,
             can_decrypt: BTreeMap::new(),
             restrictions: AllRestrictions::load(change)?,
-            distrusted,
         })
     }
 
@@ -192,7 +188,7 @@ impl<'a> RecordImporter<'a> {
         if closed::is_closed(change, row) {
             closed::record_restored_key(change, id)?;
         }
-        if self.distrusted.contains(&id) || Mark::Distrust(id).is_on(change)? {
+        if Mark::Distrust(id).is_on(change)? {
             trusted::withdraw_trust(change, id, owner)?;
         }
         Ok(ImportOutcome::Imported)

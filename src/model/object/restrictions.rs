@@ -16,6 +16,7 @@ mod legacy_attributes;
 #[cfg(test)]
 mod tests;
 
+pub use history::ListedVersion;
 pub use legacy_attributes::{apply_restriction_changes, has_reversible_restriction};
 
 use super::attribute::{

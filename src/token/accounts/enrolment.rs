@@ -182,7 +182,7 @@ impl Token {
                     mark_as_revoked(change, &client.credential_digest)?;
                 }
                 change.remove(RecordKind::Object, client.id)?;
-                change.audit(access.login, client.build_audit_entry(Event::ClientRevoked))?;
+                change.audit(access.login, client.build_audit_entry(Event::ClientRevoked).marked())?;
             }
             if clients.is_empty() { Err(Error::ArgumentsBad) } else { Ok(()) }
         })

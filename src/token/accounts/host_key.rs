@@ -34,6 +34,7 @@ impl Token {
                 if client.invited_until.is_some() {
                     change.remove(RecordKind::Object, client.id)?;
                     let audit_entry = PendingAuditEntry::of(Event::ClientRevoked)
+                        .marked()
                         .object(client.id)
                         .detail("client", &client.name);
                     change.audit(access.login, audit_entry)?;

@@ -98,7 +98,7 @@ impl Token {
             user.lock_by_officer();
             user.save(change)?;
             id = Some(user.header.id);
-            change.audit(officer, build_audit_entry(Event::Locked, officer, &user))
+            change.audit(officer, build_audit_entry(Event::Locked, officer, &user).marked())
         });
         if matches!(locked, Ok(()) | Err(Error::Pending)) {
             self.prune_resumable_logins(id);

@@ -20,6 +20,8 @@ use strongroom_base::error::Result;
 use strongroom_base::format::hex;
 use strongroom_model::audit::truncate_text;
 
+pub(crate) const MARKED_DETAIL: &str = "marked";
+
 /// An event to record. The sequence number, time and process are added when it is written.
 #[derive(Clone, Debug)]
 pub struct PendingAuditEntry {
@@ -61,6 +63,11 @@ impl PendingAuditEntry {
     pub fn object(mut self, id: impl Display) -> PendingAuditEntry {
         self.objects.push(id.to_string());
         self
+    }
+
+    /// Notes that the records hold this withdrawal of a right, so that `log_migration` passes over it.
+    pub(crate) fn marked(self) -> PendingAuditEntry {
+        self.detail(MARKED_DETAIL, true)
     }
 
     pub fn detail(mut self, name: &str, value: impl Display) -> PendingAuditEntry {

@@ -1,7 +1,8 @@
 //! Reads the audit log for the token's internal use, without an access check.
 
-use crate::audit::AuditEntry;
+use crate::audit::{AuditEntry, Event};
 use strongroom_base::error::Result;
+use strongroom_model::approval::Fingerprint;
 use strongroom_store::Store;
 
 /// How many audit entries are read from the database at once, to bound memory use and avoid blocking other readers.
@@ -39,4 +40,11 @@ pub(crate) fn for_each_line(
             return Ok(());
         }
     }
+}
+
+/// Returns the approver's key that an entry shows as removed or replaced.
+pub(crate) fn removed_approver(entry: &AuditEntry) -> Option<Fingerprint> {
+    let detail =
+        if entry.event == Event::ApproverRemoved.name() { "fingerprint" } else { "former_fingerprint" };
+    Fingerprint::parse(entry.details.get(detail)?)
 }

@@ -19,7 +19,6 @@ use strongroom_model::object::Object;
 use strongroom_store::{ReadRecords, WriteTransaction};
 
 pub(crate) mod entries;
-pub(crate) mod history;
 mod login_counts;
 pub(crate) mod logins;
 pub(crate) mod read;
@@ -27,8 +26,7 @@ mod requests;
 mod rule_changes;
 mod service_acts;
 
-pub(crate) use crate::log_migration::find_removed_approvers;
-pub(crate) use entries::for_each_entry;
+pub(crate) use entries::{for_each_entry, for_each_line, removed_approver};
 pub(crate) use login_counts::PendingLoginCounts;
 pub use read::{AuditFilter, AuditUserFilter};
 pub use requests::{RecentRequests, RequestTrace};

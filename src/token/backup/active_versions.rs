@@ -6,12 +6,10 @@
 //! active and pending versions.
 //!
 //! An officer cannot decrypt a private key. This module therefore knows only a version's id, whether its record is
-//! marked as retired, and its version number if the restrictions record or the audit log contains it.
+//! marked as retired, and its version number if the restrictions record contains it.
 
 use super::notices::RestoredKeyNotice;
 use super::restore::RestoreOutcome;
-use crate::audit::Event;
-use crate::audit_log::for_each_entry;
 use crate::objects::restrictions;
 use crate::objects::rotation::undecrypted::is_retired;
 use crate::records::object::series_term;
@@ -20,41 +18,7 @@ use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::object::family::{ActiveVersion, KeyFamily, KeyVersion, VersionState};
 use strongroom_model::object::restrictions::Restrictions;
-use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
-
-/// The key rotations recorded in this host's audit log. Incomplete if the log was pruned, or if other hosts rotated
-/// keys.
-#[derive(Default)]
-pub(super) struct RotationLog {
-    version_numbers: BTreeMap<Id, u64>,
-    /// The ids of the key versions that the log shows becoming active.
-    activated: BTreeSet<Id>,
-    /// The ids of the key versions from which a newer version was created.
-    rotated: BTreeSet<Id>,
-}
-
-impl RotationLog {
-    pub(super) fn read(store: &Store) -> Result<RotationLog> {
-        let mut log = RotationLog::default();
-        for_each_entry(store, 1, &mut |_, entry| {
-            let detail = |name: &str| entry.details.get(name).filter(|_| entry.event == Event::Rotate.name());
-            let number = detail("version").and_then(|number| number.parse().ok());
-            let new = entry.objects.first().and_then(|id| Id::parse(id.as_bytes()));
-            if let (Some(number), Some(new)) = (number, new) {
-                log.version_numbers.insert(new, number);
-                log.activated.extend(detail("begins").is_none().then_some(new));
-                log.rotated.extend(detail("from").and_then(|from| Id::parse(from.as_bytes())));
-            }
-            true
-        })?;
-        Ok(log)
-    }
-
-    /// Returns the id of version 1 of each key that the audit log shows as rotated.
-    fn first_versions(&self) -> impl Iterator<Item = Id> {
-        self.rotated.iter().copied().filter(|id| !self.version_numbers.contains_key(id))
-    }
-}
+use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
 
 /// The rotation state of one key, in the token or in a backup.
 #[derive(Clone, Default)]
@@ -79,7 +43,6 @@ impl KeyRotationState {
 /// One key's state before a restore, next to its state in the backup.
 struct RotationStateComparison<'a> {
     series: Id,
-    log: &'a RotationLog,
     before: &'a KeyRotationState,
     backup: KeyRotationState,
 }
@@ -87,11 +50,10 @@ struct RotationStateComparison<'a> {
 impl<'a> RotationStateComparison<'a> {
     fn new(
         series: Id,
-        log: &'a RotationLog,
         before: &'a KeyRotationState,
         backup: KeyRotationState,
     ) -> RotationStateComparison<'a> {
-        let mut key = RotationStateComparison { series, log, before, backup };
+        let mut key = RotationStateComparison { series, before, backup };
         key.backup.active = key.backup.restrictions.active().or_else(|| key.infer_active_version());
         key
     }
@@ -99,8 +61,12 @@ impl<'a> RotationStateComparison<'a> {
     fn version_number(&self, id: Id) -> Option<u64> {
         let active =
             [self.before.active, self.backup.active].into_iter().flatten().find(|one| one.id == id.0);
-        let logged = || self.log.version_numbers.get(&id).copied();
-        (id == self.series).then_some(1).or(active.map(|active| active.number)).or_else(logged)
+        let listed = || {
+            [self.before, &self.backup]
+                .iter()
+                .find_map(|key| Some(key.restrictions.listed_version(id.0)?.number))
+        };
+        (id == self.series).then_some(1).or(active.map(|active| active.number)).or_else(listed)
     }
 
     /// Infers which version of a key was active in the backup, if the backup does not record that. Returns `None` if
@@ -161,8 +127,7 @@ pub(super) struct ChangedKey {
 }
 
 /// Holds the rotation state, from before the restore, of every key that was ever rotated.
-pub(super) struct ActiveVersions<'a> {
-    log: &'a RotationLog,
+pub(super) struct ActiveVersions {
     before: BTreeMap<Id, KeyRotationState>,
     in_backup: BTreeMap<Id, Restrictions>,
     /// For each key that may be only partly restored: the ids of all its versions in the backup, each mapped to whether
@@ -170,24 +135,17 @@ pub(super) struct ActiveVersions<'a> {
     backup_versions: BTreeMap<Id, BTreeMap<Id, bool>>,
 }
 
-impl<'a> ActiveVersions<'a> {
+impl ActiveVersions {
     /// Reads the current rotation state of all keys, or only of the key `only`. Call this before anything is restored.
-    pub(super) fn read(
-        change: &WriteTransaction<'_>,
-        log: &'a RotationLog,
-        only: Option<Id>,
-    ) -> Result<ActiveVersions<'a>> {
-        let mut recorded = restrictions::decrypt_restrictions_by_key(
-            change,
-            &restrictions::load_restrictions_rows(change)?,
-        )?;
+    pub(super) fn read(change: &WriteTransaction<'_>, only: Option<Id>) -> Result<ActiveVersions> {
+        let mut recorded = restrictions::load_all(change)?;
         let rotated = recorded
             .iter()
-            .filter(|(_, key_restrictions)| key_restrictions.active().is_some())
+            .filter(|(_, key_restrictions)| key_restrictions.was_rotated())
             .map(|(series, _)| *series);
         let all: BTreeSet<Id> = match only {
             Some(series) => [series].into(),
-            None => rotated.chain(log.first_versions()).collect(),
+            None => rotated.collect(),
         };
         let (scopes, mut before) = (list_index_scopes(change)?, BTreeMap::new());
         for series in all {
@@ -197,17 +155,17 @@ impl<'a> ActiveVersions<'a> {
                 versions: load_version_states(change, &scopes, series)?,
                 active: None,
             };
-            // Older Strongroom versions did not record which version of a key is active. For keys that they rotated,
-            // only the audit log distinguishes an active version from a pending one.
-            let activated = key.unretired_versions().filter(|id| log.activated.contains(id));
-            let (number, id) = activated
-                .filter_map(|id| Some((*log.version_numbers.get(&id)?, id)))
+            // Older Strongroom versions did not record which version of a key is active.
+            let listed = key.unretired_versions().filter_map(|id| key.restrictions.listed_version(id.0));
+            let (number, id) = listed
+                .filter(|version| version.was_activated)
+                .map(|version| (version.number, Id(version.id)))
                 .max()
                 .unwrap_or((1, series));
             key.active = key.restrictions.active().or(Some(ActiveVersion { number, id: id.0 }));
             before.insert(series, key);
         }
-        Ok(ActiveVersions { log, before, in_backup: BTreeMap::new(), backup_versions: BTreeMap::new() })
+        Ok(ActiveVersions { before, in_backup: BTreeMap::new(), backup_versions: BTreeMap::new() })
     }
 
     /// Loads the backup's restrictions records, which name each key's active version, for comparison with the token's.
@@ -256,7 +214,6 @@ impl<'a> ActiveVersions<'a> {
         let restrictions = self.in_backup.get(&series).cloned().unwrap_or_default();
         RotationStateComparison::new(
             series,
-            self.log,
             before,
             KeyRotationState { restrictions, versions, active: None },
         )
@@ -312,9 +269,7 @@ impl<'a> ActiveVersions<'a> {
         is_restored: impl Fn(Id) -> bool,
     ) -> Result<()> {
         let none = Restrictions::default();
-        for (series, key_restrictions) in
-            restrictions::decrypt_restrictions_by_key(change, &restrictions::load_restrictions_rows(change)?)?
-        {
+        for (series, key_restrictions) in restrictions::load_all(change)? {
             if !key_restrictions.changed_since(self.in_backup.get(&series).unwrap_or(&none)) {
                 continue;
             }

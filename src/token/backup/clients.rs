@@ -1,26 +1,10 @@
 //! Keeps a backup's clients in a restore that starts a new cluster (`--with-clients`).
 
-use crate::audit::Event;
-use crate::audit_log::for_each_entry;
 use crate::records::client::{Client, is_marked_as_revoked};
-use std::collections::BTreeSet;
+use crate::records::marks::Mark;
 use strongroom_base::error::Result;
 use strongroom_crypto::Secret;
-use strongroom_model::Id;
-use strongroom_store::{ReadRecords, RecordKind, Store, WriteTransaction};
-
-/// Returns the ids of the clients that an older build may have revoked in this token. Such a build leaves no mark, but
-/// an audit entry on its own host, and a tombstone on the others.
-pub(super) fn find_revoked_without_mark(store: &Store) -> Result<BTreeSet<Id>> {
-    let mut ids: BTreeSet<Id> = store.list(RecordKind::Gone)?.iter().map(|header| header.id).collect();
-    for_each_entry(store, 1, &mut |_, entry| {
-        if entry.event == Event::ClientRevoked.name() {
-            ids.extend(entry.objects.iter().filter_map(|id| Id::parse(id.as_bytes())));
-        }
-        true
-    })?;
-    Ok(ids)
-}
+use strongroom_store::{RecordKind, WriteTransaction};
 
 /// Returns the enrolled clients of the backup that `change` has just restored, if they are to be kept. Invitations are
 /// left out, because only the host that made them could accept them.
@@ -43,7 +27,8 @@ pub(super) fn remove_revoked_clients(change: &mut WriteTransaction<'_>) -> Resul
     for id in Client::ids(change)? {
         // A damaged record must not prevent the restore.
         if let Ok(Some(client)) = Client::load(change, id)
-            && is_marked_as_revoked(change, &client.credential_digest)?
+            && (is_marked_as_revoked(change, &client.credential_digest)?
+                || Mark::RevokedClient(id).is_on(change)?)
         {
             change.remove(RecordKind::Object, id)?;
         }

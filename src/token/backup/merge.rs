@@ -8,15 +8,14 @@
 //! therefore have been destroyed before the cluster was founded. No member wrote such a record, and it is skipped
 //! unless the operator asks for it.
 
-use super::contents::{BackupContents, BackupReadState, read_and_verify_backup};
+use super::contents::{BackupReadState, read_and_verify_backup};
 use super::partial::is_awaiting_quorum;
 use super::restore::{MergeCounts, RestoreOutcome, build_restore_act, build_restore_audit_entry};
-use super::revocations::take_logout_counters;
+use super::survivors::{Restore, RestorePath};
 use super::two_person;
 use crate::approvals::{Authority, is_registry_record};
 use crate::audit::hash_line;
 use crate::audit_log::WriteAuditLog;
-use crate::audit_log::history::find_distrusted_keys;
 use crate::objects::{closed, restrictions};
 use crate::policy::Operation;
 use crate::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
@@ -145,11 +144,9 @@ struct MergeWriter<'a> {
     token: &'a Token,
     store: &'a Store,
     officer: &'a Arc<Login>,
-    path: &'a Path,
-    contents: &'a BackupContents,
+    restore: Restore<'a>,
     /// The act whose approval the first batch spends.
     act: Option<Act>,
-    distrusted: BTreeSet<Id>,
     batch: Vec<RecordRow>,
     restored: RestoreOutcome,
 }
@@ -174,14 +171,12 @@ impl Token {
             token: self,
             store: &store,
             officer,
-            path,
-            contents: &contents,
+            restore: Restore::new(RestorePath::Merge, (path, secrets), &contents),
             act: Some(build_restore_act(
                 "everything that the cluster lacks",
                 &contents.header,
                 &[("--merge", true), ("--with-unknown", include_unknown)],
             )),
-            distrusted: find_distrusted_keys(&store)?,
             batch: Vec::new(),
             restored: RestoreOutcome { merged, skipped, ..RestoreOutcome::default() },
         };
@@ -236,27 +231,33 @@ impl MergeWriter<'_> {
                         Error::ActionProhibited.because("this token left its cluster during the merge")
                     );
                 }
-                two_person::raise_formats_for(change, &self.contents.header)?;
+                two_person::raise_formats_for(change, &self.restore.contents.header)?;
                 if let Some(act) = &act {
                     closed::record_original_hosts(change)?;
                     let authority = Authority::officers(change)?;
                     self.token.require_approval(change, Some(self.officer), &authority, act)?;
                 }
-                let mut audit_entry =
-                    build_restore_audit_entry("merge", self.path, &self.contents.header, false);
-                let origin = ImportSource::Backup(&self.contents.accounts);
-                let mut importer = RecordImporter::new(change, self.officer, origin, &self.distrusted)?;
+                let mut audit_entry = build_restore_audit_entry(
+                    "merge",
+                    self.restore.from.0,
+                    &self.restore.contents.header,
+                    false,
+                );
+                let origin = ImportSource::Backup(&self.restore.contents.accounts);
+                let mut importer = RecordImporter::new(change, self.officer, origin)?;
+                let (survivors, mut written) = (self.restore.capture(change)?, BTreeSet::new());
                 for row in &batch {
                     if Self::write_record(change, &mut importer, row, &mut restored)? {
+                        written.insert(row.record.header.id);
                         audit_entry = audit_entry.object(row.record.header.id);
                     }
                 }
+                survivors.reapply(change, &|id| written.contains(&id), &mut restored)?;
                 audit_entry = audit_entry.detail("users", restored.users - before.users);
                 audit_entry = audit_entry.detail("objects", restored.objects - before.objects);
                 audit_entry = audit_entry.detail("updated", restored.merged.updated - before.merged.updated);
                 audit_entry = audit_entry.detail("removed", restored.merged.removed - before.merged.removed);
                 if last {
-                    take_logout_counters(change, self.contents)?;
                     let MergeCounts { newer, destroyed, unknown, .. } = restored.merged;
                     audit_entry = audit_entry.detail("newer_here", newer).detail("destroyed_here", destroyed);
                     audit_entry = audit_entry.detail("unknown", unknown).detail("left_out", restored.skipped);

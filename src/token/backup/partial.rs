@@ -1,18 +1,16 @@
 //! Partial restores: one user into the current token, or all or part of a backup onto a host that has no token.
 
-use super::active_versions::{ActiveVersions, RotationLog};
+use super::active_versions::ActiveVersions;
 use super::clients::{keep_clients, read_clients_to_keep};
 use super::contents::{self, BackupContents};
 use super::restore::{
     RestoreOptions, RestoreOutcome, RestoreScope, build_audit_key_mismatch_error, build_restore_act,
     build_restore_audit_entry, check_cluster_mode, drop_pending_password_reset_requests, restore_all_records,
 };
-use super::revocations::{
-    DistrustedObjects, UsersLockedSinceBackup, list_locked_users, relock_users, take_logout_counters,
-};
+use super::revocations::{DistrustedObjects, list_locked_users};
+use super::survivors::{Restore, RestorePath};
 use super::versions::{ObjectLookup, ObjectSelector};
-use super::{notices, public_objects, two_person};
-use crate::accounts::second_factor::SecondFactors;
+use super::{notices, two_person};
 use crate::approvals::is_registry_record;
 use crate::audit_log::WriteAuditLog;
 use crate::cluster::clone;
@@ -121,9 +119,13 @@ impl Token {
             .accounts
             .get(&row.record.header.id)
             .ok_or_else(|| build_no_such_user_error(name))?;
-        let (policy, log) = (store.reset_policy()?, RotationLog::read(&store)?);
+        let policy = store.reset_policy()?;
         let mut restored = RestoreOutcome::default();
-        let locked_since = UsersLockedSinceBackup::read(&store, &user_records.contents)?;
+        let restore = Restore {
+            distrusted: Some(&user_records.distrusted),
+            restrictions: &user_records.restriction_rows,
+            ..Restore::new(RestorePath::User, from, &user_records.contents)
+        };
         let written = self.write_act(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;
             let id = user.header.id;
@@ -145,29 +147,19 @@ impl Token {
             two_person::raise_formats_for(change, &user_records.contents.header)?;
             let keys = (closed::closed_keys_of(change, id)?, &user_records.objects[..]);
             self.require_restore_approval(change, officer, act, keys)?;
-            let (locked, second_factors) = (list_locked_users(change)?, SecondFactors::read(change)?);
-            let mut keys = ActiveVersions::read(change, &log, None)?;
-            keys.load_backup_restrictions(change, &user_records.restriction_rows)?;
+            let survivors = restore.capture(change)?;
             let removed = if present { remove_user_objects(change, id)? } else { Vec::new() };
             restrictions::merge_for_keys(change, &user_records.restriction_rows, user_records.objects.iter())?;
             let origin = ImportSource::Backup(&user_records.contents.accounts);
-            let mut importer = RecordImporter::new(change, officer, origin, &user_records.distrusted.0)?;
+            let mut importer = RecordImporter::new(change, officer, origin)?;
             if let ImportOutcome::Rejected(_) = importer.import(change, row, true)? {
                 return Err(Error::ActionProhibited
                     .because(format_args!("another user named {name} now exists: delete that user first")));
             }
             let own;
             (restored, own) = user_records.restore_objects(change, &mut importer, user, force)?;
-            let changed = keys.record_active_versions(change, |id| own.contains(&id), &mut restored)?;
-            public_objects::update_for_restored_keys(change, from, &user_records.contents, &changed)?;
-            public_objects::add_labels_to_notices(change, &changed, &mut restored.notices)?;
-            restored.notices.untrusted = user_records.distrusted.filter_restored(&own);
+            survivors.reapply(change, &|one| one == id || own.contains(&one), &mut restored)?;
             restored.notices.dropped = notices::find_dropped_objects(&removed, own);
-            second_factors.reapply(change)?;
-            relock_users(change, &locked)?;
-            locked_since.apply(change, |user| user == id)?;
-            restored.notices.locked.extend(change.user(id)?.filter(User::is_locked_by_officer).map(|user| user.name));
-            take_logout_counters(change, &user_records.contents)?;
             restored.details.add_user(change, id, policy)?;
             let audit_entry = build_restore_audit_entry("user", from.0, &user_records.contents.header, present).user(user.audit_principal());
             let audit_entry = user_records.objects.iter().fold(audit_entry, |audit_entry, row| audit_entry.object(row.record.header.id));
@@ -219,9 +211,9 @@ impl Token {
                 ("user", Some(part(owner, None)))
             }
             (_, Some(lookup)) => {
-                // The new token has no audit log yet, so a key's first version cannot be looked up there if it is
+                // The new token has no records yet, so a key's first version cannot be looked up there if it is
                 // missing from the backup.
-                let (series, row) = lookup.resolve_first_version(&contents, || Ok(BTreeSet::new()))?;
+                let (series, row) = lookup.resolve_first_version(&contents, || Ok(Vec::new()))?;
                 let check = ExportVerifier::new(&contents.identity)?;
                 let owner = record_owner(&row.record, |record| check.decrypt_body(record))?;
                 let objects = if let RestoreScope::Version(id) = scope {
@@ -253,8 +245,7 @@ impl Token {
             raise_logout_counters(change, &contents.logout_counters)?;
             // In a newly created token, no key's active version can change. The rotation state is read only to report
             // keys that have no active version.
-            let log = RotationLog::default();
-            let mut keys = ActiveVersions::read(change, &log, None)?;
+            let mut keys = ActiveVersions::read(change, None)?;
             keys.load_backup_restrictions(change, &restrictions::load_restrictions_rows(change)?)?;
             keys.record_active_versions(change, |_| true, &mut restored)?;
             restored.notices.locked = list_locked_users(change)?.into_iter().map(|user| user.name).collect();

@@ -4,25 +4,19 @@
 //! backup's log replaces it only if nothing but logins and restores would be lost. That happens when the token was
 //! previously rolled back to an older file copy or an older backup.
 
-use super::active_versions::{ActiveVersions, RotationLog};
-use super::clients::{find_revoked_without_mark, keep_clients, read_clients_to_keep, remove_revoked_clients};
 use super::compare::LogComparator;
 use super::contents::{self, BackupContents};
 use super::details::RestoreDetails;
 use super::notices::{self, RestoreNotices};
-use super::revocations::{
-    DistrustedObjects, UsersLockedSinceBackup, list_locked_users, relock_users, take_logout_counters,
-};
-use super::{public_objects, two_person};
-use crate::accounts::second_factor::SecondFactors;
+use super::revocations::DistrustedObjects;
+use super::survivors::{Restore, RestorePath};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
-use crate::cluster::{clone, members};
-use crate::objects::{closed, restrictions};
+use crate::cluster::members;
+use crate::objects::closed;
 use crate::policy::Operation;
 use crate::records::login::check_login_valid;
 use crate::records::user::{ReadUsers, User, reset_request_index_term};
-use crate::records::{REGISTRY_ID, client};
 use crate::transaction::WriteDurability;
 use crate::{Access, MAX_WRITE_ATTEMPTS, Token};
 use serde::Serialize;
@@ -172,6 +166,8 @@ impl Token {
         if cluster != ClusterRestoreMode::New {
             self.catch_up_for_act()?;
         }
+        Self::require_officer(access, Operation::Backup)?;
+        self.migrate_audit_log()?;
         match scope {
             RestoreScope::Whole if cluster == ClusterRestoreMode::Merge => {
                 self.merge_backup(access, from, unknown, progress)
@@ -226,7 +222,7 @@ impl Token {
         // with the backup's.
         self.flush_login_counts();
         let mut comparator = LogComparator::new(&store)?;
-        let (mut distrusted, log) = (DistrustedObjects::read(&store)?, RotationLog::read(&store)?);
+        let mut distrusted = DistrustedObjects::read(&store)?;
         let mut closed_keys = Vec::new();
         let on_row = &mut |read_state: &contents::BackupReadState, row: &ExportedRow| {
             if let ExportedRow::Record(row) = row
@@ -249,10 +245,16 @@ impl Token {
         let audit_entry = build_restore_audit_entry("whole", path, &contents.header, forced)
             .with_actor(Some(officer.audit_principal()));
         let audit_entry = if with_clients { audit_entry.detail("clients", "kept") } else { audit_entry };
-        let locked_since = UsersLockedSinceBackup::read(&store, &contents)?;
-        let revoked =
-            with_clients.then(|| find_revoked_without_mark(&store)).transpose()?.unwrap_or_default();
+        // An older build's revocation leaves only a tombstone on the other hosts.
+        let destroyed = if with_clients { store.list(RecordKind::Gone)? } else { Vec::new() };
+        let destroyed = destroyed.iter().map(|header| header.id).collect();
         let is_new_cluster = cluster == ClusterRestoreMode::New;
+        let restore = Restore {
+            distrusted: Some(&distrusted),
+            starts_new_cluster: is_new_cluster,
+            keeps_clients_except: with_clients.then_some(&destroyed),
+            ..Restore::new(RestorePath::Whole, (path, secrets), &contents)
+        };
         let options =
             [("--force", force), ("--new-cluster", is_new_cluster), ("--with-clients", with_clients)];
         let act = build_restore_act(
@@ -277,20 +279,15 @@ impl Token {
             closed_keys
                 .iter()
                 .try_for_each(|key| closed::record_restored_key(change, key.record.header.id))?;
-            let before = PreRestoreState::read(change, &log)?;
+            let (survivors, objects) = (restore.capture(change)?, notices::list_object_ids(change)?);
             change.delete_all_records()?;
             if with_log {
                 change.delete_audit_log()?;
             }
             let mut restored = restore_all_records(change, (path, secrets), &contents, with_log, progress)?;
-            restored.notices.untrusted = distrusted.apply(change)?;
-            locked_since.apply(change, |_| true)?;
-            let mut clients = read_clients_to_keep(change, with_clients)?;
-            clients.retain(|client| !revoked.contains(&client.id));
-            before.reapply(change, cluster, &mut restored)?;
-            take_logout_counters(change, &contents)?;
-            keep_clients(change, clients)?;
-            remove_revoked_clients(change)?;
+            survivors.reapply(change, &|_| true, &mut restored)?;
+            restored.notices.dropped =
+                notices::find_dropped_objects(&objects, notices::list_object_ids(change)?);
             if let Some(approved) = approved.filter(|_| with_log) {
                 change.append_audit_entry(approved.audit_entry())?;
             }
@@ -330,56 +327,6 @@ impl Token {
     pub(super) fn clear_password_cache(&self) {
         self.verifiers.write().clear_passwords();
         *self.info.write() = None;
-    }
-}
-
-/// The state of the existing token that a full restore preserves or compares against.
-struct PreRestoreState<'a> {
-    restrictions: Vec<RecordRow>,
-    keys: ActiveVersions<'a>,
-    /// The records of the enrolled clients and of the users' logout counters.
-    clients: Vec<RecordRow>,
-    registry: Option<RecordRow>,
-    locked: Vec<User>,
-    second_factors: SecondFactors,
-    objects: Vec<Id>,
-}
-
-impl<'a> PreRestoreState<'a> {
-    fn read(change: &WriteTransaction<'_>, log: &'a RotationLog) -> Result<PreRestoreState<'a>> {
-        Ok(PreRestoreState {
-            restrictions: restrictions::load_restrictions_rows(change)?,
-            keys: ActiveVersions::read(change, log, None)?,
-            clients: client::load_client_rows(change)?,
-            registry: change.full_record(REGISTRY_ID)?,
-            locked: list_locked_users(change)?,
-            second_factors: SecondFactors::read(change)?,
-            objects: notices::list_object_ids(change)?,
-        })
-    }
-
-    /// Reapplies the state that must survive a full restore: the approvers, key restrictions, user locks, enrolled
-    /// clients and logout counters. Call this when the token file holds exactly the backup's records.
-    fn reapply(
-        mut self,
-        change: &mut WriteTransaction<'_>,
-        cluster: ClusterRestoreMode,
-        restored: &mut RestoreOutcome,
-    ) -> Result<()> {
-        two_person::keep_registry(change, self.registry.as_ref())?;
-        self.keys.load_backup_restrictions(change, &restrictions::load_restrictions_rows(change)?)?;
-        for row in &self.restrictions {
-            restrictions::merge(change, row)?;
-        }
-        let changed = self.keys.record_active_versions(change, |_| true, restored)?;
-        public_objects::add_labels_to_notices(change, &changed, &mut restored.notices)?;
-        restored.notices.dropped =
-            notices::find_dropped_objects(&self.objects, notices::list_object_ids(change)?);
-        self.second_factors.reapply(change)?;
-        relock_users(change, &self.locked)?;
-        restored.notices.locked = list_locked_users(change)?.into_iter().map(|user| user.name).collect();
-        client::replace_client_rows(change, &self.clients)?;
-        if cluster == ClusterRestoreMode::New { clone::leave_cluster(change) } else { Ok(()) }
     }
 }
 

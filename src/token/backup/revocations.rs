@@ -2,7 +2,6 @@
 
 use super::active_versions::list_index_scopes;
 use super::contents::{BackupContents, BackupReadState};
-use crate::audit_log::history::{find_distrusted_keys, find_locked_users};
 use crate::objects::trusted;
 use crate::records::client::raise_logout_counters;
 use crate::records::marks::{Mark, is_mark};
@@ -16,13 +15,14 @@ use strongroom_model::token::Role;
 use strongroom_store::{BodyKey, ExportedRow, ReadRecords, RecordKind, Store, WriteTransaction};
 
 /// The ids of the objects from which an officer has withdrawn trust (`CKA_TRUSTED`).
-pub(super) struct DistrustedObjects(pub BTreeSet<Id>);
+#[derive(Default)]
+pub(super) struct DistrustedObjects(BTreeSet<Id>);
 
 impl DistrustedObjects {
-    /// Reads what releases up to 0.4.0 record of withdrawn trust: audit entries, and terms on private keys.
+    /// Finds the private keys whose own records show that trust was withdrawn.
     /// [`DistrustedObjects::process_row`] adds the objects that have a mark.
     pub(super) fn read(store: &Store) -> Result<DistrustedObjects> {
-        let (mut ids, scopes) = (find_distrusted_keys(store)?, list_index_scopes(store)?);
+        let (mut ids, scopes) = (BTreeSet::new(), list_index_scopes(store)?);
         ids.extend(
             store
                 .find(RecordKind::Object, &scopes, &[trusted::trust_index_term(false)])?
@@ -68,21 +68,20 @@ impl DistrustedObjects {
         Ok(())
     }
 
-    /// Withdraws trust from these objects again after a full restore. Returns the ids of those that exist in the
-    /// restored token.
-    pub(crate) fn apply(&self, change: &mut WriteTransaction<'_>) -> Result<Vec<String>> {
+    /// Withdraws trust from these objects again, if they were restored, and returns their ids.
+    pub(crate) fn apply(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        is_restored: impl Fn(Id) -> bool,
+    ) -> Result<Vec<String>> {
         let mut untrusted = Vec::new();
-        for id in &self.0 {
+        for id in self.0.iter().filter(|id| is_restored(**id)) {
             if let Some(record) = change.load(RecordKind::Object, *id)? {
                 trusted::withdraw_trust(change, *id, record.header.owner)?;
                 untrusted.push(id.to_string());
             }
         }
         Ok(untrusted)
-    }
-
-    pub(crate) fn filter_restored(&self, restored: &BTreeSet<Id>) -> Vec<String> {
-        self.0.intersection(restored).map(Id::to_string).collect()
     }
 }
 
@@ -126,15 +125,18 @@ pub(super) fn relock_users(change: &mut WriteTransaction<'_>, locked: &[User]) -
 pub(super) struct UsersLockedSinceBackup(BTreeSet<Id>);
 
 impl UsersLockedSinceBackup {
-    pub(super) fn read(store: &Store, backup: &BackupContents) -> Result<UsersLockedSinceBackup> {
-        // Releases up to 0.4.0 record a lock only in the log.
-        let mut users = find_locked_users(store, backup.header.sequence + 1)?;
+    pub(super) fn read(store: &impl ReadRecords, backup: &BackupContents) -> Result<UsersLockedSinceBackup> {
+        let mut users = BTreeSet::new();
         for (id, then) in &backup.accounts {
             let mark = Mark::Lock(*id);
             if mark.is_on(store)? && mark.read(store)? > mark.find_in(&backup.logout_counters) {
                 // The mark of a lock by 0.4.0 is younger than the lock itself, which the backup may have seen.
-                let last_lock = store.user(*id).ok().flatten().and_then(|now| now.last_lock);
-                if last_lock.filter(|time| *time > 0).is_none_or(|time| Some(time) != then.last_lock) {
+                let is_known = |now: User| match now.last_lock.filter(|time| *time > 0) {
+                    Some(time) => Some(time) == then.last_lock,
+                    // Earlier releases kept no time. If the backup's password is the present one, it lifts nothing.
+                    None => now.kdf_params == then.kdf_params,
+                };
+                if !store.user(*id).ok().flatten().is_some_and(is_known) {
                     users.insert(*id);
                 }
             }

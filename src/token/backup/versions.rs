@@ -1,16 +1,15 @@
 //! Restores one key into the current token. All its versions are restored, because older versions are needed to decrypt
 //! older data.
 
-use super::active_versions::{ActiveVersions, RotationLog};
 use super::contents::BackupContents;
 use super::details::RestoreDetails;
 use super::partial::is_awaiting_quorum;
 use super::restore::{RestoreOutcome, RestoreScope, build_restore_act, build_restore_audit_entry};
-use super::revocations::{DistrustedObjects, take_logout_counters};
-use super::{public_objects, two_person};
+use super::revocations::DistrustedObjects;
+use super::survivors::{Restore, RestorePath};
+use super::two_person;
 use crate::approvals::is_registry_record;
 use crate::audit_log::WriteAuditLog;
-use crate::audit_log::history::find_rotated_keys;
 use crate::objects::restrictions;
 use crate::policy::Operation;
 use crate::record_import::{Decryptability, ImportSource, RecordImporter};
@@ -84,7 +83,7 @@ impl ObjectLookup {
     pub(crate) fn resolve_first_version(
         self,
         contents: &BackupContents,
-        rotated: impl FnOnce() -> Result<BTreeSet<Id>>,
+        rotated: impl FnOnce() -> Result<Vec<Id>>,
     ) -> Result<(Id, RecordRow)> {
         let row = self.row.ok_or_else(|| build_no_such_object_error(self.id))?;
         let check = ExportVerifier::new(&contents.identity)?;
@@ -118,7 +117,8 @@ impl Token {
             lookup.process_row(row);
             Ok(())
         })?;
-        let series = lookup.resolve_first_version(&contents, || find_rotated_keys(&store))?.0;
+        let series =
+            lookup.resolve_first_version(&contents, || restrictions::list_restricted_key_ids(&*store))?.0;
         let wanted = if let RestoreScope::Version(id) = scope {
             ObjectSelector::One(id)
         } else {
@@ -144,9 +144,8 @@ impl Token {
                 }
                 Ok(())
             })?;
-        let log = RotationLog::read(&store)?;
         let versions =
-            KeyRestore { contents: &contents, rows, restriction_rows, wanted, series, id, distrusted, log };
+            KeyRestore { contents: &contents, rows, restriction_rows, wanted, series, id, distrusted };
         let mut restored = RestoreOutcome::default();
         let what = match scope {
             RestoreScope::Version(_) => format!("the object {id}"),
@@ -183,7 +182,6 @@ struct KeyRestore<'a> {
     /// The id of the key's first version, which identifies the key across rotations.
     series: Id,
     distrusted: DistrustedObjects,
-    log: RotationLog,
 }
 
 impl KeyRestore<'_> {
@@ -200,10 +198,13 @@ impl KeyRestore<'_> {
         let owner = named.ok_or_else(|| build_no_such_object_error(self.id))?.record.header.owner;
         self.check_owner_unchanged(change, owner)?;
         let (mut ids, replaced) = self.find_versions_to_restore(change, force)?;
-        let mut keys = ActiveVersions::read(change, &self.log, Some(self.series))?;
-        keys.load_backup_restrictions(change, &self.restriction_rows)?;
-        keys.set_backup_versions(self.series, &self.rows);
-        for id in keys.find_dependent_versions(self.series, &ids) {
+        let restore = Restore {
+            distrusted: Some(&self.distrusted),
+            restrictions: &self.restriction_rows,
+            key: Some((self.series, &self.rows)),
+            ..Restore::new(RestorePath::Key, from, self.contents)
+        };
+        for id in restore.read_active_versions(change)?.find_dependent_versions(self.series, &ids) {
             let present = change.load(RecordKind::Object, id)?;
             ids.extend(present.filter(|record| record.header.owner == owner).map(|_| id));
         }
@@ -211,9 +212,10 @@ impl KeyRestore<'_> {
         let present = self.load_present_versions(change, &ids)?;
         let in_backup = self.rows.iter().filter(|row| ids.contains(&row.record.header.id));
         require_approval(change, present, &in_backup.cloned().collect::<Vec<_>>())?;
+        let survivors = restore.capture(change)?;
         restrictions::merge_for_keys(change, &self.restriction_rows, self.rows.iter())?;
         let origin = ImportSource::Backup(&self.contents.accounts);
-        let mut importer = RecordImporter::new(change, officer, origin, &self.distrusted.0)?;
+        let mut importer = RecordImporter::new(change, officer, origin)?;
         let decryptability = match owner {
             Id::NONE => Decryptability::Yes,
             owner => importer.owner_can_decrypt(change, owner)?,
@@ -243,11 +245,7 @@ impl KeyRestore<'_> {
             details: restore_details,
             ..RestoreOutcome::default()
         };
-        let changed = keys.record_active_versions(change, |id| ids.contains(&id), &mut restored)?;
-        public_objects::update_for_restored_keys(change, from, self.contents, &changed)?;
-        public_objects::add_labels_to_notices(change, &changed, &mut restored.notices)?;
-        restored.notices.untrusted = self.distrusted.filter_restored(&ids);
-        take_logout_counters(change, self.contents)?;
+        survivors.reapply(change, &|id| ids.contains(&id), &mut restored)?;
         Ok(restored)
     }
 

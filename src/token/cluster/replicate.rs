@@ -15,7 +15,6 @@ pub use related_objects::{RelatedObject, RelatedObjectOutcome};
 use crate::approvals::Authority;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
-use crate::audit_log::history::{find_distrusted_keys, find_rotated_keys};
 use crate::objects::rotation::undecrypted::find_first_version_id;
 use crate::objects::{closed, restrictions, trusted};
 use crate::policy::{self, Operation};
@@ -116,11 +115,12 @@ impl Token {
         let row = store.full_record(id)?.filter(|row| row.record.header.content_kind() == RecordKind::Object);
         let row = row.ok_or_else(|| build_no_such_object_error(id))?;
         let owner = row.record.header.owner;
-        let is_first = |first: &Id| store.row_has_term(&row, owner, &series_term(*first));
-        let first = match find_first_version_id(&store, &row)? {
-            Some(first) => first,
-            None => find_rotated_keys(&store)?.into_iter().find(is_first).unwrap_or(id),
-        };
+        let mut first = find_first_version_id(&store, &row)?;
+        if first.is_none() && !store.read_only() {
+            self.migrate_audit_log()?;
+            first = find_first_version_id(&store, &row)?;
+        }
+        let first = first.unwrap_or(id);
         let mut versions = store.find_ids(RecordKind::Object, &[owner], &[series_term(first)])?;
         if !versions.contains(&id) {
             versions.push(id);
@@ -161,10 +161,8 @@ impl Token {
                 PendingAuditEntry::of(event).object(copied.row.record.header.id)
             };
             let origin = self.audit_origin_name(&transfer.from.0)?;
-            let (distrusted, restriction_rows) = (
-                find_distrusted_keys(&transfer.destination.0)?,
-                restrictions::load_restrictions_rows(&*transfer.from.0)?,
-            );
+            to.migrate_audit_log()?;
+            let restriction_rows = restrictions::load_restrictions_rows(&*transfer.from.0)?;
             let users = new.iter().flat_map(|copied| &copied.grantees);
             let users = users.map(|user| (user.header.id, user.clone())).collect();
             self.audit_export(&transfer, ids, new.iter().map(|copied| note(Event::ReplicatedOut, copied)))?;
@@ -172,7 +170,7 @@ impl Token {
                 check_login_valid(change, transfer.destination.1)?;
                 restrictions::merge_for_keys(change, &restriction_rows, copies.iter().map(|copied| &copied.row))?;
                 let mut importer =
-                    RecordImporter::new(change, transfer.destination.1, ImportSource::Clone(&users, None), &distrusted)?;
+                    RecordImporter::new(change, transfer.destination.1, ImportSource::Clone(&users, None))?;
                 for copied in &new {
                     if let ImportOutcome::Rejected(_) = importer.import(change, &copied.row, false)? {
                         return Err(build_prohibited_error(
@@ -280,11 +278,9 @@ impl Token {
         to.write(&transfer.destination.0, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, transfer.destination.1)?;
             let before = change.user(id)?;
-            let (users, distrusted) = (BTreeMap::new(), BTreeSet::new());
+            let users = BTreeMap::new();
             let origin = ImportSource::Clone(&users, reset);
-            match RecordImporter::new(change, transfer.destination.1, origin, &distrusted)?
-                .import(change, &row, false)?
-            {
+            match RecordImporter::new(change, transfer.destination.1, origin)?.import(change, &row, false)? {
                 ImportOutcome::Imported => {
                     before.map_or(Ok(()), |before| check_objects_stay_readable(change, &before))?;
                     change.audit(Some(transfer.destination.1), import_note)

@@ -1,8 +1,8 @@
 //! Tracks the keys that have versions or restrictions, so that a changed record leads to its key without a search.
 
 use super::InventoryEvent;
-use crate::objects::restrictions::{self, is_restrictions_record, restored_marker_term};
-use crate::objects::rotation::pending::UnretiredVersions;
+use crate::objects::restrictions::{self, is_restrictions_record};
+use crate::objects::rotation::pending::{StoredFamily, recorded_active_version};
 use crate::records::object::series_term;
 use cryptoki_sys::CKA_END_DATE;
 use std::collections::HashMap;
@@ -10,7 +10,7 @@ use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::object::restrictions::Restrictions;
 use strongroom_model::object::{Object, Value};
-use strongroom_store::{IndexEntry, ObjectOutline, ReadRecords, RecordKind, Store, skip_if_tampered};
+use strongroom_store::{IndexEntry, ObjectOutline, Store, skip_if_tampered};
 
 /// Maps the ids of a key's records, and the index entry that its versions share, to the id of its first version. Both have
 /// 16 bytes, and cannot collide. Entries of deleted keys stay until the next scan, as their restrictions records do.
@@ -47,23 +47,15 @@ impl SeriesTracker {
     }
 
     fn read_state(&mut self, store: &Store, series: Id) -> Result<Option<(bool, Option<[u8; 8]>)>> {
-        let restrictions = restrictions::load_for_series(store, series)?;
-        let recorded_active =
-            restrictions.as_ref().and_then(Restrictions::active_version_id).map_or(series, Id);
+        let restrictions = restrictions::load_for_series(store, series)?.unwrap_or_default();
+        let recorded_active = Id(recorded_active_version(&restrictions, series).id);
         // These two are tracked even if they do not exist, because a restore or replication may bring them later.
         self.0.extend([(series.0, series), (recorded_active.0, series)]);
-        let Some(record) = store.load(RecordKind::Object, recorded_active)? else { return Ok(None) };
-        self.0.insert(store.index_entry(record.header.owner, &series_term(series)), series);
-        let UnretiredVersions { active, others } = UnretiredVersions::load(store, series, &record.header)?;
-        self.0.extend(others.iter().map(|header| header.id).chain(active).map(|id| (id.0, series)));
-        let mut has_pending_version = false;
-        for header in others {
-            // A restored version may have been retired after its backup, though its own record does not say so.
-            has_pending_version |= !store.has_term(header.id, header.owner, &restored_marker_term())?;
-        }
-        let end_date =
-            restrictions.zip(active).and_then(|(restrictions, id)| recorded_end_date(&restrictions, id));
-        Ok(Some((has_pending_version, end_date)))
+        let Some(family) = StoredFamily::load(store, series, &restrictions)? else { return Ok(None) };
+        self.0.insert(store.index_entry(family.owner, &series_term(series)), series);
+        self.0.extend(family.ids.iter().map(|id| (id.0, series)));
+        let end_date = family.active.and_then(|id| recorded_end_date(&restrictions, id));
+        Ok(Some((!family.pending.is_empty(), end_date)))
     }
 }
 

@@ -241,6 +241,11 @@ pub(crate) fn load_restrictions_rows(records: &impl ReadRecords) -> Result<Vec<R
     restrictions_rows.filter_map(Result::transpose).collect()
 }
 
+/// Returns the restrictions of all keys, by the id of each key's first version.
+pub(crate) fn load_all(records: &impl ReadRecords) -> Result<BTreeMap<Id, Restrictions>> {
+    decrypt_restrictions_by_key(records, &load_restrictions_rows(records)?)
+}
+
 /// Decrypts restrictions records of this token. Returns a map from the id of each key's first version to the key's
 /// restrictions.
 pub(crate) fn decrypt_restrictions_by_key(

@@ -34,6 +34,7 @@ use strongroom_model::object::attribute::{
     CKA_STRONGROOM_VERSION,
 };
 use strongroom_model::object::family::ActiveVersion;
+use strongroom_model::object::restrictions::ListedVersion;
 use strongroom_model::object::template::{ObjectBuilder, Origin};
 use strongroom_model::object::{Object, Template, Value, version};
 use strongroom_model::token::{Handle, RotatedKey};
@@ -404,6 +405,9 @@ pub(super) fn record_succession(
             Some(Activation::Pending) => {}
             None => key_restrictions.finish_rotation(author, active),
         }
+        let was_activated = activation != Some(Activation::Pending);
+        key_restrictions
+            .list_version(author, ListedVersion { number: active.number, id: id.0, was_activated });
         key_restrictions.inherit_version_exemptions(author, old.header.id.0, id.0);
         key_restrictions.adopt_version_attributes(author, new, id.0);
     })

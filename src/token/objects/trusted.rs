@@ -90,6 +90,18 @@ pub(crate) fn withdraw_trust(change: &mut WriteTransaction<'_>, id: Id, owner: I
     change.add_terms(id, owner, &[trust_index_term(false)])
 }
 
+/// Returns whether an object exists and is trusted. A damaged one is not.
+pub(crate) fn is_stored_as_trusted(records: &impl ReadRecords, id: Id) -> bool {
+    let Ok(Some(record)) = records.load(RecordKind::Object, id) else { return false };
+    match record.header.owner {
+        Id::NONE => records
+            .decrypt_body(&record, BodyKey::Seal)
+            .and_then(|body| Object::decode(&body))
+            .is_ok_and(|object| object.flag(CKA_TRUSTED)),
+        owner => records.has_term(id, owner, &trust_index_term(true)) == Ok(true),
+    }
+}
+
 /// Records a withdrawal of trust, or its end, so that no restore undoes it.
 fn record_trust(change: &mut WriteTransaction<'_>, id: Id, is_trusted: bool) -> Result<()> {
     Mark::Distrust(id).switch(change, !is_trusted)

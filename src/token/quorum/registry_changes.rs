@@ -221,7 +221,7 @@ impl Token {
         plan: impl FnOnce(&Registry) -> Result<PlannedChange>,
     ) -> Result<()> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
-        self.mark_earlier_removals(&*self.store()?)?;
+        self.migrate_audit_log()?;
         self.write_act(&*self.store()?, WriteDurability::Majority, |change| {
             check_login_valid(change, officer)?;
             let before = Registry::load(change)?;

@@ -38,6 +38,10 @@ pub(crate) enum Mark<'a> {
     HostsRecorded(Id),
     /// How often `strongroom emergency` was used.
     Emergencies,
+    /// 1 if an older release has revoked the client with this id.
+    RevokedClient(Id),
+    /// 1 if the audit entry with this hash has been turned into a mark.
+    Migrated(&'a [u8; 32]),
 }
 
 impl Mark<'_> {
@@ -53,6 +57,8 @@ impl Mark<'_> {
             Mark::OriginalHost { host, key } => ("original host", &[&host.0, &key.0]),
             Mark::HostsRecorded(key) => ("hosts recorded", &[&key.0]),
             Mark::Emergencies => ("emergencies", &[]),
+            Mark::RevokedClient(client) => ("revoked client", &[&client.0]),
+            Mark::Migrated(entry) => ("migrated", &[*entry]),
         };
         let digest =
             Hash::Sha256.digest(&[b"strongroom mark ", name.as_bytes(), b"\0", &parts.concat()].concat());
@@ -110,6 +116,8 @@ mod tests {
             (Mark::Readmitted(one), "6d61726b65c47fe3565a729ecb99abf4"),
             (Mark::OriginalHost { host: one, key: two }, "6d61726b2bfcac65b731de33f25dfdb1"),
             (Mark::HostsRecorded(one), "6d61726b6956a99fa2c8dd12533ca050"),
+            (Mark::RevokedClient(one), "6d61726beced1bc7cdc2666ef5529f38"),
+            (Mark::Migrated(&[2; 32]), "6d61726bbd3fa1c3e2fdfc234ec1f688"),
             (Mark::Emergencies, "6d61726bebfc729ffefae63f81bcdd47"),
         ] {
             assert_eq!(hex(&mark.subject().0), id);

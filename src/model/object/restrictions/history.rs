@@ -4,13 +4,41 @@
 //! numbers were used, and which versions were retired as compromised. Older releases preserve these CRDT entries but
 //! ignore them.
 
-use super::{RawId, RestrictionTarget, Restrictions, StatementAuthor, StricterValue, WILDCARD_ID};
-use crate::object::attribute::{AttributeType, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED};
+use super::{
+    RawId, RestrictionStatement, RestrictionTarget, Restrictions, StatementAuthor, StricterValue, WILDCARD_ID,
+};
+use crate::object::attribute::{
+    AttributeType, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SUSPENDED,
+};
 use crate::object::family::ActiveVersion;
 
 /// The (attribute, user) pair under which rotation history is stored in the restrictions CRDT. The entry for all key
 /// versions holds a [`RotationHistory`]. An entry for one key version holds 1 if that version is explicitly retired.
 const ROTATION_HISTORY_TARGET: (AttributeType, RawId) = (CKA_STRONGROOM_RETIRED, WILDCARD_ID);
+
+/// How many of a key's newest versions have a [`ListedVersion`]. Each use of a key reads the record, so it must stay
+/// small. A backup lists those of its own time.
+const MAX_LISTED_VERSIONS: u64 = 32;
+
+/// What an officer, who cannot decrypt a version, needs to know about it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ListedVersion {
+    pub number: u64,
+    pub id: RawId,
+    pub was_activated: bool,
+}
+
+impl RestrictionStatement {
+    fn as_listed_version(&self) -> Option<ListedVersion> {
+        let (number, rest) =
+            self.value.split_first_chunk().filter(|_| self.subject.kind == CKA_STRONGROOM_SERIES)?;
+        Some(ListedVersion {
+            number: u64::from_be_bytes(*number),
+            id: self.subject.version,
+            was_activated: rest.first() == Some(&1),
+        })
+    }
+}
 
 /// A key's rotation history. It is stored as three 8-byte big-endian numbers, in field order.
 #[derive(Clone, Copy, Default)]
@@ -26,6 +54,41 @@ struct RotationHistory {
 }
 
 impl Restrictions {
+    /// Returns the newest versions that rotations have made, even deleted ones. Two hosts may list the same one.
+    pub fn listed_versions(&self) -> impl Iterator<Item = ListedVersion> {
+        self.statements.iter().filter_map(RestrictionStatement::as_listed_version)
+    }
+
+    pub fn listed_version(&self, id: RawId) -> Option<ListedVersion> {
+        self.listed_versions().filter(|listed| listed.id == id).max()
+    }
+
+    /// Returns whether [`Restrictions::list_version`] would add anything.
+    pub fn lacks(&self, version: ListedVersion) -> bool {
+        self.listed_version(version.id) < Some(version)
+            && self
+                .listed_versions()
+                .all(|listed| listed.number.saturating_sub(version.number) < MAX_LISTED_VERSIONS)
+    }
+
+    pub fn list_version(&mut self, writer: StatementAuthor, version: ListedVersion) {
+        if !self.lacks(version) {
+            return;
+        }
+        let stays = |listed: ListedVersion| {
+            listed.id != version.id && version.number.saturating_sub(listed.number) < MAX_LISTED_VERSIONS
+        };
+        self.statements.retain(|one| one.as_listed_version().is_none_or(stays));
+        let subject =
+            RestrictionTarget { kind: CKA_STRONGROOM_SERIES, user: WILDCARD_ID, version: version.id };
+        let value = [&version.number.to_be_bytes()[..], &[version.was_activated.into()]].concat();
+        self.add_statement(writer, subject, &value, Vec::new());
+    }
+
+    pub fn was_rotated(&self) -> bool {
+        self.active_record().is_some() || self.listed_versions().next().is_some()
+    }
+
     fn history(&self) -> RotationHistory {
         let mut all = RotationHistory::default();
         let subject =

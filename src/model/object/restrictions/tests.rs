@@ -202,3 +202,18 @@ fn record_lifts_only_what_the_owner_could_lift_alone() {
     let by_other_version = |key: &mut Object| apply_restriction_changes(&lifts, key);
     assert_eq!(remaining((CKA_MODIFIABLE, false), &by_other_version), [audited, ends]);
 }
+
+#[test]
+fn only_the_newest_versions_are_listed_and_an_activation_is_final() {
+    let (mut record, writer) = (Restrictions::default(), StatementAuthor { host: [1; 16], now: 1 });
+    let version =
+        |number: u8, was_activated| ListedVersion { number: number.into(), id: [number; 16], was_activated };
+    for number in (2..=40).chain(2..=40) {
+        [false, true, false]
+            .into_iter()
+            .for_each(|state| record.list_version(writer, version(number, state)));
+    }
+    let record = Restrictions::decode(&record.encode()).unwrap();
+    assert!(record.listed_versions().eq((9..=40).map(|number| version(number, true))));
+    assert!(!record.changed_since(&Restrictions::default()));
+}

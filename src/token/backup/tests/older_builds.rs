@@ -2,7 +2,10 @@
 //! dates, only in its attributes, and ignore the separate restriction records.
 
 use super::*;
+use crate::objects::restrictions;
 use crate::records::login::open_data_key;
+use crate::records::marks::Mark;
+use crate::records::user::ReadUsers;
 use cryptoki_sys::{CKA_END_DATE, CKA_LABEL, CKA_START_DATE};
 use strongroom_model::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_SUSPENDED};
 use strongroom_model::object::{AttributeType, Object, Value, search};
@@ -124,4 +127,45 @@ fn a_restored_attribute_does_not_override_a_later_change() {
         let key = owner.token.find(read_write_access(&owner.login), &label_template("k")).unwrap()[0];
         assert_eq!(owner.get_attribute(key, CKA_STRONGROOM_SUSPENDED), Value::Bool(false), "{what:?}");
     }
+}
+
+/// Writes what release 0.4.0 leaves of a lock that a new password has ended.
+fn lock_like_older_build(token: &Token, name: &str) -> Mark<'static> {
+    let user = token.store().unwrap().user_named(name).unwrap().unwrap();
+    let entry = PendingAuditEntry::of(Event::Locked).user(user.audit_principal());
+    token.record_audit_event(read_write_access(&log_in_officer(token)), entry).unwrap();
+    Mark::Lock(user.header.id)
+}
+
+#[test]
+fn each_lock_by_an_older_build_is_migrated_once() {
+    let fixture = BackupFixture::new();
+    let token = fixture.token_fixture.open_token();
+    let (store, mark) = (token.store().unwrap(), lock_like_older_build(&token, "alice"));
+    let migrated = || token.migrate_audit_log().and_then(|()| mark.read(&*store)).unwrap();
+    let unlock_at_other_host = || store.write(|change| mark.switch(change, false)).unwrap();
+    assert_eq!([migrated(), migrated()], [1, 1]);
+    unlock_at_other_host();
+    assert_eq!(migrated(), 2);
+    lock_like_older_build(&token, "alice");
+    assert_eq!(migrated(), 3);
+    token.lock_user(read_write_access(&log_in_officer(&token)), "alice").unwrap();
+    unlock_at_other_host();
+    assert_eq!(migrated(), 6, "this build's own entries need no migration");
+}
+
+#[test]
+fn versions_that_an_older_build_made_are_listed() {
+    let fixture = BackupFixture::new();
+    let owner = KeyOwner::of(&fixture);
+    let (token, first) = (&owner.token, owner.create_key("k"));
+    let second = token.rotate(read_write_access(&owner.login), first).unwrap().key;
+    token.prepare_rotation(read_write_access(&owner.login), second).unwrap();
+    let (store, series) = (token.store().unwrap(), owner.load_stored_key(first).0.id);
+    let listed = || restrictions::load_all(&*store).unwrap()[&series].listed_versions().collect::<Vec<_>>();
+    let (before, record) =
+        (listed(), restrictions::load_restrictions_rows(&*store).unwrap().remove(0).record);
+    store.write(|change| change.remove(RecordKind::Object, record.header.id)).unwrap();
+    token.migrate_audit_log().unwrap();
+    assert_eq!((before.len(), listed()), (2, before));
 }

@@ -3,7 +3,7 @@
 
 use crate::Token;
 use crate::approvals::{ApproverGroup, Authority, Registry};
-use crate::audit_log::find_removed_approvers;
+use crate::audit_log::{for_each_entry, removed_approver};
 use crate::records::marks::Mark;
 use crate::records::user::ReadUsers;
 use std::collections::BTreeSet;
@@ -11,7 +11,9 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, Fingerprint};
 use strongroom_model::object::closed::{CKA_STRONGROOM_DEALING, Dealing, MAX_APPROVERS};
-use strongroom_store::{IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
+use strongroom_store::{
+    IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
+};
 
 /// The position of a dealing's generation in its record's strictness. It is above every other bit, so that no concurrent
 /// change on another host brings back the former approvers.
@@ -174,4 +176,14 @@ impl Token {
         }
         Ok(margins)
     }
+}
+
+/// Only for the report: keys of release 0.4.0 do not say how many shares they have.
+fn find_removed_approvers(store: &Store) -> Result<BTreeSet<Fingerprint>> {
+    let mut found = BTreeSet::new();
+    for_each_entry(store, 1, &mut |_, entry| {
+        found.extend(removed_approver(entry));
+        true
+    })?;
+    Ok(found)
 }

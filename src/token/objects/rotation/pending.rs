@@ -1,19 +1,21 @@
 //! Finds pending key versions, even for callers that cannot decrypt every version of a key.
 //!
-//! It combines four sources: a record's header shows whether it is retired, the blind index gives its series, the
-//! restrictions record names the active version, and the audit log has the creation time.
+//! A record's header shows whether it is retired, the blind index gives its series, and the restrictions record has the
+//! numbers. The audit log only adds a date and a label to the report.
 
 use super::undecrypted::{is_retired, version_headers};
-use crate::audit::{AuditEntry, Event};
+use crate::audit::Event;
 use crate::audit_log::for_each_entry;
 use crate::objects::restrictions::{
-    active_version, is_restrictions_record, list_restricted_key_ids, restored_marker_term,
+    is_restrictions_record, list_restricted_key_ids, load_for_series, restored_marker_term,
 };
 use crate::{Access, Token};
 use cryptoki_sys::CKA_LABEL;
 use std::collections::{BTreeMap, BTreeSet};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
+use strongroom_model::object::family::{ActiveVersion, KeyFamily, KeyVersion};
+use strongroom_model::object::restrictions::Restrictions;
 use strongroom_model::object::version;
 use strongroom_model::token::Handle;
 use strongroom_store::{ReadRecords, RecordHeader, RecordKind, Store};
@@ -28,23 +30,18 @@ pub struct PendingVersion {
     pub since: Option<String>,
 }
 
-/// A version's state according to the audit log.
-enum LoggedVersionState {
-    Pending { since: String, public_key: Option<Id> },
-    Activated,
-}
-
 impl Token {
     /// Returns whether a key version is pending. This works even if the caller cannot see the active version.
     pub fn is_pending(&self, access: Access<'_>, key: Handle) -> Result<bool> {
         let (found, key) = self.resolve_handle(access, key)?;
-        let Some(found) = found.filter(|_| !version::is_retired(key.object())) else { return Ok(false) };
-        let Some(series) = Id::parse(&version::series(key.object())) else { return Ok(false) };
+        let Some(series) = found.and(Id::parse(&version::series(key.object()))) else { return Ok(false) };
         let store = self.store()?;
-        let active = active_version(&*store, series)?.unwrap_or(series);
-        let has_other_active_version = active != found.header.id
-            && store.load(RecordKind::Object, active)?.is_some_and(|record| !is_retired(&record.header));
-        Ok(has_other_active_version || self.has_active_predecessor(access, &key)?)
+        let active = recorded_active_version(&load_for_series(&*store, series)?.unwrap_or_default(), series);
+        let is_in_use =
+            store.load(RecordKind::Object, Id(active.id))?.is_some_and(|record| !is_retired(&record.header));
+        let family = KeyFamily { active: Some(active) };
+        Ok(is_in_use && family.is_pending(KeyVersion::of(key.object()))
+            || self.has_active_predecessor(access, &key)?)
     }
 
     /// Returns the pending versions of all users' keys. In a cluster, each host reports those that its own audit log records.
@@ -56,18 +53,19 @@ impl Token {
         }
         let mut history = BTreeMap::new();
         for_each_entry(&store, 1, &mut |_, entry| {
-            update_history(entry, &candidates, &mut history);
+            let object = |index: usize| Id::parse(entry.objects.get(index)?.as_bytes());
+            if let Some(id) = object(0).filter(|id| candidates.contains_key(id))
+                && [Event::Rotate.name(), Event::ReplicatedIn.name()].contains(&&*entry.event)
+            {
+                history.entry(id).or_insert_with(|| (entry.time.clone(), object(1)));
+            }
             true
         })?;
         let mut pending = Vec::new();
         for (id, owner) in candidates {
             let (since, public_key) = match history.remove(&id) {
-                Some(LoggedVersionState::Pending { since, public_key }) => (Some(since), public_key),
-                Some(LoggedVersionState::Activated) => continue,
+                Some((since, public_key)) => (Some(since), public_key),
                 None if self.config().cluster.is_some() => continue,
-                // Skip a key version that was restored from a backup. It may be an old, retired version, even though
-                // its own record does not say so.
-                None if store.has_term(id, owner, &restored_marker_term())? => continue,
                 None => (None, None),
             };
             let public_key = public_key.map(|id| self.open_record(&store, None, id)).transpose()?.flatten();
@@ -93,54 +91,56 @@ fn inactive_versions(store: &Store) -> Result<BTreeMap<Id, Id>> {
     all_series.extend(list_restricted_key_ids(store)?);
     let mut inactive = BTreeMap::new();
     for series in all_series {
-        let recorded_active = active_version(store, series)?.unwrap_or(series);
-        let Some(record) = store.load(RecordKind::Object, recorded_active)? else { continue };
-        let others = UnretiredVersions::load(store, series, &record.header)?.others;
-        inactive.extend(others.iter().map(|header| (header.id, header.owner)));
+        let restrictions = load_for_series(store, series)?.unwrap_or_default();
+        let pending =
+            StoredFamily::load(store, series, &restrictions)?.into_iter().flat_map(|family| family.pending);
+        inactive.extend(pending.map(|header| (header.id, header.owner)));
     }
     Ok(inactive)
 }
 
-/// The versions of a key whose own records do not mark them as retired.
-pub(crate) struct UnretiredVersions {
-    pub active: Option<Id>,
-    /// The others, except for the first version, which is never pending.
-    pub others: Vec<RecordHeader>,
+/// Until a rotation finishes, the first version is the active one.
+pub(crate) fn recorded_active_version(restrictions: &Restrictions, series: Id) -> ActiveVersion {
+    restrictions.active().unwrap_or(ActiveVersion { number: 1, id: series.0 })
 }
 
-impl UnretiredVersions {
-    /// `recorded_active` is the version that the key's restrictions name as active, or else the first version, `series`.
+/// A key's versions as a host sees them, without a login.
+pub(crate) struct StoredFamily {
+    pub owner: Id,
+    pub ids: Vec<Id>,
+    pub active: Option<Id>,
+    pub pending: Vec<RecordHeader>,
+}
+
+impl StoredFamily {
+    /// Returns `None` if the version that is recorded as active is gone.
     pub(crate) fn load(
         store: &Store,
         series: Id,
-        recorded_active: &RecordHeader,
-    ) -> Result<UnretiredVersions> {
-        let mut others = version_headers(store, recorded_active.owner, series)?;
-        others.retain(|header| !is_retired(header));
+        restrictions: &Restrictions,
+    ) -> Result<Option<StoredFamily>> {
+        let recorded = recorded_active_version(restrictions, series);
+        let Some(record) = store.load(RecordKind::Object, Id(recorded.id))? else { return Ok(None) };
+        let mut headers = version_headers(store, record.header.owner, series)?;
+        headers.retain(|header| !is_retired(header));
         // Older Strongroom versions do not record which key version is active. In that case pick the record with the
         // highest revision, because creating the pending version rewrote the active one.
-        let active = others.iter().max_by_key(|header| (header.id == recorded_active.id, header.version));
-        let active = active.map(|header| header.id);
-        others.retain(|header| Some(header.id) != active && header.id != series);
-        Ok(UnretiredVersions { active, others })
-    }
-}
-
-/// Records in `history` what an audit entry says about the state of one of the `candidates`.
-fn update_history(
-    entry: &AuditEntry,
-    candidates: &BTreeMap<Id, Id>,
-    history: &mut BTreeMap<Id, LoggedVersionState>,
-) {
-    let object = |index: usize| entry.objects.get(index).and_then(|id| Id::parse(id.as_bytes()));
-    let Some(id) = object(0).filter(|id| candidates.contains_key(id)) else { return };
-    let pending = || LoggedVersionState::Pending { since: entry.time.clone(), public_key: object(1) };
-    if entry.event == Event::Rotate.name() {
-        history.insert(
-            id,
-            if entry.details.contains_key("begins") { pending() } else { LoggedVersionState::Activated },
-        );
-    } else if entry.event == Event::ReplicatedIn.name() {
-        history.entry(id).or_insert_with(pending);
+        let active = headers
+            .iter()
+            .max_by_key(|header| (header.id.0 == recorded.id, header.version))
+            .map(|header| header.id);
+        let family = KeyFamily { active: active.map(|id| ActiveVersion { id: id.0, ..recorded }) };
+        let mut pending = Vec::new();
+        for header in headers.iter().filter(|header| header.id != series && Some(header.id) != active) {
+            let (id, number) =
+                (header.id.0, restrictions.listed_version(header.id.0).map(|listed| listed.number));
+            // A restored version may have been retired after its backup, though its own record does not say so.
+            let is_marked_retired = restrictions.is_marked_retired(id)
+                || number.is_none() && store.has_term(header.id, header.owner, &restored_marker_term())?;
+            pending
+                .extend(family.is_pending(KeyVersion { id, number, is_marked_retired }).then_some(*header));
+        }
+        let ids = headers.iter().map(|header| header.id).collect();
+        Ok(Some(StoredFamily { owner: record.header.owner, ids, active, pending }))
     }
 }

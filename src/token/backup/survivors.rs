@@ -1,0 +1,187 @@
+//! The list of what outlives a restore into an existing token (docs/backups.md, "What a restore does not undo").
+//!
+//! Every path captures this state before it changes a record, and reapplies it afterwards, in the same transaction. To
+//! add a kind of restriction, add a row to [`SURVIVORS`]. A mark (`records/marks.rs`) and an owner's restriction on a key
+//! (`model/object/restrictions.rs`) have their rows already.
+
+use super::active_versions::ActiveVersions;
+use super::clients::{keep_clients, read_clients_to_keep, remove_revoked_clients};
+use super::contents::BackupContents;
+use super::restore::RestoreOutcome;
+use super::revocations::{
+    DistrustedObjects, UsersLockedSinceBackup, list_locked_users, relock_users, take_logout_counters,
+};
+use super::{public_objects, two_person};
+use crate::accounts::second_factor::SecondFactors;
+use crate::cluster::clone;
+use crate::objects::restrictions;
+use crate::records::{REGISTRY_ID, client};
+use RestorePath::*;
+use std::collections::BTreeSet;
+use std::path::Path;
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+use strongroom_model::backup::BackupSecret;
+use strongroom_store::{ReadRecords, RecordRow, WriteTransaction};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RestorePath {
+    Whole,
+    User,
+    Key,
+    /// A merge rolls no record back, so it needs few rows: `record_import` keeps whatever is newer here.
+    Merge,
+}
+
+/// Each kind of state in the order in which it is reapplied, with the paths that can overwrite it.
+const SURVIVORS: &[(Capture, &[RestorePath])] = &[
+    (withdrawn_trust, &[Whole, User, Key]),
+    (approvers, &[Whole]),
+    (key_restrictions, &[Whole, User, Key]),
+    (second_factors, &[Whole, User]),
+    (locks, &[Whole, User]),
+    (clients_and_marks, &[Whole]),
+    (logouts, &[Whole, User, Key, Merge]),
+];
+
+/// Reads one kind of state, and returns the function that puts it back.
+type Capture = for<'a> fn(&WriteTransaction<'_>, &'a Restore<'a>) -> Result<Reapply<'a>>;
+type Reapply<'a> =
+    Box<dyn FnOnce(&mut WriteTransaction<'_>, IsRestored<'_>, &mut RestoreOutcome) -> Result<()> + 'a>;
+/// Says whether the user or object with this id came from the backup.
+type IsRestored<'a> = &'a dyn Fn(Id) -> bool;
+
+/// A restore that is about to begin.
+pub(super) struct Restore<'a> {
+    pub path: RestorePath,
+    pub from: (&'a Path, &'a BackupSecret),
+    pub contents: &'a BackupContents,
+    pub distrusted: Option<&'a DistrustedObjects>,
+    /// The backup's restrictions records, unless all its records are restored.
+    pub restrictions: &'a [RecordRow],
+    /// For one key: the id of its first version, and all its versions in the backup.
+    pub key: Option<(Id, &'a [RecordRow])>,
+    pub starts_new_cluster: bool,
+    /// If the backup's clients are to be kept: the records that were destroyed in the cluster, which they may be among.
+    pub keeps_clients_except: Option<&'a BTreeSet<Id>>,
+}
+
+#[must_use]
+pub(super) struct Survivors<'a>(Vec<Reapply<'a>>);
+
+impl<'a> Restore<'a> {
+    pub(super) fn new(
+        path: RestorePath,
+        from: (&'a Path, &'a BackupSecret),
+        contents: &'a BackupContents,
+    ) -> Self {
+        Restore {
+            path,
+            from,
+            contents,
+            distrusted: None,
+            restrictions: &[],
+            key: None,
+            starts_new_cluster: false,
+            keeps_clients_except: None,
+        }
+    }
+
+    pub(super) fn capture(&'a self, change: &WriteTransaction<'_>) -> Result<Survivors<'a>> {
+        let rows = SURVIVORS.iter().filter(|(_, paths)| paths.contains(&self.path));
+        rows.map(|(capture, _)| capture(change, self)).collect::<Result<_>>().map(Survivors)
+    }
+
+    pub(super) fn read_active_versions(&self, change: &WriteTransaction<'_>) -> Result<ActiveVersions> {
+        let mut keys = ActiveVersions::read(change, self.key.map(|(series, _)| series))?;
+        keys.load_backup_restrictions(change, self.restrictions)?;
+        if let Some((series, versions)) = self.key {
+            keys.set_backup_versions(series, versions);
+        }
+        Ok(keys)
+    }
+}
+
+impl Survivors<'_> {
+    pub(super) fn reapply(
+        self,
+        change: &mut WriteTransaction<'_>,
+        is_restored: IsRestored<'_>,
+        outcome: &mut RestoreOutcome,
+    ) -> Result<()> {
+        self.0.into_iter().try_for_each(|reapply| reapply(change, is_restored, outcome))
+    }
+}
+
+fn withdrawn_trust<'a>(_: &WriteTransaction<'_>, restore: &'a Restore<'a>) -> Result<Reapply<'a>> {
+    Ok(Box::new(move |change, is_restored, outcome| {
+        if let Some(distrusted) = restore.distrusted {
+            outcome.notices.untrusted = distrusted.apply(change, is_restored)?;
+        }
+        for object in &mut outcome.details.objects {
+            object.trusted &= !outcome.notices.untrusted.contains(&object.id);
+        }
+        Ok(())
+    }))
+}
+
+fn approvers<'a>(before: &WriteTransaction<'_>, _: &'a Restore<'a>) -> Result<Reapply<'a>> {
+    let registry = before.full_record(REGISTRY_ID)?;
+    Ok(Box::new(move |change, _, _| two_person::keep_registry(change, registry.as_ref())))
+}
+
+/// What owners have restricted, and which version of each key is active.
+fn key_restrictions<'a>(before: &WriteTransaction<'_>, restore: &'a Restore<'a>) -> Result<Reapply<'a>> {
+    let mut keys = restore.read_active_versions(before)?;
+    let overwritten =
+        (restore.path == Whole).then(|| restrictions::load_restrictions_rows(before)).transpose()?;
+    Ok(Box::new(move |change, is_restored, outcome| {
+        if let Some(rows) = overwritten {
+            keys.load_backup_restrictions(change, &restrictions::load_restrictions_rows(change)?)?;
+            rows.iter().try_for_each(|row| restrictions::merge(change, row).map(drop))?;
+        }
+        let changed = keys.record_active_versions(change, is_restored, outcome)?;
+        if restore.path != Whole {
+            public_objects::update_for_restored_keys(change, restore.from, restore.contents, &changed)?;
+        }
+        public_objects::add_labels_to_notices(change, &changed, &mut outcome.notices)
+    }))
+}
+
+fn second_factors<'a>(before: &WriteTransaction<'_>, _: &'a Restore<'a>) -> Result<Reapply<'a>> {
+    let factors = SecondFactors::read(before)?;
+    Ok(Box::new(move |change, _, _| factors.reapply(change)))
+}
+
+fn locks<'a>(before: &WriteTransaction<'_>, restore: &'a Restore<'a>) -> Result<Reapply<'a>> {
+    let (now, since) = (list_locked_users(before)?, UsersLockedSinceBackup::read(before, restore.contents)?);
+    Ok(Box::new(move |change, is_restored, outcome| {
+        relock_users(change, &now)?;
+        since.apply(change, is_restored)?;
+        let locked = list_locked_users(change)?.into_iter().filter(|user| is_restored(user.header.id));
+        outcome.notices.locked = locked.map(|user| user.name).collect();
+        Ok(())
+    }))
+}
+
+/// A new cluster has a new identity, which the present clients do not trust.
+fn clients_and_marks<'a>(before: &WriteTransaction<'_>, restore: &'a Restore<'a>) -> Result<Reapply<'a>> {
+    let (rows, destroyed) = (client::load_client_rows(before)?, restore.keeps_clients_except);
+    Ok(Box::new(move |change, _, _| {
+        let mut of_backup = read_clients_to_keep(change, destroyed.is_some())?;
+        of_backup.retain(|client| destroyed.is_some_and(|ids| !ids.contains(&client.id)));
+        client::replace_client_rows(change, &rows)?;
+        if restore.starts_new_cluster {
+            clone::leave_cluster(change)?;
+        }
+        keep_clients(change, of_backup)
+    }))
+}
+
+/// The backup may know of logouts and revoked certificates that a rolled-back token has missed.
+fn logouts<'a>(_: &WriteTransaction<'_>, restore: &'a Restore<'a>) -> Result<Reapply<'a>> {
+    Ok(Box::new(move |change, _, _| {
+        take_logout_counters(change, restore.contents)?;
+        if restore.path == Whole { remove_revoked_clients(change) } else { Ok(()) }
+    }))
+}
