@@ -10,9 +10,12 @@ pub mod descriptors;
 pub mod error;
 pub mod format;
 pub mod lock;
+pub mod notices;
 pub mod pasted;
 pub mod path;
 pub mod problem;
+#[cfg(unix)]
+pub mod real_path;
 pub mod released_words;
 #[cfg(any(test, feature = "testing"))]
 pub mod seeded_rng;

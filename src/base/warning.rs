@@ -9,3 +9,8 @@ use std::io::Write;
 pub fn print_warning(text: impl Display) {
     let _ = writeln!(std::io::stderr(), "strongroom: {}", printable_lines(&text.to_string()));
 }
+
+/// Writes a message to standard error, ignoring write errors.
+pub fn print_stderr(text: impl Display) {
+    let _ = std::io::stderr().write_all(printable_lines(&text.to_string()).as_bytes());
+}

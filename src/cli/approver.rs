@@ -10,7 +10,6 @@ use crate::Run;
 use crate::context::Context;
 use crate::identity::{IdentityOptions, password_from_file, prompt_new_password, secret_from_env};
 use crate::output::{CommandResult, Failure, Output};
-use crate::output_file::{FileSensitivity, replace_atomically, write_new};
 use clap::builder::RangedU64ValueParser;
 use key_source::KeySource;
 use serde_json::json;
@@ -19,6 +18,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
+use strongroom_files::output::{FileSensitivity, replace_atomically, write_new};
 use strongroom_model::approval::{ApproverKey, ApproverKeyFile, ApproverSecret, PassphraseCost};
 use strongroom_model::backup::MIN_PASSPHRASE_LENGTH;
 

@@ -137,7 +137,7 @@ impl Clone {
             &reading,
             &source_config,
             &mut |done, all| progress.update(done, all),
-            &|message| crate::output::print_stderr(format_args!("{message}\n")),
+            &|message| strongroom_base::warning::print_stderr(format_args!("{message}\n")),
         );
         progress.finish();
         read.map_err(|stop| {

@@ -1,11 +1,12 @@
 //! `strongroom cluster`: activates and describes the token, and dispatches the cloning and membership commands.
 
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, queue_notice};
+use crate::output::{CommandResult, Failure, Output};
 use crate::token::show_local_status;
 use crate::{Run, clone, members, wording};
 use serde_json::json;
 use strongroom_base::error::Error;
+use strongroom_base::notices::queue_notice;
 use strongroom_crypto::Secret;
 use strongroom_model::config::ResetPolicy;
 use strongroom_token::Token;

@@ -15,7 +15,6 @@ use crate::context::Context;
 use crate::key::names::argument;
 use crate::mechanism::find_mechanism;
 use crate::output::{CommandResult, Failure, Output, reasons};
-use crate::output_file::FileSensitivity;
 use crate::parameters::Parameters;
 use batch::ListOptions;
 #[cfg(feature = "fuzzing")]
@@ -32,6 +31,7 @@ use std::rc::Rc;
 use strongroom_base::error::Error;
 use strongroom_base::format;
 use strongroom_client::admin::Session;
+use strongroom_files::output::FileSensitivity;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
 use task::CryptoTask;

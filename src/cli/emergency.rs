@@ -3,10 +3,11 @@
 
 use crate::context::Context;
 use crate::identity::read_officer_credential;
-use crate::output::{CommandResult, Failure, print_stderr};
+use crate::output::{CommandResult, Failure};
 use crate::{Run, prompt};
 use serde_json::json;
 use strongroom_base::error::{Error, printable};
+use strongroom_base::warning::print_stderr;
 use strongroom_model::Id;
 use strongroom_protocol::admin::confirmation::Confirmation;
 use strongroom_token::Token;

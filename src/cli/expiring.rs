@@ -4,12 +4,13 @@
 use crate::Run;
 use crate::certificate::expiry::{self, ExpiringItem, ExpiringKind, Lifetime, attribute_bytes_at};
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, FailureText, Output, format_timestamp, queue_notice};
+use crate::output::{CommandResult, Failure, FailureText, Output, format_timestamp};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
+use strongroom_base::notices::queue_notice;
 use strongroom_base::time::unix_seconds;
 use strongroom_client::admin::Session;
 use strongroom_model::object::Value;

@@ -2,11 +2,12 @@
 //! list is current.
 
 use crate::context::build_connection_error;
-use crate::output::{CommandResult, Failure, FailureText, Output, queue_notice};
+use crate::output::{CommandResult, Failure, FailureText, Output};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::{ConnectError, Connection, Placement, Session};
 use strongroom_client::cluster::{Affinity, HostSelector, Membership};
 use strongroom_client::transport::identity::ClientIdentity;

@@ -22,11 +22,13 @@ mod user_lookup;
 #[cfg(unix)]
 use crate::context::LocalLogin;
 use crate::context::LoggedIn;
-use crate::output::{Failure, print_stderr, queue_notice};
+use crate::output::Failure;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use strongroom_base::notices::queue_notice;
 use strongroom_base::text::read_small;
+use strongroom_base::warning::print_stderr;
 use strongroom_crypto::Secret;
 use strongroom_model::config;
 #[cfg(unix)]

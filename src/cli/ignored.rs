@@ -5,13 +5,13 @@
 //! command calls [`warn_unless_used`]. An unused global option causes no warning if it is harmless, such as
 //! `--password-file` on a command that needs no login.
 
-use crate::output::print_stderr;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Command};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::sync::Mutex;
 use strongroom_base::lock::locked;
+use strongroom_base::warning::print_stderr;
 
 /// A parsed command line: the subcommand's name, and the arguments that the user typed. Default values are not
 /// included.

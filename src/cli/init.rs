@@ -6,13 +6,14 @@ use crate::cluster::{
 };
 use crate::context::Context;
 use crate::identity::{IdentityOptions, password_length_range, secret_from_env};
-use crate::output::{CommandResult, Failure, Output, print_stderr};
+use crate::output::{CommandResult, Failure, Output};
 use crate::wording::{self, build_password_length_error};
 use crate::{Run, prompt};
 use clap::ValueEnum;
 use cryptoki_sys::CKU_SO;
 use serde_json::json;
 use strongroom_base::error::Error;
+use strongroom_base::warning::print_stderr;
 use strongroom_crypto::Secret;
 use strongroom_model::config::{ResetPolicy, SlotConfig};
 use strongroom_model::token::Role;

@@ -13,19 +13,18 @@ use crate::context::{Context, LocalLogin};
 use crate::key::names;
 use crate::key::state::{self, KeyState};
 use crate::output::{CommandResult, Failure, Output};
-use crate::output_file::{FileSensitivity, write_new};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
 use std::path::PathBuf;
 use strongroom_base::error::Error;
+use strongroom_files::output::{FileSensitivity, write_new};
 use strongroom_model::key_store::KeyStoreSettings;
 use strongroom_model::object::attribute::CKA_STRONGROOM_APPROVERS;
 use strongroom_model::object::{Value, text};
 use strongroom_model::token::Handle;
-use strongroom_xks::credentials;
-use strongroom_xks::operations;
 use strongroom_xks::store::{LoggedInUserSession, XksKeyStore};
+use strongroom_xks::{credentials, operations};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {

@@ -53,12 +53,12 @@ mod mechanism;
 #[cfg(unix)]
 mod members;
 mod output;
-mod output_file;
 mod parameters;
 #[cfg(unix)]
 mod permission_denied;
 mod progress;
 mod prompt;
+pub(crate) mod protected_files;
 mod quorum;
 #[cfg(unix)]
 mod replicate;
@@ -73,8 +73,6 @@ mod signals;
 mod slot;
 mod status;
 mod suggestions;
-#[cfg(unix)]
-mod system;
 #[cfg(unix)]
 mod systemd;
 #[cfg(unix)]
@@ -95,7 +93,7 @@ use std::process::ExitCode;
 use std::sync::{LazyLock, OnceLock};
 use strongroom_protocol::admin::confirmation;
 #[cfg(windows)]
-use windows::{serve, system};
+use windows::serve;
 
 /// Build-time data that the `strongroom` executable passes to this crate: its Git commit and its embedded PKCS#11
 /// library.

@@ -3,8 +3,6 @@
 
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
-use crate::output_file::PendingFile;
-use crate::system::real_path;
 use crate::{BUILD_INFO, Run};
 use rustix::process::geteuid;
 use serde_json::json;
@@ -12,6 +10,8 @@ use std::fs::Permissions;
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use strongroom_files::output::PendingFile;
+use strongroom_files::system::real_path;
 use strongroom_model::config::base_directory;
 
 pub(crate) const MODULE_FILE_NAME: &str = "libstrongroom.so";

@@ -13,7 +13,7 @@ mod setup;
 mod start;
 
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, FailureText, Output, print_stderr, queue_notice};
+use crate::output::{CommandResult, Failure, FailureText, Output};
 use crate::progress::Progress;
 use crate::{Run, cluster_admin};
 use serde_json::json;
@@ -22,6 +22,8 @@ use strongroom_admin::cluster::{
     build_replication_error, map_not_a_member_error, name_or_hostname, namesakes, removal,
 };
 use strongroom_base::error::Error;
+use strongroom_base::notices::queue_notice;
+use strongroom_base::warning::print_stderr;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
 use strongroom_replication::status::ClusterObserver;

@@ -27,8 +27,10 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use strongroom_base::lock::locked;
+use strongroom_base::notices::{queue_notice, take_notices};
 use strongroom_base::problem::Problem;
-use strongroom_base::text::{escape_json, needs_escape, printable, printable_lines};
+use strongroom_base::text::{escape_json, needs_escape, printable};
+use strongroom_base::warning::print_stderr;
 
 /// The forms in which a command shows a failure that does not end it.
 pub(crate) trait FailureText {
@@ -198,28 +200,9 @@ pub(crate) fn supports_colour() -> bool {
     std::io::stdout().is_terminal() && is_capable && !is_set("NO_COLOR")
 }
 
-/// Writes a message to standard error, ignoring write errors.
-pub(crate) fn print_stderr(text: impl Display) {
-    let _ = std::io::stderr().write_all(printable_lines(&text.to_string()).as_bytes());
-}
-
-/// Messages logged while the command ran. They are shown as the causes of a failure, or as notices.
-static LOGGED_MESSAGES: Mutex<Vec<String>> = Mutex::new(Vec::new());
-
-/// Queues a notice to print on standard error when the command ends. Use it only for information that scripts reading
-/// standard output do not need.
-pub(crate) fn queue_notice(text: String) {
-    locked(&LOGGED_MESSAGES).push(text);
-}
-
-/// Returns whether such a message is waiting to be shown.
-pub(crate) fn has_logged(matches: impl Fn(&str) -> bool) -> bool {
-    locked(&LOGGED_MESSAGES).iter().any(|message| matches(message))
-}
-
 /// Drains the messages logged since the last call, without consecutive duplicates.
 pub(crate) fn reasons() -> Vec<String> {
-    let mut reasons = std::mem::take(&mut *locked(&LOGGED_MESSAGES));
+    let mut reasons = take_notices();
     reasons.dedup();
     reasons.iter().map(|reason| host_commands::mark_host_commands(reason)).collect()
 }
@@ -238,7 +221,7 @@ impl log::Log for CollectingLogger {
             if strongroom_admin::add_to_report(record) | service_log::write(record) {
                 return;
             }
-            locked(&LOGGED_MESSAGES).push(record.args().to_string());
+            queue_notice(record.args().to_string());
         }
     }
     fn flush(&self) {}

@@ -1,8 +1,8 @@
 //! Interactive prompts on the terminal.
 
-use crate::output::print_stderr;
 use std::fmt::Display;
 use std::io::{IsTerminal, Write, stderr, stdin};
+use strongroom_base::warning::print_stderr;
 
 /// Returns whether standard input is a terminal, so that the user can be prompted.
 pub(crate) fn is_interactive() -> bool {

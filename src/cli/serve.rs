@@ -78,7 +78,7 @@ impl Run for Serve {
             let command = UnitCommand::from_current_command(context, &["serve"], &self.typed)?;
             let config = self.config(context)?;
             if self.socket.is_some() && matches!(unit, unit::Unit::Service) {
-                output::queue_notice(
+                strongroom_base::notices::queue_notice(
                     "systemd opens the socket, so pass the same --socket option to `--print-unit socket`."
                         .into(),
                 );

@@ -3,11 +3,12 @@
 use crate::Run;
 use crate::context::Context;
 use crate::enroll::parse_host_address;
-use crate::output::{CommandResult, Failure, print_stderr};
+use crate::output::{CommandResult, Failure};
 #[cfg(unix)]
 use crate::serve::control::SocketOption;
 use std::time::Duration;
 use strongroom_base::text::printable;
+use strongroom_base::warning::print_stderr;
 use strongroom_model::config::Address;
 use strongroom_protocol::admin::requests::service::{
     self, InviteClient, ListClients, LogOutUser, MAX_CLIENT_PERIOD, RenewClient, RevokeClient, UndoDrain,

@@ -7,12 +7,13 @@ mod unit_command;
 pub(crate) use unit_command::{RawOptions, UnitCommand};
 
 use crate::context::Context;
-use crate::output::{Failure, queue_notice};
+use crate::output::Failure;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use strongroom_base::notices::queue_notice;
 use strongroom_base::text::{needs_escape, printable};
 use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig};
 use strongroom_server::supervision::{EXIT_NO_RESTART, SUPERVISED_VARIABLE, is_supervised};

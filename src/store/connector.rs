@@ -119,7 +119,7 @@ impl Connector {
     }
 
     fn for_path(path: &Path) -> Connector {
-        let resolved_path = super::real_path(path).unwrap_or_else(|_| path.to_owned());
+        let resolved_path = strongroom_base::real_path::real_path(path).unwrap_or_else(|_| path.to_owned());
         let (is_reader_read_only, write_denied) = (AtomicBool::new(false), AtomicBool::new(false));
         Connector {
             path: path.to_owned(),

@@ -34,7 +34,7 @@ pub(crate) fn checkpoint_if_unused(path: &Path) {
 }
 
 fn has_wal(path: &Path) -> bool {
-    let Ok(file) = super::real_path(path) else { return false };
+    let Ok(file) = strongroom_base::real_path::real_path(path) else { return false };
     let mut wal = file.into_os_string();
     wal.push("-wal");
     fs::metadata(wal).is_ok_and(|wal| wal.len() > 0)

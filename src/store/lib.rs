@@ -40,7 +40,6 @@ pub mod process_lock;
 mod provider;
 mod read_records;
 mod reader;
-mod real_path;
 mod record;
 mod record_size;
 mod replica;
@@ -83,7 +82,6 @@ pub use provider::{
 pub use read_records::ReadRecords;
 use read_records::RecordSource;
 use reader::Reader;
-pub use real_path::real_path;
 pub use record::{BodyKey, IndexTerm, Record, RecordHeader, RecordKind};
 use record::{HEADER_COLUMNS, read_header_from_row};
 pub use replica::{OutboxMark, ReplicationOutcome, ReplicationPosition};

@@ -1,7 +1,6 @@
 //! Checks that a token file's location is safe to use, and that the file has not been moved or replaced.
 
 use super::file_system::{is_mounted_separately, network_file_system_of};
-use super::real_path;
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -9,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
+use strongroom_base::real_path::real_path;
 use strongroom_base::warning::print_warning;
 use strongroom_model::config::SlotConfig;
 

@@ -262,7 +262,8 @@ impl StagedSealKey {
             }
         };
         // Resolve symlinks, so that the key file itself is replaced rather than a link to it.
-        let target = super::real_path(path).map_err(|e| build_unreadable_key_error(path, &e))?;
+        let target =
+            strongroom_base::real_path::real_path(path).map_err(|e| build_unreadable_key_error(path, &e))?;
         let successor = StagedSealKey { material, temp_path: temp_path_for(&target), target };
         successor.write_staged_file(&text).map_err(|e| io_error(&successor.target, &e))?;
         Ok(successor)

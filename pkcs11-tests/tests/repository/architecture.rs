@@ -223,6 +223,7 @@ const UNSAFE_ALLOWED: &[&str] = &[
     "crypto/guarded",
     "crypto/guarded.rs",
     "crypto/guarded_windows.rs",
+    "files/win32.rs",
     "managed/etcd/sandbox.rs",
     "module",
     "pkcs11",

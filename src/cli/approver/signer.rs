@@ -159,7 +159,7 @@ fn sign_with_ssh_keygen(key: &Path, text: &str) -> Result<Vec<u8>, Failure> {
     };
     let directory = write().map_err(|error| {
         Failure::new(format!("The statement cannot be written to a temporary file: {error}."))
-            .next(format!("set {} to a writable directory.", crate::system::TEMP_DIR_VARIABLE))
+            .next(format!("set {} to a writable directory.", strongroom_files::system::TEMP_DIR_VARIABLE))
     })?;
     let mut command = Command::new("ssh-keygen");
     command

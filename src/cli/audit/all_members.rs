@@ -1,11 +1,12 @@
 //! `--all-members`: logs in at each member of a cluster in turn, and accounts for every member that is left out.
 
 use crate::context::{Context, MemberHost};
-use crate::output::{CommandResult, Failure, FailureText, Output, queue_notice, reasons};
+use crate::output::{CommandResult, Failure, FailureText, Output, reasons};
 use serde::Serialize;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, printable};
+use strongroom_base::notices::queue_notice;
 use strongroom_protocol::admin::requests::AdminRequest;
 
 /// What the members have answered.

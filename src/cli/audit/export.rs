@@ -5,13 +5,13 @@ use super::lines::receive_lines;
 use super::verify::{describe_log, open_export};
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
-use crate::output_file::{FileSensitivity, NewFile};
 use serde::Serialize;
 use std::fmt::Display;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::path::Path;
 use strongroom_base::error::Error;
 use strongroom_base::text::printable_lines;
+use strongroom_files::output::{FileSensitivity, NewFile};
 use strongroom_model::audit::ExportProof;
 use strongroom_protocol::admin::requests::audit::{ExportAuditLog, ExportedEntries, PruneAuditLog};
 

@@ -2,13 +2,14 @@
 
 use super::create::describe_new_backup;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, FailureText, Output, queue_notice};
-use crate::output_file::{FileSensitivity, NewFile, build_write_error};
+use crate::output::{CommandResult, Failure, FailureText, Output};
 use crate::progress::Progress;
 use std::io::Write;
 use std::path::Path;
 use std::time::SystemTime;
+use strongroom_base::notices::queue_notice;
 use strongroom_base::time::unix_seconds;
+use strongroom_files::output::{FileSensitivity, NewFile, build_write_error};
 use strongroom_model::backup::{BackupFile, BackupHeader, Recipient, find_unused_path};
 use strongroom_protocol::admin::requests::backup::{Chunk, ConfirmBackup, CreateBackup};
 

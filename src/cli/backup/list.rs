@@ -2,9 +2,10 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, FailureText, queue_notice};
+use crate::output::{CommandResult, Failure, FailureText};
 use crate::progress::Progress;
 use std::path::{Path, PathBuf};
+use strongroom_base::notices::queue_notice;
 use strongroom_model::backup::{BackupOrigin, BackupSource, assign_origins, collect_sources};
 use strongroom_protocol::admin::backup_listing::{describe_backups, read_backup_directory};
 use strongroom_protocol::admin::requests::backup::{ClassifyBackups, ListBackups};

@@ -7,12 +7,12 @@ use crate::context::Context;
 use crate::identity::prompt_password;
 use crate::identity::{password_from_file, prompt_new_password, secret_from_env};
 use crate::output::{CommandResult, Failure, Output};
-use crate::output_file::{FileSensitivity, write_new};
 use serde_json::json;
 use std::path::PathBuf;
 #[cfg(unix)]
 use strongroom_base::text::read_small;
 use strongroom_crypto::Secret;
+use strongroom_files::output::{FileSensitivity, write_new};
 use strongroom_model::backup::{MIN_PASSPHRASE_LENGTH, Recipient, RecoveryKey, generate_recovery_key};
 #[cfg(unix)]
 use strongroom_model::{backup::BackupSecret, config::parse_password_file};

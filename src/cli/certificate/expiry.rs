@@ -225,7 +225,7 @@ pub(crate) fn read_etcd_certificates(slot: &SlotConfig) -> Vec<(&'static str, &s
 pub(crate) fn list_etcd_certificates(slot: &SlotConfig) -> Vec<ExpiringItem> {
     let files = read_etcd_certificates(slot).into_iter();
     if slot.cluster.as_ref().is_some_and(|cluster| cluster.external().is_some()) && files.len() < 2 {
-        crate::output::queue_notice(format!(
+        strongroom_base::notices::queue_notice(format!(
             "Warning: a certificate file for etcd in slot {} cannot be read, and was not checked.",
             slot.id
         ));

@@ -4,7 +4,7 @@
 use crate::context::Context;
 use crate::key::write_public_data;
 use crate::output::{CommandResult, Failure, Output};
-use crate::output_file::{FileSensitivity, PendingFile, build_write_error, reject_protected_output_path};
+use crate::protected_files::{open_output, reject_protected_output_path};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use der::{Decode, Header, Reader as _, SliceReader};
@@ -12,6 +12,7 @@ use serde_json::{Value as Json, json};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
+use strongroom_files::output::{FileSensitivity, build_write_error};
 use strongroom_keyfile::pem;
 use strongroom_model::config;
 use strongroom_model::x509::{CertificateHead, has_unreadable_dates};
@@ -166,7 +167,7 @@ impl Destination {
         let Some(path) = self.path.as_deref().filter(|_| self.force) else {
             return write_public_data(what, self.path.as_deref(), text.into(), |_| data.clone());
         };
-        let mut draft = PendingFile::for_output(context, path, FileSensitivity::Public, false)?;
+        let mut draft = open_output(context, path, FileSensitivity::Public, false)?;
         draft
             .write_all(text.as_bytes())
             .and_then(|()| draft.commit())

@@ -13,10 +13,11 @@ use super::signer::{
     mark_critical_if_subject_empty,
 };
 use crate::key::names;
-use crate::output::{CommandResult, Failure, queue_notice};
+use crate::output::{CommandResult, Failure};
 use der::asn1::SetOfVec;
 use serde_json::json;
 use std::time::Duration;
+use strongroom_base::notices::queue_notice;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::x509::CertificateFields;
 use strongroom_model::x509::may_be_ca;

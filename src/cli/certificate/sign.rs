@@ -11,7 +11,7 @@ use super::signer::{
 use super::validity::preference;
 use crate::context::Context;
 use crate::key::names::argument;
-use crate::output::{CommandResult, Failure, format_timestamp, queue_notice};
+use crate::output::{CommandResult, Failure, format_timestamp};
 use cryptoki_sys::*;
 use der::oid::ObjectIdentifier;
 use der::oid::db::rfc5280::{
@@ -22,6 +22,7 @@ use der::{Decode, Encode};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
+use strongroom_base::notices::queue_notice;
 use strongroom_base::time::since_epoch;
 use strongroom_client::admin::Session;
 use strongroom_keyfile::pem;

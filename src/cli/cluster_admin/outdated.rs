@@ -2,8 +2,9 @@
 //! of administrative requests already contain the warning.
 
 use crate::context::Context;
-use crate::output::{Output, queue_notice};
+use crate::output::Output;
 use strongroom_base::error::without_error_logging;
+use strongroom_base::notices::queue_notice;
 use strongroom_protocol::admin::outdated::{OutdatedMembers, Risk};
 use strongroom_protocol::admin::requests::cluster::ListOutdatedMembers;
 use strongroom_protocol::admin::requests::{AdminRequest, encode};

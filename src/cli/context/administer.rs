@@ -1,9 +1,10 @@
 //! Has administrative requests executed where the slot's token is: in this process, or at a service.
 
 use super::{Context, LoggedIn};
-use crate::output::{Failure, queue_notice};
+use crate::output::Failure;
 use std::rc::Rc;
 use strongroom_base::codec::Field;
+use strongroom_base::notices::queue_notice;
 use strongroom_model::token::Role;
 use strongroom_protocol::admin::envelope::Sink;
 use strongroom_protocol::admin::report::Report;

@@ -1,8 +1,9 @@
 //! Moves the long-lived remote session of interactive mode away from a host that has become stale, is draining or is gone.
 
 use super::Context;
-use crate::output::{Failure, print_stderr};
+use crate::output::Failure;
 use strongroom_base::error::without_error_logging;
+use strongroom_base::warning::print_stderr;
 use strongroom_client::admin::Placement;
 
 impl Context {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use strongroom_admin::Host;
 use strongroom_base::codec::Field;
 use strongroom_base::error::Error;
+use strongroom_base::real_path::real_path;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_model::config::SlotConfig;
@@ -19,7 +20,6 @@ use strongroom_protocol::admin::envelope::Sink;
 use strongroom_protocol::admin::report::Report;
 use strongroom_protocol::admin::requests::{self, RequestKind};
 use strongroom_session::Library;
-use strongroom_store::real_path;
 use strongroom_token::{Access, Login, Token};
 
 #[derive(Default)]

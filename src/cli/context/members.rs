@@ -1,11 +1,12 @@
 //! Addresses single hosts of a remote slot: for `--member`, and for commands that ask every member.
 
 use super::{Context, LoggedIn, build_connection_error};
-use crate::output::{Failure, print_stderr};
+use crate::output::Failure;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use strongroom_base::error::printable;
+use strongroom_base::warning::print_stderr;
 use strongroom_client::admin::{ConnectError, Connection, Placement, Session, retry_while, retry_while_hung};
 use strongroom_client::cluster::{Affinity, HostSelector};
 use strongroom_model::config::{Address, RemoteSlot, is_same_host, resolve_host_name};

@@ -1,16 +1,17 @@
 //! The input of an operation: text, a file or standard input. It is read in chunks, so a file may be larger than
 //! memory.
 
-use crate::output::{Failure, print_stderr};
-use crate::output_file::is_same_file;
-use crate::system::{self, END_OF_INPUT, FileExt, TEMP_DIR_VARIABLE};
+use crate::output::Failure;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
+use strongroom_base::warning::print_stderr;
 use strongroom_crypto::Hash;
 use strongroom_crypto::hash::Context;
+use strongroom_files::output::is_same_file;
+use strongroom_files::system::{self, END_OF_INPUT, FileExt, TEMP_DIR_VARIABLE};
 
 #[derive(clap::Args)]
 pub(crate) struct InputOptions {

@@ -3,12 +3,13 @@
 use super::OperationOptions;
 use crate::context::Context;
 use crate::output::{self, CommandResult, Failure, Output};
-use crate::output_file::{FileSensitivity, PendingFile, build_write_error};
+use crate::protected_files::open_output;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value as Json, json};
 use std::io::Write;
 use std::path::Path;
+use strongroom_files::output::{FileSensitivity, PendingFile, build_write_error};
 
 /// The maximum number of bytes buffered before output is streamed.
 const MAX_BUFFERED_OUTPUT_BYTES: usize = 12 << 20;
@@ -34,9 +35,8 @@ impl<'a> OutputSink<'a> {
         context: &mut Context,
     ) -> Result<OutputSink<'a>, Failure> {
         let (out, as_json) = (work.out.as_deref(), context.options.json);
-        let open = |path| {
-            PendingFile::for_output(context, path, contents, work.data.reads(path)).map(|draft| (path, draft))
-        };
+        let open =
+            |path| open_output(context, path, contents, work.data.reads(path)).map(|draft| (path, draft));
         // Print public results (signatures and ciphertexts) in base64, and secret results (plaintexts) as raw bytes.
         let as_text = matches!(contents, FileSensitivity::Public);
         // Do not report overwriting an empty file, such as one created by `mktemp`, because no data is lost.

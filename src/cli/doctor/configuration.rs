@@ -2,7 +2,7 @@
 
 use super::Finding;
 use crate::context::Context;
-use crate::system;
+use strongroom_files::system;
 use strongroom_model::config::Config;
 
 pub(crate) fn check_configuration(context: &Context, usable: bool) -> Finding {

@@ -6,14 +6,18 @@
 
 use super::{recognition, service_list};
 use crate::context::Context;
-use crate::output::{Failure, print_stderr};
-use crate::output_file::PendingFile;
-use crate::system::ADMINISTRATOR;
+use crate::output::Failure;
 use std::fs::{File, OpenOptions, TryLockError};
-use std::io::{self, ErrorKind, Seek, Write};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use strongroom_base::path::parent_directory;
+use strongroom_base::warning::print_stderr;
 use strongroom_client::transport::identity::ClientIdentity;
+use strongroom_files::configuration::{encode_like_file, format_slot_section};
+use strongroom_files::output::{
+    append_and_sync, create_temporary_file, overwrite_and_sync, persist_under_free_name, replace_content,
+};
+use strongroom_files::system::ADMINISTRATOR;
 use strongroom_model::config::{Config, RemoteSlot, read_small};
 use strongroom_protocol::enrolment::Invitation;
 use tempfile::NamedTempFile;
@@ -232,63 +236,6 @@ fn key_file_names(beside: &Path, stem: &str) -> impl Iterator<Item = PathBuf> {
         .map(move |name| parent_directory(beside).join(name))
 }
 
-/// Creates an owner-only temporary file with this content in the directory of `beside`.
-pub(super) fn create_temporary_file(beside: &Path, content: &[u8]) -> io::Result<NamedTempFile> {
-    let mut file = tempfile::Builder::new().prefix(".strongroom-").tempfile_in(parent_directory(beside))?;
-    overwrite_and_sync(file.as_file_mut(), content).map(|()| file)
-}
-
-fn overwrite_and_sync(file: &mut File, content: &[u8]) -> io::Result<()> {
-    file.rewind()?;
-    file.write_all(content)?;
-    file.set_len(content.len() as u64)?;
-    file.sync_all()
-}
-
-/// Renames a file to the first of these names that is free, atomically and without overwriting.
-fn persist_under_free_name(
-    mut file: NamedTempFile,
-    names: impl Iterator<Item = PathBuf>,
-) -> io::Result<PathBuf> {
-    for name in names {
-        match file.persist_noclobber(&name) {
-            Ok(_) => return Ok(name),
-            Err(failed) if name.symlink_metadata().is_ok() => file = failed.file,
-            Err(failed) => return Err(failed.error),
-        }
-    }
-    Err(ErrorKind::AlreadyExists.into())
-}
-
-fn append_and_sync(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = OpenOptions::new().append(true).create(true).open(path)?;
-    file.write_all(bytes).and_then(|()| file.sync_all())
-}
-
-fn format_slot_section(slot: &RemoteSlot, keeps_default_slot: bool) -> String {
-    let name = slot.identity.as_deref().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
-    let mut text = if keeps_default_slot { "\n[[slot]]\nid = 0\n" } else { "" }.to_owned();
-    text += &format!(
-        "\n[[slot]]\nid = {}\nservice = {}\nservice_identity = {name:?}\n",
-        slot.id,
-        service_list::format_service(&slot.service)
-    );
-    if slot.service_slot != 0 {
-        text += &format!("service_slot = {}\n", slot.service_slot);
-    }
-    text
-}
-
-/// Encodes text with the encoding and line endings of a file's existing content.
-pub(crate) fn encode_like_file(content: &[u8], text: &str) -> Vec<u8> {
-    let text = if content.contains(&b'\r') { text.replace('\n', "\r\n") } else { text.to_owned() };
-    match content {
-        [0xff, 0xfe, ..] | [(1..), 0, ..] => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-        [0xfe, 0xff, ..] | [0, ..] => text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
-        _ => text.into_bytes(),
-    }
-}
-
 pub(super) fn read_client_identity(path: &Path) -> Result<ClientIdentity, Failure> {
     ClientIdentity::read(path).map_err(|error| Failure::new(format!("{error}.")))
 }
@@ -296,31 +243,4 @@ pub(super) fn read_client_identity(path: &Path) -> Result<ClientIdentity, Failur
 /// Overwrites the client's identity file with `identity`, keeping the file's owner and permissions.
 pub(super) fn write_identity_file(path: &Path, identity: &ClientIdentity) -> io::Result<()> {
     replace_content(path, identity.pem().as_bytes())
-}
-
-/// Replaces a file that other accounts read, and keeps their access.
-pub(crate) fn replace_content(path: &Path, content: &[u8]) -> io::Result<()> {
-    let mut draft = PendingFile::new(path)?;
-    #[cfg(unix)]
-    if let PendingFile::Temporary(temporary, target) = &draft {
-        copy_access_attributes(target, temporary.as_file())?;
-    }
-    draft.write_all(content).and_then(|()| draft.commit())
-}
-
-/// Copies a file's access control list and its SELinux label.
-#[cfg(unix)]
-fn copy_access_attributes(from: &Path, to: &File) -> io::Result<()> {
-    use rustix::fs::{XattrFlags, fgetxattr, fsetxattr, getxattr};
-    /// The kernel's limit for the value of an extended attribute.
-    const MAX_VALUE_LENGTH: usize = 64 << 10;
-    let (mut wanted, mut present) = (vec![0; MAX_VALUE_LENGTH], vec![0; MAX_VALUE_LENGTH]);
-    for name in ["system.posix_acl_access", "security.selinux"] {
-        let Ok(length) = getxattr(from, name, &mut wanted[..]) else { continue };
-        let value = &wanted[..length];
-        if !fgetxattr(to, name, &mut present[..]).is_ok_and(|length| present[..length] == *value) {
-            fsetxattr(to, name, value, XattrFlags::empty())?;
-        }
-    }
-    Ok(())
 }

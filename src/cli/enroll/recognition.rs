@@ -2,7 +2,7 @@
 //! slot instead of adding another.
 
 use crate::hosts::ClusterReport;
-use crate::output::queue_notice;
+use strongroom_base::notices::queue_notice;
 use strongroom_client::transport::enrolment::InvitingHost;
 use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_model::config::RemoteSlot;

@@ -1,14 +1,15 @@
 //! Rewrites where a configured slot's hosts are: its `service` and `service_slot`. The rest of the configuration file
 //! keeps its text, comments and encoding.
 
-use super::files::{create_temporary_file, encode_like_file, replace_content};
-use crate::output::queue_notice;
 use serde::Deserialize;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
+use strongroom_base::notices::queue_notice;
 use strongroom_base::text;
-use strongroom_model::config::{Address, Config, RemoteSlot};
+use strongroom_files::configuration::{encode_like_file, format_service};
+use strongroom_files::output::{create_temporary_file, replace_content};
+use strongroom_model::config::{Config, RemoteSlot};
 use toml::{Spanned, Value};
 
 #[derive(Deserialize)]
@@ -21,12 +22,6 @@ struct SlotTable {
     id: Option<u64>,
     service: Option<Spanned<Value>>,
     service_slot: Option<Spanned<u64>>,
-}
-
-/// Formats addresses as the value of `service`.
-pub(super) fn format_service(hosts: &[Address]) -> String {
-    let listed: Vec<String> = hosts.iter().map(|host| format!("{:?}", host.with_scheme())).collect();
-    format!("[{}]", listed.join(", "))
 }
 
 /// Makes the configuration file say `wanted` instead of `configured`. If that fails, warns and returns `false`: the

@@ -5,13 +5,14 @@ use super::names::argument;
 use super::state::read_text_attribute;
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, queue_notice};
+use crate::output::{CommandResult, Failure, Output};
 use crate::quorum::approve::{Consent, ShareOptions, sign_request};
 use crate::quorum::shares::ExpectedKey;
 use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID, CKO_PRIVATE_KEY, CKO_SECRET_KEY};
 use serde_json::{Value as Json, json};
 use std::collections::BTreeSet;
 use strongroom_base::error::Error;
+use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_model::approval::{Approver, ApproverKey, acts};
 use strongroom_model::object::attribute::{

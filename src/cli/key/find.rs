@@ -1,10 +1,11 @@
 //! Finds keys by their label or id, for all commands that name one.
 
 use super::names;
-use crate::output::{Failure, queue_notice};
+use crate::output::Failure;
 use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
 use strongroom_base::format;
+use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_model::object::{AttributeType, Template, Value, text};
 use strongroom_model::token::Handle;

@@ -16,7 +16,7 @@ use super::method::{OaepHashes, WrapMethod};
 use crate::Run;
 use crate::context::Context;
 use crate::key::import::options::{Encoding, KeyPassword};
-use crate::output::{CommandResult, Failure, FailureText, Output, queue_notice};
+use crate::output::{CommandResult, Failure, FailureText, Output};
 use crate::progress::Progress;
 use cryptoki_sys::*;
 use plan::{ImportError, ImportOptions, ImportResult};
@@ -25,10 +25,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
 use strongroom_base::format::hex;
+use strongroom_base::notices::queue_notice;
 use strongroom_base::problem::Problem;
 use strongroom_client::admin::Session;
-use strongroom_keyfile::read;
-use strongroom_keyfile::read::{KeyFileContent, KeyFileItem};
+use strongroom_keyfile::read::{self, KeyFileContent, KeyFileItem};
 use wrapped::{KeyTypeClass, WrappedKeyImport};
 
 /// Import keys that were generated elsewhere. `key import FILE` detects the file's format.

@@ -203,7 +203,10 @@ fn repeat_if_pending(session: &Session, change: impl Fn() -> Result<(), Error>) 
             change().map_err(|_| Error::Pending)?;
             // The first host's reason no longer applies.
             let outdated = |message: &String| message.starts_with(Error::Pending.name());
-            output::reasons().into_iter().filter(|message| !outdated(message)).for_each(output::queue_notice);
+            output::reasons()
+                .into_iter()
+                .filter(|message| !outdated(message))
+                .for_each(strongroom_base::notices::queue_notice);
             Ok(())
         }
         changed => changed,

@@ -4,7 +4,7 @@ use super::find::{KEY_CLASSES, format_id_as_name};
 use super::state::{KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now};
 use super::{algorithm, attributes, names};
 use crate::mechanism::key_type_names;
-use crate::output::{self, CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde::Serialize;
 use std::collections::HashMap;
@@ -208,7 +208,7 @@ fn fill_in_display_names(session: &Session, rows: &mut [(KeyRow, Vec<u8>)]) -> R
     }
     if !hidden.is_empty() {
         hidden.sort();
-        output::queue_notice(format!(
+        strongroom_base::notices::queue_notice(format!(
             "Java does not show {}: each private key needs a certificate with the same CKA_ID.",
             hidden.join(", ")
         ));
@@ -231,7 +231,7 @@ pub(crate) fn list_keys(
     let today = date_days_from_now(0);
     let (found, more) = session.list(filter, ROW_ATTRIBUTES, limit)?;
     if more > 0 {
-        output::queue_notice(format!(
+        strongroom_base::notices::queue_notice(format!(
             "Only {limit} of {} objects were examined. `strongroom key list | less` shows all keys, and \
              `strongroom key list TEXT` those with TEXT in their label.",
             limit + more

@@ -1,9 +1,9 @@
 //! Writes a public key, a certificate or a wrapped key to the file named by --out, or to standard output.
 
 use crate::output::{CommandResult, Output};
-use crate::output_file::{FileSensitivity, write_new};
 use serde_json::{Value as Json, json};
 use std::path::Path;
+use strongroom_files::output::{FileSensitivity, write_new};
 
 /// Writes non-secret data to a new file with default (umask) permissions, or to standard output if `path` is `None`.
 /// `what` names the data in messages, such as "public key".

@@ -59,7 +59,7 @@ impl Run for Wrap {
     fn run(&self, context: &mut Context) -> CommandResult {
         // Check the output path first, so that the command fails before the key is exported and the export is audited.
         if let Some(path) = self.path.as_deref().filter(|path| path.exists()) {
-            return Err(crate::output_file::build_write_error(
+            return Err(strongroom_files::output::build_write_error(
                 path,
                 &std::io::ErrorKind::AlreadyExists.into(),
             ));

@@ -1,12 +1,13 @@
 //! The systemd unit file of the KMS proxy. It allows port 443 without root, and passes passwords as credentials.
 
 use crate::context::Context;
-use crate::output::{Failure, queue_notice};
+use crate::output::Failure;
 use crate::systemd::{
     AFTER_NETWORK_LINES, HARDENING_LINES, UnitCommand, common_unit_lines, format_directory_protection_lines,
     format_exec_start, format_seal_credential_lines, format_server_user_line, no_restart_lines,
     quote_unit_word,
 };
+use strongroom_base::notices::queue_notice;
 use strongroom_model::config::{KmsConfig, SealConfig};
 
 /// Returns the name of the systemd credential that holds a user's password.

@@ -1,9 +1,10 @@
 //! The confirmation code, which proves to a joining host that the response came from the officer's host.
 
 use super::hex_digits_match;
-use crate::output::{Failure, print_stderr};
+use crate::output::Failure;
 use std::io::IsTerminal;
 use std::time::Duration;
+use strongroom_base::warning::print_stderr;
 
 /// How often the code may be entered. It has 32 bits, so further attempts do not help a forger.
 const MAX_ATTEMPTS: usize = 3;

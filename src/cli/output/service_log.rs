@@ -4,14 +4,14 @@
 //! are rate-limited. Each client has separate rate limits, so that it cannot suppress the lines about other clients or
 //! about the service itself.
 
-use super::print_stderr;
-use crate::system::goes_to_journal;
 use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::text::log_message;
 use strongroom_base::time::clamp_to_printable_time;
+use strongroom_base::warning::print_stderr;
 use strongroom_token::audit::AuditProcess;
 
 /// The maximum number of log lines with the same rate-limit key in each [`RATE_LIMIT_WINDOW`].
@@ -158,6 +158,13 @@ impl RateLimiter {
         let counted = self.0.iter_mut().filter(|(_, window)| window.suppressed > 0);
         counted.map(|(kind, window)| (kind.clone(), std::mem::take(&mut window.suppressed))).collect()
     }
+}
+
+/// Returns whether standard error goes to the systemd journal. `JOURNAL_STREAM` holds the device and inode of the
+/// journal's stream. They are compared with those of standard error, which may have been redirected.
+pub(crate) fn goes_to_journal() -> bool {
+    let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
+    std::fs::metadata("/proc/self/fd/2").is_ok_and(|file| stream == format!("{}:{}", file.dev(), file.ino()))
 }
 
 #[cfg(test)]

@@ -6,16 +6,19 @@
 
 use super::hosts::HostRequests;
 use crate::context::Context;
-use crate::output::{Failure, print_stderr, queue_notice};
-use crate::{prompt, system};
+use crate::output::Failure;
+use crate::prompt;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Write};
 use std::path::PathBuf;
 use strongroom_base::error::printable;
 use strongroom_base::format::{from_hex, hex};
+use strongroom_base::notices::queue_notice;
 use strongroom_base::pasted::JoinedWords;
+use strongroom_base::warning::print_stderr;
 use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_crypto::Hash;
+use strongroom_files::system;
 use strongroom_model::Id;
 use strongroom_model::approval::{Fingerprint, Named};
 use strongroom_model::object::closed::DealingSummary;

@@ -1,8 +1,9 @@
 //! Finds requests for approval, each of which is kept by the host that will carry it out.
 
 use crate::context::{Context, TargetHost};
-use crate::output::{Failure, queue_notice};
+use crate::output::Failure;
 use strongroom_base::error::printable;
+use strongroom_base::notices::queue_notice;
 use strongroom_model::Id;
 use strongroom_protocol::admin::requests::approvals::{ListRequests, RequestList, RequestView};
 use strongroom_protocol::admin::wording::format_count;

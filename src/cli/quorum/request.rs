@@ -75,7 +75,7 @@ impl Request {
             ))
             .next("run it without `quorum request`. `strongroom quorum show` shows whether the officers have a quorum.")),
             None => {
-                reasons.into_iter().for_each(output::queue_notice);
+                reasons.into_iter().for_each(strongroom_base::notices::queue_notice);
                 outcome
             }
         }
@@ -102,7 +102,7 @@ fn build_not_covered_error(command: &str) -> Failure {
 
 /// Returns whether the token has refused for this cause.
 fn has_reason(failure: &Failure, cause: Cause<'_>) -> bool {
-    output::has_logged(|message| cause.is_stated_by(message))
+    strongroom_base::notices::has_logged(|message| cause.is_stated_by(message))
         || failure.problem().causes.iter().any(|message| cause.is_stated_by(message))
 }
 

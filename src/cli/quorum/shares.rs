@@ -5,8 +5,9 @@
 
 use super::hosts::HeldRequest;
 use crate::approver::Signer;
-use crate::output::{Failure, queue_notice};
+use crate::output::Failure;
 use strongroom_base::error::printable;
+use strongroom_base::notices::queue_notice;
 use strongroom_model::approval::{Act, acts};
 use strongroom_model::object::closed::{Dealing, DealingSummary, Share};
 use strongroom_protocol::admin::requests::approvals::RequestView;

@@ -52,7 +52,7 @@ impl Status {
         let clients = Output::rows("clients", clients);
         let Ok(Some(state)) = send_control_request(&socket, ControlCommand::Show) else {
             if may_be_hidden {
-                crate::output::queue_notice(
+                strongroom_base::notices::queue_notice(
                     "Only root and the service's account can see the connected programs.".into(),
                 );
             }

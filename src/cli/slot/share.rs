@@ -11,8 +11,8 @@ use std::io::Result;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use strongroom_base::real_path::real_path;
 use strongroom_model::backup::BACKUP_EXTENSION;
-use strongroom_store::real_path;
 
 /// Returns the GID of the Unix group with this name or number, or `None` if there is no such group.
 pub(crate) fn lookup_group_id(group: &str) -> Option<u32> {

@@ -6,10 +6,11 @@ use super::win32::{self, Account, Permissions};
 use super::{machine, os_failure};
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, queue_notice};
+use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
 use std::io;
 use std::path::{Path, PathBuf};
+use strongroom_base::notices::queue_notice;
 use strongroom_base::path::parent_directory;
 use windows_sys::Win32::Foundation::{GENERIC_ALL, GENERIC_READ, GENERIC_WRITE};
 use windows_sys::Win32::Storage::FileSystem::{

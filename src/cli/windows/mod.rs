@@ -8,7 +8,6 @@ mod link;
 pub(crate) mod machine;
 mod password;
 pub(crate) mod serve;
-pub(crate) mod system;
 pub(crate) mod win32;
 
 pub(crate) use doctor::findings;

@@ -5,13 +5,14 @@
 use super::access::EffectiveAccess;
 use super::{CREDENTIAL_TARGET, machine, os_failure, win32};
 use crate::context::{Context, Options};
-use crate::output::{CommandResult, Failure, Output, queue_notice};
-use crate::output_file::PendingFile;
+use crate::output::{CommandResult, Failure, Output};
 use crate::{Run, ignored};
 use serde_json::json;
 use std::io::{ErrorKind, Write};
 use strongroom_base::error::without_error_logging;
+use strongroom_base::notices::queue_notice;
 use strongroom_base::path::parent_directory;
+use strongroom_files::output::PendingFile;
 use strongroom_model::config::{Config, windows as windows_config};
 use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;

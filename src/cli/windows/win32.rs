@@ -3,10 +3,8 @@
 #![allow(unsafe_code)]
 
 use std::ffi::{OsStr, c_void};
-use std::fs::File;
 use std::io::{Error, Result};
 use std::os::windows::ffi::OsStrExt;
-use std::os::windows::io::AsRawHandle;
 use std::path::Path;
 use std::ptr::{null, null_mut};
 use windows_sys::Win32::Foundation::{
@@ -17,9 +15,7 @@ use windows_sys::Win32::Security::Authorization::*;
 use windows_sys::Win32::Security::Credentials::*;
 use windows_sys::Win32::Security::Cryptography::*;
 use windows_sys::Win32::Security::*;
-use windows_sys::Win32::Storage::FileSystem::{
-    CreateDirectoryW, FILE_GENERIC_EXECUTE, FILE_GENERIC_READ, FILE_TYPE_DISK, GetFileType, ReplaceFileW,
-};
+use windows_sys::Win32::Storage::FileSystem::{CreateDirectoryW, FILE_GENERIC_EXECUTE, FILE_GENERIC_READ};
 use windows_sys::core::BOOL;
 
 /// Registers a key storage provider, replacing any of the same name. It gets the lowest priority, so it never becomes the
@@ -184,19 +180,6 @@ pub(crate) fn credential_user(target: &str) -> Option<String> {
         CredFree(found.cast());
         Some(name)
     }
-}
-
-/// Replaces `old` with `new`, preserving the ACL of `old`.
-pub(crate) fn replace_file(old: &Path, new: &Path) -> Result<()> {
-    let (old, new) = (to_wide(old), to_wide(new));
-    // SAFETY: the paths are null-terminated, and the other pointers are optional.
-    check_bool(unsafe { ReplaceFileW(old.as_ptr(), new.as_ptr(), null(), 0, null(), null()) })
-}
-
-/// Checks for a disk file, as opposed to a pipe, a console or a device.
-pub(crate) fn is_disk_file(file: &File) -> bool {
-    // SAFETY: the handle is open.
-    unsafe { GetFileType(file.as_raw_handle()) == FILE_TYPE_DISK }
 }
 
 /// An account or a group.

@@ -31,13 +31,14 @@ use cryptoki_sys::CKA_TRUSTED;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
+use strongroom_base::real_path::real_path;
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::approval::{Act, acts};
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Object;
 use strongroom_model::token::{Handle, Role};
-use strongroom_store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction, real_path};
+use strongroom_store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
 
 impl ImportOutcome {
     /// Returns the error to report for this outcome if no other record was copied.

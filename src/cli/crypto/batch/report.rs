@@ -6,8 +6,8 @@ use super::queue::{Next, Outcome};
 use crate::context::Context;
 use crate::crypto::signature::{self, Format};
 use crate::output::{self, CommandResult, Failure, FailureText, Output};
-use crate::output_file::{FileSensitivity, PendingFile, build_write_error};
 use crate::progress::Progress;
+use crate::protected_files::open_output;
 use crate::wording::format_count;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -15,6 +15,7 @@ use serde_json::json;
 use std::io::{IsTerminal, Write};
 use std::path::Path;
 use strongroom_base::text::{escape_json, printable};
+use strongroom_files::output::{FileSensitivity, PendingFile, build_write_error};
 use strongroom_model::Purpose;
 
 /// The maximum number of failed inputs, and of logged messages, that the summary repeats.
@@ -39,8 +40,7 @@ impl<'a> Report<'a> {
         inputs: &Inputs,
     ) -> Result<Report<'a>, Failure> {
         let open = |path| {
-            PendingFile::for_output(context, path, FileSensitivity::Public, inputs.include(path))
-                .map(|file| (path, file))
+            open_output(context, path, FileSensitivity::Public, inputs.include(path)).map(|file| (path, file))
         };
         let file = out.map(open).transpose()?;
         let noun = if matches!(inputs, Inputs::Digests(..)) { "digest" } else { "file" };
@@ -150,7 +150,7 @@ impl<'a> Report<'a> {
 
     fn finish(self, purpose: Purpose, written: Result<Option<Failure>, Failure>) -> CommandResult {
         self.progress.finish();
-        self.messages.into_iter().for_each(output::queue_notice);
+        self.messages.into_iter().for_each(strongroom_base::notices::queue_notice);
         let (stop_cause, inputs) = (written?, format_count(self.count, self.noun));
         let path = self.file.as_ref().map(|(path, _)| path.display().to_string());
         // Keep the signatures that were made, but do not replace an existing file with nothing but failures.

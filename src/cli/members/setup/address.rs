@@ -1,9 +1,10 @@
 //! Checks a host's name, port and published address before anything is changed.
 
 use crate::members::map_invalid_name_error;
-use crate::output::{Failure, queue_notice};
+use crate::output::Failure;
 use std::io::ErrorKind;
 use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs};
+use strongroom_base::notices::queue_notice;
 use strongroom_model::config::Address;
 use strongroom_server::directory::default_address;
 use strongroom_server::tcp::Families;

@@ -1,19 +1,19 @@
 //! Finds a host's configuration file, decides what it must say, and writes it.
 
 use super::account::{Account, WORLD_WRITABLE};
-use super::document::{self, Changes};
 use super::{HostOptions, check_writable};
 use crate::context::Context;
-use crate::enroll::files::{encode_like_file, replace_content};
 use crate::members::join_command::salt_path;
 use crate::output::Failure;
 use rustix::process::geteuid;
-use std::fs::{DirBuilder, Permissions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use strongroom_base::path::parent_directory;
+use strongroom_files::configuration::{self, Changes, encode_like_file};
+use strongroom_files::output::replace_content;
+use strongroom_files::system::create_readable;
 use strongroom_model::config::{Config, SlotConfig, base_directory, read_small, text, variable};
 use strongroom_server::tcp::Families;
 
@@ -44,7 +44,7 @@ pub(super) struct ConfigFile {
 /// Returns the file that the library reads, or else the one to create. An ordinary user gets a file of their own if the
 /// system's has no slots, as the packaged one.
 fn choose_path(context: &Context) -> PathBuf {
-    let path = context.options.config.clone().unwrap_or_else(crate::system::default_config_path);
+    let path = context.options.config.clone().unwrap_or_else(strongroom_files::system::default_config_path);
     let is_named = context.options.config.is_some() || variable("STRONGROOM_CONFIG").is_some();
     let is_unused = !is_named
         && !geteuid().is_root()
@@ -150,7 +150,7 @@ impl ConfigFile {
         let own = self.slot_before(id).map(|slot| slot.path.clone());
         let own = own.unwrap_or_else(|| Config::default_token_path().with_file_name(&name));
         let shared = match self.owner.uid {
-            _ if document::has_token_path(&self.text, id) => return (own, false),
+            _ if configuration::has_token_path(&self.text, id) => return (own, false),
             0 if self.is_for_all_accounts() => Path::new(SYSTEM_TOKEN_DIRECTORY).join(name),
             _ if self.owner.is_assumed => self.path.with_file_name(name),
             _ => return (own, false),
@@ -188,7 +188,7 @@ impl ConfigFile {
         let private = if options.uses_private_directory { choose_private_path(&token)? } else { None };
         let (is_new_path, token) = (is_new_path || private.is_some(), private.unwrap_or(token));
         let has_template = options.template.is_some();
-        let needs_socket = !document::has_socket(&self.text)
+        let needs_socket = !configuration::has_socket(&self.text)
             && (has_template || !self.keeps_default_socket(&token, account));
         let listen =
             options.listen.filter(|listen| Some(*listen) != service.listen).map(|listen| listen.to_string());
@@ -209,7 +209,7 @@ impl ConfigFile {
             advertise: options.advertise.as_ref().map(ToString::to_string),
             etcd: options.etcd.as_deref().map(format_path).transpose()?,
             // A host that has joined got the prefix from its cluster.
-            prefix: document::find_prefix(&self.stored_text, id).filter(|_| has_template),
+            prefix: configuration::find_prefix(&self.stored_text, id).filter(|_| has_template),
             allows_unconfined_etcd: options.allow_unconfined_etcd,
         };
         self.apply(&changes)
@@ -221,7 +221,7 @@ impl ConfigFile {
 
     /// Returns whether an earlier run has written the slot's `[slot.cluster]`.
     pub(super) fn has_stored_cluster(&self, id: u64) -> bool {
-        document::has_cluster(&self.stored_text, id)
+        configuration::has_cluster(&self.stored_text, id)
     }
 
     fn apply(&mut self, changes: &Changes) -> Result<Config, Failure> {
@@ -234,7 +234,7 @@ impl ConfigFile {
             .because(reason)
             .next("write the slot as a [[slot]] table with a `path`, or choose another --slot or --config.")
         };
-        let new_text = document::apply(&self.new_text, changes);
+        let new_text = configuration::apply(&self.new_text, changes);
         let new_text = new_text.ok_or_else(|| refused("its slots are a list of inline tables".into()))?;
         let config = Config::parse(&new_text, &self.path).map_err(refused)?;
         self.new_text = new_text;
@@ -290,28 +290,9 @@ impl ConfigFile {
             if read_if_present(&self.path)? != self.bytes {
                 return Err(io::Error::other("another program has just changed it; run this command again"));
             }
-            let Some(bytes) = &self.bytes else { return create(&self.path, &self.new_text) };
+            let Some(bytes) = &self.bytes else { return create_readable(&self.path, &self.new_text) };
             let mark = BYTE_ORDER_MARKS.into_iter().find(|mark| bytes.starts_with(mark)).unwrap_or_default();
             replace_content(&self.path, &[mark, &encode_like_file(bytes, &self.new_text)].concat())
         })
     }
-}
-
-/// Creates a configuration that the service's account can read, whatever root's umask is. It holds no secret.
-fn create(path: &Path, text: &str) -> io::Result<()> {
-    // The path may be a symbolic link to a file that does not exist yet.
-    let path = path.read_link().map_or(path.to_owned(), |target| parent_directory(path).join(target));
-    let missing: Vec<_> = path.ancestors().skip(1).take_while(|directory| !directory.exists()).collect();
-    for directory in missing.into_iter().rev() {
-        DirBuilder::new().mode(0o755).create(directory)?;
-        if geteuid().is_root() {
-            std::fs::set_permissions(directory, Permissions::from_mode(0o755))?;
-        }
-    }
-    let mut file = tempfile::Builder::new().prefix(".strongroom-").tempfile_in(parent_directory(&path))?;
-    file.write_all(text.as_bytes())?;
-    file.as_file().set_permissions(Permissions::from_mode(0o644))?;
-    file.as_file().sync_all()?;
-    file.persist_noclobber(&path)?;
-    std::fs::File::open(parent_directory(&path))?.sync_all()
 }

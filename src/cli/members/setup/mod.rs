@@ -6,7 +6,6 @@
 mod account;
 mod address;
 mod configuration;
-mod document;
 mod packaged_unit;
 mod process;
 mod service;
@@ -15,7 +14,7 @@ pub(super) use address::parse_advertised_address;
 pub(super) use service::WaitReason;
 
 use crate::context::Context;
-use crate::output::{Failure, FailureText, queue_notice};
+use crate::output::{Failure, FailureText};
 use account::Account;
 use configuration::ConfigFile;
 use packaged_unit::PackagedUnit;
@@ -29,6 +28,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
+use strongroom_base::notices::queue_notice;
 use strongroom_managed::control::{ControlClient, ControlError};
 use strongroom_managed::etcd::{self, EtcdVersion};
 use strongroom_managed::layout::EtcdLayout;

@@ -12,8 +12,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use strongroom_base::path::parent_directory;
+use strongroom_base::real_path::real_path;
 use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig};
-use strongroom_store::real_path;
 
 const SERVICE: &str = "strongroom-serve.service";
 const AGENT: &str = "strongroom-agent.service";

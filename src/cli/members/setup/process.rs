@@ -12,7 +12,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use strongroom_store::real_path;
+use strongroom_base::real_path::real_path;
 
 /// A service drains its clients for up to 20 seconds, and then stops etcd.
 const STOP_TIMEOUT: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };

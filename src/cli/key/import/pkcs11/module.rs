@@ -8,8 +8,8 @@ use crate::output::Failure;
 use cryptoki_sys::*;
 use std::path::Path;
 use std::ptr::{from_ref, null_mut};
+use strongroom_base::real_path::real_path;
 use strongroom_crypto::Secret;
-use strongroom_store::real_path;
 
 /// A call to the third-party PKCS#11 library that did not return `CKR_OK`.
 pub(crate) struct ModuleError {

@@ -1,24 +1,24 @@
 //! A long file that must not exist yet, and that gets its name only when it is complete and on the disk.
 
 use super::{FileSensitivity, build_write_error};
-use crate::output::Failure;
 use crate::system;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use strongroom_base::path::parent_directory;
+use strongroom_protocol::admin::report::Failure;
 use tempfile::{Builder, TempPath};
 
 /// Until [`NewFile::commit`], the file has no name, so even a killed command leaves nothing behind. Where the file system
 /// cannot do that, it has a hidden name that ends in `.partial`, and is removed on drop.
-pub(crate) struct NewFile {
+pub struct NewFile {
     file: File,
     temporary_name: Option<TempPath>,
     path: PathBuf,
 }
 
 impl NewFile {
-    pub(crate) fn create(path: &Path, contents: FileSensitivity) -> Result<NewFile, Failure> {
+    pub fn create(path: &Path, contents: FileSensitivity) -> Result<NewFile, Failure> {
         let created = match path.symlink_metadata() {
             Ok(_) => Err(ErrorKind::AlreadyExists.into()),
             Err(_) => create_temporary(parent_directory(path), contents),
@@ -28,18 +28,18 @@ impl NewFile {
     }
 
     /// Returns a handle for reading what was written. It shares the position of the writes.
-    pub(crate) fn read_back(&self) -> Result<File, Failure> {
+    pub fn read_back(&self) -> Result<File, Failure> {
         self.file.try_clone().map_err(|error| build_write_error(&self.path, &error))
     }
 
     /// Syncs the file and gives it its name, unless another file has taken that name meanwhile.
-    pub(crate) fn commit(self) -> Result<(), Failure> {
+    pub fn commit(self) -> Result<(), Failure> {
         let path = self.path.clone();
         self.commit_as(&path)
     }
 
     /// Like [`NewFile::commit`], with another name in the same directory.
-    pub(crate) fn commit_as(self, path: &Path) -> Result<(), Failure> {
+    pub fn commit_as(self, path: &Path) -> Result<(), Failure> {
         let failed = |error| build_write_error(path, &error);
         self.file.sync_all().map_err(failed)?;
         match self.temporary_name {

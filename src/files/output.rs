@@ -3,21 +3,20 @@
 
 mod new_file;
 
-pub(crate) use new_file::NewFile;
+pub use new_file::NewFile;
 
-use crate::context::Context;
-use crate::output::{Failure, queue_notice};
 use crate::system::{self, real_path};
 use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
+use strongroom_base::notices::queue_notice;
 use strongroom_base::path::parent_directory;
-use strongroom_model::config::Config;
+use strongroom_protocol::admin::report::Failure;
 use tempfile::{Builder, NamedTempFile};
 
 /// What a file holds, which decides the permissions of a new one.
 #[derive(Clone, Copy)]
-pub(crate) enum FileSensitivity {
+pub enum FileSensitivity {
     /// Public data: public keys, certificates, requests, signatures and ciphertexts. The permissions follow the umask.
     Public,
     /// Only the owner may read the file.
@@ -37,13 +36,13 @@ impl FileSensitivity {
 }
 
 /// Creates a file that must not exist yet.
-pub(crate) fn create_new(path: &Path, contents: FileSensitivity) -> Result<File, Failure> {
+pub fn create_new(path: &Path, contents: FileSensitivity) -> Result<File, Failure> {
     contents.options().create_new(true).open(path).map_err(|error| build_write_error(path, &error))
 }
 
 /// Creates and writes a file that must not exist yet. On error, removes the partial file, so that the command can be
 /// repeated.
-pub(crate) fn write_new(path: &Path, contents: FileSensitivity, bytes: &[u8]) -> Result<(), Failure> {
+pub fn write_new(path: &Path, contents: FileSensitivity, bytes: &[u8]) -> Result<(), Failure> {
     let mut file = create_new(path, contents)?;
     let written = file.write_all(bytes).and_then(|()| file.sync_all());
     drop(file);
@@ -54,7 +53,7 @@ pub(crate) fn write_new(path: &Path, contents: FileSensitivity, bytes: &[u8]) ->
 }
 
 /// Replaces the only copy of a secret. Unlike a [`PendingFile`], it is never written in place.
-pub(crate) fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
+pub fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let path = real_path(path)?;
     let create = |path: &Path| FileSensitivity::Secret.options().create_new(true).open(path);
     let temporary = Builder::new().prefix(".strongroom-").make_in(parent_directory(&path), create)?;
@@ -66,7 +65,7 @@ pub(crate) fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Explains why an output file could not be written.
-pub(crate) fn build_write_error(path: &Path, error: &io::Error) -> Failure {
+pub fn build_write_error(path: &Path, error: &io::Error) -> Failure {
     let name = path.display();
     if path.is_dir() {
         return Failure::new(format!("{name} is a directory.")).next("specify a file, not a directory.");
@@ -83,47 +82,9 @@ pub(crate) fn build_write_error(path: &Path, error: &io::Error) -> Failure {
     }
 }
 
-/// Rejects an output path that is the configuration file, or a token, seal key or client key file of any slot.
-/// Overwriting such a file would destroy keys or lock the user out.
-pub(crate) fn reject_protected_output_path(context: &mut Context, path: &Path) -> Result<(), Failure> {
-    match list_protected_files(context)?.into_iter().find(|(protected, _)| is_same_file(path, protected)) {
-        Some((_, what)) => {
-            Err(Failure::new(format!("{} is {what}, and was not overwritten.", path.display()))
-                .next("specify another file with --out."))
-        }
-        None => Ok(()),
-    }
-}
-
-/// Returns the files that must not be overwritten, each with a description: the configuration file and the files of all
-/// its slots.
-fn list_protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>, Failure> {
-    let mut files = Vec::new();
-    let mut add = |path: Option<&Path>, what: String| files.extend(path.map(|path| (path.to_owned(), what)));
-    add(context.options.config.clone().or_else(Config::default_path).as_deref(), "the configuration".into());
-    let config = context.config()?;
-    for slot in &config.slots {
-        let id = slot.id;
-        // SQLite keeps its files beside the target of a symbolic link.
-        let token = real_path(&slot.path).unwrap_or_else(|_| slot.path.clone());
-        for suffix in ["", "-wal", "-shm"] {
-            let mut name = token.clone().into_os_string();
-            name.push(suffix);
-            add(Some(Path::new(&name)), format!("a file of the token in slot {id}"));
-        }
-        add(slot.seal.file(), format!("the seal key or passphrase file of slot {id}"));
-        let cluster_key = slot.cluster.as_ref().and_then(|cluster| Some(cluster.external()?.key.as_path()));
-        add(cluster_key, format!("the etcd client key of slot {id}"));
-    }
-    for slot in &config.remote {
-        add(slot.identity.as_deref(), format!("this client's identity file for slot {}", slot.id));
-    }
-    Ok(files)
-}
-
 /// Returns whether two paths refer to the same file, following links. The file need not exist, since SQLite's side
 /// files are transient.
-pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
+pub fn is_same_file(one: &Path, other: &Path) -> bool {
     #[cfg(unix)]
     if let (Ok(one), Ok(other)) = (one.metadata(), other.metadata()) {
         use std::os::unix::fs::MetadataExt;
@@ -140,7 +101,7 @@ pub(crate) fn is_same_file(one: &Path, other: &Path) -> bool {
     resolved(one).is_some_and(|one| Some(one) == resolved(other))
 }
 
-pub(crate) enum PendingFile {
+pub enum PendingFile {
     /// A temporary file in the target's directory, renamed over the target on commit.
     Temporary(NamedTempFile, PathBuf),
     /// The target itself, written in place: a device, a pipe, or a file that cannot be replaced by a temporary file.
@@ -153,25 +114,13 @@ pub(crate) enum PendingFile {
 
 impl PendingFile {
     /// Starts writing a file. If the file is new, only its owner can read it.
-    pub(crate) fn new(path: &Path) -> io::Result<PendingFile> {
+    pub fn new(path: &Path) -> io::Result<PendingFile> {
         PendingFile::with_contents(path, FileSensitivity::Secret, false)
-    }
-
-    /// Starts writing the `--out` file, unless [`reject_protected_output_path`] rejects it. `is_input` says
-    /// whether the command reads that file too.
-    pub(crate) fn for_output(
-        context: &mut Context,
-        path: &Path,
-        contents: FileSensitivity,
-        is_input: bool,
-    ) -> Result<PendingFile, Failure> {
-        reject_protected_output_path(context, path)?;
-        PendingFile::with_contents(path, contents, is_input).map_err(|error| build_write_error(path, &error))
     }
 
     /// Starts writing a file. `contents` sets the permissions of a new file; an existing file keeps its owner and
     /// permissions.
-    fn with_contents(path: &Path, contents: FileSensitivity, is_input: bool) -> io::Result<PendingFile> {
+    pub fn with_contents(path: &Path, contents: FileSensitivity, is_input: bool) -> io::Result<PendingFile> {
         let path = real_path(path).unwrap_or_else(|_| path.to_owned());
         let before = std::fs::metadata(&path).ok();
         let needs_truncation = before.as_ref().is_some_and(|before| before.is_file());
@@ -216,7 +165,7 @@ impl PendingFile {
     }
 
     /// Syncs the temporary file and renames it over the target.
-    pub(crate) fn commit(self) -> io::Result<()> {
+    pub fn commit(self) -> io::Result<()> {
         match self {
             PendingFile::Temporary(temporary, path) => {
                 temporary.as_file().sync_all()?;
@@ -244,4 +193,64 @@ impl Write for PendingFile {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// Creates an owner-only temporary file with this content in the directory of `beside`.
+pub fn create_temporary_file(beside: &Path, content: &[u8]) -> io::Result<NamedTempFile> {
+    let mut file = tempfile::Builder::new().prefix(".strongroom-").tempfile_in(parent_directory(beside))?;
+    overwrite_and_sync(file.as_file_mut(), content).map(|()| file)
+}
+
+pub fn overwrite_and_sync(file: &mut File, content: &[u8]) -> io::Result<()> {
+    file.rewind()?;
+    file.write_all(content)?;
+    file.set_len(content.len() as u64)?;
+    file.sync_all()
+}
+
+/// Renames a file to the first of these names that is free, atomically and without overwriting.
+pub fn persist_under_free_name(
+    mut file: NamedTempFile,
+    names: impl Iterator<Item = PathBuf>,
+) -> io::Result<PathBuf> {
+    for name in names {
+        match file.persist_noclobber(&name) {
+            Ok(_) => return Ok(name),
+            Err(failed) if name.symlink_metadata().is_ok() => file = failed.file,
+            Err(failed) => return Err(failed.error),
+        }
+    }
+    Err(ErrorKind::AlreadyExists.into())
+}
+
+pub fn append_and_sync(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new().append(true).create(true).open(path)?;
+    file.write_all(bytes).and_then(|()| file.sync_all())
+}
+
+/// Replaces a file that other accounts read, and keeps their access.
+pub fn replace_content(path: &Path, content: &[u8]) -> io::Result<()> {
+    let mut draft = PendingFile::new(path)?;
+    #[cfg(unix)]
+    if let PendingFile::Temporary(temporary, target) = &draft {
+        copy_access_attributes(target, temporary.as_file())?;
+    }
+    draft.write_all(content).and_then(|()| draft.commit())
+}
+
+/// Copies a file's access control list and its SELinux label.
+#[cfg(unix)]
+fn copy_access_attributes(from: &Path, to: &File) -> io::Result<()> {
+    use rustix::fs::{XattrFlags, fgetxattr, fsetxattr, getxattr};
+    /// The kernel's limit for the value of an extended attribute.
+    const MAX_VALUE_LENGTH: usize = 64 << 10;
+    let (mut wanted, mut present) = (vec![0; MAX_VALUE_LENGTH], vec![0; MAX_VALUE_LENGTH]);
+    for name in ["system.posix_acl_access", "security.selinux"] {
+        let Ok(length) = getxattr(from, name, &mut wanted[..]) else { continue };
+        let value = &wanted[..length];
+        if !fgetxattr(to, name, &mut present[..]).is_ok_and(|length| present[..length] == *value) {
+            fsetxattr(to, name, value, XattrFlags::empty())?;
+        }
+    }
+    Ok(())
 }

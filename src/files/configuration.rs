@@ -1,6 +1,8 @@
 //! Adds a managed cluster to the text of a configuration file. It keeps comments and all other settings, and leaves a
 //! text that needs no change as it is.
 
+use std::path::Path;
+use strongroom_model::config::{Address, RemoteSlot};
 use toml_edit::{DocumentMut, InlineTable, Item, Table, TableLike, Value};
 
 /// The options of an etcd that the operator runs, which `managed = true` excludes.
@@ -9,18 +11,18 @@ const EXTERNAL_OPTIONS: [&str; 7] =
 
 /// The values to set. `None` leaves an option as it is.
 #[derive(Default)]
-pub(super) struct Changes {
-    pub(super) slot: u64,
+pub struct Changes {
+    pub slot: u64,
     /// Whether slot 0, which a file without slots implies, must be written out before another slot is added.
-    pub(super) keeps_default_slot: bool,
-    pub(super) path: Option<String>,
-    pub(super) socket: Option<String>,
-    pub(super) listen: Option<String>,
-    pub(super) sets_dual_stack: bool,
-    pub(super) advertise: Option<String>,
-    pub(super) etcd: Option<String>,
-    pub(super) prefix: Option<String>,
-    pub(super) allows_unconfined_etcd: bool,
+    pub keeps_default_slot: bool,
+    pub path: Option<String>,
+    pub socket: Option<String>,
+    pub listen: Option<String>,
+    pub sets_dual_stack: bool,
+    pub advertise: Option<String>,
+    pub etcd: Option<String>,
+    pub prefix: Option<String>,
+    pub allows_unconfined_etcd: bool,
 }
 
 /// Returns the index and the table of the slot with this ID.
@@ -31,24 +33,24 @@ fn find_slot(document: &DocumentMut, id: u64) -> Option<(usize, &Item)> {
     })
 }
 
-pub(super) fn has_token_path(text: &str, slot: u64) -> bool {
+pub fn has_token_path(text: &str, slot: u64) -> bool {
     text.parse()
         .is_ok_and(|document| find_slot(&document, slot).is_some_and(|(_, slot)| slot.get("path").is_some()))
 }
 
-pub(super) fn has_cluster(text: &str, slot: u64) -> bool {
+pub fn has_cluster(text: &str, slot: u64) -> bool {
     text.parse().is_ok_and(|document| {
         find_slot(&document, slot).is_some_and(|(_, slot)| slot.get("cluster").is_some())
     })
 }
 
 /// Returns the prefix that a slot's cluster has in etcd, if the text sets it.
-pub(super) fn find_prefix(text: &str, slot: u64) -> Option<String> {
+pub fn find_prefix(text: &str, slot: u64) -> Option<String> {
     let document = text.parse().ok()?;
     Some(find_slot(&document, slot)?.1.get("cluster")?.get("prefix")?.as_str()?.to_owned())
 }
 
-pub(super) fn has_socket(text: &str) -> bool {
+pub fn has_socket(text: &str) -> bool {
     let has_socket =
         |document: DocumentMut| document.get("service").is_some_and(|table| table.get("socket").is_some());
     text.parse().is_ok_and(has_socket)
@@ -56,7 +58,7 @@ pub(super) fn has_socket(text: &str) -> bool {
 
 /// Applies the changes to a valid configuration whose lines end in LF. Returns `None` if a slot must be added to a list
 /// of inline tables.
-pub(super) fn apply(text: &str, changes: &Changes) -> Option<String> {
+pub fn apply(text: &str, changes: &Changes) -> Option<String> {
     let mut document: DocumentMut = append_missing_tables(text, changes)?.parse().ok()?;
     let before = document.to_string();
     let service = document.get_mut("service")?.as_table_like_mut()?;
@@ -146,6 +148,36 @@ fn make_managed(cluster: &mut Item) -> Option<()> {
         key.leaf_decor_mut().set_prefix(comments);
     }
     Some(())
+}
+
+/// Formats addresses as the value of `service`.
+pub fn format_service(hosts: &[Address]) -> String {
+    let listed: Vec<String> = hosts.iter().map(|host| format!("{:?}", host.with_scheme())).collect();
+    format!("[{}]", listed.join(", "))
+}
+
+pub fn format_slot_section(slot: &RemoteSlot, keeps_default_slot: bool) -> String {
+    let name = slot.identity.as_deref().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
+    let mut text = if keeps_default_slot { "\n[[slot]]\nid = 0\n" } else { "" }.to_owned();
+    text += &format!(
+        "\n[[slot]]\nid = {}\nservice = {}\nservice_identity = {name:?}\n",
+        slot.id,
+        format_service(&slot.service)
+    );
+    if slot.service_slot != 0 {
+        text += &format!("service_slot = {}\n", slot.service_slot);
+    }
+    text
+}
+
+/// Encodes text with the encoding and line endings of a file's existing content.
+pub fn encode_like_file(content: &[u8], text: &str) -> Vec<u8> {
+    let text = if content.contains(&b'\r') { text.replace('\n', "\r\n") } else { text.to_owned() };
+    match content {
+        [0xff, 0xfe, ..] | [(1..), 0, ..] => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        [0xfe, 0xff, ..] | [0, ..] => text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        _ => text.into_bytes(),
+    }
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
-//! The Windows implementation of the platform-specific functions. The Linux module `../system.rs` has the same items, and
+//! The Windows implementation of the platform-specific functions. The Linux module `system.rs` has the same items, and
 //! documents them.
 
-pub(crate) use std::path::absolute as real_path;
+pub use std::path::absolute as real_path;
 
-use crate::windows::win32;
+use crate::win32;
 use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::windows::io::AsHandle;
@@ -12,32 +12,32 @@ use strongroom_base::path::parent_directory;
 use strongroom_model::config::windows as windows_config;
 use tempfile::NamedTempFile;
 
-pub(crate) const ADMINISTRATOR: &str = "an administrator";
-pub(crate) const END_OF_INPUT: &str = "Ctrl-Z";
-pub(crate) const TEMP_DIR_VARIABLE: &str = "TMP";
+pub const ADMINISTRATOR: &str = "an administrator";
+pub const END_OF_INPUT: &str = "Ctrl-Z";
+pub const TEMP_DIR_VARIABLE: &str = "TMP";
 
 /// Returns options for writing. A new file inherits the ACL of its directory.
-pub(crate) fn private_file() -> OpenOptions {
+pub fn private_file() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true);
     options
 }
 
 /// Does nothing, because [`replace`] preserves the file's ACL.
-pub(crate) fn inherit(_: &File, _: &Metadata, _: bool) -> io::Result<bool> {
+pub fn inherit(_: &File, _: &Metadata, _: bool) -> io::Result<bool> {
     Ok(true)
 }
 
 /// Always false: a file has the ACL of its folder, or of the file that it replaces.
-pub(crate) fn is_too_open(_: &Metadata, _: bool) -> bool {
+pub fn is_too_open(_: &Metadata, _: bool) -> bool {
     false
 }
 
-pub(crate) fn make_private(_: &File) -> io::Result<()> {
+pub fn make_private(_: &File) -> io::Result<()> {
     Ok(())
 }
 
-pub(crate) fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
+pub fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
     if !path.is_file() {
         return temporary.persist(path).map(drop).map_err(|error| error.error);
     }
@@ -52,31 +52,31 @@ pub(crate) fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
 }
 
 /// Always `None`: every file has a name.
-pub(crate) fn create_anonymous_file(_: &Path, _: OpenOptions) -> Option<File> {
+pub fn create_anonymous_file(_: &Path, _: OpenOptions) -> Option<File> {
     None
 }
 
-pub(crate) fn name_anonymous_file(_: &File, _: &Path) -> io::Result<()> {
+pub fn name_anonymous_file(_: &File, _: &Path) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
 /// Flushes the file, which on NTFS also commits its rename.
-pub(crate) fn sync_name(file: &File, _: &Path) -> io::Result<()> {
+pub fn sync_name(file: &File, _: &Path) -> io::Result<()> {
     file.sync_all()
 }
 
 /// Always false: ACLs are not inspected.
-pub(crate) fn others_can_write(_: &Metadata) -> bool {
+pub fn others_can_write(_: &Metadata) -> bool {
     false
 }
 
-pub(crate) fn standard_input() -> io::Result<File> {
+pub fn standard_input() -> io::Result<File> {
     io::stdin().as_handle().try_clone_to_owned().map(File::from)
 }
 
 /// Returns the length of a disk file, or `None` for a pipe or a device. It seeks instead of reading metadata, because
 /// Windows reports a pipe as a file, and Wine has no metadata for standard input.
-pub(crate) fn length(mut file: &File) -> io::Result<Option<u64>> {
+pub fn length(mut file: &File) -> io::Result<Option<u64>> {
     if !win32::is_disk_file(file) {
         return Ok(None);
     }
@@ -86,7 +86,7 @@ pub(crate) fn length(mut file: &File) -> io::Result<Option<u64>> {
 
 /// Returns the existing configuration file if there is an accessible one. Otherwise returns the machine-wide path if this
 /// account can write there, or else the per-account path.
-pub(crate) fn default_config_path() -> PathBuf {
+pub fn default_config_path() -> PathBuf {
     let of_machine = || {
         windows_config::machine_config_path()
             .filter(|file| tempfile::tempfile_in(parent_directory(file)).is_ok())
@@ -98,7 +98,7 @@ pub(crate) fn default_config_path() -> PathBuf {
 }
 
 /// Positional reads and writes. Unlike their Linux counterparts, they move the file position.
-pub(crate) trait FileExt {
+pub trait FileExt {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 }
@@ -116,11 +116,11 @@ impl FileExt for File {
 }
 
 /// Returns the directory for this account's own data.
-pub(crate) fn data_directory() -> Option<PathBuf> {
+pub fn data_directory() -> Option<PathBuf> {
     Some(strongroom_model::config::windows::user_config_path()?.parent()?.to_owned())
 }
 
 /// A directory in the account's profile inherits its private permissions.
-pub(crate) fn create_private_directory(path: &Path) -> io::Result<()> {
+pub fn create_private_directory(path: &Path) -> io::Result<()> {
     std::fs::create_dir_all(path)
 }

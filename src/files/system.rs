@@ -1,29 +1,30 @@
-//! Linux implementations of platform-specific operations. `windows/system.rs` has the same interface.
+//! Linux implementations of platform-specific operations. `windows.rs` has the same interface.
 
-pub(crate) use std::os::unix::fs::FileExt;
-pub(crate) use strongroom_store::real_path;
+pub use std::os::unix::fs::FileExt;
+pub use strongroom_base::real_path::real_path;
 
 use rustix::fs::{AtFlags, CWD, OFlags, linkat};
-use std::fs::{File, Metadata, OpenOptions, Permissions};
-use std::io;
+use rustix::process::geteuid;
+use std::fs::{DirBuilder, File, Metadata, OpenOptions, Permissions};
+use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use strongroom_base::path::parent_directory;
 use strongroom_model::config::{Config, base_directory};
 use tempfile::NamedTempFile;
 
 /// The name of the administrator account, for messages.
-pub(crate) const ADMINISTRATOR: &str = "root";
+pub const ADMINISTRATOR: &str = "root";
 
 /// The key combination that ends terminal input.
-pub(crate) const END_OF_INPUT: &str = "Ctrl-D";
+pub const END_OF_INPUT: &str = "Ctrl-D";
 
 /// The environment variable for the temporary directory.
-pub(crate) const TEMP_DIR_VARIABLE: &str = "TMPDIR";
+pub const TEMP_DIR_VARIABLE: &str = "TMPDIR";
 
 /// Returns options for writing a file that only its owner can read.
-pub(crate) fn private_file() -> OpenOptions {
+pub fn private_file() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true).mode(0o600);
     options
@@ -31,7 +32,7 @@ pub(crate) fn private_file() -> OpenOptions {
 
 /// Gives a temporary file the owner and permissions of the file that it will replace. Returns false if this account is
 /// not allowed to set that owner. With `is_private`, only the owner's permissions are kept.
-pub(crate) fn inherit(temporary: &File, before: &Metadata, is_private: bool) -> io::Result<bool> {
+pub fn inherit(temporary: &File, before: &Metadata, is_private: bool) -> io::Result<bool> {
     let own = temporary.metadata()?;
     if (own.uid(), own.gid()) != (before.uid(), before.gid())
         && fchown(temporary, Some(before.uid()), Some(before.gid())).is_err()
@@ -43,27 +44,27 @@ pub(crate) fn inherit(temporary: &File, before: &Metadata, is_private: bool) -> 
 }
 
 /// Whether a regular file is open to other accounts. With `allows_group`, its group does not count.
-pub(crate) fn is_too_open(file: &Metadata, allows_group: bool) -> bool {
+pub fn is_too_open(file: &Metadata, allows_group: bool) -> bool {
     file.is_file() && file.mode() & if allows_group { 0o007 } else { 0o077 } != 0
 }
 
-pub(crate) fn make_private(file: &File) -> io::Result<()> {
+pub fn make_private(file: &File) -> io::Result<()> {
     file.set_permissions(Permissions::from_mode(0o600))
 }
 
 /// Renames a temporary file to `path`, replacing any existing file.
-pub(crate) fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
+pub fn replace(temporary: NamedTempFile, path: &Path) -> io::Result<()> {
     temporary.persist(path).map(drop).map_err(|error| error.error)
 }
 
 /// Creates a file without a name in `directory`. Returns `None` if that fails, or if it could not be named later.
-pub(crate) fn create_anonymous_file(directory: &Path, mut options: OpenOptions) -> Option<File> {
+pub fn create_anonymous_file(directory: &Path, mut options: OpenOptions) -> Option<File> {
     let file = options.custom_flags(OFlags::TMPFILE.bits().cast_signed()).open(directory).ok()?;
     descriptor_path(&file).exists().then_some(file)
 }
 
 /// Gives a file from [`create_anonymous_file`] a name, which must not exist yet.
-pub(crate) fn name_anonymous_file(file: &File, path: &Path) -> io::Result<()> {
+pub fn name_anonymous_file(file: &File, path: &Path) -> io::Result<()> {
     Ok(linkat(CWD, descriptor_path(file), CWD, path, AtFlags::SYMLINK_FOLLOW)?)
 }
 
@@ -72,7 +73,7 @@ fn descriptor_path(file: &File) -> PathBuf {
 }
 
 /// Makes the name `path`, which `file` has just got, survive a power failure.
-pub(crate) fn sync_name(file: &File, path: &Path) -> io::Result<()> {
+pub fn sync_name(file: &File, path: &Path) -> io::Result<()> {
     file.sync_all()?;
     match File::open(parent_directory(path)).and_then(|directory| directory.sync_all()) {
         // A directory may be writable but not readable, and some file systems cannot sync one.
@@ -85,22 +86,22 @@ pub(crate) fn sync_name(file: &File, path: &Path) -> io::Result<()> {
     }
 }
 
-pub(crate) fn others_can_write(file: &Metadata) -> bool {
+pub fn others_can_write(file: &Metadata) -> bool {
     file.mode() & 0o022 != 0
 }
 
-pub(crate) fn standard_input() -> io::Result<File> {
+pub fn standard_input() -> io::Result<File> {
     io::stdin().as_fd().try_clone_to_owned().map(File::from)
 }
 
 /// Returns the length of a regular file in bytes, or `None` for a pipe or a device.
-pub(crate) fn length(file: &File) -> io::Result<Option<u64>> {
+pub fn length(file: &File) -> io::Result<Option<u64>> {
     file.metadata().map(|file| file.is_file().then_some(file.len()))
 }
 
 /// Returns the path of the configuration file that this account's programs read. If none exists yet, returns the
 /// system-wide path for root, and the per-user path for other accounts.
-pub(crate) fn default_config_path() -> PathBuf {
+pub fn default_config_path() -> PathBuf {
     let for_all = PathBuf::from("/etc/strongroom/config.toml");
     let own = base_directory("XDG_CONFIG_HOME", ".config")
         .map(|directory| directory.join("strongroom/config.toml"));
@@ -109,17 +110,29 @@ pub(crate) fn default_config_path() -> PathBuf {
 }
 
 /// Returns the directory for this account's own data.
-pub(crate) fn data_directory() -> Option<PathBuf> {
+pub fn data_directory() -> Option<PathBuf> {
     base_directory("XDG_DATA_HOME", ".local/share").map(|directory| directory.join("strongroom"))
 }
 
-pub(crate) fn create_private_directory(path: &Path) -> io::Result<()> {
+pub fn create_private_directory(path: &Path) -> io::Result<()> {
     std::os::unix::fs::DirBuilderExt::mode(std::fs::DirBuilder::new().recursive(true), 0o700).create(path)
 }
 
-/// Returns whether standard error goes to the systemd journal. `JOURNAL_STREAM` holds the device and inode of the
-/// journal's stream. They are compared with those of standard error, which may have been redirected.
-pub(crate) fn goes_to_journal() -> bool {
-    let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
-    std::fs::metadata("/proc/self/fd/2").is_ok_and(|file| stream == format!("{}:{}", file.dev(), file.ino()))
+/// Creates a configuration that the service's account can read, whatever root's umask is. It holds no secret.
+pub fn create_readable(path: &Path, text: &str) -> io::Result<()> {
+    // The path may be a symbolic link to a file that does not exist yet.
+    let path = path.read_link().map_or(path.to_owned(), |target| parent_directory(path).join(target));
+    let missing: Vec<_> = path.ancestors().skip(1).take_while(|directory| !directory.exists()).collect();
+    for directory in missing.into_iter().rev() {
+        DirBuilder::new().mode(0o755).create(directory)?;
+        if geteuid().is_root() {
+            std::fs::set_permissions(directory, Permissions::from_mode(0o755))?;
+        }
+    }
+    let mut file = tempfile::Builder::new().prefix(".strongroom-").tempfile_in(parent_directory(&path))?;
+    file.write_all(text.as_bytes())?;
+    file.as_file().set_permissions(Permissions::from_mode(0o644))?;
+    file.as_file().sync_all()?;
+    file.persist_noclobber(&path)?;
+    std::fs::File::open(parent_directory(&path))?.sync_all()
 }

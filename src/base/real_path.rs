@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 use std::fs;
-use std::io::{Error, ErrorKind, Result};
+use std::io::{ErrorKind, Result};
 use std::path::{Component, Path, PathBuf};
 
 /// The maximum number of symlinks followed in one path. Linux has the same limit.
@@ -32,7 +32,7 @@ pub fn real_path(path: &Path) -> Result<PathBuf> {
         }
         links += 1;
         if links > MAX_SYMLINKS {
-            return Err(Error::from_raw_os_error(libc::ELOOP));
+            return Err(rustix::io::Errno::LOOP.into());
         }
         let target = fs::read_link(&next)?;
         if target.is_absolute() {
