@@ -1,5 +1,5 @@
-//! Adds a managed cluster to the text of a configuration file. It keeps comments and all other settings, and leaves a
-//! text that needs no change as it is.
+//! The editor of the configuration file. It keeps comments, the encoding and all other settings, and leaves a text that
+//! needs no change as it is.
 
 use std::path::Path;
 use strongroom_model::config::{Address, RemoteSlot};
@@ -123,7 +123,8 @@ fn set(table: &mut dyn TableLike, key: &str, mut value: Value) {
         table.insert(key, Item::Value(value));
         return;
     };
-    if (present.as_str(), present.as_bool()) != (value.as_str(), value.as_bool()) {
+    // An equal string keeps its kind of quotes.
+    if !value.is_str() || present.as_str() != value.as_str() {
         value.decor_mut().clone_from(present.decor());
         *present = value;
     }
@@ -180,6 +181,24 @@ pub fn encode_like_file(content: &[u8], text: &str) -> Vec<u8> {
     }
 }
 
+/// Makes a configured slot name the hosts and the slot of `wanted`.
+pub fn set_service(text: &str, wanted: &RemoteSlot) -> Option<String> {
+    let mut document: DocumentMut = text.replace("\r\n", "\n").parse().ok()?;
+    let index = find_slot(&document, wanted.id)?.0;
+    let slot = document.get_mut("slot")?.get_mut(index)?.as_table_like_mut()?;
+    set(slot, "service", format_service(&wanted.service).parse().ok()?);
+    if wanted.service_slot != 0 || slot.contains_key("service_slot") {
+        set(slot, "service_slot", wanted.service_slot.cast_signed().into());
+    }
+    Some(document.to_string())
+}
+
+/// Like [`encode_like_file`], for a text that replaces the whole content, and so keeps its byte order mark.
+pub fn encode_replacement(content: &[u8], text: &str) -> Vec<u8> {
+    let marks: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
+    let mark = marks.into_iter().find(|mark| content.starts_with(mark)).unwrap_or_default();
+    [mark, &encode_like_file(content, text)].concat()
+}
 #[cfg(test)]
 mod tests {
     use super::*;

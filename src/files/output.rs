@@ -55,8 +55,7 @@ pub fn write_new(path: &Path, contents: FileSensitivity, bytes: &[u8]) -> Result
 /// Replaces the only copy of a secret. Unlike a [`PendingFile`], it is never written in place.
 pub fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let path = real_path(path)?;
-    let create = |path: &Path| FileSensitivity::Secret.options().create_new(true).open(path);
-    let temporary = Builder::new().prefix(".strongroom-").make_in(parent_directory(&path), create)?;
+    let temporary = create_hidden(&path, FileSensitivity::Secret)?;
     if !system::inherit(temporary.as_file(), &path.metadata()?, false)? {
         return Err(io::Error::other("it belongs to another account, or has several names"));
     }
@@ -151,9 +150,7 @@ impl PendingFile {
         }
         // Keep the temporary file private until it has the existing file's permissions.
         let initially = if before.is_some() { FileSensitivity::Secret } else { contents };
-        let create = |path: &Path| initially.options().create_new(true).open(path);
-        let Ok(temporary) = Builder::new().prefix(".strongroom-").make_in(parent_directory(&path), create)
-        else {
+        let Ok(temporary) = create_hidden(&path, initially) else {
             return open_in_place();
         };
         if let Some(before) = before
@@ -197,7 +194,7 @@ impl Write for PendingFile {
 
 /// Creates an owner-only temporary file with this content in the directory of `beside`.
 pub fn create_temporary_file(beside: &Path, content: &[u8]) -> io::Result<NamedTempFile> {
-    let mut file = tempfile::Builder::new().prefix(".strongroom-").tempfile_in(parent_directory(beside))?;
+    let mut file = create_hidden(beside, FileSensitivity::Secret)?;
     overwrite_and_sync(file.as_file_mut(), content).map(|()| file)
 }
 
@@ -253,4 +250,10 @@ fn copy_access_attributes(from: &Path, to: &File) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Creates a hidden file in the directory of `beside`. It is removed on drop, unless it gets another name.
+fn create_hidden(beside: &Path, contents: FileSensitivity) -> io::Result<NamedTempFile> {
+    let create = |path: &Path| contents.options().create_new(true).open(path);
+    Builder::new().prefix(".strongroom-").make_in(parent_directory(beside), create)
 }

@@ -6,7 +6,7 @@ pub use strongroom_base::real_path::real_path;
 use rustix::fs::{AtFlags, CWD, OFlags, linkat};
 use rustix::process::geteuid;
 use std::fs::{DirBuilder, File, Metadata, OpenOptions, Permissions};
-use std::io::{self, Write};
+use std::io::{self};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
@@ -129,10 +129,7 @@ pub fn create_readable(path: &Path, text: &str) -> io::Result<()> {
             std::fs::set_permissions(directory, Permissions::from_mode(0o755))?;
         }
     }
-    let mut file = tempfile::Builder::new().prefix(".strongroom-").tempfile_in(parent_directory(&path))?;
-    file.write_all(text.as_bytes())?;
+    let file = crate::output::create_temporary_file(&path, text.as_bytes())?;
     file.as_file().set_permissions(Permissions::from_mode(0o644))?;
-    file.as_file().sync_all()?;
-    file.persist_noclobber(&path)?;
-    std::fs::File::open(parent_directory(&path))?.sync_all()
+    sync_name(&file.persist_noclobber(&path)?, &path)
 }
