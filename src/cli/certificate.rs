@@ -17,8 +17,7 @@ pub(crate) use strongroom_model::x509::names;
 
 use crate::context::Context;
 use crate::key::import;
-use crate::key::import::options::KeyPassword;
-use crate::key::import::plan::ImportOptions;
+use crate::key::import::options::{ImportOptions, KeyPassword};
 use crate::output::{CommandResult, Failure, Output};
 use crate::{Run, prompt};
 use cryptoki_sys::*;

@@ -7,11 +7,12 @@ mod data;
 pub(crate) mod default_mechanism;
 mod result;
 pub(crate) mod signature;
-mod task;
+pub(crate) mod task;
 mod versions;
 
 use crate::Run;
 use crate::context::Context;
+use crate::crypto::task::append_to_buffer;
 use crate::key::names::argument;
 use crate::mechanism::find_mechanism;
 use crate::output::{CommandResult, Failure, Output, reasons};
@@ -31,9 +32,11 @@ use std::rc::Rc;
 use strongroom_base::error::Error;
 use strongroom_base::format;
 use strongroom_client::admin::Session;
+use strongroom_crypto::Secret;
 use strongroom_files::output::FileSensitivity;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
+use strongroom_model::token::Role;
 use task::CryptoTask;
 
 /// The arguments of `crypto verify` that give a single signature.
@@ -52,7 +55,7 @@ pub(crate) enum Command {
         lists: ListOptions,
         /// How an ECDSA signature is written.
         #[arg(long, value_enum, default_value = "raw")]
-        signature_format: Format,
+        signature_format: FormatArgument,
     },
     /// Verify a signature or a MAC, or the list that a batch of `crypto sign` printed.
     #[command(mut_arg("digests", |digests| digests.help(batch::VERIFY_DIGESTS_HELP).conflicts_with_all(SIGNATURE_ARGUMENTS)))]
@@ -64,7 +67,7 @@ pub(crate) enum Command {
         lists: ListOptions,
         /// Accept an ECDSA signature only in this format [default: either].
         #[arg(long, value_enum)]
-        signature_format: Option<Format>,
+        signature_format: Option<FormatArgument>,
         /// A file with the signature, as `crypto sign --out` writes it.
         #[arg(value_name = "SIGNATURE", conflicts_with_all = ["signature", "signature_path"])]
         signature_file: Option<PathBuf>,
@@ -107,30 +110,6 @@ pub(crate) struct OperationOptions {
     /// Write the result into this file [default: standard output].
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-}
-
-/// Signs a document with a key. An ECDSA signature is returned in DER, the format that certificates use.
-pub(crate) fn sign_document(
-    context: &mut Context,
-    session: &Session,
-    key: u64,
-    usage: MechanismChoice,
-    document: &[u8],
-) -> Result<Vec<u8>, Failure> {
-    let started = session.start(Purpose::Sign, usage.mechanism, usage.params(), Some(key));
-    started.map_err(|error| task::build_start_error(session, key, error))?;
-    task::reauthenticate(context, session, key, Purpose::Sign)?;
-    let (mut raw, mut document) = (Vec::new(), usage.prehash_input(InputSource::from(document.to_vec()))?);
-    task::run(session, Purpose::Sign, &mut document, &mut append_to_buffer(&mut raw))?;
-    Ok(if signature::is_ecdsa(usage.mechanism) { signature::to_der(&raw) } else { raw })
-}
-
-/// Returns a callback that appends output chunks to a buffer.
-fn append_to_buffer(all: &mut Vec<u8>) -> impl FnMut(&[u8]) -> Result<(), Failure> {
-    |part| {
-        all.extend_from_slice(part);
-        Ok(())
-    }
 }
 
 /// A key, and the session in which it was found.
@@ -309,8 +288,10 @@ impl Run for Command {
         match self {
             Command::Sign { work, more_files, lists, signature_format } => {
                 match lists.select(work, more_files) {
-                    Some(inputs) => batch::run(context, work, Purpose::Sign, inputs, Some(*signature_format)),
-                    None => work.sign(context, *signature_format),
+                    Some(inputs) => {
+                        batch::run(context, work, Purpose::Sign, inputs, Some(signature_format.get()))
+                    }
+                    None => work.sign(context, signature_format.get()),
                 }
             }
             Command::Encrypt(work) => work.encrypt(context),
@@ -318,15 +299,45 @@ impl Run for Command {
             Command::Hash { mechanism, data } => hash_input(context, mechanism, data),
             Command::Verify { work, signature_file, signature, signature_path, signature_format, lists } => {
                 if let Some(inputs) = lists.select(work, &[]) {
-                    return batch::run(context, work, Purpose::Verify, inputs, *signature_format);
+                    return batch::run(
+                        context,
+                        work,
+                        Purpose::Verify,
+                        inputs,
+                        signature_format.map(FormatArgument::get),
+                    );
                 }
                 let signature = match (signature, signature_file.as_ref().or(signature_path.as_ref())) {
                     (Some(text), _) => decode_base64_argument(text)?,
                     (None, Some(path)) => read_input_file(path)?,
                     (None, None) => return Err(Failure::usage("No signature was given.")),
                 };
-                verify(context, work, &signature, *signature_format)
+                verify(context, work, &signature, signature_format.map(FormatArgument::get))
             }
+        }
+    }
+}
+
+impl task::KeyUser for Context {
+    fn password(&mut self) -> Result<Secret, Failure> {
+        let login = self.log_in(Some(Role::User))?;
+        self.options.identity.reuse_or_read_credential(&login)
+    }
+}
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub(crate) enum FormatArgument {
+    /// The PKCS#11 format: r and s concatenated, each as long as the curve's field.
+    Raw,
+    /// r and s in DER, as used by OpenSSL, Java and X.509.
+    Der,
+}
+
+impl FormatArgument {
+    fn get(self) -> Format {
+        match self {
+            FormatArgument::Raw => Format::Raw,
+            FormatArgument::Der => Format::Der,
         }
     }
 }

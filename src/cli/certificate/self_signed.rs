@@ -63,7 +63,7 @@ impl SubjectOptions {
     /// Checks that the output file can be written, and opens the key for signing.
     fn open_signer(&self, context: &mut Context) -> Result<Signer, Failure> {
         self.out.check_can_write(context)?;
-        Signer::new(context, &self.key, self.mechanism.as_deref())
+        Signer::new(context.user_session()?, &self.key, self.mechanism.as_deref())
     }
 
     /// Chooses the subject and the alternative names from the command-line options. The defaults come from `current`,

@@ -231,7 +231,7 @@ fn format_date(time: Duration) -> String {
 pub(crate) fn sign(context: &mut Context, args: &Sign) -> CommandResult {
     let request = Request::read(&args.request)?;
     args.out.check_can_write(context)?;
-    let signer = Signer::new(context, &args.key, args.mechanism.as_deref())?;
+    let signer = Signer::new(context.user_session()?, &args.key, args.mechanism.as_deref())?;
     let issuer = args.find_issuer_certificate(&signer)?;
     let limits = issuer.decode_extension::<BasicConstraints>().ok().flatten();
     if args.ca && limits.is_some_and(|basic| basic.path_len_constraint == Some(0)) {

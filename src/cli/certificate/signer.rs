@@ -1,9 +1,8 @@
 //! Signs certificates and certificate requests with a key in the token (RFC 5280, RFC 2986).
 
 use super::{algorithm, bytes};
-use crate::context::Context;
-use crate::crypto;
 use crate::crypto::default_mechanism::{self, MechanismChoice};
+use crate::crypto::task::KeyUser;
 use crate::key::find::find_private_or_secret;
 use crate::mechanism::find_mechanism;
 use crate::output::Failure;
@@ -36,9 +35,8 @@ pub(crate) struct Signer {
 }
 
 impl Signer {
-    /// Logs in and finds the key with this label or ID. `mechanism` defaults to the key's default mechanism.
-    pub(crate) fn new(context: &mut Context, name: &str, mechanism: Option<&str>) -> Result<Signer, Failure> {
-        let session = context.user_session()?;
+    /// Finds the key with this label or ID. `mechanism` defaults to the key's default mechanism.
+    pub(crate) fn new(session: Rc<Session>, name: &str, mechanism: Option<&str>) -> Result<Signer, Failure> {
         let key = find_private_or_secret(&session, name)?;
         let info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
         if info.is_empty() {
@@ -61,20 +59,20 @@ impl Signer {
     }
 
     /// Signs a to-be-signed structure and returns the signed document as DER.
-    pub(crate) fn sign_der(&self, context: &mut Context, what: &impl Encode) -> Result<Vec<u8>, Failure> {
+    pub(crate) fn sign_der(&self, user: &mut dyn KeyUser, what: &impl Encode) -> Result<Vec<u8>, Failure> {
         let what = what.to_der().map_err(map_encoding_error)?;
-        let signature = crypto::sign_document(context, &self.session, self.key, self.usage, &what)?;
+        let signature = crate::crypto::task::sign_document(user, &self.session, self.key, self.usage, &what)?;
         SignedStructure::encode_der(&what, self.algorithm.clone(), &signature).map_err(map_encoding_error)
     }
 
     /// Signs a certificate and returns its DER.
     pub(crate) fn sign_certificate(
         &self,
-        context: &mut Context,
+        user: &mut dyn KeyUser,
         content: CertificateFields,
     ) -> Result<Vec<u8>, Failure> {
         let statement = content.into_tbs_der(self.algorithm.clone())?;
-        self.sign_der(context, &Any::from_der(&statement).map_err(map_encoding_error)?)
+        self.sign_der(user, &Any::from_der(&statement).map_err(map_encoding_error)?)
     }
 }
 

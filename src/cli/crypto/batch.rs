@@ -17,6 +17,7 @@ mod worker;
 
 use super::default_mechanism::{InputKind, KeyProfile, MechanismChoice};
 use super::signature::Format;
+use super::task::KeyUser;
 use super::{FoundKey, OperationOptions};
 use crate::context::Context;
 use crate::ignored;
@@ -35,7 +36,6 @@ use std::sync::Arc;
 use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{ParamShape, Params};
-use strongroom_model::token::Role;
 use worker::Worker;
 
 pub(super) const VERIFY_DIGESTS_HELP: &str =
@@ -117,8 +117,10 @@ pub(super) fn run(
     let reader = inputs.open()?;
     hosts::limit_silence(&*context.session()?);
     let found = work.key(context, purpose);
-    let hosts = Hosts::of(context)?;
-    let found = found.or_else(|failure| hosts.find_key_elsewhere(&work.key, purpose).ok_or(failure))?;
+    let hosts = describe_hosts(context)?;
+    let found = found.or_else(|failure| {
+        hosts.find_key_elsewhere(|session| work.key.find(session, purpose)).ok_or(failure)
+    })?;
     let has_digests = matches!(inputs, Inputs::Digests(..));
     let usage = choose_mechanism(work, &found, purpose, has_digests)?.with_pss_hash(work.parameters.hash());
     format.map(|format| format.check_applies_to(usage.mechanism)).transpose()?;
@@ -128,13 +130,8 @@ pub(super) fn run(
         .then(|| choose_listed_digest_method(work, &found, &method))
         .flatten();
     let FoundKey { session, key, profile } = found;
-    let confirmation = match purpose == Purpose::Sign && profile.always_authenticate {
-        true => {
-            let login = context.log_in(Some(Role::User))?;
-            Some(context.options.identity.reuse_or_read_credential(&login)?)
-        }
-        false => None,
-    };
+    let confirmation =
+        (purpose == Purpose::Sign && profile.always_authenticate).then(|| context.password()).transpose()?;
     let report = Report::new(context, work.out.as_deref().filter(|_| purpose == Purpose::Sign), &inputs)?;
     let batch = Arc::new(Batch {
         purpose,
@@ -195,4 +192,25 @@ fn choose_mechanism(
         ));
     }
     Ok(MechanismChoice::without_prehash(mechanism))
+}
+
+/// Describes the slot of a command that has tried to log in and to find its key.
+fn describe_hosts(context: &mut Context) -> Result<Hosts, Failure> {
+    let session = context.open_session();
+    let Some((session, connection)) = session.as_ref().and_then(|one| Some((one, one.connection()?))) else {
+        return Ok(Hosts::default());
+    };
+    let login = match session.current_user()? {
+        Some(user) => {
+            let of_terminal = context.terminal().filter(|login| login.name == user.name);
+            // Interactive mode keeps no password.
+            let Some(password) = context.password.clone().or(of_terminal.map(|login| login.password.clone()))
+            else {
+                return Ok(Hosts::default());
+            };
+            Some((user, password))
+        }
+        None => None,
+    };
+    Ok(Hosts::new(connection, login))
 }

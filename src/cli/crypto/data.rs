@@ -67,21 +67,19 @@ impl InputOptions {
     }
 
     pub(crate) fn open(&self) -> Result<InputSource, Failure> {
-        let (name, file) = match (&self.data, self.file.as_ref().or(self.data_path.as_ref())) {
-            (Some(text), _) if self.base64 => return decode_base64_argument(text).map(InputSource::from),
-            (Some(text), _) => return Ok(InputSource::from(text.clone().into_bytes())),
-            (None, Some(path)) => return InputSource::open_file(path),
+        match (&self.data, self.file.as_ref().or(self.data_path.as_ref())) {
+            (Some(text), _) if self.base64 => decode_base64_argument(text).map(InputSource::from),
+            (Some(text), _) => Ok(InputSource::from(text.clone().into_bytes())),
+            (None, Some(path)) => InputSource::open_file(path),
             (None, None) => {
                 if io::stdin().is_terminal() {
                     print_stderr(format!(
                         "Type the data, and end it with {END_OF_INPUT} on a line of its own.\n"
                     ));
                 }
-                ("Standard input".to_owned(), system::standard_input())
+                InputSource::new("Standard input".to_owned(), system::standard_input())
             }
-        };
-        let from = file.and_then(open).map_err(|error| build_input_read_error(&name, &error))?;
-        Ok(InputSource { from, name })
+        }
     }
 }
 
@@ -111,8 +109,11 @@ impl std::convert::From<Vec<u8>> for InputSource {
 
 impl InputSource {
     pub(super) fn open_file(path: &Path) -> Result<InputSource, Failure> {
-        let name = path.display().to_string();
-        let from = File::open(path).and_then(open).map_err(|error| build_input_read_error(&name, &error))?;
+        InputSource::new(path.display().to_string(), File::open(path))
+    }
+
+    pub(crate) fn new(name: String, file: io::Result<File>) -> Result<InputSource, Failure> {
+        let from = file.and_then(open).map_err(|error| build_input_read_error(&name, &error))?;
         Ok(InputSource { from, name })
     }
 

@@ -6,11 +6,9 @@ use strongroom_crypto::der::{Reader, SEQUENCE, element, integer};
 use strongroom_crypto::{Curve, Hash};
 use strongroom_model::mechanism::Mechanism;
 
-#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Format {
-    /// The PKCS#11 format: r and s concatenated, each as long as the curve's field.
     Raw,
-    /// r and s in DER, as used by OpenSSL, Java and X.509.
     Der,
 }
 

@@ -3,20 +3,21 @@
 use super::data::InputSource;
 use super::default_mechanism::KeyProfile;
 use super::versions;
-use crate::context::Context;
+use crate::crypto::default_mechanism::MechanismChoice;
+use crate::crypto::signature;
 use crate::key::names::argument;
 use crate::key::state::{self, KeyState};
-use crate::output::{Failure, reasons};
+use crate::output::Failure;
 use crate::parameters::PreparedParams;
 use cryptoki_sys::*;
 use std::rc::Rc;
 use strongroom_base::error::Error;
-use strongroom_base::notices::queue_notice;
+use strongroom_base::notices::{queue_notice, take_notices};
 use strongroom_client::admin::{Operation, OperationInput, Session};
+use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, ParamShape};
 use strongroom_model::object::Value;
-use strongroom_model::token::Role;
 
 /// The length in bytes of the AES-GCM tag that `crypto encrypt` appends.
 const GCM_TAG_LENGTH: usize = 16;
@@ -71,10 +72,15 @@ pub(crate) fn build_start_error(session: &Session, key: u64, error: Error) -> Fa
     Failure::from(error).next(next)
 }
 
+/// The logged-in user, who is asked again if a key has `CKA_ALWAYS_AUTHENTICATE`.
+pub(crate) trait KeyUser {
+    fn password(&mut self) -> Result<Secret, Failure>;
+}
+
 /// Logs in again for the operation that was just started (`CKU_CONTEXT_SPECIFIC`), if the key has
 /// `CKA_ALWAYS_AUTHENTICATE`.
 pub(crate) fn reauthenticate(
-    context: &mut Context,
+    user: &mut dyn KeyUser,
     session: &Session,
     key: u64,
     purpose: Purpose,
@@ -85,9 +91,8 @@ pub(crate) fn reauthenticate(
     {
         return Ok(());
     }
-    let login = context.log_in(Some(Role::User))?;
-    let password = context.options.identity.reuse_or_read_credential(&login)?;
-    session.confirm(password).map_err(|error| match error {
+
+    session.confirm(user.password()?).map_err(|error| match error {
         Error::FunctionNotSupported => {
             Failure::new("This key requires the password for each use, which the service does not support.")
                 .next("restart the service with the installed version.")
@@ -160,19 +165,19 @@ pub(crate) struct CryptoTask {
 
 impl CryptoTask {
     /// Starts the operation with a version of the key. Returns the IV to prepend to the ciphertext.
-    fn start(&self, context: &mut Context, key: u64) -> Result<Vec<u8>, Failure> {
+    fn start(&self, user: &mut dyn KeyUser, key: u64) -> Result<Vec<u8>, Failure> {
         let (session, started) = (&self.session, &self.started);
         let iv = session
             .start(self.purpose, self.mechanism, started.params.clone(), Some(key))
             .map_err(|error| build_start_error(session, key, error))?;
         if key != self.key || self.profile.always_authenticate {
-            reauthenticate(context, session, key, self.purpose)?;
+            reauthenticate(user, session, key, self.purpose)?;
         }
         Ok(iv.unwrap_or_else(|| started.fresh_iv.clone()))
     }
 
     /// Runs the signing or encryption operation, and passes its output to `emit`.
-    pub(crate) fn run(mut self, context: &mut Context, emit: OutputCallback<'_>) -> Result<(), Failure> {
+    pub(crate) fn run(mut self, user: &mut dyn KeyUser, emit: OutputCallback<'_>) -> Result<(), Failure> {
         if self.purpose == Purpose::Sign
             && !self.profile.always_authenticate
             && let Some(data) = self.source.read_all(self.session.max_part_length())?
@@ -184,7 +189,7 @@ impl CryptoTask {
             let signed = signed.unwrap_or(Err(Error::GeneralError));
             return emit(&signed.map_err(|error| build_start_error(&self.session, key, error))?);
         }
-        emit(&self.start(context, self.key)?)?;
+        emit(&self.start(user, self.key)?)?;
         Ok(run(&self.session, self.purpose, &mut self.source, emit)?)
     }
 
@@ -208,14 +213,14 @@ impl CryptoTask {
     /// of the version that worked, or `None` if it was the requested version.
     pub(crate) fn decrypt_with_any_version(
         mut self,
-        context: &mut Context,
+        user: &mut dyn KeyUser,
         emit: OutputCallback<'_>,
     ) -> Result<Option<String>, Failure> {
         let detects_wrong_key = versions::detects_wrong_key(self.mechanism);
         if detects_wrong_key {
             self.source.spool_to_temporary_file()?;
         }
-        self.start(context, self.key)?;
+        self.start(user, self.key)?;
         let error = match self.decrypt(emit) {
             Ok(()) if detects_wrong_key => return Ok(None),
             Ok(()) => {
@@ -238,14 +243,14 @@ impl CryptoTask {
         let mut untried = Vec::new();
         for other in versions::list_other_versions(&self.session, self.key)? {
             let name = versions::version_label_or_id(&self.session, other)?;
-            if !detects_wrong_key || self.start(context, other).is_err() {
+            if !detects_wrong_key || self.start(user, other).is_err() {
                 untried.push(name);
                 continue;
             }
             match self.decrypt(emit) {
                 Ok(()) => {
                     // Discard the errors that the library logged for the key versions that failed to decrypt.
-                    reasons();
+                    take_notices();
                     queue_notice(format!("The data was decrypted with {name}, another version of this key."));
                     return Ok(Some(name));
                 }
@@ -267,15 +272,39 @@ impl CryptoTask {
     /// rejected the signature. `Err(_)` means that the key or the input could not be used.
     pub(crate) fn verify(
         &mut self,
-        context: &mut Context,
+        user: &mut dyn KeyUser,
         key: u64,
         signature: &[u8],
     ) -> Result<Result<(), Error>, Failure> {
-        self.start(context, key)?;
+        self.start(user, key)?;
         match run_verification(&self.session, &mut self.source, signature) {
             Ok(()) => Ok(Ok(())),
             Err(OperationError::Refused(error)) => Ok(Err(error)),
             Err(OperationError::Failed(failure)) => Err(failure),
         }
+    }
+}
+
+/// Signs a document with a key. An ECDSA signature is returned in DER, the format that certificates use.
+pub(crate) fn sign_document(
+    user: &mut dyn KeyUser,
+    session: &Session,
+    key: u64,
+    usage: MechanismChoice,
+    document: &[u8],
+) -> Result<Vec<u8>, Failure> {
+    let started = session.start(Purpose::Sign, usage.mechanism, usage.params(), Some(key));
+    started.map_err(|error| build_start_error(session, key, error))?;
+    reauthenticate(user, session, key, Purpose::Sign)?;
+    let (mut raw, mut document) = (Vec::new(), usage.prehash_input(InputSource::from(document.to_vec()))?);
+    run(session, Purpose::Sign, &mut document, &mut append_to_buffer(&mut raw))?;
+    Ok(if signature::is_ecdsa(usage.mechanism) { signature::to_der(&raw) } else { raw })
+}
+
+/// Returns a callback that appends output chunks to a buffer.
+pub(crate) fn append_to_buffer(all: &mut Vec<u8>) -> impl FnMut(&[u8]) -> Result<(), Failure> {
+    |part| {
+        all.extend_from_slice(part);
+        Ok(())
     }
 }

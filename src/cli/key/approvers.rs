@@ -34,9 +34,21 @@ pub(crate) struct ApproverOptions {
 }
 
 impl ApproverOptions {
+    pub(crate) fn choice(&self) -> ApproverChoice<'_> {
+        ApproverChoice { approvers: &self.approvers, needs: self.needs }
+    }
+}
+
+/// The approvers that a new key is to have, by name. Without `needs`, the key is not closed.
+pub(crate) struct ApproverChoice<'a> {
+    pub(crate) approvers: &'a [String],
+    pub(crate) needs: Option<usize>,
+}
+
+impl ApproverChoice<'_> {
     /// Looks the names up. Returns `None` without the options.
     pub(crate) fn resolve(&self, session: &Session) -> Result<Option<NamedApprovers>, Failure> {
-        self.needs.map(|needs| NamedApprovers::choose(session, needs, &self.approvers)).transpose()
+        self.needs.map(|needs| NamedApprovers::choose(session, needs, self.approvers)).transpose()
     }
 
     /// Returns the attributes for a new private or secret key.

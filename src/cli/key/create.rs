@@ -155,7 +155,7 @@ impl Create {
         {
             format!("it is not shared with {name}")
         } else {
-            self.closing.check_existing_key(&session, label)?;
+            self.closing.choice().check_existing_key(&session, label)?;
             let data = json!({ "label": label, "id": key.id, "skipped": true });
             return Ok(Some(Output::message(format!("{label} already exists; no key was created."), data)));
         };

@@ -309,7 +309,7 @@ fn generate_symmetric(
     let session = context.user_session()?;
     let mut base = vec![text(CKA_LABEL, &secret.label), (CKA_VALUE_LEN, Value::Ulong(length))];
     base.extend(secret.id.clone().map(|Bytes(id)| (CKA_ID, Value::Bytes(id))));
-    base.extend(secret.closing.attributes(&session)?);
+    base.extend(secret.closing.choice().attributes(&session)?);
     let template = template(base, &secret.attributes, &secret.share_with);
     let generated = session.generate_key(find_mechanism(mechanism)?, template);
     let id = read_unique_id(&session, generated.map_err(build_generation_error)?)?;
@@ -319,7 +319,7 @@ fn generate_symmetric(
         format!("Created {label} ({} bits).", length * 8),
         json!({ "label": label, "id": id }),
     );
-    secret.closing.add_to_output(&session, output)
+    secret.closing.choice().add_to_output(&session, output)
 }
 
 /// Generates a key pair, and returns the CKA_UNIQUE_ID of the public and of the private key.
@@ -362,7 +362,7 @@ fn generate_asymmetric(
     public.extend(kind);
     let mut private = vec![text(CKA_LABEL, &halves.private_label), (CKA_ID, id)];
     let session = context.user_session()?;
-    private.extend(halves.closing.attributes(&session)?);
+    private.extend(halves.closing.choice().attributes(&session)?);
     let public = template(public, &halves.public_attributes, &[]);
     let private = template(private, &halves.private_attributes, &halves.share_with);
     let (public, private) = generate_pair(context, mechanism, public, private)?;
@@ -374,7 +374,7 @@ fn generate_asymmetric(
             "private": { "label": private_label, "id": private },
         }),
     );
-    halves.closing.add_to_output(&session, output)
+    halves.closing.choice().add_to_output(&session, output)
 }
 
 fn generate_edwards(context: &mut Context, curve: Edwards, halves: &KeyPairOptions) -> CommandResult {

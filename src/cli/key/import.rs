@@ -15,11 +15,11 @@ use super::find;
 use super::method::{OaepHashes, WrapMethod};
 use crate::Run;
 use crate::context::Context;
-use crate::key::import::options::{Encoding, KeyPassword};
+use crate::key::import::options::{Encoding, ImportOptions, KeyPassword};
 use crate::output::{CommandResult, Failure, FailureText, Output};
 use crate::progress::Progress;
 use cryptoki_sys::*;
-use plan::{ImportError, ImportOptions, ImportResult};
+use plan::{ImportError, ImportResult};
 use serde_json::{Value as Json, json};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -250,7 +250,7 @@ pub(crate) fn files(
     import_each(context, "file", &files, placing, false, |path, session| {
         plan::import_items(
             session,
-            placing,
+            &placing.settings(),
             &read(path).map_err(Failure::from)?,
             &read::default_label_from_path(path),
         )
@@ -274,10 +274,10 @@ fn import_each<T>(
     }
     let session = context.user_session()?;
     // Fail once, and not for each source.
-    placing.closing.resolve(&session)?;
+    placing.closing.choice().resolve(&session)?;
     let has_key = |row: &ImportRow| row.has_new_key;
     let with_approvers = |has_key: bool, output| match has_key && !is_dry_run {
-        true => placing.closing.add_to_output(&session, output),
+        true => placing.closing.choice().add_to_output(&session, output),
         false => Ok(output),
     };
     if let [(name, source)] = sources {

@@ -1,13 +1,13 @@
 //! `key wrap` and `key unwrap`, with the same wrapping methods as the CloudHSM CLI.
 
 use super::find::find_unique_key;
-use super::import::plan::ImportOptions;
 use super::import::wrapped::{KeyTypeClass, WrappedKeyImport};
 use super::method::{OaepHashes, WrapMethod, build_not_allowed_error};
 use super::result::write_wrapped_key;
 use super::state::read_attribute;
 use crate::Run;
 use crate::context::Context;
+use crate::key::import::options::ImportOptions;
 use crate::output::{CommandResult, Failure};
 use cryptoki_sys::*;
 use serde_json::json;

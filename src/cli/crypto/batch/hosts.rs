@@ -3,9 +3,8 @@
 
 use super::Batch;
 use super::worker::Worker;
-use crate::context::{Context, build_connection_error};
+use crate::context::build_connection_error;
 use crate::crypto::FoundKey;
-use crate::crypto::choice::KeyChoice;
 use crate::output::Failure;
 use cryptoki_sys::CKA_UNIQUE_ID;
 use std::rc::Rc;
@@ -16,7 +15,6 @@ use strongroom_base::lock::locked;
 use strongroom_client::admin::{Connection, FailedAttempt, Placement, Session, retry};
 use strongroom_client::cluster::{HostIndex, HostSelector, HostSet, Standing};
 use strongroom_crypto::Secret;
-use strongroom_model::Purpose;
 use strongroom_model::object::Value;
 use strongroom_model::token::User;
 use strongroom_protocol::notice::Availability;
@@ -52,40 +50,19 @@ pub(super) fn fail_in_session(session: &Session, error: Error) -> HostFailure {
 }
 
 impl Hosts {
-    /// Describes the slot of a command that has tried to log in and to find its key.
-    pub(super) fn of(context: &mut Context) -> Result<Hosts, Failure> {
-        let session = context.open_session();
-        let Some((session, connection)) = session.as_ref().and_then(|one| Some((one, one.connection()?)))
-        else {
-            return Ok(Hosts::default());
-        };
-        let login = match session.current_user()? {
-            Some(user) => {
-                let of_terminal = context.terminal().filter(|login| login.name == user.name);
-                // Interactive mode keeps no password.
-                let Some(password) =
-                    context.password.clone().or(of_terminal.map(|login| login.password.clone()))
-                else {
-                    return Ok(Hosts::default());
-                };
-                Some((user, password))
-            }
-            None => None,
-        };
-        Ok(Hosts {
-            selector: Some(connection.selector()),
-            first: connection.host(),
-            login,
-            ..Hosts::default()
-        })
+    pub(super) fn new(connection: &Connection, login: Option<(User, Secret)>) -> Hosts {
+        Hosts { selector: Some(connection.selector()), first: connection.host(), login, ..Hosts::default() }
     }
 
     /// Looks for a key at the other hosts, because it may not have been replicated to the first one yet.
-    pub(super) fn find_key_elsewhere(&self, choice: &KeyChoice, purpose: Purpose) -> Option<FoundKey> {
+    pub(super) fn find_key_elsewhere(
+        &self,
+        find: impl Fn(&Session) -> Result<u64, Failure>,
+    ) -> Option<FoundKey> {
         let selector = self.selector.as_ref().filter(|_| self.login.is_some())?;
         selector.ranking().into_iter().filter(|host| *host != self.first).find_map(|host| {
             let session = self.connect(selector, host).ok().filter(|session| !is_stale(session))?;
-            let key = choice.find(&session, purpose).ok()?;
+            let key = find(&session).ok()?;
             FoundKey::new(Rc::new(session), key).ok()
         })
     }

@@ -1,6 +1,10 @@
 //! The options of commands that read key files.
 
 use crate::identity;
+use crate::key::approvers::ApproverOptions;
+use crate::key::attributes::{AttributeEntry, assignment};
+use crate::key::import::plan::ImportSettings;
+use crate::parameters::{Bytes, hex};
 use std::path::PathBuf;
 use strongroom_crypto::Secret;
 use strongroom_keyfile::read::{self, PasswordSource};
@@ -49,5 +53,46 @@ impl KeyPassword {
             }
             Ok(password)
         })
+    }
+}
+
+/// Options for the imported keys.
+#[derive(Clone, clap::Args)]
+pub(crate) struct ImportOptions {
+    /// The key's label [default: the name that comes with the key, else the file's name].
+    #[arg(long)]
+    pub(crate) label: Option<String>,
+    /// CKA_ID in hex [default: the one that comes with the key, else SHA-1 of the public key].
+    #[arg(long, value_name = "HEX", value_parser = hex)]
+    pub(crate) id: Option<Bytes>,
+    /// Attributes of the private or secret key, such as extractable=true. If only a public key is imported, they apply
+    /// to it.
+    #[arg(long, num_args = 1.., value_name = "NAME=VALUE", value_parser = assignment)]
+    pub(crate) attributes: Vec<AttributeEntry>,
+    /// Users (CU) who may use the key.
+    #[arg(long, num_args = 1.., value_name = "NAME", alias = "share-crypto-users")]
+    pub(crate) share_with: Vec<String>,
+    #[command(flatten)]
+    pub(crate) closing: ApproverOptions,
+    /// Keep an existing certificate with the same key and subject, instead of replacing it with the imported one.
+    #[arg(long)]
+    pub(crate) beside: bool,
+    /// Skip what the token already has, without an error.
+    #[arg(long)]
+    pub(crate) skip_existing: bool,
+}
+
+impl ImportOptions {
+    pub(crate) fn settings(&self) -> ImportSettings<'_> {
+        ImportSettings {
+            label: self.label.clone(),
+            id: self.id.clone(),
+            attributes: &self.attributes,
+            share_with: &self.share_with,
+            closing: self.closing.choice(),
+            beside: self.beside,
+            skip_existing: self.skip_existing,
+            note_option: crate::ignored::warn_unless_used,
+        }
     }
 }

@@ -4,10 +4,11 @@
 mod module;
 
 use super::import_each;
-use super::plan::{self, ImportError, ImportOptions, ImportResult};
+use super::plan::{self, ImportError, ImportResult};
 use crate::context::Context;
 use crate::identity::{prompt_password, secret_from_env};
 use crate::key::describe::AttributeReader;
+use crate::key::import::options::ImportOptions;
 use crate::output::{CommandResult, Failure, quoted};
 use crate::parameters::Bytes;
 use cryptoki_sys::*;
@@ -256,7 +257,7 @@ impl Pkcs11 {
             match original.kind(&session) {
                 Ok(kind) => {
                     let items = [KeyFileItem { kind, name: Some(original.label.clone()) }];
-                    let mut result = import(own, &placing, &items, &token.1)?;
+                    let mut result = import(own, &placing.settings(), &items, &token.1)?;
                     for &(kind, name) in RESTRICTIONS.iter().filter(|_| result.has_new_key) {
                         let value = session.attribute(original.handle, kind).ok().flatten();
                         let is_set = value.is_some_and(|value| value.iter().any(|byte| *byte != 0));

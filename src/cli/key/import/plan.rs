@@ -8,13 +8,12 @@ mod unwrap;
 
 pub(crate) use unwrap::plan_unwrap;
 
-use crate::ignored;
-use crate::key::approvers::ApproverOptions;
-use crate::key::attributes::{AttributeEntry, assignment};
+use crate::key::approvers::ApproverChoice;
+use crate::key::attributes::AttributeEntry;
 use crate::key::describe::AttributeReader;
 use crate::key::generate::template;
 use crate::output::Failure;
-use crate::parameters::{Bytes, hex};
+use crate::parameters::Bytes;
 use cryptoki_sys::*;
 use renewal::{FinishedRotation, Renewal};
 use strongroom_base::error::Error;
@@ -34,36 +33,23 @@ use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
 use strongroom_model::x509::{Certificate, CertificateHead, has_unreadable_dates, may_be_ca};
 
-/// Options for the imported keys.
-#[derive(Clone, clap::Args)]
-pub(crate) struct ImportOptions {
-    /// The key's label [default: the name that comes with the key, else the file's name].
-    #[arg(long)]
+/// The options of `key import`, whose help describes them.
+pub(crate) struct ImportSettings<'a> {
     pub(crate) label: Option<String>,
-    /// CKA_ID in hex [default: the one that comes with the key, else SHA-1 of the public key].
-    #[arg(long, value_name = "HEX", value_parser = hex)]
     pub(crate) id: Option<Bytes>,
-    /// Attributes of the private or secret key, such as extractable=true. If only a public key is imported, they apply
-    /// to it.
-    #[arg(long, num_args = 1.., value_name = "NAME=VALUE", value_parser = assignment)]
-    pub(crate) attributes: Vec<AttributeEntry>,
-    /// Users (CU) who may use the key.
-    #[arg(long, num_args = 1.., value_name = "NAME", alias = "share-crypto-users")]
-    pub(crate) share_with: Vec<String>,
-    #[command(flatten)]
-    pub(crate) closing: ApproverOptions,
-    /// Keep an existing certificate with the same key and subject, instead of replacing it with the imported one.
-    #[arg(long)]
+    pub(crate) attributes: &'a [AttributeEntry],
+    pub(crate) share_with: &'a [String],
+    pub(crate) closing: ApproverChoice<'a>,
     pub(crate) beside: bool,
-    /// Skip what the token already has, without an error.
-    #[arg(long)]
     pub(crate) skip_existing: bool,
+    /// Learns whether an option had an effect, its name, and otherwise why not.
+    pub(crate) note_option: fn(bool, &str, &str),
 }
 
-impl ImportOptions {
+impl ImportSettings<'_> {
     /// Completes the template of a private or secret key.
     pub(crate) fn key_template(&self, session: &Session, base: Template) -> Result<Template, Failure> {
-        Ok(template([base, self.closing.attributes(session)?].concat(), &self.attributes, &self.share_with))
+        Ok(template([base, self.closing.attributes(session)?].concat(), self.attributes, self.share_with))
     }
 }
 
@@ -116,7 +102,7 @@ pub(crate) struct ImportResult {
 /// Collects the objects to create for one imported file, or for one object of another token.
 struct ImportPlanner<'a> {
     session: &'a Session,
-    options: &'a ImportOptions,
+    options: &'a ImportSettings<'a>,
     /// The label for unnamed objects: the name of their file or token.
     fallback_label: &'a str,
     /// The templates of the objects to create.
@@ -172,7 +158,11 @@ fn label_of(session: &Session, object: Handle) -> String {
 }
 
 impl<'a> ImportPlanner<'a> {
-    fn new(session: &'a Session, options: &'a ImportOptions, fallback_label: &'a str) -> ImportPlanner<'a> {
+    fn new(
+        session: &'a Session,
+        options: &'a ImportSettings<'a>,
+        fallback_label: &'a str,
+    ) -> ImportPlanner<'a> {
         ImportPlanner {
             session,
             options,
@@ -443,7 +433,7 @@ impl ImportPlanner<'_> {
         for label in &self.existing_key_labels {
             self.options.closing.check_existing_key(self.session, label)?;
         }
-        let attributes = if has_no_private_or_secret_key(items) { &self.options.attributes[..] } else { &[] };
+        let attributes = if has_no_private_or_secret_key(items) { self.options.attributes } else { &[] };
         for item in items {
             if let KeyFileContent::Public(info) = &item.kind {
                 let mut validated_key = validate_public_key(info)?;
@@ -461,11 +451,11 @@ impl ImportPlanner<'_> {
         certificates(items).try_for_each(|(der, name)| self.plan_certificate(der, name, &file))?;
         let has_lone_public_key = self.has_new_public_key && has_no_private_or_secret_key(items);
         let no_key = "no private or secret key was imported";
-        ignored::warn_unless_used(self.has_new_key, "--share-with", no_key);
+        (self.options.note_option)(self.has_new_key, "--share-with", no_key);
         for option in ["--approvers", "--needs"] {
-            ignored::warn_unless_used(!has_no_private_or_secret_key(items), option, no_key);
+            (self.options.note_option)(!has_no_private_or_secret_key(items), option, no_key);
         }
-        ignored::warn_unless_used(
+        (self.options.note_option)(
             self.has_new_key || has_lone_public_key,
             "--attributes",
             "the import created no key to which the attributes could apply",
@@ -514,7 +504,7 @@ impl ImportPlanner<'_> {
 #[cfg(unix)]
 pub(crate) fn preview_import(
     session: &Session,
-    options: &ImportOptions,
+    options: &ImportSettings<'_>,
     items: &[KeyFileItem],
     fallback_label: &str,
 ) -> Result<ImportResult, ImportError> {
@@ -539,7 +529,7 @@ pub(crate) fn preview_import(
 /// Imports all items of a file atomically.
 pub(crate) fn import_items(
     session: &Session,
-    options: &ImportOptions,
+    options: &ImportSettings<'_>,
     items: &[KeyFileItem],
     fallback_label: &str,
 ) -> Result<ImportResult, ImportError> {

@@ -1,7 +1,8 @@
 //! Imports a wrapped key, for `key unwrap` and `key import wrapped`.
 
-use super::plan::{ImportOptions, plan_unwrap};
+use super::plan::plan_unwrap;
 use crate::key::find::warn_duplicate_label;
+use crate::key::import::options::ImportOptions;
 use crate::key::method::{OaepHashes, WrapMethod, build_not_allowed_error};
 use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
@@ -85,7 +86,7 @@ impl WrappedKeyImport<'_> {
     }
 
     fn template(&self, session: &Session, base: Vec<(u64, Value)>) -> Result<Template, Failure> {
-        let mut template = self.placing.key_template(session, base)?;
+        let mut template = self.placing.settings().key_template(session, base)?;
         template.extend(self.kind.class_and_type_attributes());
         Ok(template)
     }
@@ -96,7 +97,7 @@ impl WrappedKeyImport<'_> {
         let session_key = self
             .unwrap_unless_present(session, self.kind.class_and_type_attributes().to_vec(), &[])?
             .ok_or(Error::GeneralError)?;
-        let found = plan_unwrap(session, self.placing, session_key, label);
+        let found = plan_unwrap(session, &self.placing.settings(), session_key, label);
         session.destroy([session_key])?;
         let found = found?;
         let mut base = vec![text(CKA_LABEL, &found.label)];
@@ -125,6 +126,6 @@ impl WrappedKeyImport<'_> {
             format!("{} {outcome} ({}).", found.label, found.description),
             json!({ "label": found.label, "key_id": id, "imported": !found.present, "kind": found.description }),
         );
-        self.placing.closing.add_to_output(session, output)
+        self.placing.closing.choice().add_to_output(session, output)
     }
 }

@@ -1,7 +1,6 @@
 //! Chooses the labels and `CKA_ID`s of imported objects.
 
 use super::{ImportPlanner, find_stored};
-use crate::ignored;
 use crate::key::attributes::AttributeEntry;
 use crate::key::describe::AttributeReader;
 use crate::output::Failure;
@@ -68,7 +67,7 @@ impl ImportPlanner<'_> {
         let read = |key| AttributeReader { session: self.session, key }.bytes(CKA_ID);
         let ids: Vec<_> = find_stored(self.session, class, terms)?.into_iter().map(read).collect();
         let other = ids.first().filter(|_| ids.iter().all(|id| id != requested));
-        ignored::warn_unless_used(other.is_none(), "--id", "the key is there already, and keeps its CKA_ID");
+        (self.options.note_option)(other.is_none(), "--id", "the key is there already, and keeps its CKA_ID");
         Ok(other.map_or(requested, Vec::as_slice).to_vec())
     }
 }

@@ -302,7 +302,7 @@ impl Renewal {
         if !is_retired(session, active)? {
             return Ok(None);
         }
-        let name = |key| crate::key::list::describe_key(session, key).map(|row| row.label);
+        let name = |key| session.display_name(key);
         let (key, old) = (name(pending)?, name(active)?);
         let old_until = match state::read_attribute(session, active, CKA_END_DATE)? {
             Value::Date(Some(day)) => state::format_date(&day),

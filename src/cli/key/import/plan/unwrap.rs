@@ -1,8 +1,9 @@
 //! Plans the import of a wrapped key.
 
-use super::{ImportOptions, ImportPlanner, already_exists_error, find_stored, label_of, search_template};
+use super::{ImportPlanner, already_exists_error, find_stored, label_of, search_template};
 use crate::key::describe::AttributeReader;
 use crate::key::generate::template;
+use crate::key::import::plan::ImportSettings;
 use crate::output::Failure;
 use crate::parameters::Bytes;
 use cryptoki_sys::*;
@@ -26,7 +27,7 @@ pub(crate) struct UnwrapPlan {
 
 pub(crate) fn plan_unwrap(
     session: &Session,
-    placing: &ImportOptions,
+    placing: &ImportSettings<'_>,
     session_key: Handle,
     fallback: &str,
 ) -> Result<UnwrapPlan, Failure> {
@@ -86,7 +87,7 @@ pub(crate) fn plan_unwrap(
     };
     if found.present {
         for option in ["--attributes", "--share-with"] {
-            crate::ignored::warn_unless_used(false, option, "the key is there already, and was not changed");
+            (placing.note_option)(false, option, "the key is there already, and was not changed");
         }
 
         placing.closing.check_existing_key(session, &found.label)?;
