@@ -8,14 +8,17 @@ use crate::members::etcd_config;
 use crate::output::{self, CommandResult, Failure, Output};
 use crate::systemd::metrics::Options;
 use crate::systemd::{
-    AFTER_NETWORK_LINES, HARDENING_LINES, RawOptions, UnitCommand, common_unit_lines,
-    format_directory_protection_lines, format_exec_start, format_seal_credential_lines, format_user_line,
-    has_privileged_port, mark_as_config_error, no_restart_lines,
+    AFTER_NETWORK_LINES, RawOptions, ServiceUnit, UnitCommand, UnitSource, format_directory_protection_lines,
+    format_seal_credential_lines, format_user_line, has_privileged_port, mark_as_config_error,
 };
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU8, Ordering};
 use strongroom_base::error::Error;
+use strongroom_model::config::ClusterConfig;
 use strongroom_replication as sync;
+use strongroom_server::metrics_endpoint;
 use strongroom_server::supervision::EXIT_NO_RESTART;
+use strongroom_token::Token;
 
 /// Replicate this host's token with the other hosts of the cluster, until SIGTERM.
 ///
@@ -45,34 +48,45 @@ impl Run for Agent {
             ));
         }
         if self.print_unit {
-            return Ok(Output::text(self.render_unit(context)?));
+            let metrics =
+                self.metrics.address(context.slot()?.cluster.and_then(|cluster| cluster.metrics))?;
+            let command = UnitCommand::from_current_command(context, &["agent"], &self.typed)?;
+            return Ok(Output::text(render_unit(&command.into_source(context)?, metrics)?));
         }
         let engine = etcd_config(context).map_err(mark_as_config_error)?;
         let token = context.require_ready_token()?;
-        let service = SystemdNotifier::default();
-        self.metrics.serve(
-            engine.metrics,
-            metrics::AgentMetricsSource { token, replication: service.metrics.clone() },
-        )?;
-        output::start_service_log();
-        sync::run(token, &engine, &service, self.standby).map_err(|error| match error {
-            Error::ActionProhibited if token.was_removed_from_cluster().unwrap_or(false) => {
-                Failure::new("This host was removed from its cluster: it continues to serve as a standalone host.").next(
-                    "no action is needed, but you can disable this host's agent. To rejoin, run `strongroom \
-                     cluster join` with a slot that has no token.",
-                )
-                .code(EXIT_NO_RESTART)
-            }
-            Error::ActionProhibited => Failure::new("This token is not a member of a cluster.")
-                .next("create a cluster with `strongroom cluster init`, or join an existing one with `cluster join`.")
-                .code(EXIT_NO_RESTART),
-            Error::CantLock => Failure::new("Another agent is already replicating this token.")
-                .next("no action is needed. To replace the running agent, stop it first, or use --standby to take over \
-                 when it exits."),
-            other => other.into(),
-        })?;
-        Ok(Output::silent())
+        run_agent(token, &engine, self.metrics.address(engine.metrics)?, self.standby)
     }
+}
+
+/// Replicates the token until a termination signal arrives, and serves the metrics at `monitor`.
+pub(crate) fn run_agent(
+    token: &'static Token,
+    engine: &ClusterConfig,
+    monitor: Option<SocketAddr>,
+    is_standby: bool,
+) -> CommandResult {
+    let service = SystemdNotifier::default();
+    let source = metrics::AgentMetricsSource { token, replication: service.metrics.clone() };
+    monitor.map(|address| metrics_endpoint::serve(address, source)).transpose()?;
+    output::start_service_log();
+    sync::run(token, engine, &service, is_standby).map_err(|error| match error {
+        Error::ActionProhibited if token.was_removed_from_cluster().unwrap_or(false) => {
+            Failure::new("This host was removed from its cluster: it continues to serve as a standalone host.").next(
+                "no action is needed, but you can disable this host's agent. To rejoin, run `strongroom \
+                 cluster join` with a slot that has no token.",
+            )
+            .code(EXIT_NO_RESTART)
+        }
+        Error::ActionProhibited => Failure::new("This token is not a member of a cluster.")
+            .next("create a cluster with `strongroom cluster init`, or join an existing one with `cluster join`.")
+            .code(EXIT_NO_RESTART),
+        Error::CantLock => Failure::new("Another agent is already replicating this token.")
+            .next("no action is needed. To replace the running agent, stop it first, or use --standby to take over \
+             when it exits."),
+        other => other.into(),
+    })?;
+    Ok(Output::silent())
 }
 
 const STATE_UNKNOWN: u8 = 0;
@@ -135,27 +149,22 @@ impl sync::AgentHooks for SystemdNotifier {
     }
 }
 
-impl Agent {
-    /// Renders the replication agent's systemd unit. The unit passes the configuration file and the slot as options,
-    /// because a systemd service would not find them by default.
-    fn render_unit(&self, context: &mut Context) -> Result<String, Failure> {
-        let slot = context.slot()?;
-        let command = UnitCommand::from_current_command(context, &["agent"], &self.typed)?;
-        let metrics = self.metrics.address(slot.cluster.as_ref().and_then(|cluster| cluster.metrics))?;
-        let capabilities =
-            if has_privileged_port(&[metrics]) { "AmbientCapabilities=CAP_NET_BIND_SERVICE\n" } else { "" };
-        Ok(format!(
-            "[Unit]\nDescription=Strongroom: replicates this host's token with the other members\n\
-             {AFTER_NETWORK_LINES}{}\n[Service]\nType=notify\n{}ExecStart={}\n{}Restart=always\nRestartSec=5\n\
-             # A restart does not help after a wrong configuration, or on a host that is no member of a cluster.\n{}\
-             {capabilities}ProtectSystem=full\n{}\
-             RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n{HARDENING_LINES}\n[Install]\nWantedBy=multi-user.target\n",
-            common_unit_lines(context)?,
-            format_user_line(&slot.path)?,
-            format_exec_start(command.words()),
-            format_seal_credential_lines(std::slice::from_ref(&slot)),
-            no_restart_lines(),
-            format_directory_protection_lines(context, &command)?,
-        ))
-    }
+pub(crate) fn render_unit(source: &UnitSource, metrics: Option<SocketAddr>) -> Result<String, Failure> {
+    let capabilities =
+        if has_privileged_port(&[metrics]) { "AmbientCapabilities=CAP_NET_BIND_SERVICE\n" } else { "" };
+    let hidden = format_directory_protection_lines(source);
+    let unit = ServiceUnit {
+        description: "replicates this host's token with the other members",
+        dependencies: AFTER_NETWORK_LINES,
+        user: &format_user_line(&source.slot.path)?,
+        credentials: &format_seal_credential_lines(std::slice::from_ref(&source.slot)),
+        restart: "Restart=always\nRestartSec=5\n# A restart does not help after a wrong configuration, \
+                  or on a host that is no member of a cluster.\n",
+        confinement: &format!(
+            "{capabilities}ProtectSystem=full\n{hidden}RestrictAddressFamilies=AF_UNIX AF_INET AF_INET6\n"
+        ),
+        exceptions: "",
+        install: "WantedBy=multi-user.target\n",
+    };
+    unit.render(source)
 }

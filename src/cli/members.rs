@@ -7,6 +7,7 @@ mod create;
 mod join_command;
 mod join_refusals;
 mod migrate;
+mod new_host;
 mod reconnect;
 mod resync;
 mod setup;

@@ -20,7 +20,8 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
 use strongroom_managed::daemon::{Daemon, FailureCallback, host_connection_hook};
 use strongroom_model::config::{Config, parse_listen_address};
-use strongroom_server::{Server, account, isolation, listeners, network, socket, undumpable};
+use strongroom_server::listeners::{self, build_runtime};
+use strongroom_server::{Server, account, isolation, network, socket, undumpable};
 use strongroom_store::sync_time::{read_lease_start, revoke_lease};
 use strongroom_token::replica::majority::{QuorumReachability, quorum_reachability};
 use strongroom_token::replica::sync::cluster_sync;
@@ -48,7 +49,7 @@ pub(crate) struct Serve {
     listen: Option<SocketAddr>,
     /// Print a unit file for systemd instead: the service, or its socket. The unit keeps the other options.
     #[arg(long, value_name = "UNIT")]
-    print_unit: Option<unit::Unit>,
+    print_unit: Option<Unit>,
     #[command(flatten)]
     metrics: Options,
     #[command(subcommand)]
@@ -77,82 +78,23 @@ impl Run for Serve {
         if let Some(unit) = self.print_unit {
             let command = UnitCommand::from_current_command(context, &["serve"], &self.typed)?;
             let config = self.config(context)?;
-            if self.socket.is_some() && matches!(unit, unit::Unit::Service) {
+            if self.socket.is_some() && matches!(unit, Unit::Service) {
                 strongroom_base::notices::queue_notice(
                     "systemd opens the socket, so pass the same --socket option to `--print-unit socket`."
                         .into(),
                 );
             }
-            return Ok(Output::text(unit.render(context, &config, &command)?));
+            let source = command.into_source(context)?;
+            return Ok(Output::text(match unit {
+                Unit::Service => unit::render_service_unit(&source, &config)?,
+                Unit::Socket => unit::render_socket_unit(&source, &config.service)?,
+            }));
         }
-        self.start(context)
+        run_service(|| self.config(context))
     }
 }
 
 impl Serve {
-    /// Runs the service until it receives a termination signal.
-    fn start(&self, context: &mut Context) -> CommandResult {
-        crate::signals::allow_termination_of_first_process();
-        undumpable::protect_memory()?;
-        // Take over the sockets from systemd's socket activation before starting any child process, which would inherit
-        // them.
-        let mut sockets = socket::systemd_listeners().map_err(Failure::from).map_err(mark_as_config_error)?;
-        let config = self.config(context).map_err(mark_as_config_error);
-        let mut config = config.inspect_err(|_| socket::reject_clients(&sockets))?;
-        // If a configured Unix account does not exist, exit without rejecting the queued clients. The account may be
-        // created soon, and the clients then connect once systemd has restarted the service.
-        let accounts = resolve_client_uids(&config)?;
-        let is_activated = !sockets.is_empty();
-        if !is_activated {
-            sockets.push(socket::create_listener(&config.service)?);
-        }
-        let inherited: &[UnixListener] = if is_activated { &sockets } else { &[] };
-        let port = config
-            .service
-            .listen
-            .map(|address| network::listen(address, config.service.dual_stack))
-            .transpose();
-        let port = port.inspect_err(|_| socket::reject_clients(inherited))?;
-        raise_open_file_limit();
-        output::start_service_log_with(strongroom_server::logging::create_log_formatter(&config));
-        for breach in isolation::find_violations(&config) {
-            log::warn!(
-                "programs that connect can also write to {}, through group {}: {}",
-                breach.path,
-                breach.group,
-                breach.remedy()
-            );
-        }
-        let mut address = config.service.socket.display().to_string();
-        if let Some(listen) = port.as_ref().and_then(|port| port.local_addr().ok()) {
-            address += &format!(", and other machines to {listen}");
-            // With port 0, the system has chosen the port that is to be published.
-            config.service.listen = Some(listen);
-        }
-        let monitor = config.service.metrics;
-        let admission = listeners::ConnectionAdmission::new(&mut config.service);
-        start_stale(&config);
-        let server = Server::new(config.clone(), &accounts)?;
-        server.set_administration(strongroom_admin::ServiceHook::new(config));
-        let (failed, failure) = mpsc::channel(1);
-        let daemons =
-            start_daemons(server, monitor, &failed).inspect_err(|_| socket::reject_clients(inherited))?;
-        open_tokens(server);
-        undumpable::spawn_deleted_wal_watcher(server.tokens());
-        for socket in sockets {
-            spawn_listener(&failed, move || {
-                listeners::run_listener(listeners::serve_unix_socket(server, admission, socket))
-            });
-        }
-        for port in port.iter().flat_map(|port| (0..handshake_thread_count()).map(|_| port.try_clone())) {
-            let hook = host_connection_hook(&daemons);
-            spawn_listener(&failed, move || {
-                listeners::run_listener(network::serve_remote_clients(server, admission, port?, hook))
-            });
-        }
-        serve(server, daemons, failure, &address)
-    }
-
     /// Returns the service's configuration, overridden by `--socket`, `--listen` and `--metrics`.
     fn config(&self, context: &mut Context) -> Result<Config, Failure> {
         let mut config = context.config()?.clone();
@@ -170,6 +112,66 @@ impl Serve {
         managed::require_listen_address(&config)?;
         Ok(config)
     }
+}
+
+/// Runs the service until it receives a termination signal.
+pub(crate) fn run_service(read_config: impl FnOnce() -> Result<Config, Failure>) -> CommandResult {
+    crate::signals::allow_termination_of_first_process();
+    undumpable::protect_memory()?;
+    // Take over the sockets from systemd's socket activation before starting any child process, which would inherit
+    // them.
+    let mut sockets = socket::systemd_listeners().map_err(Failure::from).map_err(mark_as_config_error)?;
+    let config = read_config().map_err(mark_as_config_error);
+    let mut config = config.inspect_err(|_| socket::reject_clients(&sockets))?;
+    // If a configured Unix account does not exist, exit without rejecting the queued clients. The account may be
+    // created soon, and the clients then connect once systemd has restarted the service.
+    let accounts = resolve_client_uids(&config)?;
+    let is_activated = !sockets.is_empty();
+    if !is_activated {
+        sockets.push(socket::create_listener(&config.service)?);
+    }
+    let inherited: &[UnixListener] = if is_activated { &sockets } else { &[] };
+    let port =
+        config.service.listen.map(|address| network::listen(address, config.service.dual_stack)).transpose();
+    let port = port.inspect_err(|_| socket::reject_clients(inherited))?;
+    raise_open_file_limit();
+    output::start_service_log_with(strongroom_server::logging::create_log_formatter(&config));
+    for breach in isolation::find_violations(&config) {
+        log::warn!(
+            "programs that connect can also write to {}, through group {}: {}",
+            breach.path,
+            breach.group,
+            breach.remedy()
+        );
+    }
+    let mut address = config.service.socket.display().to_string();
+    if let Some(listen) = port.as_ref().and_then(|port| port.local_addr().ok()) {
+        address += &format!(", and other machines to {listen}");
+        // With port 0, the system has chosen the port that is to be published.
+        config.service.listen = Some(listen);
+    }
+    let monitor = config.service.metrics;
+    let admission = listeners::ConnectionAdmission::new(&mut config.service);
+    start_stale(&config);
+    let server = Server::new(config.clone(), &accounts)?;
+    server.set_administration(strongroom_admin::ServiceHook::new(config));
+    let (failed, failure) = mpsc::channel(1);
+    let daemons =
+        start_daemons(server, monitor, &failed).inspect_err(|_| socket::reject_clients(inherited))?;
+    open_tokens(server);
+    undumpable::spawn_deleted_wal_watcher(server.tokens());
+    for socket in sockets {
+        spawn_listener(&failed, move || {
+            listeners::run_listener(listeners::serve_unix_socket(server, admission, socket))
+        });
+    }
+    for port in port.iter().flat_map(|port| (0..handshake_thread_count()).map(|_| port.try_clone())) {
+        let hook = host_connection_hook(&daemons);
+        spawn_listener(&failed, move || {
+            listeners::run_listener(network::serve_remote_clients(server, admission, port?, hook))
+        });
+    }
+    serve(server, daemons, failure, &address)
 }
 
 /// Resolves the Unix account of each `[[service.client]]` entry to its UID. `@self` is the service's own account.
@@ -264,18 +266,11 @@ fn serve(
     mut failure: mpsc::Receiver<io::Error>,
     address: &str,
 ) -> CommandResult {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = build_runtime();
     let runtime = runtime.map_err(|error| Error::GeneralError.because(error))?;
-    let ended = runtime.block_on(async {
-        let termination = crate::signals::listen_for_termination()?;
-        output::log_line(&format!("strongroom serve: programs connect to {address}"));
-        let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
-        tokio::select! {
-            () = termination => Ok(()),
-            error = failure.recv() => Err(error.unwrap_or_else(|| io::Error::other("the socket was closed"))),
-        }
-    });
-    let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+    let announce = || output::log_line(&format!("strongroom serve: programs connect to {address}"));
+    let failed = async { failure.recv().await.unwrap_or_else(|| io::Error::other("the socket was closed")) };
+    let ended = runtime.block_on(crate::signals::run_until_signal(announce, failed));
     // Running calls may be waiting for etcd, so the daemons stop after them.
     server.stop();
     daemons.into_iter().for_each(Daemon::stop);
@@ -285,4 +280,10 @@ fn serve(
         Err(error) => Err(Failure::new(format!("The service cannot continue: {error}."))
             .next("check the service's log for details, and restart the service.")),
     }
+}
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub(crate) enum Unit {
+    Service,
+    Socket,
 }

@@ -40,3 +40,19 @@ pub(crate) fn listen_for_termination() -> io::Result<impl Future<Output = ()>> {
         let _ = receiver.read_u8().await;
     })
 }
+
+/// Announces a service and reports it as ready, and then waits for a termination signal, or for `failure`.
+pub(crate) async fn run_until_signal(
+    announce: impl FnOnce(),
+    failure: impl Future<Output = io::Error>,
+) -> io::Result<()> {
+    let termination = listen_for_termination()?;
+    announce();
+    let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+    let ended = tokio::select! {
+        () = termination => Ok(()),
+        error = failure => Err(error),
+    };
+    let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+    ended
+}

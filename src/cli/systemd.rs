@@ -6,7 +6,6 @@ mod unit_command;
 
 pub(crate) use unit_command::{RawOptions, UnitCommand};
 
-use crate::context::Context;
 use crate::output::Failure;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -17,6 +16,50 @@ use strongroom_base::notices::queue_notice;
 use strongroom_base::text::{needs_escape, printable};
 use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig};
 use strongroom_server::supervision::{EXIT_NO_RESTART, SUPERVISED_VARIABLE, is_supervised};
+
+/// What a unit is printed for.
+pub(crate) struct UnitSource {
+    pub(crate) config: Config,
+    /// The file that `--config` names.
+    pub(crate) config_path: Option<PathBuf>,
+    pub(crate) slot: SlotConfig,
+    pub(crate) command: Vec<String>,
+}
+
+/// The lines in which the units of the services differ.
+pub(crate) struct ServiceUnit<'a> {
+    pub(crate) description: &'a str,
+    pub(crate) dependencies: &'a str,
+    pub(crate) user: &'a str,
+    pub(crate) credentials: &'a str,
+    pub(crate) restart: &'a str,
+    pub(crate) confinement: &'a str,
+    /// Exceptions from [`HARDENING_LINES`].
+    pub(crate) exceptions: &'a str,
+    pub(crate) install: &'a str,
+}
+
+impl ServiceUnit<'_> {
+    pub(crate) fn render(&self, source: &UnitSource) -> Result<String, Failure> {
+        let ServiceUnit {
+            description,
+            dependencies,
+            user,
+            credentials,
+            restart,
+            confinement,
+            exceptions,
+            install,
+        } = self;
+        let (common, command) = (common_unit_lines(source)?, format_exec_start(&source.command));
+        Ok(format!(
+            "[Unit]\nDescription=Strongroom: {description}\n{dependencies}{common}\n\
+             [Service]\nType=notify\n{user}ExecStart={command}\n{credentials}{restart}\
+             Environment={SUPERVISED_VARIABLE}=1\nRestartPreventExitStatus={EXIT_NO_RESTART} 2\n\
+             {confinement}{HARDENING_LINES}{exceptions}\n[Install]\n{install}"
+        ))
+    }
+}
 
 /// Escapes a path or another word for a unit file. Adds quotes if needed (systemd.syntax(7)), and doubles `%`, which
 /// would begin a specifier (systemd.unit(5)).
@@ -52,9 +95,9 @@ pub(crate) fn reject_control_characters(path: &str) -> Result<(), Failure> {
 }
 
 /// Returns the directories of all tokens as a list for a unit, each preceded by `prefix`.
-pub(crate) fn format_token_directories(context: &mut Context, prefix: &str) -> Result<String, Failure> {
+pub(crate) fn format_token_directories(config: &Config, prefix: &str) -> Result<String, Failure> {
     let directory = |slot: &SlotConfig| Some(std::path::absolute(&slot.path).ok()?.parent()?.to_owned());
-    let mut folders: Vec<PathBuf> = context.config()?.slots.iter().filter_map(directory).collect();
+    let mut folders: Vec<PathBuf> = config.slots.iter().filter_map(directory).collect();
     folders.dedup();
     folders.iter().try_for_each(|directory| reject_control_characters(&directory.to_string_lossy()))?;
     let folders =
@@ -64,9 +107,9 @@ pub(crate) fn format_token_directories(context: &mut Context, prefix: &str) -> R
 
 /// Returns the `[Unit]` lines common to all services. They allow unlimited restarts, because a service may depend on
 /// things that appear late in the boot and that systemd does not fully track, such as Unix accounts and disks.
-pub(crate) fn common_unit_lines(context: &mut Context) -> Result<String, Failure> {
-    let mut mounts = format!("RequiresMountsFor={}\n", format_token_directories(context, "")?);
-    let config = context.options.config.clone().or_else(Config::default_path);
+pub(crate) fn common_unit_lines(source: &UnitSource) -> Result<String, Failure> {
+    let mut mounts = format!("RequiresMountsFor={}\n", format_token_directories(&source.config, "")?);
+    let config = source.config_path.clone().or_else(Config::default_path);
     if let Some(config) = config.and_then(|config| std::path::absolute(config).ok()) {
         mounts += &format!("RequiresMountsFor={}\n", quote_unit_word(&config.to_string_lossy()));
     }
@@ -75,11 +118,6 @@ pub(crate) fn common_unit_lines(context: &mut Context) -> Result<String, Failure
 
 /// The `[Unit]` lines that delay a service until the network is online.
 pub(crate) const AFTER_NETWORK_LINES: &str = "Wants=network-online.target\nAfter=network-online.target\n";
-
-/// Returns the `[Service]` lines that prevent restarts after a configuration or usage error.
-pub(crate) fn no_restart_lines() -> String {
-    format!("Environment={SUPERVISED_VARIABLE}=1\nRestartPreventExitStatus={EXIT_NO_RESTART} 2\n")
-}
 
 /// Marks a failure as a configuration error. Under systemd, this sets the exit code that prevents a restart.
 pub(crate) fn mark_as_config_error(failure: Failure) -> Failure {
@@ -138,17 +176,14 @@ SystemCallFilter=@chown
 
 /// Returns the `ProtectHome=` and `PrivateTmp=` lines for a unit. A line is omitted if the command line or the
 /// configuration refers to a file in the directories that it would hide.
-pub(crate) fn format_directory_protection_lines(
-    context: &mut Context,
-    command: &UnitCommand,
-) -> Result<String, Failure> {
-    let names = format!("{:?} {:?}", command.words(), context.config()?);
+pub(crate) fn format_directory_protection_lines(source: &UnitSource) -> String {
+    let names = format!("{:?} {:?}", source.command, source.config);
     let settings: [(&str, &[&str]); 2] =
         [("ProtectHome=yes\n", &["/home/", "/root/", "/run/user/"]), ("PrivateTmp=yes\n", &["/tmp/"])];
     let unused = settings
         .into_iter()
         .filter(|(_, directories)| !directories.iter().any(|directory| names.contains(directory)));
-    Ok(unused.map(|(line, _)| line).collect())
+    unused.map(|(line, _)| line).collect()
 }
 
 /// Returns the `User=` line that runs the service as the owner of the token file. Running as root instead would create

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use strongroom_server::listeners::build_runtime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
@@ -80,10 +81,9 @@ impl ControlClient {
             write_message(&mut stream, request).await?;
             read_message::<Result<T, String>>(&mut stream).await
         };
-        let response =
-            tokio::runtime::Builder::new_current_thread().enable_all().build().and_then(|runtime| {
-                runtime.block_on(async { tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await? })
-            });
+        let response = build_runtime().and_then(|runtime| {
+            runtime.block_on(async { tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await? })
+        });
         match response {
             Ok(response) => response.map_err(ControlError::Failed),
             Err(error)

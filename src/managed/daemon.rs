@@ -23,6 +23,7 @@ use strongroom_model::config::{ClusterConfig, SlotConfig};
 use strongroom_replication::ReplicationMetrics;
 use strongroom_replication::etcd_client::EtcdClient;
 use strongroom_server::host_connections::{HostConnection, HostConnectionHook, HostProtocol};
+use strongroom_server::listeners::build_runtime;
 use strongroom_server::readiness::{NotReady, Readiness};
 use strongroom_store::sync_lock::{self, AgentLock};
 use strongroom_token::Token;
@@ -89,8 +90,7 @@ impl Daemon {
         let layout = EtcdLayout::of_token(&slot.path);
         layout.create_directories().map_err(token_failed)?;
 
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(io_failed)?;
+        let runtime = build_runtime().map_err(io_failed)?;
         let entered = runtime.enter();
         let control = bind_socket(&layout.control_socket()).map_err(io_failed)?;
         let (publish, report) = watch::channel(HostReport::default());

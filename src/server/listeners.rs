@@ -167,3 +167,9 @@ fn is_transient_accept_error(error: &io::Error) -> bool {
     Errno::from_io_error(error)
         .is_some_and(|code| RESOURCE_ERRORS.contains(&code) || NETWORK_ERRORS.contains(&code))
 }
+
+/// Builds a runtime that runs on the calling thread. The library has its own way, in `replication`, because a program may
+/// close its descriptors.
+pub fn build_runtime() -> io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()
+}

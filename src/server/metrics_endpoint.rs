@@ -8,6 +8,7 @@
 mod tests;
 mod worker;
 
+use crate::listeners::build_runtime;
 use crate::pending_connections::PendingConnections;
 use crate::readiness::{NotReady, Readiness};
 use crate::supervision::classify_bind_failure;
@@ -79,7 +80,7 @@ pub fn serve(address: SocketAddr, source: impl MetricsSource) -> Result<(), Prob
 
 fn start(listener: TcpListener, source: impl MetricsSource) -> std::io::Result<()> {
     listener.set_nonblocking(true)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = build_runtime()?;
     let (scrapes, checks) = (Worker::spawn("metrics-scrape")?, Worker::spawn("metrics-ready")?);
     let endpoint = Arc::new(Endpoint { source: Arc::new(source), scrapes, checks });
     let thread_main = move || runtime.block_on(listen(listener, endpoint));

@@ -14,6 +14,7 @@ use strongroom_replication::compare::{ResyncError, resync};
 use strongroom_replication::etcd_client::EtcdClient;
 use strongroom_replication::salvage::salvage_changes;
 use strongroom_replication::{ReplicationError, epochs};
+use strongroom_server::listeners::build_runtime;
 use strongroom_token::{Access, Token};
 
 /// How long a host that does not respond is given before it counts as down. Either service may have just started.
@@ -110,7 +111,7 @@ impl<'a> ManagedCluster<'a> {
         let socket = EtcdLayout::of_token(self.token.path()).voter_socket(member);
         let handover =
             async { EtcdClient::connect_socket(&socket).await?.move_leader(successor.etcd_id).await };
-        if let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        if let Ok(runtime) = build_runtime() {
             let _ = runtime.block_on(async { tokio::time::timeout(HANDOVER_TIMEOUT, handover).await });
         }
     }

@@ -119,7 +119,7 @@ impl ScheduleArgs {
         let folder = absolute.map_err(|e| Failure::new(format!("{}: {e}.", folder.display())))?;
         let schedule =
             BackupSchedule { every_hours: self.every, keep_days: self.keep_days, folder, recipients };
-        let folders = format_token_directories(context, "")?;
+        let folders = format_token_directories(context.config()?, "")?;
         let command = UnitCommand::without_login(context, &["backup", "create", "--scheduled"])?;
         let account = format_user_line(token.path())? + &format_seal_credential_lines(&[context.slot()?]);
         token.set_backup_schedule(officer.access(), Some(&schedule))?;

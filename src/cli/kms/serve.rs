@@ -12,16 +12,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use strongroom_base::error::Error;
 use strongroom_model::config::{KmsAccessRule, KmsConfig, SlotConfig, parse_listen_address, variable};
+use strongroom_server::listeners::build_runtime;
 use strongroom_server::pending_connections::PendingConnections;
 use strongroom_server::supervision::{EXIT_NO_RESTART, classify_bind_failure};
-use strongroom_server::{undumpable, usable_memory};
+use strongroom_server::{metrics_endpoint, undumpable, usable_memory};
 use strongroom_session::application::ApplicationHost;
 use strongroom_token::replica::sync::cluster_sync;
 use strongroom_xks::access_log::AccessLog;
-use strongroom_xks::accounts::XksAccount;
+use strongroom_xks::accounts::{LoginPasswordSource, XksAccount};
 use strongroom_xks::http::{MAX_CONNECTIONS, PENDING_CONNECTION_MEMORY, XksProxy};
 use strongroom_xks::tls::ReloadingTlsAcceptor;
-use tokio::runtime::Runtime;
 use tokio::sync::Semaphore;
 
 /// Serve requests from KMS over HTTPS, until SIGTERM.
@@ -80,7 +80,12 @@ impl Serve {
         let config = self.config(context).map_err(mark_as_config_error)?;
         if self.print_unit {
             let command = UnitCommand::from_current_command(context, &["kms", "serve"], &self.typed)?;
-            return Ok(Output::text(unit::render_unit(context, &config, &command)?));
+            let has_password_file = context.options.identity.password_file.is_some();
+            return Ok(Output::text(unit::render_unit(
+                &command.into_source(context)?,
+                &config,
+                has_password_file,
+            )?));
         }
         undumpable::protect_memory()?;
         let memory = usable_memory(context.config()?.service.memory_mib);
@@ -95,9 +100,29 @@ impl Serve {
         // If no `[[kms.user]]` is configured, this call logs in. Mark a failure as a configuration error, so that
         // systemd does not restart the service with the same wrong password.
         let proxy_users = resolve_proxy_users(context, &config).map_err(mark_as_config_error)?;
+        let proxy_users =
+            proxy_users.into_iter().map(|(name, source)| (name, Box::new(source) as _)).collect();
         // Close the CLI's own library instance. From here on, each proxy user has separate sessions and a separate
         // login.
         context.close();
+        ProxySetup { config, slot, tls, memory, proxy_users }.run(output::print)
+    }
+}
+
+/// What the proxy needs to start.
+pub(crate) struct ProxySetup {
+    pub(crate) config: KmsConfig,
+    pub(crate) slot: SlotConfig,
+    pub(crate) tls: ReloadingTlsAcceptor,
+    /// The memory that the proxy may use, in bytes.
+    pub(crate) memory: u64,
+    pub(crate) proxy_users: Vec<(String, Box<dyn LoginPasswordSource>)>,
+}
+
+impl ProxySetup {
+    /// Serves requests until a termination signal arrives. `print` writes the access log.
+    pub(crate) fn run(self, print: fn(&[u8]) -> bool) -> CommandResult {
+        let ProxySetup { config, slot, tls, memory, proxy_users } = self;
         output::start_service_log();
         let accounts = log_in_accounts(&slot, proxy_users, &config.allowed)?;
         for rule in
@@ -111,14 +136,14 @@ impl Serve {
         if slot.syncs_in_background() {
             cluster_sync().start(&slot);
         }
-        let journal = AccessLog::new(output::print, output::service_log::is_within_log_rate_limit);
+        let journal = AccessLog::new(print, output::service_log::is_within_log_rate_limit);
         let proxy = Arc::new(XksProxy::new(
             accounts,
             tls,
             PendingConnections::within(memory, PENDING_CONNECTION_MEMORY),
             journal,
         ));
-        self.metrics.serve(config.metrics, Arc::clone(&proxy))?;
+        config.metrics.map(|address| metrics_endpoint::serve(address, Arc::clone(&proxy))).transpose()?;
         let served = serve(proxy, config.address);
         cluster_sync().stop();
         served
@@ -159,7 +184,7 @@ fn resolve_proxy_users(
 
 fn log_in_accounts(
     slot: &SlotConfig,
-    proxy_users: Vec<(String, ProxyPassword)>,
+    proxy_users: Vec<(String, Box<dyn LoginPasswordSource>)>,
     allowed: &[KmsAccessRule],
 ) -> Result<Vec<XksAccount>, Failure> {
     // Leak the `ApplicationHost` deliberately, because worker threads use it until the process exits.
@@ -167,7 +192,7 @@ fn log_in_accounts(
     undumpable::spawn_deleted_wal_watcher(host.tokens());
     let mut accounts = Vec::new();
     for (user, password) in proxy_users {
-        let account = XksAccount::new(host, slot.id, (user, Box::new(password)), allowed.to_vec())?;
+        let account = XksAccount::new(host, slot.id, (user, password), allowed.to_vec())?;
         let password = account.password()?;
         account.log_in(&password).map_err(|error| {
             let failure = Failure::new(format!("{} cannot log in: {}.", account.user, error.cause()));
@@ -179,10 +204,6 @@ fn log_in_accounts(
         accounts.push(account);
     }
     Ok(accounts)
-}
-
-fn build_runtime() -> std::io::Result<Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
 fn serve(proxy: Arc<XksProxy>, address: SocketAddr) -> CommandResult {
@@ -206,11 +227,10 @@ fn serve(proxy: Arc<XksProxy>, address: SocketAddr) -> CommandResult {
     let writer = Arc::clone(&proxy);
     std::thread::spawn(move || writer.access_log.run_flush_loop());
     let ended = build_runtime().map_err(failed)?.block_on(async {
-        let termination = crate::signals::listen_for_termination()?;
-        let _ = writeln!(std::io::stdout(), "strongroom kms serve: KMS connects to https://{local_address}");
-        let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
-        termination.await;
-        let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+        let announce = || {
+            drop(writeln!(std::io::stdout(), "strongroom kms serve: KMS connects to https://{local_address}"))
+        };
+        crate::signals::run_until_signal(announce, std::future::pending()).await?;
         proxy.shut_down().await;
         Ok(())
     });

@@ -4,7 +4,8 @@
 //! Each is skipped if it is done, so the command can be interrupted and run again.
 
 use super::map_invalid_name_error;
-use super::setup::{HostOptions, HostSetup};
+use super::new_host::{self, HostArguments};
+use super::setup::HostSetup;
 use crate::context::{Context, LocalLogin};
 use crate::init::{self, NewToken, TokenOptions};
 use crate::output::{CommandResult, Failure, Output};
@@ -15,8 +16,7 @@ use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
 use strongroom_managed::layout::EtcdLayout;
 use strongroom_model::Id;
-use strongroom_model::config::ResetPolicy;
-use strongroom_model::config::is_same_host;
+use strongroom_model::config::{ResetPolicy, is_same_host};
 use strongroom_model::token::Role;
 use strongroom_token::{Access, Member, Token};
 
@@ -31,7 +31,7 @@ pub(crate) struct Create {
     #[arg(long)]
     name: Option<String>,
     #[command(flatten)]
-    host: HostOptions,
+    host: HostArguments,
     #[command(flatten)]
     token: TokenOptions,
 }
@@ -48,7 +48,7 @@ pub(super) enum Founder {
 
 impl Run for Create {
     fn run(&self, context: &mut Context) -> CommandResult {
-        let mut host = HostSetup::prepare(context, &self.host)?;
+        let mut host = new_host::prepare(context, &self.host.options())?;
         host.refuse_external_etcd()?;
         let token = context.token()?;
         let has_token = token.file_exists();
@@ -66,7 +66,7 @@ impl Run for Create {
             found_cluster(context, founder, &|access| token.create_cluster(access, &name))
         })?;
         let own = found_first_generation(token, &host)?;
-        let started = host.start(context)?;
+        let started = new_host::start(context, &mut host)?;
 
         let (info, next) = (token.info()?, list_next_commands(token)?);
         let mut lines = vec![match founder {

@@ -2,7 +2,8 @@
 //! managed etcd. The command can be interrupted at any step, and run again.
 
 use super::join_refusals::{describe_join_error, explain_join_error};
-use super::setup::{HostOptions, HostSetup, find_own_member};
+use super::new_host::{self, HostArguments};
+use super::setup::{HostSetup, find_own_member};
 use crate::Run;
 use crate::context::Context;
 use crate::enroll::read_pasted_text;
@@ -45,7 +46,7 @@ pub(crate) struct Join {
     #[arg(long, value_name = "FILE", conflicts_with = "line")]
     line_file: Option<PathBuf>,
     #[command(flatten)]
-    host: HostOptions,
+    host: HostArguments,
     /// Without a line: this host's name among the members [default: the host's].
     #[arg(long, conflicts_with_all = ["line", "line_file"])]
     name: Option<String>,
@@ -64,7 +65,7 @@ impl Run for Join {
             Err(failure) if !self.host.foreground => return Err(failure),
             line => line,
         };
-        let mut host = HostSetup::prepare(context, &self.host)?;
+        let mut host = new_host::prepare(context, &self.host.options())?;
         host.refuse_external_etcd()?;
         let token = context.token()?;
         let name = if token.file_exists() {
@@ -228,7 +229,7 @@ fn write_salt(path: &Path, salt: &Secret) -> Result<(), Failure> {
 }
 
 fn start_service(context: &mut Context, host: &mut HostSetup, name: &str) -> CommandResult {
-    let started = host.start(context)?;
+    let started = new_host::start(context, host)?;
     let data = json!({ "name": name, "service": started.to_json() });
     if !started.is_running() {
         let sentence = format!("{name} is a member, and copies the token when its service starts.");

@@ -3,7 +3,8 @@
 //! No data is copied between the two. Each host first reads all that the old etcd has, and then sends the new one what it
 //! lacks, so the new etcd has every record once the last host has moved.
 
-use super::setup::{HostOptions, HostSetup, WaitReason, find_own_member};
+use super::new_host::{self, HostArguments};
+use super::setup::{HostSetup, WaitReason, find_own_member};
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
@@ -34,12 +35,12 @@ pub(crate) struct Migrate {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    host: HostOptions,
+    host: HostArguments,
 }
 
 impl Run for Migrate {
     fn run(&self, context: &mut Context) -> CommandResult {
-        let mut host = HostSetup::prepare(context, &self.host)?;
+        let mut host = new_host::prepare(context, &self.host.options())?;
         let before = host.cluster_before().cloned().ok_or_else(|| {
             let (slot, path) = (host.slot.id, host.config_path().display());
             Failure::new(format!("Slot {slot} in {path} has no etcd, so there is nothing to move.")).next(
@@ -66,7 +67,7 @@ impl Run for Migrate {
         if is_founder {
             host.found(own.id)?;
         }
-        let started = host.launch(context)?;
+        let started = new_host::launch(context, &mut host)?;
         let data = json!({ "name": own.name, "address": address.to_string(), "service": started.to_json() });
         if !started.is_running() {
             let sentence = format!("{} moves to the managed etcd when its service starts.", own.name);
@@ -76,7 +77,7 @@ impl Run for Migrate {
             // A program that still has the old configuration may have taken the first request.
             sync_lock::request_resync(token.path())?;
         }
-        host.wait_until_fresh(context)?;
+        new_host::wait_until_fresh(context, &host)?;
         wait_until_sent(&host, token)?;
         let remaining = list_remaining_hosts(token)?;
         let sentence = format!(

@@ -8,6 +8,7 @@ mod waiting;
 
 use super::create::{found_cluster, found_first_generation, read_credentials};
 use super::join_command::remove_salt;
+use super::new_host::{self};
 use super::setup::{HostOptions, HostSetup, find_own_member, parse_advertised_address};
 use crate::Run;
 use crate::context::Context;
@@ -67,7 +68,7 @@ impl Run for Start {
     fn run(&self, context: &mut Context) -> CommandResult {
         let own = self.find_own_entry()?;
         let options = HostOptions::of_entry_point(own.address.clone(), self.config_template.clone());
-        let mut host = HostSetup::prepare(context, &options)?;
+        let mut host = new_host::prepare(context, &options)?;
         host.refuse_external_etcd()?;
         let token = context.token()?;
         if token.file_exists() && is_member(token, &own.name, &self.hosts)? {
@@ -77,7 +78,7 @@ impl Run for Start {
         }
         remove_salt(&host);
         found_first_generation(token, &host)?;
-        host.launch(context).map(|_| Output::silent())
+        new_host::launch(context, &mut host).map(|_| Output::silent())
     }
 }
 

@@ -1,11 +1,10 @@
 //! The systemd units of `serve`: the socket unit, and the service that the first connection activates.
 
-use crate::context::Context;
 use crate::output::Failure;
 use crate::systemd::{
-    AFTER_NETWORK_LINES, HARDENING_LINES, UnitCommand, common_unit_lines, format_directory_protection_lines,
-    format_exec_start, format_seal_credential_lines, format_server_user_line, format_token_directories,
-    format_user_line, has_privileged_port, no_restart_lines, reject_control_characters,
+    AFTER_NETWORK_LINES, ServiceUnit, UnitSource, format_directory_protection_lines,
+    format_seal_credential_lines, format_server_user_line, format_token_directories, format_user_line,
+    has_privileged_port, reject_control_characters,
 };
 use std::os::unix::net::SocketAddr;
 use std::path::Path;
@@ -19,30 +18,9 @@ SystemCallFilter=landlock_create_ruleset landlock_add_rule landlock_restrict_sel
 KillMode=mixed
 ";
 
-#[derive(Clone, Copy, clap::ValueEnum)]
-pub(crate) enum Unit {
-    Service,
-    Socket,
-}
-
-impl Unit {
-    /// Returns the text of the unit file. The options of `command` must already be applied to `config`.
-    pub(crate) fn render(
-        self,
-        context: &mut Context,
-        config: &Config,
-        command: &UnitCommand,
-    ) -> Result<String, Failure> {
-        match self {
-            Unit::Service => render_service_unit(context, config, command),
-            Unit::Socket => render_socket_unit(context, &config.service),
-        }
-    }
-}
-
-fn render_socket_unit(context: &mut Context, service: &ServiceConfig) -> Result<String, Failure> {
+pub(crate) fn render_socket_unit(source: &UnitSource, service: &ServiceConfig) -> Result<String, Failure> {
     let path = format_listen_stream(&service.socket)?;
-    let owner = format_user_line(&context.slot()?.path)?;
+    let owner = format_user_line(&source.slot.path)?;
     // Make the service's account the owner of the socket, so that this account can run `serve status`.
     let owner = if owner.is_empty() { owner } else { format!("Socket{owner}") };
     Ok(format!(
@@ -73,12 +51,8 @@ fn format_listen_stream(socket: &Path) -> Result<String, Failure> {
 
 /// Builds the service unit. The service may write to its tokens' directories and talk to local programs. It gets
 /// network access only for etcd, metrics or remote clients.
-fn render_service_unit(
-    context: &mut Context,
-    config: &Config,
-    command: &UnitCommand,
-) -> Result<String, Failure> {
-    let owner = format_server_user_line(&context.slot()?.path)?;
+pub(crate) fn render_service_unit(source: &UnitSource, config: &Config) -> Result<String, Failure> {
+    let owner = format_server_user_line(&source.slot.path)?;
     let ServiceConfig { listen, metrics, .. } = config.service;
     let is_member = config.slots.iter().any(|slot| slot.cluster.is_some());
     // If the service listens for remote clients, start it at boot: systemd's socket activation covers only the local
@@ -96,21 +70,20 @@ fn render_service_unit(
         true => "AmbientCapabilities=CAP_NET_BIND_SERVICE\nCapabilityBoundingSet=CAP_NET_BIND_SERVICE",
         false => "CapabilityBoundingSet=",
     };
-    Ok(format!(
-        "[Unit]\nDescription=Strongroom: keeps keys out of the programs that use them\n\
-         Requires=strongroom-serve.socket\n{after_network}{}\n\
-         [Service]\nType=notify\n{owner}ExecStart={}\n{}Restart=on-failure\nRestartSec=1\n\
-         # A restart does not help after a wrong configuration.\n{}\
-         UMask=0077\nLimitNOFILE=100000\n\
-         # Nothing but its tokens, and the socket.\n\
-         ProtectSystem=strict\nReadWritePaths={}\n{}{network}\n\
-         {capabilities}\nRestrictSUIDSGID=yes\n{HARDENING_LINES}{etcd}\n\
-         [Install]\n{at_boot}Also=strongroom-serve.socket\n",
-        common_unit_lines(context)?,
-        format_exec_start(command.words()),
-        format_seal_credential_lines(&config.slots),
-        no_restart_lines(),
-        format_token_directories(context, "-")?,
-        format_directory_protection_lines(context, command)?,
-    ))
+    let (writable, hidden) =
+        (format_token_directories(&source.config, "-")?, format_directory_protection_lines(source));
+    let unit = ServiceUnit {
+        description: "keeps keys out of the programs that use them",
+        dependencies: &format!("Requires=strongroom-serve.socket\n{after_network}"),
+        user: &owner,
+        credentials: &format_seal_credential_lines(&config.slots),
+        restart: "Restart=on-failure\nRestartSec=1\n# A restart does not help after a wrong configuration.\n",
+        confinement: &format!(
+            "UMask=0077\nLimitNOFILE=100000\n# Nothing but its tokens, and the socket.\nProtectSystem=strict\n\
+             ReadWritePaths={writable}\n{hidden}{network}\n{capabilities}\nRestrictSUIDSGID=yes\n"
+        ),
+        exceptions: etcd,
+        install: &format!("{at_boot}Also=strongroom-serve.socket\n"),
+    };
+    unit.render(source)
 }

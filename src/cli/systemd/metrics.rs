@@ -3,7 +3,6 @@
 use crate::output::Failure;
 use std::net::SocketAddr;
 use strongroom_model::config::parse_listen_address;
-use strongroom_server::metrics_endpoint::{self, MetricsSource};
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -29,15 +28,5 @@ impl Options {
             ));
         }
         Ok(Some(address))
-    }
-
-    /// Serves the metrics until the process exits, if an option or the configuration gives an address.
-    pub(crate) fn serve(
-        &self,
-        configured: Option<SocketAddr>,
-        source: impl MetricsSource,
-    ) -> Result<(), Failure> {
-        let Some(address) = self.address(configured)? else { return Ok(()) };
-        Ok(metrics_endpoint::serve(address, source)?)
     }
 }

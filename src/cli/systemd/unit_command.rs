@@ -8,6 +8,7 @@ use crate::Arguments;
 use crate::context::{Context, Options};
 use crate::identity::IdentityOptions;
 use crate::output::Failure;
+use crate::systemd::UnitSource;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, ValueEnum};
 use std::ffi::OsStr;
@@ -64,6 +65,11 @@ impl UnitCommand {
         let mut line = UnitCommand::for_token(context)?;
         line.add_words(command);
         Ok(line)
+    }
+
+    pub(crate) fn into_source(self, context: &mut Context) -> Result<UnitSource, Failure> {
+        let (config, config_path) = (context.config()?.clone(), context.options.config.clone());
+        Ok(UnitSource { config, config_path, slot: context.slot()?, command: self.0 })
     }
 
     pub(crate) fn words(&self) -> &[String] {

@@ -15,6 +15,7 @@ use strongroom_crypto::{Secret, derive};
 use strongroom_model::Id;
 use strongroom_model::config::Address;
 use strongroom_protocol::enrolment::join_line::JoinLine;
+use strongroom_server::listeners::build_runtime;
 use subtle::ConstantTimeEq;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -147,7 +148,7 @@ impl RollCall<'_> {
     }
 
     fn respond_during<T>(&self, work: impl Future<Output = T>) -> io::Result<T> {
-        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        build_runtime()?.block_on(async {
             self.listener.set_nonblocking(true)?;
             let listener = tokio::net::TcpListener::from_std(self.listener.try_clone()?)?;
             let mut responses = JoinSet::new();

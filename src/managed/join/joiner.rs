@@ -11,6 +11,7 @@ use strongroom_base::format::{from_hex, hex};
 use strongroom_model::config::Address;
 use strongroom_protocol::enrolment::join_line::JoinLine;
 use strongroom_server::host_connections::HostProtocol;
+use strongroom_server::listeners::build_runtime;
 use strongroom_token::JoinRequest;
 use strongroom_token::cluster::invitations::InvitationRefusal;
 use strongroom_token::replica::feature_levels::FEATURE_LEVEL;
@@ -97,7 +98,7 @@ impl Joiner<'_> {
             feature_level: FEATURE_LEVEL,
         };
         let deadline = Instant::now() + retry_timeout;
-        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
+        build_runtime()?.block_on(async {
             self.listener.set_nonblocking(true)?;
             let listener = tokio::net::TcpListener::from_std(self.listener.try_clone()?)?;
             loop {

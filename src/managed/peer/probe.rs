@@ -6,6 +6,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::config::Address;
 use strongroom_server::host_connections::HostProtocol;
+use strongroom_server::listeners::build_runtime;
 use tokio::task::JoinSet;
 
 /// Returns one of these addresses at which a service speaks the peer protocol for the token. The service is not
@@ -14,7 +15,7 @@ pub fn find_managed_host(token: Id, addresses: &[Address]) -> Result<Option<Addr
     let probe = async |address: Address, name: String| {
         connect_anonymous(address.host()?, &name, HostProtocol::Peer).await.ok().map(|_| address)
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = build_runtime();
     let runtime = runtime.map_err(|error| Error::GeneralError.because(error))?;
     let found = runtime.block_on(async {
         let mut probes: JoinSet<_> =

@@ -2,7 +2,6 @@
 
 use super::account::{Account, WORLD_WRITABLE};
 use super::{HostOptions, check_writable};
-use crate::context::Context;
 use crate::members::join_command::salt_path;
 use crate::output::Failure;
 use rustix::process::geteuid;
@@ -11,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use strongroom_base::path::parent_directory;
-use strongroom_files::configuration::{self, Changes, encode_like_file};
+use strongroom_files::configuration::{self, Changes, encode_replacement};
 use strongroom_files::output::replace_content;
 use strongroom_files::system::create_readable;
 use strongroom_model::config::{Config, SlotConfig, base_directory, read_small, text, variable};
@@ -23,7 +22,6 @@ pub(super) const SYSTEM_TOKEN_DIRECTORY: &str = "/var/lib/strongroom";
 const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 9466);
 /// The default of release 0.4.0. A host that has it keeps it, even if a template replaces its configuration.
 const LEGACY_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 9466);
-const BYTE_ORDER_MARKS: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
 
 /// A configuration file as it was read, and the text that it is to get.
 pub(super) struct ConfigFile {
@@ -43,9 +41,9 @@ pub(super) struct ConfigFile {
 
 /// Returns the file that the library reads, or else the one to create. An ordinary user gets a file of their own if the
 /// system's has no slots, as the packaged one.
-fn choose_path(context: &Context) -> PathBuf {
-    let path = context.options.config.clone().unwrap_or_else(strongroom_files::system::default_config_path);
-    let is_named = context.options.config.is_some() || variable("STRONGROOM_CONFIG").is_some();
+fn choose_path(named: Option<&Path>) -> PathBuf {
+    let path = named.map(Path::to_owned).unwrap_or_else(strongroom_files::system::default_config_path);
+    let is_named = named.is_some() || variable("STRONGROOM_CONFIG").is_some();
     let is_unused = !is_named
         && !geteuid().is_root()
         && path == Path::new(SYSTEM_CONFIG)
@@ -95,8 +93,8 @@ fn format_path(path: &Path) -> Result<String, Failure> {
 
 impl ConfigFile {
     /// Reads the configuration. With a `template`, that text takes its place, and only the cluster's prefix is kept.
-    pub(super) fn read(context: &Context, template: Option<&Path>) -> Result<ConfigFile, Failure> {
-        let path = choose_path(context);
+    pub(super) fn read(named: Option<&Path>, template: Option<&Path>) -> Result<ConfigFile, Failure> {
+        let path = choose_path(named);
         let unusable = |file: &Path, reason: String| {
             let option = if Some(file) == template { "--config-template" } else { "--config" };
             Failure::new(format!("The configuration {} cannot be used; nothing was changed.", file.display()))
@@ -291,8 +289,7 @@ impl ConfigFile {
                 return Err(io::Error::other("another program has just changed it; run this command again"));
             }
             let Some(bytes) = &self.bytes else { return create_readable(&self.path, &self.new_text) };
-            let mark = BYTE_ORDER_MARKS.into_iter().find(|mark| bytes.starts_with(mark)).unwrap_or_default();
-            replace_content(&self.path, &[mark, &encode_like_file(bytes, &self.new_text)].concat())
+            replace_content(&self.path, &encode_replacement(bytes, &self.new_text))
         })
     }
 }

@@ -11,10 +11,9 @@ mod process;
 mod service;
 
 pub(super) use address::parse_advertised_address;
-pub(super) use service::WaitReason;
+pub(super) use service::{Started, WaitReason};
 
-use crate::context::Context;
-use crate::output::{Failure, FailureText};
+use crate::output::Failure;
 use account::Account;
 use configuration::ConfigFile;
 use packaged_unit::PackagedUnit;
@@ -34,42 +33,27 @@ use strongroom_managed::etcd::{self, EtcdVersion};
 use strongroom_managed::layout::EtcdLayout;
 use strongroom_model::Id;
 use strongroom_model::config::{
-    Address, ClusterConfig, PassphraseSource, SealConfig, ServiceConfig, SlotConfig, parse_listen_address,
-    variable,
+    Address, ClusterConfig, Config, PassphraseSource, SealConfig, ServiceConfig, SlotConfig, variable,
 };
 use strongroom_server::tcp;
 use strongroom_store::{check_key_material, sync_lock};
 use strongroom_token::{Member, Token};
 
-#[derive(clap::Args, Clone, Default)]
+/// The options of `cluster create`, `join`, `migrate` and `start`, whose help describes them.
+#[derive(Clone, Default)]
 pub(crate) struct HostOptions {
-    /// Where other hosts and clients connect [default: as the configuration says, or port 9466 with IPv6 and IPv4].
-    #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
-    listen: Option<SocketAddr>,
-    /// The address at which they reach this host [default: the address of --listen, or this host's name with its port].
-    #[arg(long, value_name = "HOST:PORT", value_parser = address::parse_advertised_address)]
-    advertise: Option<Address>,
-    /// The etcd program to run [default: the one that is installed with Strongroom].
-    #[arg(long, value_name = "PATH")]
-    etcd: Option<PathBuf>,
-    /// Run etcd without Landlock, on a kernel that lacks it. etcd can then read the token and its seal key.
-    #[arg(long)]
-    allow_unconfined_etcd: bool,
-    /// Set the host up, but do not start its service.
-    #[arg(long)]
-    no_start: bool,
-    /// End by becoming the service, as a container's entry point. On a host that is set up, do only that.
-    #[arg(long, conflicts_with = "no_start")]
-    pub(super) foreground: bool,
+    pub(crate) listen: Option<SocketAddr>,
+    pub(crate) advertise: Option<Address>,
+    pub(crate) etcd: Option<PathBuf>,
+    pub(crate) allow_unconfined_etcd: bool,
+    pub(crate) no_start: bool,
+    pub(crate) foreground: bool,
     /// The file whose text replaces that of the configuration.
-    #[arg(skip)]
-    template: Option<PathBuf>,
+    pub(crate) template: Option<PathBuf>,
     /// Whether the password files may be missing until they are needed. They are then read as the service's account.
-    #[arg(skip)]
-    defers_passwords: bool,
+    pub(crate) defers_passwords: bool,
     /// Whether a new token goes into a subdirectory if everybody may write to the directory that the template names.
-    #[arg(skip)]
-    uses_private_directory: bool,
+    pub(crate) uses_private_directory: bool,
 }
 
 impl HostOptions {
@@ -85,16 +69,6 @@ impl HostOptions {
             defers_passwords: true,
             ..HostOptions::default()
         }
-    }
-
-    pub(crate) fn is_given(&self) -> bool {
-        let HostOptions { listen, advertise, etcd, allow_unconfined_etcd, no_start, foreground, .. } = self;
-        listen.is_some()
-            || advertise.is_some()
-            || etcd.is_some()
-            || *allow_unconfined_etcd
-            || *no_start
-            || *foreground
     }
 }
 
@@ -149,28 +123,27 @@ pub(crate) fn find_own_member(token: &Token) -> Result<Option<Member>, Failure> 
 }
 
 impl HostSetup {
-    /// Runs all local checks, and gives `context` the configuration that the host will have. If root has started the
-    /// command, the process acts as the service's account from here on.
-    pub(crate) fn prepare(context: &mut Context, options: &HostOptions) -> Result<HostSetup, Failure> {
-        if context.interactive {
-            return Err(Failure::usage("This command starts a service, which interactive mode cannot do.")
-                .next("run it from the shell."));
-        }
+    /// Runs all local checks for the slot `id` of the file that `--config` names. `use_config` gets the configuration
+    /// that the host will have, and returns that slot. If root has started the command, the process acts as the service's
+    /// account from here on.
+    pub(crate) fn prepare(
+        named: Option<&Path>,
+        id: u64,
+        options: &HostOptions,
+        use_config: impl FnOnce(Config) -> Result<SlotConfig, Failure>,
+    ) -> Result<HostSetup, Failure> {
         if options.foreground {
             crate::signals::allow_termination_of_first_process();
         }
-        let (id, mut file) = (context.slot_id(), ConfigFile::read(context, options.template.as_deref())?);
+        let mut file = ConfigFile::read(named, options.template.as_deref())?;
         let account = file.find_account(id);
         let mut unit =
             (!options.no_start && !options.foreground).then(|| PackagedUnit::find(&file)).flatten();
-        if !options.defers_passwords {
-            context.options.identity.read_password_files_now()?;
-        }
+
         account.assume()?;
         let config = file.plan(id, options, &account)?;
         let service = config.service.clone();
-        context.set_config(config.clone());
-        let slot = context.slot()?;
+        let slot = use_config(config.clone())?;
         unit.iter_mut().try_for_each(|unit| unit.adapt(&config, &slot, &account))?;
         file.check_access(&account)?;
         let listen = service.listen.filter(|listen| listen.port() != 0).ok_or_else(|| {
@@ -338,7 +311,7 @@ impl HostSetup {
         if is_new && !self.advertises() {
             return Err(failure);
         }
-        queue_notice(format!("Warning: {}", failure.to_single_line()));
+        queue_notice(format!("Warning: {}", failure.problem().to_line(&[])));
         Ok(())
     }
 

@@ -3,9 +3,7 @@
 use super::HostSetup;
 use super::account::find_clients_group;
 use super::process::{self, BackgroundService, Listener};
-use crate::context::Context;
-use crate::output::{Failure, reasons};
-use crate::progress::Progress;
+use crate::output::Failure;
 use serde_json::{Value, json};
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -19,6 +17,7 @@ use strongroom_managed::layout::EtcdLayout;
 use strongroom_model::config::ServiceConfig;
 use strongroom_store::sync_lock;
 use strongroom_store::sync_time::boot_clock;
+use strongroom_token::Token;
 
 /// How long a command waits while the reason for waiting does not change.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -98,18 +97,9 @@ fn build_start_error(error: std::io::Error) -> Failure {
 }
 
 impl HostSetup {
-    /// Starts or restarts the service, and waits until the host is in sync. With `--foreground`, this process becomes
-    /// the service instead.
-    pub(crate) fn start(&mut self, context: &mut Context) -> Result<Started, Failure> {
-        let started = self.launch(context)?;
-        if started.is_running() {
-            self.wait_until_fresh(context)?;
-        }
-        Ok(started)
-    }
-
-    /// Starts the service, and waits only until it replicates the token.
-    pub(crate) fn launch(&mut self, context: &mut Context) -> Result<Started, Failure> {
+    /// Starts the service, and waits only until it replicates the token. With `--foreground`, this process calls
+    /// `before_exec` and becomes the service instead.
+    pub(crate) fn launch(&mut self, before_exec: impl FnOnce()) -> Result<Started, Failure> {
         self.port = None;
         if self.options.no_start {
             return Ok(Started::No);
@@ -123,7 +113,7 @@ impl HostSetup {
             }
             self.account.as_invoker(|| unit.start(!is_current))??;
         } else if !is_current {
-            self.spawn(context)?;
+            self.spawn(before_exec)?;
         }
         let mut pid = 0;
         self.wait_until("the service does not respond", || {
@@ -151,7 +141,7 @@ impl HostSetup {
             && find_daemon(&self.slot.path).is_some()
     }
 
-    fn spawn(&mut self, context: &mut Context) -> Result<(), Failure> {
+    fn spawn(&mut self, before_exec: impl FnOnce()) -> Result<(), Failure> {
         if let Listener::Service(pid) = self.listener {
             print_stderr(format_args!("Restarting the service (process {pid}).\n"));
             process::stop(pid, "service")?;
@@ -160,8 +150,7 @@ impl HostSetup {
         let mut command =
             process::build_serve_command(&self.file.path, &self.account).map_err(build_start_error)?;
         if self.options.foreground {
-            context.close();
-            reasons().iter().for_each(|notice| print_stderr(format_args!("strongroom: {notice}\n")));
+            before_exec();
             return Err(build_start_error(command.exec()));
         }
         let service = BackgroundService::spawn(command, &self.slot.path).map_err(build_start_error)?;
@@ -186,16 +175,19 @@ impl HostSetup {
         account.as_invoker(create)?.map_err(build_start_error)
     }
 
-    pub(crate) fn wait_until_fresh(&self, context: &mut Context) -> Result<(), Failure> {
-        let (token, began) = (context.require_ready_token()?, boot_clock());
-        let mut progress = Progress::new("records");
+    pub(crate) fn wait_until_fresh(
+        &self,
+        token: &Token,
+        mut progress: impl FnMut(u64, u64),
+    ) -> Result<(), Failure> {
+        let began = boot_clock();
         // A host stays fresh for seconds after its former service or agent has stopped.
         let is_new = !matches!(self.listener, Listener::Nobody) || self.was_external() || self.unit.is_some();
-        let waited = self.wait_until("this host is not in sync with its cluster", || {
+        self.wait_until("this host is not in sync with its cluster", || {
             let freshness = token.freshness();
             let status = sync_lock::read_status(token.path()).unwrap_or_default();
             if let Some((done, all)) = status.reading {
-                progress.update(done, all);
+                progress(done, all);
                 return Err(WaitReason {
                     text: format!("it has read {done} of {all} records"),
                     shows_progress: true,
@@ -207,9 +199,7 @@ impl HostSetup {
                 None => Err("etcd has not confirmed its state yet".into()),
                 Some(reason) => Err(reason.to_string().into()),
             }
-        });
-        progress.finish();
-        waited
+        })
     }
 
     /// Polls `check` until it succeeds. Fails if the service exits, or if `check` gives no new reason for a minute.
