@@ -2,7 +2,6 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::mechanism::find_mechanism;
 use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde::Serialize;
@@ -15,6 +14,7 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::Params;
 use strongroom_model::object::{Template, Value};
 use strongroom_model::token::Handle;
+use strongroom_operations::parameters::find_mechanism;
 use strongroom_session::{Library, OperationOutput};
 
 /// The number of persistent keys (`CKA_TOKEN`) that the benchmark creates to measure write throughput.

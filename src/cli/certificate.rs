@@ -1,19 +1,10 @@
 //! `strongroom certificate`: manages the X.509 certificates stored in the token, which all users can see. Certificates
 //! bundled with keys are imported by `key import`.
 
-mod algorithm;
-pub(crate) mod expiry;
-mod file;
-mod lookup;
-mod request;
+pub(crate) mod destination;
 mod self_signed;
 mod show;
 pub(crate) mod sign;
-pub(crate) mod signer;
-pub(crate) mod validity;
-mod verify;
-
-pub(crate) use strongroom_model::x509::names;
 
 use crate::context::Context;
 use crate::key::import;
@@ -27,12 +18,12 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 use strongroom_base::error::Error;
 use strongroom_base::format::hex;
-use strongroom_client::admin::Session;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::read::{self, KeyFileContent};
 use strongroom_model::object::Value;
-use strongroom_model::token::{AttributeResults, Handle};
-use strongroom_model::x509::{CertificateHead, validity_period};
+use strongroom_model::token::AttributeResults;
+use strongroom_model::x509::{CertificateHead, names, validity_period};
+use strongroom_operations::certificate::bytes;
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
@@ -62,7 +53,7 @@ pub(crate) enum Command {
         #[arg(long)]
         chain: bool,
         #[command(flatten)]
-        out: file::Destination,
+        out: crate::certificate::destination::Destination,
     },
     /// Create a certificate signing request (PKCS#10).
     #[command(override_usage = "strongroom certificate request <KEY> [OPTIONS]")]
@@ -104,17 +95,11 @@ struct CertificateRow {
     id: String,
 }
 
-/// Returns the value of an attribute as bytes, or an empty vector if the object does not have the attribute.
-pub(crate) fn bytes(session: &Session, object: Handle, attribute: u64) -> Result<Vec<u8>, Failure> {
-    match session.attributes(object, [attribute])?.first() {
-        Some(Ok(value)) => Ok(value.bytes().unwrap_or_default().to_vec()),
-        _ => Ok(Vec::new()),
-    }
-}
-
 /// Returns the certificate's expiry date as YYYY-MM-DD, or nothing if it cannot be read.
 pub(crate) fn expiry_date(der: &[u8]) -> String {
-    validity_period(der).map(|[_, end]| format!("{:.10}", validity::format_time(end))).unwrap_or_default()
+    validity_period(der)
+        .map(|[_, end]| format!("{:.10}", strongroom_operations::certificate::validity::format_time(end)))
+        .unwrap_or_default()
 }
 
 /// The attributes from which [`build_certificate_rows`] builds its rows.
@@ -123,23 +108,28 @@ const ROW_ATTRIBUTES: [u64; 4] = [CKA_LABEL, CKA_VALUE, CKA_ID, CKA_UNIQUE_ID];
 /// Returns two rows for a certificate: one for JSON output and one for the table. In the table row, the state also
 /// shows the time until expiry.
 fn build_certificate_rows(values: &AttributeResults) -> (CertificateRow, CertificateRow) {
-    let [label, value, key_id, id] = std::array::from_fn(|at| expiry::attribute_bytes_at(values, at));
+    let [label, value, key_id, id] =
+        std::array::from_fn(|at| strongroom_operations::certificate::expiry::attribute_bytes_at(values, at));
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     let parsed = CertificateHead::parse(value);
     let now = SystemTime::now();
-    let state = (!value.is_empty()).then(|| validity::validity_state(value, now));
+    let state =
+        (!value.is_empty()).then(|| strongroom_operations::certificate::validity::validity_state(value, now));
     let row = CertificateRow {
         label: text(label),
         subject: parsed.as_ref().map(|parsed| names::format_rfc4514(parsed.subject)).unwrap_or_default(),
         issuer: parsed.as_ref().map(|parsed| names::format_rfc4514(parsed.issuer)).unwrap_or_default(),
         not_after: expiry_date(value),
-        state: state.map_or("", validity::ValidityState::name).into(),
+        state: state.map_or("", strongroom_operations::certificate::validity::ValidityState::name).into(),
         key_id: hex(key_id),
         id: text(id),
     };
-    let state = match expiry::Lifetime::from_certificate(value).filter(|lifetime| lifetime.expires_soon(now))
+    let state = match strongroom_operations::certificate::expiry::Lifetime::from_certificate(value)
+        .filter(|lifetime| lifetime.expires_soon(now))
     {
-        Some(lifetime) if state == Some(validity::ValidityState::ExpiresSoon) => {
+        Some(lifetime)
+            if state == Some(strongroom_operations::certificate::validity::ValidityState::ExpiresSoon) =>
+        {
             format!("{}, {}", row.state, lifetime.format_relative_expiry(now))
         }
         Some(lifetime) => format!("{}, expires {}", row.state, lifetime.format_relative_expiry(now)),
@@ -187,16 +177,24 @@ impl Run for Command {
                 Ok(Output::rows_with_table("certificates", json_rows, table_rows))
             }
             Command::Export { certificate, chain, out } => {
-                let (session, found) =
-                    context.find(|session| lookup::find_by_name_or_key(session, certificate))?;
+                let (session, found) = context.find(|session| {
+                    strongroom_operations::certificate::lookup::find_by_name_or_key(session, certificate)
+                })?;
                 let value = bytes(&session, found, CKA_VALUE)?;
-                let all = if *chain { lookup::chain(&session, value)? } else { vec![value] };
+                let all = if *chain {
+                    strongroom_operations::certificate::lookup::chain(&session, value)?
+                } else {
+                    vec![value]
+                };
                 let text: String = all.into_iter().map(|der| pem::encode("CERTIFICATE", der)).collect();
                 out.write(context, "certificate", &text, json!({ "certificate": certificate, "pem": text }))
             }
             Command::Delete { certificate } => {
                 let session = context.log_in(None)?.session;
-                let found = lookup::find_by_name_or_unambiguous_key(&session, certificate)?;
+                let found = strongroom_operations::certificate::lookup::find_by_name_or_unambiguous_key(
+                    &session,
+                    certificate,
+                )?;
                 if prompt::is_interactive()
                     && prompt::prompt_line(format!("Delete the certificate {certificate}? [yes/no] "))
                         != "yes"

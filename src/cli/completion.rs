@@ -5,7 +5,6 @@
 //! environment has a password whose user has no failed logins.
 
 use crate::context::{Context, Options};
-use crate::key::find::KEY_CLASSES;
 use crate::output::Failure;
 use crate::{Arguments, identity};
 use clap::builder::ValueParser;
@@ -18,6 +17,7 @@ use std::path::PathBuf;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 use strongroom_model::object::Value;
+use strongroom_operations::key::find::KEY_CLASSES;
 
 /// The environment variable that the shell script sets to request completions.
 const COMPLETION_VARIABLE: &str = "STRONGROOM_COMPLETE";

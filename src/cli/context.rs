@@ -10,27 +10,25 @@ mod requesting;
 #[cfg(windows)]
 mod windows;
 
+use crate::identity::{self, IdentityOptions};
+use crate::ignored;
+use crate::output::Failure;
 pub(crate) use administer::accept_report;
 #[cfg(unix)]
 pub(crate) use local::{LocalLogin, build_unusable_token_error};
 pub(crate) use members::{MemberHost, TargetHost};
-#[cfg(windows)]
-use windows as local;
-
-use crate::identity::{self, IdentityOptions};
-use crate::ignored;
-use crate::output::Failure;
-use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::rc::Rc;
 use strongroom_base::error::Error;
-use strongroom_client::admin::{ConnectError, Session, retry_while_hung};
-use strongroom_client::transport::tls::TlsAuthError;
+use strongroom_client::admin::{Session, retry_while_hung};
 use strongroom_crypto::Secret;
 use strongroom_model::config::{Config, Durability, RemoteSlot};
 use strongroom_model::second_factor::Credential;
 use strongroom_model::token::{Role, User};
+use strongroom_operations::connection::build_connection_error;
 use strongroom_protocol::admin::requests::RequestKind;
+#[cfg(windows)]
+use windows as local;
 
 /// Options of every command.
 #[derive(clap::Args, Clone, Default)]
@@ -316,69 +314,5 @@ impl Context {
     /// Logs in a crypto user and returns the session.
     pub(crate) fn user_session(&mut self) -> Result<Rc<Session>, Failure> {
         Ok(self.log_in(Some(Role::User))?.session)
-    }
-}
-
-const ENROL_AGAIN_ADVICE: &str =
-    "enrol this client again: ask an officer to run `serve enroll`, on their own client or on a host.";
-
-/// Builds the CLI error for a failed connection to the `strongroom serve` process of a remote slot.
-pub(crate) fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
-    let (id, address) = (slot.id, slot.display_addresses());
-    match cause {
-        _ if cause.tls_auth_error() == Some(TlsAuthError::Revoked) => {
-            Failure::new(format!("This client was revoked, and may no longer use the token of slot {id}."))
-                .next(ENROL_AGAIN_ADVICE)
-        }
-        ConnectError::TooStale => Failure::new(format!(
-            "The token of slot {id} cannot be used at {address}: a host refuses calls once it has been out of sync with \
-             its cluster for longer than its max_staleness."
-        ))
-        .next("run `cluster status` on each host to see the cause."),
-        ConnectError::NoService(error) if slot.uses_tls() => {
-            // In the advice below, commands to run on the server omit the word `strongroom`. The error printer adds
-            // this client's `--config` and `--slot` to every command that starts with that word.
-            let next = match (TlsAuthError::from_io_error(error), error.kind()) {
-                (Some(TlsAuthError::UnknownHost), _) => {
-                    "if the token was restored, or its hosts or their keys were replaced, run the command that `serve \
-                     host-key` prints on that host; if the host is new in a cluster of an older release, run \
-                     `strongroom enroll --update`; otherwise check which machine has this address."
-                }
-                (Some(TlsAuthError::NoToken), _) => "correct `service` and `service_slot` in the configuration.",
-                (Some(TlsAuthError::Expired), _) => "ask an officer to run `serve renew NAME --for TIME`, on their own client or on a host.",
-                (Some(_), _) => ENROL_AGAIN_ADVICE,
-                (None, ErrorKind::InvalidInput) => "give this account read access to the client identity file, or enrol this machine again.",
-                (None, _) => "check the network connection, and that the host runs `serve` with `listen` in [service].",
-            };
-            Failure::new(format!("The token of slot {id} cannot be reached at {address}: {error}.")).next(next)
-        }
-        ConnectError::ConnectionRejected if slot.uses_tls() => Failure::new(format!("The service at {address} closed the connection."))
-            .next("check the service's log for the reason; there may be too many connections."),
-        ConnectError::NoService(error) if error.kind() == ErrorKind::PermissionDenied => Failure::new(format!(
-            "This account may not connect to the service {address}, which has the token of slot {id}."
-        ))
-        .next(
-            "add the account to the socket's group (strongroom-clients if installed from a package), and log in \
-             to the system again.",
-        ),
-        ConnectError::NoService(error) if error.kind() == ErrorKind::Other => Failure::new(format!(
-            "The service {address}, which has the token of slot {id}, is not trusted: {error}."
-        ))
-        .next("check who may write to the socket's directory, or correct service_account."),
-        ConnectError::NoService(error) => Failure::new(format!(
-            "There is no service at {address}, which has the token of slot {id}: {error}."
-        ))
-        .next("start the service: `systemctl enable --now strongroom-serve.socket`, or `strongroom serve`."),
-        ConnectError::ConnectionRejected => Failure::new(format!("The service {address} rejected this account.")).next(
-            "check the service's log: either the account is not listed in any [[service.client]], or there are \
-             too many connections.",
-        ),
-        ConnectError::UnsupportedProtocol => Failure::new(format!("The service {address} is older than this command."))
-            .next("restart the service with the installed version, or run the command as the service's account."),
-        ConnectError::Refused(Error::SlotIdInvalid) => {
-            Failure::new(format!("The service {address} has no slot {}.", slot.service_slot))
-                .next("correct service_slot in the configuration.")
-        }
-        ConnectError::Refused(error) => (*error).into(),
     }
 }

@@ -4,29 +4,19 @@
 mod batch;
 mod choice;
 mod data;
-pub(crate) mod default_mechanism;
 mod result;
-pub(crate) mod signature;
-pub(crate) mod task;
-mod versions;
 
 use crate::Run;
 use crate::context::Context;
-use crate::crypto::task::append_to_buffer;
-use crate::key::names::argument;
-use crate::mechanism::find_mechanism;
 use crate::output::{CommandResult, Failure, Output, reasons};
 use crate::parameters::Parameters;
 use batch::ListOptions;
 #[cfg(feature = "fuzzing")]
 pub(crate) use batch::fuzzing;
 use choice::KeyChoice;
-pub(crate) use data::InputSource;
 use data::{InputOptions, decode_base64_argument, read_input_file};
-use default_mechanism::{InputKind, KeyProfile, MechanismChoice};
 use result::OutputSink;
 use serde_json::{Value as Json, json};
-use signature::Format;
 use std::path::PathBuf;
 use std::rc::Rc;
 use strongroom_base::error::Error;
@@ -37,7 +27,11 @@ use strongroom_files::output::FileSensitivity;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::token::Role;
-use task::CryptoTask;
+use strongroom_operations::crypto::default_mechanism::{FoundKey, InputKind, MechanismChoice};
+use strongroom_operations::crypto::signature::Format;
+use strongroom_operations::crypto::task::{CryptoTask, append_to_buffer};
+use strongroom_operations::key::names::argument;
+use strongroom_operations::parameters::find_mechanism;
 
 /// The arguments of `crypto verify` that give a single signature.
 const SIGNATURE_ARGUMENTS: [&str; 3] = ["signature", "signature_file", "signature_path"];
@@ -112,23 +106,6 @@ pub(crate) struct OperationOptions {
     out: Option<PathBuf>,
 }
 
-/// A key, and the session in which it was found.
-struct FoundKey {
-    session: Rc<Session>,
-    key: u64,
-    profile: KeyProfile,
-}
-
-impl FoundKey {
-    fn new(session: Rc<Session>, key: u64) -> Result<FoundKey, Failure> {
-        Ok(FoundKey { profile: default_mechanism::read_key_profile(&session, key)?, session, key })
-    }
-
-    fn default_mechanism(&self, purpose: Purpose, input: InputKind) -> Result<MechanismChoice, Failure> {
-        default_mechanism::choose_for_profile(&self.session, self.key, self.profile.clone(), purpose, input)
-    }
-}
-
 impl OperationOptions {
     /// Returns the mechanism named by `--mechanism`, or else the key's default mechanism. The second tuple field is the
     /// key, if it had to be looked up to find its default mechanism.
@@ -169,7 +146,7 @@ impl OperationOptions {
         (usage, found): (MechanismChoice, Option<FoundKey>),
     ) -> Result<CryptoTask, Failure> {
         let (mechanism, mut source) = (usage.mechanism, usage.prehash_input(self.data.open()?)?);
-        signature::check_digest_length(mechanism, source.length())?;
+        strongroom_operations::crypto::signature::check_digest_length(mechanism, source.length())?;
         let session = context.session()?;
         let token_ivs = purpose == Purpose::Encrypt && session.rules()?.token_ivs;
         let started = self.parameters.prepare_for_mechanism(mechanism, purpose, &mut source, token_ivs)?;
@@ -205,8 +182,8 @@ impl OperationOptions {
         format.check_applies_to(mechanism)?;
         let mut raw = Vec::new();
         self.prepare_task(context, Purpose::Sign, usage)?.run(context, &mut append_to_buffer(&mut raw))?;
-        let (result, remark) = match (format, signature::is_ecdsa(mechanism)) {
-            (Format::Der, _) => (signature::to_der(&raw), ""),
+        let (result, remark) = match (format, strongroom_operations::crypto::signature::is_ecdsa(mechanism)) {
+            (Format::Der, _) => (strongroom_operations::crypto::signature::to_der(&raw), ""),
             (Format::Raw, true) => (
                 raw,
                 ": raw ECDSA format (r and s concatenated), as in PKCS#11; for OpenSSL use --signature-format der",
@@ -235,7 +212,8 @@ fn verify(
     format.map(|format| format.check_applies_to(mechanism)).transpose()?;
     let mut task = work.prepare_task(context, Purpose::Verify, usage)?;
     let (session, is_pipe) = (Rc::clone(&task.session), task.source.length().is_none());
-    let decoded = signature::decode(supplied, format, mechanism, task.profile.curve)?;
+    let decoded =
+        strongroom_operations::crypto::signature::decode(supplied, format, mechanism, task.profile.curve)?;
     let signature = &decoded.raw;
     match task.verify(context, task.key, signature)? {
         Err(Error::SignatureLenRange) if decoded.may_be_der => {
@@ -254,10 +232,13 @@ fn verify(
         // Check whether another version of the rotated key created the signature. Skip this for long piped input, which
         // cannot be read a second time.
         Err(error @ Error::SignatureInvalid) if !is_pipe => {
-            for other in versions::list_other_versions(&session, task.key)? {
+            for other in strongroom_operations::crypto::versions::list_other_versions(&session, task.key)? {
                 if matches!(task.verify(context, other, signature), Ok(Ok(()))) {
                     reasons();
-                    let (name, code) = (versions::version_label_or_id(&session, other)?, error.name());
+                    let (name, code) = (
+                        strongroom_operations::crypto::versions::version_label_or_id(&session, other)?,
+                        error.name(),
+                    );
                     return Err(Failure::new(format!(
                         "The signature was created by {name}, another version of this key. ({code})"
                     ))
@@ -278,7 +259,12 @@ fn hash_input(context: &mut Context, mechanism: &str, data: &InputOptions) -> Co
     let (mut source, mut digest) = (data.open()?, Vec::new());
     let session = context.session()?;
     session.start(Purpose::Digest, mechanism, Params::None, None)?;
-    task::run(&session, Purpose::Digest, &mut source, &mut append_to_buffer(&mut digest))?;
+    strongroom_operations::crypto::task::run(
+        &session,
+        Purpose::Digest,
+        &mut source,
+        &mut append_to_buffer(&mut digest),
+    )?;
     let digest = format::hex(&digest);
     Ok(Output::message(digest.clone(), json!({ "mechanism": mechanism.name, "digest": digest })))
 }
@@ -318,7 +304,7 @@ impl Run for Command {
     }
 }
 
-impl task::KeyUser for Context {
+impl strongroom_operations::crypto::task::KeyUser for Context {
     fn password(&mut self) -> Result<Secret, Failure> {
         let login = self.log_in(Some(Role::User))?;
         self.options.identity.reuse_or_read_credential(&login)

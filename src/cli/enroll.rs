@@ -7,7 +7,7 @@ mod trust;
 mod update;
 
 use crate::Run;
-use crate::context::{Context, Options, build_connection_error};
+use crate::context::{Context, Options};
 use crate::output::{CommandResult, Failure, Output, quoted};
 use files::EnrolmentPlan;
 use serde::Serialize;
@@ -26,6 +26,7 @@ use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_files::system::{END_OF_INPUT, default_config_path};
 use strongroom_model::config::{Address, Config, RemoteSlot};
+use strongroom_operations::connection::build_connection_error;
 use strongroom_protocol::admin::requests::service::check_host_list;
 use strongroom_protocol::enrolment::checksum::ChecksumVerdict;
 use strongroom_protocol::enrolment::line_parser::{self, EnrolmentLine};

@@ -2,7 +2,6 @@
 //! shows whether any need renewal, for use in scheduled jobs.
 
 use crate::Run;
-use crate::certificate::expiry::{self, ExpiringItem, ExpiringKind, Lifetime, attribute_bytes_at};
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, FailureText, Output, format_timestamp};
 use cryptoki_sys::*;
@@ -15,6 +14,9 @@ use strongroom_base::time::unix_seconds;
 use strongroom_client::admin::Session;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
+use strongroom_operations::certificate::expiry::{
+    self, ExpiringItem, ExpiringKind, Lifetime, attribute_bytes_at,
+};
 
 /// The exit code if something needs renewing. 1 and 2 mean that the check itself failed.
 const EXIT_EXPIRING: u8 = 3;
@@ -185,7 +187,7 @@ fn collect_slot_items(
         #[cfg(unix)]
         None => {
             let token = context.require_ready_token()?;
-            items.extend(expiry::list_expiring_clients(token, now)?);
+            items.extend(list_expiring_clients(token, now)?);
             items.extend(expiry::list_etcd_certificates(token.config()));
         }
         #[cfg(windows)]
@@ -225,4 +227,20 @@ fn collect_expiring_keys(session: &Session, items: &mut Vec<ExpiringItem>) -> Re
         }
     }
     Ok(retired)
+}
+
+/// Returns an expiry item for each pending client invitation, and for each remote client whose access is going to end.
+#[cfg(unix)]
+pub(crate) fn list_expiring_clients(
+    token: &strongroom_token::Token,
+    now: SystemTime,
+) -> Result<Vec<ExpiringItem>, strongroom_base::error::Error> {
+    let items = token.clients()?.into_iter().filter_map(|client| {
+        let (kind, end) = match client.invited_until {
+            Some(end) => (ExpiringKind::Invitation, end),
+            None => (ExpiringKind::Client, client.enrolment().end_of_access(unix_seconds(now))?),
+        };
+        Some(expiry::build_item(kind, client.name, Lifetime { start: 0, end }))
+    });
+    Ok(items.collect())
 }

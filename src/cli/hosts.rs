@@ -1,7 +1,6 @@
 //! What a client finds out about a slot's hosts: their reachability, round-trip time and state, and whether its member
 //! list is current.
 
-use crate::context::build_connection_error;
 use crate::output::{CommandResult, Failure, FailureText, Output};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -14,6 +13,7 @@ use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_model::config::{Address, RemoteSlot};
 use strongroom_model::token::HostsInfo;
+use strongroom_operations::connection::build_connection_error;
 use strongroom_protocol::directory::PublicKey;
 use strongroom_protocol::notice::Availability;
 

@@ -10,8 +10,6 @@ mod unit;
 
 use crate::Run;
 use crate::context::{Context, LocalLogin};
-use crate::key::names;
-use crate::key::state::{self, KeyState};
 use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde::Serialize;
@@ -23,6 +21,8 @@ use strongroom_model::key_store::KeyStoreSettings;
 use strongroom_model::object::attribute::CKA_STRONGROOM_APPROVERS;
 use strongroom_model::object::{Value, text};
 use strongroom_model::token::Handle;
+use strongroom_operations::key::names;
+use strongroom_operations::key::state::{self, KeyState};
 use strongroom_xks::store::{LoggedInUserSession, XksKeyStore};
 use strongroom_xks::{credentials, operations};
 

@@ -2,10 +2,11 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Output};
 use cryptoki_sys::*;
 use serde::Serialize;
 use strongroom_model::mechanism::{Mechanism, all, table};
+use strongroom_operations::parameters::find_mechanism;
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
@@ -108,18 +109,6 @@ pub(crate) fn parse_key_type_name(word: &str) -> Option<u64> {
         .chain(&CURVE_448_KEY_TYPE_NAMES)
         .find(|(known, _)| known.eq_ignore_ascii_case(word));
     found.map(|(_, number)| *number)
-}
-
-/// Returns the mechanism with this name or number, such as `CKM_SHA256`, `sha256`, `rsa-pkcs-pss` or `0x250`.
-pub(crate) fn find_mechanism(name: &str) -> Result<&'static Mechanism, Failure> {
-    let normalize =
-        |name: &str| name.to_ascii_lowercase().replace('-', "_").trim_start_matches("ckm_").to_owned();
-    let number = name.strip_prefix("0x").and_then(|digits| u64::from_str_radix(digits, 16).ok());
-    let found = all().find(|row| normalize(row.name) == normalize(name) || Some(row.id) == number);
-    found.ok_or_else(|| {
-        Failure::new(format!("There is no mechanism {name}."))
-            .next("run `strongroom mechanism list` to see the supported mechanisms.")
-    })
 }
 
 impl Run for Command {

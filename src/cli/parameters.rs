@@ -1,13 +1,13 @@
 //! Builds a PKCS#11 mechanism's parameters (IV, AAD, hash, salt length) from command-line options.
 
-use crate::crypto::InputSource;
 use crate::ignored;
 use crate::output::Failure;
 use strongroom_base::error::Error;
-use strongroom_base::format::parse_hex;
 use strongroom_crypto::{Hash, random};
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, ParamShape, Params};
+use strongroom_operations::crypto::input::InputSource;
+use strongroom_operations::parameters::{Bytes, PreparedParams, hash, hash_in_mechanism_name, hex};
 
 #[derive(clap::Args)]
 pub(crate) struct Parameters {
@@ -35,39 +35,6 @@ pub(crate) struct Parameters {
     deterministic: bool,
 }
 
-/// The value of a command-line option that is written in hex.
-#[derive(Clone)]
-pub(crate) struct Bytes(pub(crate) Vec<u8>);
-
-/// Parses a hex string, which may contain colons and begin with `0x`.
-pub(crate) fn hex(text: &str) -> Result<Bytes, String> {
-    parse_hex(text).map(Bytes).ok_or_else(|| "this is not hex with an even number of digits".into())
-}
-
-fn normalize_name(name: &str) -> String {
-    name.to_ascii_lowercase().replace(['-', '_'], "")
-}
-
-/// Returns the name of a hash function for `--hash`.
-pub(crate) fn hash_name(hash: Hash) -> String {
-    format!("{hash:?}").to_lowercase()
-}
-
-/// Parses the name of a hash function, ignoring case, dashes and underscores.
-pub(crate) fn hash(name: &str) -> Result<Hash, String> {
-    let name = normalize_name(name);
-    let found = Hash::ALL.into_iter().find(|hash| hash_name(*hash).replace('_', "") == name);
-    found.ok_or_else(|| format!("hashes: {}", Hash::ALL.map(hash_name).join(", ")))
-}
-
-/// Returns the hash function in a mechanism name such as CKM_SHA3_256_RSA_PKCS_PSS or CKM_ECDSA_SHA256.
-pub(crate) fn hash_in_mechanism_name(mechanism: &Mechanism) -> Option<Hash> {
-    let name = normalize_name(mechanism.name.trim_start_matches("CKM_").trim_start_matches("ECDSA_"));
-    // The longest name wins: SHA512_256 begins with SHA512.
-    let is_prefix = |hash: &Hash| name.starts_with(&normalize_name(&format!("{hash:?}")));
-    Hash::ALL.into_iter().filter(is_prefix).max_by_key(|hash| format!("{hash:?}").len())
-}
-
 /// The maximum number of bytes that AES-GCM encrypts with one IV (SP 800-38D §5.2.1.1).
 const MAX_GCM_BYTES: u64 = (1 << 36) - 32;
 
@@ -82,13 +49,6 @@ fn prepended_iv_length(shape: ParamShape) -> usize {
         ParamShape::Gcm | ParamShape::Ccm | ParamShape::ChaCha20 | ParamShape::ChaCha20Poly1305 => 12,
         _ => 0,
     }
-}
-
-/// A mechanism's parameters, with its IV.
-pub(crate) struct PreparedParams {
-    pub(crate) params: Params,
-    /// A new IV to prepend to the ciphertext. If it is all zeros, the token generates the IV.
-    pub(crate) fresh_iv: Vec<u8>,
 }
 
 impl Parameters {

@@ -1,12 +1,12 @@
 //! Prometheus metrics of replication, which `strongroom agent` serves, or the service if etcd is managed.
 
-use crate::certificate::expiry;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 use std::sync::Arc;
+use strongroom_operations::certificate::expiry;
 use strongroom_replication::{HostStatus, ReplicationMetrics};
 use strongroom_server::metrics_endpoint as metrics;
 use strongroom_server::readiness::Readiness;

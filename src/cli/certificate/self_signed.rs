@@ -2,17 +2,7 @@
 //! subject key.
 
 use super::Context;
-use super::file::Destination;
-use super::lookup::{self, StoredCertificate};
-use super::names::{
-    MAX_COMMON_NAME_LENGTH, build_host_subject, common_name, format_name, parse_subject, validate_host,
-};
-use super::request::list_alternative_names;
-use super::signer::{
-    Signer, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
-    mark_critical_if_subject_empty,
-};
-use crate::key::names;
+use crate::certificate::destination::Destination;
 use crate::output::{CommandResult, Failure};
 use der::asn1::SetOfVec;
 use serde_json::json;
@@ -21,6 +11,16 @@ use strongroom_base::notices::queue_notice;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::x509::CertificateFields;
 use strongroom_model::x509::may_be_ca;
+use strongroom_model::x509::names::{
+    MAX_COMMON_NAME_LENGTH, build_host_subject, common_name, format_name, parse_subject, validate_host,
+};
+use strongroom_operations::certificate::lookup::{self, StoredCertificate};
+use strongroom_operations::certificate::request::list_alternative_names;
+use strongroom_operations::certificate::signer::{
+    Signer, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
+    mark_critical_if_subject_empty,
+};
+use strongroom_operations::key::names;
 use x509_cert::attr::Attribute;
 use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::{BasicConstraints, KeyUsage, KeyUsages, SubjectKeyIdentifier};

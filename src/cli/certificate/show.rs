@@ -1,10 +1,7 @@
 //! `certificate show`: prints the contents of a certificate or request. Also has the summary that `certificate sign`
 //! prints.
 
-use super::file::{self, DocumentKind};
-use super::names::{format_name, format_rfc4514};
-use super::request::{Request, list_alternative_names};
-use super::{Context, bytes, lookup, validity, verify};
+use super::Context;
 use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::CKA_VALUE;
 use der::oid::AssociatedOid;
@@ -15,7 +12,11 @@ use std::time::SystemTime;
 use strongroom_base::error::printable;
 use strongroom_base::format::hex;
 use strongroom_crypto::Hash;
+use strongroom_model::x509::names::{format_name, format_rfc4514};
 use strongroom_model::x509::{Certificate, has_unreadable_dates};
+use strongroom_operations::certificate::file::{self, DocumentKind};
+use strongroom_operations::certificate::request::{Request, list_alternative_names};
+use strongroom_operations::certificate::{bytes, lookup, validity, verify};
 use x509_cert::ext::pkix::{KeyUsages, SubjectAltName};
 
 // The usage names in the next two tables appear in the JSON output, so they must not change.

@@ -1,16 +1,8 @@
 //! `certificate sign`: issues a certificate (RFC 5280) for a request (PKCS#10) with a CA key in the token.
 
-use super::file::{self, Destination, DocumentKind};
-use super::names::{parse_subject, validate_host};
-use super::request::Request;
 use super::show;
-use super::signer::{
-    Signer, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
-    mark_critical_if_subject_empty,
-};
-use super::validity::preference;
+use crate::certificate::destination::Destination;
 use crate::context::Context;
-use crate::key::names::argument;
 use crate::output::{CommandResult, Failure, format_timestamp};
 use cryptoki_sys::*;
 use der::oid::ObjectIdentifier;
@@ -29,6 +21,15 @@ use strongroom_keyfile::pem;
 use strongroom_keyfile::x509::CertificateFields;
 use strongroom_model::object::Value;
 use strongroom_model::x509::Certificate;
+use strongroom_model::x509::names::{parse_subject, validate_host};
+use strongroom_operations::certificate::file::{self, DocumentKind};
+use strongroom_operations::certificate::request::Request;
+use strongroom_operations::certificate::signer::{
+    Signer, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
+    mark_critical_if_subject_empty,
+};
+use strongroom_operations::certificate::validity::preference;
+use strongroom_operations::key::names::argument;
 use x509_cert::ext::Extensions;
 use x509_cert::ext::pkix::{
     AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages, SubjectKeyIdentifier,
@@ -207,7 +208,9 @@ impl Sign {
                 .next("add --subject NAME."));
         }
         if subject.is_empty()
-            && names.as_ref().is_none_or(|names| super::request::list_alternative_names(names).is_empty())
+            && names.as_ref().is_none_or(|names| {
+                strongroom_operations::certificate::request::list_alternative_names(names).is_empty()
+            })
         {
             return Err(Failure::new("The request has neither a subject nor alternative names.")
                 .next("add --subject NAME or --host NAME."));

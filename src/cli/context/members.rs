@@ -1,6 +1,6 @@
 //! Addresses single hosts of a remote slot: for `--member`, and for commands that ask every member.
 
-use super::{Context, LoggedIn, build_connection_error};
+use super::{Context, LoggedIn};
 use crate::output::Failure;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -10,6 +10,7 @@ use strongroom_base::warning::print_stderr;
 use strongroom_client::admin::{ConnectError, Connection, Placement, Session, retry_while, retry_while_hung};
 use strongroom_client::cluster::{Affinity, HostSelector};
 use strongroom_model::config::{Address, RemoteSlot, is_same_host, resolve_host_name};
+use strongroom_operations::connection::build_connection_error;
 use strongroom_protocol::directory::PublicKey;
 use strongroom_protocol::notice::Availability;
 

@@ -1,42 +1,30 @@
-//! Signs or verifies many inputs in one command, on a local token or on all hosts of a remote slot.
-//!
-//! ```text
-//! reader ──► queue ──► one worker for each host ──► queue ──► report
-//! ```
-//!
-//! The reader parses the inputs (`input`). Workers take chunks of them (`worker`), and return what a failed host did not
-//! finish (`hosts`). The queue restores the order and bounds the memory. A local token is a single worker.
+//! `crypto sign` and `crypto verify` with many inputs: reads the lists, starts the batch, and prints its results.
 
-mod digest_line;
-mod hosts;
 mod input;
 mod lines;
-mod queue;
 mod report;
-mod worker;
 
-use super::default_mechanism::{InputKind, KeyProfile, MechanismChoice};
-use super::signature::Format;
-use super::task::KeyUser;
-use super::{FoundKey, OperationOptions};
+use super::OperationOptions;
 use crate::context::Context;
 use crate::ignored;
-use crate::mechanism::find_mechanism;
 use crate::output::{CommandResult, Failure};
-use crate::parameters::hash_in_mechanism_name;
 use cryptoki_sys::{CKK_EC, CKK_RSA};
-use hosts::Hosts;
 #[cfg(feature = "fuzzing")]
 pub(crate) use input::fuzzing;
 use input::{DigestFormat, Inputs};
-use queue::Queue;
 use report::Report;
 use std::path::PathBuf;
 use std::sync::Arc;
-use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
-use strongroom_model::mechanism::{ParamShape, Params};
-use worker::Worker;
+use strongroom_model::mechanism::ParamShape;
+use strongroom_operations::batch::hosts::Hosts;
+use strongroom_operations::batch::queue::Queue;
+use strongroom_operations::batch::worker::Worker;
+use strongroom_operations::batch::{Batch, Method};
+use strongroom_operations::crypto::default_mechanism::{FoundKey, InputKind, MechanismChoice};
+use strongroom_operations::crypto::signature::Format;
+use strongroom_operations::crypto::task::KeyUser;
+use strongroom_operations::parameters::{find_mechanism, hash_in_mechanism_name};
 
 pub(super) const VERIFY_DIGESTS_HELP: &str =
     "Verify the output of `crypto sign --digests` in this file; - is standard input. No signed file is read";
@@ -68,44 +56,6 @@ impl ListOptions {
     }
 }
 
-/// What the threads of a batch share.
-struct Batch {
-    purpose: Purpose,
-    method: Method,
-    /// How `verify --files-from` checks the lines that have a digest, if it can.
-    listed_digest_method: Option<Method>,
-    format: Option<Format>,
-    profile: KeyProfile,
-    /// The password for each signature, if the key has `CKA_ALWAYS_AUTHENTICATE`.
-    confirmation: Option<Secret>,
-    hosts: Hosts,
-    queue: Queue,
-}
-
-/// A mechanism with its parameters.
-struct Method {
-    usage: MechanismChoice,
-    params: Params,
-    /// Whether the signature of a file is also the signature of its digest.
-    hashes_input: bool,
-}
-
-impl Method {
-    fn new(usage: MechanismChoice, params: Params) -> Method {
-        let hashes_input = match usage.mechanism.keys {
-            [CKK_EC | CKK_RSA] => usage.signed_hash().is_some(),
-            _ => usage.mechanism.name.contains("_HASH_") && usage.mechanism.params == ParamShape::SignContext,
-        };
-        Method { usage, params, hashes_input }
-    }
-}
-
-impl Batch {
-    fn method_for(&self, is_listed_digest: bool) -> &Method {
-        self.listed_digest_method.as_ref().filter(|_| is_listed_digest).unwrap_or(&self.method)
-    }
-}
-
 /// Runs a batch. `purpose` is `Sign` or `Verify`.
 pub(super) fn run(
     context: &mut Context,
@@ -115,7 +65,7 @@ pub(super) fn run(
     format: Option<Format>,
 ) -> CommandResult {
     let reader = inputs.open()?;
-    hosts::limit_silence(&*context.session()?);
+    strongroom_operations::batch::hosts::limit_silence(&*context.session()?);
     let found = work.key(context, purpose);
     let hosts = describe_hosts(context)?;
     let found = found.or_else(|failure| {
@@ -149,7 +99,10 @@ pub(super) fn run(
     std::thread::spawn(move || reader.feed(&for_reader));
     std::thread::scope(|scope| {
         let reporting = scope.spawn(|| report.write_all(&batch));
-        hosts::work_and_add_other_hosts(&batch, Worker::new(&batch, &session, key));
+        strongroom_operations::batch::hosts::work_and_add_other_hosts(
+            &batch,
+            Worker::new(&batch, &session, key),
+        );
         reporting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }

@@ -1,14 +1,14 @@
 //! Selects the key for an operation by label, `CKA_ID` or `CKA_UNIQUE_ID`.
 
-use crate::key::find;
 use crate::output::Failure;
-use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
 use serde_json::{Value as Json, json};
 use strongroom_base::format;
 use strongroom_client::admin::Session;
 use strongroom_model::Purpose;
 use strongroom_model::object::{Template, Value, text};
+use strongroom_operations::key::find::{self, find_paired_key};
+use strongroom_operations::parameters::{Bytes, hex};
 
 #[derive(clap::Args)]
 #[group(required = true, multiple = true)]
@@ -40,19 +40,6 @@ fn operation_verb(purpose: Purpose) -> &'static str {
         Purpose::Decrypt => "decrypt",
         _ => "verify",
     }
-}
-
-/// Returns the other key of `key`'s key pair, which has the object class `class`. Returns `None` if that key does not
-/// exist or is not visible to the user.
-pub(crate) fn find_paired_key(session: &Session, key: u64, class: u64) -> Result<Option<u64>, Failure> {
-    let info = session.attributes(key, [CKA_PUBLIC_KEY_INFO])?.pop();
-    let Some(Ok(info)) =
-        info.filter(|info| info.as_ref().is_ok_and(|info| info.bytes().is_some_and(|b| !b.is_empty())))
-    else {
-        return Ok(None);
-    };
-    let same = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_PUBLIC_KEY_INFO, info)];
-    Ok(session.find(same)?.first().copied())
 }
 
 impl KeyChoice {

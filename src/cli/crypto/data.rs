@@ -1,17 +1,14 @@
-//! The input of an operation: text, a file or standard input. It is read in chunks, so a file may be larger than
-//! memory.
+//! The options that name the input of an operation: text, a file or standard input.
 
 use crate::output::Failure;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use std::fs::File;
-use std::io::{self, IsTerminal, Read, Seek, SeekFrom};
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use strongroom_base::warning::print_stderr;
-use strongroom_crypto::Hash;
-use strongroom_crypto::hash::Context;
 use strongroom_files::output::is_same_file;
-use strongroom_files::system::{self, END_OF_INPUT, FileExt, TEMP_DIR_VARIABLE};
+use strongroom_files::system::{self, END_OF_INPUT};
+use strongroom_operations::crypto::input::{InputSource, build_input_read_error};
 
 #[derive(clap::Args)]
 pub(crate) struct InputOptions {
@@ -29,34 +26,12 @@ pub(crate) struct InputOptions {
     pub(super) base64: bool,
 }
 
-/// The maximum number of bytes of a pipe that are buffered in memory. Longer input can be read only once.
-const MAX_BUFFERED_INPUT_BYTES: usize = 8 << 20;
-
-/// The input of a cryptographic operation, without any prefix (such as an IV) that `take_prefix` has removed.
-pub(crate) struct InputSource {
-    from: InputData,
-    /// The input's name in error messages.
-    name: String,
-}
-
-enum InputData {
-    Memory(Vec<u8>),
-    /// A file with the start and end offsets of the input.
-    File(File, u64, u64),
-    /// Piped input that is too long to buffer: the bytes read so far, and the pipe with the rest.
-    Pipe(Vec<u8>, File),
-}
-
 pub(crate) fn decode_base64_argument(text: &str) -> Result<Vec<u8>, Failure> {
     STANDARD.decode(text.trim()).map_err(|e| Failure::usage(format!("The input is not valid base64: {e}.")))
 }
 
 pub(crate) fn read_input_file(path: &Path) -> Result<Vec<u8>, Failure> {
     std::fs::read(path).map_err(|error| build_input_read_error(&path.display().to_string(), &error))
-}
-
-pub(super) fn build_input_read_error(name: &str, error: &io::Error) -> Failure {
-    Failure::new(format!("{name}: {error}.")).next("specify a readable file.")
 }
 
 impl InputOptions {
@@ -79,163 +54,6 @@ impl InputOptions {
                 }
                 InputSource::new("Standard input".to_owned(), system::standard_input())
             }
-        }
-    }
-}
-
-fn open(mut file: File) -> io::Result<InputData> {
-    if let Some(end) = system::length(&file)? {
-        let start = file.stream_position()?;
-        // Files in kernel pseudo-filesystems report a length of zero although they have content, so a file that appears
-        // empty is read like a pipe.
-        if end > start {
-            return Ok(InputData::File(file, start, end));
-        }
-    }
-    let mut head = Vec::new();
-    (&file).take(MAX_BUFFERED_INPUT_BYTES as u64 + 1).read_to_end(&mut head)?;
-    Ok(if head.len() > MAX_BUFFERED_INPUT_BYTES {
-        InputData::Pipe(head, file)
-    } else {
-        InputData::Memory(head)
-    })
-}
-
-impl std::convert::From<Vec<u8>> for InputSource {
-    fn from(data: Vec<u8>) -> InputSource {
-        InputSource { from: InputData::Memory(data), name: String::new() }
-    }
-}
-
-impl InputSource {
-    pub(super) fn open_file(path: &Path) -> Result<InputSource, Failure> {
-        InputSource::new(path.display().to_string(), File::open(path))
-    }
-
-    pub(crate) fn new(name: String, file: io::Result<File>) -> Result<InputSource, Failure> {
-        let from = file.and_then(open).map_err(|error| build_input_read_error(&name, &error))?;
-        Ok(InputSource { from, name })
-    }
-
-    /// Returns the length in bytes, or `None` for a pipe that has not been read to its end.
-    pub(crate) fn length(&self) -> Option<u64> {
-        match &self.from {
-            InputData::Memory(data) => Some(data.len() as u64),
-            InputData::File(_, start, end) => Some(end - start),
-            InputData::Pipe(..) => None,
-        }
-    }
-
-    /// Removes and returns the first `length` bytes, or `None` if there are fewer.
-    pub(crate) fn take_prefix(&mut self, length: usize) -> Result<Option<Vec<u8>>, Failure> {
-        let data = match &mut self.from {
-            InputData::Memory(data) | InputData::Pipe(data, _) => data,
-            InputData::File(file, start, end) => {
-                if end.saturating_sub(*start) < length as u64 {
-                    return Ok(None);
-                }
-                let mut taken = vec![0; length];
-                file.read_exact_at(&mut taken, *start)
-                    .map_err(|error| build_input_read_error(&self.name, &error))?;
-                *start += length as u64;
-                return Ok(Some(taken));
-            }
-        };
-        Ok((data.len() >= length).then(|| data.drain(..length).collect()))
-    }
-
-    /// Returns the entire input, or `None` if it is longer than `limit` bytes or its length is unknown.
-    pub(crate) fn read_all(&mut self, limit: usize) -> Result<Option<Vec<u8>>, Failure> {
-        let Some(length) = self.length().filter(|length| *length <= limit as u64) else { return Ok(None) };
-        let mut data = Vec::new();
-        self.for_each_chunk(length as usize, u64::MAX, |part| {
-            data.extend_from_slice(part);
-            Ok::<_, Failure>(())
-        })?;
-        Ok(Some(data))
-    }
-
-    /// Hashes the input in this process.
-    pub(super) fn digest(&mut self, hash: Hash) -> Result<Vec<u8>, Failure> {
-        let mut context = Context::new(hash);
-        self.for_each_chunk(1 << 20, u64::MAX, |part| {
-            context.update(part);
-            Ok::<_, Failure>(())
-        })?;
-        let mut digest = vec![0; hash.length()];
-        context.finish(&mut digest);
-        Ok(digest)
-    }
-
-    /// Returns the last `length` bytes. The input must be at least that long, and not a pipe.
-    pub(crate) fn last(&self, length: usize) -> Result<Vec<u8>, Failure> {
-        let mut last = vec![0; length];
-        match &self.from {
-            InputData::File(file, _, end) => file
-                .read_exact_at(&mut last, end.saturating_sub(length as u64))
-                .map_err(|error| build_input_read_error(&self.name, &error))?,
-            InputData::Memory(data) | InputData::Pipe(data, _) => {
-                last.copy_from_slice(&data[data.len().saturating_sub(length)..]);
-            }
-        }
-        Ok(last)
-    }
-
-    /// Spools a pipe to an anonymous temporary file, so that it can be read more than once.
-    pub(crate) fn spool_to_temporary_file(&mut self) -> Result<(), Failure> {
-        if !matches!(self.from, InputData::Pipe(..)) {
-            return Ok(());
-        }
-        let directory = std::env::temp_dir();
-        let failed = |error: io::Error| {
-            Failure::new(format!("{}: {error}.", directory.display()))
-                .next(format!("give the data as a file (--data-path), or set {TEMP_DIR_VARIABLE} to a directory with enough free \
-                 space."))
-        };
-        let copy = tempfile::tempfile_in(&directory).map_err(failed)?;
-        let mut length = 0;
-        self.for_each_chunk(MAX_BUFFERED_INPUT_BYTES, u64::MAX, |part| {
-            copy.write_all_at(part, length).map_err(failed)?;
-            length += part.len() as u64;
-            Ok::<_, Failure>(())
-        })?;
-        self.from = InputData::File(copy, 0, length);
-        Ok(())
-    }
-
-    /// Passes the first `until` bytes of the input to `each`, in chunks of `limit` bytes; only the last chunk may be
-    /// shorter. Piped input can be read only once unless it was spooled: a second call sees no data.
-    pub(crate) fn for_each_chunk<E: std::convert::From<Failure>>(
-        &mut self,
-        limit: usize,
-        until: u64,
-        mut each: impl FnMut(&[u8]) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let once;
-        let all: Box<dyn Read + '_> = match &mut self.from {
-            InputData::Memory(data) => Box::new(&data[..]),
-            InputData::File(file, start, end) => {
-                file.seek(SeekFrom::Start(*start))
-                    .map_err(|error| build_input_read_error(&self.name, &error))?;
-                Box::new(file.take(*end - *start))
-            }
-            pipe => {
-                once = std::mem::replace(pipe, InputData::Memory(Vec::new()));
-                let InputData::Pipe(head, rest) = &once else { return Ok(()) };
-                Box::new(head.chain(rest))
-            }
-        };
-        let (mut all, mut part) = (all.take(until), Vec::with_capacity(limit));
-        loop {
-            part.clear();
-            (&mut all)
-                .take(limit as u64)
-                .read_to_end(&mut part)
-                .map_err(|error| build_input_read_error(&self.name, &error))?;
-            if part.is_empty() {
-                return Ok(());
-            }
-            each(&part)?;
         }
     }
 }

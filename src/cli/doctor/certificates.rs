@@ -2,11 +2,11 @@
 //! label matches the wrong key.
 
 use super::Finding;
-use crate::certificate::expiry;
 use cryptoki_sys::*;
 use std::time::SystemTime;
 use strongroom_model::Id;
 use strongroom_model::object::Value;
+use strongroom_operations::certificate::expiry;
 use strongroom_token::{Access, Token};
 
 pub(crate) use expiry::abridge_names;
@@ -46,7 +46,7 @@ fn check_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding
 /// Warns about enrolled clients whose access has ended or will end soon. Pending invitations to enrol
 /// are skipped, because they are valid for only an hour.
 pub(crate) fn check_client_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
-    let mut clients = expiry::list_expiring_clients(token, now).ok()?;
+    let mut clients = crate::expiring::list_expiring_clients(token, now).ok()?;
     clients.retain(|client| client.kind == expiry::ExpiringKind::Client);
     Some(Finding::warning(check, expiry::format_expiry_warning(&clients, now)?, expiry::RENEW_CLIENT_ADVICE))
 }

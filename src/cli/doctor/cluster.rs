@@ -2,7 +2,6 @@
 //! connects only to this host's service; `strongroom cluster status` also reads etcd.
 
 use super::Finding;
-use crate::certificate::expiry;
 use crate::output::{Failure, FailureText};
 use std::time::SystemTime;
 use strongroom_admin::cluster::etcd_report::{
@@ -11,6 +10,7 @@ use strongroom_admin::cluster::etcd_report::{
 use strongroom_admin::cluster::managed_etcd::START_SERVICE_ADVICE;
 use strongroom_managed::control::ControlClient;
 use strongroom_managed::etcd::{check_program, find_program};
+use strongroom_operations::certificate::expiry;
 use strongroom_protocol::admin::outdated::OUTDATED_MEMBER_ADVICE;
 use strongroom_replication::versions;
 use strongroom_store::sync_lock;

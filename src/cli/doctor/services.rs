@@ -2,13 +2,13 @@
 //! about to expire.
 
 use super::Finding;
-use crate::certificate::expiry;
-use crate::context::build_connection_error;
 use crate::hosts::{ClusterReport, HostHealth, HostReport};
 use crate::output::FailureText;
 use std::time::SystemTime;
 use strongroom_client::admin::{ConnectError, Session};
 use strongroom_model::config::RemoteSlot;
+use strongroom_operations::certificate::expiry;
+use strongroom_operations::connection::build_connection_error;
 
 pub(crate) fn check_service(slot: &RemoteSlot) -> Vec<Finding> {
     let findings = if slot.uses_tls() { check_hosts(slot) } else { check_socket(slot) };

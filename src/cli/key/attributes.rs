@@ -2,14 +2,11 @@
 
 pub(crate) use strongroom_model::object::AttributeEntry;
 
-use super::find::{KEY_CLASSES, find_by_name, find_unique_key, warn_duplicate_label};
-use super::names;
 use super::versions::VersionScope;
 use crate::Run;
 use crate::context::{Context, LoggedIn};
-use crate::mechanism::{find_mechanism as mechanism, parse_key_type_name};
+use crate::mechanism::parse_key_type_name;
 use crate::output::{CommandResult, Failure, Output};
-use crate::parameters::hex;
 use cryptoki_sys::*;
 use serde_json::json;
 use strongroom_base::error::Error;
@@ -25,6 +22,9 @@ use strongroom_model::object::attribute::{
 use strongroom_model::object::restrictions::is_restriction;
 use strongroom_model::object::{AttributeShape, Value};
 use strongroom_model::token::Role;
+use strongroom_operations::key::find::{KEY_CLASSES, find_by_name, find_unique_key, warn_duplicate_label};
+use strongroom_operations::key::names;
+use strongroom_operations::parameters::{find_mechanism as mechanism, hex};
 
 /// The DER tag of PrintableString (X.680 §8.6).
 const PRINTABLE_STRING_TAG: u8 = 0x13;

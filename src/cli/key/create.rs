@@ -2,15 +2,12 @@
 
 use super::algorithm::HMAC_KEY_BYTES;
 use super::approvers::ApproverOptions;
-use super::find::{build_ambiguous_name_error, find_by_name};
 use super::generate::{
     CurveName, KeyPairCommand, KeyPairOptions, MlDsaSet, MlKemSet, SecretKeyOptions, SymmetricKeyCommand,
 };
 use super::list::describe_key;
-use super::names::argument;
 use crate::context::{Context, LoggedIn};
 use crate::output::{CommandResult, Failure, Output};
-use crate::parameters::{Bytes, hex};
 use crate::{Run, prompt};
 use clap::ValueEnum;
 use cryptoki_sys::{CKO_PRIVATE_KEY, CKO_SECRET_KEY};
@@ -19,6 +16,9 @@ use strongroom_base::format;
 use strongroom_crypto::slh_dsa;
 use strongroom_keyfile::names::slh_dsa_name;
 use strongroom_model::token::Role;
+use strongroom_operations::key::find::{build_ambiguous_name_error, find_by_name};
+use strongroom_operations::key::names::argument;
+use strongroom_operations::parameters::{Bytes, hex};
 
 #[derive(clap::Args)]
 pub(crate) struct Create {

@@ -1,8 +1,6 @@
 //! `key info` and `key generate-file`: show a key's attributes, and export its public key.
 
-use super::approvers::NamedApprovers;
 use super::attributes;
-use super::find::{build_ambiguous_name_error, find_by_name};
 use super::list::{KeyRow, describe_key};
 use super::openings::{KnownOpenings, list_openings};
 use super::result::write_public_data;
@@ -21,6 +19,9 @@ use strongroom_keyfile::pem;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::AttributeType;
 use strongroom_model::token::Handle;
+use strongroom_operations::key::approvers::NamedApprovers;
+use strongroom_operations::key::find::{build_ambiguous_name_error, find_by_name};
+use strongroom_operations::key::state::AttributeReader;
 use strongroom_protocol::admin::requests::openings::OpeningView;
 use strongroom_protocol::admin::wording::format_timestamp;
 
@@ -130,22 +131,6 @@ fn build_pkcs11_uri(reader: &KeyAttributes<'_>) -> Result<String, Failure> {
         "pkcs11:{}",
         parts.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(";")
     ))
-}
-
-/// Reads the attributes of one key.
-pub(crate) struct AttributeReader<'a> {
-    pub(crate) session: &'a Session,
-    pub(crate) key: Handle,
-}
-
-impl AttributeReader<'_> {
-    fn value(&self, kind: AttributeType) -> Option<Value> {
-        self.session.attributes(self.key, [kind]).ok()?.into_iter().next()?.ok()
-    }
-
-    pub(crate) fn bytes(&self, kind: AttributeType) -> Vec<u8> {
-        self.value(kind).and_then(|value| Some(value.bytes()?.to_vec())).unwrap_or_default()
-    }
 }
 
 /// The attributes that `key info` reads in one call, besides the [`KEY_USAGES`].

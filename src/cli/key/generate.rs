@@ -3,12 +3,9 @@
 
 use super::approvers::ApproverOptions;
 use super::attributes::{AttributeEntry, assignment};
-use super::find::warn_duplicate_label;
 use crate::Run;
 use crate::context::Context;
-use crate::mechanism::find_mechanism;
 use crate::output::{CommandResult, Failure, Output};
-use crate::parameters::{Bytes, hex};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use cryptoki_sys::*;
 use serde_json::json;
@@ -18,9 +15,11 @@ use strongroom_client::admin::Session;
 use strongroom_crypto::{Curve, Edwards, Montgomery, random, slh_dsa};
 use strongroom_keyfile::names::slh_dsa_name;
 use strongroom_model::mechanism;
-use strongroom_model::object::attribute::CKA_STRONGROOM_SHARED_WITH;
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
+use strongroom_operations::key::find::warn_duplicate_label;
+use strongroom_operations::key::template;
+use strongroom_operations::parameters::{Bytes, find_mechanism, hex};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum SymmetricKeyCommand {
@@ -254,22 +253,6 @@ impl KeyPairOptions {
             closing: closing.clone(),
         }
     }
-}
-
-/// Builds the template for a token object. Attributes from the user override those in `base`.
-pub(crate) fn template(
-    base: Vec<AttributeEntry>,
-    overrides: &[AttributeEntry],
-    share_with: &[String],
-) -> Template {
-    let mut template = base;
-    template.push((CKA_TOKEN, Value::Bool(true)));
-    if !share_with.is_empty() {
-        template.push(text(CKA_STRONGROOM_SHARED_WITH, &share_with.join("\n")));
-    }
-    template.retain(|(kind, _)| overrides.iter().all(|(other, _)| other != kind));
-    template.extend(overrides.iter().cloned());
-    template
 }
 
 /// Adds advice to the key generation errors that the user can fix.

@@ -7,11 +7,9 @@
 pub(crate) mod options;
 #[cfg(unix)]
 mod pkcs11;
-pub(crate) mod plan;
 mod transport;
 pub(crate) mod wrapped;
 
-use super::find;
 use super::method::{OaepHashes, WrapMethod};
 use crate::Run;
 use crate::context::Context;
@@ -19,7 +17,6 @@ use crate::key::import::options::{Encoding, ImportOptions, KeyPassword};
 use crate::output::{CommandResult, Failure, FailureText, Output};
 use crate::progress::Progress;
 use cryptoki_sys::*;
-use plan::{ImportError, ImportResult};
 use serde_json::{Value as Json, json};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -29,6 +26,8 @@ use strongroom_base::notices::queue_notice;
 use strongroom_base::problem::Problem;
 use strongroom_client::admin::Session;
 use strongroom_keyfile::read::{self, KeyFileContent, KeyFileItem};
+use strongroom_operations::import::{ImportError, ImportResult};
+use strongroom_operations::key::find;
 use wrapped::{KeyTypeClass, WrappedKeyImport};
 
 /// Import keys that were generated elsewhere. `key import FILE` detects the file's format.
@@ -248,7 +247,7 @@ pub(crate) fn files(
     let paths = expand_directories(paths, extensions)?;
     let files: Vec<_> = paths.iter().map(|path| (path.display().to_string(), path)).collect();
     import_each(context, "file", &files, placing, false, |path, session| {
-        plan::import_items(
+        strongroom_operations::import::import_items(
             session,
             &placing.settings(),
             &read(path).map_err(Failure::from)?,

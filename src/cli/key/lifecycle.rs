@@ -1,13 +1,8 @@
 //! Key lifecycle commands: versions, validity dates, suspension and deletion.
 
 use super::attributes;
-use super::find::{find_private_or_secret, find_unique_key};
-use super::names::argument;
 use super::refusal::explain_key_change_error;
 use super::rotate::Rotate;
-use super::state::{
-    KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now, format_date, read_attribute,
-};
 use super::versions::{SelectedVersions, VersionScope};
 use crate::confirmation::Confirmation;
 use crate::output::{self, CommandResult, Failure, Output};
@@ -23,6 +18,11 @@ use strongroom_model::object::attribute::{
 };
 use strongroom_model::object::{Value, validity};
 use strongroom_model::token::Handle;
+use strongroom_operations::key::find::{find_private_or_secret, find_unique_key};
+use strongroom_operations::key::names::argument;
+use strongroom_operations::key::state::{
+    KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now, format_date, read_attribute,
+};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {

@@ -1,8 +1,6 @@
 //! Implements `key list`, and defines the table row that other commands also use to describe a key.
 
-use super::find::{KEY_CLASSES, format_id_as_name};
-use super::state::{KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now};
-use super::{algorithm, attributes, names};
+use super::{algorithm, attributes};
 use crate::mechanism::key_type_names;
 use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
@@ -20,6 +18,9 @@ use strongroom_model::object::attribute::{
 use strongroom_model::object::closed::MAX_APPROVERS;
 use strongroom_model::object::family::{KeyFamily, KeyVersion};
 use strongroom_model::token::{AttributeResults, Handle};
+use strongroom_operations::key::find::{KEY_CLASSES, format_id_as_name};
+use strongroom_operations::key::names;
+use strongroom_operations::key::state::{KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now};
 
 #[derive(Clone, Serialize)]
 pub(crate) struct KeyRow {

@@ -1,12 +1,11 @@
 //! Key wrapping methods, named as in the CloudHSM CLI.
 
-use super::names::argument;
-use crate::mechanism::find_mechanism;
 use crate::output::Failure;
-use crate::parameters::hash;
 use strongroom_base::error::Error;
 use strongroom_crypto::Hash;
 use strongroom_model::mechanism::{Mechanism, Params};
+use strongroom_operations::key::names::argument;
+use strongroom_operations::parameters::{find_mechanism, hash};
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum WrapMethod {

@@ -5,11 +5,9 @@ mod private_service;
 mod program;
 
 use super::approvers::identify_key;
-use super::find::find_private_or_secret;
 use super::openings::find_key_hosts;
 use crate::context::{Context, TargetHost};
 use crate::output::{self, CommandResult, Failure, Output};
-use crate::parameters::{Bytes, hex};
 use crate::quorum::approve::{Consent, ShareOptions, SignedRequest, sign_request};
 use crate::{Run, prompt};
 use serde_json::json;
@@ -22,6 +20,8 @@ use strongroom_base::warning::print_stderr;
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::token::Handle;
+use strongroom_operations::key::find::find_private_or_secret;
+use strongroom_operations::parameters::{Bytes, hex};
 use strongroom_protocol::admin::requests::approvals::{CancelRequest, RequestView};
 use strongroom_protocol::admin::requests::openings::{
     CloseKey, ClosedOpenings, MAX_OPENING_TIME, RequestOpening,

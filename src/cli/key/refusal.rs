@@ -1,12 +1,12 @@
 //! Error messages for key changes that the token rejects.
 
-use super::names::argument;
-use super::state;
 use crate::output::Failure;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_APPROVERS, CKA_STRONGROOM_OWNER};
 use strongroom_model::token::Handle;
+use strongroom_operations::key::names::argument;
+use strongroom_operations::key::state;
 
 pub(crate) fn build_key_change_error(error: Error, key: &str) -> Failure {
     match error {

@@ -1,6 +1,5 @@
 //! `key replicate`: copies a key to a clone of the token (a separate cluster created with `cluster clone`).
 
-use super::find::{KEY_CLASSES, find_by_name};
 use crate::context::{Context, LocalLogin};
 use crate::output::{CommandResult, Failure, Output};
 use crate::quorum::request::is_refusal_for_approval;
@@ -13,6 +12,7 @@ use strongroom_model::backup::parse_id;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
 use strongroom_model::token::{Handle, Role};
+use strongroom_operations::key::find::{KEY_CLASSES, find_by_name};
 use strongroom_token::ImportOutcome;
 use strongroom_token::cluster::replicate::{RelatedObject, RelatedObjectOutcome};
 

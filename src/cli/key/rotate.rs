@@ -1,11 +1,7 @@
 //! `strongroom key rotate`: asks the token to create or activate a new version of a key, and prints the outcome. In the
 //! JSON, `key` is the new version and `old` the previous one.
 
-use super::approvers::read_approvers;
-use super::find::find_private_or_secret;
-use super::names::argument;
 use super::refusal::build_key_change_error;
-use super::state::format_date;
 use crate::output::{CommandResult, Failure, Output};
 use crate::prompt;
 use serde_json::json;
@@ -15,6 +11,10 @@ use strongroom_client::admin::Session;
 use strongroom_model::object::version::strip_version_suffix;
 use strongroom_model::rotation::{NewVersionState, RotationMode, RotationOutcome, RotationReport};
 use strongroom_model::token::Handle;
+use strongroom_operations::key::approvers::read_approvers;
+use strongroom_operations::key::find::find_private_or_secret;
+use strongroom_operations::key::names::argument;
+use strongroom_operations::key::state::format_date;
 
 #[derive(clap::Args)]
 pub(crate) struct Rotate {

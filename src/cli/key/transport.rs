@@ -2,11 +2,9 @@
 //! customer. The customer wraps their key with it (`openssl`, or `key wrap-for`, which needs no token), and `key import
 //! wrapped` imports the result.
 
-use super::generate::{generate_pair, generate_random_key_id, template};
+use super::generate::{generate_pair, generate_random_key_id};
 use super::method::{OaepHashes, WrapMethod};
-use super::names::argument;
 use super::result::write_wrapped_key;
-use super::state::date_days_from_now;
 use super::{attributes, describe};
 use crate::Run;
 use crate::context::Context;
@@ -22,6 +20,9 @@ use strongroom_crypto::pkcs8::{self, PublicKey};
 use strongroom_keyfile::read::{self, KeyFileContent, KeyFileItem};
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::{Object, Value, text};
+use strongroom_operations::key::names::argument;
+use strongroom_operations::key::state::date_days_from_now;
+use strongroom_operations::key::template;
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {

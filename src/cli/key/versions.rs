@@ -3,7 +3,6 @@
 //! A command that names the active version applies to all versions. With `--only`, or if it names another version, it
 //! applies to that version alone.
 
-use super::state::read_text_attribute;
 use crate::output::{Failure, Output};
 use cryptoki_sys::CKA_LABEL;
 use serde_json::Value;
@@ -11,6 +10,7 @@ use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use strongroom_model::token::Handle;
+use strongroom_operations::key::state::read_text_attribute;
 
 #[derive(Clone, Copy, clap::Args)]
 pub(crate) struct VersionScope {

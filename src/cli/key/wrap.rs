@@ -1,10 +1,8 @@
 //! `key wrap` and `key unwrap`, with the same wrapping methods as the CloudHSM CLI.
 
-use super::find::find_unique_key;
 use super::import::wrapped::{KeyTypeClass, WrappedKeyImport};
 use super::method::{OaepHashes, WrapMethod, build_not_allowed_error};
 use super::result::write_wrapped_key;
-use super::state::read_attribute;
 use crate::Run;
 use crate::context::Context;
 use crate::key::import::options::ImportOptions;
@@ -16,6 +14,8 @@ use strongroom_base::format::hex;
 use strongroom_keyfile::read;
 use strongroom_model::object::Value;
 use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
+use strongroom_operations::key::find::find_unique_key;
+use strongroom_operations::key::state::read_attribute;
 
 #[derive(clap::Args)]
 pub(crate) struct Wrap {
@@ -72,7 +72,7 @@ impl Run for Wrap {
                 .is_ok_and(|value| value == Value::Bool(true))
             {
                 return Err(Failure::new(format!("{name} is suspended; nothing was wrapped."))
-                    .next(super::state::format_suspension_advice(name)));
+                    .next(strongroom_operations::key::state::format_suspension_advice(name)));
             }
         }
         let params = self.method.params(self.hashes.hash, self.hashes.mgf);

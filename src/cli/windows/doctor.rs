@@ -3,7 +3,6 @@
 
 use super::access::EffectiveAccess;
 use super::{CREDENTIAL_TARGET, PROVIDER_DLL, machine, win32};
-use crate::context::build_connection_error;
 use crate::doctor::Finding;
 use crate::output::FailureText;
 use std::fs::File;
@@ -16,6 +15,7 @@ use strongroom_crypto::Secret;
 use strongroom_model::config::windows::{self as windows_config, PROVIDER};
 use strongroom_model::config::{Config, RemoteSlot};
 use strongroom_model::token::Role;
+use strongroom_operations::connection::build_connection_error;
 
 const CONFIGURATION_CHECK: &str = "machine: configuration";
 const PASSWORD_CHECK: &str = "machine: password";

@@ -5,12 +5,9 @@
 
 use super::{machine, os_failure, win32};
 use crate::Run;
-use crate::certificate::names::format_rfc4514;
+use crate::certificate::expiry_date;
 use crate::certificate::sign::load_candidate_certificates;
-use crate::certificate::validity::preference;
-use crate::certificate::{bytes, expiry_date};
 use crate::context::Context;
-use crate::key::find::find_unique_key;
 use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID, CKO_PRIVATE_KEY};
 use serde_json::json;
@@ -23,6 +20,10 @@ use strongroom_crypto::Hash;
 use strongroom_model::config::windows::PROVIDER;
 use strongroom_model::config::{Config, RemoteSlot};
 use strongroom_model::x509::Certificate;
+use strongroom_model::x509::names::format_rfc4514;
+use strongroom_operations::certificate::bytes;
+use strongroom_operations::certificate::validity::preference;
+use strongroom_operations::key::find::find_unique_key;
 
 #[derive(clap::Args)]
 pub(crate) struct Link {

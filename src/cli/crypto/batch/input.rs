@@ -4,31 +4,28 @@
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;
 
-use super::Batch;
-use super::digest_line::{DigestLine, check_algorithm, split_first_word};
 use super::lines::{Line, Lines, MAX_LINE_LENGTH};
-use crate::crypto::data::{InputSource, build_input_read_error};
-use crate::crypto::signature;
 use crate::ignored;
 use crate::output::Failure;
-use crate::parameters::hash_name;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use std::fs::File;
 use std::io::{self, BufReader, IsTerminal};
 use std::path::{Path, PathBuf};
 use strongroom_base::format::{hex, parse_hex};
-use strongroom_base::text::{escape_json, needs_escape};
 use strongroom_base::warning::print_stderr;
 use strongroom_crypto::Hash;
 use strongroom_files::output::is_same_file;
 use strongroom_files::system::{self, END_OF_INPUT};
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::ParamShape;
-
-/// Files up to this length are read ahead and pipelined. It is less than the smallest request limit of a service.
-pub(super) const MAX_PIPELINED_LENGTH: usize = 256 << 10;
+use strongroom_operations::batch::Batch;
+use strongroom_operations::batch::digest_line::{check_algorithm, split_first_word};
+use strongroom_operations::batch::job::{Job, JobData, MAX_PIPELINED_LENGTH, Subject, unquote};
+use strongroom_operations::crypto::input::build_input_read_error;
+use strongroom_operations::crypto::signature;
+use strongroom_operations::parameters::hash_name;
 
 /// The first word of the line that reports a failed input.
 pub(super) const FAILED: &str = "FAILED";
@@ -45,104 +42,6 @@ pub(in crate::crypto) enum Inputs {
 pub(in crate::crypto) struct DigestFormat {
     pub(super) hash: Hash,
     pub(super) is_base64: bool,
-}
-
-/// Identifies an input in the results.
-#[derive(Default, Serialize, Deserialize)]
-pub(super) struct Subject {
-    /// The number of its line in the list.
-    #[serde(skip_serializing_if = "Option::is_none", skip_deserializing)]
-    pub(super) line: Option<u64>,
-    /// The hash that the line names, or nothing.
-    #[serde(skip)]
-    algorithm: String,
-    /// Whether the file was checked against a digest on its line.
-    #[serde(skip)]
-    pub(super) had_digest: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    digest: Option<String>,
-    /// The file's name. It is not signed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    name: Option<String>,
-}
-
-/// What the token gets for one input.
-pub(super) struct Job {
-    pub(super) data: JobData,
-    /// The raw signature to verify. It is empty when signing.
-    pub(super) signature: Vec<u8>,
-    /// Whether `data` is a digest from a list of files.
-    pub(super) is_listed_digest: bool,
-}
-
-pub(super) enum JobData {
-    Bytes(Vec<u8>),
-    /// A long file, which is sent in parts.
-    Stream(InputSource),
-}
-
-impl Subject {
-    /// Formats the subject as it follows a signature. A name that a line cannot hold unchanged becomes a JSON string.
-    pub(super) fn to_text(&self) -> String {
-        let name = self.name.as_deref().map(|name| {
-            // After a digest, an asterisk is sha256sum's mark for binary mode.
-            let is_ambiguous =
-                name.is_empty() || name.starts_with('"') || self.digest.is_some() && name.starts_with('*');
-            match is_ambiguous || name.contains(needs_escape) || name.trim() != name {
-                true => escape_json(&serde_json::Value::from(name).to_string()).into_owned(),
-                false => name.to_owned(),
-            }
-        });
-        [self.digest.as_deref(), name.as_deref()].into_iter().flatten().collect::<Vec<_>>().join("  ")
-    }
-
-    fn of_file(name: impl Into<String>) -> Subject {
-        Subject { name: Some(name.into()), ..Subject::default() }
-    }
-
-    fn of_digest_line(line: &str) -> Subject {
-        let DigestLine { algorithm, digest, name } = DigestLine::parse(line);
-        Subject {
-            line: None,
-            had_digest: false,
-            algorithm: algorithm.to_owned(),
-            digest: Some(digest.to_owned()),
-            name: (!name.is_empty()).then(|| unquote(&name)),
-        }
-    }
-
-    /// Reads a name as `DIGEST  NAME`, if it has that form, unless only the whole names a file. Returns whether it did.
-    fn split_digest_from_name(&mut self) -> bool {
-        let is_digest =
-            |word: &str| STANDARD.decode(word).is_ok_and(|bytes| bytes.len() >= Hash::Sha1.length());
-        // A digest in hex is valid base64 too.
-        let has_digest = |name: &&str| {
-            self.digest.is_none() && name.split_once("  ").is_some_and(|(word, _)| is_digest(word))
-        };
-        let Some(split) = self.name.as_deref().filter(has_digest).map(Subject::of_digest_line) else {
-            return false;
-        };
-        let exists = |subject: &Subject| subject.name.as_ref().is_some_and(|name| Path::new(name).exists());
-        if exists(self) && !exists(&split) {
-            return false;
-        }
-        *self = split;
-        true
-    }
-
-    fn open_file(&self) -> Result<InputSource, Failure> {
-        InputSource::open_file(Path::new(
-            self.name.as_ref().ok_or_else(|| Failure::new("This line names no file."))?,
-        ))
-    }
-}
-
-/// Reverses the quoting of [`Subject::to_text`].
-fn unquote(name: &str) -> String {
-    name.starts_with('"')
-        .then(|| serde_json::from_str(name).ok())
-        .flatten()
-        .unwrap_or_else(|| name.to_owned())
 }
 
 impl DigestFormat {

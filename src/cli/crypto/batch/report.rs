@@ -1,10 +1,7 @@
 //! Writes one line for each input of a batch as soon as its turn comes, shows the progress, and sums up the failures.
 
-use super::Batch;
-use super::input::{FAILED, Inputs, Subject};
-use super::queue::{Next, Outcome};
+use super::input::{FAILED, Inputs};
 use crate::context::Context;
-use crate::crypto::signature::{self, Format};
 use crate::output::{self, CommandResult, Failure, FailureText, Output};
 use crate::progress::Progress;
 use crate::protected_files::open_output;
@@ -17,6 +14,10 @@ use std::path::Path;
 use strongroom_base::text::{escape_json, printable};
 use strongroom_files::output::{FileSensitivity, PendingFile, build_write_error};
 use strongroom_model::Purpose;
+use strongroom_operations::batch::Batch;
+use strongroom_operations::batch::job::Subject;
+use strongroom_operations::batch::queue::{Next, Outcome};
+use strongroom_operations::crypto::signature::{self, Format};
 
 /// The maximum number of failed inputs, and of logged messages, that the summary repeats.
 const MAX_SUMMARY_LINES: usize = 5;

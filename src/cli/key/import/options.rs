@@ -3,11 +3,11 @@
 use crate::identity;
 use crate::key::approvers::ApproverOptions;
 use crate::key::attributes::{AttributeEntry, assignment};
-use crate::key::import::plan::ImportSettings;
-use crate::parameters::{Bytes, hex};
 use std::path::PathBuf;
 use strongroom_crypto::Secret;
 use strongroom_keyfile::read::{self, PasswordSource};
+use strongroom_operations::import::ImportSettings;
+use strongroom_operations::parameters::{Bytes, hex};
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Encoding {

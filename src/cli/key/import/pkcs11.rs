@@ -4,13 +4,10 @@
 mod module;
 
 use super::import_each;
-use super::plan::{self, ImportError, ImportResult};
 use crate::context::Context;
 use crate::identity::{prompt_password, secret_from_env};
-use crate::key::describe::AttributeReader;
 use crate::key::import::options::ImportOptions;
 use crate::output::{CommandResult, Failure, quoted};
-use crate::parameters::Bytes;
 use cryptoki_sys::*;
 use module::{Module, ModuleError, Session};
 use std::path::{Path, PathBuf};
@@ -20,6 +17,9 @@ use strongroom_crypto::{Secret, aes, pkcs8};
 use strongroom_keyfile::diagnosis;
 use strongroom_keyfile::read::{KeyFileContent, KeyFileItem};
 use strongroom_model::object::Value;
+use strongroom_operations::import::{self, ImportError, ImportResult};
+use strongroom_operations::key::state::AttributeReader;
+use strongroom_operations::parameters::Bytes;
 use strongroom_pkcs11::MANUFACTURER;
 
 /// The attributes that restrict a key's use in the source token, with their names for `--attributes`.
@@ -250,7 +250,7 @@ impl Pkcs11 {
         // Always skip objects that already exist, because migrating from another token may take several runs of this
         // command.
         let placing = ImportOptions { skip_existing: true, ..self.placing.clone() };
-        let import = if self.dry_run { plan::preview_import } else { plan::import_items };
+        let import = if self.dry_run { import::preview_import } else { import::import_items };
         import_each(context, "object", &source_objects, &placing, self.dry_run, |original, own| {
             let id = Some(Bytes(original.id.clone())).filter(|Bytes(id)| !id.is_empty());
             let placing = ImportOptions { id: placing.id.clone().or(id), ..placing.clone() };

@@ -2,13 +2,13 @@
 //! key pair that only receives wrapped keys (BYOK).
 
 use crate::key::attributes;
-use crate::key::find::find_unique_key;
-use crate::key::state::date_days_from_now;
 use crate::output::Failure;
 use cryptoki_sys::*;
 use strongroom_client::admin::Session;
 use strongroom_model::object::Value;
 use strongroom_model::token::Handle;
+use strongroom_operations::key::find::find_unique_key;
+use strongroom_operations::key::state::date_days_from_now;
 
 /// Finds the private transport key. Fails if it has expired.
 pub(crate) fn find_unexpired_transport_key(session: &Session, name: &str) -> Result<Handle, Failure> {

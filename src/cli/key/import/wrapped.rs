@@ -1,7 +1,5 @@
 //! Imports a wrapped key, for `key unwrap` and `key import wrapped`.
 
-use super::plan::plan_unwrap;
-use crate::key::find::warn_duplicate_label;
 use crate::key::import::options::ImportOptions;
 use crate::key::method::{OaepHashes, WrapMethod, build_not_allowed_error};
 use crate::output::{CommandResult, Failure, Output};
@@ -12,6 +10,8 @@ use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
 use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Handle;
+use strongroom_operations::import::plan_unwrap;
+use strongroom_operations::key::find::warn_duplicate_label;
 
 /// The type and class of a wrapped key, named as in the CloudHSM CLI.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

@@ -1,8 +1,7 @@
 //! The entry point of the fuzz target for the lists of a batch. It never opens a file that a list names.
 #![allow(clippy::unwrap_used)]
 
-use super::{DigestFormat, Inputs, Line, Lines, Reader, Subject};
-use crate::crypto::signature;
+use super::{DigestFormat, Inputs, Line, Lines, Reader};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
@@ -10,6 +9,8 @@ use std::path::PathBuf;
 use strongroom_base::text::{escape_json, needs_escape};
 use strongroom_crypto::{Curve, Hash};
 use strongroom_model::Purpose;
+use strongroom_operations::batch::job::Subject;
+use strongroom_operations::crypto::signature;
 
 /// Reads a list as file names, as digests in hex and as digests in base64, both to sign and to verify it. Returns the
 /// lines that signing it would print, as text and as JSON.

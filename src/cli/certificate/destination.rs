@@ -1,0 +1,59 @@
+//! Where a certificate or a request is written, and in which encoding.
+
+use crate::context::Context;
+use crate::key::write_public_data;
+use crate::output::{CommandResult, Failure, Output};
+use crate::protected_files::{open_output, reject_protected_output_path};
+use serde_json::{Value as Json, json};
+use std::io::Write;
+use std::path::PathBuf;
+use strongroom_files::output::{FileSensitivity, build_write_error};
+
+/// The output options for a certificate or a request.
+#[derive(clap::Args)]
+pub(crate) struct Destination {
+    /// The file to write [default: standard output].
+    #[arg(long = "out", alias = "path", value_name = "FILE")]
+    path: Option<PathBuf>,
+    /// Overwrite the --out file if it exists. The file keeps its owner and permissions.
+    #[arg(long, requires = "path")]
+    force: bool,
+}
+
+impl Destination {
+    pub(crate) fn is_standard_output(&self) -> bool {
+        self.path.is_none()
+    }
+
+    /// Fails if the output file exists and `--force` is not set. Call this before signing, so that a certificate is not
+    /// issued and then lost.
+    pub(crate) fn check_can_write(&self, context: &mut Context) -> Result<(), Failure> {
+        self.path.iter().try_for_each(|path| reject_protected_output_path(context, path))?;
+        match &self.path {
+            Some(path) if !self.force && path.is_file() => {
+                Err(Failure::new(format!("{} already exists, and was not overwritten.", path.display()))
+                    .next("add --force to replace the file, or specify another file with --out."))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Writes the PEM `text` to the `--out` file, or else to standard output. `what` names the document in messages.
+    /// `data` is printed instead of the PEM if `--json` is used without `--out`.
+    pub(crate) fn write(&self, context: &mut Context, what: &str, text: &str, data: Json) -> CommandResult {
+        self.check_can_write(context)?;
+        let Some(path) = self.path.as_deref().filter(|_| self.force) else {
+            return write_public_data(what, self.path.as_deref(), text.into(), |_| data.clone());
+        };
+        let mut draft = open_output(context, path, FileSensitivity::Public, false)?;
+        draft
+            .write_all(text.as_bytes())
+            .and_then(|()| draft.commit())
+            .map_err(|error| build_write_error(path, &error))?;
+        let path = path.display().to_string();
+        Ok(Output::message(
+            format!("The {what} was written to {path}."),
+            json!({ "file": path, "bytes": text.len() }),
+        ))
+    }
+}

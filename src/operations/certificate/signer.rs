@@ -1,0 +1,111 @@
+//! Signs certificates and certificate requests with a key in the token (RFC 5280, RFC 2986).
+
+use super::algorithm;
+use crate::certificate::bytes;
+use crate::crypto::default_mechanism::{self, MechanismChoice};
+use crate::crypto::task::KeyUser;
+use crate::key::find::find_private_or_secret;
+use crate::parameters::find_mechanism;
+use cryptoki_sys::CKA_PUBLIC_KEY_INFO;
+use der::asn1::{Any, Ia5String, OctetString};
+use der::{Decode, Encode};
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::str::FromStr;
+use strongroom_base::error::Error;
+use strongroom_client::admin::Session;
+use strongroom_crypto::Hash;
+use strongroom_keyfile::x509::{CertificateFields, SignedStructure};
+use strongroom_model::Purpose;
+use strongroom_model::token::Handle;
+use strongroom_protocol::admin::report::Failure;
+use x509_cert::ext::pkix::SubjectAltName;
+use x509_cert::ext::pkix::name::GeneralName;
+use x509_cert::ext::{Extension, ToExtension};
+use x509_cert::name::Name;
+use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
+
+/// A private key in the token, with the public key and the mechanism needed to sign certificates and CSRs.
+pub struct Signer {
+    pub session: Rc<Session>,
+    pub key: Handle,
+    pub info: SubjectPublicKeyInfoOwned,
+    usage: MechanismChoice,
+    /// The X.509 signature algorithm that corresponds to the signing mechanism in the `usage` field.
+    algorithm: AlgorithmIdentifierOwned,
+}
+
+impl Signer {
+    /// Finds the key with this label or ID. `mechanism` defaults to the key's default mechanism.
+    pub fn new(session: Rc<Session>, name: &str, mechanism: Option<&str>) -> Result<Signer, Failure> {
+        let key = find_private_or_secret(&session, name)?;
+        let info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
+        if info.is_empty() {
+            return Err(Failure::new(format!("{name} is not a key pair."))
+                .next("run `strongroom key list` to see the available keys."));
+        }
+        if !algorithm::can_sign(&info) {
+            return Err(Failure::new("This key cannot sign certificates.").next("use a signing key."));
+        }
+        let usage = match mechanism {
+            Some(name) => default_mechanism::choose_prehash_for(&session, key, find_mechanism(name)?)?,
+            None => default_mechanism::choose_for_key(&session, key, Purpose::Sign)?,
+        };
+        let algorithm = algorithm::build_signature_identifier(&usage, &info).ok_or_else(|| {
+            Failure::usage(format!("{} cannot sign certificates with this key.", usage.mechanism.name))
+                .next("omit --mechanism, or specify a mechanism that uses SHA-256, SHA-384 or SHA-512.")
+        })?;
+        let info = SubjectPublicKeyInfoOwned::from_der(&info).map_err(map_encoding_error)?;
+        Ok(Signer { session, key, info, usage, algorithm })
+    }
+
+    /// Signs a to-be-signed structure and returns the signed document as DER.
+    pub fn sign_der(&self, user: &mut dyn KeyUser, what: &impl Encode) -> Result<Vec<u8>, Failure> {
+        let what = what.to_der().map_err(map_encoding_error)?;
+        let signature = crate::crypto::task::sign_document(user, &self.session, self.key, self.usage, &what)?;
+        SignedStructure::encode_der(&what, self.algorithm.clone(), &signature).map_err(map_encoding_error)
+    }
+
+    /// Signs a certificate and returns its DER.
+    pub fn sign_certificate(
+        &self,
+        user: &mut dyn KeyUser,
+        content: CertificateFields,
+    ) -> Result<Vec<u8>, Failure> {
+        let statement = content.into_tbs_der(self.algorithm.clone())?;
+        self.sign_der(user, &Any::from_der(&statement).map_err(map_encoding_error)?)
+    }
+}
+
+/// Maps a DER encoding error, which should never occur here, to a general error.
+pub fn map_encoding_error(_: der::Error) -> Failure {
+    Error::GeneralError.into()
+}
+
+pub fn build_extension<T>(is_critical: bool, value: &T) -> Result<Extension, Failure>
+where
+    for<'a> (bool, &'a T): ToExtension<Error = der::Error>,
+{
+    (is_critical, value).to_extension(&Name::default(), &[]).map_err(map_encoding_error)
+}
+
+/// Builds a subjectAltName extension for these host names and IP addresses. Returns `None` if `hosts` is empty.
+pub fn build_alternative_names(hosts: &[String]) -> Result<Option<Extension>, Failure> {
+    let name = |host: &String| match IpAddr::from_str(host) {
+        Ok(address) => Ok(GeneralName::from(address)),
+        Err(_) => Ia5String::new(host).map(GeneralName::DnsName).map_err(map_encoding_error),
+    };
+    let names: Vec<_> = hosts.iter().map(name).collect::<Result<_, _>>()?;
+    if names.is_empty() { Ok(None) } else { build_extension(false, &SubjectAltName(names)).map(Some) }
+}
+
+/// Marks the alternative names critical if the subject is empty (RFC 5280 §4.2.1.6).
+pub fn mark_critical_if_subject_empty(names: Extension, subject: &Name) -> Extension {
+    Extension { critical: names.critical || subject.is_empty(), ..names }
+}
+
+/// Computes the standard key identifier: SHA-1 of the public key bits (RFC 5280 §4.2.1.2).
+pub fn compute_key_identifier(info: &SubjectPublicKeyInfoOwned) -> Result<OctetString, Failure> {
+    OctetString::new(Hash::Sha1.digest(info.subject_public_key.raw_bytes()).to_vec())
+        .map_err(map_encoding_error)
+}

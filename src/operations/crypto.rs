@@ -1,0 +1,7 @@
+//! Signs, verifies, encrypts and decrypts one input.
+
+pub mod default_mechanism;
+pub mod input;
+pub mod signature;
+pub mod task;
+pub mod versions;

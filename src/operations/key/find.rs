@@ -1,0 +1,143 @@
+//! Finds keys by their label or id, for all commands that name one.
+
+use super::names;
+use crate::parameters::{Bytes, hex};
+use cryptoki_sys::*;
+use strongroom_base::format;
+use strongroom_base::notices::queue_notice;
+use strongroom_client::admin::Session;
+use strongroom_model::object::{AttributeType, Template, Value, text};
+use strongroom_model::token::Handle;
+use strongroom_protocol::admin::report::Failure;
+
+pub const KEY_CLASSES: [(&str, u64); 3] =
+    [("private", CKO_PRIVATE_KEY), ("secret", CKO_SECRET_KEY), ("public", CKO_PUBLIC_KEY)];
+
+/// The minimum length of a `CKA_ID` that is accepted as a key name without a `0x` prefix. Shorter hex strings such as
+/// `01` are common as labels too, and a script that deletes a key by label must not delete another key whose ID happens
+/// to match.
+const MIN_BARE_ID_BYTES: usize = 8;
+
+/// The maximum number of key IDs listed in the error for an ambiguous key name.
+const MAX_LISTED_IDS: usize = 5;
+
+/// Formats a CKA_ID so that commands accept it as a key name.
+pub fn format_id_as_name(id: &[u8]) -> String {
+    let prefix = if (1..MIN_BARE_ID_BYTES).contains(&id.len()) { "0x" } else { "" };
+    format!("{prefix}{}", format::hex(id))
+}
+
+/// Parses a key name as a `CKA_ID` in hex. This is the inverse of [`format_id_as_name`].
+fn parse_name_as_id(name: &str) -> Option<Vec<u8>> {
+    let (digits, min_bytes) = name.strip_prefix("0x").map_or((name, MIN_BARE_ID_BYTES), |digits| (digits, 1));
+    hex(digits).ok().map(|Bytes(id)| id).filter(|id| id.len() >= min_bytes)
+}
+
+/// Finds the only private or secret key with this label or id.
+pub fn find_private_or_secret(session: &Session, key: &str) -> Result<Handle, Failure> {
+    find_unique_key(session, key, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])
+}
+
+/// Returns one search template for each class, with these further terms.
+pub fn for_each_class(terms: &[(AttributeType, Value)], classes: &[u64]) -> Vec<Template> {
+    classes.iter().map(|class| [terms, &[(CKA_CLASS, Value::Ulong(*class))]].concat()).collect()
+}
+
+/// Finds the keys of these classes whose label or unique ID is `name`. If there are none, tries the names that `key
+/// list` shows for unlabelled or unprintable keys, and finally `CKA_ID` in hex.
+pub fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+    let templates = [CKA_UNIQUE_ID, CKA_LABEL].map(|kind| for_each_class(&[text(kind, name)], classes));
+    let mut found = session.find_each(templates.concat())?.concat();
+    if found.is_empty() {
+        found = names::find_unlabelled(session, name, classes)?;
+    }
+    if found.is_empty() {
+        found = names::find_by_printed_label(session, name, classes)?;
+    }
+    if let Some(id) = parse_name_as_id(name).filter(|_| found.is_empty()) {
+        found = session.find_each(for_each_class(&[(CKA_ID, Value::Bytes(id))], classes))?.concat();
+    }
+    Ok(found)
+}
+
+/// Builds the error for a name that matches several keys, with advice on resolving it. `what` is "keys" or "key pairs".
+pub fn build_ambiguous_name_error(session: &Session, what: &str, name: &str, keys: &[Handle]) -> Failure {
+    let mut failure = Failure::new(format!("{} {what} are named {name}.", keys.len()));
+    let mut class = CKO_SECRET_KEY;
+    for key in keys.iter().take(MAX_LISTED_IDS) {
+        let values = session.attributes(*key, [CKA_UNIQUE_ID, CKA_CLASS]);
+        if let Ok([Ok(Value::Bytes(id)), Ok(Value::Ulong(of_key))]) = values.as_deref() {
+            failure = failure.because(format!("id {}", String::from_utf8_lossy(id)));
+            // The error's advice depends on the key class. Use the advice for private keys if any matching key is
+            // private.
+            class = if class == CKO_PRIVATE_KEY { class } else { *of_key };
+        }
+    }
+    let (delete, rename, public_key_advice) = match class {
+        CKO_PRIVATE_KEY => (" --with-public", "", ", and its public key likewise with --class public"),
+        CKO_PUBLIC_KEY => (" --class public", " --class public", ""),
+        _ => ("", "", ""),
+    };
+    failure.next(format!(
+        "select one by its ID; `strongroom key list` shows all keys. To make the name unique, delete one with \
+         `strongroom key delete ID{delete}`, or rename it with `strongroom key set-attribute ID{rename} --name \
+         label --value NEW`{public_key_advice}."
+    ))
+}
+
+/// Finds the only key of these classes with this label or id.
+pub fn find_unique_key(session: &Session, key: &str, classes: &[u64]) -> Result<Handle, Failure> {
+    let found = find_by_name(session, key, classes)?;
+    let words: Vec<_> =
+        KEY_CLASSES.iter().filter(|(_, class)| classes.contains(class)).map(|(word, _)| *word).collect();
+    match found[..] {
+        [one] => Ok(one),
+        [] => {
+            let has_public_key = !classes.contains(&CKO_PUBLIC_KEY)
+                && !find_by_name(session, key, &[CKO_PUBLIC_KEY])?.is_empty();
+            let next = match has_public_key {
+                true => {
+                    "the public key with this name is a separate object: `key info` and `key delete` take --class \
+                     public."
+                }
+                false => {
+                    "run `strongroom key list` to see the keys that you own or that are shared with you."
+                }
+            };
+            Err(Failure::new(format!("There is no {} key {key} that you can see.", words.join(" or ")))
+                .next(next))
+        }
+        _ => Err(build_ambiguous_name_error(session, "keys", key, &found)),
+    }
+}
+
+/// Warns if several keys have this label. PKCS#11 allows duplicates, so this is not an error, but a program that
+/// searches by label may get any of them.
+pub fn warn_duplicate_label(session: &Session, label: &str) -> Result<(), Failure> {
+    let classes = [CKO_PUBLIC_KEY, CKO_PRIVATE_KEY, CKO_SECRET_KEY];
+    let found = session.find_each(for_each_class(&[text(CKA_LABEL, label)], &classes))?;
+    for (count, word) in [(found[1].len() + found[2].len(), ""), (found[0].len(), "public ")] {
+        if count > 1 {
+            // Mention Java only for private and secret keys, because Java does not list public keys.
+            let java = if word.is_empty() { ", and Java loses the alias" } else { "" };
+            queue_notice(format!(
+                "{count} {word}keys are now named {label}; programs that search by label may use any of \
+                 them{java}. `strongroom key list` shows their IDs."
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the other key of `key`'s key pair, which has the object class `class`. Returns `None` if that key does not
+/// exist or is not visible to the user.
+pub fn find_paired_key(session: &Session, key: u64, class: u64) -> Result<Option<u64>, Failure> {
+    let info = session.attributes(key, [CKA_PUBLIC_KEY_INFO])?.pop();
+    let Some(Ok(info)) =
+        info.filter(|info| info.as_ref().is_ok_and(|info| info.bytes().is_some_and(|b| !b.is_empty())))
+    else {
+        return Ok(None);
+    };
+    let same = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_PUBLIC_KEY_INFO, info)];
+    Ok(session.find(same)?.first().copied())
+}

@@ -1,0 +1,56 @@
+//! Reads a key's attributes, and derives its current lifecycle state from them.
+
+pub use strongroom_model::key_state::{KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now};
+
+use super::names::argument;
+use strongroom_base::error::Error;
+use strongroom_client::admin::Session;
+use strongroom_model::object::Value;
+use strongroom_model::object::attribute::AttributeType;
+use strongroom_model::token::Handle;
+use strongroom_protocol::admin::report::Failure;
+
+pub fn read_attribute(session: &Session, key: Handle, kind: AttributeType) -> Result<Value, Failure> {
+    let value = session.attributes(key, [kind])?.pop();
+    Ok(value.unwrap_or(Err(Error::GeneralError))?)
+}
+
+pub fn read_text_attribute(session: &Session, key: Handle, kind: AttributeType) -> Result<String, Failure> {
+    Ok(String::from_utf8_lossy(&read_bytes_attribute(session, key, kind)?).into_owned())
+}
+
+/// Returns advice on ending a key's suspension. If a restore suspended the key as possibly stolen, the text advises
+/// rotating the key before resuming it.
+pub fn format_suspension_advice(key: &str) -> String {
+    let key = argument(key);
+    format!(
+        "if a restore suspended the key because it may be stolen, its owner should first replace it: `strongroom \
+         key rotate {key} --retire-now`. `strongroom key resume {key}` ends the suspension."
+    )
+}
+
+pub fn read_bytes_attribute(session: &Session, key: Handle, kind: AttributeType) -> Result<Vec<u8>, Failure> {
+    Ok(read_attribute(session, key, kind)?.bytes().unwrap_or_default().to_vec())
+}
+
+/// Formats a date as YYYY-MM-DD.
+pub fn format_date(date: &[u8; 8]) -> String {
+    let text = String::from_utf8_lossy(date);
+    format!("{}-{}-{}", &text[..4], &text[4..6], &text[6..])
+}
+
+/// Reads the attributes of one key.
+pub struct AttributeReader<'a> {
+    pub session: &'a Session,
+    pub key: Handle,
+}
+
+impl AttributeReader<'_> {
+    pub fn value(&self, kind: AttributeType) -> Option<Value> {
+        self.session.attributes(self.key, [kind]).ok()?.into_iter().next()?.ok()
+    }
+
+    pub fn bytes(&self, kind: AttributeType) -> Vec<u8> {
+        self.value(kind).and_then(|value| Some(value.bytes()?.to_vec())).unwrap_or_default()
+    }
+}
