@@ -6,7 +6,6 @@
 
 mod password;
 mod serve;
-mod unit;
 
 use crate::Run;
 use crate::context::{Context, LocalLogin};

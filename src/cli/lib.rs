@@ -52,6 +52,8 @@ mod login;
 mod mechanism;
 #[cfg(unix)]
 mod members;
+#[cfg(unix)]
+mod metrics_options;
 mod output;
 mod parameters;
 #[cfg(unix)]
@@ -68,15 +70,13 @@ mod seal;
 #[cfg(unix)]
 mod serve;
 mod serve_admin;
-#[cfg(unix)]
-mod signals;
 mod slot;
 mod status;
 mod suggestions;
 #[cfg(unix)]
-mod systemd;
-#[cfg(unix)]
 mod token;
+#[cfg(unix)]
+mod unit_command;
 mod user;
 mod verify;
 #[cfg(windows)]

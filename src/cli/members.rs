@@ -10,7 +10,6 @@ mod migrate;
 mod new_host;
 mod reconnect;
 mod resync;
-mod setup;
 mod start;
 
 use crate::context::Context;
@@ -25,6 +24,7 @@ use strongroom_admin::cluster::{
 use strongroom_base::error::Error;
 use strongroom_base::notices::queue_notice;
 use strongroom_base::warning::print_stderr;
+use strongroom_daemon::setup::map_invalid_name_error;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
 use strongroom_replication::status::ClusterObserver;
@@ -104,16 +104,6 @@ pub(crate) fn external_etcd_config(
         ))
         .next(instead)
     })
-}
-
-pub(crate) fn map_invalid_name_error(error: Error) -> Failure {
-    match error {
-        Error::ArgumentsBad => {
-            Failure::new("A host name must have 1 to 64 visible ASCII characters and no spaces.")
-                .next("choose a valid name with --name.")
-        }
-        other => other.into(),
-    }
 }
 
 /// Fails if etcd already has data of this token under the configured prefix. Two clusters of one token must not share a

@@ -5,14 +5,10 @@
 mod advice;
 mod host_commands;
 mod line_breaks;
-#[cfg(unix)]
-pub(crate) mod service_log;
 
 pub(crate) use advice::set_token_options;
 pub(crate) use host_commands::set_slot_is_remote;
 pub(crate) use line_breaks::set_typed_words;
-#[cfg(unix)]
-pub(crate) use service_log::{log_line, start_service_log, start_service_log_with};
 pub(crate) use strongroom_base::path::quoted;
 pub(crate) use strongroom_protocol::admin::report::{CommandResult, Failure, Output};
 pub(crate) use strongroom_protocol::admin::wording::format_timestamp;
@@ -100,7 +96,7 @@ pub(crate) fn render_for_terminal(output: &Output) -> Vec<u8> {
 /// Shows the outcome of a command, and returns the exit code.
 pub(crate) fn print_command_result(outcome: &CommandResult, json: bool) -> ExitCode {
     #[cfg(unix)]
-    service_log::report_suppressed();
+    strongroom_daemon::service_log::report_suppressed();
     let reasons = reasons();
     match outcome {
         Ok(output) => {
@@ -218,7 +214,7 @@ impl log::Log for CollectingLogger {
         if record.target().starts_with("strongroom") {
             // A request's messages belong in its report. A service logs them too.
             #[cfg(unix)]
-            if strongroom_admin::add_to_report(record) | service_log::write(record) {
+            if strongroom_admin::add_to_report(record) | strongroom_daemon::service_log::write(record) {
                 return;
             }
             queue_notice(record.args().to_string());

@@ -216,7 +216,7 @@ fn key_subcommands_do_not_import_from_parent_module() {
 /// The files and directories that deal with C or raw memory. Only they may have `unsafe` and C structures.
 const UNSAFE_ALLOWED: &[&str] = &[
     "cli/key/import/pkcs11/module.rs",
-    "cli/members/setup/account.rs",
+    "daemon/setup/account.rs",
     "cli/windows/win32.rs",
     "command/main.rs",
     "crypto/aws_lc",

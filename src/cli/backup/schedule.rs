@@ -5,16 +5,17 @@ use super::secrets::parse_recovery_keys;
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
-use crate::systemd::{
-    HARDENING_LINES, UnitCommand, format_exec_start, format_seal_credential_lines, format_token_directories,
-    format_user_line,
-};
+use crate::unit_command::UnitCommand;
 use serde_json::json;
 use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::Error;
+use strongroom_daemon::systemd::{
+    HARDENING_LINES, format_exec_start, format_seal_credential_lines, format_token_directories,
+    format_user_line,
+};
 use strongroom_token::backup::{BackupSchedule, DEFAULT_KEEP_DAYS, KEEP_DAYS_RANGE};
 
 const HOUR: Duration = Duration::from_secs(3600);

@@ -1,28 +1,17 @@
 //! `strongroom kms serve`: logs the users in, and serves requests from AWS KMS until it is stopped.
 
-use super::unit;
 use crate::context::Context;
-use crate::ignored;
 use crate::kms::password::ProxyPassword;
 use crate::output::{self, CommandResult, Failure, Output};
-use crate::systemd::{RawOptions, UnitCommand, mark_as_config_error, metrics};
-use std::io::Write;
+use crate::unit_command::{RawOptions, UnitCommand};
+use crate::{ignored, metrics_options};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
-use strongroom_base::error::Error;
-use strongroom_model::config::{KmsAccessRule, KmsConfig, SlotConfig, parse_listen_address, variable};
-use strongroom_server::listeners::build_runtime;
-use strongroom_server::pending_connections::PendingConnections;
-use strongroom_server::supervision::{EXIT_NO_RESTART, classify_bind_failure};
-use strongroom_server::{metrics_endpoint, undumpable, usable_memory};
-use strongroom_session::application::ApplicationHost;
-use strongroom_token::replica::sync::cluster_sync;
-use strongroom_xks::access_log::AccessLog;
-use strongroom_xks::accounts::{LoginPasswordSource, XksAccount};
-use strongroom_xks::http::{MAX_CONNECTIONS, PENDING_CONNECTION_MEMORY, XksProxy};
+use strongroom_daemon::kms::{ProxySetup, unit};
+use strongroom_daemon::systemd::mark_as_config_error;
+use strongroom_model::config::{KmsConfig, SlotConfig, parse_listen_address, variable};
+use strongroom_server::{undumpable, usable_memory};
 use strongroom_xks::tls::ReloadingTlsAcceptor;
-use tokio::sync::Semaphore;
 
 /// Serve requests from KMS over HTTPS, until SIGTERM.
 ///
@@ -48,7 +37,7 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "NAME")]
     client_name: Vec<String>,
     #[command(flatten)]
-    metrics: metrics::Options,
+    metrics: metrics_options::Options,
     /// Print a unit file for systemd instead. The unit keeps the other options.
     #[arg(long)]
     print_unit: bool,
@@ -109,47 +98,6 @@ impl Serve {
     }
 }
 
-/// What the proxy needs to start.
-pub(crate) struct ProxySetup {
-    pub(crate) config: KmsConfig,
-    pub(crate) slot: SlotConfig,
-    pub(crate) tls: ReloadingTlsAcceptor,
-    /// The memory that the proxy may use, in bytes.
-    pub(crate) memory: u64,
-    pub(crate) proxy_users: Vec<(String, Box<dyn LoginPasswordSource>)>,
-}
-
-impl ProxySetup {
-    /// Serves requests until a termination signal arrives. `print` writes the access log.
-    pub(crate) fn run(self, print: fn(&[u8]) -> bool) -> CommandResult {
-        let ProxySetup { config, slot, tls, memory, proxy_users } = self;
-        output::start_service_log();
-        let accounts = log_in_accounts(&slot, proxy_users, &config.allowed)?;
-        for rule in
-            config.allowed.iter().filter(|rule| accounts.iter().all(|one| one.has_key_for(rule) == Ok(false)))
-        {
-            output::log_line(&format!(
-                "a [[kms.allow]] table for the store {} matches no key, so it restricts nothing",
-                rule.store
-            ));
-        }
-        if slot.syncs_in_background() {
-            cluster_sync().start(&slot);
-        }
-        let journal = AccessLog::new(print, output::service_log::is_within_log_rate_limit);
-        let proxy = Arc::new(XksProxy::new(
-            accounts,
-            tls,
-            PendingConnections::within(memory, PENDING_CONNECTION_MEMORY),
-            journal,
-        ));
-        config.metrics.map(|address| metrics_endpoint::serve(address, Arc::clone(&proxy))).transpose()?;
-        let served = serve(proxy, config.address);
-        cluster_sync().stop();
-        served
-    }
-}
-
 /// Returns the names of the users whose key stores the proxy serves, each with the source of that user's password.
 fn resolve_proxy_users(
     context: &mut Context,
@@ -180,61 +128,4 @@ fn resolve_proxy_users(
         Ok((user.name.clone(), password))
     };
     config.users.iter().map(user).collect()
-}
-
-fn log_in_accounts(
-    slot: &SlotConfig,
-    proxy_users: Vec<(String, Box<dyn LoginPasswordSource>)>,
-    allowed: &[KmsAccessRule],
-) -> Result<Vec<XksAccount>, Failure> {
-    // Leak the `ApplicationHost` deliberately, because worker threads use it until the process exits.
-    let host: &'static ApplicationHost = Box::leak(Box::new(ApplicationHost::new(vec![slot.clone()])?));
-    undumpable::spawn_deleted_wal_watcher(host.tokens());
-    let mut accounts = Vec::new();
-    for (user, password) in proxy_users {
-        let account = XksAccount::new(host, slot.id, (user, password), allowed.to_vec())?;
-        let password = account.password()?;
-        account.log_in(&password).map_err(|error| {
-            let failure = Failure::new(format!("{} cannot log in: {}.", account.user, error.cause()));
-            let failure = failure.next(error.remedy());
-            // For a wrong password, use the exit code that stops systemd from restarting the service. Repeated attempts
-            // would lock the user out.
-            if error == Error::PinIncorrect { failure.code(EXIT_NO_RESTART) } else { failure }
-        })?;
-        accounts.push(account);
-    }
-    Ok(accounts)
-}
-
-fn serve(proxy: Arc<XksProxy>, address: SocketAddr) -> CommandResult {
-    let failed = |error: std::io::Error| {
-        let failure = Failure::new(format!("Cannot listen for KMS requests at {address}: {error}.")).next(
-            "specify another address with --address; ports below 1024 need CAP_NET_BIND_SERVICE, which the \
-             systemd unit grants.",
-        );
-        Failure::from(classify_bind_failure(failure.into(), &error))
-    };
-    let listener = strongroom_server::tcp::bind(address, false).map_err(failed)?;
-    let local_address =
-        listener.set_nonblocking(true).and_then(|()| listener.local_addr()).map_err(failed)?;
-    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    // Start one thread per CPU. Each thread handles its own connections, so that no thread has to wake another.
-    for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
-        let (runtime, listener) = (build_runtime().map_err(failed)?, listener.try_clone().map_err(failed)?);
-        let (proxy, permits) = (Arc::clone(&proxy), Arc::clone(&permits));
-        std::thread::spawn(move || runtime.block_on(proxy.listen(listener, permits)));
-    }
-    let writer = Arc::clone(&proxy);
-    std::thread::spawn(move || writer.access_log.run_flush_loop());
-    let ended = build_runtime().map_err(failed)?.block_on(async {
-        let announce = || {
-            drop(writeln!(std::io::stdout(), "strongroom kms serve: KMS connects to https://{local_address}"))
-        };
-        crate::signals::run_until_signal(announce, std::future::pending()).await?;
-        proxy.shut_down().await;
-        Ok(())
-    });
-    proxy.access_log.flush();
-    proxy.accounts.iter().for_each(XksAccount::close);
-    ended.map(|()| Output::silent()).map_err(failed)
 }

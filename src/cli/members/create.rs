@@ -3,9 +3,7 @@
 //! The steps are the configuration, the token, its first user, its membership, etcd's first generation, and the service.
 //! Each is skipped if it is done, so the command can be interrupted and run again.
 
-use super::map_invalid_name_error;
 use super::new_host::{self, HostArguments};
-use super::setup::HostSetup;
 use crate::context::{Context, LocalLogin};
 use crate::init::{self, NewToken, TokenOptions};
 use crate::output::{CommandResult, Failure, Output};
@@ -14,6 +12,7 @@ use serde_json::json;
 use strongroom_admin::cluster::name_or_hostname;
 use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
+use strongroom_daemon::setup::{HostSetup, map_invalid_name_error};
 use strongroom_managed::layout::EtcdLayout;
 use strongroom_model::Id;
 use strongroom_model::config::{ResetPolicy, is_same_host};
@@ -94,7 +93,7 @@ impl Create {
     /// Returns this host's member if the token is in a cluster already. Fails unless this command may go on with it.
     fn find_own_member(&self, context: &mut Context, host: &HostSetup) -> Result<Option<Member>, Failure> {
         let token = context.require_ready_token()?;
-        let Some(own) = super::setup::find_own_member(token)? else { return Ok(None) };
+        let Some(own) = strongroom_daemon::setup::find_own_member(token)? else { return Ok(None) };
         if host.cluster_before().is_none() && !EtcdLayout::of_token(token.path()).directory().exists() {
             return Err(Failure::new(format!(
                 "The token {} is a member of a cluster, but its slot has no [slot.cluster]; nothing was changed.",

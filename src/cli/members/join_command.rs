@@ -3,7 +3,6 @@
 
 use super::join_refusals::{describe_join_error, explain_join_error};
 use super::new_host::{self, HostArguments};
-use super::setup::{HostSetup, find_own_member};
 use crate::Run;
 use crate::context::Context;
 use crate::enroll::read_pasted_text;
@@ -16,6 +15,7 @@ use strongroom_base::error::without_error_logging;
 use strongroom_base::pasted::decode_pasted_bytes;
 use strongroom_base::text::read_small;
 use strongroom_crypto::Secret;
+use strongroom_daemon::setup::{HostSetup, find_own_member, salt_path};
 use strongroom_files::output::{PendingFile, build_write_error};
 use strongroom_managed::control::{ClusterView, ControlClient};
 use strongroom_managed::etcd::voter_target;
@@ -201,10 +201,6 @@ pub(super) fn redeem(
             "{advice} This host is a member already: run this command again, with the same line."
         )))
     })
-}
-
-pub(super) fn salt_path(token: &Path) -> PathBuf {
-    token.with_extension("join")
 }
 
 /// Must be called once the token has this host's key. The salt and the line together would be a copy of that key.

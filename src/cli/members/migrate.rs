@@ -4,7 +4,6 @@
 //! lacks, so the new etcd has every record once the last host has moved.
 
 use super::new_host::{self, HostArguments};
-use super::setup::{HostSetup, WaitReason, find_own_member};
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
@@ -13,6 +12,7 @@ use serde_json::json;
 use strongroom_admin::cluster::managed_etcd::build_control_error;
 use strongroom_admin::cluster::{build_replication_error, map_not_a_member_error};
 use strongroom_base::error::Error;
+use strongroom_daemon::setup::{HostSetup, WaitReason, find_own_member};
 use strongroom_managed::control::ControlClient;
 use strongroom_managed::peer;
 use strongroom_model::config::ClusterConfig;

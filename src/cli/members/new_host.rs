@@ -1,12 +1,12 @@
 //! The options and steps that `cluster create`, `join`, `migrate` and `start` share.
 
-use super::setup::{HostOptions, HostSetup, Started, parse_advertised_address};
 use crate::context::Context;
 use crate::output::{Failure, reasons};
 use crate::progress::Progress;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use strongroom_base::warning::print_stderr;
+use strongroom_daemon::setup::{HostOptions, HostSetup, Started, parse_advertised_address};
 use strongroom_model::config::{Address, parse_listen_address};
 
 #[derive(clap::Args, Clone)]

@@ -1,12 +1,12 @@
 //! `strongroom cluster reconnect`: tells this host's service where other members are now.
 
 use super::etcd_config;
-use super::setup::parse_advertised_address;
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
 use strongroom_admin::cluster::managed_etcd::build_control_error;
+use strongroom_daemon::setup::parse_advertised_address;
 use strongroom_managed::control::{ControlClient, ControlError};
 use strongroom_model::config::Address;
 

@@ -10,15 +10,9 @@ use std::fs::{self, Permissions};
 use std::io::Result;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use strongroom_base::real_path::real_path;
+use strongroom_daemon::setup::lookup_group_id;
 use strongroom_model::backup::BACKUP_EXTENSION;
-
-/// Returns the GID of the Unix group with this name or number, or `None` if there is no such group.
-pub(crate) fn lookup_group_id(group: &str) -> Option<u32> {
-    let found = Command::new("getent").args(["group", group]).output().ok()?;
-    String::from_utf8(found.stdout).ok()?.split(':').nth(2)?.trim().parse().ok()
-}
 
 /// Sets a file's owner, group and mode. Never follows a symbolic link, because root may run this in a directory that
 /// others can write to.

@@ -2,12 +2,13 @@
 //! to join, and logs what it is waiting for.
 
 use crate::members::join_command::{RedeemError, read_line_file, redeem};
-use crate::members::setup::HostSetup;
-use crate::output::{Failure, FailureText, log_line};
+use crate::output::{Failure, FailureText};
 use std::net::TcpListener;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::path::Path;
 use std::time::{Duration, Instant};
+use strongroom_daemon::service_log::log_line;
+use strongroom_daemon::setup::HostSetup;
 use strongroom_managed::join::{JoinError, JoinSecret, NamedHost, Refusal, RollCall, Unconfirmed};
 use strongroom_model::config::is_same_host;
 use strongroom_protocol::enrolment::join_line::JoinLine;

@@ -1,6 +1,5 @@
 //! The systemd units of `serve`: the socket unit, and the service that the first connection activates.
 
-use crate::output::Failure;
 use crate::systemd::{
     AFTER_NETWORK_LINES, ServiceUnit, UnitSource, format_directory_protection_lines,
     format_seal_credential_lines, format_server_user_line, format_token_directories, format_user_line,
@@ -9,6 +8,7 @@ use crate::systemd::{
 use std::os::unix::net::SocketAddr;
 use std::path::Path;
 use strongroom_model::config::{Config, ServiceConfig};
+use strongroom_protocol::admin::report::Failure;
 use strongroom_server::socket;
 
 /// What a service needs to run etcd, as in ci/packaging/cluster.conf. The system calls are named, because older versions
@@ -18,7 +18,7 @@ SystemCallFilter=landlock_create_ruleset landlock_add_rule landlock_restrict_sel
 KillMode=mixed
 ";
 
-pub(crate) fn render_socket_unit(source: &UnitSource, service: &ServiceConfig) -> Result<String, Failure> {
+pub fn render_socket_unit(source: &UnitSource, service: &ServiceConfig) -> Result<String, Failure> {
     let path = format_listen_stream(&service.socket)?;
     let owner = format_user_line(&source.slot.path)?;
     // Make the service's account the owner of the socket, so that this account can run `serve status`.
@@ -51,7 +51,7 @@ fn format_listen_stream(socket: &Path) -> Result<String, Failure> {
 
 /// Builds the service unit. The service may write to its tokens' directories and talk to local programs. It gets
 /// network access only for etcd, metrics or remote clients.
-pub(crate) fn render_service_unit(source: &UnitSource, config: &Config) -> Result<String, Failure> {
+pub fn render_service_unit(source: &UnitSource, config: &Config) -> Result<String, Failure> {
     let owner = format_server_user_line(&source.slot.path)?;
     let ServiceConfig { listen, metrics, .. } = config.service;
     let is_member = config.slots.iter().any(|slot| slot.cluster.is_some());

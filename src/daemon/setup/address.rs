@@ -1,16 +1,16 @@
 //! Checks a host's name, port and published address before anything is changed.
 
-use crate::members::map_invalid_name_error;
-use crate::output::Failure;
+use crate::setup::map_invalid_name_error;
 use std::io::ErrorKind;
 use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs};
 use strongroom_base::notices::queue_notice;
 use strongroom_model::config::Address;
+use strongroom_protocol::admin::report::Failure;
 use strongroom_server::directory::default_address;
 use strongroom_server::tcp::Families;
 use strongroom_token::PendingJoin;
 
-pub(crate) fn parse_advertised_address(text: &str) -> Result<Address, String> {
+pub fn parse_advertised_address(text: &str) -> Result<Address, String> {
     let is_wildcard = |address: &Address| {
         address.to_string().parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified())
     };

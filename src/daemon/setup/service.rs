@@ -3,7 +3,6 @@
 use super::HostSetup;
 use super::account::find_clients_group;
 use super::process::{self, BackgroundService, Listener};
-use crate::output::Failure;
 use serde_json::{Value, json};
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
@@ -15,6 +14,7 @@ use strongroom_base::warning::print_stderr;
 use strongroom_managed::control::ControlClient;
 use strongroom_managed::layout::EtcdLayout;
 use strongroom_model::config::ServiceConfig;
+use strongroom_protocol::admin::report::Failure;
 use strongroom_store::sync_lock;
 use strongroom_store::sync_time::boot_clock;
 use strongroom_token::Token;
@@ -24,10 +24,10 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Why [`HostSetup::wait_until`] has to keep waiting.
-pub(crate) struct WaitReason {
-    pub(crate) text: String,
+pub struct WaitReason {
+    pub text: String,
     /// Whether the numbers in the text show progress. Those in an error may change with each attempt.
-    pub(crate) shows_progress: bool,
+    pub shows_progress: bool,
 }
 
 impl<T: Into<String>> From<T> for WaitReason {
@@ -37,7 +37,7 @@ impl<T: Into<String>> From<T> for WaitReason {
 }
 
 /// How the service runs.
-pub(crate) enum Started {
+pub enum Started {
     Unit,
     Background {
         pid: u32,
@@ -51,11 +51,11 @@ pub(crate) enum Started {
 }
 
 impl Started {
-    pub(crate) fn is_running(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         !matches!(self, Started::No)
     }
 
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let units = "`strongroom serve --print-unit service` and `strongroom serve --print-unit socket`";
         match self {
             Started::Unit => {
@@ -74,7 +74,7 @@ impl Started {
         }
     }
 
-    pub(crate) fn to_json(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         match self {
             Started::Unit => json!({ "mode": "systemd", "unit": "strongroom-serve.service" }),
             Started::Running => json!({ "mode": "running" }),
@@ -99,7 +99,7 @@ fn build_start_error(error: std::io::Error) -> Failure {
 impl HostSetup {
     /// Starts the service, and waits only until it replicates the token. With `--foreground`, this process calls
     /// `before_exec` and becomes the service instead.
-    pub(crate) fn launch(&mut self, before_exec: impl FnOnce()) -> Result<Started, Failure> {
+    pub fn launch(&mut self, before_exec: impl FnOnce()) -> Result<Started, Failure> {
         self.port = None;
         if self.options.no_start {
             return Ok(Started::No);
@@ -175,11 +175,7 @@ impl HostSetup {
         account.as_invoker(create)?.map_err(build_start_error)
     }
 
-    pub(crate) fn wait_until_fresh(
-        &self,
-        token: &Token,
-        mut progress: impl FnMut(u64, u64),
-    ) -> Result<(), Failure> {
+    pub fn wait_until_fresh(&self, token: &Token, mut progress: impl FnMut(u64, u64)) -> Result<(), Failure> {
         let began = boot_clock();
         // A host stays fresh for seconds after its former service or agent has stopped.
         let is_new = !matches!(self.listener, Listener::Nobody) || self.was_external() || self.unit.is_some();
@@ -204,7 +200,7 @@ impl HostSetup {
 
     /// Polls `check` until it succeeds. Fails if the service exits, or if `check` gives no new reason for a minute.
     /// `what` describes that failure.
-    pub(crate) fn wait_until(
+    pub fn wait_until(
         &self,
         what: &str,
         mut check: impl FnMut() -> Result<(), WaitReason>,

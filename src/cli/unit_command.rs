@@ -3,16 +3,15 @@
 //! A subcommand's own options are copied from clap's matches, so adding one needs no change here. The global options
 //! are destructured without `..`, so adding one fails to compile until it is handled here.
 
-use super::reject_control_characters;
 use crate::Arguments;
 use crate::context::{Context, Options};
 use crate::identity::IdentityOptions;
 use crate::output::Failure;
-use crate::systemd::UnitSource;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, ValueEnum};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
+use strongroom_daemon::systemd::{UnitSource, reject_control_characters};
 use strongroom_model::config::Config;
 
 /// A copy of a subcommand's clap matches, used to repeat its options in a systemd unit. It must be the first field of

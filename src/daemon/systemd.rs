@@ -1,12 +1,5 @@
-//! Code shared by the long-running services: building blocks for their systemd units, which run this program with the
-//! current configuration, and their metrics options.
+//! The systemd units of the services, which run this program with the current configuration.
 
-pub(crate) mod metrics;
-mod unit_command;
-
-pub(crate) use unit_command::{RawOptions, UnitCommand};
-
-use crate::output::Failure;
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -15,32 +8,33 @@ use std::path::{Path, PathBuf};
 use strongroom_base::notices::queue_notice;
 use strongroom_base::text::{needs_escape, printable};
 use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig};
+use strongroom_protocol::admin::report::Failure;
 use strongroom_server::supervision::{EXIT_NO_RESTART, SUPERVISED_VARIABLE, is_supervised};
 
 /// What a unit is printed for.
-pub(crate) struct UnitSource {
-    pub(crate) config: Config,
+pub struct UnitSource {
+    pub config: Config,
     /// The file that `--config` names.
-    pub(crate) config_path: Option<PathBuf>,
-    pub(crate) slot: SlotConfig,
-    pub(crate) command: Vec<String>,
+    pub config_path: Option<PathBuf>,
+    pub slot: SlotConfig,
+    pub command: Vec<String>,
 }
 
 /// The lines in which the units of the services differ.
-pub(crate) struct ServiceUnit<'a> {
-    pub(crate) description: &'a str,
+pub struct ServiceUnit<'a> {
+    pub description: &'a str,
     pub(crate) dependencies: &'a str,
-    pub(crate) user: &'a str,
-    pub(crate) credentials: &'a str,
-    pub(crate) restart: &'a str,
+    pub user: &'a str,
+    pub credentials: &'a str,
+    pub restart: &'a str,
     pub(crate) confinement: &'a str,
     /// Exceptions from [`HARDENING_LINES`].
-    pub(crate) exceptions: &'a str,
-    pub(crate) install: &'a str,
+    pub exceptions: &'a str,
+    pub install: &'a str,
 }
 
 impl ServiceUnit<'_> {
-    pub(crate) fn render(&self, source: &UnitSource) -> Result<String, Failure> {
+    pub fn render(&self, source: &UnitSource) -> Result<String, Failure> {
         let ServiceUnit {
             description,
             dependencies,
@@ -74,7 +68,7 @@ pub(crate) fn quote_unit_word(word: &str) -> String {
 
 /// Formats a command line for `ExecStart=`. Doubles `$` in the arguments, where it would begin a variable, but not in
 /// the program's path (systemd.service(5)).
-pub(crate) fn format_exec_start(words: &[String]) -> String {
+pub fn format_exec_start(words: &[String]) -> String {
     let word = |(index, word): (usize, &String)| match index {
         0 => quote_unit_word(word),
         _ => quote_unit_word(&word.replace('$', "$$")),
@@ -83,7 +77,7 @@ pub(crate) fn format_exec_start(words: &[String]) -> String {
 }
 
 /// Rejects a path that a unit file or a crontab cannot hold. A line break would end the setting and begin another.
-pub(crate) fn reject_control_characters(path: &str) -> Result<(), Failure> {
+pub fn reject_control_characters(path: &str) -> Result<(), Failure> {
     if !path.contains(needs_escape) {
         return Ok(());
     }
@@ -95,7 +89,7 @@ pub(crate) fn reject_control_characters(path: &str) -> Result<(), Failure> {
 }
 
 /// Returns the directories of all tokens as a list for a unit, each preceded by `prefix`.
-pub(crate) fn format_token_directories(config: &Config, prefix: &str) -> Result<String, Failure> {
+pub fn format_token_directories(config: &Config, prefix: &str) -> Result<String, Failure> {
     let directory = |slot: &SlotConfig| Some(std::path::absolute(&slot.path).ok()?.parent()?.to_owned());
     let mut folders: Vec<PathBuf> = config.slots.iter().filter_map(directory).collect();
     folders.dedup();
@@ -117,21 +111,21 @@ pub(crate) fn common_unit_lines(source: &UnitSource) -> Result<String, Failure> 
 }
 
 /// The `[Unit]` lines that delay a service until the network is online.
-pub(crate) const AFTER_NETWORK_LINES: &str = "Wants=network-online.target\nAfter=network-online.target\n";
+pub const AFTER_NETWORK_LINES: &str = "Wants=network-online.target\nAfter=network-online.target\n";
 
 /// Marks a failure as a configuration error. Under systemd, this sets the exit code that prevents a restart.
-pub(crate) fn mark_as_config_error(failure: Failure) -> Failure {
+pub fn mark_as_config_error(failure: Failure) -> Failure {
     if is_supervised() { failure.code(EXIT_NO_RESTART) } else { failure }
 }
 
 /// Whether binding one of these addresses needs CAP_NET_BIND_SERVICE.
-pub(crate) fn has_privileged_port(addresses: &[Option<SocketAddr>]) -> bool {
+pub fn has_privileged_port(addresses: &[Option<SocketAddr>]) -> bool {
     addresses.iter().flatten().any(|address| (1..1024).contains(&address.port()))
 }
 
 /// Returns the `LoadCredentialEncrypted=` lines for slots whose token is unlocked by a systemd credential. Warns if a
 /// slot takes its passphrase from an environment variable, which the service will not have.
-pub(crate) fn format_seal_credential_lines(slots: &[SlotConfig]) -> String {
+pub fn format_seal_credential_lines(slots: &[SlotConfig]) -> String {
     let mut lines = BTreeSet::new();
     for slot in slots {
         match &slot.seal {
@@ -153,7 +147,7 @@ pub(crate) fn format_seal_credential_lines(slots: &[SlotConfig]) -> String {
 ///
 /// `ProtectProc=` and `PrivateUsers=` are omitted, because a service identifies the programs that connect or hold the
 /// token file. `@chown` is allowed, because a service that runs as root must give a token's files to the token's owner.
-pub(crate) const HARDENING_LINES: &str = "LimitCORE=0
+pub const HARDENING_LINES: &str = "LimitCORE=0
 LimitMEMLOCK=infinity
 NoNewPrivileges=yes
 LockPersonality=yes
@@ -176,7 +170,7 @@ SystemCallFilter=@chown
 
 /// Returns the `ProtectHome=` and `PrivateTmp=` lines for a unit. A line is omitted if the command line or the
 /// configuration refers to a file in the directories that it would hide.
-pub(crate) fn format_directory_protection_lines(source: &UnitSource) -> String {
+pub fn format_directory_protection_lines(source: &UnitSource) -> String {
     let names = format!("{:?} {:?}", source.command, source.config);
     let settings: [(&str, &[&str]); 2] =
         [("ProtectHome=yes\n", &["/home/", "/root/", "/run/user/"]), ("PrivateTmp=yes\n", &["/tmp/"])];
@@ -191,7 +185,7 @@ pub(crate) fn format_directory_protection_lines(source: &UnitSource) -> String {
 ///
 /// The line is empty if root owns the token, or if there is no token yet and its owner is guessed to be root, which
 /// prints a warning.
-pub(crate) fn format_user_line(file: &Path) -> Result<String, Failure> {
+pub fn format_user_line(file: &Path) -> Result<String, Failure> {
     let owner = match std::fs::metadata(file) {
         Ok(metadata) => metadata.uid(),
         Err(error) => guess_token_owner(file, &error)?,

@@ -1,7 +1,6 @@
 //! The service's daemons for the slots that have a managed etcd, and their metrics.
 
 use crate::agent::metrics::AgentMetricsSource;
-use crate::output::Failure;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 use std::net::SocketAddr;
@@ -9,13 +8,14 @@ use std::sync::Arc;
 use strongroom_managed::daemon::{Daemon, DaemonState, FailureCallback};
 use strongroom_managed::report::EtcdState;
 use strongroom_model::config::Config;
+use strongroom_protocol::admin::report::Failure;
 use strongroom_server::Server;
 use strongroom_server::metrics::ServiceMetrics;
 use strongroom_server::metrics_endpoint::{self, MetricsSource};
 use strongroom_server::readiness::Readiness;
 
 /// Fails if a slot has a managed etcd, but the other hosts could not connect to the service.
-pub(super) fn require_listen_address(config: &Config) -> Result<(), Failure> {
+pub fn require_listen_address(config: &Config) -> Result<(), Failure> {
     match config.slots.iter().find(|slot| slot.managed_etcd().is_some()) {
         Some(slot) if config.service.listen.is_none() => Err(Failure::new(format!(
             "Slot {} has a managed etcd, but the service has no port for the other hosts.",

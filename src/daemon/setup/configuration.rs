@@ -2,8 +2,7 @@
 
 use super::account::{Account, WORLD_WRITABLE};
 use super::{HostOptions, check_writable};
-use crate::members::join_command::salt_path;
-use crate::output::Failure;
+use crate::setup::salt_path;
 use rustix::process::geteuid;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -14,6 +13,7 @@ use strongroom_files::configuration::{self, Changes, encode_replacement};
 use strongroom_files::output::replace_content;
 use strongroom_files::system::create_readable;
 use strongroom_model::config::{Config, SlotConfig, base_directory, read_small, text, variable};
+use strongroom_protocol::admin::report::Failure;
 use strongroom_server::tcp::Families;
 
 pub(super) const SYSTEM_CONFIG: &str = "/etc/strongroom/config.toml";

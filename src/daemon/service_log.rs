@@ -49,7 +49,7 @@ pub(crate) fn start_service_log_with(format: impl Fn(&log::Record<'_>) -> String
 
 /// Prints a daemon's log line on standard error. The line gets a timestamp unless it goes to the systemd journal, which
 /// adds one.
-pub(crate) fn log_line(line: &str) {
+pub fn log_line(line: &str) {
     let line = log_message(line);
     match goes_to_journal() {
         true => print_stderr(format_args!("{line}\n")),
@@ -72,7 +72,7 @@ pub(crate) fn is_within_log_rate_limit(kind: &str) -> bool {
 
 /// Writes a log record to the service log, subject to the rate limit. Returns false, without handling the record, if
 /// this process is not running as a service.
-pub(super) fn write(record: &log::Record<'_>) -> bool {
+pub fn write(record: &log::Record<'_>) -> bool {
     let Some(format) = FORMATTER.get() else { return false };
     if is_within_log_rate_limit(&rate_limit_key(record)) {
         log_line(&format!("strongroom: {}", format(record)));
@@ -81,7 +81,7 @@ pub(super) fn write(record: &log::Record<'_>) -> bool {
 }
 
 /// Logs how many lines were suppressed since the last report.
-pub(super) fn report_suppressed() {
+pub fn report_suppressed() {
     let Some(format) = FORMATTER.get() else { return };
     let counts = LIMITER.lock().take_suppressed();
     for (kind, count) in counts {

@@ -1,19 +1,19 @@
 //! The systemd unit file of the KMS proxy. It allows port 443 without root, and passes passwords as credentials.
 
-use crate::output::Failure;
 use crate::systemd::{
     AFTER_NETWORK_LINES, ServiceUnit, UnitSource, format_directory_protection_lines,
     format_seal_credential_lines, format_server_user_line, quote_unit_word,
 };
 use strongroom_base::notices::queue_notice;
 use strongroom_model::config::{KmsConfig, SealConfig};
+use strongroom_protocol::admin::report::Failure;
 
 /// Returns the name of the systemd credential that holds a user's password.
-pub(crate) fn credential_name(user: &str) -> String {
+pub fn credential_name(user: &str) -> String {
     format!("kms-{user}")
 }
 
-pub(crate) fn render_unit(
+pub fn render_unit(
     source: &UnitSource,
     config: &KmsConfig,
     has_password_file: bool,

@@ -1,7 +1,6 @@
 //! Finds, stops and starts a service that systemd does not manage. Everything here runs as the service's account.
 
 use super::account::{Account, detach};
-use crate::output::Failure;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::ffi::OsStr;
@@ -13,6 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use strongroom_base::real_path::real_path;
+use strongroom_protocol::admin::report::Failure;
 
 /// A service drains its clients for up to 20 seconds, and then stops etcd.
 const STOP_TIMEOUT: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };

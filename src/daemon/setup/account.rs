@@ -5,8 +5,7 @@
 
 #![allow(unsafe_code)]
 
-use crate::output::Failure;
-use crate::slot::share::lookup_group_id;
+use crate::setup::lookup_group_id;
 use rustix::process::{getegid, geteuid};
 use std::ffi::OsString;
 use std::fs::Metadata;
@@ -15,6 +14,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use strongroom_protocol::admin::report::Failure;
 
 /// The account that the packages create.
 const PACKAGED_ACCOUNT: &str = "strongroom";

@@ -10,10 +10,9 @@ mod packaged_unit;
 mod process;
 mod service;
 
-pub(super) use address::parse_advertised_address;
-pub(super) use service::{Started, WaitReason};
+pub use address::parse_advertised_address;
+pub use service::{Started, WaitReason};
 
-use crate::output::Failure;
 use account::Account;
 use configuration::ConfigFile;
 use packaged_unit::PackagedUnit;
@@ -26,6 +25,7 @@ use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use strongroom_base::error::Error;
 use strongroom_base::notices::queue_notice;
 use strongroom_managed::control::{ControlClient, ControlError};
@@ -35,30 +35,31 @@ use strongroom_model::Id;
 use strongroom_model::config::{
     Address, ClusterConfig, Config, PassphraseSource, SealConfig, ServiceConfig, SlotConfig, variable,
 };
+use strongroom_protocol::admin::report::Failure;
 use strongroom_server::tcp;
 use strongroom_store::{check_key_material, sync_lock};
 use strongroom_token::{Member, Token};
 
 /// The options of `cluster create`, `join`, `migrate` and `start`, whose help describes them.
 #[derive(Clone, Default)]
-pub(crate) struct HostOptions {
-    pub(crate) listen: Option<SocketAddr>,
-    pub(crate) advertise: Option<Address>,
-    pub(crate) etcd: Option<PathBuf>,
-    pub(crate) allow_unconfined_etcd: bool,
-    pub(crate) no_start: bool,
-    pub(crate) foreground: bool,
+pub struct HostOptions {
+    pub listen: Option<SocketAddr>,
+    pub advertise: Option<Address>,
+    pub etcd: Option<PathBuf>,
+    pub allow_unconfined_etcd: bool,
+    pub no_start: bool,
+    pub foreground: bool,
     /// The file whose text replaces that of the configuration.
-    pub(crate) template: Option<PathBuf>,
+    pub template: Option<PathBuf>,
     /// Whether the password files may be missing until they are needed. They are then read as the service's account.
-    pub(crate) defers_passwords: bool,
+    pub defers_passwords: bool,
     /// Whether a new token goes into a subdirectory if everybody may write to the directory that the template names.
-    pub(crate) uses_private_directory: bool,
+    pub uses_private_directory: bool,
 }
 
 impl HostOptions {
     /// Returns the options of `cluster start`.
-    pub(super) fn of_entry_point(advertise: Address, template: Option<PathBuf>) -> HostOptions {
+    pub fn of_entry_point(advertise: Address, template: Option<PathBuf>) -> HostOptions {
         let advertise = Some(advertise);
         HostOptions {
             advertise,
@@ -73,11 +74,11 @@ impl HostOptions {
 }
 
 /// A host whose setup has been checked.
-pub(crate) struct HostSetup {
+pub struct HostSetup {
     /// The slot as it will be configured.
-    pub(crate) slot: SlotConfig,
-    pub(crate) listen: SocketAddr,
-    pub(crate) etcd_version: EtcdVersion,
+    pub slot: SlotConfig,
+    pub listen: SocketAddr,
+    pub etcd_version: EtcdVersion,
     service: ServiceConfig,
     options: HostOptions,
     file: ConfigFile,
@@ -109,7 +110,7 @@ fn undo_group_access(path: &Path, mode: u32) {
 }
 
 /// Returns this host's member, or `None` if the token is in no cluster. Fails if it was removed from its cluster.
-pub(crate) fn find_own_member(token: &Token) -> Result<Option<Member>, Failure> {
+pub fn find_own_member(token: &Token) -> Result<Option<Member>, Failure> {
     let Some(id) = token.member_id()? else { return Ok(None) };
     let own = token.members()?.into_iter().find(|member| member.id == id);
     match own {
@@ -126,7 +127,7 @@ impl HostSetup {
     /// Runs all local checks for the slot `id` of the file that `--config` names. `use_config` gets the configuration
     /// that the host will have, and returns that slot. If root has started the command, the process acts as the service's
     /// account from here on.
-    pub(crate) fn prepare(
+    pub fn prepare(
         named: Option<&Path>,
         id: u64,
         options: &HostOptions,
@@ -268,12 +269,12 @@ impl HostSetup {
     }
 
     /// Returns the cluster's settings as they are in the file.
-    pub(crate) fn cluster_before(&self) -> Option<&ClusterConfig> {
+    pub fn cluster_before(&self) -> Option<&ClusterConfig> {
         self.file.slot_before(self.slot.id)?.cluster.as_ref()
     }
 
     /// Returns whether an earlier run has written the configuration.
-    pub(crate) fn is_configured(&self) -> bool {
+    pub fn is_configured(&self) -> bool {
         self.file.has_stored_cluster(self.slot.id)
     }
 
@@ -282,7 +283,7 @@ impl HostSetup {
     }
 
     /// Fails if the slot is configured for an etcd of the operator's own.
-    pub(crate) fn refuse_external_etcd(&self) -> Result<(), Failure> {
+    pub fn refuse_external_etcd(&self) -> Result<(), Failure> {
         if !self.was_external() {
             return Ok(());
         }
@@ -294,14 +295,14 @@ impl HostSetup {
     }
 
     /// Validates the host's name, and returns the address that it will publish.
-    pub(crate) fn check_address(&self, name: &str) -> Result<Address, Failure> {
+    pub fn check_address(&self, name: &str) -> Result<Address, Failure> {
         let address = address::check(name, self.listen, self.service.advertise.as_ref())?;
         self.check_address_family(&address).map(|()| address)
     }
 
     /// Fails if the host does not listen in the family of the address that it will publish. An explicit address, or a
     /// member's unchanged one, gets only a warning, because a proxy may translate for it.
-    pub(crate) fn check_address_family(&self, address: &Address) -> Result<(), Failure> {
+    pub fn check_address_family(&self, address: &Address) -> Result<(), Failure> {
         let Err(failure) = address::check_family(address, self.listen, self.service.dual_stack) else {
             return Ok(());
         };
@@ -316,28 +317,28 @@ impl HostSetup {
     }
 
     /// Returns whether the configuration sets the published address.
-    pub(crate) fn advertises(&self) -> bool {
+    pub fn advertises(&self) -> bool {
         self.service.advertise.is_some()
     }
 
     /// Hands over the bound port. Fails if this host's service has it.
-    pub(crate) fn take_listener(&mut self) -> Result<TcpListener, Failure> {
+    pub fn take_listener(&mut self) -> Result<TcpListener, Failure> {
         self.port.take().ok_or_else(|| {
             Failure::new(format!("This host's service is using {}; nothing was changed.", self.listen))
                 .next("stop the service, and run this command again: it starts the service at the end.")
         })
     }
 
-    pub(crate) fn metrics_address(&self) -> Option<SocketAddr> {
+    pub fn metrics_address(&self) -> Option<SocketAddr> {
         self.service.metrics
     }
 
-    pub(crate) fn config_path(&self) -> &Path {
+    pub fn config_path(&self) -> &Path {
         &self.file.path
     }
 
     /// Sets the prefix of the cluster's keys in etcd. It must be called before the configuration is written.
-    pub(crate) fn set_prefix(&mut self, prefix: &str) -> Result<(), Failure> {
+    pub fn set_prefix(&mut self, prefix: &str) -> Result<(), Failure> {
         let Some(cluster) = self.slot.cluster.as_mut().filter(|cluster| cluster.prefix != prefix) else {
             return Ok(());
         };
@@ -345,7 +346,7 @@ impl HostSetup {
         self.file.set_prefix(self.slot.id, prefix)
     }
 
-    pub(crate) fn write_configuration(&self) -> Result<(), Failure> {
+    pub fn write_configuration(&self) -> Result<(), Failure> {
         if self.was_external() {
             self.discard_etcd_state()?;
         }
@@ -370,12 +371,12 @@ impl HostSetup {
     }
 
     /// Returns whether this host has founded a generation of etcd, or has learned of one.
-    pub(crate) fn has_generation(&self, own: Id) -> Result<bool, Failure> {
+    pub fn has_generation(&self, own: Id) -> Result<bool, Failure> {
         Ok(etcd::read_generation(&EtcdLayout::of_token(&self.slot.path), own)?.is_some())
     }
 
     /// Makes this host the only member of a new, empty etcd, to which it then sends all records.
-    pub(crate) fn found(&self, own: Id) -> Result<(), Failure> {
+    pub fn found(&self, own: Id) -> Result<(), Failure> {
         sync_lock::request_resync(&self.slot.path)?;
         match ControlClient::of_token(&self.slot.path).found() {
             Ok(_) => Ok(()),
@@ -389,7 +390,7 @@ impl HostSetup {
     }
 
     /// Stops the agent that has replicated the token through an external etcd.
-    pub(crate) fn stop_agent(&self) -> Result<(), Failure> {
+    pub fn stop_agent(&self) -> Result<(), Failure> {
         if self.unit.is_some() {
             self.account.as_invoker(|| PackagedUnit::disable_agent(&self.file, self.slot.id))??;
         }
@@ -405,4 +406,24 @@ impl HostSetup {
         }
         Ok(())
     }
+}
+
+pub fn map_invalid_name_error(error: Error) -> Failure {
+    match error {
+        Error::ArgumentsBad => {
+            Failure::new("A host name must have 1 to 64 visible ASCII characters and no spaces.")
+                .next("choose a valid name with --name.")
+        }
+        other => other.into(),
+    }
+}
+
+pub fn salt_path(token: &Path) -> PathBuf {
+    token.with_extension("join")
+}
+
+/// Returns the GID of the Unix group with this name or number, or `None` if there is no such group.
+pub fn lookup_group_id(group: &str) -> Option<u32> {
+    let found = Command::new("getent").args(["group", group]).output().ok()?;
+    String::from_utf8(found.stdout).ok()?.split(':').nth(2)?.trim().parse().ok()
 }

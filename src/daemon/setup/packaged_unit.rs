@@ -2,7 +2,6 @@
 
 use super::account::Account;
 use super::configuration::{ConfigFile, SYSTEM_TOKEN_DIRECTORY};
-use crate::output::{Failure, quoted};
 use crate::systemd::{
     format_seal_credential_lines, has_privileged_port, quote_unit_word, reject_control_characters,
 };
@@ -11,9 +10,10 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use strongroom_base::path::parent_directory;
+use strongroom_base::path::{parent_directory, quoted};
 use strongroom_base::real_path::real_path;
 use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig};
+use strongroom_protocol::admin::report::Failure;
 
 const SERVICE: &str = "strongroom-serve.service";
 const AGENT: &str = "strongroom-agent.service";
