@@ -1,8 +1,8 @@
 //! `strongroom agent`: the daemon that replicates this host's token to and from the other cluster members.
 
 use crate::Run;
+use crate::cluster::membership::etcd_config;
 use crate::context::Context;
-use crate::members::etcd_config;
 use crate::metrics_options::Options;
 use crate::output::{CommandResult, Failure, Output};
 use crate::unit_command::{RawOptions, UnitCommand};

@@ -1,6 +1,6 @@
 //! `strongroom init`: creates a token with an officer and a crypto user in one step, and suggests first commands.
 
-use crate::cluster::{
+use crate::cluster::command::{
     ResetPolicyName, activate_without_user, build_reset_policy, build_threshold_parser, initialize_token,
     parse_token_label,
 };

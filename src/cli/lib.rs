@@ -16,11 +16,7 @@ mod backup;
 #[cfg(unix)]
 mod bench;
 mod certificate;
-#[cfg(unix)]
-mod clone;
-#[cfg(unix)]
 mod cluster;
-mod cluster_admin;
 #[cfg(unix)]
 mod completion;
 mod context;
@@ -41,17 +37,15 @@ mod ignored;
 #[cfg(unix)]
 mod init;
 #[cfg(unix)]
+mod install_library;
+#[cfg(unix)]
 mod interactive;
 mod key;
 #[cfg(unix)]
 mod kms;
 #[cfg(unix)]
-mod library;
-#[cfg(unix)]
 mod login;
 mod mechanism;
-#[cfg(unix)]
-mod members;
 #[cfg(unix)]
 mod metrics_options;
 mod output;
@@ -67,14 +61,10 @@ mod replicate;
 mod reset;
 #[cfg(unix)]
 mod seal;
-#[cfg(unix)]
 mod serve;
-mod serve_admin;
 mod slot;
 mod status;
 mod suggestions;
-#[cfg(unix)]
-mod token;
 #[cfg(unix)]
 mod unit_command;
 mod user;
@@ -92,8 +82,6 @@ use std::mem::ManuallyDrop;
 use std::process::ExitCode;
 use std::sync::{LazyLock, OnceLock};
 use strongroom_protocol::admin::confirmation;
-#[cfg(windows)]
-use windows::serve;
 
 /// Build-time data that the `strongroom` executable passes to this crate: its Git commit and its embedded PKCS#11
 /// library.
@@ -186,7 +174,8 @@ impl Arguments {
         if self.request.is_some() {
             return outcome;
         }
-        outcome.map(|output| cluster_admin::outdated::warn_after_command(&self.line.command, context, output))
+        outcome
+            .map(|output| cluster::admin::outdated::warn_after_command(&self.line.command, context, output))
     }
 }
 
@@ -219,17 +208,17 @@ commands! {
     Verify(verify::Verify),
     /// Replicate a token across several hosts.
     #[command(subcommand)]
-    Cluster(cluster::Command) if unix,
+    Cluster(cluster::command::Command) if unix,
     /// Show the token's cluster, and invite and remove hosts.
     #[command(subcommand)]
-    Cluster(cluster_admin::Command) if windows,
+    Cluster(cluster::admin::Command) if windows,
     /// Synchronise this host's token with the cluster's other members.
     Agent(agent::Agent) if unix,
     /// Run the service that isolates keys from programs, which connect over a socket or from other machines.
-    Serve(serve::Serve) if unix,
+    Serve(serve::command::Serve) if unix,
     /// Show and administer the token's hosts and clients.
     #[command(subcommand)]
-    Serve(serve::Command) if windows,
+    Serve(windows::serve::Command) if windows,
     /// Make this machine a client of a token on other hosts.
     Enroll(enroll::Enroll),
     /// Let AWS KMS use keys of the token.
@@ -295,7 +284,7 @@ commands! {
     /// Print the manual page, or write all of them into a directory.
     Man(generate::Man) if unix,
     /// Install the PKCS#11 library where programs find it, after `cargo install`.
-    InstallLibrary(library::InstallLibrary) if unix,
+    InstallLibrary(install_library::InstallLibrary) if unix,
     /// Let Windows' programs use keys of the token: the provider, certificates, the password.
     #[command(subcommand)]
     Windows(windows::Command) if windows,

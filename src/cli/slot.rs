@@ -25,7 +25,7 @@ pub(crate) enum Command {
     #[cfg(unix)]
     Rename {
         /// The new token label, at most 32 bytes.
-        #[arg(value_parser = crate::cluster::parse_token_label)]
+        #[arg(value_parser = crate::cluster::command::parse_token_label)]
         label: String,
     },
     /// Let the Unix users of a group use the slot's token. Needs root.
@@ -74,7 +74,7 @@ impl Run for Command {
             #[cfg(unix)]
             Command::Info { number } => {
                 context.options.slot = number.or(context.options.slot);
-                crate::token::show_local_status(context)
+                crate::status::local::show_local_status(context)
             }
         }
     }

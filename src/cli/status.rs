@@ -1,5 +1,8 @@
 //! `strongroom status`: describes the token. Local tokens are handled in `token.rs`.
 
+#[cfg(unix)]
+pub(crate) mod local;
+
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Output};
@@ -49,7 +52,7 @@ impl Run for Status {
         match context.remote_slot()? {
             Some(slot) => show_remote_status(context, &slot),
             #[cfg(unix)]
-            None => crate::token::show_local_status(context),
+            None => crate::status::local::show_local_status(context),
             #[cfg(windows)]
             None => Err(context.not_enrolled()),
         }

@@ -2,7 +2,7 @@
 
 use super::{Finding, certificates, probe_write, records};
 use crate::context::Context;
-use crate::library::{MODULE_FILE_NAME, find_installed_library};
+use crate::install_library::{MODULE_FILE_NAME, find_installed_library};
 use crate::output::Failure;
 use crate::permission_denied;
 use std::fs::Metadata;

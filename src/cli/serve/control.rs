@@ -2,7 +2,7 @@
 //! socket without a login.
 
 use super::status::{build_no_response_error, send_control_request, socket_path};
-use crate::cluster_admin::outdated::warn_about_outdated_members;
+use crate::cluster::admin::outdated::warn_about_outdated_members;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure};
 use std::io::ErrorKind;

@@ -1,7 +1,7 @@
 //! `slot list` and `slot rename` for tokens whose files are on this machine.
 
 use super::SlotRow;
-use crate::cluster::warn_about_colon;
+use crate::cluster::command::warn_about_colon;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
 use crate::wording::describe_seal;

@@ -2,14 +2,15 @@
 
 use crate::context::Context;
 use crate::output::CommandResult;
-use crate::{Run, hosts, serve_admin};
+use crate::serve::admin;
+use crate::{Run, hosts};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
     /// Show which hosts are reachable, and their latency.
     Status,
     #[command(flatten)]
-    Admin(serve_admin::Command),
+    Admin(admin::Command),
 }
 
 impl Run for Command {

@@ -1,6 +1,6 @@
 //! The confirmation code, which proves to a joining host that the response came from the officer's host.
 
-use super::hex_digits_match;
+use crate::cluster::membership::hex_digits_match;
 use crate::output::Failure;
 use std::io::IsTerminal;
 use std::time::Duration;

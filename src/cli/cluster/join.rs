@@ -58,7 +58,7 @@ pub(crate) struct Join {
 impl Run for Join {
     fn run(&self, context: &mut Context) -> CommandResult {
         if self.line.is_empty() && self.line_file.is_none() && !self.host.is_given() {
-            return super::join_cluster(context, self.name.clone(), self.wait);
+            return crate::cluster::membership::join_cluster(context, self.name.clone(), self.wait);
         }
         // A container that restarts may no longer have its line.
         let line = match self.read_line() {

@@ -3,8 +3,8 @@
 use crate::Run;
 use crate::backup::build_unusable_backup_error;
 use crate::backup::secrets::BackupSecretOptions;
+use crate::cluster::membership::{await_approval, external_etcd_config, require_unused_prefix};
 use crate::context::Context;
-use crate::members::{await_approval, external_etcd_config, require_unused_prefix};
 use crate::output::{CommandResult, Failure, Output};
 use crate::progress::Progress;
 use serde_json::json;

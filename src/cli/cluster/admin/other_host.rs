@@ -7,7 +7,7 @@
 use crate::context::{Context, MemberHost};
 use crate::output::{CommandResult, Failure, Output};
 use crate::quorum::request::lacks_approval;
-use crate::serve_admin::require_named_host;
+use crate::serve::admin::require_named_host;
 use strongroom_model::config::{Address, is_same_host};
 use strongroom_model::token::member_id_of_key;
 use strongroom_protocol::admin::requests::AdminRequest;

@@ -7,9 +7,9 @@
 mod waiting;
 
 use super::create::{found_cluster, found_first_generation, read_credentials};
-use super::join_command::remove_salt;
 use super::new_host;
 use crate::Run;
+use crate::cluster::join::remove_salt;
 use crate::context::Context;
 use crate::init::TokenOptions;
 use crate::output::{CommandResult, Failure, Output};

@@ -1,7 +1,7 @@
 //! `strongroom cluster resync`: reads all records from etcd again.
 
-use super::etcd_config;
 use crate::Run;
+use crate::cluster::membership::etcd_config;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
 use crate::progress::Progress;

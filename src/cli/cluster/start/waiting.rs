@@ -1,7 +1,7 @@
 //! What `cluster start` does while its host is not a member: it takes part in the roll call, watches for a line, tries
 //! to join, and logs what it is waiting for.
 
-use crate::members::join_command::{RedeemError, read_line_file, redeem};
+use crate::cluster::join::{RedeemError, read_line_file, redeem};
 use crate::output::{Failure, FailureText};
 use std::net::TcpListener;
 use std::ops::ControlFlow::{self, Break, Continue};

@@ -1,7 +1,7 @@
 //! `strongroom cluster reconnect`: tells this host's service where other members are now.
 
-use super::etcd_config;
 use crate::Run;
+use crate::cluster::membership::etcd_config;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;

@@ -1,21 +1,11 @@
 //! The subcommands of `strongroom cluster` that set up a host, and therefore run on it. `init`, `approve`, and `join` with an
-//! external etcd are here, and the others in `members/`.
+//! external etcd are here, and the others beside this file.
 
-mod check_rollout;
-mod confirmation_code;
-mod create;
-mod join_command;
-mod join_refusals;
-mod migrate;
-mod new_host;
-mod reconnect;
-mod resync;
-mod start;
-
+use crate::Run;
+use crate::cluster::admin;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, FailureText, Output};
 use crate::progress::Progress;
-use crate::{Run, cluster_admin};
 use serde_json::json;
 use std::time::Duration;
 use strongroom_admin::cluster::{
@@ -33,9 +23,9 @@ use strongroom_token::{ApprovedJoin, JoinRequest, Member, PendingJoin};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
-    Create(create::Create),
-    Start(start::Start),
-    CheckRollout(check_rollout::CheckRollout),
+    Create(crate::cluster::create::Create),
+    Start(crate::cluster::start::Start),
+    CheckRollout(crate::cluster::check_rollout::CheckRollout),
     /// Make this token the first member of a cluster with an etcd of your own. Needs an officer.
     ///
     /// `cluster create` needs no etcd of your own.
@@ -44,7 +34,7 @@ pub(crate) enum Command {
         #[arg(long)]
         name: Option<String>,
     },
-    Join(join_command::Join),
+    Join(crate::cluster::join::Join),
     /// Approve a host's request to join a cluster with an etcd of your own. Needs an officer.
     ///
     /// The host receives the token's entire contents.
@@ -59,12 +49,12 @@ pub(crate) enum Command {
         #[arg(long, conflicts_with = "as_clone")]
         replace: bool,
     },
-    Migrate(migrate::Migrate),
+    Migrate(crate::cluster::migrate::Migrate),
     #[command(flatten)]
-    Admin(cluster_admin::Command),
+    Admin(admin::Command),
     /// Read all records from etcd again, and send the records that etcd lacks. Needs no login.
-    Resync(resync::Resync),
-    Reconnect(reconnect::Reconnect),
+    Resync(crate::cluster::resync::Resync),
+    Reconnect(crate::cluster::reconnect::Reconnect),
 }
 
 impl Run for Command {
@@ -151,7 +141,7 @@ fn init_cluster(context: &mut Context, name: Option<String>) -> CommandResult {
     ))
 }
 
-fn join_cluster(context: &mut Context, name: Option<String>, wait: u64) -> CommandResult {
+pub(crate) fn join_cluster(context: &mut Context, name: Option<String>, wait: u64) -> CommandResult {
     let instead = "run `cluster invite NAME` on a member, and then `strongroom cluster join LINE` here.";
     let (slot, etcd_config) =
         (context.slot()?, external_etcd_config(context, "cluster join --name", instead)?);
@@ -267,11 +257,11 @@ pub(crate) fn await_approval<'a>(
     })?;
     let cleanup =
         if joined.is_member() { describe_cleanup(joining.request.member.id) } else { String::new() };
-    confirmation_code::check_code(&joined.confirmation_code(), &cleanup)?;
+    crate::cluster::confirmation_code::check_code(&joined.confirmation_code(), &cleanup)?;
     Ok(joined)
 }
 
-fn hex_digits_match(actual: &str, wanted: &str) -> bool {
+pub(crate) fn hex_digits_match(actual: &str, wanted: &str) -> bool {
     let digits = |text: &str| -> String {
         text.chars().filter(|c| c.is_ascii_hexdigit()).map(|c| c.to_ascii_lowercase()).collect()
     };

@@ -96,7 +96,7 @@ impl Run for Command {
         if matches!(self, Command::Remove { .. } | Command::Recover(_) | Command::Rotate)
             && context.remote_slot()?.is_none()
         {
-            crate::members::etcd_config(context)?;
+            crate::cluster::membership::etcd_config(context)?;
         }
         match self {
             Command::Invite(Invite { name, lifetime, replace }) => {

@@ -1,0 +1,149 @@
+//! `strongroom cluster`: activates and describes the token, and dispatches the cloning and membership commands.
+
+use crate::cluster::{clone, membership};
+use crate::context::Context;
+use crate::output::{CommandResult, Failure, Output};
+use crate::status::local::show_local_status;
+use crate::{Run, wording};
+use serde_json::json;
+use strongroom_base::error::Error;
+use strongroom_base::notices::queue_notice;
+use strongroom_crypto::Secret;
+use strongroom_model::config::ResetPolicy;
+use strongroom_token::Token;
+
+#[derive(clap::Subcommand)]
+pub(crate) enum Command {
+    /// Make a token with an officer and no user. Needs no login; works once.
+    Activate {
+        /// The token's label, which programs show; at most 32 bytes.
+        #[arg(long, default_value = "strongroom", value_parser = parse_token_label)]
+        label: String,
+        /// What a password reset does to the user's keys. Cannot be changed later [default: `reset_policy` in the
+        /// configuration, or `keeps`].
+        #[arg(long, value_enum, value_name = "POLICY")]
+        reset_policy: Option<ResetPolicyName>,
+        /// With `quorum`: the number of officers needed to reset a password [default: 2].
+        #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = build_threshold_parser())]
+        reset_threshold: Option<u32>,
+    },
+    /// Show information about the token. Needs no login.
+    Info,
+    Clone(clone::Clone),
+    #[command(flatten)]
+    Members(membership::Command),
+}
+
+#[derive(Clone, Copy, clap::ValueEnum)]
+pub(crate) enum ResetPolicyName {
+    /// Any officer can reset a password; the keys are kept.
+    Keeps,
+    /// Several officers reset a password together; the keys are kept.
+    Quorum,
+    /// Any officer can reset a password; the user's private keys are destroyed.
+    Destroys,
+}
+
+pub(crate) fn build_threshold_parser() -> clap::builder::RangedI64ValueParser<u32> {
+    let (min, max) = ResetPolicy::QUORUM_THRESHOLD_RANGE.into_inner();
+    clap::value_parser!(u32).range(i64::from(min)..=i64::from(max))
+}
+
+/// Builds the password reset policy from `--reset-policy` and `--reset-threshold`. Returns `None` if neither was
+/// specified.
+pub(crate) fn build_reset_policy(
+    name: Option<ResetPolicyName>,
+    threshold: Option<u32>,
+) -> Result<Option<ResetPolicy>, Failure> {
+    match (name, threshold) {
+        (Some(ResetPolicyName::Quorum), number) => {
+            let threshold = number.unwrap_or(*ResetPolicy::QUORUM_THRESHOLD_RANGE.start());
+            Ok(Some(ResetPolicy::Quorum { threshold }))
+        }
+        (_, Some(_)) => Err(Failure::usage("--reset-threshold applies only to --reset-policy quorum.")
+            .next("omit --reset-threshold, or use --reset-policy quorum.")),
+        (Some(ResetPolicyName::Keeps), None) => Ok(Some(ResetPolicy::Keeps)),
+        (Some(ResetPolicyName::Destroys), None) => Ok(Some(ResetPolicy::Destroys)),
+        (None, None) => Ok(None),
+    }
+}
+
+/// Validates a token label: `C_GetTokenInfo` allows 32 bytes.
+pub(crate) fn parse_token_label(text: &str) -> Result<String, String> {
+    if text.len() <= 32 { Ok(text.to_owned()) } else { Err("a label must be at most 32 bytes long".into()) }
+}
+
+/// Warns if the label contains a colon, which NSS treats as a separator.
+pub(crate) fn warn_about_colon(label: &str) {
+    if label.contains(':') {
+        let sentence = "Firefox and other NSS programs cannot find certificates by name in a token whose label contains a colon.";
+        queue_notice(sentence.to_owned());
+    }
+}
+
+impl Run for Command {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        match self {
+            Command::Activate { label, reset_policy, reset_threshold } => {
+                activate(context, label, build_reset_policy(*reset_policy, *reset_threshold)?)
+            }
+            Command::Info => show_local_status(context),
+            Command::Clone(command) => command.run(context),
+            Command::Members(command) => command.run(context),
+        }
+    }
+}
+
+/// Initialises the token with its first officer's password.
+pub(crate) fn initialize_token(
+    context: &mut Context,
+    label: &str,
+    policy: ResetPolicy,
+    password: &Secret,
+) -> Result<&'static Token, Failure> {
+    let (slot, token) = (context.slot()?, context.token()?);
+    token.initialize_with_policy(password, label, policy).map_err(|error| match error {
+        Error::PinLenRange => wording::build_password_length_error(slot.min_pin_length),
+        other => other.into(),
+    })?;
+    warn_about_colon(label);
+    Ok(token)
+}
+
+fn activate(context: &mut Context, label: &str, policy: Option<ResetPolicy>) -> CommandResult {
+    let slot = context.slot()?;
+    context.ensure_no_token()?;
+    let password = context.options.identity.read_activation_password(&slot)?;
+    let policy = policy.unwrap_or(slot.reset_policy);
+    activate_without_user(context, label, policy, &password)
+}
+
+/// Initialises the token with one officer and no crypto user. The returned output tells the operator which users to
+/// create next.
+pub(crate) fn activate_without_user(
+    context: &mut Context,
+    label: &str,
+    policy: ResetPolicy,
+    password: &Secret,
+) -> CommandResult {
+    let slot = context.slot()?;
+    let token = initialize_token(context, label, policy, password)?;
+    let officer = slot.default_officer;
+    let first = match policy {
+        ResetPolicy::Quorum { threshold } => format!(
+            "add officers until there are {threshold} (preferably {}, in case one is lost), then the first crypto \
+             user",
+            threshold + 1
+        ),
+        _ => "a second officer and the first crypto user".to_owned(),
+    };
+    let sentence = format!(
+        "The token {label} is active; its first officer is {officer}.\nNext: {first} \
+         (`strongroom user create NAME --role CO|CU`).\n{}",
+        wording::format_seal_advice(&slot.seal)
+    );
+    let data = json!({
+        "label": label, "officer": officer, "serial": token.info()?.serial, "reset_policy": wording::describe_reset_policy(policy)
+    });
+    Ok(Output::message(sentence, data))
+}
