@@ -233,10 +233,13 @@ impl ClientSessionOperations {
     pub(crate) fn write_replay(&mut self, call: &Call<'_>, to: &mut Writer) -> OperationReplay {
         let status = self.status;
         // A context-specific login applies to whichever operation most recently asked for a PIN. So replay all
-        // operations that await a PIN together, to preserve their order.
+        // operations that await a PIN together, to preserve their order. One that had its PIN asks for it
+        // again when it is replayed, so all with private keys precede a new operation.
         let (essential, also) = match call.operation_step() {
             _ if call.cancelled_operations() != 0 => (0, 0),
-            (kind, Some(OperationStep::Init)) => (kind & !status.replaceable, status.awaiting_pin & !kind),
+            (kind, Some(OperationStep::Init)) => {
+                (kind & !status.replaceable, (status.awaiting_pin | status.private) & !kind)
+            }
             (kinds, Some(_)) => (kinds, status.awaiting_pin),
             _ if call.function == Function::C_GetOperationState => (!0, 0),
             _ => (0, !0),
