@@ -10,13 +10,13 @@ use strongroom_protocol::admin::requests::approvals::{
     RemoveApprover, ReplaceApprover, RequestList, RequestView, SetQuorum, ShowQuorum,
 };
 use strongroom_token::KeyMargin;
-use strongroom_token::approvals::{GivenApproval, PendingRequest, Progress, Registry};
+use strongroom_token::approvals::{ApprovalProgress, GivenApproval, PendingRequest, Registry};
 use strongroom_token::quorum::QuorumOutcome;
 
 impl Host<'_> {
     /// Returns a request as the command gets it.
     pub(crate) fn view_request(&self, registry: &Registry, request: &PendingRequest) -> RequestView {
-        let Progress { approved_by, waits_for, missing } = request.progress(registry);
+        let ApprovalProgress { approved_by, waits_for, missing } = request.progress(registry);
         RequestView {
             statement: request.statement.clone(),
             attachment: request.attachment().to_vec(),

@@ -71,7 +71,7 @@ fn find_outdated_members(token: &Token) -> OutdatedMembers {
         .cluster
         .as_ref()
         .and_then(|_| without_error_logging(|| versions::outdated(token)).ok());
-    let versions::OutdatedMembers { older, unknown } = found.unwrap_or_default();
+    let versions::MembersBelowLevel { older, unknown } = found.unwrap_or_default();
     OutdatedMembers { older, unknown }
 }
 

@@ -3,7 +3,7 @@
 use crate::Run;
 use crate::cluster::membership::etcd_config;
 use crate::context::Context;
-use crate::metrics_options::Options;
+use crate::metrics_options::MetricsOptions;
 use crate::output::{CommandResult, Failure, Output};
 use crate::unit_command::{RawOptions, UnitCommand};
 use strongroom_daemon::agent::{render_unit, run_agent};
@@ -23,7 +23,7 @@ pub(crate) struct Agent {
     #[arg(long)]
     standby: bool,
     #[command(flatten)]
-    metrics: Options,
+    metrics: MetricsOptions,
 }
 
 impl Run for Agent {

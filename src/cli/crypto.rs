@@ -28,7 +28,7 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::token::Role;
 use strongroom_operations::crypto::default_mechanism::{FoundKey, InputKind, MechanismChoice};
-use strongroom_operations::crypto::signature::Format;
+use strongroom_operations::crypto::signature::SignatureFormat;
 use strongroom_operations::crypto::task::{CryptoTask, append_to_buffer};
 use strongroom_operations::key::names::argument;
 use strongroom_operations::parameters::find_mechanism;
@@ -176,19 +176,19 @@ impl OperationOptions {
         sink.finish("plaintext", fields, "")
     }
 
-    fn sign(&self, context: &mut Context, format: Format) -> CommandResult {
+    fn sign(&self, context: &mut Context, format: SignatureFormat) -> CommandResult {
         let usage = self.choose_mechanism(context, Purpose::Sign)?;
         let mechanism = usage.0.mechanism;
         format.check_applies_to(mechanism)?;
         let mut raw = Vec::new();
         self.prepare_task(context, Purpose::Sign, usage)?.run(context, &mut append_to_buffer(&mut raw))?;
         let (result, remark) = match (format, strongroom_operations::crypto::signature::is_ecdsa(mechanism)) {
-            (Format::Der, _) => (strongroom_operations::crypto::signature::to_der(&raw), ""),
-            (Format::Raw, true) => (
+            (SignatureFormat::Der, _) => (strongroom_operations::crypto::signature::to_der(&raw), ""),
+            (SignatureFormat::Raw, true) => (
                 raw,
                 ": raw ECDSA format (r and s concatenated), as in PKCS#11; for OpenSSL use --signature-format der",
             ),
-            (Format::Raw, false) => (raw, ""),
+            (SignatureFormat::Raw, false) => (raw, ""),
         };
         let mut sink = OutputSink::new(self, FileSensitivity::Public, context)?;
         sink.write(&result)?;
@@ -205,7 +205,7 @@ fn verify(
     context: &mut Context,
     work: &OperationOptions,
     supplied: &[u8],
-    format: Option<Format>,
+    format: Option<SignatureFormat>,
 ) -> CommandResult {
     let usage = work.choose_mechanism(context, Purpose::Verify)?;
     let mechanism = usage.0.mechanism;
@@ -320,10 +320,10 @@ pub(crate) enum FormatArgument {
 }
 
 impl FormatArgument {
-    fn get(self) -> Format {
+    fn get(self) -> SignatureFormat {
         match self {
-            FormatArgument::Raw => Format::Raw,
-            FormatArgument::Der => Format::Der,
+            FormatArgument::Raw => SignatureFormat::Raw,
+            FormatArgument::Der => SignatureFormat::Der,
         }
     }
 }

@@ -34,7 +34,7 @@ pub(crate) struct HostHealth {
 }
 
 /// The result of probing one address.
-pub(crate) struct HostReport {
+pub(crate) struct HostDescription {
     pub(crate) address: Address,
     /// Whether the address is in the configuration. Otherwise a member has published it.
     pub(crate) is_configured: bool,
@@ -42,9 +42,9 @@ pub(crate) struct HostReport {
 }
 
 /// The results of probing all hosts of a slot, after following the cluster's member lists.
-pub(crate) struct ClusterReport {
+pub(crate) struct HostsReport {
     slot: RemoteSlot,
-    pub(crate) hosts: Vec<HostReport>,
+    pub(crate) hosts: Vec<HostDescription>,
     /// `None` if the identity file cannot be read.
     pub(crate) membership: Option<Membership>,
 }
@@ -101,7 +101,7 @@ impl HostHealth {
     }
 }
 
-impl HostReport {
+impl HostDescription {
     /// Names the host's condition in more detail than the field `state` of `serve status`.
     pub(crate) fn condition(&self) -> &'static str {
         match &self.health {
@@ -120,21 +120,21 @@ impl HostReport {
     }
 }
 
-impl ClusterReport {
+impl HostsReport {
     /// Probes all hosts in parallel, so that the timeouts of unreachable hosts overlap.
-    pub(crate) fn probe(slot: &RemoteSlot) -> ClusterReport {
-        ClusterReport::probe_with(HostSelector::new(slot.clone(), Affinity::ConfiguredOrder))
+    pub(crate) fn probe(slot: &RemoteSlot) -> HostsReport {
+        HostsReport::probe_with(HostSelector::new(slot.clone(), Affinity::ConfiguredOrder))
     }
 
-    pub(crate) fn probe_with(selector: HostSelector) -> ClusterReport {
+    pub(crate) fn probe_with(selector: HostSelector) -> HostsReport {
         let selector = &Arc::new(selector);
         let slot = selector.slot();
-        let hosts = visit_all(selector, |index| HostReport {
+        let hosts = visit_all(selector, |index| HostDescription {
             address: selector.address(index),
             is_configured: index < slot.service.len(),
             health: HostHealth::measure(selector, index),
         });
-        ClusterReport { slot: slot.clone(), hosts, membership: selector.membership() }
+        HostsReport { slot: slot.clone(), hosts, membership: selector.membership() }
     }
 
     pub(crate) fn responding(&self) -> impl Iterator<Item = &HostHealth> {
@@ -142,7 +142,7 @@ impl ClusterReport {
     }
 
     /// Returns why a host should not get calls, or `None` if it is healthy.
-    pub(crate) fn problem(&self, host: &HostReport) -> Option<Failure> {
+    pub(crate) fn problem(&self, host: &HostDescription) -> Option<Failure> {
         match &host.health {
             Ok(health) => health.is_stale().then(|| {
                 let reason = health.hosts.stale_reason.as_ref().map(|reason| format!(" ({reason})"));
@@ -169,7 +169,7 @@ impl ClusterReport {
     }
 
     /// Whether an address is left over from a removed member. Several services may share a standalone token and its key.
-    fn is_obsolete(&self, host: &HostReport) -> bool {
+    fn is_obsolete(&self, host: &HostDescription) -> bool {
         let is_cluster = self.membership.as_ref().is_some_and(|membership| membership.trusted.number > 0);
         host.health.is_err() && is_cluster && self.has_reached_all_members()
     }
@@ -219,7 +219,7 @@ struct HostRow {
 }
 
 impl HostRow {
-    fn of(report: &HostReport) -> HostRow {
+    fn of(report: &HostDescription) -> HostRow {
         let health = report.health.as_ref().ok();
         HostRow {
             host: report.address.to_string(),
@@ -236,7 +236,7 @@ impl HostRow {
     }
 
     /// In JSON, `state` has only the three values that scripts know.
-    fn for_table(report: &HostReport) -> HostRow {
+    fn for_table(report: &HostDescription) -> HostRow {
         let row = HostRow::of(report);
         match report.health.as_ref().err().and_then(ConnectError::tls_auth_error) {
             Some(TlsAuthError::Revoked | TlsAuthError::Expired | TlsAuthError::UnknownClient) => {
@@ -249,12 +249,13 @@ impl HostRow {
 
 /// Implements `serve status` on a client. Fails if a configured member is unreachable or stale.
 pub(crate) fn show_hosts_status(slot: &RemoteSlot) -> CommandResult {
-    let report = ClusterReport::probe(slot);
+    let report = HostsReport::probe(slot);
     // A learned address may be unreachable by design, as behind NAT, so it does not affect the exit code.
     let (required, optional): (Vec<_>, Vec<_>) =
         report.hosts.iter().partition(|host| host.is_configured && !report.is_obsolete(host));
-    let describe =
-        |host: &HostReport| Some(format!("{}: {}", host.address, report.problem(host)?.to_single_line()));
+    let describe = |host: &HostDescription| {
+        Some(format!("{}: {}", host.address, report.problem(host)?.to_single_line()))
+    };
     // Each description takes the queued messages with it, so all are built before the first warning.
     let problems: Vec<_> = required.into_iter().filter_map(describe).collect();
     let remarks: Vec<_> = optional.into_iter().filter_map(describe).collect();

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use strongroom_model::config::parse_listen_address;
 
 #[derive(clap::Args)]
-pub(crate) struct Options {
+pub(crate) struct MetricsOptions {
     /// Serve /metrics, /health and /ready over HTTP at this address [default: `metrics` of the configuration].
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     metrics: Option<SocketAddr>,
@@ -14,7 +14,7 @@ pub(crate) struct Options {
     metrics_from_network: bool,
 }
 
-impl Options {
+impl MetricsOptions {
     /// Returns the address at which to serve metrics: `--metrics`, or else `configured`. `None` disables metrics. Fails
     /// if `--metrics` is not a loopback address and `--metrics-from-network` is not set.
     pub(crate) fn address(&self, configured: Option<SocketAddr>) -> Result<Option<SocketAddr>, Failure> {

@@ -34,7 +34,7 @@ pub enum ControlError {
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "request")]
-pub(crate) enum Request {
+pub(crate) enum ControlRequest {
     View,
     Found,
     AnnounceRemovals,
@@ -49,33 +49,33 @@ impl ControlClient {
 
     /// Returns what the service knows about the hosts and etcd. Without a quorum, this takes about two seconds.
     pub fn view(&self) -> Result<ClusterView, ControlError> {
-        self.call(&Request::View)
+        self.call(&ControlRequest::View)
     }
 
     /// Makes the service replace its etcd by an empty one of a new generation, with this host as its only member.
     /// Returns once the new etcd serves requests, and a full resync has been requested.
     pub fn found(&self) -> Result<Generation, ControlError> {
-        self.call(&Request::Found)
+        self.call(&ControlRequest::Found)
     }
 
     /// Makes the service send the removals that this host's token holds to all other hosts, including the removed ones.
     /// Returns when each host has received them, or has not responded.
     pub fn announce_removals(&self) -> Result<(), ControlError> {
-        self.call(&Request::AnnounceRemovals)
+        self.call(&ControlRequest::AnnounceRemovals)
     }
 
     /// Makes the service exchange addresses with the member at `HOST:PORT`. Returns that member, once the hosts have had
     /// time to dial each other.
     pub fn reconnect(&self, address: &str) -> Result<HostView, ControlError> {
-        self.call(&Request::Reconnect { address: address.into() })
+        self.call(&ControlRequest::Reconnect { address: address.into() })
     }
 
     /// Makes a member refuse changes, and returns whether this host got all its earlier ones within a few seconds.
     pub fn drain(&self, member: strongroom_model::Id) -> Result<bool, ControlError> {
-        self.call(&Request::Drain { member: member.0 })
+        self.call(&ControlRequest::Drain { member: member.0 })
     }
 
-    fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ControlError> {
+    fn call<T: DeserializeOwned>(&self, request: &ControlRequest) -> Result<T, ControlError> {
         let exchange = async {
             let mut stream = connect_socket(&self.socket).await?;
             write_message(&mut stream, request).await?;

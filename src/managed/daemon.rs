@@ -5,7 +5,7 @@
 //! replication.
 
 use crate::agent::AgentThread;
-use crate::control::{Request, read_message, write_message};
+use crate::control::{ControlRequest, read_message, write_message};
 use crate::etcd::{Supervisor, SupervisorHandle};
 use crate::layout::{EtcdLayout, bind_socket};
 use crate::peer::{self, Peers, Quarantine};
@@ -226,14 +226,14 @@ impl DaemonState {
 
     async fn answer(self: Arc<Self>, mut stream: UnixStream) -> io::Result<()> {
         let response = match timeout(REQUEST_TIMEOUT, read_message(&mut stream)).await? {
-            Ok(Request::View) => Ok(serde_json::to_value(self.query_view().await)?),
-            Ok(Request::Found) => self.found().await.map(|generation| serde_json::json!(generation)),
-            Ok(Request::Drain { member }) => Ok(self.peers.drain(Id(member)).await.into()),
-            Ok(Request::AnnounceRemovals) => {
+            Ok(ControlRequest::View) => Ok(serde_json::to_value(self.query_view().await)?),
+            Ok(ControlRequest::Found) => self.found().await.map(|generation| serde_json::json!(generation)),
+            Ok(ControlRequest::Drain { member }) => Ok(self.peers.drain(Id(member)).await.into()),
+            Ok(ControlRequest::AnnounceRemovals) => {
                 self.peers.announce_removals().await;
                 Ok(serde_json::Value::Null)
             }
-            Ok(Request::Reconnect { address }) => {
+            Ok(ControlRequest::Reconnect { address }) => {
                 self.reconnect(&address).await.map(|host| serde_json::json!(host))
             }
             Err(_) => Err("the service does not know this request: restart it after an upgrade".to_owned()),

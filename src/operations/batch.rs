@@ -13,10 +13,10 @@ pub mod job;
 pub mod queue;
 pub mod worker;
 
-use crate::batch::hosts::Hosts;
+use crate::batch::hosts::BatchHosts;
 use crate::batch::queue::Queue;
 use crate::crypto::default_mechanism::{KeyProfile, MechanismChoice};
-use crate::crypto::signature::Format;
+use crate::crypto::signature::SignatureFormat;
 use cryptoki_sys::{CKK_EC, CKK_RSA};
 use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
@@ -28,11 +28,11 @@ pub struct Batch {
     pub method: Method,
     /// How `verify --files-from` checks the lines that have a digest, if it can.
     pub listed_digest_method: Option<Method>,
-    pub format: Option<Format>,
+    pub format: Option<SignatureFormat>,
     pub profile: KeyProfile,
     /// The password for each signature, if the key has `CKA_ALWAYS_AUTHENTICATE`.
     pub confirmation: Option<Secret>,
-    pub hosts: Hosts,
+    pub hosts: BatchHosts,
     pub queue: Queue,
 }
 

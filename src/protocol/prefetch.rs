@@ -98,15 +98,15 @@ impl ObjectAttributes {
 }
 
 /// A mechanism, with the result of C_GetMechanismInfo for it.
-pub type Mechanism = (CK_MECHANISM_TYPE, CK_MECHANISM_INFO);
+pub type PrefetchedMechanism = (CK_MECHANISM_TYPE, CK_MECHANISM_INFO);
 
 /// Encodes a slot's mechanisms.
-pub fn encode_mechanisms(mechanisms: impl Iterator<Item = Mechanism>) -> Vec<u8> {
+pub fn encode_mechanisms(mechanisms: impl Iterator<Item = PrefetchedMechanism>) -> Vec<u8> {
     let words = mechanisms.flat_map(|(kind, info)| [kind, info.ulMinKeySize, info.ulMaxKeySize, info.flags]);
     words.flat_map(u64::to_le_bytes).collect()
 }
 
-pub fn parse_mechanisms(encoded: &[u8]) -> Result<Vec<Mechanism>> {
+pub fn parse_mechanisms(encoded: &[u8]) -> Result<Vec<PrefetchedMechanism>> {
     let (mut reader, mut mechanisms) = (Reader(encoded), Vec::new());
     while !reader.0.is_empty() {
         if mechanisms.len() == MAX_MECHANISMS {

@@ -33,7 +33,7 @@ pub struct Trailer<'a> {
     /// The status of the session's cryptographic operations after the call. `None` if the call does not affect them.
     pub status: Option<OperationStatus>,
     /// The session objects that the call created or changed.
-    pub objects: Vec<SealedObject<'a>>,
+    pub objects: Vec<TrailerObject<'a>>,
     /// Why the call was refused.
     pub reasons: Vec<(Error, &'a str)>,
     /// The handles and encoded attributes of prefetched objects. [`prefetch`] validates them.
@@ -63,7 +63,7 @@ pub struct OperationStatus {
 
 /// A session object, encrypted so that only a service of the same token can open it.
 #[derive(Debug, PartialEq, Eq)]
-pub struct SealedObject<'a> {
+pub struct TrailerObject<'a> {
     pub handle: u64,
     pub is_private: bool,
     /// The encrypted object. Empty if the service could not encrypt it.
@@ -160,7 +160,7 @@ impl<'a> Trailer<'a> {
                 }
                 TRAILER_TAG_OBJECT => {
                     let (handle, is_private) = (field.word()?, field.count()? != 0);
-                    trailer.objects.push(SealedObject { handle, is_private, sealed: field.0 });
+                    trailer.objects.push(TrailerObject { handle, is_private, sealed: field.0 });
                 }
                 TRAILER_TAG_REASON => {
                     let error = Error::of(field.word()? as CK_RV);
@@ -255,7 +255,7 @@ mod tests {
                 private: CKF_SIGN,
                 ..Default::default()
             }),
-            objects: vec![SealedObject { handle: 7, is_private: true, sealed: b"sealed" }],
+            objects: vec![TrailerObject { handle: 7, is_private: true, sealed: b"sealed" }],
             reasons: vec![(Error::KeyFunctionNotPermitted, "CKA_SIGN is false")],
             prefetched_objects: vec![(8, b"attributes")],
             mechanisms: Some(b"mechanisms"),

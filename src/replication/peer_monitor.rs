@@ -29,7 +29,7 @@ const LAG_LOG_DELAY: Duration = Duration::from_secs(20);
 const MAX_VERSION_LENGTH: usize = 32;
 
 /// Another member, with its last published status, if any, and the etcd revision of that status.
-pub(crate) struct PeerStatus<'a> {
+pub(crate) struct ObservedPeer<'a> {
     pub id: Id,
     pub name: &'a str,
     pub status: Option<(i64, HostStatus)>,
@@ -148,7 +148,7 @@ impl PeerMonitor {
     /// host wrote a record. Returns the messages to log, as `(is_warning, text)` pairs.
     pub(crate) fn observe(
         &mut self,
-        all: &[PeerStatus<'_>],
+        all: &[ObservedPeer<'_>],
         newest: i64,
         (now, time): (Instant, SystemTime),
     ) -> Vec<(bool, String)> {
@@ -165,7 +165,7 @@ impl PeerMonitor {
 
     fn observe_member(
         &mut self,
-        peer: &PeerStatus<'_>,
+        peer: &ObservedPeer<'_>,
         newest: i64,
         (now, time): (Instant, u64),
     ) -> Option<(bool, String)> {
@@ -216,7 +216,7 @@ impl PeerMonitor {
 
     /// Returns a warning if a member's status shows that its audit log was rolled back or altered. Each host has a
     /// separate log, which must only grow.
-    fn check_audit_log(&mut self, peer: &PeerStatus<'_>) -> Option<String> {
+    fn check_audit_log(&mut self, peer: &ObservedPeer<'_>) -> Option<String> {
         let (state, (_, status)) = (self.peers.get_mut(&peer.id)?, peer.status.as_ref()?);
         let now = (status.audit_entries, status.audit_head.clone());
         let before = std::mem::replace(&mut state.audit, now.clone());
@@ -239,7 +239,7 @@ impl PeerMonitor {
 
 /// Formats the log line for a member's change of state. `away` is the number of seconds since it was last in sync.
 fn format_state_change(
-    peer: &PeerStatus<'_>,
+    peer: &ObservedPeer<'_>,
     now: MemberSyncState,
     before: MemberSyncState,
     away: Option<u64>,

@@ -7,7 +7,7 @@ use super::etcd_client::{EtcdClient, EtcdError};
 use super::host_status::HostStatus;
 use super::lag::LAG_TOLERANCE;
 use super::membership::Membership;
-use super::peer_monitor::{PeerStatus, SILENCE_TIMEOUT};
+use super::peer_monitor::{ObservedPeer, SILENCE_TIMEOUT};
 use super::replica::Replica;
 use super::restore_detection::EtcdWitness;
 use super::{etcd_messages, recognition, versions, wire};
@@ -208,12 +208,12 @@ fn observe_peers(
 ) -> Result<()> {
     let members = host.member.token.members()?;
     let others = members.iter().filter(|member| member.id != host.member.signer.id);
-    let peer_statuses = others.map(|member| PeerStatus {
+    let peer_statuses = others.map(|member| ObservedPeer {
         id: member.id,
         name: &member.name,
         status: HostStatus::find_published(&host.member, &all.kvs, member.id),
     });
-    let peer_statuses: Vec<PeerStatus<'_>> = peer_statuses.collect();
+    let peer_statuses: Vec<ObservedPeer<'_>> = peer_statuses.collect();
     let newest = peer_statuses
         .iter()
         .filter_map(|peer_statuses| peer_statuses.status.as_ref().map(|(_, status)| status.newest))

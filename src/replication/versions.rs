@@ -6,11 +6,11 @@ use super::membership::Membership;
 use strongroom_base::error::{Result, without_error_logging};
 use strongroom_token::Token;
 use strongroom_token::replica::feature_levels::{self, FeatureLevels, REVOCATION_LEVEL};
-pub use strongroom_token::replica::feature_levels::{FEATURE_LEVEL, OutdatedMembers};
+pub use strongroom_token::replica::feature_levels::{FEATURE_LEVEL, MembersBelowLevel};
 
 /// Returns the cluster members whose builds might be too old to enforce a revocation. Uses cached feature levels, and
 /// does not contact etcd. The result is empty if the token is not in a cluster.
-pub fn outdated(token: &Token) -> Result<OutdatedMembers> {
+pub fn outdated(token: &Token) -> Result<MembersBelowLevel> {
     feature_levels::find_members_below(&*token.store()?, token.member_id()?, REVOCATION_LEVEL)
 }
 

@@ -9,7 +9,7 @@ use crate::administration::{ChunkWriter, ServiceConnection};
 use crate::call_statistics::CallKind;
 use crate::callers::Caller;
 use crate::counters::ConnectionCounters;
-use crate::gate::{RequestGate, RequestKind, Verdict};
+use crate::gate::{GatedRequest, RequestGate, Verdict};
 use crate::quota::AccountQuota;
 use crate::reasons::is_caused_by_caller_input;
 use cryptoki_sys::{CKR_ARGUMENTS_BAD, CKR_OK};
@@ -200,7 +200,7 @@ impl Connection<'_> {
             return Ok(Reply::Declined);
         };
         // A command that has opened its session may finish at a draining host. The notices make it leave afterwards.
-        let kind = if self.session.is_none() { RequestKind::Start } else { RequestKind::Continuation };
+        let kind = if self.session.is_none() { GatedRequest::Start } else { GatedRequest::Continuation };
         let (verdict, notice) = gate.check(kind, accepted);
         self.notice = notice;
         match verdict {

@@ -5,7 +5,7 @@
 //! An orderly stop drains by the same rules.
 
 use crate::Server;
-use crate::host_state::{HostState, availability_name};
+use crate::host_state::{ServingState, availability_name};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -71,7 +71,7 @@ pub struct RunningWork {
 }
 
 impl SlotState {
-    fn of(host: &HostState) -> SlotState {
+    fn of(host: &ServingState) -> SlotState {
         let (availability, freshness) = host.details();
         SlotState {
             slot: host.slot(),

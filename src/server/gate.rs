@@ -11,7 +11,7 @@
 //! Requests on the Unix socket are always executed, because those programs have no other host.
 
 use crate::drain::ConnectionActivity;
-use crate::host_state::HostState;
+use crate::host_state::ServingState;
 use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ const OLDER_CLIENT_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// What a request means for a draining host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RequestKind {
+pub(crate) enum GatedRequest {
     /// New work.
     Start,
     /// New work that every release repeats at another host if the connection closes.
@@ -37,13 +37,13 @@ pub(crate) enum RequestKind {
     Continuation,
 }
 
-impl RequestKind {
-    pub(crate) fn of(function: Function, words: &[u64]) -> RequestKind {
+impl GatedRequest {
+    pub(crate) fn of(function: Function, words: &[u64]) -> GatedRequest {
         match function.class() {
-            Class::Operation(_, OperationStep::Init) => RequestKind::RepeatableStart,
-            _ if function == Function::C_FindObjectsInit => RequestKind::RepeatableStart,
-            _ if function.affects_operations(words) => RequestKind::Continuation,
-            _ => RequestKind::Start,
+            Class::Operation(_, OperationStep::Init) => GatedRequest::RepeatableStart,
+            _ if function == Function::C_FindObjectsInit => GatedRequest::RepeatableStart,
+            _ if function.affects_operations(words) => GatedRequest::Continuation,
+            _ => GatedRequest::Start,
         }
     }
 }
@@ -66,9 +66,9 @@ pub(crate) struct RequestGate {
 }
 
 struct RemoteClient {
-    host: &'static HostState,
+    host: &'static ServingState,
     reads_notices: bool,
-    /// When the connection's first [`RequestKind::RepeatableStart`] was executed, on the boot clock.
+    /// When the connection's first [`GatedRequest::RepeatableStart`] was executed, on the boot clock.
     first_start: Cell<Option<Duration>>,
 }
 
@@ -79,7 +79,7 @@ impl RequestGate {
 
     pub(crate) fn remote(
         activity: Arc<ConnectionActivity>,
-        host: &'static HostState,
+        host: &'static ServingState,
         reads_notices: bool,
     ) -> RequestGate {
         RequestGate {
@@ -92,7 +92,7 @@ impl RequestGate {
     /// host's notice if the client reads notices.
     pub(crate) fn check(
         &self,
-        kind: RequestKind,
+        kind: GatedRequest,
         accepted: Availability,
     ) -> (Verdict<'_>, Option<HostNotice>) {
         let now = boot_clock();
@@ -103,7 +103,7 @@ impl RequestGate {
             let declines = is_declined(notice.availability, kind, accepted);
             return (if declines { Verdict::Decline } else { execute() }, Some(notice));
         }
-        let is_repeatable = kind == RequestKind::RepeatableStart;
+        let is_repeatable = kind == GatedRequest::RepeatableStart;
         let must_leave = match notice.availability {
             Availability::Refusing => true,
             Availability::Fresh => false,
@@ -127,7 +127,7 @@ impl RequestGate {
         &self.activity
     }
 
-    /// Explains [`Verdict::SendAway`] for a request that is not a [`RequestKind::RepeatableStart`].
+    /// Explains [`Verdict::SendAway`] for a request that is not a [`GatedRequest::RepeatableStart`].
     pub(crate) fn refusal(&self) -> String {
         self.remote.as_ref().map(|client| client.host.refusal()).unwrap_or_default()
     }
@@ -148,10 +148,10 @@ impl RequestGate {
 }
 
 /// The rule for a client that reads notices.
-fn is_declined(host: Availability, kind: RequestKind, accepted: Availability) -> bool {
+fn is_declined(host: Availability, kind: GatedRequest, accepted: Availability) -> bool {
     match host {
         Availability::Refusing => true,
-        Availability::Draining if kind == RequestKind::Continuation => false,
+        Availability::Draining if kind == GatedRequest::Continuation => false,
         _ => host > accepted,
     }
 }
@@ -169,10 +169,10 @@ mod tests {
                 .filter(|host| is_declined(*host, kind, accepted))
                 .collect()
         };
-        assert_eq!(declined_at(RequestKind::Start, Fresh), [Draining, Stale, Refusing]);
-        assert_eq!(declined_at(RequestKind::Continuation, Fresh), [Stale, Refusing]);
-        assert_eq!(declined_at(RequestKind::Start, Draining), [Stale, Refusing]);
-        assert_eq!(declined_at(RequestKind::Start, Stale), [Refusing]);
-        assert_eq!(declined_at(RequestKind::Continuation, Refusing), [Refusing]);
+        assert_eq!(declined_at(GatedRequest::Start, Fresh), [Draining, Stale, Refusing]);
+        assert_eq!(declined_at(GatedRequest::Continuation, Fresh), [Stale, Refusing]);
+        assert_eq!(declined_at(GatedRequest::Start, Draining), [Stale, Refusing]);
+        assert_eq!(declined_at(GatedRequest::Start, Stale), [Refusing]);
+        assert_eq!(declined_at(GatedRequest::Continuation, Refusing), [Refusing]);
     }
 }

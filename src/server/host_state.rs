@@ -19,7 +19,7 @@ const FRESH_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How soon a host that is stale or refusing notices that it has caught up.
 const STALE_RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-pub(crate) struct HostState {
+pub(crate) struct ServingState {
     token: &'static Token,
     max_staleness: Option<Duration>,
     pub(crate) drain: Arc<DrainSwitch>,
@@ -31,14 +31,14 @@ pub(crate) struct HostState {
     directory_digest: AtomicU64,
 }
 
-impl HostState {
+impl ServingState {
     pub(crate) fn new(
         token: &'static Token,
         max_staleness: Option<Duration>,
         drain: Arc<DrainSwitch>,
-    ) -> HostState {
+    ) -> ServingState {
         let (cached, directory_digest) = (AtomicU64::new(0), AtomicU64::new(0));
-        HostState { token, max_staleness, drain, cached, last_check: Mutex::new(None), directory_digest }
+        ServingState { token, max_staleness, drain, cached, last_check: Mutex::new(None), directory_digest }
     }
 
     pub(crate) fn slot(&self) -> u64 {

@@ -8,7 +8,7 @@ use super::callers::{Account, Caller};
 use super::clients::AdmittedClient;
 use super::gate::RequestGate;
 use super::requests::RequestExecutor;
-use batches::{Admission, Batches};
+use batches::{BatchAdmission, Batches};
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, ErrorKind, Read, Write};
@@ -145,9 +145,9 @@ fn handle_requests(
         if !message.is_ok_and(|message| batches.try_begin(message)) {
             let request = message.and_then(Request::read);
             match batches.admit(request.as_ref().ok(), &mut responses) {
-                Admission::Execute(_running) => respond(request, executor, client, &mut responses)?,
-                Admission::Skip => {}
-                Admission::Disconnect => return stream.write_all(responses.written()),
+                BatchAdmission::Execute(_running) => respond(request, executor, client, &mut responses)?,
+                BatchAdmission::Skip => {}
+                BatchAdmission::Disconnect => return stream.write_all(responses.written()),
             }
         }
         incoming.wipe_consumed();

@@ -86,7 +86,7 @@ impl<'a> RequestExecutor<'a> {
                 _ => created,
             };
             let sealed = self.seal(session, &changed);
-            let objects = sealed.iter().map(|one| response::SealedObject {
+            let objects = sealed.iter().map(|one| response::TrailerObject {
                 handle: one.handle,
                 is_private: one.is_private,
                 sealed: &one.bytes,

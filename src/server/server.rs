@@ -10,7 +10,7 @@ use super::counters::{UsageGroup, UsageTotals};
 use super::directory::DirectoryCache;
 use super::drain::{DrainSwitch, RunningCall};
 use super::gate::RequestGate;
-use super::host_state::HostState;
+use super::host_state::ServingState;
 use super::native::Applications;
 use super::quota::{self, CallPermit};
 use super::readiness::{NotReady, Readiness};
@@ -51,7 +51,7 @@ pub struct Server {
     pub(crate) drain: Arc<DrainSwitch>,
     is_stopping: AtomicBool,
     /// One for each token.
-    host_states: Vec<HostState>,
+    host_states: Vec<ServingState>,
     /// One for each token, by slot.
     renewals: BTreeMap<u64, RenewalQueue>,
     pub(crate) directories: DirectoryCache,
@@ -89,7 +89,7 @@ impl Server {
         let clients = ClientRegistry::new(&config.service, accounts);
         let host: &'static ApplicationHost = Box::leak(Box::new(ApplicationHost::new(config.slots)?));
         let (applications, drain) = (Applications::default(), Arc::<DrainSwitch>::default());
-        let host_state = |token| HostState::new(token, config.service.max_staleness, Arc::clone(&drain));
+        let host_state = |token| ServingState::new(token, config.service.max_staleness, Arc::clone(&drain));
         let host_states = host.tokens().iter().map(host_state).collect();
         // Calls operate on copies of the client's memory, so they must be intercepted.
         intercept_calls();
@@ -136,11 +136,11 @@ impl Server {
         self.host.tokens()
     }
 
-    pub(crate) fn host_states(&self) -> &[HostState] {
+    pub(crate) fn host_states(&self) -> &[ServingState] {
         &self.host_states
     }
 
-    pub(crate) fn host_state(&self, slot: u64) -> Option<&HostState> {
+    pub(crate) fn host_state(&self, slot: u64) -> Option<&ServingState> {
         self.host_states.iter().find(|state| state.slot() == slot)
     }
 

@@ -12,7 +12,7 @@ use strongroom_base::error::Error;
 use strongroom_model::config::{Address, RemoteSlot};
 use strongroom_protocol::admin::ADMIN_PROTOCOL_BYTE;
 use strongroom_protocol::native::{CHANGE_NOTICE, MemoryRegion, Request, VERSION, Writer};
-use strongroom_protocol::response::{OperationStatus, Response, SealedObject, Trailer};
+use strongroom_protocol::response::{OperationStatus, Response, Trailer, TrailerObject};
 
 #[derive(Default)]
 pub struct Script {
@@ -116,7 +116,7 @@ fn success(request: &Request<'_>) -> Vec<u8> {
     }
     let continues = request.name.ends_with("Init") || request.name.ends_with("Update");
     let active = if continues { CKF_SIGN | CKF_ENCRYPT } else { 0 };
-    let object = SealedObject { handle: 1, is_private: true, sealed: b"sealed" };
+    let object = TrailerObject { handle: 1, is_private: true, sealed: b"sealed" };
     Trailer {
         status: Some(OperationStatus { active, ..OperationStatus::default() }),
         objects: (request.name == "C_GenerateKey").then_some(object).into_iter().collect(),

@@ -17,7 +17,7 @@ use strongroom_model::x509::names::{
 use strongroom_operations::certificate::lookup::{self, StoredCertificate};
 use strongroom_operations::certificate::request::list_alternative_names;
 use strongroom_operations::certificate::signer::{
-    Signer, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
+    CertificateSigner, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
     mark_critical_if_subject_empty,
 };
 use strongroom_operations::key::names;
@@ -61,16 +61,16 @@ enum DocumentKind {
 
 impl SubjectOptions {
     /// Checks that the output file can be written, and opens the key for signing.
-    fn open_signer(&self, context: &mut Context) -> Result<Signer, Failure> {
+    fn open_signer(&self, context: &mut Context) -> Result<CertificateSigner, Failure> {
         self.out.check_can_write(context)?;
-        Signer::new(context.user_session()?, &self.key, self.mechanism.as_deref())
+        CertificateSigner::new(context.user_session()?, &self.key, self.mechanism.as_deref())
     }
 
     /// Chooses the subject and the alternative names from the command-line options. The defaults come from `current`,
     /// the certificate being renewed.
     fn choose_names(
         &self,
-        signer: &Signer,
+        signer: &CertificateSigner,
         current: Option<&StoredCertificate>,
         document: DocumentKind,
     ) -> Result<SubjectNames, Failure> {
@@ -128,7 +128,10 @@ impl SubjectOptions {
     }
 
     /// Builds the default subject, `CN=LABEL`.
-    fn subject_from_label(&self, Signer { session, key, .. }: &Signer) -> Result<Name, Failure> {
+    fn subject_from_label(
+        &self,
+        CertificateSigner { session, key, .. }: &CertificateSigner,
+    ) -> Result<Name, Failure> {
         let label = names::display_name_when_active(session, *key)?;
         let name = if label.is_empty() { &self.key } else { &label };
         parse_subject(&name.chars().take(MAX_COMMON_NAME_LENGTH).collect::<String>()).map_err(Failure::usage)

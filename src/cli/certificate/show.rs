@@ -15,7 +15,7 @@ use strongroom_crypto::Hash;
 use strongroom_model::x509::names::{format_name, format_rfc4514};
 use strongroom_model::x509::{Certificate, has_unreadable_dates};
 use strongroom_operations::certificate::file::{self, DocumentKind};
-use strongroom_operations::certificate::request::{Request, list_alternative_names};
+use strongroom_operations::certificate::request::{CertificateRequest, list_alternative_names};
 use strongroom_operations::certificate::{bytes, lookup, validity, verify};
 use x509_cert::ext::pkix::{KeyUsages, SubjectAltName};
 
@@ -137,7 +137,7 @@ fn show_file(path: &Path) -> CommandResult {
             .map(Output::record)
             .ok_or_else(|| file::build_malformed_error(path, kind));
     }
-    let request = Request::parse(&der).ok_or_else(|| file::build_malformed_error(path, kind))?;
+    let request = CertificateRequest::parse(&der).ok_or_else(|| file::build_malformed_error(path, kind))?;
     Ok(Output::record(RequestDetails {
         kind: "certificate request",
         subject: format_name(&request.subject),

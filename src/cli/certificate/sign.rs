@@ -23,9 +23,9 @@ use strongroom_model::object::Value;
 use strongroom_model::x509::Certificate;
 use strongroom_model::x509::names::{parse_subject, validate_host};
 use strongroom_operations::certificate::file::{self, DocumentKind};
-use strongroom_operations::certificate::request::Request;
+use strongroom_operations::certificate::request::CertificateRequest;
 use strongroom_operations::certificate::signer::{
-    Signer, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
+    CertificateSigner, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
     mark_critical_if_subject_empty,
 };
 use strongroom_operations::certificate::validity::preference;
@@ -95,7 +95,7 @@ impl Use {
 }
 
 /// Returns whether `certificate` is a CA certificate that matches the signer's key and permits certificate signing.
-fn is_ca_certificate_for(signer: &Signer, certificate: &Certificate) -> bool {
+fn is_ca_certificate_for(signer: &CertificateSigner, certificate: &Certificate) -> bool {
     let is_ca = matches!(certificate.decode_extension::<BasicConstraints>(), Ok(Some(basic)) if basic.ca);
     let usage = certificate.decode_extension::<KeyUsage>();
     let can_sign = usage.is_ok_and(|usage| usage.is_none_or(|usage| usage.key_cert_sign()));
@@ -124,7 +124,7 @@ fn not_after(certificate: &Certificate) -> Duration {
 impl Sign {
     /// Returns the CA's certificate from the `--ca-certificate` file. Without that option, returns the best CA
     /// certificate in the token for the signer's key, as ranked by [`preference`].
-    fn find_issuer_certificate(&self, signer: &Signer) -> Result<Certificate, Failure> {
+    fn find_issuer_certificate(&self, signer: &CertificateSigner) -> Result<Certificate, Failure> {
         let found = load_candidate_certificates(&signer.session, self.ca_certificate.as_deref())?;
         let now = SystemTime::now();
         let certificates = found.iter().filter_map(|der| Certificate::parse(der));
@@ -169,9 +169,9 @@ impl Sign {
 
     fn extensions(
         &self,
-        request: &Request,
+        request: &CertificateRequest,
         subject: &Name,
-        signer: &Signer,
+        signer: &CertificateSigner,
         issuer: &Certificate,
     ) -> Result<Extensions, Failure> {
         let basic = BasicConstraints { ca: self.ca, path_len_constraint: self.ca.then_some(0) };
@@ -232,9 +232,9 @@ fn format_date(time: Duration) -> String {
 }
 
 pub(crate) fn sign(context: &mut Context, args: &Sign) -> CommandResult {
-    let request = Request::read(&args.request)?;
+    let request = CertificateRequest::read(&args.request)?;
     args.out.check_can_write(context)?;
-    let signer = Signer::new(context.user_session()?, &args.key, args.mechanism.as_deref())?;
+    let signer = CertificateSigner::new(context.user_session()?, &args.key, args.mechanism.as_deref())?;
     let issuer = args.find_issuer_certificate(&signer)?;
     let limits = issuer.decode_extension::<BasicConstraints>().ok().flatten();
     if args.ca && limits.is_some_and(|basic| basic.path_len_constraint == Some(0)) {

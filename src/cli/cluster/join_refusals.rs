@@ -3,7 +3,7 @@
 use crate::output::Failure;
 use strongroom_base::text::printable;
 use strongroom_managed::etcd::EtcdVersion;
-use strongroom_managed::join::{JoinError, Joiner, Refusal};
+use strongroom_managed::join::{JoinError, JoinRefusal, Joiner};
 use strongroom_token::cluster::invitations::InvitationRefusal;
 
 /// Builds the error for a failed request. `may_be_member` says whether this run or an earlier one has asked to join.
@@ -30,11 +30,11 @@ pub(super) fn describe_join_error(joiner: &Joiner<'_>, error: &JoinError) -> (St
     }
 }
 
-fn explain_refusal(joiner: &Joiner<'_>, refusal: &Refusal) -> (String, String) {
+fn explain_refusal(joiner: &Joiner<'_>, refusal: &JoinRefusal) -> (String, String) {
     let (inviter, address) = (&joiner.line.inviter, joiner.address);
     match refusal {
-        Refusal::Invitation(refusal) => explain_invitation_refusal(joiner, *refusal),
-        Refusal::EtcdVersion(cluster) => {
+        JoinRefusal::Invitation(refusal) => explain_invitation_refusal(joiner, *refusal),
+        JoinRefusal::EtcdVersion(cluster) => {
             let problem = EtcdVersion::parse(cluster).and_then(|cluster| joiner.etcd_version.check_can_join(cluster).err());
             problem.map(|problem| (problem.message, problem.advice.unwrap_or_default())).unwrap_or_else(|| {
                 let (own, cluster) = (joiner.etcd_version, printable(cluster));
@@ -44,24 +44,24 @@ fn explain_refusal(joiner: &Joiner<'_>, refusal: &Refusal) -> (String, String) {
                 )
             })
         }
-        Refusal::NameNotResolved => (
+        JoinRefusal::NameNotResolved => (
             format!("The inviting host cannot resolve this host's address, {address}."),
             "run this command again with --advertise HOST:PORT, naming an address that the other hosts can use.".into(),
         ),
-        Refusal::Unreachable => (
+        JoinRefusal::Unreachable => (
             format!("The inviting host cannot reach this host at {address}."),
             "allow connections to that port in the firewall, or name another address with --advertise HOST:PORT and \
              --listen. Then run this command again."
                 .into(),
         ),
-        Refusal::NoQuorum(reason) => (
+        JoinRefusal::NoQuorum(reason) => (
             format!("The cluster cannot add a member now: {}.", printable(reason)),
             format!(
                 "run \"strongroom cluster status\" on {inviter}, and start the hosts that are down. Then run this \
                  command again."
             ),
         ),
-        Refusal::Failed(reason) => (
+        JoinRefusal::Failed(reason) => (
             format!("The inviting host could not add this host: {}.", printable(reason)),
             format!("read the service's log on {inviter}, and correct the cause. Then run this command again."),
         ),

@@ -12,17 +12,17 @@ use cryptoki_sys::{CKK_EC, CKK_RSA};
 #[cfg(feature = "fuzzing")]
 pub(crate) use input::fuzzing;
 use input::{DigestFormat, Inputs};
-use report::Report;
+use report::BatchReport;
 use std::path::PathBuf;
 use std::sync::Arc;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::ParamShape;
-use strongroom_operations::batch::hosts::Hosts;
+use strongroom_operations::batch::hosts::BatchHosts;
 use strongroom_operations::batch::queue::Queue;
 use strongroom_operations::batch::worker::Worker;
 use strongroom_operations::batch::{Batch, Method};
 use strongroom_operations::crypto::default_mechanism::{FoundKey, InputKind, MechanismChoice};
-use strongroom_operations::crypto::signature::Format;
+use strongroom_operations::crypto::signature::SignatureFormat;
 use strongroom_operations::crypto::task::KeyUser;
 use strongroom_operations::parameters::{find_mechanism, hash_in_mechanism_name};
 
@@ -62,7 +62,7 @@ pub(super) fn run(
     work: &OperationOptions,
     purpose: Purpose,
     inputs: Inputs,
-    format: Option<Format>,
+    format: Option<SignatureFormat>,
 ) -> CommandResult {
     let reader = inputs.open()?;
     strongroom_operations::batch::hosts::limit_silence(&*context.session()?);
@@ -82,7 +82,8 @@ pub(super) fn run(
     let FoundKey { session, key, profile } = found;
     let confirmation =
         (purpose == Purpose::Sign && profile.always_authenticate).then(|| context.password()).transpose()?;
-    let report = Report::new(context, work.out.as_deref().filter(|_| purpose == Purpose::Sign), &inputs)?;
+    let report =
+        BatchReport::new(context, work.out.as_deref().filter(|_| purpose == Purpose::Sign), &inputs)?;
     let batch = Arc::new(Batch {
         purpose,
         method,
@@ -148,10 +149,10 @@ fn choose_mechanism(
 }
 
 /// Describes the slot of a command that has tried to log in and to find its key.
-fn describe_hosts(context: &mut Context) -> Result<Hosts, Failure> {
+fn describe_hosts(context: &mut Context) -> Result<BatchHosts, Failure> {
     let session = context.open_session();
     let Some((session, connection)) = session.as_ref().and_then(|one| Some((one, one.connection()?))) else {
-        return Ok(Hosts::default());
+        return Ok(BatchHosts::default());
     };
     let login = match session.current_user()? {
         Some(user) => {
@@ -159,11 +160,11 @@ fn describe_hosts(context: &mut Context) -> Result<Hosts, Failure> {
             // Interactive mode keeps no password.
             let Some(password) = context.password.clone().or(of_terminal.map(|login| login.password.clone()))
             else {
-                return Ok(Hosts::default());
+                return Ok(BatchHosts::default());
             };
             Some((user, password))
         }
         None => None,
     };
-    Ok(Hosts::new(connection, login))
+    Ok(BatchHosts::new(connection, login))
 }

@@ -2,7 +2,7 @@
 //! about to expire.
 
 use super::Finding;
-use crate::hosts::{ClusterReport, HostHealth, HostReport};
+use crate::hosts::{HostDescription, HostHealth, HostsReport};
 use crate::output::FailureText;
 use std::time::SystemTime;
 use strongroom_client::admin::{ConnectError, Session};
@@ -46,11 +46,11 @@ fn check_certificate_expiry(slot: &RemoteSlot, session: &Session) -> Option<Find
 /// Checks that each host of a remote slot responds. An unreachable host is only a warning if another host responds,
 /// because programs fail over.
 fn check_hosts(slot: &RemoteSlot) -> Vec<Finding> {
-    let report = ClusterReport::probe(slot);
+    let report = HostsReport::probe(slot);
     let any_responds = report.responding().next().is_some();
     let session = any_responds.then(|| Session::connect(slot).ok()).flatten();
     let certificates = session.as_ref().and_then(|session| check_certificate_expiry(slot, session));
-    let finding = |host: &HostReport| {
+    let finding = |host: &HostDescription| {
         let name = format!("slot {}: {}", slot.id, host.address);
         match report.problem(host).map(|cause| cause.message_and_advice()) {
             None => {

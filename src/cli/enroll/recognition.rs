@@ -1,7 +1,7 @@
 //! Finds the configured slot that is already a client of an invitation's token, so that enrolling again replaces that
 //! slot instead of adding another.
 
-use crate::hosts::ClusterReport;
+use crate::hosts::HostsReport;
 use strongroom_base::notices::queue_notice;
 use strongroom_client::transport::enrolment::InvitingHost;
 use strongroom_client::transport::identity::ClientIdentity;
@@ -35,7 +35,7 @@ pub(super) fn find_slot<'a>(
         if identity.token.zip(token).is_some_and(|(own, other)| own != other) {
             continue;
         }
-        let report = ClusterReport::probe(slot);
+        let report = HostsReport::probe(slot);
         if report
             .membership
             .as_ref()

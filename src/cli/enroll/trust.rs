@@ -6,7 +6,7 @@
 use super::files::{lock_configuration, map_write_error, read_client_identity, write_identity_file};
 use super::{HostChanges, config_path, enrolled_slot, service_list};
 use crate::context::Context;
-use crate::hosts::ClusterReport;
+use crate::hosts::HostsReport;
 use crate::output::{CommandResult, Failure, Output};
 use serde_json::json;
 use strongroom_client::cluster::HostSelector;
@@ -32,7 +32,7 @@ pub(super) fn trust(context: &mut Context, line: TrustLine, hosts: &[Address], f
     let probe = |service: &[Address]| {
         let service = service.iter().take(MAX_HOSTS).cloned().collect();
         let trial = RemoteSlot { service, discovery: false, ..slot.clone() };
-        ClusterReport::probe_with(HostSelector::with_identity(trial, identity.clone()))
+        HostsReport::probe_with(HostSelector::with_identity(trial, identity.clone()))
     };
     let mut reports = vec![probe(if hosts.is_empty() { &slot.service } else { hosts })];
     if hosts.is_empty() && !line.addresses.is_empty() && !reports[0].has_reached_all_members() {
@@ -76,7 +76,7 @@ pub(super) fn trust(context: &mut Context, line: TrustLine, hosts: &[Address], f
     Ok(Output::message(sentence, HostChanges { is_saved: true, ..changes }).with("service", json!(service)))
 }
 
-fn build_no_host_error(reports: &[ClusterReport]) -> Failure {
+fn build_no_host_error(reports: &[HostsReport]) -> Failure {
     let mut causes: Vec<String> = Vec::new();
     for host in reports.iter().flat_map(|report| &report.hosts) {
         let cause = format!("{}: {}", host.address, host.condition());
@@ -93,12 +93,12 @@ fn build_no_host_error(reports: &[ClusterReport]) -> Failure {
 
 /// Returns the slot's new addresses. A configured address stays if one of the line's hosts responds there, because it may
 /// lead through NAT. The line's addresses replace the others. `reports` has the probes of both kinds, in that order.
-fn choose_addresses(configured: &[Address], line: &TrustLine, reports: &[ClusterReport]) -> Vec<Address> {
+fn choose_addresses(configured: &[Address], line: &TrustLine, reports: &[HostsReport]) -> Vec<Address> {
     let hosts = || reports.iter().flat_map(|report| &report.hosts);
     let key_at = |address: &Address| {
         hosts().filter(|host| host.address == *address).find_map(|host| host.health.as_ref().ok()?.key())
     };
-    let is_complete = reports.first().is_some_and(ClusterReport::has_reached_all_members);
+    let is_complete = reports.first().is_some_and(HostsReport::has_reached_all_members);
     // Nothing shows that an address is obsolete if no host responds, or if several services may share a standalone token.
     let keeps_all = hosts().all(|host| host.health.is_err())
         || line.addresses.is_empty()

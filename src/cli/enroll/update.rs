@@ -4,7 +4,7 @@
 use super::files::{lock_configuration, read_client_identity, write_identity_file};
 use super::{HostChanges, enrolled_slot};
 use crate::context::Context;
-use crate::hosts::{ClusterReport, HostReport, TRUST_ADVICE, key_set};
+use crate::hosts::{HostDescription, HostsReport, TRUST_ADVICE, key_set};
 use crate::output::{CommandResult, Failure, FailureText, Output};
 use serde_json::{Value, json};
 use std::io::ErrorKind;
@@ -65,7 +65,7 @@ pub(super) fn update_all_slots(context: &mut Context) -> CommandResult {
 
 fn update(slot: &RemoteSlot, path: &Path, evidence: Evidence) -> Result<HostChanges, Failure> {
     let before = read_client_identity(path)?;
-    let (report, mut identity) = (ClusterReport::probe(slot), before.clone());
+    let (report, mut identity) = (HostsReport::probe(slot), before.clone());
     if let Some(membership) = report.membership.clone() {
         super::adopt_membership(&mut identity, membership);
     }
@@ -113,11 +113,12 @@ fn build_read_only_error(path: &Path, changes: &HostChanges, error: &std::io::Er
 }
 
 /// Returns why the hosts' responses may be out of date: none of them is in sync with its cluster.
-fn find_problem(report: &ClusterReport) -> Option<Failure> {
+fn find_problem(report: &HostsReport) -> Option<Failure> {
     if report.responding().any(|host| !host.is_stale()) {
         return None;
     }
-    let auth_error = |host: &HostReport| host.health.as_ref().err().and_then(|cause| cause.tls_auth_error());
+    let auth_error =
+        |host: &HostDescription| host.health.as_ref().err().and_then(|cause| cause.tls_auth_error());
     let host = report.hosts.iter().min_by_key(|host| match auth_error(host) {
         Some(TlsAuthError::Revoked) => 0,
         _ if host.health.is_ok() => 1,
@@ -137,7 +138,7 @@ fn find_problem(report: &ClusterReport) -> Option<Failure> {
 ///
 /// Once a client has a signed list, at least half of its hosts must agree. That is the survivor of two hosts, which has no
 /// majority, but never one stolen host of three.
-fn adopt_reported_members(report: &ClusterReport, trusted: &TrustedHosts) -> Option<TrustedHosts> {
+fn adopt_reported_members(report: &HostsReport, trusted: &TrustedHosts) -> Option<TrustedHosts> {
     let lists: Vec<_> = report.responding().map(|host| key_set(&host.hosts.keys)).collect();
     let named = lists.first()?.iter().filter(|key| lists.iter().all(|list| list.contains(*key)));
     let keys: Vec<_> = named.copied().collect();

@@ -37,7 +37,7 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "NAME")]
     client_name: Vec<String>,
     #[command(flatten)]
-    metrics: metrics_options::Options,
+    metrics: metrics_options::MetricsOptions,
     /// Print a unit file for systemd instead. The unit keeps the other options.
     #[arg(long)]
     print_unit: bool,

@@ -2,7 +2,7 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::metrics_options::Options;
+use crate::metrics_options::MetricsOptions;
 use crate::output::{CommandResult, Failure, Output};
 use crate::serve::admin;
 use crate::unit_command::{RawOptions, UnitCommand};
@@ -31,7 +31,7 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "UNIT")]
     print_unit: Option<Unit>,
     #[command(flatten)]
-    metrics: Options,
+    metrics: MetricsOptions,
     #[command(subcommand)]
     command: Option<Subcommand>,
 }

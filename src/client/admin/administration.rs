@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use strongroom_base::codec::Field;
 use strongroom_base::path::quoted;
 use strongroom_model::Id;
-use strongroom_protocol::admin::calls::Request;
+use strongroom_protocol::admin::calls::CallRequest;
 use strongroom_protocol::admin::envelope::{ADMINISTER_CALL, CHECK_CALL, Outcome, Sink, Ticket};
 use strongroom_protocol::admin::report::{Failure, Report};
 use strongroom_protocol::admin::requests::{self, Effect, RequestKind, Right};
@@ -20,7 +20,7 @@ impl Connection {
     /// Asks whether this client may send a request on behalf of `user`, so that no password is sent in vain. The host
     /// records a refusal.
     pub fn check_right(&self, kind: &RequestKind, user: Option<String>) -> Report<()> {
-        let request = Request::new(CHECK_CALL, &[("request", &kind.name.to_owned()), ("user", &user)]);
+        let request = CallRequest::new(CHECK_CALL, &[("request", &kind.name.to_owned()), ("user", &user)]);
         self.finish(kind, self.exchange(request, Effect::Reads, &mut |_| Ok(())))
     }
 
@@ -31,7 +31,7 @@ impl Connection {
             Err(error) => return Err(error.into()).into(),
         };
         let name = kind.name.to_owned();
-        let request = Request::new(
+        let request = CallRequest::new(
             ADMINISTER_CALL,
             &[("request", &name), ("arguments", &arguments), ("ticket", &ticket)],
         );

@@ -1,7 +1,7 @@
 //! The client's connection for the administration protocol. It carries one session, which `failover` may move between
 //! the hosts of a cluster.
 
-use super::failover::{Interruption, Placement, RemoteSession};
+use super::failover::{FailoverSession, Interruption, Placement};
 use super::opening::ConnectError;
 use crate::cluster::{Affinity, HostIndex, HostSelector};
 use std::cell::RefCell;
@@ -11,12 +11,12 @@ use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, Field};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::{Address, RemoteSlot};
-use strongroom_protocol::admin::calls::{Request, Transport};
+use strongroom_protocol::admin::calls::{CallRequest, Transport};
 use strongroom_protocol::admin::envelope::{Outcome, Sink, Ticket};
 use strongroom_protocol::admin::requests::Effect;
 use strongroom_protocol::notice::Availability;
 
-pub struct Connection(RefCell<RemoteSession>);
+pub struct Connection(RefCell<FailoverSession>);
 
 impl Connection {
     /// Connects to the best host of a slot. Among equally good hosts every command chooses the same one, so that it sees
@@ -34,7 +34,7 @@ impl Connection {
         placement: Placement,
         check_allocation: AllocationCheck,
     ) -> std::result::Result<Connection, ConnectError> {
-        RemoteSession::open(selector, placement, check_allocation).map(|session| Connection(session.into()))
+        FailoverSession::open(selector, placement, check_allocation).map(|session| Connection(session.into()))
     }
 
     pub fn selector(&self) -> Arc<HostSelector> {
@@ -115,7 +115,7 @@ impl Connection {
     }
 
     /// Fails if the service would not accept a request of this length.
-    pub(super) fn check_length(&self, request: &Request) -> Result<()> {
+    pub(super) fn check_length(&self, request: &CallRequest) -> Result<()> {
         if (1..=self.max_request_length()).contains(&request.frame.len()) {
             return Ok(());
         }
@@ -126,12 +126,12 @@ impl Connection {
     }
 
     /// Sends requests without waiting. If that fails, the connection is closed.
-    pub(super) fn send(&self, requests: &[Request]) -> Result<()> {
+    pub(super) fn send(&self, requests: &[CallRequest]) -> Result<()> {
         self.0.borrow_mut().send(requests)
     }
 
     /// Reads the next response, which must be the one to `request`.
-    pub(super) fn receive<T: Field>(&self, request: &Request) -> Result<T> {
+    pub(super) fn receive<T: Field>(&self, request: &CallRequest) -> Result<T> {
         let response = self.0.borrow_mut().receive()?;
         response.ok_or_else(|| self.build_unknown_call_error(request.name))
     }
@@ -139,7 +139,7 @@ impl Connection {
     /// Sends an administrative request, and returns its encoded report.
     pub(super) fn exchange(
         &self,
-        request: Request,
+        request: CallRequest,
         effect: Effect,
         sink: Sink<'_>,
     ) -> std::result::Result<Vec<u8>, Interruption> {
@@ -157,12 +157,12 @@ impl Connection {
 }
 
 impl Transport for Connection {
-    fn request<T: Field>(&self, request: Request) -> Result<T> {
+    fn request<T: Field>(&self, request: CallRequest) -> Result<T> {
         let name = request.name;
         self.request_if_supported(request)?.ok_or_else(|| self.build_unknown_call_error(name))
     }
 
-    fn request_if_supported<T: Field>(&self, request: Request) -> Result<Option<T>> {
+    fn request_if_supported<T: Field>(&self, request: CallRequest) -> Result<Option<T>> {
         self.check_length(&request)?;
         self.send(&[request])?;
         self.0.borrow_mut().receive()

@@ -8,7 +8,7 @@ mod streaming;
 
 pub(super) use streaming::Interruption;
 
-use super::link::{self, Reply, take_value};
+use super::link::{self, LinkReply, take_value};
 use super::opening::{ACCEPTED_WHEN_OPENING, ConnectError, OpenHost};
 use crate::cluster::{HostIndex, HostSelector, HostSet};
 use crate::transport::dial::ConnectionTimeouts;
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, Field};
 use strongroom_base::error::{Error, Result};
-use strongroom_protocol::admin::calls::{CallEffect, Request};
+use strongroom_protocol::admin::calls::{CallEffect, CallRequest};
 use strongroom_protocol::notice::Availability;
 
 /// How long a session that cannot move waits for the other hosts to turn stale too. When etcd fails, they do so at
@@ -42,14 +42,14 @@ pub enum Placement {
     Inspect(HostIndex),
 }
 
-enum Login {
+enum SavedLogin {
     None,
-    Repeatable(Request),
+    Repeatable(CallRequest),
     /// The password was discarded, so the session cannot move.
     Unrepeatable,
 }
 
-pub(super) struct RemoteSession {
+pub(super) struct FailoverSession {
     pub(super) selector: Arc<HostSelector>,
     pub(super) placement: Placement,
     pub(super) host: OpenHost,
@@ -58,8 +58,8 @@ pub(super) struct RemoteSession {
     /// The worst state in which the host executes requests, or `None` if it declines all until the next resume message.
     accepted: Option<Availability>,
     /// The requests whose responses have not been read.
-    unanswered: VecDeque<Request>,
-    login: Login,
+    unanswered: VecDeque<CallRequest>,
+    login: SavedLogin,
     pub(super) was_key_closed: bool,
     /// Whether the current task has started an operation or made a change.
     has_host_state: bool,
@@ -68,12 +68,12 @@ pub(super) struct RemoteSession {
     pub(super) is_closed: bool,
 }
 
-impl RemoteSession {
+impl FailoverSession {
     pub(super) fn open(
         selector: Arc<HostSelector>,
         placement: Placement,
         check_allocation: AllocationCheck,
-    ) -> std::result::Result<RemoteSession, ConnectError> {
+    ) -> std::result::Result<FailoverSession, ConnectError> {
         let host = match placement {
             Placement::Best { preferred } => {
                 OpenHost::best(&selector, preferred, HostSet::NONE, check_allocation)?
@@ -82,7 +82,7 @@ impl RemoteSession {
                 OpenHost::at(&selector, index, check_allocation)?
             }
         };
-        let mut session = RemoteSession {
+        let mut session = FailoverSession {
             selector,
             placement,
             host,
@@ -90,7 +90,7 @@ impl RemoteSession {
             health_check_timeout: health::HEALTH_CHECK_TIMEOUT,
             accepted: Some(ACCEPTED_WHEN_OPENING),
             unanswered: VecDeque::new(),
-            login: Login::None,
+            login: SavedLogin::None,
             was_key_closed: false,
             has_host_state: false,
             is_closed: false,
@@ -108,12 +108,12 @@ impl RemoteSession {
     }
 
     pub(super) fn has_login(&self) -> bool {
-        !matches!(self.login, Login::None)
+        !matches!(self.login, SavedLogin::None)
     }
 
     pub(super) fn forget_password(&mut self) {
         if self.has_login() {
-            self.login = Login::Unrepeatable;
+            self.login = SavedLogin::Unrepeatable;
         }
     }
 
@@ -133,7 +133,7 @@ impl RemoteSession {
     }
 
     /// Sends requests without waiting for their responses.
-    pub(super) fn send(&mut self, requests: &[Request]) -> Result<()> {
+    pub(super) fn send(&mut self, requests: &[CallRequest]) -> Result<()> {
         if self.is_closed || self.unanswered.is_empty() {
             self.check_host(requests)?;
         }
@@ -148,10 +148,10 @@ impl RemoteSession {
             let request =
                 self.unanswered.front().filter(|_| !self.is_closed).ok_or(Error::DeviceRemoved)?.clone();
             let result = match self.read() {
-                Ok(Reply::Executed(result)) => result.map(Some),
-                Ok(Reply::NotUnderstood(DecodeError::Unknown(name))) if name == request.name => Ok(None),
-                Ok(Reply::NotUnderstood(fault)) => Err(self.host.link.build_protocol_error(&fault)),
-                Ok(Reply::Declined) => {
+                Ok(LinkReply::Executed(result)) => result.map(Some),
+                Ok(LinkReply::NotUnderstood(DecodeError::Unknown(name))) if name == request.name => Ok(None),
+                Ok(LinkReply::NotUnderstood(fault)) => Err(self.host.link.build_protocol_error(&fault)),
+                Ok(LinkReply::Declined) => {
                     self.recover_from_decline()?;
                     continue;
                 }
@@ -189,10 +189,10 @@ impl RemoteSession {
         Err(self.close("it does not execute requests"))
     }
 
-    fn record_effect<T>(&mut self, request: Request, result: &Result<Option<T>>) {
+    fn record_effect<T>(&mut self, request: CallRequest, result: &Result<Option<T>>) {
         match (request.effect, result) {
-            (CallEffect::LogsIn, Ok(_)) => self.login = Login::Repeatable(request),
-            (CallEffect::LogsOut, Ok(_)) => self.login = Login::None,
+            (CallEffect::LogsIn, Ok(_)) => self.login = SavedLogin::Repeatable(request),
+            (CallEffect::LogsOut, Ok(_)) => self.login = SavedLogin::None,
             (_, Ok(None)) => {}
             (effect, _) => self.has_host_state |= !effect.is_stateless(),
         }
@@ -200,7 +200,7 @@ impl RemoteSession {
 
     /// Writes requests. Before them it tells the host which state the client accepts: the one that it last reported, so
     /// that the host declines requests as soon as its state gets worse.
-    fn write(&mut self, requests: &[Request]) -> io::Result<()> {
+    fn write(&mut self, requests: &[CallRequest]) -> io::Result<()> {
         let link = &mut self.host.link;
         let reported = link.availability().min(Availability::Stale);
         // A resume message in the middle of a pipeline would let requests overtake declined ones.
@@ -217,7 +217,7 @@ impl RemoteSession {
         self.write(&requests).map_err(|error| self.close_after_loss(&error))
     }
 
-    fn read<T: Field>(&mut self) -> io::Result<Reply<T>> {
+    fn read<T: Field>(&mut self) -> io::Result<LinkReply<T>> {
         let OpenHost { index, link, .. } = &mut self.host;
         let reply = link.read(take_value)?;
         self.selector.record_response(*index, &link.stream, link.notice);
@@ -245,7 +245,7 @@ impl RemoteSession {
     }
 
     /// Leaves the host if it must not get these requests.
-    fn check_host(&mut self, requests: &[Request]) -> Result<()> {
+    fn check_host(&mut self, requests: &[CallRequest]) -> Result<()> {
         self.check_usable()?;
         let (availability, index) = (self.availability(), self.host.index);
         if availability == Availability::Refusing {
@@ -302,7 +302,7 @@ impl RemoteSession {
         matches!(self.placement, Placement::Best { .. })
             && self.selector.slot().uses_tls()
             && !self.has_host_state
-            && !matches!(self.login, Login::Unrepeatable)
+            && !matches!(self.login, SavedLogin::Unrepeatable)
     }
 
     /// Moves to another host that is in sync, and returns whether it did. The caller must need nothing that its task has
@@ -338,7 +338,7 @@ impl RemoteSession {
         host.link.time_limit = self.host.link.time_limit;
         host.link.stream.set_health_check_timeout(self.health_check_timeout);
         (self.host, self.accepted) = (host, Some(ACCEPTED_WHEN_OPENING));
-        if let Login::Repeatable(login) = &self.login {
+        if let SavedLogin::Repeatable(login) = &self.login {
             let link = &mut self.host.link;
             let sent = link.write(std::slice::from_ref(login)).map_err(|error| link.build_lost_error(&error));
             let logged_in = sent.and_then(|()| link.read_result(take_value::<()>));

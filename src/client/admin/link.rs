@@ -9,7 +9,7 @@ use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, DecodeLimits, DecodeResult, Field, Fields, Reader};
 use strongroom_base::error::{Error, Reasons, Result};
 use strongroom_model::config::Address;
-use strongroom_protocol::admin::calls::Request;
+use strongroom_protocol::admin::calls::CallRequest;
 use strongroom_protocol::admin::{ADMIN_PROTOCOL_BYTE, RESUME_MESSAGE_NAME, frame};
 use strongroom_protocol::native::is_closed_key_reason;
 use strongroom_protocol::notice::{Availability, HostNotice};
@@ -29,7 +29,7 @@ pub(crate) struct Link {
 }
 
 /// A host's response to one request.
-pub(crate) enum Reply<T> {
+pub(crate) enum LinkReply<T> {
     Executed(Result<T>),
     /// The host did not execute the request, because its state is worse than the client has accepted.
     Declined,
@@ -55,8 +55,8 @@ pub(crate) fn greet(mut stream: Stream, first_requests: &[u8]) -> io::Result<Str
 }
 
 /// Builds the message that makes a host execute requests while its state is `accepted` or better.
-pub(super) fn resume_message(accepted: Availability) -> Request {
-    Request::new(RESUME_MESSAGE_NAME, &[("accepted", &(accepted as u64))])
+pub(super) fn resume_message(accepted: Availability) -> CallRequest {
+    CallRequest::new(RESUME_MESSAGE_NAME, &[("accepted", &(accepted as u64))])
 }
 
 /// Takes the result out of a response.
@@ -99,7 +99,7 @@ impl Link {
         self.stream.set_time_limit(None)
     }
 
-    pub(crate) fn write(&mut self, requests: &[Request]) -> io::Result<()> {
+    pub(crate) fn write(&mut self, requests: &[CallRequest]) -> io::Result<()> {
         self.start_time_limit()?;
         match requests {
             [request] => self.stream.write_all(&request.frame),
@@ -113,7 +113,7 @@ impl Link {
     pub(crate) fn read<T>(
         &mut self,
         take: impl Fn(&mut Fields<'_>) -> DecodeResult<T>,
-    ) -> io::Result<Reply<T>> {
+    ) -> io::Result<LinkReply<T>> {
         self.start_time_limit()?;
         let message = self.incoming.read_message(&mut self.stream, frame::MAX_MESSAGE_LENGTH)?;
         let limits = DecodeLimits::new(usize::MAX, self.check_allocation);
@@ -123,15 +123,15 @@ impl Link {
                     let notice: Option<Vec<u8>> = response.take("notice")?;
                     self.notice = notice.and_then(|notice| HostNotice::decode(&notice)).or(self.notice);
                     if response.take("declined") == Ok(Some(true)) {
-                        return Ok(Reply::Declined);
+                        return Ok(LinkReply::Declined);
                     }
                 }
-                decode_result(&mut response, take, &mut self.closed_key_reason).map(Reply::Executed)
+                decode_result(&mut response, take, &mut self.closed_key_reason).map(LinkReply::Executed)
             }),
-            Err(error) => Ok(Reply::Executed(Err(error))),
+            Err(error) => Ok(LinkReply::Executed(Err(error))),
         };
         self.incoming.wipe_consumed();
-        Ok(reply.unwrap_or_else(Reply::NotUnderstood))
+        Ok(reply.unwrap_or_else(LinkReply::NotUnderstood))
     }
 
     /// Like [`Link::read`], but fails as soon as a response announces more than `max_length` bytes.
@@ -139,7 +139,7 @@ impl Link {
         &mut self,
         max_length: usize,
         take: impl Fn(&mut Fields<'_>) -> DecodeResult<T>,
-    ) -> io::Result<Reply<T>> {
+    ) -> io::Result<LinkReply<T>> {
         self.start_time_limit()?;
         self.incoming.fill_to(&mut self.stream, frame::PREFIX_LENGTH)?;
         if frame::announced_length(self.incoming.buffered()).is_some_and(|length| length > max_length) {
@@ -154,11 +154,11 @@ impl Link {
         self.result_of(reply)
     }
 
-    pub(super) fn result_of<T>(&self, reply: io::Result<Reply<T>>) -> Result<T> {
+    pub(super) fn result_of<T>(&self, reply: io::Result<LinkReply<T>>) -> Result<T> {
         match reply {
-            Ok(Reply::Executed(result)) => result,
-            Ok(Reply::Declined) => Err(Error::TokenNotPresent),
-            Ok(Reply::NotUnderstood(fault)) => Err(self.build_protocol_error(&fault)),
+            Ok(LinkReply::Executed(result)) => result,
+            Ok(LinkReply::Declined) => Err(Error::TokenNotPresent),
+            Ok(LinkReply::NotUnderstood(fault)) => Err(self.build_protocol_error(&fault)),
             Err(error) => Err(self.build_lost_error(&error)),
         }
     }

@@ -1,6 +1,6 @@
 //! Opens a session of the administration protocol at one host, or at the best host that the selector knows.
 
-use super::link::{self, Link, Reply, take_value};
+use super::link::{self, Link, LinkReply, take_value};
 use crate::cluster::{HostIndex, HostSelector, HostSet};
 use crate::transport::dial::AddressChoice;
 use crate::transport::dns_cache::LookupUrgency;
@@ -13,7 +13,7 @@ use std::time::Instant;
 use strongroom_base::AllocationCheck;
 use strongroom_base::error::Error;
 use strongroom_model::token::HostsInfo;
-use strongroom_protocol::admin::calls::Request;
+use strongroom_protocol::admin::calls::CallRequest;
 use strongroom_protocol::notice::Availability;
 
 /// The reason why a session could not be opened on a remote slot.
@@ -123,12 +123,12 @@ impl OpenHost {
     ) -> Result<OpenHost, ConnectError> {
         let (address, has_connected) = (selector.address(index), Cell::new(false));
         let (open, has_other_hosts) =
-            (Request::new("open", &[("slot", &selector.slot().service_slot)]), selector.count() > 1);
+            (CallRequest::new("open", &[("slot", &selector.slot().service_slot)]), selector.count() > 1);
         let greet = |stream: Stream| {
             has_connected.set(true);
             let requests = match stream.has_alpn() {
                 true => [&link::resume_message(ACCEPTED_WHEN_OPENING).frame[..], &open.frame].concat(),
-                false if has_other_hosts => [&open.frame[..], &Request::hosts().frame].concat(),
+                false if has_other_hosts => [&open.frame[..], &CallRequest::hosts().frame].concat(),
                 false => open.frame.to_vec(),
             };
             link::greet(stream, &requests)
@@ -152,7 +152,7 @@ impl OpenHost {
         let max_request_length = opened.map_err(ConnectError::Refused)?;
         let is_partitioned = has_other_hosts
             && !link.stream.has_alpn()
-            && matches!(link.read(take_value::<HostsInfo>)?, Reply::Executed(Ok(hosts)) if hosts.is_partitioned);
+            && matches!(link.read(take_value::<HostsInfo>)?, LinkReply::Executed(Ok(hosts)) if hosts.is_partitioned);
         link.set_time_limit(None)?;
         Ok(OpenHost { index, link, max_request_length, is_partitioned })
     }

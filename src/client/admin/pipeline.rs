@@ -8,7 +8,7 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::Template;
 use strongroom_model::token::Handle;
-use strongroom_protocol::admin::calls::{Calls, Request};
+use strongroom_protocol::admin::calls::{CallRequest, Calls};
 
 /// The maximum total length of the requests that await a response. They must fit into the sockets' buffers: the client
 /// does not read while it writes, and a service that cannot write its responses stops reading.
@@ -16,7 +16,7 @@ const WINDOW_BYTES: usize = 64 << 10;
 
 /// What an operation is started with.
 #[derive(Clone)]
-pub struct Operation {
+pub struct PipelinedOperation {
     pub purpose: Purpose,
     pub mechanism: &'static Mechanism,
     pub params: Params,
@@ -31,7 +31,7 @@ pub struct OperationInput<'a> {
     pub signature: &'a [u8],
 }
 
-impl Operation {
+impl PipelinedOperation {
     /// Starts the operation and runs it on one input. The output of a verification is empty.
     pub(super) fn run(&self, token: &(impl Calls + ?Sized), input: OperationInput<'_>) -> Result<Vec<u8>> {
         token.start(self.purpose, self.mechanism, self.params.clone(), Some(self.key))?;
@@ -45,19 +45,19 @@ impl Operation {
 }
 
 impl Connection {
-    /// Like [`Operation::run`] for each input, but pipelined.
+    /// Like [`PipelinedOperation::run`] for each input, but pipelined.
     pub(super) fn pipeline_operations(
         &self,
-        operation: &Operation,
+        operation: &PipelinedOperation,
         inputs: &[OperationInput<'_>],
     ) -> Vec<Result<Vec<u8>>> {
-        let Operation { purpose, mechanism, ref params, key } = *operation;
-        let start = Request::start(purpose, mechanism, params.clone(), Some(key));
+        let PipelinedOperation { purpose, mechanism, ref params, key } = *operation;
+        let start = CallRequest::start(purpose, mechanism, params.clone(), Some(key));
         let groups = inputs.iter().map(|input| match purpose {
             Purpose::Verify => {
-                [start.clone(), Request::verify_whole(input.data.into(), input.signature.into())]
+                [start.clone(), CallRequest::verify_whole(input.data.into(), input.signature.into())]
             }
-            _ => [start.clone(), Request::one_shot(purpose, input.data.into())],
+            _ => [start.clone(), CallRequest::one_shot(purpose, input.data.into())],
         });
         self.pipeline(groups, |[start, finish]| {
             let started = self.receive::<Option<Vec<u8>>>(start);
@@ -70,7 +70,7 @@ impl Connection {
     }
 
     pub(super) fn pipeline_searches(&self, templates: Vec<Template>) -> Result<Vec<Vec<Handle>>> {
-        let groups = templates.into_iter().map(|template| [Request::find(template)]);
+        let groups = templates.into_iter().map(|template| [CallRequest::find(template)]);
         self.pipeline(groups, |[find]| self.receive(find)).into_iter().collect()
     }
 
@@ -79,10 +79,11 @@ impl Connection {
     /// A group that exceeds [`WINDOW_BYTES`] is sent alone, so only its last response may be long.
     fn pipeline<const N: usize, T>(
         &self,
-        groups: impl Iterator<Item = [Request; N]>,
-        receive: impl Fn(&[Request; N]) -> Result<T>,
+        groups: impl Iterator<Item = [CallRequest; N]>,
+        receive: impl Fn(&[CallRequest; N]) -> Result<T>,
     ) -> Vec<Result<T>> {
-        let length = |group: &[Request; N]| group.iter().map(|request| request.frame.len()).sum::<usize>();
+        let length =
+            |group: &[CallRequest; N]| group.iter().map(|request| request.frame.len()).sum::<usize>();
         let (mut groups, mut results) = (groups.peekable(), Vec::new());
         let (mut in_flight, mut in_flight_bytes) = (VecDeque::new(), 0);
         loop {

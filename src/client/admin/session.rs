@@ -1,6 +1,6 @@
 //! A session for administration calls, on either a local or a remote token.
 
-use super::{ConnectError, Connection, Operation, OperationInput, Placement};
+use super::{ConnectError, Connection, OperationInput, PipelinedOperation, Placement};
 use crate::cluster::HostSelector;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -11,18 +11,18 @@ use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::{AttributeType, Template};
 use strongroom_model::token::{AttributeResults, Handle, User};
 use strongroom_protocol::admin::attributes::read_display_name;
-use strongroom_protocol::admin::calls::{Caller, Calls};
+use strongroom_protocol::admin::calls::{Calls, TypedCalls};
 
 /// A read-write session on a slot.
 pub enum Session {
-    Local(Box<Caller>),
-    Remote(Box<Caller<Connection>>),
+    Local(Box<TypedCalls>),
+    Remote(Box<TypedCalls<Connection>>),
 }
 
 impl Deref for Session {
-    type Target = Caller;
+    type Target = TypedCalls;
 
-    fn deref(&self) -> &Caller {
+    fn deref(&self) -> &TypedCalls {
         match self {
             Session::Local(token) => token,
             Session::Remote(connection) => &**connection,
@@ -33,11 +33,11 @@ impl Deref for Session {
 impl Session {
     /// Opens a session on a token in this process.
     pub fn new(token: impl Calls + Send + 'static) -> Session {
-        Session::Local(Box::new(Caller(token)))
+        Session::Local(Box::new(TypedCalls(token)))
     }
 
     fn over(connection: Connection) -> Session {
-        Session::Remote(Box::new(Caller(connection)))
+        Session::Remote(Box::new(TypedCalls(connection)))
     }
 
     /// Opens a session on a remote slot.
@@ -99,7 +99,11 @@ impl Session {
 
     /// Signs or verifies each input, without a round trip for each, and returns one result per input. The output of a
     /// verification is empty. The operation is started for each input, so the token checks the key every time.
-    pub fn run_each(&self, operation: &Operation, inputs: &[OperationInput<'_>]) -> Vec<Result<Vec<u8>>> {
+    pub fn run_each(
+        &self,
+        operation: &PipelinedOperation,
+        inputs: &[OperationInput<'_>],
+    ) -> Vec<Result<Vec<u8>>> {
         match self.connection() {
             Some(connection) => connection.pipeline_operations(operation, inputs),
             None => inputs.iter().map(|input| operation.run(&self.0, *input)).collect(),

@@ -26,7 +26,7 @@ pub(crate) use host_set::MAX_HOSTS;
 pub use host_set::{HostIndex, HostSet};
 pub use host_state::Standing;
 pub use outage::MAX_OUTAGE_WAIT;
-pub use selector::{HostReport, HostSelector, SurveyReport};
+pub use selector::{HostSelector, SurveyReport, SurveyedHost};
 #[cfg(unix)]
-pub(crate) use selector::{HostView, RegistryGuard, lock};
+pub(crate) use selector::{RegistryGuard, RoutingView, lock};
 pub use table::{Affinity, Membership};

@@ -78,7 +78,7 @@ impl Outage {
 
 /// The hosts to which one call may connect.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Admission {
+pub(super) enum BreakerVerdict {
     All,
     /// The breaker is open. The set may be empty.
     Only(HostSet),
@@ -147,15 +147,15 @@ impl CircuitBreaker {
         }
     }
 
-    pub(super) fn admit(&mut self, now: Instant) -> Admission {
+    pub(super) fn admit(&mut self, now: Instant) -> BreakerVerdict {
         let Some(outage) = self.outage.as_mut().filter(|outage| outage.is_open) else {
-            return Admission::All;
+            return BreakerVerdict::All;
         };
         if !outage.reachable.is_empty() || now < outage.next_probe {
-            return Admission::Only(outage.reachable);
+            return BreakerVerdict::Only(outage.reachable);
         }
         if outage.is_local_refusal {
-            return Admission::AfterProbe(PROBE_TIMEOUT);
+            return BreakerVerdict::AfterProbe(PROBE_TIMEOUT);
         }
         // Postpone the next probe, so that other threads do not probe at the same time. An "in progress" flag would
         // not work, because no thread would clear it in a forked child.
@@ -166,10 +166,10 @@ impl CircuitBreaker {
             outage.next_probe = now + MAX_PROBE_INTERVAL;
         }
         if now < outage.next_long_probe {
-            return Admission::AfterProbe(PROBE_TIMEOUT);
+            return BreakerVerdict::AfterProbe(PROBE_TIMEOUT);
         }
         outage.next_long_probe = now + LONG_PROBE_INTERVAL;
-        Admission::AfterProbe(LONG_PROBE_TIMEOUT)
+        BreakerVerdict::AfterProbe(LONG_PROBE_TIMEOUT)
     }
 
     /// Records which hosts passed a probe. `are_local` says whether all hosts are on this machine.
@@ -185,7 +185,7 @@ impl CircuitBreaker {
 
 #[cfg(test)]
 mod tests {
-    use super::Admission::*;
+    use super::BreakerVerdict::*;
     use super::*;
 
     const A: HostSet = HostSet(0b01);

@@ -10,7 +10,7 @@ mod surveying;
 #[cfg(test)]
 mod tests;
 
-pub use surveying::{HostReport, SurveyReport};
+pub use surveying::{SurveyReport, SurveyedHost};
 
 use super::host_state::{Standing, generate_random_u64};
 use super::table::{Affinity, HostTable, Membership};
@@ -59,7 +59,7 @@ pub struct HostSelector {
 
 /// What the table says about one host at one moment.
 #[derive(Clone, Copy)]
-pub(crate) struct HostView {
+pub(crate) struct RoutingView {
     pub host: HostIndex,
     pub standing: Standing,
     /// Whether another host may accept a call if this one fails.
@@ -206,9 +206,9 @@ impl HostSelector {
             || self.update(|table, now| table.best(HostSet::ALL, HostSet::NONE, now).contains(host))
     }
 
-    pub(crate) fn view(&self, host: HostIndex) -> HostView {
+    pub(crate) fn view(&self, host: HostIndex) -> RoutingView {
         if self.is_socket() {
-            return HostView {
+            return RoutingView {
                 host,
                 standing: Standing::Fresh,
                 can_fail_over: false,
@@ -218,7 +218,12 @@ impl HostSelector {
         self.update(|table, now| {
             let mut others = table.occupied.without(host).iter();
             let can_fail_over = others.any(|other| table.standing(other, now) < Standing::Refusing);
-            HostView { host, standing: table.standing(host, now), can_fail_over, avoided: table.avoided(now) }
+            RoutingView {
+                host,
+                standing: table.standing(host, now),
+                can_fail_over,
+                avoided: table.avoided(now),
+            }
         })
     }
 

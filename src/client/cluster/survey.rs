@@ -35,7 +35,7 @@ pub(super) struct Survey<'a> {
     queued: Vec<QueuedAddress>,
     running: Vec<Exchange>,
     pub(super) answers: Vec<Answer>,
-    pub(super) failures: Vec<Failure>,
+    pub(super) failures: Vec<SurveyError>,
 }
 
 struct QueuedAddress {
@@ -54,7 +54,7 @@ pub(super) struct Answer {
     connection: (ConnectAttempt, ClientConnection),
 }
 
-pub(super) struct Failure {
+pub(super) struct SurveyError {
     pub(super) host: HostIndex,
     /// The host's key, if the failure came after the handshake.
     pub(super) key: Option<PublicKey>,
@@ -132,7 +132,7 @@ impl<'a> Survey<'a> {
         for due in self.queued.extract_if(.., |one| one.start <= now).collect::<Vec<_>>() {
             match Exchange::start(&due, self.identity, self.service_slot) {
                 Ok(exchange) => self.running.push(exchange),
-                Err(error) => self.fail(Failure { host: due.host, key: None, error }),
+                Err(error) => self.fail(SurveyError { host: due.host, key: None, error }),
             }
         }
         let until = self.queued.iter().map(|one| one.start).fold(until, Instant::min);
@@ -159,7 +159,7 @@ impl<'a> Survey<'a> {
                     }
                     self.answers.push(answer);
                 }
-                Err(error) => self.fail(Failure { host, key: exchange.key, error }),
+                Err(error) => self.fail(SurveyError { host, key: exchange.key, error }),
             }
         }
         let is_open = |host: HostIndex| !settled.contains(host);
@@ -167,7 +167,7 @@ impl<'a> Survey<'a> {
         self.queued.retain(|one| is_open(one.host));
     }
 
-    fn fail(&mut self, failure: Failure) {
+    fn fail(&mut self, failure: SurveyError) {
         self.start_next_address(failure.host);
         self.failures.push(failure);
     }
@@ -213,7 +213,7 @@ impl Write for Sender<'_> {
 }
 
 /// The host's key, and its directory unless it runs an older release.
-type Outcome = (PublicKey, Option<DirectoryResponse>);
+type ExchangeOutcome = (PublicKey, Option<DirectoryResponse>);
 
 impl Exchange {
     fn start(target: &QueuedAddress, identity: &ClientIdentity, service_slot: u64) -> io::Result<Exchange> {
@@ -236,14 +236,14 @@ impl Exchange {
     }
 
     /// Reads and writes what it can without blocking. The socket became ready at `arrival`.
-    fn advance(&mut self, list_number: u64, arrival: Instant) -> io::Result<Option<Outcome>> {
+    fn advance(&mut self, list_number: u64, arrival: Instant) -> io::Result<Option<ExchangeOutcome>> {
         match self.step(list_number, arrival) {
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(None),
             other => other,
         }
     }
 
-    fn step(&mut self, list_number: u64, arrival: Instant) -> io::Result<Option<Outcome>> {
+    fn step(&mut self, list_number: u64, arrival: Instant) -> io::Result<Option<ExchangeOutcome>> {
         if !self.is_connected {
             self.attempt.socket.take_error()?.map_or(Ok(()), Err)?;
             self.attempt.socket.set_tcp_nodelay(true)?;

@@ -85,7 +85,7 @@ pub(crate) enum Tolerance {
 
 /// The requests of one round trip.
 #[derive(Clone, Copy)]
-pub(crate) struct Batch<'a> {
+pub(crate) struct RequestBatch<'a> {
     /// The encoded requests.
     pub messages: &'a [u8],
     pub count: usize,
@@ -211,7 +211,7 @@ impl ConnectionPool {
         &self,
         application: Option<u64>,
         options: CallOptions,
-        batch: Batch<'_>,
+        batch: RequestBatch<'_>,
         on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> std::result::Result<CallOutcome, CallError> {
         let is_socket = self.selector.is_socket();
@@ -259,7 +259,7 @@ impl ConnectionPool {
     pub(crate) fn send_query(
         &self,
         number: u64,
-        query: Batch<'_>,
+        query: RequestBatch<'_>,
         timeout: Duration,
         on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) {
@@ -295,7 +295,7 @@ impl ConnectionPool {
         state.has_unconfirmed_request = true;
         drop(state);
         connection.has_abandoned_response = true;
-        let batch = Batch { messages: message, count: 1, accepted: Availability::Stale };
+        let batch = RequestBatch { messages: message, count: 1, accepted: Availability::Stale };
         match self.may_use(&connection) && connection.send(&[], batch).is_ok() {
             true => lease.release(connection, false),
             false => self.mark_application_lost(number),

@@ -4,9 +4,9 @@
 //! This module adds what only a long-running program needs: it balances concurrent calls, tells each host when to
 //! decline, and follows the circuit breaker during a long outage of all hosts.
 
-use crate::cluster::{HostIndex, HostSelector, HostSet, HostView, MAX_HOSTS, Standing};
+use crate::cluster::{HostIndex, HostSelector, HostSet, MAX_HOSTS, RoutingView, Standing};
 use crate::pkcs11::connection::{
-    Batch, CallError, CallOptions, CallOutcome, ConnectionPool, Tolerance, host_index_of_application,
+    CallError, CallOptions, CallOutcome, ConnectionPool, RequestBatch, Tolerance, host_index_of_application,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -141,7 +141,7 @@ impl LoadBalancer {
 
     /// Returns the worst availability at which a host may execute requests. That is its known state only if no host is
     /// better, so a host that has got worse since declines.
-    pub(crate) fn accepted_availability(&self, view: HostView, tolerance: Tolerance) -> Availability {
+    pub(crate) fn accepted_availability(&self, view: RoutingView, tolerance: Tolerance) -> Availability {
         let always = match tolerance {
             Tolerance::Any => return Availability::Stale,
             Tolerance::NewWork if view.avoided.is_empty() => Availability::Fresh,
@@ -178,7 +178,8 @@ impl LoadBalancer {
         if may_be_outdated && options.tolerance != Tolerance::Any && selector.recheck_disconnected(host) {
             return Err(CallError::ApplicationEnded);
         }
-        let batch = Batch { messages, count, accepted: self.accepted_availability(view, options.tolerance) };
+        let batch =
+            RequestBatch { messages, count, accepted: self.accepted_availability(view, options.tolerance) };
         if view.standing != Standing::Fresh {
             // The other hosts may just have been probed.
             view = selector.view(host);

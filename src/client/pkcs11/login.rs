@@ -2,7 +2,9 @@
 //! PIN.
 
 use crate::cluster::HostIndex;
-use crate::pkcs11::connection::{Batch, CallError, ConnectionPool, Tolerance, host_index_of_application};
+use crate::pkcs11::connection::{
+    CallError, ConnectionPool, RequestBatch, Tolerance, host_index_of_application,
+};
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::objects::ReportedObject;
 use crate::pkcs11::recovery::{
@@ -20,7 +22,7 @@ use strongroom_protocol::response::Response;
 
 /// The program's current login, which all its sessions share.
 #[derive(Clone)]
-pub(crate) struct Login {
+pub(crate) struct ClientLogin {
     /// CKU_SO or CKU_USER.
     user_type: CK_USER_TYPE,
     /// The secret with which the client can restore this login on any host without the PIN. `None` if the service does
@@ -33,7 +35,7 @@ pub(crate) struct Login {
     check: LoginCheckSchedule,
 }
 
-impl Login {
+impl ClientLogin {
     pub(crate) fn is_resumable(&self) -> bool {
         self.secret.is_some()
     }
@@ -210,7 +212,7 @@ impl Slot {
         }
         state.objects.record_login_change(call.application, false);
         let (first_number, check) = (first_number.unwrap_or(number), LoginCheckSchedule::from_now());
-        state.login = Some(Login { user_type, secret, number, first_number, check });
+        state.login = Some(ClientLogin { user_type, secret, number, first_number, check });
         state.has_lost_login = false;
         let resealed =
             kept.iter().flat_map(|response| &response.trailer).flat_map(|trailer| &trailer.objects);
@@ -351,7 +353,7 @@ impl Slot {
             build_session_info_request(application.anchor_session).write(&mut message);
             let accepted =
                 self.hosts.accepted_availability(self.hosts.selector.view(host), Tolerance::RunningWork);
-            let query = Batch { messages: message.written(), count: 1, accepted };
+            let query = RequestBatch { messages: message.written(), count: 1, accepted };
             self.hosts.pools[host].send_query(application.id, query, LOGIN_CHECK_TIMEOUT, |answer| {
                 read(&Response::parse(answer?)?)
             });

@@ -17,7 +17,7 @@ use strongroom_base::lock::locked;
 use strongroom_model::mechanism::build_zero_iv_error;
 use strongroom_protocol::function::{Class, Function};
 use strongroom_protocol::native::{Request, Writer};
-use strongroom_protocol::response::{Response, SealedObject};
+use strongroom_protocol::response::{Response, TrailerObject};
 
 /// The number of session objects that are restored on a host in one round trip. All their responses must fit into the
 /// socket's buffer.
@@ -72,7 +72,7 @@ pub(crate) struct ReportedObject {
 
 impl ReportedObject {
     pub(crate) fn from_encrypted_copy(
-        object: &SealedObject<'_>,
+        object: &TrailerObject<'_>,
         check_allocation: AllocationCheck,
     ) -> ReportedObject {
         let mut message = Writer::default();

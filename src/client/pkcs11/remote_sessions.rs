@@ -3,7 +3,7 @@
 //! Most new sessions of the program get a spare server-side session, and need no round trip. Spare sessions are left
 //! over from closed sessions, or were opened in a round trip that was needed anyway.
 
-use crate::cluster::{HostIndex, HostView, Standing};
+use crate::cluster::{HostIndex, RoutingView, Standing};
 use crate::pkcs11::connection::{CallError, CallOptions, host_index_of_application};
 use crate::pkcs11::hosts::Destination;
 use crate::pkcs11::recovery::{AttemptResult, PLACEHOLDER_BUFFER_ADDRESS, RemoteApplication, build_request};
@@ -128,7 +128,7 @@ impl Slot {
         };
         let _anchor_lock = anchor_lock.filter(|_| known.is_none());
         // Fail over if the host failed while this thread was waiting for a lock.
-        if let HostView { standing: Standing::Failed, can_fail_over: true, .. } =
+        if let RoutingView { standing: Standing::Failed, can_fail_over: true, .. } =
             self.hosts.selector.view(host)
         {
             return Err(CallError::ApplicationEnded);

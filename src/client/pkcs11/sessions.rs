@@ -22,7 +22,7 @@ pub(crate) struct RemoteSession {
     pub stale: CK_FLAGS,
 }
 
-pub(crate) struct Session {
+pub(crate) struct ClientSession {
     /// The flags of C_OpenSession.
     pub flags: CK_FLAGS,
     /// The server-side sessions, at most one per host.
@@ -46,15 +46,15 @@ pub(crate) struct Session {
 
 /// The session state and flags that C_GetSessionInfo reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SessionInfo {
+pub struct ClientSessionInfo {
     pub state: CK_STATE,
     pub flags: CK_FLAGS,
 }
 
-impl Session {
-    fn new(flags: CK_FLAGS, remote: Option<RemoteSession>) -> Session {
+impl ClientSession {
+    fn new(flags: CK_FLAGS, remote: Option<RemoteSession>) -> ClientSession {
         let host = remote.map_or(0, |remote| host_index_of_application(remote.application));
-        Session {
+        ClientSession {
             flags,
             remotes: remote.into_iter().collect(),
             host,
@@ -68,9 +68,9 @@ impl Session {
     }
 
     /// Returns a copy of this session for a forked child, without server-side sessions.
-    pub(crate) fn for_child(&self) -> Session {
+    pub(crate) fn for_child(&self) -> ClientSession {
         let (operations, found) = (self.operations.snapshot(), self.search_results.clone());
-        Session { operations, search_results: found, ..Session::new(self.flags, None) }
+        ClientSession { operations, search_results: found, ..ClientSession::new(self.flags, None) }
     }
 
     pub(crate) fn remote(&mut self, host: HostIndex) -> Option<&mut RemoteSession> {
@@ -136,7 +136,7 @@ impl Session {
 }
 
 impl ClientSlotState {
-    pub(crate) fn session(&mut self, number: u64) -> Result<&mut Session> {
+    pub(crate) fn session(&mut self, number: u64) -> Result<&mut ClientSession> {
         self.sessions.get_mut(&number).ok_or(Error::SessionHandleInvalid)
     }
 
@@ -144,7 +144,7 @@ impl ClientSlotState {
         if self.user_type() == Some(CKU_SO) && flags & CKF_RW_SESSION == 0 {
             return Err(Error::SessionReadWriteSoExists);
         }
-        self.sessions.insert(number, Session::new(flags, remote));
+        self.sessions.insert(number, ClientSession::new(flags, remote));
         Ok(())
     }
 }
@@ -261,7 +261,7 @@ impl Slot {
     }
 
     /// Implements C_GetSessionInfo.
-    pub fn session_info(&self, number: u64) -> Result<SessionInfo> {
+    pub fn session_info(&self, number: u64) -> Result<ClientSessionInfo> {
         let flags = locked(&self.state).session(number)?.flags;
         self.verify_login_if_due(number);
         let state = match (locked(&self.state).user_type(), flags & CKF_RW_SESSION != 0) {
@@ -271,7 +271,7 @@ impl Slot {
             (Some(_), false) => CKS_RO_USER_FUNCTIONS,
             (Some(_), true) => CKS_RW_USER_FUNCTIONS,
         };
-        Ok(SessionInfo { state, flags: flags & (CKF_SERIAL_SESSION | CKF_RW_SESSION) })
+        Ok(ClientSessionInfo { state, flags: flags & (CKF_SERIAL_SESSION | CKF_RW_SESSION) })
     }
 
     /// Returns the number of sessions, and the number of read-write sessions.

@@ -9,14 +9,14 @@ use crate::pkcs11::connection::CallError;
 use crate::pkcs11::destruction::PendingDestructions;
 use crate::pkcs11::hosts::{LoadBalancer, MachineId};
 use crate::pkcs11::idempotency::IdempotencyKeyGenerator;
-use crate::pkcs11::login::Login;
+use crate::pkcs11::login::ClientLogin;
 use crate::pkcs11::objects::SessionObjects;
 use crate::pkcs11::operation_state::SavedOperationState;
 use crate::pkcs11::prefetch::PrefetchCache;
 use crate::pkcs11::read_your_writes::WriteTracker;
 use crate::pkcs11::recovery::{RecoveryLocks, RemoteApplication, build_request};
 use crate::pkcs11::retry::{Attempts, Decision, Situation};
-use crate::pkcs11::sessions::{RemoteSession, Session};
+use crate::pkcs11::sessions::{ClientSession, RemoteSession};
 use cryptoki_sys::*;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -48,11 +48,11 @@ pub struct Slot {
 
 #[derive(Default)]
 pub struct ClientSlotState {
-    pub(crate) sessions: BTreeMap<u64, Session>,
+    pub(crate) sessions: BTreeMap<u64, ClientSession>,
     /// Unused server-side sessions. The next session with the same flags takes one (see `remote_sessions`).
     pub(crate) spare: Vec<(CK_FLAGS, RemoteSession)>,
     pub(crate) applications: [Option<RemoteApplication>; MAX_HOSTS],
-    pub(crate) login: Option<Login>,
+    pub(crate) login: Option<ClientLogin>,
     /// The number of logins that the program has made so far.
     pub(crate) logins: u64,
     /// Whether the login ended without a C_Logout, and the program has not logged in or out since. Calls must then

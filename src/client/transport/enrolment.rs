@@ -12,7 +12,7 @@ use strongroom_base::codec::{DecodeResult, Fields};
 use strongroom_base::error::without_error_logging;
 use strongroom_model::Id;
 use strongroom_model::config::{Address, RemoteSlot};
-use strongroom_protocol::admin::calls::Request;
+use strongroom_protocol::admin::calls::CallRequest;
 use strongroom_protocol::enrolment::{ENROLL_REQUEST_NAME, IDENTIFY_REQUEST_NAME, Invitation};
 
 /// The host that has issued an invitation.
@@ -24,7 +24,7 @@ impl InvitingHost<'_> {
     /// `Refused(PinExpired)` if it has expired.
     pub fn accept(&self) -> Result<ClientIdentity, ConnectError> {
         let (key, public) = identity::generate_key_pair()?;
-        let request = Request::new(ENROLL_REQUEST_NAME, &[("code", &self.0.code), ("key", &public)]);
+        let request = CallRequest::new(ENROLL_REQUEST_NAME, &[("code", &self.0.code), ("key", &public)]);
         self.ask_issuer(&request, |response| {
             let (certificate, keys) = response.take("value")?;
             let mut identity = ClientIdentity::new(key.clone(), certificate, keys);
@@ -38,7 +38,9 @@ impl InvitingHost<'_> {
 
     /// Asks the issuing host for its token's ID, without redeeming the invitation. Fails with a host of an older release.
     pub fn identify_token(&self) -> Result<Id, ConnectError> {
-        without_error_logging(|| self.ask_issuer(&Request::new(IDENTIFY_REQUEST_NAME, &[]), link::take_value))
+        without_error_logging(|| {
+            self.ask_issuer(&CallRequest::new(IDENTIFY_REQUEST_NAME, &[]), link::take_value)
+        })
     }
 
     /// Returns whether the issuing host has a record of this client, even a revoked or expired one.
@@ -55,7 +57,7 @@ impl InvitingHost<'_> {
     /// Sends one request to the issuing host, at whichever address it responds.
     fn ask_issuer<T>(
         &self,
-        request: &Request,
+        request: &CallRequest,
         take: impl Fn(&mut Fields<'_>) -> DecodeResult<T>,
     ) -> Result<T, ConnectError> {
         let mut link = retry_while_hung(|| self.connect_to_issuer())?;

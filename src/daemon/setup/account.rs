@@ -25,7 +25,7 @@ pub(super) const WORLD_WRITABLE: u32 = 0o002;
 const STICKY: u32 = 0o1000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Account {
+pub(super) struct ServiceAccount {
     pub(super) name: String,
     pub(super) uid: u32,
     pub(super) gid: u32,
@@ -34,10 +34,10 @@ pub(super) struct Account {
     pub(super) is_assumed: bool,
 }
 
-impl Account {
-    fn current() -> Account {
+impl ServiceAccount {
+    fn current() -> ServiceAccount {
         let (uid, gid) = (geteuid().as_raw(), getegid().as_raw());
-        Account {
+        ServiceAccount {
             name: strongroom_server::account::name(uid),
             uid,
             gid,
@@ -47,7 +47,7 @@ impl Account {
     }
 
     /// Looks up an account other than root, by name or UID.
-    fn look_up(account: &str) -> Option<Account> {
+    fn look_up(account: &str) -> Option<ServiceAccount> {
         let ask = |program, args: [&str; 2]| {
             String::from_utf8(Command::new(program).args(args).output().ok()?.stdout).ok()
         };
@@ -56,17 +56,17 @@ impl Account {
         let groups = ask("id", ["-G", name]).unwrap_or_default();
         let groups = groups.split_whitespace().filter_map(|group| group.parse().ok()).collect();
         let (uid, gid) = (uid.parse().ok().filter(|uid| *uid != 0)?, gid.parse().ok()?);
-        Some(Account { name: name.to_owned(), uid, gid, groups, is_assumed: true })
+        Some(ServiceAccount { name: name.to_owned(), uid, gid, groups, is_assumed: true })
     }
 
     /// Returns the account as which this command must use `path`. For root, that is the last other account that owns a
     /// part of the path, or the packages' account if its group may write to one.
-    pub(super) fn for_path(path: &Path) -> Account {
+    pub(super) fn for_path(path: &Path) -> ServiceAccount {
         if !geteuid().is_root() {
-            return Account::current();
+            return ServiceAccount::current();
         }
         let steps = walk(path).0;
-        let packaged = Account::look_up(PACKAGED_ACCOUNT).filter(|account| {
+        let packaged = ServiceAccount::look_up(PACKAGED_ACCOUNT).filter(|account| {
             steps.iter().any(|step| {
                 !step.is_symlink() && step.gid() == account.gid && step.mode() & GROUP_WRITABLE != 0
             })
@@ -74,10 +74,11 @@ impl Account {
         let owner = || {
             let (uid, gid) = steps.iter().map(|step| (step.uid(), step.gid())).rfind(|(uid, _)| *uid != 0)?;
             // A container's volume often belongs to a UID that has no name.
-            let unnamed = Account { name: uid.to_string(), uid, gid, groups: Vec::new(), is_assumed: true };
-            Account::look_up(&unnamed.name).or(Some(unnamed))
+            let unnamed =
+                ServiceAccount { name: uid.to_string(), uid, gid, groups: Vec::new(), is_assumed: true };
+            ServiceAccount::look_up(&unnamed.name).or(Some(unnamed))
         };
-        packaged.or_else(owner).unwrap_or_else(Account::current)
+        packaged.or_else(owner).unwrap_or_else(ServiceAccount::current)
     }
 
     /// Returns whether the account can change what `path` leads to. Root must then not use the path.
@@ -113,7 +114,7 @@ impl Account {
         self.assume().map(|()| result)
     }
 
-    /// Undoes [`Account::assume`].
+    /// Undoes [`ServiceAccount::assume`].
     pub(super) fn release(&self) -> Result<(), Failure> {
         if !self.is_assumed {
             return Ok(());

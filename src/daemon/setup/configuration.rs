@@ -1,6 +1,6 @@
 //! Finds a host's configuration file, decides what it must say, and writes it.
 
-use super::account::{Account, WORLD_WRITABLE};
+use super::account::{ServiceAccount, WORLD_WRITABLE};
 use super::{HostOptions, check_writable};
 use crate::setup::salt_path;
 use rustix::process::geteuid;
@@ -36,7 +36,7 @@ pub(super) struct ConfigFile {
     new_text: String,
     pub(super) before: Config,
     /// The account that can change the file.
-    owner: Account,
+    owner: ServiceAccount,
 }
 
 /// Returns the file that the library reads, or else the one to create. An ordinary user gets a file of their own if the
@@ -106,7 +106,7 @@ impl ConfigFile {
                 text(bytes).map_err(|line| unusable(file, format!("line {line} is not valid UTF-8")));
             decoded.map(|text| text.replace("\r\n", "\n"))
         };
-        let owner = Account::for_path(&path);
+        let owner = ServiceAccount::for_path(&path);
         owner.assume()?;
         let (bytes, template_bytes) = (read_if_present(&path), template.map(read_small).transpose());
         owner.release()?;
@@ -123,8 +123,12 @@ impl ConfigFile {
 
     /// Returns the account that the service of this slot runs as. A configuration names paths and a program, so one that
     /// another account can change is used only with that account's rights.
-    pub(super) fn find_account(&self, id: u64) -> Account {
-        if self.owner.is_assumed { self.owner.clone() } else { Account::for_path(&self.token_path(id).0) }
+    pub(super) fn find_account(&self, id: u64) -> ServiceAccount {
+        if self.owner.is_assumed {
+            self.owner.clone()
+        } else {
+            ServiceAccount::for_path(&self.token_path(id).0)
+        }
     }
 
     pub(super) fn is_for_all_accounts(&self) -> bool {
@@ -158,7 +162,7 @@ impl ConfigFile {
     }
 
     /// Returns whether the service can use the default socket, which only root and systemd can create.
-    fn keeps_default_socket(&self, token: &Path, account: &Account) -> bool {
+    fn keeps_default_socket(&self, token: &Path, account: &ServiceAccount) -> bool {
         let is_owned = |path: &Path| path.symlink_metadata().is_ok_and(|found| found.uid() == account.uid);
         let is_set_up = self.before.slots.iter().any(|slot| slot.managed_etcd().is_some());
         let is_by_root = account.is_assumed || account.uid == 0;
@@ -172,7 +176,7 @@ impl ConfigFile {
         &mut self,
         id: u64,
         options: &HostOptions,
-        account: &Account,
+        account: &ServiceAccount,
     ) -> Result<Config, Failure> {
         if self.before.remote.iter().any(|slot| slot.id == id) {
             return Err(Failure::new(format!(
@@ -240,7 +244,11 @@ impl ConfigFile {
     }
 
     /// Runs `work` as root if root has started the command, unless the service's account could redirect the path.
-    fn as_writer<T>(&self, account: &Account, work: impl FnOnce() -> io::Result<T>) -> Result<T, Failure> {
+    fn as_writer<T>(
+        &self,
+        account: &ServiceAccount,
+        work: impl FnOnce() -> io::Result<T>,
+    ) -> Result<T, Failure> {
         let is_controlled = account.as_invoker(|| account.controls(&self.path))?;
         let result = if is_controlled { work() } else { account.as_invoker(work)? };
         result.map_err(|error| {
@@ -263,7 +271,7 @@ impl ConfigFile {
     }
 
     /// Checks that the file can be written if it has to be, and that the service can read it.
-    pub(super) fn check_access(&self, account: &Account) -> Result<(), Failure> {
+    pub(super) fn check_access(&self, account: &ServiceAccount) -> Result<(), Failure> {
         if self.has_changes() {
             self.as_writer(account, || check_writable(&self.path))?;
         }
@@ -280,7 +288,7 @@ impl ConfigFile {
     }
 
     /// Writes the new text atomically, in the file's own encoding.
-    pub(super) fn write(&self, account: &Account) -> Result<(), Failure> {
+    pub(super) fn write(&self, account: &ServiceAccount) -> Result<(), Failure> {
         if !self.has_changes() {
             return Ok(());
         }

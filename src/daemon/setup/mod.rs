@@ -13,7 +13,7 @@ mod service;
 pub use address::parse_advertised_address;
 pub use service::{Started, WaitReason};
 
-use account::Account;
+use account::ServiceAccount;
 use configuration::ConfigFile;
 use packaged_unit::PackagedUnit;
 use process::{BackgroundService, Listener};
@@ -82,7 +82,7 @@ pub struct HostSetup {
     service: ServiceConfig,
     options: HostOptions,
     file: ConfigFile,
-    account: Account,
+    account: ServiceAccount,
     unit: Option<PackagedUnit>,
     listener: Listener,
     /// Reserves the port until the service starts.

@@ -1,6 +1,6 @@
 //! Runs a host's service as the systemd unit `strongroom-serve`. Everything here needs root.
 
-use super::account::Account;
+use super::account::ServiceAccount;
 use super::configuration::{ConfigFile, SYSTEM_TOKEN_DIRECTORY};
 use crate::systemd::{
     format_seal_credential_lines, has_privileged_port, quote_unit_word, reject_control_characters,
@@ -78,7 +78,7 @@ impl PackagedUnit {
         &mut self,
         config: &Config,
         slot: &SlotConfig,
-        account: &Account,
+        account: &ServiceAccount,
     ) -> Result<(), Failure> {
         let (user, directory) =
             (if self.account.is_empty() { "root" } else { &self.account }, parent_directory(&slot.path));

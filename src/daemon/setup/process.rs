@@ -1,6 +1,6 @@
 //! Finds, stops and starts a service that systemd does not manage. Everything here runs as the service's account.
 
-use super::account::{Account, detach};
+use super::account::{ServiceAccount, detach};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::ffi::OsStr;
@@ -74,7 +74,7 @@ pub(super) fn stop(pid: u32, what: &str) -> Result<(), Failure> {
 
 /// Builds the command line of the service. Of Strongroom's variables it gets only those that it reads, and of root's
 /// environment only [`SERVICE_VARIABLES`].
-pub(super) fn build_serve_command(config: &Path, account: &Account) -> io::Result<Command> {
+pub(super) fn build_serve_command(config: &Path, account: &ServiceAccount) -> io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("--config").arg(config).arg("serve");
     for (name, _) in std::env::vars_os() {

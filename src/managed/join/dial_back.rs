@@ -4,7 +4,7 @@
 //! writes nothing, and reports nothing but whether the expected proof arrived. It resolves no name except the one that
 //! the officer has chosen, because a DNS query would carry the holder's text to a name server.
 
-use super::messages::{Proof, Refusal};
+use super::messages::{JoinRefusal, Proof};
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -48,12 +48,12 @@ impl Target {
     }
 
     /// Succeeds if the proof can be read at one of the target's addresses.
-    pub(super) async fn dial(self, expected: Proof) -> Result<(), Refusal> {
+    pub(super) async fn dial(self, expected: Proof) -> Result<(), JoinRefusal> {
         let addresses = match self {
             Target::Addresses(addresses) => addresses,
             Target::Name(name, port) => match timeout(DIAL_TIMEOUT, lookup_host((name, port))).await {
                 Ok(Ok(found)) => found.take(MAX_DIALED_ADDRESSES).collect(),
-                _ => return Err(Refusal::NameNotResolved),
+                _ => return Err(JoinRefusal::NameNotResolved),
             },
         };
         let mut attempts: JoinSet<_> =
@@ -63,7 +63,7 @@ impl Target {
                 return Ok(());
             }
         }
-        Err(Refusal::Unreachable)
+        Err(JoinRefusal::Unreachable)
     }
 }
 

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::dial_back::{MAX_DIALED_ADDRESSES, Target};
-use super::messages::{Refusal, Request, Response, Step, parse_server_name, server_name};
+use super::messages::{JoinRefusal, JoinStep, Request, Response, parse_server_name, server_name};
 use crate::etcd::EtcdVersion;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -48,7 +48,7 @@ fn check_request(request: &Request) {
 
 /// Returns a server name, and requests and responses of each kind.
 pub fn sample_messages(joining: &JoinRequest) -> Vec<Vec<u8>> {
-    let request = |(step, address): (Step, &str)| Request {
+    let request = |(step, address): (JoinStep, &str)| Request {
         step,
         member: hex(&joining.encode()),
         address: address.into(),
@@ -56,13 +56,16 @@ pub fn sample_messages(joining: &JoinRequest) -> Vec<Vec<u8>> {
         etcd_version: "3.5.16-rc.1".into(),
         feature_level: 2,
     };
-    let requests =
-        [(Step::Check, "hsm-b:9466"), (Step::Join, "hsm-b.example:7"), (Step::Join, "[2001:db8::1]:7")];
+    let requests = [
+        (JoinStep::Check, "hsm-b:9466"),
+        (JoinStep::Join, "hsm-b.example:7"),
+        (JoinStep::Join, "[2001:db8::1]:7"),
+    ];
     let responses = [
         Response::Accepted { prefix: "strongroom/".into(), approval: "00ff".into() },
-        Response::Refused(Refusal::Invitation(InvitationRefusal::Used)),
-        Response::Refused(Refusal::NoQuorum("a reason".into())),
-        Response::Refused(Refusal::Unreachable),
+        Response::Refused(JoinRefusal::Invitation(InvitationRefusal::Used)),
+        Response::Refused(JoinRefusal::NoQuorum("a reason".into())),
+        Response::Refused(JoinRefusal::Unreachable),
     ];
     let mut messages = vec![server_name(&[7; 16]).into_bytes()];
     messages.extend(requests.map(|one| serde_json::to_vec(&request(one)).unwrap()));

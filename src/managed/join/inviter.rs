@@ -1,7 +1,7 @@
 //! The service's side of the join protocol.
 
 use super::dial_back::Target;
-use super::messages::{self, MAX_REQUEST_BYTES, Proof, Proofs, Refusal, Request, Response, Step};
+use super::messages::{self, JoinRefusal, JoinStep, MAX_REQUEST_BYTES, Proof, Proofs, Request, Response};
 use crate::control::ControlClient;
 use crate::etcd::{self, EtcdVersion};
 use crate::peer::tls::{self, ServerStream};
@@ -91,9 +91,9 @@ async fn authenticate(
 
 impl Applicant {
     /// Makes all checks for either step, because nothing shows that a host has asked for a check before it joins.
-    async fn process(self) -> Result<Response, Refusal> {
+    async fn process(self) -> Result<Response, JoinRefusal> {
         let Applicant { token, invitation, from, request, dial_back_proof } = self;
-        let malformed = || Refusal::Failed("the request is malformed".into());
+        let malformed = || JoinRefusal::Failed("the request is malformed".into());
         let joining =
             from_hex(&request.member).as_deref().and_then(JoinRequest::decode).ok_or_else(malformed)?;
         let version = EtcdVersion::parse(&request.etcd_version).ok_or_else(malformed)?;
@@ -101,10 +101,10 @@ impl Applicant {
         let machine = move || AuditProcess { pid: 0, program: from.to_string(), account: None, client: None };
         run_blocking(move || {
             AuditProcess::on_behalf_of(machine(), || token.check_invitation(&invitation, &checked))?
-                .map_err(Refusal::Invitation)?;
+                .map_err(JoinRefusal::Invitation)?;
             if request.feature_level < token.level_required_to_join()? {
                 let reason = "the token uses two-person control: update Strongroom on the new host";
-                return Err(Refusal::Failed(reason.into()));
+                return Err(JoinRefusal::Failed(reason.into()));
             }
             check_etcd_version(token, version)
         })
@@ -121,47 +121,47 @@ impl Applicant {
 
 /// Runs `work` on a thread of its own. The stack of a listener's blocking thread is too small for the etcd client.
 async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
-) -> Result<T, Refusal> {
+    work: impl FnOnce() -> Result<T, JoinRefusal> + Send + 'static,
+) -> Result<T, JoinRefusal> {
     let (sender, result) = tokio::sync::oneshot::channel();
     let thread = std::thread::Builder::new().name("join".into()).spawn(move || drop(sender.send(work())));
-    thread.map_err(|error| Refusal::Failed(error.to_string()))?;
-    result.await.map_err(|error| Refusal::Failed(error.to_string()))?
+    thread.map_err(|error| JoinRefusal::Failed(error.to_string()))?;
+    result.await.map_err(|error| JoinRefusal::Failed(error.to_string()))?
 }
 
-fn check_etcd_version(token: &Token, version: EtcdVersion) -> Result<(), Refusal> {
+fn check_etcd_version(token: &Token, version: EtcdVersion) -> Result<(), JoinRefusal> {
     let view = ControlClient::of_token(token.path()).view();
-    let view = view.map_err(|error| Refusal::NoQuorum(error.to_string()))?;
+    let view = view.map_err(|error| JoinRefusal::NoQuorum(error.to_string()))?;
     let cluster = etcd::cluster_version(view.hosts().filter_map(|host| host.current_report()))
-        .ok_or_else(|| Refusal::NoQuorum("no host runs etcd".into()))?;
-    version.check_can_join(cluster).map_err(|_| Refusal::EtcdVersion(cluster.to_string()))
+        .ok_or_else(|| JoinRefusal::NoQuorum("no host runs etcd".into()))?;
+    version.check_can_join(cluster).map_err(|_| JoinRefusal::EtcdVersion(cluster.to_string()))
 }
 
-/// Reads the current members from etcd and checks the invitation against them. For [`Step::Join`], adds the member.
+/// Reads the current members from etcd and checks the invitation against them. For [`JoinStep::Join`], adds the member.
 fn admit(
     token: &Token,
     invitation: &InvitationId,
     joining: &JoinRequest,
-    step: Step,
-) -> Result<Response, Refusal> {
+    step: JoinStep,
+) -> Result<Response, JoinRefusal> {
     let config = token.config().cluster.as_ref().ok_or(Error::ActionProhibited)?;
     let approval = change_members(token, config, ETCD_TIMEOUT, || match step {
-        Step::Check => Ok(token.check_invitation(invitation, joining)?.map(|()| Vec::new())),
-        Step::Join => token.redeem_invitation(invitation, joining),
+        JoinStep::Check => Ok(token.check_invitation(invitation, joining)?.map(|()| Vec::new())),
+        JoinStep::Join => token.redeem_invitation(invitation, joining),
     });
     let approval = approval.map_err(|error| match error {
-        ReplicationError::Etcd(error) => Refusal::NoQuorum(error.to_string()),
-        other => Refusal::Failed(other.to_string()),
+        ReplicationError::Etcd(error) => JoinRefusal::NoQuorum(error.to_string()),
+        other => JoinRefusal::Failed(other.to_string()),
     })?;
-    let approval = approval.map_err(Refusal::Invitation)?;
-    if step == Step::Join {
+    let approval = approval.map_err(JoinRefusal::Invitation)?;
+    if step == JoinStep::Join {
         log::info!("{} has joined the cluster with an invitation", joining.member.name);
     }
     Ok(Response::Accepted { prefix: config.prefix.clone(), approval: hex(&approval) })
 }
 
-impl From<Error> for Refusal {
-    fn from(error: Error) -> Refusal {
-        Refusal::Failed(error.cause().to_string())
+impl From<Error> for JoinRefusal {
+    fn from(error: Error) -> JoinRefusal {
+        JoinRefusal::Failed(error.cause().to_string())
     }
 }

@@ -1,7 +1,7 @@
 //! The new host's side of the join protocol.
 
 use super::dial_back::{self, MAX_DIALED_ADDRESSES};
-use super::messages::{self, MAX_RESPONSE_BYTES, Proof, Proofs, Refusal, Request, Response, Step};
+use super::messages::{self, JoinRefusal, JoinStep, MAX_RESPONSE_BYTES, Proof, Proofs, Request, Response};
 use crate::etcd::EtcdVersion;
 use crate::peer::tls;
 use std::io;
@@ -50,13 +50,13 @@ pub struct Acceptance {
 #[derive(Debug)]
 pub enum JoinError {
     Connection(io::Error),
-    Refused(Refusal),
+    Refused(JoinRefusal),
 }
 
 impl JoinError {
     /// Returns whether the host is certainly not a member, not even by an earlier request whose response was lost.
     pub fn rules_out_membership(&self) -> bool {
-        let JoinError::Refused(Refusal::Invitation(refusal)) = self else { return false };
+        let JoinError::Refused(JoinRefusal::Invitation(refusal)) = self else { return false };
         !matches!(refusal, InvitationRefusal::Unknown | InvitationRefusal::InviterRemoved)
     }
 }
@@ -70,20 +70,20 @@ impl From<io::Error> for JoinError {
 impl Joiner<'_> {
     /// Asks the inviter whether this host could join. Nothing changes on either host.
     pub fn check(&self) -> Result<(), JoinError> {
-        let is_transient = |error: &JoinError| matches!(error, JoinError::Refused(Refusal::NoQuorum(_)));
-        self.ask(Step::Check, CHECK_RETRY_TIMEOUT, is_transient).map(drop)
+        let is_transient = |error: &JoinError| matches!(error, JoinError::Refused(JoinRefusal::NoQuorum(_)));
+        self.ask(JoinStep::Check, CHECK_RETRY_TIMEOUT, is_transient).map(drop)
     }
 
     /// Makes this host a member. It may be one even after an error, so the caller must be able to repeat the request.
     pub fn join(&self) -> Result<Acceptance, JoinError> {
-        self.ask(Step::Join, JOIN_RETRY_TIMEOUT, |error| {
-            matches!(error, JoinError::Connection(_) | JoinError::Refused(Refusal::NoQuorum(_)))
+        self.ask(JoinStep::Join, JOIN_RETRY_TIMEOUT, |error| {
+            matches!(error, JoinError::Connection(_) | JoinError::Refused(JoinRefusal::NoQuorum(_)))
         })
     }
 
     fn ask(
         &self,
-        step: Step,
+        step: JoinStep,
         retry_timeout: Duration,
         is_transient: fn(&JoinError) -> bool,
     ) -> Result<Acceptance, JoinError> {
@@ -147,7 +147,7 @@ impl Joiner<'_> {
         stream.read_exact(&mut presented).await?;
         match presented.ct_eq(&proofs.inviter).into() {
             true => Ok((stream, proofs)),
-            false => Err(JoinError::Refused(Refusal::Invitation(InvitationRefusal::Unknown))),
+            false => Err(JoinError::Refused(JoinRefusal::Invitation(InvitationRefusal::Unknown))),
         }
     }
 }

@@ -48,7 +48,7 @@ impl Proofs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Step {
+pub(super) enum JoinStep {
     /// Checks everything that `Join` checks, and changes nothing.
     Check,
     Join,
@@ -56,7 +56,7 @@ pub(super) enum Step {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Request {
-    pub step: Step,
+    pub step: JoinStep,
     /// The encoded [`strongroom_token::JoinRequest`], in hex.
     pub member: String,
     /// The address that the new host is going to publish, as `HOST:PORT`.
@@ -74,16 +74,16 @@ pub(super) enum Response {
     Accepted {
         /// The prefix of the cluster's keys in etcd.
         prefix: String,
-        /// The token's secrets, encrypted for the new host, in hex. It is empty for [`Step::Check`].
+        /// The token's secrets, encrypted for the new host, in hex. It is empty for [`JoinStep::Check`].
         approval: String,
     },
-    Refused(Refusal),
+    Refused(JoinRefusal),
 }
 
 /// Why the inviting host does not admit a new one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Refusal {
+pub enum JoinRefusal {
     Invitation(InvitationRefusal),
     /// The new host's etcd cannot join a cluster of this version.
     EtcdVersion(String),
@@ -123,11 +123,11 @@ mod tests {
         let request = json!({
             "step": "check", "member": "01", "address": "b:1", "resolved": ["::1"], "etcd_version": "3.5.16", "later": 1,
         });
-        assert_eq!(serde_json::from_value::<Request>(request).unwrap().step, Step::Check);
+        assert_eq!(serde_json::from_value::<Request>(request).unwrap().step, JoinStep::Check);
         let accepted = Response::Accepted { prefix: "p/".into(), approval: "00".into() };
-        let used = Response::Refused(Refusal::Invitation(InvitationRefusal::Used));
+        let used = Response::Refused(JoinRefusal::Invitation(InvitationRefusal::Used));
         assert_eq!(
-            json!([accepted, used, Response::Refused(Refusal::Unreachable)]),
+            json!([accepted, used, Response::Refused(JoinRefusal::Unreachable)]),
             json!([
                 { "accepted": { "prefix": "p/", "approval": "00" } },
                 { "refused": { "invitation": "used" } },

@@ -20,4 +20,4 @@ mod messages;
 pub use bootstrap::{JoinSecret, NamedHost, RollCall, Unconfirmed};
 pub use inviter::accept;
 pub use joiner::{Acceptance, JoinError, Joiner};
-pub use messages::Refusal;
+pub use messages::JoinRefusal;

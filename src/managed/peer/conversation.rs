@@ -10,7 +10,7 @@
 use super::Quarantine;
 use super::copies::Connection;
 use super::link::Link;
-use super::message::{self, Introduction, MAX_MESSAGE_LENGTH, MAX_UPDATE_ENTRIES, Standing, Update};
+use super::message::{self, Introduction, MAX_MESSAGE_LENGTH, MAX_UPDATE_ENTRIES, PeerStanding, Update};
 use super::relay::Relay;
 use super::roster::Roster;
 use std::io;
@@ -77,7 +77,7 @@ impl Conversation {
 
     /// Returns whether both hosts are members, according to both.
     pub(super) fn is_established(&self) -> bool {
-        let is_of_member = |last: &Update| last.standing == Standing::Member && last.report.is_some();
+        let is_of_member = |last: &Update| last.standing == PeerStanding::Member && last.report.is_some();
         self.is_trusted() && self.last.as_ref().is_some_and(is_of_member)
     }
 
@@ -87,13 +87,13 @@ impl Conversation {
         })
     }
 
-    async fn standing(&self, roster: &Roster) -> io::Result<Standing> {
+    async fn standing(&self, roster: &Roster) -> io::Result<PeerStanding> {
         if roster.members.get(&self.id).is_some_and(|member| member.signing_key == self.key) {
-            return Ok(Standing::Member);
+            return Ok(PeerStanding::Member);
         }
         let id = self.id;
         let was_removed = self.relay.for_non_member(move |token| token.store()?.has_tombstone(id)).await?;
-        Ok(if was_removed { Standing::Removed } else { Standing::Unknown })
+        Ok(if was_removed { PeerStanding::Removed } else { PeerStanding::Unknown })
     }
 
     /// Builds this host's next update.
@@ -102,15 +102,15 @@ impl Conversation {
         let standing = self.standing(&roster).await?;
         let mut update =
             Update { standing, list_number: self.relay.newest_list().number, ..Update::default() };
-        if standing == Standing::Unknown || roster.is_removed() {
-            update.leaving = roster.leaving.clone().filter(|_| standing == Standing::Member);
+        if standing == PeerStanding::Unknown || roster.is_removed() {
+            update.leaving = roster.leaving.clone().filter(|_| standing == PeerStanding::Member);
             return Ok(update);
         }
-        if let Some(last) = self.last.as_ref().filter(|last| last.standing == Standing::Unknown) {
+        if let Some(last) = self.last.as_ref().filter(|last| last.standing == PeerStanding::Unknown) {
             let record = self.relay.for_non_member(member_records::encode_own_record).await?;
             update.introduction =
                 Some(Introduction { lists: select_lists(&roster, last.list_number), record });
-        } else if standing == Standing::Member {
+        } else if standing == PeerStanding::Member {
             update.report = Some(self.relay.report());
             (update.run, update.is_copy) = (Some(self.relay.run), self.is_with_copy());
             update.counters = (!update.is_copy).then(|| self.relay.counters.lock().to_send(self.id));
@@ -123,7 +123,7 @@ impl Conversation {
             }
         }
         // The other members ignore a copy, and would still count a host that left at its word.
-        if standing == Standing::Removed && self.relay.quarantine() != Some(Quarantine::Copy) {
+        if standing == PeerStanding::Removed && self.relay.quarantine() != Some(Quarantine::Copy) {
             let id = self.id;
             update.removals = self.relay.for_non_member(move |token| encode_removals(token, &[id])).await?;
             update.has_leaving_signature = self.has_leaving_signature;
@@ -138,14 +138,14 @@ impl Conversation {
         requested_at: Option<Instant>,
     ) -> io::Result<()> {
         let mut standing = self.standing(&self.relay.roster()).await?;
-        if let Some(introduction) = update.introduction.take().filter(|_| standing == Standing::Unknown) {
+        if let Some(introduction) = update.introduction.take().filter(|_| standing == PeerStanding::Unknown) {
             self.apply_introduction(introduction).await?;
             standing = self.standing(&self.relay.roster()).await?;
         }
         match standing {
-            Standing::Member => self.apply_from_member(&update, requested_at).await,
-            Standing::Removed => self.apply_from_removed(&update).await?,
-            Standing::Unknown => {}
+            PeerStanding::Member => self.apply_from_member(&update, requested_at).await,
+            PeerStanding::Removed => self.apply_from_removed(&update).await?,
+            PeerStanding::Unknown => {}
         }
         self.last = Some(update);
         Ok(())
@@ -241,7 +241,7 @@ impl Conversation {
             let store = move |token: &Token| store_leaving_signature(token, &signed);
             self.has_leaving_signature = self.relay.for_non_member(store).await?;
         }
-        let is_mutual = update.standing == Standing::Removed && !update.removals.is_empty();
+        let is_mutual = update.standing == PeerStanding::Removed && !update.removals.is_empty();
         let Some(link) = self.relay.link(self.id).filter(|_| is_mutual || update.leaving.is_some()) else {
             return Ok(());
         };

@@ -3,7 +3,7 @@
 //! The records arrive by ordinary replication. Nothing in a response is stored, and it can only end the wait.
 
 use super::link::Link;
-use super::message::{self, Request};
+use super::message::{self, PeerRequest};
 use super::relay::Relay;
 use super::tls::{ServerStream, within};
 use super::{Peers, RESPONSE_TIMEOUT, outbound};
@@ -47,7 +47,7 @@ impl Peers {
 /// A host of release 0.4.0 closes the connection.
 async fn request(relay: &Relay, link: &Link) -> io::Result<DrainResponse> {
     let mut stream = outbound::connect_for_request(relay, link).await?;
-    message::send(&mut stream, &Request::Drain).await?;
+    message::send(&mut stream, &PeerRequest::Drain).await?;
     message::receive(&mut stream).await
 }
 

@@ -3,7 +3,7 @@
 
 use super::conversation::{Conversation, MAX_UNTRUSTED_ROUNDS};
 use super::message::{
-    EtcdSocket, MAX_MESSAGE_LENGTH, Request, Standing, TunnelResponse, Update, decode, encode,
+    EtcdSocket, MAX_MESSAGE_LENGTH, PeerRequest, PeerStanding, TunnelResponse, Update, decode, encode,
 };
 use super::relay::Relay;
 use crate::report::{EtcdState, Generation, HostReport};
@@ -20,7 +20,7 @@ const GENERATION: Generation = Generation { number: 1, nonce: 1 };
 /// Decodes a message as each type. What is accepted must survive a round trip, and its texts must be safe to print.
 pub fn check_message(message: &[u8]) {
     let update = match round_trip(message) {
-        Some(Request::Exchange(update)) => Some(*update),
+        Some(PeerRequest::Exchange(update)) => Some(*update),
         _ => round_trip::<Update>(message),
     };
     let report = update.and_then(|update| update.report).unwrap_or_default();
@@ -40,12 +40,12 @@ fn round_trip<T: Field + PartialEq + Debug>(message: &[u8]) -> Option<T> {
 pub fn answer(token: &'static Token, sender: PublicKey, requests: &[&[u8]]) {
     let mut listener = None;
     for request in requests.iter().take(MAX_UNTRUSTED_ROUNDS) {
-        let Ok(Request::Exchange(update)) = decode(request) else { return };
+        let Ok(PeerRequest::Exchange(update)) = decode(request) else { return };
         let listener = listener.get_or_insert_with(|| Endpoint::new(token, sender));
         let Some(response) = listener.apply(*update).and_then(|()| listener.compose()) else { return };
         let encoded = encode(&response);
         assert!(encoded.len() <= MAX_MESSAGE_LENGTH && decode(&encoded).as_ref() == Ok(&response));
-        if response.standing == Standing::Unknown {
+        if response.standing == PeerStanding::Unknown {
             let nothing = Update { list_number: response.list_number, ..Update::default() };
             assert_eq!(response, nothing, "an unknown host received a response");
         }
@@ -62,7 +62,7 @@ pub fn record(dialer: &'static Token, listener: &'static Token) -> (Vec<Vec<u8>>
         listener.apply(request.clone()).unwrap();
         let response = listener.compose().unwrap();
         dialer.apply(response.clone()).unwrap();
-        (encode(&Request::Exchange(Box::new(request))), encode(&response))
+        (encode(&PeerRequest::Exchange(Box::new(request))), encode(&response))
     };
     (0..MAX_UNTRUSTED_ROUNDS).map(round).unzip()
 }
@@ -70,7 +70,7 @@ pub fn record(dialer: &'static Token, listener: &'static Token) -> (Vec<Vec<u8>>
 /// Returns a request for a tunnel, and a refusal of one.
 pub fn tunnel_messages() -> Vec<Vec<u8>> {
     let refusal = TunnelResponse { error: Some("a reason".into()) };
-    vec![encode(&Request::Tunnel(EtcdSocket::Peer, GENERATION)), encode(&refusal)]
+    vec![encode(&PeerRequest::Tunnel(EtcdSocket::Peer, GENERATION)), encode(&refusal)]
 }
 
 /// One end of a connection, with a relay of its own.

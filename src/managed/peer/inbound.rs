@@ -5,7 +5,7 @@
 
 use super::conversation::{Conversation, MAX_UNTRUSTED_ROUNDS};
 use super::link::Link;
-use super::message::{self, MAX_MESSAGE_LENGTH, Request, TunnelResponse, Update};
+use super::message::{self, MAX_MESSAGE_LENGTH, PeerRequest, TunnelResponse, Update};
 use super::relay::Relay;
 use super::tls::{self, ServerStream, within};
 use super::{EXCHANGE_INTERVAL, Peers, RESPONSE_TIMEOUT, tunnel};
@@ -54,7 +54,7 @@ async fn authenticate(
     relay: &Arc<Relay>,
     hello: HostHello,
     from: IpAddr,
-) -> io::Result<Option<(ServerStream, Conversation, Request)>> {
+) -> io::Result<Option<(ServerStream, Conversation, PeerRequest)>> {
     let Some(identity) = relay.roster().identity.clone() else { return Ok(None) };
     let mut stream = tls::accept_peer(hello, identity).await?;
     let mut conversation =
@@ -63,9 +63,9 @@ async fn authenticate(
     for _ in 0..MAX_UNTRUSTED_ROUNDS {
         match message::receive(&mut stream).await? {
             request if conversation.is_trusted() => return Ok(Some((stream, conversation, request))),
-            Request::Exchange(update) => answer(&mut stream, &mut conversation, *update).await?,
-            Request::Drain => return Err(ErrorKind::PermissionDenied.into()),
-            Request::Tunnel(..) => {
+            PeerRequest::Exchange(update) => answer(&mut stream, &mut conversation, *update).await?,
+            PeerRequest::Drain => return Err(ErrorKind::PermissionDenied.into()),
+            PeerRequest::Tunnel(..) => {
                 let reason = "only members of the cluster can reach its etcd";
                 message::send(&mut stream, &TunnelResponse { error: Some(reason.into()) }).await?;
                 return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
@@ -89,7 +89,7 @@ async fn serve_member(
     relay: &Arc<Relay>,
     mut stream: ServerStream,
     conversation: Conversation,
-    request: Request,
+    request: PeerRequest,
 ) -> io::Result<()> {
     // Register the socket with this runtime, so that its events need not wake the listener's thread first.
     let wire = stream.get_mut().0;
@@ -97,9 +97,11 @@ async fn serve_member(
     wire.remaining = None;
     let link = relay.link(conversation.id).ok_or(ErrorKind::NotFound)?;
     match request {
-        Request::Drain => super::drain::serve(relay, &link, stream).await,
-        Request::Tunnel(socket, generation) => tunnel::serve(relay, &link, stream, socket, generation).await,
-        Request::Exchange(update) => {
+        PeerRequest::Drain => super::drain::serve(relay, &link, stream).await,
+        PeerRequest::Tunnel(socket, generation) => {
+            tunnel::serve(relay, &link, stream, socket, generation).await
+        }
+        PeerRequest::Exchange(update) => {
             let _permit = link.inbound_exchanges.try_acquire().map_err(io::Error::other)?;
             let mut is_counted = false;
             let ended = answer_updates(relay, &link, (stream, conversation), *update, &mut is_counted).await;
@@ -137,8 +139,8 @@ async fn answer_updates(
         }
         sleep(MIN_UPDATE_INTERVAL).await;
         update = match within(SILENCE_TIMEOUT, message::receive(&mut stream)).await? {
-            Request::Exchange(update) => *update,
-            Request::Tunnel(..) | Request::Drain => return Err(ErrorKind::InvalidData.into()),
+            PeerRequest::Exchange(update) => *update,
+            PeerRequest::Tunnel(..) | PeerRequest::Drain => return Err(ErrorKind::InvalidData.into()),
         };
     }
     Ok(())

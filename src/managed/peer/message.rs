@@ -19,7 +19,7 @@ const MAX_MESSAGE_ITEMS: usize = 4096;
 
 /// What the dialling host sends.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Request {
+pub(super) enum PeerRequest {
     /// Is answered by an [`Update`].
     Exchange(Box<Update>),
     /// Is answered by a [`TunnelResponse`], after which the connection carries etcd's bytes.
@@ -42,7 +42,7 @@ pub(super) struct TunnelResponse {
 
 /// What one host's records say about the key of another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum PeerStanding {
     #[default]
     Unknown,
     Member,
@@ -53,7 +53,7 @@ pub(super) enum Standing {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Update {
     /// The receiver's standing with the sender.
-    pub standing: Standing,
+    pub standing: PeerStanding,
     /// The number of the newest member list that the sender has accepted.
     pub list_number: u64,
     pub report: Option<HostReport>,
@@ -103,12 +103,12 @@ pub(super) async fn receive<T: Field>(stream: &mut (impl AsyncRead + Unpin)) -> 
     decode(&frame::read(stream, MAX_MESSAGE_LENGTH).await?).map_err(malformed)
 }
 
-impl Field for Request {
+impl Field for PeerRequest {
     fn write(&self, to: &mut Writer) {
         match self {
-            Request::Exchange(update) => to.fields(&[("update", &**update)]),
-            Request::Drain => to.fields(&[("drain", &true)]),
-            Request::Tunnel(socket, Generation { number, nonce }) => {
+            PeerRequest::Exchange(update) => to.fields(&[("update", &**update)]),
+            PeerRequest::Drain => to.fields(&[("drain", &true)]),
+            PeerRequest::Tunnel(socket, Generation { number, nonce }) => {
                 let socket = if *socket == EtcdSocket::Peer { "peer" } else { "client" };
                 to.fields(&[("tunnel", &socket.to_owned()), ("generation", &(*number, *nonce))]);
             }
@@ -118,14 +118,14 @@ impl Field for Request {
     fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         let mut fields = Fields::read(from)?;
         let socket = match fields.take::<Option<String>>("tunnel")?.as_deref() {
-            None if fields.take::<Option<bool>>("drain")? == Some(true) => return Ok(Request::Drain),
-            None => return Ok(Request::Exchange(Box::new(fields.take("update")?))),
+            None if fields.take::<Option<bool>>("drain")? == Some(true) => return Ok(PeerRequest::Drain),
+            None => return Ok(PeerRequest::Exchange(Box::new(fields.take("update")?))),
             Some("peer") => EtcdSocket::Peer,
             Some("client") => EtcdSocket::Client,
             Some(_) => return Err(DecodeError::Malformed),
         };
         let (number, nonce) = fields.take("generation")?;
-        Ok(Request::Tunnel(socket, Generation { number, nonce }))
+        Ok(PeerRequest::Tunnel(socket, Generation { number, nonce }))
     }
 }
 
@@ -140,20 +140,20 @@ impl Field for TunnelResponse {
     }
 }
 
-impl Field for Standing {
+impl Field for PeerStanding {
     fn write(&self, to: &mut Writer) {
         to.text(match self {
-            Standing::Unknown => "unknown",
-            Standing::Member => "member",
-            Standing::Removed => "removed",
+            PeerStanding::Unknown => "unknown",
+            PeerStanding::Member => "member",
+            PeerStanding::Removed => "removed",
         });
     }
 
     fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
         Ok(match from.text()? {
-            "member" => Standing::Member,
-            "removed" => Standing::Removed,
-            _ => Standing::Unknown,
+            "member" => PeerStanding::Member,
+            "removed" => PeerStanding::Removed,
+            _ => PeerStanding::Unknown,
         })
     }
 }
@@ -231,7 +231,7 @@ mod tests {
         let address =
             MemberAddress { host: [2; 32], version: 7, address: "a".repeat(259), signature: [4; 64] };
         Update {
-            standing: Standing::Member,
+            standing: PeerStanding::Member,
             list_number: 3,
             report: Some(HostReport { problem: Some("none".into()), ..HostReport::default() }),
             members: vec![Id([5; 16]); MAX_MEMBERS],
@@ -259,7 +259,7 @@ mod tests {
         let mut writer = Writer::with_prefix(Vec::new());
         let (report, none) = (r#"{"problem": "a\u001b\nb"}"#.to_owned(), Vec::<Id>::new());
         writer.fields(&[
-            ("standing", &Standing::Member),
+            ("standing", &PeerStanding::Member),
             ("number", &1_u64),
             ("report", &report),
             ("members", &none),
@@ -277,14 +277,14 @@ mod tests {
 
         #[test]
         fn damaged_requests_do_not_panic(at in any::<usize>(), byte in any::<u8>(), number in any::<u32>()) {
-            let tunnel = Request::Tunnel(EtcdSocket::Client, Generation { number, nonce: !number });
-            for request in [tunnel, Request::Exchange(Box::new(build_update(1)))] {
+            let tunnel = PeerRequest::Tunnel(EtcdSocket::Client, Generation { number, nonce: !number });
+            for request in [tunnel, PeerRequest::Exchange(Box::new(build_update(1)))] {
                 let mut encoded = encode(&request);
                 let at = at % encoded.len();
                 prop_assert_eq!(decode(&encoded), Ok(request));
-                prop_assert!(decode::<Request>(&encoded[..at]).is_err());
+                prop_assert!(decode::<PeerRequest>(&encoded[..at]).is_err());
                 encoded[at] = byte;
-                let _ = decode::<Request>(&encoded);
+                let _ = decode::<PeerRequest>(&encoded);
             }
         }
     }

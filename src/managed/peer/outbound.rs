@@ -5,7 +5,7 @@
 
 use super::conversation::{Conversation, MAX_UNTRUSTED_ROUNDS};
 use super::link::Link;
-use super::message::{self, Request, Standing, Update};
+use super::message::{self, PeerRequest, PeerStanding, Update};
 use super::relay::Relay;
 use super::tls::{self, ClientStream, within};
 use super::{EXCHANGE_INTERVAL, RESPONSE_TIMEOUT};
@@ -146,7 +146,7 @@ fn begin_conversation(relay: &Arc<Relay>, stream: &ClientStream) -> io::Result<C
 }
 
 async fn message_round(stream: &mut ClientStream, conversation: &mut Conversation) -> io::Result<()> {
-    let request = Request::Exchange(Box::new(conversation.compose().await?));
+    let request = PeerRequest::Exchange(Box::new(conversation.compose().await?));
     let requested_at = Instant::now();
     let response = within(RESPONSE_TIMEOUT, async {
         message::send(stream, &request).await?;
@@ -158,8 +158,8 @@ async fn message_round(stream: &mut ClientStream, conversation: &mut Conversatio
 fn describe_distrust(member: Id, conversation: &Conversation) -> &'static str {
     match conversation.last.as_ref().map(|last| last.standing) {
         _ if conversation.id != member => "another host answers at its address",
-        Some(Standing::Removed) => "it has removed this host",
-        Some(Standing::Member) => "it is leaving the cluster",
+        Some(PeerStanding::Removed) => "it has removed this host",
+        Some(PeerStanding::Member) => "it is leaving the cluster",
         _ => "it does not know this host as a member",
     }
 }

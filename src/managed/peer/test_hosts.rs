@@ -1,7 +1,7 @@
 //! A test fixture: hosts with real tokens and relays in one process. Sockets that echo stand in for etcd, so no record
 //! is replicated unless the test or the relay copies it.
 
-use super::message::{self, EtcdSocket, Request, TunnelResponse};
+use super::message::{self, EtcdSocket, PeerRequest, TunnelResponse};
 use super::tls::{self, ClientStream, Identity};
 use super::{Peers, accept};
 use crate::layout::{EtcdLayout, bind_socket, connect_socket};
@@ -224,7 +224,7 @@ impl Host {
         generation: Generation,
     ) -> Result<ClientStream, String> {
         let mut stream = self.connect_as(identity).await;
-        message::send(&mut stream, &Request::Tunnel(socket, generation)).await.unwrap();
+        message::send(&mut stream, &PeerRequest::Tunnel(socket, generation)).await.unwrap();
         let Some(reason) = message::receive::<TunnelResponse>(&mut stream).await.unwrap().error else {
             return Ok(stream);
         };

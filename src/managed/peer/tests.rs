@@ -1,7 +1,7 @@
 //! Tests of relays that talk to each other over TLS.
 
 use super::link::MAX_INBOUND_TUNNELS;
-use super::message::{self, EtcdSocket, Introduction, Request, Standing, Update};
+use super::message::{self, EtcdSocket, Introduction, PeerRequest, PeerStanding, Update};
 use super::test_hosts::{
     GENERATION, Host, create_hosts, echoes, open_tunnel, replicate, wait_until, wait_until_closed,
 };
@@ -24,7 +24,7 @@ async fn start_hosts<const N: usize>() -> [Host; N] {
 /// Sends a host one update, and returns its response.
 async fn exchange(host: &Host, identity: &Identity, update: Update) -> Update {
     let mut stream = host.connect_as(identity).await;
-    message::send(&mut stream, &Request::Exchange(Box::new(update))).await.unwrap();
+    message::send(&mut stream, &PeerRequest::Exchange(Box::new(update))).await.unwrap();
     message::receive(&mut stream).await.unwrap()
 }
 
@@ -93,9 +93,10 @@ async fn unknown_key_and_removed_member_get_no_tunnel() {
     // The removed host still holds c for a member, and itself too.
     b.remove(&c);
     let notice = member_records::encode_removal_notice(b.token, c.id).unwrap().unwrap();
-    let update = Update { standing: Standing::Member, removals: vec![(c.id, notice)], ..Update::default() };
+    let update =
+        Update { standing: PeerStanding::Member, removals: vec![(c.id, notice)], ..Update::default() };
     let response = exchange(&a, &member, update.clone()).await;
-    assert_eq!((response.standing, response.removals.len()), (Standing::Removed, 1));
+    assert_eq!((response.standing, response.removals.len()), (PeerStanding::Removed, 1));
     assert!(response.report.is_none() && response.addresses.is_empty() && response.members.is_empty());
     // Nor does its notice count when a member passes it on.
     exchange(&a, &c.identity(), update).await;
@@ -114,9 +115,9 @@ async fn one_member_cannot_introduce_a_host_by_itself() {
         exchange(&a, &new.identity(), Update { introduction, ..Update::default() }).await.standing
     };
     replicate(&[&b, &new]);
-    assert_eq!((introduce().await, a.has_member(&new)), (Standing::Unknown, false));
+    assert_eq!((introduce().await, a.has_member(&new)), (PeerStanding::Unknown, false));
     replicate(&[&b, &c, &new]);
-    assert_eq!((introduce().await, a.has_member(&new)), (Standing::Member, true));
+    assert_eq!((introduce().await, a.has_member(&new)), (PeerStanding::Member, true));
 }
 
 #[tokio::test]
@@ -189,15 +190,15 @@ async fn host_ignores_its_removal_by_a_copy_while_the_original_is_connected() {
     a.remove(&b);
     let removals = vec![(b.id, member_records::encode_removal_notice(a.token, b.id).unwrap().unwrap())];
     let (identity, notice) =
-        (a.identity(), Update { standing: Standing::Removed, removals, ..Update::default() });
+        (a.identity(), Update { standing: PeerStanding::Removed, removals, ..Update::default() });
     let is_obeyed = async || {
         exchange(&b, &identity, notice.clone()).await;
         b.peers().is_removed()
     };
 
     let mut original = b.connect_as(&identity).await;
-    let report = Update { standing: Standing::Member, report: Some(<_>::default()), ..Update::default() };
-    message::send(&mut original, &Request::Exchange(Box::new(report))).await.unwrap();
+    let report = Update { standing: PeerStanding::Member, report: Some(<_>::default()), ..Update::default() };
+    message::send(&mut original, &PeerRequest::Exchange(Box::new(report))).await.unwrap();
     message::receive::<Update>(&mut original).await.unwrap();
     assert!(!is_obeyed().await);
     drop(original);

@@ -2,7 +2,7 @@
 //! They connect only members that have the same generation of etcd.
 
 use super::link::{Link, LinkState, TunnelGroup};
-use super::message::{self, EtcdSocket, Request, TunnelResponse};
+use super::message::{self, EtcdSocket, PeerRequest, TunnelResponse};
 use super::relay::Relay;
 use super::tls::{ClientStream, ServerStream, within};
 use super::{RESPONSE_TIMEOUT, outbound};
@@ -55,7 +55,7 @@ async fn request(
 ) -> io::Result<ClientStream> {
     let mut stream = outbound::connect_for_request(relay, link).await?;
     let response = within(RESPONSE_TIMEOUT, async {
-        message::send(&mut stream, &Request::Tunnel(socket, generation)).await?;
+        message::send(&mut stream, &PeerRequest::Tunnel(socket, generation)).await?;
         message::receive::<TunnelResponse>(&mut stream).await
     });
     match response.await?.error {

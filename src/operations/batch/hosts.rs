@@ -32,7 +32,7 @@ const CLOSED_KEY_WAIT: Duration = Duration::from_secs(5);
 
 /// What is needed to open more sessions like the command's own.
 #[derive(Default)]
-pub struct Hosts {
+pub struct BatchHosts {
     /// `None` for a local token, and if the login cannot be repeated.
     selector: Option<Arc<HostSelector>>,
     /// The host of the command's own session.
@@ -49,9 +49,14 @@ pub(super) fn fail_in_session(session: &Session, error: Error) -> HostFailure {
     HostFailure { error: error.into(), is_permanent: !session.is_closed() }
 }
 
-impl Hosts {
-    pub fn new(connection: &Connection, login: Option<(User, Secret)>) -> Hosts {
-        Hosts { selector: Some(connection.selector()), first: connection.host(), login, ..Hosts::default() }
+impl BatchHosts {
+    pub fn new(connection: &Connection, login: Option<(User, Secret)>) -> BatchHosts {
+        BatchHosts {
+            selector: Some(connection.selector()),
+            first: connection.host(),
+            login,
+            ..BatchHosts::default()
+        }
     }
 
     /// Looks for a key at the other hosts, because it may not have been replicated to the first one yet.

@@ -14,7 +14,7 @@ use strongroom_protocol::admin::report::Failure;
 const MAX_OUTSTANDING_BYTES: usize = 16 << 20;
 
 /// The signature, which is empty for a verification, or why the input failed.
-pub type Outcome = Result<Vec<u8>, Failure>;
+pub type JobOutcome = Result<Vec<u8>, Failure>;
 
 /// A job and the position of its input.
 pub(super) type NumberedJob = (usize, Job);
@@ -30,7 +30,7 @@ pub struct Queue {
 
 struct Entry {
     subject: Subject,
-    outcome: Option<Outcome>,
+    outcome: Option<JobOutcome>,
     reserved_bytes: usize,
 }
 
@@ -61,7 +61,7 @@ struct State {
 
 /// What the report does next.
 pub enum Next {
-    Results(Vec<(Subject, Outcome)>),
+    Results(Vec<(Subject, JobOutcome)>),
     /// The batch has ended; with a failure if that was before its last input.
     End(Option<Failure>),
 }
@@ -149,7 +149,7 @@ impl Queue {
     /// `stop_cause`, no job is handed out again.
     pub(super) fn give_back(
         &self,
-        finished: Vec<(usize, Outcome)>,
+        finished: Vec<(usize, JobOutcome)>,
         unfinished: Vec<NumberedJob>,
         stop_cause: Option<Failure>,
     ) {

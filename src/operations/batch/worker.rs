@@ -8,7 +8,7 @@ use crate::crypto::input::InputSource;
 use crate::crypto::task::{self, OperationError, append_to_buffer};
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
-use strongroom_client::admin::{Connection, Operation, OperationInput, Session};
+use strongroom_client::admin::{Connection, OperationInput, PipelinedOperation, Session};
 use strongroom_model::Purpose;
 use strongroom_model::token::Handle;
 
@@ -62,9 +62,9 @@ impl<'a> Worker<'a> {
         Worker { batch, session, key, chunk_length: MIN_CHUNK_LENGTH, quickest_chunk: Duration::MAX }
     }
 
-    fn operation(&self, job: &Job) -> Operation {
+    fn operation(&self, job: &Job) -> PipelinedOperation {
         let Method { usage, params, .. } = self.batch.method_for(job.is_listed_digest);
-        Operation {
+        PipelinedOperation {
             purpose: self.batch.purpose,
             mechanism: usage.mechanism,
             params: params.clone(),
@@ -154,7 +154,8 @@ impl<'a> Worker<'a> {
 
     /// Runs a job that cannot be pipelined, because it is long or the key needs the password for it.
     fn run_step_by_step(&self, job: &mut Job) -> Result<Vec<u8>, OperationError> {
-        let (session, Operation { purpose, mechanism, params, key }) = (self.session, self.operation(job));
+        let (session, PipelinedOperation { purpose, mechanism, params, key }) =
+            (self.session, self.operation(job));
         let source = match &mut job.data {
             JobData::Bytes(data) => &mut InputSource::from(data.clone()),
             JobData::Stream(source) => source,

@@ -23,7 +23,7 @@ use x509_cert::spki::SubjectPublicKeyInfoOwned;
 /// The attribute in which older versions of Windows request extensions.
 const MICROSOFT_EXTENSION_REQUEST: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.4.1.311.2.1.14");
 
-pub struct Request {
+pub struct CertificateRequest {
     pub signed: SignedStructure,
     pub subject: Name,
     pub public_key: SubjectPublicKeyInfoOwned,
@@ -32,13 +32,13 @@ pub struct Request {
     extensions: Vec<Any>,
 }
 
-impl Request {
-    pub fn read(path: &Path) -> Result<Request, Failure> {
+impl CertificateRequest {
+    pub fn read(path: &Path) -> Result<CertificateRequest, Failure> {
         let (kind, der) = file::read_document(path, &[DocumentKind::Request])?;
-        Request::parse(&der).ok_or_else(|| file::build_malformed_error(path, kind))
+        CertificateRequest::parse(&der).ok_or_else(|| file::build_malformed_error(path, kind))
     }
 
-    pub fn parse(der: &[u8]) -> Option<Request> {
+    pub fn parse(der: &[u8]) -> Option<CertificateRequest> {
         const ATTRIBUTES: u8 = 0xa0;
         let signed = SignedStructure::from_der(Reader::new(der).take_tlv(SEQUENCE)?).ok()?;
         let mut info = Reader::new(signed.to_be_signed.value());
@@ -57,7 +57,7 @@ impl Request {
             }
         }
         info.is_empty().then_some(())?;
-        Some(Request { signed, subject, public_key, extensions })
+        Some(CertificateRequest { signed, subject, public_key, extensions })
     }
 
     /// Returns the subjectAltName extension that the CSR requests, if any. It is the only extension that is copied into

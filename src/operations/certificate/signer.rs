@@ -26,7 +26,7 @@ use x509_cert::name::Name;
 use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
 
 /// A private key in the token, with the public key and the mechanism needed to sign certificates and CSRs.
-pub struct Signer {
+pub struct CertificateSigner {
     pub session: Rc<Session>,
     pub key: Handle,
     pub info: SubjectPublicKeyInfoOwned,
@@ -35,9 +35,13 @@ pub struct Signer {
     algorithm: AlgorithmIdentifierOwned,
 }
 
-impl Signer {
+impl CertificateSigner {
     /// Finds the key with this label or ID. `mechanism` defaults to the key's default mechanism.
-    pub fn new(session: Rc<Session>, name: &str, mechanism: Option<&str>) -> Result<Signer, Failure> {
+    pub fn new(
+        session: Rc<Session>,
+        name: &str,
+        mechanism: Option<&str>,
+    ) -> Result<CertificateSigner, Failure> {
         let key = find_private_or_secret(&session, name)?;
         let info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
         if info.is_empty() {
@@ -56,7 +60,7 @@ impl Signer {
                 .next("omit --mechanism, or specify a mechanism that uses SHA-256, SHA-384 or SHA-512.")
         })?;
         let info = SubjectPublicKeyInfoOwned::from_der(&info).map_err(map_encoding_error)?;
-        Ok(Signer { session, key, info, usage, algorithm })
+        Ok(CertificateSigner { session, key, info, usage, algorithm })
     }
 
     /// Signs a to-be-signed structure and returns the signed document as DER.

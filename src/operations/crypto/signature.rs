@@ -7,7 +7,7 @@ use strongroom_model::mechanism::Mechanism;
 use strongroom_protocol::admin::report::Failure;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Format {
+pub enum SignatureFormat {
     Raw,
     Der,
 }
@@ -30,10 +30,10 @@ pub fn check_digest_length(mechanism: &Mechanism, length: Option<u64>) -> Result
     }
 }
 
-impl Format {
+impl SignatureFormat {
     /// Rejects `--signature-format der` unless the mechanism is ECDSA. Other signatures have only one encoding.
     pub fn check_applies_to(self, mechanism: &Mechanism) -> Result<(), Failure> {
-        match self == Format::Der && !is_ecdsa(mechanism) {
+        match self == SignatureFormat::Der && !is_ecdsa(mechanism) {
             true => Err(Failure::usage(format!(
                 "--signature-format der applies only to ECDSA; {} has only one format.",
                 mechanism.name
@@ -54,14 +54,14 @@ pub struct DecodedSignature {
 /// Decodes a signature that is in `format`, or else detects its format. An unknown curve counts as the largest, P-521.
 pub fn decode(
     supplied: &[u8],
-    format: Option<Format>,
+    format: Option<SignatureFormat>,
     mechanism: &Mechanism,
     curve: Option<Curve>,
 ) -> Result<DecodedSignature, Failure> {
     let as_der = is_ecdsa(mechanism).then(|| from_der(supplied, curve.unwrap_or(Curve::P521))).flatten();
     match (format, as_der) {
-        (Some(Format::Der), Some(raw)) => Ok(DecodedSignature { raw, may_be_der: false }),
-        (Some(Format::Der), None) => {
+        (Some(SignatureFormat::Der), Some(raw)) => Ok(DecodedSignature { raw, may_be_der: false }),
+        (Some(SignatureFormat::Der), None) => {
             Err(Failure::new("This is not a DER-encoded ECDSA signature for the key's curve.")
                 .next("omit --signature-format if the signature is in the raw PKCS#11 format."))
         }

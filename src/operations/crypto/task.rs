@@ -12,7 +12,7 @@ use cryptoki_sys::*;
 use std::rc::Rc;
 use strongroom_base::error::Error;
 use strongroom_base::notices::{queue_notice, take_notices};
-use strongroom_client::admin::{Operation, OperationInput, Session};
+use strongroom_client::admin::{OperationInput, PipelinedOperation, Session};
 use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, ParamShape};
@@ -183,7 +183,7 @@ impl CryptoTask {
             && let Some(data) = self.source.read_all(self.session.max_part_length())?
         {
             let Self { purpose, mechanism, key, .. } = self;
-            let operation = Operation { purpose, mechanism, params: self.started.params, key };
+            let operation = PipelinedOperation { purpose, mechanism, params: self.started.params, key };
             let signed =
                 self.session.run_each(&operation, &[OperationInput { data: &data, signature: &[] }]).pop();
             let signed = signed.unwrap_or(Err(Error::GeneralError));

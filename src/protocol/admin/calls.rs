@@ -49,7 +49,7 @@ impl CallEffect {
 
 /// An encoded call.
 #[derive(Clone)]
-pub struct Request {
+pub struct CallRequest {
     /// The call's wire name.
     pub name: &'static str,
     pub effect: CallEffect,
@@ -57,12 +57,12 @@ pub struct Request {
     pub frame: Arc<Vec<u8>>,
 }
 
-impl Request {
-    pub fn new(name: &'static str, arguments: &[(&str, &dyn Field)]) -> Request {
+impl CallRequest {
+    pub fn new(name: &'static str, arguments: &[(&str, &dyn Field)]) -> CallRequest {
         let call: (&str, &dyn Field) = ("call", &name.to_owned());
         let mut message = Writer::with_prefix(frame::begin());
         message.fields(&[&[call], arguments].concat());
-        Request {
+        CallRequest {
             name,
             effect: CallEffect::Changes,
             frame: frame::end(message.finish()).unwrap_or_default().into(),
@@ -73,19 +73,19 @@ impl Request {
 /// Carries calls to a service.
 pub trait Transport {
     /// Sends a request and reads its response.
-    fn request<T: Field>(&self, request: Request) -> Result<T>;
+    fn request<T: Field>(&self, request: CallRequest) -> Result<T>;
 
     /// Like [`Transport::request`], but returns `None`, and logs nothing, if the service does not know the call.
-    fn request_if_supported<T: Field>(&self, request: Request) -> Result<Option<T>>;
+    fn request_if_supported<T: Field>(&self, request: CallRequest) -> Result<Option<T>>;
 }
 
 /// Offers the [`Calls`] with arguments that need no explicit conversion.
-pub struct Caller<T: ?Sized = dyn Calls + Send>(pub T);
+pub struct TypedCalls<T: ?Sized = dyn Calls + Send>(pub T);
 
 /// Builds the request of one row.
 macro_rules! request {
     ($effect:ident $wire:literal($($argument:ident as $field:literal),*)) => {
-        Request { effect: CallEffect::$effect, ..Request::new($wire, &[$(($field, &$argument as &dyn Field)),*]) }
+        CallRequest { effect: CallEffect::$effect, ..CallRequest::new($wire, &[$(($field, &$argument as &dyn Field)),*]) }
     };
 }
 
@@ -121,13 +121,13 @@ macro_rules! calls {
             })*
         }
 
-        impl Request {
-            $(pub fn $name($($argument: $kind),*) -> Request {
+        impl CallRequest {
+            $(pub fn $name($($argument: $kind),*) -> CallRequest {
                 request!($effect $wire($($argument as $field),*))
             })*
         }
 
-        impl Caller {
+        impl TypedCalls {
             $($(#[$meta])*
             pub fn $name(&self, $($argument: impl Into<$kind>),*) -> Result<$result> {
                 self.0.$name($($argument.into()),*)

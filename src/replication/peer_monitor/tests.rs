@@ -32,7 +32,7 @@ impl Observer {
     ) -> MemberSyncState {
         let clock = |second| UNIX_EPOCH + Duration::from_secs(START_TIME + second);
         let status = HostStatus { time: humantime::format_rfc3339(clock(published)).to_string(), ..status };
-        let all = [PeerStatus { id: MEMBER, name: "b", status: Some((published as i64 + 1, status)) }];
+        let all = [ObservedPeer { id: MEMBER, name: "b", status: Some((published as i64 + 1, status)) }];
         let now = self.start + Duration::from_secs(second);
         self.log.extend(
             self.monitor.observe(&all, newest, (now, clock(second))).into_iter().map(|(_, line)| line),

@@ -3,14 +3,14 @@
 //! The first request decides for its whole batch. So a client never has to work out which part of a round trip took
 //! effect, and a login is never separated from the request that makes it resumable.
 
-use crate::gate::{RequestGate, RequestKind, RunningCall, Verdict};
+use crate::gate::{GatedRequest, RequestGate, RunningCall, Verdict};
 use strongroom_protocol::batch::{BatchHeader, HostMessage};
 use strongroom_protocol::function::Function;
 use strongroom_protocol::native::{Request, Writer};
 use strongroom_protocol::notice::{Availability, HostNotice};
 
 /// What happens to a request.
-pub(super) enum Admission<'a> {
+pub(super) enum BatchAdmission<'a> {
     Execute(RunningCall<'a>),
     /// The request's batch was declined.
     Skip,
@@ -51,12 +51,16 @@ impl<'a> Batches<'a> {
 
     /// Decides on the next request, which is `None` if it could not be read. Appends a notice or a decline if one is
     /// due.
-    pub(super) fn admit(&mut self, request: Option<&Request<'_>>, responses: &mut Writer) -> Admission<'a> {
+    pub(super) fn admit(
+        &mut self,
+        request: Option<&Request<'_>>,
+        responses: &mut Writer,
+    ) -> BatchAdmission<'a> {
         if !self.is_negotiated {
             let kind = request.and_then(|request| {
-                Function::from_name(request.name).map(|function| RequestKind::of(function, &request.words))
+                Function::from_name(request.name).map(|function| GatedRequest::of(function, &request.words))
             });
-            return self.execute_or_disconnect(kind.unwrap_or(RequestKind::Start), Availability::Fresh);
+            return self.execute_or_disconnect(kind.unwrap_or(GatedRequest::Start), Availability::Fresh);
         }
         // A request without a header is a batch of its own.
         if self.remaining == 0 {
@@ -66,18 +70,20 @@ impl<'a> Batches<'a> {
         match self.progress {
             Progress::First(accepted) => self.decide_batch(accepted, responses),
             // Ask the gate again, so that an endless batch cannot outlast `max_staleness`.
-            Progress::Executing => self.execute_or_disconnect(RequestKind::Continuation, Availability::Stale),
-            Progress::Declined => Admission::Skip,
+            Progress::Executing => {
+                self.execute_or_disconnect(GatedRequest::Continuation, Availability::Stale)
+            }
+            Progress::Declined => BatchAdmission::Skip,
         }
     }
 
-    fn decide_batch(&mut self, accepted: Availability, responses: &mut Writer) -> Admission<'a> {
+    fn decide_batch(&mut self, accepted: Availability, responses: &mut Writer) -> BatchAdmission<'a> {
         // The client knows which requests continue an operation, and says so by accepting `Draining`.
-        let (verdict, notice) = self.gate.check(RequestKind::Start, accepted);
+        let (verdict, notice) = self.gate.check(GatedRequest::Start, accepted);
         let (progress, admission) = match verdict {
-            Verdict::Execute(running) => (Progress::Executing, Admission::Execute(running)),
-            Verdict::Decline => (Progress::Declined, Admission::Skip),
-            Verdict::SendAway => return Admission::Disconnect,
+            Verdict::Execute(running) => (Progress::Executing, BatchAdmission::Execute(running)),
+            Verdict::Decline => (Progress::Declined, BatchAdmission::Skip),
+            Verdict::SendAway => return BatchAdmission::Disconnect,
         };
         let declines = matches!(progress, Progress::Declined);
         if let Some(notice) = notice.filter(|_| declines || notice != self.last_notice) {
@@ -87,10 +93,10 @@ impl<'a> Batches<'a> {
         admission
     }
 
-    fn execute_or_disconnect(&self, kind: RequestKind, accepted: Availability) -> Admission<'a> {
+    fn execute_or_disconnect(&self, kind: GatedRequest, accepted: Availability) -> BatchAdmission<'a> {
         match self.gate.check(kind, accepted).0 {
-            Verdict::Execute(running) => Admission::Execute(running),
-            Verdict::Decline | Verdict::SendAway => Admission::Disconnect,
+            Verdict::Execute(running) => BatchAdmission::Execute(running),
+            Verdict::Decline | Verdict::SendAway => BatchAdmission::Disconnect,
         }
     }
 }

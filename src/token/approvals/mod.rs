@@ -18,5 +18,5 @@ pub use check::Approved;
 pub use registry::{OfficerQuorum, Registry, is_registry_record};
 pub(crate) use removals::{find_indispensable, record_earlier_removal};
 pub(crate) use request::remove_request;
-pub use request::{GivenApproval, PendingRequest, Progress};
+pub use request::{ApprovalProgress, GivenApproval, PendingRequest};
 pub(crate) use requesting::ApprovalState;

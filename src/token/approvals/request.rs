@@ -53,7 +53,7 @@ pub struct PendingRequest {
 
 /// How far a request has got.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct ApprovalProgress {
     pub approved_by: Vec<String>,
     /// The approvers whose signatures would help.
     pub waits_for: Vec<String>,
@@ -76,12 +76,14 @@ impl PendingRequest {
     }
 
     /// Counts the approvals of those who are approvers now. It does not verify signatures.
-    pub fn progress(&self, registry: &Registry) -> Progress {
+    pub fn progress(&self, registry: &Registry) -> ApprovalProgress {
         let has_signed = |key: &ApproverKey| self.approvals.iter().any(|approval| approval.key == *key);
         let signers =
             self.approvals.iter().filter_map(|given| self.authority.name_signer(registry, &given.key));
-        let mut progress =
-            Progress { approved_by: signers.map(str::to_owned).collect(), ..Progress::default() };
+        let mut progress = ApprovalProgress {
+            approved_by: signers.map(str::to_owned).collect(),
+            ..ApprovalProgress::default()
+        };
         for group in &self.authority.groups {
             let members = group.keys.iter().filter_map(|key| Some((key, group.name_member(registry, key)?)));
             let (signed, unsigned): (Vec<_>, Vec<_>) = members.partition(|(key, _)| has_signed(key));

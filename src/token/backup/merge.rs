@@ -11,7 +11,7 @@
 use super::contents::{BackupReadState, read_and_verify_backup};
 use super::partial::is_awaiting_quorum;
 use super::restore::{MergeCounts, RestoreOutcome, build_restore_act, build_restore_audit_entry};
-use super::survivors::{Restore, RestorePath};
+use super::survivors::{RestoreInputs, RestorePath};
 use super::two_person;
 use crate::approvals::{Authority, is_registry_record};
 use crate::audit::hash_line;
@@ -144,7 +144,7 @@ struct MergeWriter<'a> {
     token: &'a Token,
     store: &'a Store,
     officer: &'a Arc<Login>,
-    restore: Restore<'a>,
+    restore: RestoreInputs<'a>,
     /// The act whose approval the first batch spends.
     act: Option<Act>,
     batch: Vec<RecordRow>,
@@ -171,7 +171,7 @@ impl Token {
             token: self,
             store: &store,
             officer,
-            restore: Restore::new(RestorePath::Merge, (path, secrets), &contents),
+            restore: RestoreInputs::new(RestorePath::Merge, (path, secrets), &contents),
             act: Some(build_restore_act(
                 "everything that the cluster lacks",
                 &contents.header,

@@ -8,7 +8,7 @@ use super::restore::{
     build_restore_audit_entry, check_cluster_mode, drop_pending_password_reset_requests, restore_all_records,
 };
 use super::revocations::{DistrustedObjects, list_locked_users};
-use super::survivors::{Restore, RestorePath};
+use super::survivors::{RestoreInputs, RestorePath};
 use super::versions::{ObjectLookup, ObjectSelector};
 use super::{notices, two_person};
 use crate::approvals::is_registry_record;
@@ -121,10 +121,10 @@ impl Token {
             .ok_or_else(|| build_no_such_user_error(name))?;
         let policy = store.reset_policy()?;
         let mut restored = RestoreOutcome::default();
-        let restore = Restore {
+        let restore = RestoreInputs {
             distrusted: Some(&user_records.distrusted),
             restrictions: &user_records.restriction_rows,
-            ..Restore::new(RestorePath::User, from, &user_records.contents)
+            ..RestoreInputs::new(RestorePath::User, from, &user_records.contents)
         };
         let written = self.write_act(&store, WriteDurability::AsConfigured, |change| {
             check_login_valid(change, officer)?;

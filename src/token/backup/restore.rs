@@ -9,7 +9,7 @@ use super::contents::{self, BackupContents};
 use super::details::RestoreDetails;
 use super::notices::{self, RestoreNotices};
 use super::revocations::DistrustedObjects;
-use super::survivors::{Restore, RestorePath};
+use super::survivors::{RestoreInputs, RestorePath};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::cluster::members;
@@ -249,11 +249,11 @@ impl Token {
         let destroyed = if with_clients { store.list(RecordKind::Gone)? } else { Vec::new() };
         let destroyed = destroyed.iter().map(|header| header.id).collect();
         let is_new_cluster = cluster == ClusterRestoreMode::New;
-        let restore = Restore {
+        let restore = RestoreInputs {
             distrusted: Some(&distrusted),
             starts_new_cluster: is_new_cluster,
             keeps_clients_except: with_clients.then_some(&destroyed),
-            ..Restore::new(RestorePath::Whole, (path, secrets), &contents)
+            ..RestoreInputs::new(RestorePath::Whole, (path, secrets), &contents)
         };
         let options =
             [("--force", force), ("--new-cluster", is_new_cluster), ("--with-clients", with_clients)];

@@ -45,14 +45,14 @@ const SURVIVORS: &[(Capture, &[RestorePath])] = &[
 ];
 
 /// Reads one kind of state, and returns the function that puts it back.
-type Capture = for<'a> fn(&WriteTransaction<'_>, &'a Restore<'a>) -> Result<Reapply<'a>>;
+type Capture = for<'a> fn(&WriteTransaction<'_>, &'a RestoreInputs<'a>) -> Result<Reapply<'a>>;
 type Reapply<'a> =
     Box<dyn FnOnce(&mut WriteTransaction<'_>, IsRestored<'_>, &mut RestoreOutcome) -> Result<()> + 'a>;
 /// Says whether the user or object with this id came from the backup.
 type IsRestored<'a> = &'a dyn Fn(Id) -> bool;
 
 /// A restore that is about to begin.
-pub(super) struct Restore<'a> {
+pub(super) struct RestoreInputs<'a> {
     pub path: RestorePath,
     pub from: (&'a Path, &'a BackupSecret),
     pub contents: &'a BackupContents,
@@ -69,13 +69,13 @@ pub(super) struct Restore<'a> {
 #[must_use]
 pub(super) struct Survivors<'a>(Vec<Reapply<'a>>);
 
-impl<'a> Restore<'a> {
+impl<'a> RestoreInputs<'a> {
     pub(super) fn new(
         path: RestorePath,
         from: (&'a Path, &'a BackupSecret),
         contents: &'a BackupContents,
     ) -> Self {
-        Restore {
+        RestoreInputs {
             path,
             from,
             contents,
@@ -113,7 +113,7 @@ impl Survivors<'_> {
     }
 }
 
-fn withdrawn_trust<'a>(_: &WriteTransaction<'_>, restore: &'a Restore<'a>) -> Result<Reapply<'a>> {
+fn withdrawn_trust<'a>(_: &WriteTransaction<'_>, restore: &'a RestoreInputs<'a>) -> Result<Reapply<'a>> {
     Ok(Box::new(move |change, is_restored, outcome| {
         if let Some(distrusted) = restore.distrusted {
             outcome.notices.untrusted = distrusted.apply(change, is_restored)?;
@@ -125,13 +125,16 @@ fn withdrawn_trust<'a>(_: &WriteTransaction<'_>, restore: &'a Restore<'a>) -> Re
     }))
 }
 
-fn approvers<'a>(before: &WriteTransaction<'_>, _: &'a Restore<'a>) -> Result<Reapply<'a>> {
+fn approvers<'a>(before: &WriteTransaction<'_>, _: &'a RestoreInputs<'a>) -> Result<Reapply<'a>> {
     let registry = before.full_record(REGISTRY_ID)?;
     Ok(Box::new(move |change, _, _| two_person::keep_registry(change, registry.as_ref())))
 }
 
 /// What owners have restricted, and which version of each key is active.
-fn key_restrictions<'a>(before: &WriteTransaction<'_>, restore: &'a Restore<'a>) -> Result<Reapply<'a>> {
+fn key_restrictions<'a>(
+    before: &WriteTransaction<'_>,
+    restore: &'a RestoreInputs<'a>,
+) -> Result<Reapply<'a>> {
     let mut keys = restore.read_active_versions(before)?;
     let overwritten =
         (restore.path == Whole).then(|| restrictions::load_restrictions_rows(before)).transpose()?;
@@ -148,12 +151,12 @@ fn key_restrictions<'a>(before: &WriteTransaction<'_>, restore: &'a Restore<'a>)
     }))
 }
 
-fn second_factors<'a>(before: &WriteTransaction<'_>, _: &'a Restore<'a>) -> Result<Reapply<'a>> {
+fn second_factors<'a>(before: &WriteTransaction<'_>, _: &'a RestoreInputs<'a>) -> Result<Reapply<'a>> {
     let factors = SecondFactors::read(before)?;
     Ok(Box::new(move |change, _, _| factors.reapply(change)))
 }
 
-fn locks<'a>(before: &WriteTransaction<'_>, restore: &'a Restore<'a>) -> Result<Reapply<'a>> {
+fn locks<'a>(before: &WriteTransaction<'_>, restore: &'a RestoreInputs<'a>) -> Result<Reapply<'a>> {
     let (now, since) = (list_locked_users(before)?, UsersLockedSinceBackup::read(before, restore.contents)?);
     Ok(Box::new(move |change, is_restored, outcome| {
         relock_users(change, &now)?;
@@ -165,7 +168,10 @@ fn locks<'a>(before: &WriteTransaction<'_>, restore: &'a Restore<'a>) -> Result<
 }
 
 /// A new cluster has a new identity, which the present clients do not trust.
-fn clients_and_marks<'a>(before: &WriteTransaction<'_>, restore: &'a Restore<'a>) -> Result<Reapply<'a>> {
+fn clients_and_marks<'a>(
+    before: &WriteTransaction<'_>,
+    restore: &'a RestoreInputs<'a>,
+) -> Result<Reapply<'a>> {
     let (rows, destroyed) = (client::load_client_rows(before)?, restore.keeps_clients_except);
     Ok(Box::new(move |change, _, _| {
         let mut of_backup = read_clients_to_keep(change, destroyed.is_some())?;
@@ -179,7 +185,7 @@ fn clients_and_marks<'a>(before: &WriteTransaction<'_>, restore: &'a Restore<'a>
 }
 
 /// The backup may know of logouts and revoked certificates that a rolled-back token has missed.
-fn logouts<'a>(_: &WriteTransaction<'_>, restore: &'a Restore<'a>) -> Result<Reapply<'a>> {
+fn logouts<'a>(_: &WriteTransaction<'_>, restore: &'a RestoreInputs<'a>) -> Result<Reapply<'a>> {
     Ok(Box::new(move |change, _, _| {
         take_logout_counters(change, restore.contents)?;
         if restore.path == Whole { remove_revoked_clients(change) } else { Ok(()) }

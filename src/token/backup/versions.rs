@@ -6,7 +6,7 @@ use super::details::RestoreDetails;
 use super::partial::is_awaiting_quorum;
 use super::restore::{RestoreOutcome, RestoreScope, build_restore_act, build_restore_audit_entry};
 use super::revocations::DistrustedObjects;
-use super::survivors::{Restore, RestorePath};
+use super::survivors::{RestoreInputs, RestorePath};
 use super::two_person;
 use crate::approvals::is_registry_record;
 use crate::audit_log::WriteAuditLog;
@@ -198,11 +198,11 @@ impl KeyRestore<'_> {
         let owner = named.ok_or_else(|| build_no_such_object_error(self.id))?.record.header.owner;
         self.check_owner_unchanged(change, owner)?;
         let (mut ids, replaced) = self.find_versions_to_restore(change, force)?;
-        let restore = Restore {
+        let restore = RestoreInputs {
             distrusted: Some(&self.distrusted),
             restrictions: &self.restriction_rows,
             key: Some((self.series, &self.rows)),
-            ..Restore::new(RestorePath::Key, from, self.contents)
+            ..RestoreInputs::new(RestorePath::Key, from, self.contents)
         };
         for id in restore.read_active_versions(change)?.find_dependent_versions(self.series, &ids) {
             let present = change.load(RecordKind::Object, id)?;

@@ -40,7 +40,7 @@ pub(super) const JOINED_WITH_ROW_NAME: &str = "joined-with";
 const MAX_INVITATIONS: usize = 64;
 
 #[derive(Serialize, Deserialize)]
-struct Invitation {
+struct HostInvitation {
     id: InvitationId,
     proof_key: Vec<u8>,
     name: String,
@@ -56,7 +56,7 @@ struct Invitation {
     officer_client: Option<[u8; 16]>,
 }
 
-impl Invitation {
+impl HostInvitation {
     fn issuer(&self) -> Issuer {
         let (officer, client) = (Id(self.officer), self.officer_client.map(Id));
         Issuer { officer, last_lock: self.officer_last_lock, logouts: self.officer_logouts, client }
@@ -108,7 +108,7 @@ impl InvitationRefusal {
 pub type Redemption<T> = std::result::Result<T, InvitationRefusal>;
 
 /// Loads the invitations, oldest first. A row that cannot be decrypted or parsed holds none.
-fn load(records: &impl ReadRecords) -> Result<Vec<Invitation>> {
+fn load(records: &impl ReadRecords) -> Result<Vec<HostInvitation>> {
     let Some(row) = records.local_value(INVITATIONS_ROW_NAME)? else { return Ok(Vec::new()) };
     let key = records.derived_secret(INVITATIONS_ROW_NAME.as_bytes());
     let json = without_error_logging(|| user_keys::unwrap(&key, &records.token_id().0, &row)).ok();
@@ -116,9 +116,9 @@ fn load(records: &impl ReadRecords) -> Result<Vec<Invitation>> {
 }
 
 /// Returns the announcements of those of this host's `invitations` that are neither used nor expired.
-fn describe_unused(invitations: &[Invitation], host: Id) -> Vec<AnnouncedInvitation> {
+fn describe_unused(invitations: &[HostInvitation], host: Id) -> Vec<AnnouncedInvitation> {
     let unused = invitations.iter().filter(|one| one.used_by.is_none() && one.expires > unix_now());
-    let describe = |one: &Invitation| AnnouncedInvitation {
+    let describe = |one: &HostInvitation| AnnouncedInvitation {
         name: one.name.clone(),
         expires: one.expires,
         host,
@@ -136,7 +136,7 @@ fn load_announcements(records: &impl ReadRecords) -> Result<Vec<(RecordHeader, A
 }
 
 /// Makes this host's announcements match its invitations. Their records are used again, so that they do not pile up.
-fn announce(change: &mut WriteTransaction<'_>, invitations: &[Invitation]) -> Result<()> {
+fn announce(change: &mut WriteTransaction<'_>, invitations: &[HostInvitation]) -> Result<()> {
     let Some(host) = change.member_id() else { return Ok(()) };
     let (mut missing, mut own) = (describe_unused(invitations, host), load_announcements(change)?);
     own.retain(|(_, announced)| {
@@ -153,7 +153,7 @@ fn announce(change: &mut WriteTransaction<'_>, invitations: &[Invitation]) -> Re
         .try_for_each(|new| directory::save(change, &DirectoryEntry::Invitation(new).encode(), None))
 }
 
-fn save(change: &mut WriteTransaction<'_>, invitations: &[Invitation]) -> Result<()> {
+fn save(change: &mut WriteTransaction<'_>, invitations: &[HostInvitation]) -> Result<()> {
     announce(change, invitations)?;
     let json = serde_json::to_vec(invitations).map_err(|error| Error::GeneralError.because(error))?;
     let key = change.derived_secret(INVITATIONS_ROW_NAME.as_bytes());
@@ -177,10 +177,10 @@ pub(super) fn issue(
     let mut invitations = load(change)?;
     invitations.retain(|earlier| earlier.name != name || earlier.used_by.is_some());
     if invitations.len() >= MAX_INVITATIONS {
-        let is_spent = |old: &Invitation| old.used_by.is_some() || old.expires <= unix_now();
+        let is_spent = |old: &HostInvitation| old.used_by.is_some() || old.expires <= unix_now();
         invitations.remove(invitations.iter().position(is_spent).unwrap_or(0));
     }
-    invitations.push(Invitation {
+    invitations.push(HostInvitation {
         id: line.id(),
         proof_key: line.proof_key().to_vec(),
         name: name.to_owned(),
@@ -200,7 +200,7 @@ pub(super) fn issue(
 /// Returns the officer in whose name the host is to be added, or `None` if it has already joined with this invitation.
 fn authorize(
     records: &impl ReadRecords,
-    invitation: Option<&Invitation>,
+    invitation: Option<&HostInvitation>,
     JoinRequest { member, .. }: &JoinRequest,
 ) -> Result<Redemption<Option<User>>> {
     let Some(invitation) = invitation else { return Ok(Err(InvitationRefusal::Unknown)) };

@@ -27,7 +27,7 @@ pub type FeatureLevels = BTreeMap<String, u32>;
 
 /// The names of the other members whose builds might be too old to enforce a restriction.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct OutdatedMembers {
+pub struct MembersBelowLevel {
     /// Members whose last status had too low a level.
     pub older: Vec<String>,
     /// Members whose status this host has never seen.
@@ -50,8 +50,8 @@ pub fn find_members_below(
     records: &impl ReadRecords,
     own: Option<Id>,
     level: u32,
-) -> Result<OutdatedMembers> {
-    let mut outdated = OutdatedMembers::default();
+) -> Result<MembersBelowLevel> {
+    let mut outdated = MembersBelowLevel::default();
     let Some(own) = own else { return Ok(outdated) };
     if records.load(RecordKind::Gone, own)?.is_some() {
         return Ok(outdated);

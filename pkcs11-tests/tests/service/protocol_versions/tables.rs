@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use strongroom_base::codec::{DecodeLimits, Field, Fields, Reader};
 use strongroom_client::admin::Session;
 use strongroom_managed::control::ClusterView;
-use strongroom_managed::join::Refusal;
+use strongroom_managed::join::JoinRefusal;
 use strongroom_managed::report::HostReport;
 use strongroom_model::approval::Statement;
 use strongroom_model::config::Config;
@@ -149,7 +149,7 @@ fn pass_value(name: &str, value: &Value) -> Result<Value, String> {
         "member-list" => pass_cbor::<SignedMemberList>(value),
         "member-address" => pass_cbor::<MemberAddress>(value),
         "service-state" => pass_json!(ServiceState, value),
-        "join-refusal" => pass_json!(Refusal, value),
+        "join-refusal" => pass_json!(JoinRefusal, value),
         "host-report" => pass_json!(HostReport, value),
         "cluster-view" => pass_json!(ClusterView, value),
         _ => panic!("unknown type: {name}"),

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use strongroom_daemon::service_log::log_line;
 use strongroom_daemon::setup::HostSetup;
-use strongroom_managed::join::{JoinError, JoinSecret, NamedHost, Refusal, RollCall, Unconfirmed};
+use strongroom_managed::join::{JoinError, JoinRefusal, JoinSecret, NamedHost, RollCall, Unconfirmed};
 use strongroom_model::config::is_same_host;
 use strongroom_protocol::enrolment::join_line::JoinLine;
 use strongroom_server::metrics::WaitingHostMetrics;
@@ -108,7 +108,7 @@ impl<'a> WaitingHost<'a> {
             Err(RedeemError::Remote(request)) => (request.error, request.what),
         };
         Ok(Continue(match error {
-            JoinError::Refused(Refusal::Invitation(_)) => {
+            JoinError::Refused(JoinRefusal::Invitation(_)) => {
                 let message = self.ask_for_invitation(&what);
                 self.last_refusal = Some((line, message.clone(), Instant::now()));
                 message

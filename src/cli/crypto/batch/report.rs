@@ -16,13 +16,13 @@ use strongroom_files::output::{FileSensitivity, PendingFile, build_write_error};
 use strongroom_model::Purpose;
 use strongroom_operations::batch::Batch;
 use strongroom_operations::batch::job::Subject;
-use strongroom_operations::batch::queue::{Next, Outcome};
-use strongroom_operations::crypto::signature::{self, Format};
+use strongroom_operations::batch::queue::{JobOutcome, Next};
+use strongroom_operations::crypto::signature::{self, SignatureFormat};
 
 /// The maximum number of failed inputs, and of logged messages, that the summary repeats.
 const MAX_SUMMARY_LINES: usize = 5;
 
-pub(super) struct Report<'a> {
+pub(super) struct BatchReport<'a> {
     file: Option<(&'a Path, PendingFile)>,
     as_json: bool,
     /// What an input is: `file` or `digest`.
@@ -34,12 +34,12 @@ pub(super) struct Report<'a> {
     messages: Vec<String>,
 }
 
-impl<'a> Report<'a> {
+impl<'a> BatchReport<'a> {
     pub(super) fn new(
         context: &mut Context,
         out: Option<&'a Path>,
         inputs: &Inputs,
-    ) -> Result<Report<'a>, Failure> {
+    ) -> Result<BatchReport<'a>, Failure> {
         let open = |path| {
             open_output(context, path, FileSensitivity::Public, inputs.include(path)).map(|file| (path, file))
         };
@@ -54,7 +54,7 @@ impl<'a> Report<'a> {
             _ => Progress::without_total(format!("{noun}s")),
         };
         let as_json = context.options.json;
-        Ok(Report {
+        Ok(BatchReport {
             file,
             as_json,
             noun,
@@ -107,11 +107,13 @@ impl<'a> Report<'a> {
         }
     }
 
-    fn format_line(&mut self, batch: &Batch, subject: &Subject, outcome: Outcome) -> String {
+    fn format_line(&mut self, batch: &Batch, subject: &Subject, outcome: JobOutcome) -> String {
         self.count += 1;
         let signature = match outcome {
             Ok(_) if batch.purpose == Purpose::Verify => None,
-            Ok(raw) if batch.format == Some(Format::Der) => Some(STANDARD.encode(signature::to_der(&raw))),
+            Ok(raw) if batch.format == Some(SignatureFormat::Der) => {
+                Some(STANDARD.encode(signature::to_der(&raw)))
+            }
             Ok(raw) => Some(STANDARD.encode(raw)),
             Err(failure) => return self.format_failure(subject, &failure),
         };

@@ -1,16 +1,16 @@
 //! Sends one administrative request, and reads its chunks and its report.
 
 use super::super::administration::MAX_REPORT_LENGTH;
-use super::super::link::{Reply, take_value};
+use super::super::link::{LinkReply, take_value};
 use super::super::opening::OpenHost;
-use super::{MAX_RESENDS, RemoteSession};
+use super::{FailoverSession, MAX_RESENDS};
 use crate::cluster::HostSet;
 use std::io;
 use std::net::Shutdown;
 use std::time::{Duration, Instant};
 use strongroom_base::codec::{DecodeError, DecodeResult, Fields};
 use strongroom_base::error::{Error, without_error_logging};
-use strongroom_protocol::admin::calls::Request;
+use strongroom_protocol::admin::calls::CallRequest;
 use strongroom_protocol::admin::envelope::{MAX_CHUNK_LENGTH, OUTCOME_CALL, Outcome, Sink, Ticket};
 use strongroom_protocol::admin::report::Failure;
 use strongroom_protocol::admin::requests::{self, Effect};
@@ -51,12 +51,12 @@ fn take_part(response: &mut Fields<'_>) -> DecodeResult<Part> {
     }
 }
 
-impl RemoteSession {
+impl FailoverSession {
     /// Sends a request, and returns its encoded report. It goes to another host only if this one has declined it, or if it
     /// changes nothing and `sink` has seen nothing yet.
     pub(in crate::admin) fn exchange(
         &mut self,
-        request: Request,
+        request: CallRequest,
         effect: Effect,
         sink: Sink<'_>,
     ) -> Result<Vec<u8>, Interruption> {
@@ -104,18 +104,18 @@ impl RemoteSession {
             let reply = link.read_at_most(MAX_REPORT_LENGTH, take_part)?;
             self.selector.record_response(*index, &link.stream, link.notice);
             return Ok(Some(match reply {
-                Reply::Executed(Ok(Part::Chunk(chunk))) => match sink(&chunk) {
+                LinkReply::Executed(Ok(Part::Chunk(chunk))) => match sink(&chunk) {
                     Ok(()) => continue,
                     Err(failure) => {
                         self.disconnect();
                         Err(Interruption::Failed(failure))
                     }
                 },
-                Reply::Executed(Ok(Part::Report(report))) => Ok(report),
-                Reply::Executed(Err(error)) => Err(error.into()),
-                Reply::Declined => return Ok(None),
-                Reply::NotUnderstood(DecodeError::Unknown(name)) => Err(Interruption::Unsupported(name)),
-                Reply::NotUnderstood(_) => Err(self.abandon("the host's response cannot be decoded")),
+                LinkReply::Executed(Ok(Part::Report(report))) => Ok(report),
+                LinkReply::Executed(Err(error)) => Err(error.into()),
+                LinkReply::Declined => return Ok(None),
+                LinkReply::NotUnderstood(DecodeError::Unknown(name)) => Err(Interruption::Unsupported(name)),
+                LinkReply::NotUnderstood(_) => Err(self.abandon("the host's response cannot be decoded")),
             }));
         }
     }
@@ -151,13 +151,13 @@ impl RemoteSession {
         if link.stream.host_key() != self.host.link.stream.host_key() {
             return None;
         }
-        link.write(&[Request::new(OUTCOME_CALL, &[("ticket", &ticket.0)])]).ok()?;
+        link.write(&[CallRequest::new(OUTCOME_CALL, &[("ticket", &ticket.0)])]).ok()?;
         match link.read_at_most(MAX_REPORT_LENGTH, take_value::<Vec<u8>>).ok()? {
-            Reply::Executed(Ok(outcome)) => {
+            LinkReply::Executed(Ok(outcome)) => {
                 Some(requests::decode(&outcome, MAX_OUTCOME_ITEMS).unwrap_or(Outcome::Unknown))
             }
-            Reply::NotUnderstood(_) => Some(Outcome::Unknown),
-            Reply::Executed(Err(_)) | Reply::Declined => None,
+            LinkReply::NotUnderstood(_) => Some(Outcome::Unknown),
+            LinkReply::Executed(Err(_)) | LinkReply::Declined => None,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::HostSelector;
 use crate::cluster::host_state::Standing;
-use crate::cluster::outage::Admission;
+use crate::cluster::outage::BreakerVerdict;
 use crate::cluster::{HostIndex, HostSet};
 use crate::transport::dns_cache::{self, LookupUrgency};
 use crate::transport::health::{self, PROBE_TIMEOUT, ProbeResponse};
@@ -51,9 +51,9 @@ impl HostSelector {
     /// `None` if the breaker is closed.
     pub(crate) fn admitted_hosts(&self) -> Option<HostSet> {
         let timeout = match self.update(|table, now| table.breaker.admit(now)) {
-            Admission::All => return None,
-            Admission::Only(hosts) => return Some(hosts),
-            Admission::AfterProbe(timeout) => timeout,
+            BreakerVerdict::All => return None,
+            BreakerVerdict::Only(hosts) => return Some(hosts),
+            BreakerVerdict::AfterProbe(timeout) => timeout,
         };
         let start = Instant::now();
         let reachable = match &self.slot.service[..] {

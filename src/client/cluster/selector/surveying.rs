@@ -3,7 +3,7 @@
 use super::HostSelector;
 use super::connecting::SurveyResults;
 use crate::cluster::host_state::{MIN_BACKOFF, Standing};
-use crate::cluster::survey::{Answer, Failure, Survey};
+use crate::cluster::survey::{Answer, Survey, SurveyError};
 use crate::cluster::table::{FirstSurvey, HostTable};
 use crate::cluster::{HostIndex, HostSet};
 use crate::transport::dial::ConnectionTimeouts;
@@ -37,13 +37,13 @@ const MAX_ROUNDS: usize = 8;
 #[derive(Debug, Default)]
 pub struct SurveyReport {
     /// One entry for each host, in the order of their indices.
-    pub hosts: Vec<HostReport>,
+    pub hosts: Vec<SurveyedHost>,
     /// The highest number of any member list that a host sent, whether or not its signatures are valid.
     pub highest_number: u64,
 }
 
 #[derive(Debug)]
-pub struct HostReport {
+pub struct SurveyedHost {
     pub host: HostIndex,
     pub address: Address,
     /// The key that the host has proved to hold, even if it is not trusted.
@@ -54,7 +54,7 @@ pub struct HostReport {
 
 /// Why a survey runs, which decides whom it asks and waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum SurveyPurpose {
     /// A connection follows. The survey waits for a majority, and for these hosts.
     Connect { required: HostSet },
     /// These hosts have announced a new directory.
@@ -69,7 +69,7 @@ impl HostSelector {
     /// Asks every host, and waits for all of them. The next connection to each host reuses that of the survey.
     pub fn survey_all(&self) -> SurveyReport {
         let _surveying = locked(&self.surveying);
-        self.survey(Purpose::Report)
+        self.survey(SurveyPurpose::Report)
     }
 
     /// Reads any directory that a host has announced, without the usual pause, and so learns of all members.
@@ -77,7 +77,7 @@ impl HostSelector {
         let unread = || self.with_table(|table| table.unread_directories & table.occupied);
         let _surveying = locked(&self.surveying);
         if !unread().is_empty() {
-            self.survey(Purpose::ReadDirectories(unread()));
+            self.survey(SurveyPurpose::ReadDirectories(unread()));
         }
     }
 
@@ -85,16 +85,16 @@ impl HostSelector {
         let due = || {
             self.update(|table, now| match table.due_directories(now) {
                 _ if table.first_survey == FirstSurvey::Due => {
-                    Some(Purpose::Connect { required: HostSet::NONE })
+                    Some(SurveyPurpose::Connect { required: HostSet::NONE })
                 }
-                _ if table.is_confirmation_due(now) => Some(Purpose::Confirm),
+                _ if table.is_confirmation_due(now) => Some(SurveyPurpose::Confirm),
                 HostSet::NONE => None,
-                hosts => Some(Purpose::ReadDirectories(hosts)),
+                hosts => Some(SurveyPurpose::ReadDirectories(hosts)),
             })
         };
         match due() {
             None => {}
-            Some(Purpose::Connect { .. }) => self.run_first_survey(),
+            Some(SurveyPurpose::Connect { .. }) => self.run_first_survey(),
             // Other threads continue with the hosts that they know.
             Some(_) => {
                 if let Ok(_surveying) = self.surveying.try_lock()
@@ -120,7 +120,7 @@ impl HostSelector {
         if self.slot.uses_tls() && is_due() {
             let _surveying = locked(&self.surveying);
             if self.identity().is_ok() && is_due() {
-                self.survey(Purpose::Connect { required: HostSet::NONE });
+                self.survey(SurveyPurpose::Connect { required: HostSet::NONE });
             }
         }
     }
@@ -130,18 +130,18 @@ impl HostSelector {
         let trusted = || self.with_table(|table| table.trusted.clone());
         let (before, _surveying) = (trusted(), locked(&self.surveying));
         if self.update(|table, now| table.first_survey != FirstSurvey::Done || now >= table.next_survey) {
-            self.survey(Purpose::Connect { required: HostSet::only(host) });
+            self.survey(SurveyPurpose::Connect { required: HostSet::only(host) });
         }
         trusted() != before
     }
 
-    fn survey(&self, purpose: Purpose) -> SurveyReport {
+    fn survey(&self, purpose: SurveyPurpose) -> SurveyReport {
         let start = Instant::now();
         let report = match self.identity() {
             Ok(identity) if !self.with_table(|table| table.is_revoked) => self.run_rounds(&identity, purpose),
             _ => {
                 let error = || self.identity().err().unwrap_or_else(|| TlsAuthError::Revoked.into());
-                let report = |host| HostReport::failed(host, self.address(host), None, error());
+                let report = |host| SurveyedHost::failed(host, self.address(host), None, error());
                 SurveyReport { hosts: self.hosts().iter().map(report).collect(), highest_number: 0 }
             }
         };
@@ -149,7 +149,7 @@ impl HostSelector {
             let pause = (now - start) * SURVEY_PAUSE_FACTOR;
             table.next_survey = now + pause.clamp(SURVEY_PAUSE_RANGE.0, SURVEY_PAUSE_RANGE.1);
             table.unread_directories = HostSet::NONE;
-            if !matches!(purpose, Purpose::ReadDirectories(_)) {
+            if !matches!(purpose, SurveyPurpose::ReadDirectories(_)) {
                 table.last_confirmation = now;
             }
             if table.identity.is_some()
@@ -163,13 +163,13 @@ impl HostSelector {
 
     /// Asks the hosts and follows their lists. Goes on while a host has more lists than fit into a response, or while
     /// too few members of a new list have been asked.
-    fn run_rounds(&self, identity: &ClientIdentity, purpose: Purpose) -> SurveyReport {
+    fn run_rounds(&self, identity: &ClientIdentity, purpose: SurveyPurpose) -> SurveyReport {
         let (mut survey, mut asked) = (self.begin_survey(identity), HostSet::NONE);
         let (start, mut highest_number) = (Instant::now(), 0);
         for round in 1..=MAX_ROUNDS {
             let hosts = match purpose {
-                Purpose::ReadDirectories(hosts) => hosts,
-                Purpose::Confirm => self.with_table(|table| table.possible_members()),
+                SurveyPurpose::ReadDirectories(hosts) => hosts,
+                SurveyPurpose::Confirm => self.with_table(|table| table.possible_members()),
                 _ => self.hosts(),
             };
             self.ask(&mut survey, hosts & !asked, purpose);
@@ -183,14 +183,14 @@ impl HostSelector {
                 .flat_map(|one| &one.directory.lists);
             highest_number = lists.map(|signed| signed.list.number).fold(highest_number, u64::max);
             let needs_more_hosts = self.update(|table, now| match purpose {
-                Purpose::Connect { .. } => {
+                SurveyPurpose::Connect { .. } => {
                     let lacks_hosts = !has_majority(table, &survey) || !has_good_host(table, &survey, now);
                     lacks_hosts
                         && (has_new_list && !survey.pending().is_empty()
                             || !(table.occupied & !asked).is_empty())
                 }
-                Purpose::ReadDirectories(_) | Purpose::Confirm => false,
-                Purpose::Report => !(table.occupied & !asked).is_empty(),
+                SurveyPurpose::ReadDirectories(_) | SurveyPurpose::Confirm => false,
+                SurveyPurpose::Report => !(table.occupied & !asked).is_empty(),
             });
             if has_new_list && is_truncated && round < MAX_ROUNDS {
                 (survey, asked) = (self.begin_survey(identity), HostSet::NONE);
@@ -209,7 +209,7 @@ impl HostSelector {
         })
     }
 
-    fn ask(&self, survey: &mut Survey<'_>, hosts: HostSet, purpose: Purpose) {
+    fn ask(&self, survey: &mut Survey<'_>, hosts: HostSet, purpose: SurveyPurpose) {
         self.prefetch_names();
         let mut names = self.names(hosts);
         // The preferred host starts first, so that a slow client does not favour the same host in every process.
@@ -218,17 +218,17 @@ impl HostSelector {
         for (host, name) in names {
             // A name that has not resolved is left to the call that needs it, which may then wait for DNS.
             let addresses = match purpose {
-                Purpose::Report => dns_cache::addresses(&name, LookupUrgency::Urgent),
+                SurveyPurpose::Report => dns_cache::addresses(&name, LookupUrgency::Urgent),
                 _ => Ok(dns_cache::cached_addresses(&name)),
             };
             match addresses {
                 Ok(addresses) => survey.ask(host, addresses),
-                Err(error) => survey.failures.push(Failure { host, key: None, error }),
+                Err(error) => survey.failures.push(SurveyError { host, key: None, error }),
             }
         }
     }
 
-    fn wait(&self, survey: &mut Survey<'_>, purpose: Purpose) {
+    fn wait(&self, survey: &mut Survey<'_>, purpose: SurveyPurpose) {
         let start = Instant::now();
         while self.update(|table, now| {
             record_answers(table, survey, now);
@@ -242,23 +242,23 @@ impl HostSelector {
         &self,
         table: &HostTable,
         survey: &Survey<'_>,
-        purpose: Purpose,
+        purpose: SurveyPurpose,
         elapsed: Duration,
         now: Instant,
     ) -> bool {
         let required = match purpose {
             _ if survey.pending().is_empty() => return false,
-            Purpose::Connect { required } => required,
-            Purpose::Confirm => {
+            SurveyPurpose::Connect { required } => required,
+            SurveyPurpose::Confirm => {
                 let times = table.hosts.iter().filter_map(|host| host.state.round_trip_time());
                 let timeout = (GRACE_PERIOD + 3 * times.max().unwrap_or_default()).min(SURVEY_TIMEOUT);
                 return elapsed < timeout && !has_majority(table, survey);
             }
             // A host that has accepted the connection may merely be busy, and a report without it would mislead.
-            Purpose::Report if !survey.progressing(SURVEY_TIMEOUT).is_empty() => {
+            SurveyPurpose::Report if !survey.progressing(SURVEY_TIMEOUT).is_empty() => {
                 return elapsed < REQUIRED_HOST_TIMEOUT;
             }
-            Purpose::ReadDirectories(_) | Purpose::Report => return elapsed < SURVEY_TIMEOUT,
+            SurveyPurpose::ReadDirectories(_) | SurveyPurpose::Report => return elapsed < SURVEY_TIMEOUT,
         };
         if !(survey.pending() & required).is_empty() {
             return elapsed < REQUIRED_HOST_TIMEOUT;
@@ -314,9 +314,14 @@ impl HostSelector {
     }
 
     /// Records each host's result, and leaves the connections that the caller will use. `Purpose::Connect` returns no reports.
-    fn conclude(&self, mut survey: Survey<'_>, purpose: Purpose, elapsed: Duration) -> Vec<HostReport> {
+    fn conclude(
+        &self,
+        mut survey: Survey<'_>,
+        purpose: SurveyPurpose,
+        elapsed: Duration,
+    ) -> Vec<SurveyedHost> {
         let (reports, kept) = self.update(|table, now| {
-            let is_revocation = |failure: &Failure| {
+            let is_revocation = |failure: &SurveyError| {
                 failure.key.is_some_and(|key| table.is_trusted(&key))
                     && TlsAuthError::from_io_error(&failure.error) == Some(TlsAuthError::Revoked)
             };
@@ -327,9 +332,9 @@ impl HostSelector {
                 }
             }
             let timed_out = match purpose {
-                Purpose::Connect { .. } if elapsed < GRACE_PERIOD => HostSet::NONE,
+                SurveyPurpose::Connect { .. } if elapsed < GRACE_PERIOD => HostSet::NONE,
                 // While there is no good host, a slow one gets its ordinary connection attempt.
-                Purpose::Connect { .. } if !has_good_host(table, &survey, now) => {
+                SurveyPurpose::Connect { .. } if !has_good_host(table, &survey, now) => {
                     survey.pending() & !survey.progressing(SURVEY_TIMEOUT - GRACE_PERIOD)
                 }
                 _ => survey.pending(),
@@ -339,21 +344,23 @@ impl HostSelector {
                 .iter()
                 .filter_map(|host| report(table, &mut survey, host, timed_out.contains(host)))
                 .collect();
-            for HostReport { host, outcome, round_trip_time, .. } in &reports {
+            for SurveyedHost { host, outcome, round_trip_time, .. } in &reports {
                 let state = &mut table.hosts[*host].state;
                 round_trip_time.iter().for_each(|time| state.record_round_trip_time(*time));
                 // A host that is in use may only have refused one more connection.
-                if outcome.is_err() && matches!(purpose, Purpose::Connect { .. } | Purpose::Report) {
+                if outcome.is_err()
+                    && matches!(purpose, SurveyPurpose::Connect { .. } | SurveyPurpose::Report)
+                {
                     state.record_failure(Duration::ZERO, now);
                 }
             }
             let kept = match purpose {
-                Purpose::Connect { required: HostSet::NONE } => {
+                SurveyPurpose::Connect { required: HostSet::NONE } => {
                     HostSet::of(table.pick(HostSet::ALL, HostSet::NONE, self.affinity, |_| 0, now))
                 }
-                Purpose::Connect { required } => HostSet::of(required.iter().take(1)),
-                Purpose::Report => HostSet::ALL,
-                Purpose::ReadDirectories(_) | Purpose::Confirm => HostSet::NONE,
+                SurveyPurpose::Connect { required } => HostSet::of(required.iter().take(1)),
+                SurveyPurpose::Report => HostSet::ALL,
+                SurveyPurpose::ReadDirectories(_) | SurveyPurpose::Confirm => HostSet::NONE,
             };
             (reports, kept)
         });
@@ -371,8 +378,8 @@ impl HostSelector {
                 results.connections.push((host, stream));
             }
         }
-        if !matches!(purpose, Purpose::Connect { .. }) {
-            if purpose == Purpose::Report {
+        if !matches!(purpose, SurveyPurpose::Connect { .. }) {
+            if purpose == SurveyPurpose::Report {
                 *locked(&self.survey_results) = results;
             }
             return reports;
@@ -389,9 +396,9 @@ impl HostSelector {
     }
 }
 
-impl HostReport {
-    fn failed(host: HostIndex, address: Address, key: Option<PublicKey>, error: io::Error) -> HostReport {
-        HostReport { host, address, key, outcome: Err(error), round_trip_time: None }
+impl SurveyedHost {
+    fn failed(host: HostIndex, address: Address, key: Option<PublicKey>, error: io::Error) -> SurveyedHost {
+        SurveyedHost { host, address, key, outcome: Err(error), round_trip_time: None }
     }
 }
 
@@ -439,11 +446,11 @@ fn report(
     survey: &mut Survey<'_>,
     host: HostIndex,
     timed_out: bool,
-) -> Option<HostReport> {
+) -> Option<SurveyedHost> {
     let address = table.hosts[host].address.clone();
     if let Some(answer) = best_answer(table, survey, host).map(|index| &survey.answers[index]) {
         let (key, round_trip_time) = (Some(answer.key), Some(answer.round_trip_time));
-        return Some(HostReport {
+        return Some(SurveyedHost {
             host,
             address,
             key,
@@ -461,12 +468,12 @@ fn report(
     let (key, error) =
         match (untrusted, index.map(|(index, _)| index).map(|index| survey.failures.swap_remove(index))) {
             (Some(key), _) => (Some(key), TlsAuthError::UnknownHost.into()),
-            (_, Some(Failure { key: Some(key), .. })) if !table.is_trusted(&key) => {
+            (_, Some(SurveyError { key: Some(key), .. })) if !table.is_trusted(&key) => {
                 (Some(key), TlsAuthError::UnknownHost.into())
             }
-            (_, Some(Failure { key, error, .. })) => (key, error),
+            (_, Some(SurveyError { key, error, .. })) => (key, error),
             _ if timed_out => (None, io::Error::new(ErrorKind::TimedOut, "connection timed out")),
             _ => return None,
         };
-    Some(HostReport::failed(host, address, key, error))
+    Some(SurveyedHost::failed(host, address, key, error))
 }

@@ -5,7 +5,7 @@
 
 use super::pooled::PooledConnection;
 use super::state::{ConnectionLease, PoolState};
-use super::{Batch, CallError, CallOptions, ConnectionPool, SHORT_WAIT_TIMEOUT};
+use super::{CallError, CallOptions, ConnectionPool, RequestBatch, SHORT_WAIT_TIMEOUT};
 use crate::cluster::{MAX_HOSTS, MAX_OUTAGE_WAIT};
 use crate::transport::dial::{self, AddressChoice, ConnectionTimeouts};
 use crate::transport::dns_cache::LookupUrgency;
@@ -61,7 +61,7 @@ impl ConnectionPool {
         &self,
         wanted: Option<u64>,
         options: CallOptions,
-        early_requests: Option<Batch<'_>>,
+        early_requests: Option<RequestBatch<'_>>,
     ) -> Result<AcquiredConnection<'_>, CallError> {
         let mut state = locked(&self.state);
         let (failures, mut reserved) = (state.failures, state.waiting);
@@ -123,7 +123,7 @@ impl ConnectionPool {
         &self,
         mut state: MutexGuard<'_, PoolState>,
         options: CallOptions,
-        early_requests: Option<Batch<'_>>,
+        early_requests: Option<RequestBatch<'_>>,
     ) -> Result<Option<(ConnectionLease<'_>, PooledConnection)>, CallError> {
         let (known, number, peer) = (state.application, state.number, state.peer);
         let (is_additional, pause) = (state.has_connection(), state.no_growth_until);
@@ -196,7 +196,7 @@ impl ConnectionPool {
     /// credential. The caller must read the responses to `early_requests`.
     pub(super) fn connect(
         &self,
-        (application, early_requests): (ApplicationCredential, Option<Batch<'_>>),
+        (application, early_requests): (ApplicationCredential, Option<RequestBatch<'_>>),
         target: AddressChoice,
         timeouts: ConnectionTimeouts,
     ) -> io::Result<(ApplicationCredential, PooledConnection)> {
@@ -208,7 +208,7 @@ impl ConnectionPool {
     fn handshake(
         &self,
         greeting: &[u8],
-        early_requests: Option<Batch<'_>>,
+        early_requests: Option<RequestBatch<'_>>,
         mut stream: Stream,
     ) -> io::Result<(ApplicationCredential, PooledConnection)> {
         let mut connection = PooledConnection {

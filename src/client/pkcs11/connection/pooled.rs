@@ -1,6 +1,6 @@
 //! One connection in the client's connection pool. It sends requests to a service, and reads the responses.
 
-use super::Batch;
+use super::RequestBatch;
 use crate::transport::polling::wait_until_ready;
 use crate::transport::stream::Stream;
 use rustix::event::PollFlags;
@@ -62,8 +62,8 @@ impl PooledConnection {
     }
 
     /// Sends `start` and then a batch, with its header if the host knows headers.
-    pub(crate) fn send(&mut self, start: &[u8], batch: Batch<'_>) -> io::Result<()> {
-        let Batch { messages, count, accepted } = batch;
+    pub(crate) fn send(&mut self, start: &[u8], batch: RequestBatch<'_>) -> io::Result<()> {
+        let RequestBatch { messages, count, accepted } = batch;
         let header = (count > 0 && self.has_notices).then(|| BatchHeader { count, accepted }.encode());
         if start.is_empty() && header.is_none() {
             return self.stream.write_all(messages);
@@ -76,7 +76,7 @@ impl PooledConnection {
     /// Sends one request. Abandons the response if it does not begin to arrive within `timeout`.
     pub(crate) fn send_query(
         &mut self,
-        query: Batch<'_>,
+        query: RequestBatch<'_>,
         timeout: Duration,
         on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> io::Result<()> {
@@ -87,7 +87,7 @@ impl PooledConnection {
             if !arrives(self, Duration::ZERO)? {
                 return Ok(());
             }
-            self.read_responses(Batch { count: 0, ..query }, |_| Ok(()))?;
+            self.read_responses(RequestBatch { count: 0, ..query }, |_| Ok(()))?;
         }
         self.send(&[], query)?;
         self.has_abandoned_response = !arrives(self, timeout)?;
@@ -97,7 +97,7 @@ impl PooledConnection {
     /// Reads the responses to a batch, and passes each to `on_response`.
     pub(crate) fn read_responses(
         &mut self,
-        batch: Batch<'_>,
+        batch: RequestBatch<'_>,
         mut on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> io::Result<Reply> {
         let (mut write_token, mut left) = (Vec::new(), batch.count);
@@ -193,7 +193,9 @@ mod tests {
             has_notices: true,
             notice: None,
         };
-        match connection.read_responses(Batch { messages: &[], count: 2, accepted: Draining }, |_| Ok(())) {
+        match connection
+            .read_responses(RequestBatch { messages: &[], count: 2, accepted: Draining }, |_| Ok(()))
+        {
             Ok(Reply::Executed { .. }) => Ok(None),
             Ok(Reply::Declined(availability)) => Ok(Some(availability)),
             Err(error) => Err(error.kind()),

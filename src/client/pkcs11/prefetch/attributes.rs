@@ -121,7 +121,7 @@ impl AttributeCache {
     }
 
     /// Stores a batch that arrived at the time `received`.
-    pub(super) fn insert(&mut self, Batch(batch): Batch, received: Instant) {
+    pub(super) fn insert(&mut self, AttributeBatch(batch): AttributeBatch, received: Instant) {
         self.objects.retain(|_, object| object.is_fresh(received));
         let cached = self.objects.values().map(|object| &object.attributes);
         let all = cached.chain(batch.iter().map(|(_, attributes)| attributes));
@@ -138,17 +138,17 @@ impl AttributeCache {
 
 /// The validated objects of one response.
 #[derive(Default)]
-pub(super) struct Batch(Vec<(u64, ObjectAttributes)>);
+pub(super) struct AttributeBatch(Vec<(u64, ObjectAttributes)>);
 
-impl Batch {
+impl AttributeBatch {
     /// Validates the objects in a response. `requested` is the number that the client asked for.
-    pub(super) fn parse(objects: &[(u64, &[u8])], requested: usize) -> Result<Batch> {
+    pub(super) fn parse(objects: &[(u64, &[u8])], requested: usize) -> Result<AttributeBatch> {
         let length: usize = objects.iter().map(|(_, encoded)| encoded.len()).sum();
         if objects.len() > requested || length > MAX_BATCH_LENGTH {
             return Err(Error::DataInvalid);
         }
         let parse = |(handle, encoded): &(u64, &[u8])| Ok((*handle, ObjectAttributes::parse(encoded)?));
-        objects.iter().map(parse).collect::<Result<_>>().map(Batch)
+        objects.iter().map(parse).collect::<Result<_>>().map(AttributeBatch)
     }
 }
 
@@ -159,11 +159,11 @@ mod tests {
     use strongroom_protocol::native::Writer;
     use strongroom_protocol::prefetch::{MAX_VALUE_LENGTH, PrefetchedAttribute};
 
-    fn batch(handles: &[u64], label_length: usize) -> Batch {
+    fn batch(handles: &[u64], label_length: usize) -> AttributeBatch {
         let mut encoded = Writer::default();
         PrefetchedAttribute::Value(&vec![b'a'; label_length]).write(CKA_LABEL, &mut encoded);
         let objects: Vec<_> = handles.iter().map(|handle| (*handle, encoded.written())).collect();
-        Batch::parse(&objects, handles.len()).expect("a valid batch")
+        AttributeBatch::parse(&objects, handles.len()).expect("a valid batch")
     }
 
     /// Reads a label as a program would. Returns the number of objects that this prefetched.

@@ -10,7 +10,7 @@ mod searches;
 pub use searches::is_search_for_issuer;
 
 use crate::pkcs11::slot::{Call, ClientSlotState, OutputCallback, Slot};
-use attributes::{AttributeCache, Batch};
+use attributes::{AttributeBatch, AttributeCache};
 use cryptoki_sys::*;
 use searches::SearchCache;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
 use strongroom_model::object::{AttributeType, Value};
 use strongroom_protocol::function::Function;
-use strongroom_protocol::prefetch::{Mechanism, parse_mechanisms};
+use strongroom_protocol::prefetch::{PrefetchedMechanism, parse_mechanisms};
 use strongroom_protocol::response::Response;
 
 /// How long attributes and token information stay cached. It is the time within which the manual says that a
@@ -39,7 +39,7 @@ pub(crate) struct PrefetchCache {
     invalidations: u64,
     attributes: AttributeCache,
     searches: SearchCache,
-    mechanisms: Option<(Instant, Arc<[Mechanism]>)>,
+    mechanisms: Option<(Instant, Arc<[PrefetchedMechanism]>)>,
     /// The token information that the program read before it opened its first session.
     token_info: Option<(Instant, EncodedTokenInfo)>,
 }
@@ -47,8 +47,8 @@ pub(crate) struct PrefetchCache {
 /// What a response contributes to the cache.
 #[derive(Default)]
 struct Prefetched {
-    objects: Option<Batch>,
-    mechanisms: Option<Vec<Mechanism>>,
+    objects: Option<AttributeBatch>,
+    mechanisms: Option<Vec<PrefetchedMechanism>>,
     token_info: Option<EncodedTokenInfo>,
 }
 
@@ -109,7 +109,7 @@ impl Prefetched {
         };
         let objects = Some(&trailer.prefetched_objects).filter(|objects| !objects.is_empty());
         Ok(Prefetched {
-            objects: objects.map(|objects| Batch::parse(objects, object_count)).transpose()?,
+            objects: objects.map(|objects| AttributeBatch::parse(objects, object_count)).transpose()?,
             mechanisms: trailer.mechanisms.map(parse_mechanisms).transpose()?,
             token_info,
         })
@@ -204,7 +204,7 @@ impl Slot {
     }
 
     /// Returns the slot's mechanisms in the order of C_GetMechanismList, or `None` if the host must be asked.
-    pub fn cached_mechanisms(&self) -> Option<Arc<[Mechanism]>> {
+    pub fn cached_mechanisms(&self) -> Option<Arc<[PrefetchedMechanism]>> {
         let (received, mechanisms) = locked(&self.state).prefetched.mechanisms.clone()?;
         (received.elapsed() < MECHANISM_CACHE_LIFETIME).then_some(mechanisms)
     }
