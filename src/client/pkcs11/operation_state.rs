@@ -4,9 +4,11 @@
 //! A host accepts only the states that it saved itself for this client. The client therefore keeps the requests that
 //! built the most recent states, so that another host can replay them and save an equivalent state.
 
+use crate::cluster::HostIndex;
 use crate::pkcs11::connection::host_index_of_application;
-use crate::pkcs11::operations::ClientSessionOperations;
+use crate::pkcs11::operations::{ClientSessionOperations, Mobility};
 use crate::pkcs11::recovery::{PLACEHOLDER_BUFFER_ADDRESS, build_request_with_input};
+use crate::pkcs11::sessions::SCRATCH_SESSION_BIT;
 use crate::pkcs11::slot::{Call, OutputCallback, Slot};
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -73,11 +75,17 @@ impl Slot {
         let input = call.request.first_input();
         let saved = locked(&self.state).saved.iter().find(|saved| Some(&*saved.bytes) == input).cloned();
         let Some(saved) = saved else { return self.restore_at_any_host(call, deliver) };
-        call.host =
-            saved.application.filter(|id| self.hosts.has_application(*id)).map(host_index_of_application);
+        // A restore that fails leaves the session's operations alone, so those that cannot be replayed must not move.
+        let own_host = Some(locked(&self.state).session(number)?)
+            .filter(|session| session.operations.mobility() == Mobility::Fixed)
+            .map(|session| session.host);
+        let own_host = own_host
+            .filter(|host| saved.operations.irreproducible() == 0 && !self.hosts.selector.must_leave(*host));
+        let saved_at = saved.application.filter(|id| self.hosts.has_application(*id));
+        call.host = own_host.or(saved_at.map(host_index_of_application));
         let mut code = self.call(call, deliver)?;
         if code == CKR_SAVED_STATE_INVALID {
-            let (host, bytes) = self.replay_and_save_state(number, &saved)?;
+            let (host, bytes) = self.replay_and_save_state(number, &saved, own_host)?;
             let mut words = call.request.words.to_vec();
             words.splice(1..3, [PLACEHOLDER_BUFFER_ADDRESS, bytes.len() as u64]);
             let mut again = Call::new(
@@ -113,21 +121,28 @@ impl Slot {
         }
     }
 
-    /// Recreates a saved operation state on the current host, by replaying its requests in session `number` and calling
-    /// C_GetOperationState. Returns the host's index and the new state. The session's own operations are preserved.
-    fn replay_and_save_state(&self, number: u64, saved: &SavedOperationState) -> Result<(usize, Vec<u8>)> {
+    /// Recreates a saved operation state for session `number`, by replaying its requests in a scratch session and calling
+    /// C_GetOperationState. Returns the host's index and the new state.
+    fn replay_and_save_state(
+        &self,
+        number: u64,
+        saved: &SavedOperationState,
+        host: Option<HostIndex>,
+    ) -> Result<(usize, Vec<u8>)> {
         const LENGTH_ADDRESS: u64 = 8;
         let (function, capacity) = (Function::C_GetOperationState, OPERATION_STATE_BUFFER_SIZE.to_le_bytes());
         let buffer = MemoryRegion::output(PLACEHOLDER_BUFFER_ADDRESS, OPERATION_STATE_BUFFER_SIZE as usize);
         let memory = vec![buffer, MemoryRegion::input(LENGTH_ADDRESS, &capacity)];
         let save = Request::new(function.name(), vec![0, PLACEHOLDER_BUFFER_ADDRESS, LENGTH_ADDRESS], memory);
-        let (mut call, mut bytes) = (Call::new(function, save, Some(number)), Vec::new());
-        let own = locked(&self.state).session(number)?.replace_operations(saved.operations.clone());
+        let scratch = number | SCRATCH_SESSION_BIT;
+        let (mut call, mut bytes) = (Call::new(function, save, Some(scratch)), Vec::new());
+        call.host = host;
+        locked(&self.state).add_scratch_session(number, saved.operations.clone())?;
         let returned = self.call(&mut call, &mut |response| {
             bytes = response.output_at(PLACEHOLDER_BUFFER_ADDRESS).unwrap_or_default().to_vec();
             Ok(())
         });
-        locked(&self.state).session(number)?.replace_operations(own);
+        self.close_session(scratch)?;
         match returned? {
             CKR_OK => Ok((host_index_of_application(call.application), bytes)),
             // The key handle was valid when the state was saved, so report that the key has changed.

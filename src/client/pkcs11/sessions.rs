@@ -101,14 +101,6 @@ impl ClientSession {
         self.schedule_cancellation_on_host(left);
     }
 
-    /// Replaces the session's operations with `pending`, and returns the previous ones. The previous operations are
-    /// cancelled on the host, and must be replayed before they are used again.
-    pub(crate) fn replace_operations(&mut self, pending: ClientSessionOperations) -> ClientSessionOperations {
-        let left = self.operations.mark_pending_replay(!0);
-        self.schedule_cancellation_on_host(left);
-        std::mem::replace(&mut self.operations, pending)
-    }
-
     pub(crate) fn schedule_cancellation_on_host(&mut self, operations: OperationSet) {
         if operations != 0
             && let Some(remote) = self.remote(self.host)
@@ -135,9 +127,23 @@ impl ClientSession {
     }
 }
 
+/// Set in the number of a session that the client opens for itself, during one call of the session with the other bits.
+/// The highest byte names the slot.
+pub(crate) const SCRATCH_SESSION_BIT: u64 = 1 << 55;
+
 impl ClientSlotState {
     pub(crate) fn session(&mut self, number: u64) -> Result<&mut ClientSession> {
         self.sessions.get_mut(&number).ok_or(Error::SessionHandleInvalid)
+    }
+
+    pub(crate) fn add_scratch_session(
+        &mut self,
+        number: u64,
+        operations: ClientSessionOperations,
+    ) -> Result<()> {
+        let scratch = ClientSession { operations, ..ClientSession::new(self.session(number)?.flags, None) };
+        self.sessions.insert(number | SCRATCH_SESSION_BIT, scratch);
+        Ok(())
     }
 
     fn add_session(&mut self, number: u64, flags: CK_FLAGS, remote: Option<RemoteSession>) -> Result<()> {
