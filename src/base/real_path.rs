@@ -85,7 +85,7 @@ mod tests {
         ];
         for name in names {
             let (actual, expected) = (real_path(&at(name)), fs::canonicalize(at(name)));
-            let code = |e: Error| e.raw_os_error();
+            let code = |e: std::io::Error| e.raw_os_error();
             assert_eq!(actual.map_err(code), expected.map_err(code), "{name}");
         }
         for name in [".", "src/../Cargo.toml", ""] {

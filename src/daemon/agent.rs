@@ -28,6 +28,7 @@ pub fn run_agent(
     let source = metrics::AgentMetricsSource { token, replication: service.metrics.clone() };
     monitor.map(|address| metrics_endpoint::serve(address, source)).transpose()?;
     service_log::start_service_log();
+    migrate_log_in_background(token);
     sync::run(token, engine, &service, is_standby).map_err(|error| match error {
         Error::ActionProhibited if token.was_removed_from_cluster().unwrap_or(false) => {
             Failure::new("This host was removed from its cluster: it continues to serve as a standalone host.").next(
@@ -128,4 +129,14 @@ pub fn render_unit(source: &UnitSource, metrics: Option<SocketAddr>) -> Result<S
         install: "WantedBy=multi-user.target\n",
     };
     unit.render(source)
+}
+
+/// Lets the other members learn what an older build has written only to this host's log. A long log takes seconds to
+/// read, so the start does not wait for it.
+pub(crate) fn migrate_log_in_background(token: &'static Token) {
+    std::thread::spawn(|| {
+        if let Err(error) = token.migrate_audit_log() {
+            log::warn!("the audit log of {} was not migrated: {error}", token.path().display());
+        }
+    });
 }

@@ -3,6 +3,7 @@
 pub mod managed;
 pub mod unit;
 
+use crate::agent::migrate_log_in_background;
 use crate::service_log;
 use crate::systemd::mark_as_config_error;
 use std::io;
@@ -117,12 +118,13 @@ fn start_stale(config: &Config) {
 }
 
 /// Opens the tokens, so that errors are logged at startup, and starts replication for those in a cluster.
-fn open_tokens(server: &Server) {
+fn open_tokens(server: &'static Server) {
     for token in server.tokens() {
         let path = token.path().display();
         match token.file_exists().then(|| token.check_ready()) {
             None => log::warn!("there is no token yet at {path}"),
             Some(Err(error)) => log::warn!("the token {path} cannot be used: {error}"),
+            Some(Ok(())) if token.config().cluster.is_some() => migrate_log_in_background(token),
             Some(Ok(())) => {}
         }
         if token.config().syncs_in_background() {

@@ -40,5 +40,7 @@ pub use contents::{BackupContents, verify_backup_file};
 pub use create::{BackupDestination, CreatedBackup, StagedBackup};
 pub use details::RestoredObject;
 pub use notices::{RestoreNotices, RestoredKeyNotice};
-pub use restore::{ClusterRestoreMode, MergeCounts, RestoreOptions, RestoreOutcome, RestoreScope};
+pub use restore::{
+    BackupInput, ClusterRestoreMode, MergeCounts, RestoreOptions, RestoreOutcome, RestoreScope,
+};
 pub use schedule::{BackupSchedule, DEFAULT_KEEP_DAYS, KEEP_DAYS_RANGE, NewestBackups};

@@ -16,7 +16,7 @@ use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::approval::Fingerprint;
 use strongroom_model::object::restrictions::ListedVersion;
-use strongroom_store::{ReadRecords, Store, WriteTransaction};
+use strongroom_store::{ReadRecords, Store, WriteTransaction, skip_if_tampered};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Withdrawal {
@@ -90,7 +90,10 @@ impl Rotations {
         if self.keys.is_empty() {
             return Ok(Vec::new());
         }
-        let records = restrictions::load_all(store)?;
+        // A damaged record must not prevent the removal of an approver.
+        let Some(records) = skip_if_tampered(restrictions::load_all(store).map(Some))? else {
+            return Ok(Vec::new());
+        };
         let mut series_of = BTreeMap::new();
         for (series, record) in &records {
             let ids = record.listed_versions().map(|listed| listed.id).chain(record.active_version_id());
@@ -116,13 +119,22 @@ impl Rotations {
 impl Token {
     /// Reads the whole log, and writes the records that are missing, if there are any.
     pub fn migrate_audit_log(&self) -> Result<()> {
+        self.migrate_entries(|entry| !entry.details.contains_key(MARKED_DETAIL))
+    }
+
+    /// For a log that came from a backup, whose marks a restore does not take.
+    pub(crate) fn migrate_adopted_log(&self) -> Result<()> {
+        self.migrate_entries(|_| true)
+    }
+
+    fn migrate_entries(&self, lacks_mark: impl Fn(&AuditEntry) -> bool) -> Result<()> {
         let store = self.store()?;
         let (mut withdrawals, mut rotations) = (BTreeMap::new(), Rotations::default());
         for_each_line(&store, 1, |_, line| {
             let Some((line, entry)) = line.zip(line.and_then(AuditEntry::parse)) else { return Ok(true) };
             match Withdrawal::of(&entry) {
                 Some((withdrawal, false)) => drop(withdrawals.remove(&withdrawal)),
-                Some(_) if entry.details.contains_key(MARKED_DETAIL) => {}
+                Some(_) if !lacks_mark(&entry) => {}
                 Some((withdrawal, true)) => drop(withdrawals.insert(withdrawal, hash_line(line))),
                 None if entry.event == Event::Rotate.name() => drop(rotations.add(&entry)),
                 None => {}

@@ -90,6 +90,12 @@ pub(crate) enum Decryptability {
     No,
 }
 
+struct ImportMode {
+    by_name: bool,
+    /// Whether a backup brings the record back, rather than updates it.
+    is_restored: bool,
+}
+
 /// Imports records within one transaction, on behalf of an officer or the objects' owner.
 pub(crate) struct RecordImporter<'a> {
     login: &'a Login,
@@ -145,8 +151,10 @@ impl<'a> RecordImporter<'a> {
         }
         let is_restored = self.from_backup && (by_name || local.is_none());
         match row.record.header.content_kind() {
-            RecordKind::Object => self.import_object(change, row, (by_name, is_restored)),
-            RecordKind::User => self.import_user(change, row, local.as_ref(), (by_name, is_restored)),
+            RecordKind::Object => self.import_object(change, row, ImportMode { by_name, is_restored }),
+            RecordKind::User => {
+                self.import_user(change, row, local.as_ref(), ImportMode { by_name, is_restored })
+            }
             _ => change.apply_remote(row).map(|()| ImportOutcome::Imported),
         }
     }
@@ -156,7 +164,7 @@ impl<'a> RecordImporter<'a> {
         &mut self,
         change: &mut WriteTransaction<'_>,
         row: &RecordRow,
-        (by_name, is_restored): (bool, bool),
+        ImportMode { by_name, is_restored }: ImportMode,
     ) -> Result<ImportOutcome> {
         let (id, owner) = (row.record.header.id, row.record.header.owner);
         if !self.from_backup && closed::is_closed(change, row) {
@@ -201,7 +209,7 @@ impl<'a> RecordImporter<'a> {
         change: &mut WriteTransaction<'_>,
         row: &RecordRow,
         local: Option<&RecordRow>,
-        (by_name, is_restored): (bool, bool),
+        ImportMode { by_name, is_restored }: ImportMode,
     ) -> Result<ImportOutcome> {
         let id = row.record.header.id;
         let incoming = change.decrypt_user(&row.record)?;

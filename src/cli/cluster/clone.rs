@@ -16,6 +16,7 @@ use strongroom_keyfile::pem;
 use strongroom_model::backup::{BackupFile, parse_id};
 use strongroom_model::config::{ClusterConfig, Config, SlotConfig};
 use strongroom_replication::join;
+use strongroom_token::backup::BackupInput;
 use strongroom_token::{PendingJoin, Token};
 
 /// Create a copy of a cluster, with this host as its first member.
@@ -103,7 +104,12 @@ impl Clone {
         let token = context.token()?;
         let mut progress = Progress::new("bytes");
         let on_progress = &mut |done, all| progress.update(done, all);
-        let made = token.clone_from_backup((file, &secret), name, audit_key, on_progress);
+        let made = token.clone_from_backup(
+            BackupInput { path: file, secrets: &secret },
+            name,
+            audit_key,
+            on_progress,
+        );
         progress.finish();
         made.map(drop).map_err(failed)
     }

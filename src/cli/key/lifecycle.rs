@@ -12,10 +12,12 @@ use serde::Serialize;
 use serde_json::json;
 use strongroom_base::error::{Error, printable};
 use strongroom_client::admin::Session;
+use strongroom_model::Id;
 use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED,
     CKA_STRONGROOM_VERSION,
 };
+use strongroom_model::object::family::{KeyFamily, KeyVersion};
 use strongroom_model::object::{Value, validity};
 use strongroom_model::token::Handle;
 use strongroom_operations::key::find::{find_private_or_secret, find_unique_key};
@@ -157,7 +159,7 @@ fn list_versions(session: &Session, key: &str) -> CommandResult {
 
 /// Returns all versions of a key, oldest first.
 fn build_version_rows(session: &Session, key: Handle) -> Result<Vec<VersionRow>, Failure> {
-    let (mut rows, mut has_active) = (Vec::new(), false);
+    let (mut rows, mut family) = (Vec::new(), KeyFamily::default());
     for version in session.versions(key)? {
         let kinds = [
             CKA_STRONGROOM_VERSION,
@@ -171,20 +173,22 @@ fn build_version_rows(session: &Session, key: Handle) -> Result<Vec<VersionRow>,
         let text = |at| {
             value(at).map(|value| String::from_utf8_lossy(value.bytes().unwrap_or_default()).into_owned())
         };
-        // Versions are listed oldest first. This version is pending (not yet in use) if an older one is still active.
-        let is_pending = has_active;
         let is_retired = value(1)? == Value::Bool(true);
-        has_active |= !is_retired;
+        let number = if let Value::Ulong(number) = value(0)? { number } else { 0 };
+        let id = Id::parse(text(4)?.as_bytes()).unwrap_or_default().0;
+        let this = KeyVersion { id, number: Some(number), is_marked_retired: is_retired };
+        // Versions are listed oldest first.
+        family.active = family.active.or(KeyFamily::of([this]).active);
         rows.push(VersionRow {
             handle: version,
             is_retired,
-            version: if let Value::Ulong(number) = value(0)? { number } else { 0 },
+            version: number,
             label: text(2)?,
             state: match compute_key_state(
                 values.get(kinds.len()..).unwrap_or_default(),
                 date_days_from_now(0),
             ) {
-                KeyState::InUse if is_pending => KeyState::Pending,
+                KeyState::InUse if family.is_pending(this) => KeyState::Pending,
                 other => other,
             },
             made_at: text(3)?,

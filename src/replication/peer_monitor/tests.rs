@@ -2,6 +2,7 @@
 
 use super::*;
 use MemberSyncState::{Behind, Differs, InSync, Silent};
+use std::time::UNIX_EPOCH;
 
 const MEMBER: Id = Id([1; 16]);
 const START_TIME: u64 = 1_000;

@@ -6,13 +6,13 @@ use crate::audit_log::WriteAuditLog;
 use crate::objects::closed;
 use crate::policy::{Operation, may_manage};
 use crate::records::client::Client;
-use crate::records::host;
+use crate::records::host::{self, HOST_IDENTITY_ROW_NAME, generate_identity};
 use crate::records::login::check_login_valid;
-use crate::transaction::WriteDurability;
+use crate::transaction::{WriteDurability, ignore_disk_full};
 use crate::{Access, Token};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
-use strongroom_store::RecordKind;
+use strongroom_store::{ReadRecords, RecordKind, Store};
 
 impl Token {
     /// Generates a new identity key for this host. Requires an officer. Fails with `ActionProhibited` on a cluster
@@ -47,5 +47,25 @@ impl Token {
                 PendingAuditEntry::of(Event::ApplianceMade).detail("appliance", new.fingerprint());
             change.audit(access.login, audit_entry.detail("replaces", old.fingerprint()))
         })
+    }
+}
+
+impl Token {
+    /// Generates a host identity if the token file has none. Strongroom 0.1.0 did not generate one when it restored a
+    /// backup.
+    pub(crate) fn ensure_host_identity(&self, store: &Store) -> Result<()> {
+        if store.read_only() || store.local_value(HOST_IDENTITY_ROW_NAME)?.is_some() {
+            return Ok(());
+        }
+        let written = self.write(store, WriteDurability::OnDisk, |change| {
+            if change.local_value(HOST_IDENTITY_ROW_NAME)?.is_some() {
+                return Ok(());
+            }
+            let identity = generate_identity(change)?;
+            change.append_audit_entry(
+                PendingAuditEntry::of(Event::ApplianceMade).detail("appliance", identity.fingerprint()),
+            )
+        });
+        ignore_disk_full(written)
     }
 }

@@ -16,6 +16,7 @@ use super::two_person;
 use crate::approvals::{Authority, is_registry_record};
 use crate::audit::hash_line;
 use crate::audit_log::WriteAuditLog;
+use crate::backup::restore::BackupInput;
 use crate::objects::{closed, restrictions};
 use crate::policy::Operation;
 use crate::record_import::{ImportOutcome, ImportSource, RecordImporter, reason_to_skip};
@@ -25,12 +26,10 @@ use crate::records::user::ReadUsers;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
 use std::collections::{BTreeSet, HashMap};
-use std::path::Path;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::approval::Act;
-use strongroom_model::backup::BackupSecret;
 use strongroom_model::token::Role;
 use strongroom_store::{
     ExportedRow, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
@@ -156,7 +155,7 @@ impl Token {
     pub(super) fn merge_backup(
         &self,
         access: Access<'_>,
-        (path, secrets): (&Path, &BackupSecret),
+        BackupInput { path, secrets }: BackupInput<'_>,
         include_unknown: bool,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<RestoreOutcome> {
@@ -171,7 +170,7 @@ impl Token {
             token: self,
             store: &store,
             officer,
-            restore: RestoreInputs::new(RestorePath::Merge, (path, secrets), &contents),
+            restore: RestoreInputs::new(RestorePath::Merge, BackupInput { path, secrets }, &contents),
             act: Some(build_restore_act(
                 "everything that the cluster lacks",
                 &contents.header,
@@ -239,7 +238,7 @@ impl MergeWriter<'_> {
                 }
                 let mut audit_entry = build_restore_audit_entry(
                     "merge",
-                    self.restore.from.0,
+                    self.restore.from.path,
                     &self.restore.contents.header,
                     false,
                 );

@@ -13,6 +13,7 @@ use super::versions::{ObjectLookup, ObjectSelector};
 use super::{notices, two_person};
 use crate::approvals::is_registry_record;
 use crate::audit_log::WriteAuditLog;
+use crate::backup::restore::BackupInput;
 use crate::cluster::clone;
 use crate::objects::sharing::{remove_user_objects, shared_object_term};
 use crate::objects::{closed, restrictions};
@@ -26,11 +27,9 @@ use crate::records::user::{ReadUsers, User};
 use crate::transaction::WriteDurability;
 use crate::{Access, Token};
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
-use strongroom_model::backup::BackupSecret;
 use strongroom_model::token::Role;
 use strongroom_store::{
     BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction,
@@ -58,7 +57,7 @@ impl Token {
     fn collect_user_records(
         &self,
         store: &Store,
-        (path, secrets): (&Path, &BackupSecret),
+        BackupInput { path, secrets }: BackupInput<'_>,
         name: &str,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<UserRecords> {
@@ -105,7 +104,7 @@ impl Token {
     pub(super) fn restore_user(
         &self,
         access: Access<'_>,
-        from: (&Path, &BackupSecret),
+        from: BackupInput<'_>,
         name: &str,
         force: bool,
         progress: &mut dyn FnMut(u64, u64),
@@ -161,7 +160,7 @@ impl Token {
             survivors.reapply(change, &|one| one == id || own.contains(&one), &mut restored)?;
             restored.notices.dropped = notices::find_dropped_objects(&removed, own);
             restored.details.add_user(change, id, policy)?;
-            let audit_entry = build_restore_audit_entry("user", from.0, &user_records.contents.header, present).user(user.audit_principal());
+            let audit_entry = build_restore_audit_entry("user", from.path, &user_records.contents.header, present).user(user.audit_principal());
             let audit_entry = user_records.objects.iter().fold(audit_entry, |audit_entry, row| audit_entry.object(row.record.header.id));
             let audit_entry = if removed.is_empty() { audit_entry } else { audit_entry.detail("replaced", removed.len()) };
             change.audit(Some(officer), audit_entry)
@@ -179,7 +178,7 @@ impl Token {
     /// restored.
     pub(super) fn restore_to_new_token(
         &self,
-        (path, secrets): (&Path, &BackupSecret),
+        BackupInput { path, secrets }: BackupInput<'_>,
         scope: RestoreScope<'_>,
         RestoreOptions { audit_key, cluster, with_clients, .. }: RestoreOptions,
         name: Option<&str>,
@@ -230,9 +229,12 @@ impl Token {
         let audit_entry = if with_clients { audit_entry.detail("clients", "kept") } else { audit_entry };
         let store = Store::restore(&self.config, &contents.identity, |change| {
             restored = match &part {
-                None => restore_all_records(change, (path, secrets), &contents, true, progress)?,
+                None => {
+                    restore_all_records(change, BackupInput { path, secrets }, &contents, true, progress)?
+                }
                 Some(part) => {
-                    let (put, second_pass) = restore_selection(change, (path, secrets), part, progress)?;
+                    let (put, second_pass) =
+                        restore_selection(change, BackupInput { path, secrets }, part, progress)?;
                     second_pass.check_unchanged(&contents)?;
                     drop_pending_password_reset_requests(change)?;
                     put
@@ -275,7 +277,7 @@ struct RestoreSelection {
 /// Stores the selected part of a backup, along with the token record, the approvers and the audit log.
 fn restore_selection(
     change: &mut WriteTransaction<'_>,
-    (path, secrets): (&Path, &BackupSecret),
+    BackupInput { path, secrets }: BackupInput<'_>,
     RestoreSelection { accounts, owner, objects }: &RestoreSelection,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<(RestoreOutcome, BackupContents)> {

@@ -8,13 +8,12 @@
 use super::active_versions::ChangedKey;
 use super::contents::{self, BackupContents};
 use super::notices::RestoreNotices;
+use crate::backup::restore::BackupInput;
 use crate::objects::sharing;
 use cryptoki_sys::*;
 use std::collections::BTreeMap;
-use std::path::Path;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_model::backup::BackupSecret;
 use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED};
 use strongroom_model::object::{Object, Value, search, version};
 use strongroom_store::{
@@ -246,7 +245,7 @@ fn load_public_objects(change: &WriteTransaction<'_>) -> Result<Vec<(RecordHeade
 /// again.
 pub(super) fn update_for_restored_keys(
     change: &mut WriteTransaction<'_>,
-    (path, secrets): (&Path, &BackupSecret),
+    BackupInput { path, secrets }: BackupInput<'_>,
     first_pass: &BackupContents,
     keys: &[ChangedKey],
 ) -> Result<()> {

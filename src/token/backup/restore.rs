@@ -28,6 +28,13 @@ use strongroom_model::approval::{Act, acts};
 use strongroom_model::backup::{BackupHeader, BackupSecret};
 use strongroom_store::{ExportedRow, ReadRecords, RecordKind, RecordRow, Store, WriteTransaction};
 
+/// A backup, and what decrypts it.
+#[derive(Clone, Copy)]
+pub struct BackupInput<'a> {
+    pub path: &'a Path,
+    pub secrets: &'a BackupSecret,
+}
+
 /// What to restore.
 #[derive(Clone, Copy, Debug)]
 pub enum RestoreScope<'a> {
@@ -152,7 +159,7 @@ impl Token {
             return Err(Error::ArgumentsBad
                 .because("clients are restored only with a whole backup, for a new cluster"));
         }
-        let from = (path, secrets);
+        let from = BackupInput { path, secrets };
         if !self.file_exists() {
             self.refuse_while_requesting()?;
             return self.restore_to_new_token(from, scope, options, None, progress);
@@ -193,7 +200,7 @@ impl Token {
     /// token already exists.
     pub fn clone_from_backup(
         &self,
-        (path, secrets): (&Path, &BackupSecret),
+        BackupInput { path, secrets }: BackupInput<'_>,
         name: &str,
         audit_key: Option<[u8; 32]>,
         progress: &mut dyn FnMut(u64, u64),
@@ -204,7 +211,13 @@ impl Token {
         }
         let options =
             RestoreOptions { audit_key, cluster: ClusterRestoreMode::New, ..RestoreOptions::default() };
-        self.restore_to_new_token((path, secrets), RestoreScope::Whole, options, Some(name), progress)
+        self.restore_to_new_token(
+            BackupInput { path, secrets },
+            RestoreScope::Whole,
+            options,
+            Some(name),
+            progress,
+        )
     }
 
     /// Restores a full backup over the existing token. Returns `None`, with nothing restored, if the token changed
@@ -212,7 +225,7 @@ impl Token {
     fn restore_over_existing(
         &self,
         access: Access<'_>,
-        (path, secrets): (&Path, &BackupSecret),
+        BackupInput { path, secrets }: BackupInput<'_>,
         RestoreOptions { force, cluster, with_clients, .. }: RestoreOptions,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Option<RestoreOutcome>> {
@@ -253,7 +266,7 @@ impl Token {
             distrusted: Some(&distrusted),
             starts_new_cluster: is_new_cluster,
             keeps_clients_except: with_clients.then_some(&destroyed),
-            ..RestoreInputs::new(RestorePath::Whole, (path, secrets), &contents)
+            ..RestoreInputs::new(RestorePath::Whole, BackupInput { path, secrets }, &contents)
         };
         let options =
             [("--force", force), ("--new-cluster", is_new_cluster), ("--with-clients", with_clients)];
@@ -284,7 +297,8 @@ impl Token {
             if with_log {
                 change.delete_audit_log()?;
             }
-            let mut restored = restore_all_records(change, (path, secrets), &contents, with_log, progress)?;
+            let mut restored =
+                restore_all_records(change, BackupInput { path, secrets }, &contents, with_log, progress)?;
             survivors.reapply(change, &|_| true, &mut restored)?;
             restored.notices.dropped =
                 notices::find_dropped_objects(&objects, notices::list_object_ids(change)?);
@@ -294,6 +308,11 @@ impl Token {
             change.append_audit_entry(audit_entry)?;
             Ok(Some(restored))
         })?;
+        if with_log && restored.is_some() && self.migrate_adopted_log().is_err() {
+            log::warn!(
+                "the backup's locks and withdrawals of trust may not outlive the next restore: repeat them"
+            );
+        }
         self.clear_password_cache();
         // The restore has already committed, so ignore a failure to refresh the cache. The next check for changes will
         // refresh it.
@@ -378,7 +397,7 @@ const INSERT_BATCH_SIZE: usize = 4096;
 /// of an earlier read of the backup, which must not have changed since.
 pub(super) fn restore_all_records(
     change: &mut WriteTransaction<'_>,
-    (path, secrets): (&Path, &BackupSecret),
+    BackupInput { path, secrets }: BackupInput<'_>,
     before: &BackupContents,
     with_log: bool,
     progress: &mut dyn FnMut(u64, u64),

@@ -129,17 +129,20 @@ impl UsersLockedSinceBackup {
         let mut users = BTreeSet::new();
         for (id, then) in &backup.accounts {
             let mark = Mark::Lock(*id);
-            if mark.is_on(store)? && mark.read(store)? > mark.find_in(&backup.logout_counters) {
-                // The mark of a lock by 0.4.0 is younger than the lock itself, which the backup may have seen.
-                let is_known = |now: User| match now.last_lock.filter(|time| *time > 0) {
-                    Some(time) => Some(time) == then.last_lock,
-                    // Earlier releases kept no time. If the backup's password is the present one, it lifts nothing.
-                    None => now.kdf_params == then.kdf_params,
-                };
-                if !store.user(*id).ok().flatten().is_some_and(is_known) {
-                    users.insert(*id);
-                }
+            if !mark.is_on(store)? {
+                continue;
             }
+            // The marks alone do not decide: a migrated one is younger than its lock, and a restore takes none from a backup.
+            let marks_differ = mark.read(store)? != mark.find_in(&backup.logout_counters);
+            let is_newer = match store.user(*id).ok().flatten() {
+                Some(User { last_lock: time @ Some(1..), .. }) => {
+                    time > then.last_lock || marks_differ && time != then.last_lock
+                }
+                // Earlier releases kept no time. If the backup's password is the present one, it lifts nothing.
+                Some(now) => marks_differ && now.kdf_params != then.kdf_params,
+                None => marks_differ,
+            };
+            users.extend(is_newer.then_some(*id));
         }
         Ok(UsersLockedSinceBackup(users))
     }

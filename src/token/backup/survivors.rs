@@ -13,15 +13,14 @@ use super::revocations::{
 };
 use super::{public_objects, two_person};
 use crate::accounts::second_factor::SecondFactors;
+use crate::backup::restore::BackupInput;
 use crate::cluster::clone;
 use crate::objects::restrictions;
 use crate::records::{REGISTRY_ID, client};
 use RestorePath::*;
 use std::collections::BTreeSet;
-use std::path::Path;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_model::backup::BackupSecret;
 use strongroom_store::{ReadRecords, RecordRow, WriteTransaction};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,7 +53,7 @@ type IsRestored<'a> = &'a dyn Fn(Id) -> bool;
 /// A restore that is about to begin.
 pub(super) struct RestoreInputs<'a> {
     pub path: RestorePath,
-    pub from: (&'a Path, &'a BackupSecret),
+    pub from: BackupInput<'a>,
     pub contents: &'a BackupContents,
     pub distrusted: Option<&'a DistrustedObjects>,
     /// The backup's restrictions records, unless all its records are restored.
@@ -70,11 +69,7 @@ pub(super) struct RestoreInputs<'a> {
 pub(super) struct Survivors<'a>(Vec<Reapply<'a>>);
 
 impl<'a> RestoreInputs<'a> {
-    pub(super) fn new(
-        path: RestorePath,
-        from: (&'a Path, &'a BackupSecret),
-        contents: &'a BackupContents,
-    ) -> Self {
+    pub(super) fn new(path: RestorePath, from: BackupInput<'a>, contents: &'a BackupContents) -> Self {
         RestoreInputs {
             path,
             from,

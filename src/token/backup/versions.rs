@@ -10,6 +10,7 @@ use super::survivors::{RestoreInputs, RestorePath};
 use super::two_person;
 use crate::approvals::is_registry_record;
 use crate::audit_log::WriteAuditLog;
+use crate::backup::restore::BackupInput;
 use crate::objects::restrictions;
 use crate::policy::Operation;
 use crate::record_import::{Decryptability, ImportSource, RecordImporter};
@@ -19,11 +20,9 @@ use crate::records::user::ReadUsers;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
-use strongroom_model::backup::BackupSecret;
 use strongroom_store::{
     BodyKey, ExportVerifier, ExportedRow, ReadRecords, RecordKind, RecordRow, WriteTransaction,
 };
@@ -102,7 +101,7 @@ impl Token {
     pub(super) fn restore_key(
         &self,
         access: Access<'_>,
-        (path, secrets): (&Path, &BackupSecret),
+        BackupInput { path, secrets }: BackupInput<'_>,
         scope: RestoreScope<'_>,
         force: bool,
         progress: &mut dyn FnMut(u64, u64),
@@ -156,7 +155,7 @@ impl Token {
             restored = versions.restore(
                 change,
                 officer,
-                (path, secrets),
+                BackupInput { path, secrets },
                 force,
                 |change, replaced, in_backup| {
                     self.require_restore_approval(change, officer, act, (replaced, in_backup)).map(drop)
@@ -189,7 +188,7 @@ impl KeyRestore<'_> {
         &self,
         change: &mut WriteTransaction<'_>,
         officer: &Arc<Login>,
-        from: (&Path, &BackupSecret),
+        from: BackupInput<'_>,
         force: bool,
         require_approval: impl FnOnce(&mut WriteTransaction<'_>, Vec<RecordRow>, &[RecordRow]) -> Result<()>,
     ) -> Result<RestoreOutcome> {
@@ -228,7 +227,7 @@ impl KeyRestore<'_> {
             needs_former_password: decryptability == Decryptability::WithFormerPassword,
             ..RestoreDetails::default()
         };
-        let mut audit_entry = build_restore_audit_entry("key", from.0, &self.contents.header, replaced);
+        let mut audit_entry = build_restore_audit_entry("key", from.path, &self.contents.header, replaced);
         for row in self.rows.iter().filter(|row| ids.contains(&row.record.header.id)) {
             let id = row.record.header.id;
             importer.import(change, row, true)?;

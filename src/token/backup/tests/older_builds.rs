@@ -169,3 +169,35 @@ fn versions_that_an_older_build_made_are_listed() {
     token.migrate_audit_log().unwrap();
     assert_eq!((before.len(), listed()), (2, before));
 }
+
+#[test]
+fn lock_outlives_restores_at_a_host_whose_marks_differ_from_the_backups() {
+    for is_locked_at_first_host in [true, false] {
+        let fixture = BackupFixture::new();
+        let ((_directory, config), first) = (create_empty_host(), fixture.token_fixture.open_token());
+        let lock =
+            |token: &Token| token.lock_user(read_write_access(&log_in_officer(token)), "alice").unwrap();
+        // As a new password does, this ends the lock but leaves its mark.
+        let end_lock = |token: &Token| {
+            let mut alice = token.store().unwrap().user_named("alice").unwrap().unwrap();
+            alice.unlock();
+            token.store().unwrap().write(|change| alice.save(change)).unwrap();
+        };
+        let early = fixture.back_up(&first);
+        lock(&first);
+        match is_locked_at_first_host {
+            true => end_lock(&first),
+            false => first.unlock_user(read_write_access(&log_in_officer(&first)), "alice").unwrap(),
+        }
+        let (late, other) = (fixture.back_up(&first), Token::new(config));
+        let locked_by = |file| {
+            fixture.restore_with_details(&other, file, RestoreScope::Whole, true).unwrap().notices.locked
+        };
+        assert!(locked_by(&early).is_empty() && locked_by(&late).is_empty());
+        if !is_locked_at_first_host {
+            lock(&other);
+            end_lock(&other);
+        }
+        assert_eq!(locked_by(if is_locked_at_first_host { &early } else { &late }), ["alice"]);
+    }
+}

@@ -2,6 +2,7 @@
 //! such clusters.
 
 use super::*;
+use crate::backup::restore::BackupInput;
 
 #[test]
 fn clone_backup_restores_over_token_with_same_epoch_number() {
@@ -138,7 +139,14 @@ fn clone_has_all_records_and_separate_membership() {
     direct.create_as_clone_of(&token, "far").unwrap();
     let (_two, config) = create_empty_host();
     let of_backup = Token::new(config);
-    of_backup.clone_from_backup((&file, &fixture.secrets), "farther", None, &mut ignore_progress()).unwrap();
+    of_backup
+        .clone_from_backup(
+            BackupInput { path: &file, secrets: &fixture.secrets },
+            "farther",
+            None,
+            &mut ignore_progress(),
+        )
+        .unwrap();
     for (clone, name) in [(&direct, "far"), (&of_backup, "farther")] {
         let members = clone.members().unwrap();
         assert_eq!(members.iter().map(|member| &*member.name).collect::<Vec<_>>(), [name]);

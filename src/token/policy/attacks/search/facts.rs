@@ -127,7 +127,11 @@ pub(crate) struct AttackSearch {
 }
 
 impl AttackSearch {
-    pub fn new(shapes: AttributeSetTable, brute_force_bits: u64, trusted: TrustedKeyUsage) -> AttackSearch {
+    pub(super) fn new(
+        shapes: AttributeSetTable,
+        brute_force_bits: u64,
+        trusted: TrustedKeyUsage,
+    ) -> AttackSearch {
         let mut search = AttackSearch {
             leaks: MechanismLeaks::probe(shapes.allowed, &shapes.rows),
             shapes,

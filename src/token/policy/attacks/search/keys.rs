@@ -125,7 +125,7 @@ impl Derivation {
     ];
 
     /// Returns the derivations available to keys of this kind.
-    pub fn of(kind: KeyKind) -> &'static [Derivation] {
+    pub(super) fn of(kind: KeyKind) -> &'static [Derivation] {
         match kind {
             Aes256 | Aes128 | Generic => {
                 &[Derivation::Expand, Derivation::Extract, Derivation::Cipher, Derivation::Copy]
@@ -251,7 +251,7 @@ pub(crate) struct AttributeSetTable {
 const ALL_KEY_KINDS: [KeyKind; 9] = [Aes256, Aes128, Generic, LongGeneric, Xts, Rsa, RsaPublic, Ec, EcPublic];
 
 impl AttributeSetTable {
-    pub fn new(allowed: AllowedSwitches, grid: SearchGranularity) -> AttributeSetTable {
+    pub(super) fn new(allowed: AllowedSwitches, grid: SearchGranularity) -> AttributeSetTable {
         let whole = |kind: KeyKind, template: Template| {
             let (class, key_type) = kind.class_and_type();
             [vec![(CKA_CLASS, Value::Ulong(class)), (CKA_KEY_TYPE, Value::Ulong(key_type))], template]

@@ -11,11 +11,11 @@ use std::hash::Hash;
 pub(crate) struct RuleMemo<Q, A>(HashMap<(Q, Option<Rule>), (A, u32)>);
 
 impl<Q: Copy + Eq + Hash, A: Clone> RuleMemo<Q, A> {
-    pub fn new() -> RuleMemo<Q, A> {
+    pub(super) fn new() -> RuleMemo<Q, A> {
         RuleMemo(HashMap::new())
     }
 
-    pub fn get(&self, query: Q) -> Option<A> {
+    pub(super) fn get(&self, query: Q) -> Option<A> {
         let disabled = DISABLED_RULE.get();
         let of_all = self.0.get(&(query, None));
         let same = of_all.filter(|(_, consulted)| {
@@ -25,7 +25,7 @@ impl<Q: Copy + Eq + Hash, A: Clone> RuleMemo<Q, A> {
     }
 
     /// Caches the result of a query, along with the key-protection rules that were consulted since [`begin_query`].
-    pub fn insert(&mut self, query: Q, result: A) -> A {
+    pub(super) fn insert(&mut self, query: Q, result: A) -> A {
         self.0.insert((query, DISABLED_RULE.get()), (result.clone(), CONSULTED_RULES.get()));
         result
     }
