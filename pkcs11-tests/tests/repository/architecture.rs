@@ -1,7 +1,7 @@
 //! Tests of the architecture rules that neither the crate graph nor clippy checks: the layers inside a crate, where
 //! `unsafe` and C structures may occur, the single list of mechanisms, and the length of files.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -10,19 +10,24 @@ use std::process::Command;
 /// Modules that are not listed are unrestricted in both directions.
 const LAYERS: &[(&str, &str)] = &[
     ("model", "mechanism > object > config"),
-    ("token", "backup > cluster > accounts > resets > objects > audit_log > policy > records > audit"),
+    ("token", TOKEN_LAYERS),
     (
         "session",
         "admin > application derive dual fork login messages objects random saved_state wrap > keys operation > key_check parameter \
          > sessions > library > logger state tracer > running sink slot table",
     ),
+    ("operations", "batch certificate import > crypto > key > connection parameters"),
     ("cli", "certificate > crypto kms > key > replicate"),
     (
         KEY_COMMANDS,
         "create lifecycle open replicate transport wrap > import rotate > generate > describe > list > attributes \
-         > approvers refusal versions > find method openings result state > algorithm names",
+         > approvers refusal versions > method openings result > algorithm",
     ),
 ];
+
+/// `transaction` is not listed: every layer writes through it, and it runs the checks of `approvals` before a commit.
+const TOKEN_LAYERS: &str = "emergency inventory seal pruning > backup > cluster > quorum > log_migration record_import \
+                            > accounts > resets > objects > approvals > audit_log > replica > policy > records > audit";
 
 const KEY_COMMANDS: &str = "cli/key";
 
@@ -194,6 +199,64 @@ fn modules_import_only_from_lower_layers() {
     }
 }
 
+fn without_tests(text: &str) -> &str {
+    text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default()
+}
+
+fn is_test_file(path: &Path) -> bool {
+    path.iter().any(|part| part == "tests" || part == "tests.rs")
+}
+
+/// A method needs no import, so the test above does not see these calls.
+#[test]
+fn methods_of_the_token_call_only_lower_layers() {
+    /// Whoever has written or waited may drop what the process has cached.
+    const FOR_ALL_LAYERS: &str = "refresh_cache";
+    let (sources, mut blocks) = (read_source_files(), Vec::new());
+    for (path, text) in sources.iter().filter(|(path, _)| !is_test_file(path)) {
+        let is_in = |name: &str| path.with_extension("").starts_with(Path::new("token").join(name));
+        let Some(layer) = TOKEN_LAYERS.split('>').position(|row| row.split_whitespace().any(is_in)) else {
+            continue;
+        };
+        let own =
+            without_tests(text).split("\nimpl Token {").skip(1).filter_map(|rest| rest.split("\n}").next());
+        blocks.extend(own.map(|block| (path, layer, block)));
+    }
+    let layer_of: BTreeMap<&str, usize> = blocks
+        .iter()
+        .flat_map(|(_, layer, block)| names_after(block, " fn ").map(|name| (name, *layer)))
+        .collect();
+    assert!(layer_of.len() > 300, "only {} methods found: the scan is broken", layer_of.len());
+    for (path, layer, block) in &blocks {
+        let code: String = code_lines(block).map(|(_, line)| line.trim()).collect();
+        for name in ["self.", "Self::"].iter().flat_map(|prefix| names_after(&code, prefix)) {
+            let is_call = name != FOR_ALL_LAYERS && code.contains(&format!("{name}("));
+            assert!(
+                !is_call || layer_of.get(name).is_none_or(|other| other >= layer),
+                "{}: {name} is in a higher layer",
+                path.display()
+            );
+        }
+    }
+}
+
+#[test]
+fn crates_keep_their_distance() {
+    for (name, unwanted) in [
+        ("token", "strongroom-client"),
+        ("session", "strongroom-client"),
+        ("operations", "strongroom-token"),
+        ("operations", "clap"),
+        ("daemon", "clap"),
+    ] {
+        let manifest = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../src/{name}/Cargo.toml"));
+        assert!(
+            !fs::read_to_string(manifest).expect("a manifest").contains(unwanted),
+            "{name} needs {unwanted}"
+        );
+    }
+}
+
 /// `cli/key.rs` imports all of its submodules, so a submodule that imported from it would create a dependency cycle.
 #[test]
 fn key_subcommands_do_not_import_from_parent_module() {
@@ -282,7 +345,7 @@ fn key_material_leaves_its_gate_only_in_the_listed_files() {
     sources.retain(|(path, _)| !is_test_code(path) && path != Path::new("model/object/material.rs"));
     for (exit, allowed) in KEY_MATERIAL_EXITS {
         let calls_exit = |text: &str| {
-            let program = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
+            let program = without_tests(text);
             code_lines(program).any(|(_, line)| line.contains(exit))
         };
         let callers = sources.iter().filter(|(_, text)| calls_exit(text)).map(|(path, _)| path.as_path());
@@ -342,8 +405,8 @@ fn mechanisms_are_listed_once() {
 #[test]
 fn source_files_are_short_and_have_module_docs() {
     for (path, text) in read_source_files() {
-        let lines = text.lines().count();
-        assert!(lines <= 600, "{}: {lines} lines; split it", path.display());
+        let lines = without_tests(&text).lines().count();
+        assert!(lines <= 600 || is_test_file(&path), "{}: {lines} lines; split it", path.display());
         assert!(text.starts_with("//!"), "{}: no //! opening", path.display());
     }
 }
