@@ -358,3 +358,15 @@ pub fn compile_c_program(name: &str, directory: &std::path::Path) -> PathBuf {
     assert!(built.success(), "{name}.c does not compile against include/pkcs11.h");
     program
 }
+
+pub fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
+    let mut info = CK_SESSION_INFO::default();
+    assert_eq!(call!(module, C_GetSessionInfo, session, &mut info), CKR_OK);
+    info.state
+}
+
+pub fn token_flags(module: &Module) -> CK_FLAGS {
+    let mut info = CK_TOKEN_INFO::default();
+    assert_eq!(call!(module, C_GetTokenInfo, 0, &mut info), CKR_OK);
+    info.flags
+}

@@ -37,7 +37,7 @@ pub fn with<T: 'static>(kind: CK_MECHANISM_TYPE, parameter: T) -> CK_MECHANISM {
     }
 }
 
-fn without_parameter(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
+pub fn without_parameter(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
     CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 

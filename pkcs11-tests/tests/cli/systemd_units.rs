@@ -1,7 +1,7 @@
 //! Tests the generated systemd unit files: they preserve the options that they were generated with, systemd accepts
 //! them, and their commands start.
 
-use pkcs11_tests::cli::CliFixture;
+use pkcs11_tests::cli::{CliFixture, KillOnDrop};
 use pkcs11_tests::network::address;
 use pkcs11_tests::wait::wait_until;
 use pkcs11_tests::{copy_tool, module_path};
@@ -12,7 +12,7 @@ use std::net::TcpStream;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// The commands that can print a systemd service unit, each with the option that prints it.
@@ -52,15 +52,6 @@ fn unit_command(unit: &str, runner: &[&str]) -> Command {
 fn is_restarted(unit: &str, code: Option<i32>) -> bool {
     !split_args(setting_values(unit, "RestartPreventExitStatus")[0])
         .contains(&&*code.expect("an exit code").to_string())
-}
-
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }
 
 fn verify_with_systemd(vault: &CliFixture, units: &[(&str, &str)]) {

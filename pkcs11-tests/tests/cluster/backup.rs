@@ -7,7 +7,7 @@
 use crate::support::shared::hosts;
 use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
-use pkcs11_tests::cli::{self, RunCommand, combined_output};
+use pkcs11_tests::cli::{self, KillOnDrop, RunCommand, combined_output};
 use pkcs11_tests::etcd::{Etcd, USER};
 use pkcs11_tests::fault_proxy::FaultProxies;
 use pkcs11_tests::keys::bytes;
@@ -16,7 +16,7 @@ use pkcs11_tests::{PIN, SO_PIN};
 use serde_json::Value;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 const PASSPHRASE: &str = "correct horse battery";
 
@@ -195,10 +195,10 @@ impl RemoteSite {
         command(&self.config, slot, words, "")
     }
 
-    fn agent(&self, slot: usize) -> Agent {
+    fn agent(&self, slot: usize) -> KillOnDrop {
         let agent = self.command(slot, &["agent"]).stderr(Stdio::null()).spawn().expect("agent");
         let output = self.folder.path().join(format!("far-{slot}/token.sync"));
-        let agent = Agent(agent);
+        let agent = KillOnDrop(agent);
         poll_until_some("the far agent is connected", || {
             (parse_json(&std::fs::read_to_string(&output).ok()?)["connected"] == true).then_some(())
         });
@@ -216,15 +216,6 @@ impl RemoteSite {
     }
 }
 
-struct Agent(Child);
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[test]
 fn clone_has_all_keys_and_later_ones_replicate_on_request() {
     let hosts = &*hosts();
@@ -235,7 +226,7 @@ fn clone_has_all_keys_and_later_ones_replicate_on_request() {
 
 /// Runs `cluster clone`, which copies the token into a new, independent cluster. An officer approves the request as for
 /// a joining host. Returns the new cluster's replication agent.
-fn clone(hosts: &TestCluster, remote: &RemoteSite) -> Agent {
+fn clone(hosts: &TestCluster, remote: &RemoteSite) -> KillOnDrop {
     hosts.generate_pair(hosts.user(A), "of-a");
     hosts.generate_pair(hosts.user(C), "of-c");
     hosts.assert_all_converged();

@@ -2,14 +2,10 @@
 
 use crate::support::{A, B, C, PendingJoin, TestCluster};
 use pkcs11_tests::approvers::{Approvers, request};
-use pkcs11_tests::cli::{RunCommand, assert_contains};
+use pkcs11_tests::cli::{RunCommand, assert_contains, words};
 use pkcs11_tests::managed::{ManagedHost, start_cluster, wait_until_converged};
 use pkcs11_tests::officer::Machine;
 use serde_json::Value;
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
 
 #[test]
 fn managed_cluster_changes_only_with_approval() {

@@ -2,7 +2,7 @@
 //! approvers' and the honest officer's side of hosts and invitations.
 
 use pkcs11_tests::approvers::Approvers;
-use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output};
+use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output, words};
 use pkcs11_tests::managed::{ManagedHost, invitation_line, wait_until_converged};
 use pkcs11_tests::model_based::two_person::hostile_officer::{HostileOfficer, Move};
 use pkcs11_tests::officer::Machine;
@@ -11,10 +11,6 @@ use pkcs11_tests::wait::wait_until;
 use serde_json::json;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
 
 /// The results show that the moves do what they say, without which the random sequences would prove nothing.
 ///

@@ -1,23 +1,13 @@
 //! Plays docs/cluster-migration.md on a running cluster with an external etcd.
 
-use pkcs11_tests::cli::{self, RunCommand, assert_contains};
+use pkcs11_tests::cli::{self, KillOnDrop, RunCommand, assert_contains};
 use pkcs11_tests::etcd::{Etcd, USER};
 use pkcs11_tests::managed::{ManagedHost, poll_slowly, wait_until_converged};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
 const PAGE: &str = include_str!("../../../docs/cluster-migration.md");
-
-/// An agent of the external etcd, which is killed if the test fails before `cluster migrate` has stopped it.
-struct Agent(Child);
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 fn configure(host: &ManagedHost, etcd: &Etcd, certificates: &Path, listens: bool) {
     let file = |name| certificates.join(name);
@@ -36,8 +26,8 @@ fn configure(host: &ManagedHost, etcd: &Etcd, certificates: &Path, listens: bool
     std::fs::write(&host.config, text + &cluster).expect("write");
 }
 
-fn start_agent(host: &ManagedHost) -> Agent {
-    let agent = Agent(host.command(&["agent"]).stderr(Stdio::null()).spawn().expect("agent"));
+fn start_agent(host: &ManagedHost) -> KillOnDrop {
+    let agent = KillOnDrop(host.command(&["agent"]).stderr(Stdio::null()).spawn().expect("agent"));
     host.wait_until_connected();
     agent
 }

@@ -3,29 +3,14 @@
 use crate::support::{A, B, C, PendingJoin, TestCluster};
 use pkcs11_tests::PIN;
 use pkcs11_tests::approvers::{Approvers, request};
-use pkcs11_tests::cli::{RunCommand, assert_contains};
+use pkcs11_tests::cli::{KillOnDrop, RunCommand, assert_contains};
 use pkcs11_tests::formats::with_older_build;
 use pkcs11_tests::wait::wait_until;
 use rusqlite::{Connection, OpenFlags};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 const CREATE_ROOT: &str = "key create root --approvers alice,bob,carol --needs 2";
-
-/// An agent that the cluster's fixture does not manage. It is killed on drop.
-struct Agent(Child);
-
-impl Agent {
-    fn start(mut command: Command) -> Agent {
-        Agent(command.stderr(Stdio::null()).spawn().expect("an agent"))
-    }
-}
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
 
 fn token_format(path: &Path) -> u32 {
     let file = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY).expect("a token file");
@@ -100,7 +85,7 @@ fn marker_raises_every_member_and_a_merge_from_a_clone_weakens_nothing() {
     };
     at_copy(&["cluster", "clone", "--from-backup", "backup", "--recovery-key", "recovery"]).expect_success();
     assert_eq!(token_format(&hosts.directory().join("copy/token.db")), 5);
-    let (_agent, delete) = (Agent::start(at_copy(&["agent"])), ["key", "delete", "root", "--yes"]);
+    let (_agent, delete) = (start_agent(at_copy(&["agent"])), ["key", "delete", "root", "--yes"]);
     people.approve(&at_copy, &request(&at_copy, &delete), &["alice", "bob"]);
     wait_until("the clone is in sync, and deletes the key", || at_copy(&delete).run().status.success());
     at_copy(&["approver", "remove", "carol"]).expect_success();
@@ -117,7 +102,7 @@ fn marker_raises_every_member_and_a_merge_from_a_clone_weakens_nothing() {
 #[ignore = "needs TEST_OLDER_BUILD"]
 fn older_build_delays_two_person_control_and_cannot_join_afterwards() {
     let (mut hosts, _people) = start_cluster();
-    let agent = Agent::start(with_older_build(&command(&hosts, B, "agent")));
+    let agent = start_agent(with_older_build(&command(&hosts, B, "agent")));
     wait_until("A has seen B's level", || {
         command(&hosts, A, CREATE_ROOT)
             .expect_failure()
@@ -135,4 +120,8 @@ fn older_build_delays_two_person_control_and_cannot_join_afterwards() {
     hosts.etcd.put(&format!("strongroom/join-level/{}", joining.fingerprint), &2u32.to_le_bytes());
     let code = hosts.approve(&joining.fingerprint).expect("a code");
     assert!(!joining.enter_code(&code).0 && !hosts.file(C).exists());
+}
+
+fn start_agent(mut command: Command) -> KillOnDrop {
+    KillOnDrop(command.stderr(Stdio::null()).spawn().expect("an agent"))
 }

@@ -4,7 +4,7 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, bytes, no, number, template, template_attribute, yes};
-use pkcs11_tests::params::mechanism;
+use pkcs11_tests::params::{mechanism, without_parameter};
 use pkcs11_tests::{Module, RW, Result, call, check, fixture};
 use std::collections::BTreeSet;
 use std::ptr::{from_mut, null_mut};
@@ -350,10 +350,7 @@ fn invalid_arguments_are_rejected() {
     let mut none = CK_MECHANISM { mechanism: CKM_AES_GCM, pParameter: null_mut(), ulParameterLen: 0 };
     assert_eq!(wrap(&mut none, null_mut(), 0, &mut length), CKR_MECHANISM_PARAM_INVALID);
     for kind in [CKM_AES_KEY_WRAP_KWP, CKM_AES_CBC, CKM_SHA256, 0x7777] {
-        assert_eq!(
-            wrap(&mut parameterless_mechanism(kind), null_mut(), 0, &mut length),
-            CKR_MECHANISM_INVALID
-        );
+        assert_eq!(wrap(&mut without_parameter(kind), null_mut(), 0, &mut length), CKR_MECHANISM_INVALID);
     }
     let mut parts = AeadParams::new(CKM_AES_GCM);
     assert_eq!(parts.with_mechanism(|with| wrap(with, null_mut(), 5, &mut length)), CKR_ARGUMENTS_BAD);
@@ -374,8 +371,4 @@ fn invalid_arguments_are_rejected() {
     assert_eq!(parts.with_mechanism(|with| unwrap(with, null_mut())), CKR_ARGUMENTS_BAD);
     assert_eq!(parts.with_mechanism(|with| unwrap(with, &mut 0)), CKR_TEMPLATE_INCOMPLETE);
     assert_eq!(unwrap(null_mut(), &mut 0), CKR_ARGUMENTS_BAD);
-}
-
-fn parameterless_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
-    CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }

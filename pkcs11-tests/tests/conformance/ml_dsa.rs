@@ -4,6 +4,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{Attribute, KeyPairHandles, bytes, no, number, template, yes};
+use pkcs11_tests::params::without_parameter;
 use pkcs11_tests::{Module, Result, call, check, relaxed_fixture as fixture};
 use std::ptr::null_mut;
 
@@ -18,10 +19,6 @@ fn mechanism_with<T>(kind: CK_MECHANISM_TYPE, parameter: &mut T) -> CK_MECHANISM
         pParameter: std::ptr::from_mut(parameter).cast(),
         ulParameterLen: size_of::<T>() as CK_ULONG,
     }
-}
-
-fn bare_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
-    CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
 fn build_context_params(hedge: CK_HEDGE_TYPE, context_params: &'static [u8]) -> CK_SIGN_ADDITIONAL_CONTEXT {
@@ -89,7 +86,7 @@ fn key_and_signature_sizes_match_fips_204() {
         assert_eq!(read_attribute(session, pair.private, CKA_VALUE).len(), private);
         assert_eq!(read_attribute(session, pair.private, CKA_SEED).len(), 32);
         assert_eq!(read_attribute(session, pair.private, CKA_PARAMETER_SET), set.to_ne_bytes());
-        let made = sign(module, session, bare_mechanism(CKM_ML_DSA), pair.private, b"data").expect("sign");
+        let made = sign(module, session, without_parameter(CKM_ML_DSA), pair.private, b"data").expect("sign");
         assert_eq!(made.len(), signature);
     }
 }
@@ -119,7 +116,7 @@ fn context_and_hedge_parameters_are_applied() {
     assert_eq!(check(b"one"), Ok(()));
     assert_eq!(check(b"two"), Err(CKR_SIGNATURE_INVALID));
     assert_eq!(check(b""), Err(CKR_SIGNATURE_INVALID));
-    let none = verify(module, session, bare_mechanism(CKM_ML_DSA), pair.public, b"data", &fixed);
+    let none = verify(module, session, without_parameter(CKM_ML_DSA), pair.public, b"data", &fixed);
     assert_eq!(none, Err(CKR_SIGNATURE_INVALID));
     // Invalid parameters are rejected: an unknown hedge variant, an oversized or NULL context, a structure of the wrong
     // size, a missing hash, and SHA-1.
@@ -134,7 +131,7 @@ fn context_and_hedge_parameters_are_applied() {
         sign(module, session, mechanism_with(CKM_ML_DSA, &mut [0u8; 7]), pair.private, b"data"),
         refused
     );
-    assert_eq!(sign(module, session, bare_mechanism(CKM_HASH_ML_DSA), pair.private, &[0; 32]), refused);
+    assert_eq!(sign(module, session, without_parameter(CKM_HASH_ML_DSA), pair.private, &[0; 32]), refused);
     for hash in [CKM_SHA_1, CKM_ML_DSA, 0xffff] {
         let mut hashed = CK_HASH_SIGN_ADDITIONAL_CONTEXT {
             hedgeVariant: CKH_HEDGE_PREFERRED,
@@ -183,8 +180,11 @@ fn keys_are_imported_by_seed_value_or_both() {
             (&[with_seed.clone(), with_value.clone()], true),
         ] {
             let key = create(parts).expect("private key");
-            let made = sign(module, session, bare_mechanism(CKM_ML_DSA), key, b"data").expect("sign");
-            assert_eq!(verify(module, session, bare_mechanism(CKM_ML_DSA), public, b"data", &made), Ok(()));
+            let made = sign(module, session, without_parameter(CKM_ML_DSA), key, b"data").expect("sign");
+            assert_eq!(
+                verify(module, session, without_parameter(CKM_ML_DSA), public, b"data", &made),
+                Ok(())
+            );
             let hidden = |kind| module.attribute(session, key, kind);
             assert_eq!(hidden(CKA_SEED), Err(CKR_ATTRIBUTE_SENSITIVE));
             assert_eq!(hidden(CKA_VALUE), Err(CKR_ATTRIBUTE_SENSITIVE));
@@ -226,7 +226,7 @@ fn wrap_and_unwrap_round_trip() {
     for (set, ..) in ML_DSA_SIZES {
         let pair = generate_readable_pair(session, CKM_ML_DSA_KEY_PAIR_GEN, set);
         let (mut wrapped, mut length) = (vec![0; 6000], 6000);
-        let mut mechanism = bare_mechanism(CKM_AES_KEY_WRAP_KWP);
+        let mut mechanism = without_parameter(CKM_AES_KEY_WRAP_KWP);
         let (out, key) = (wrapped.as_mut_ptr(), pair.private);
         assert_eq!(
             call!(module, C_WrapKey, session, &mut mechanism, wrapping, key, out, &mut length),
@@ -287,8 +287,8 @@ fn token_keys_work_in_another_process() {
     };
     strongroom(&["sign", "--out"]);
     let made = std::fs::read(&signature).expect("signature");
-    assert_eq!(verify(module, session, bare_mechanism(CKM_ML_DSA), pair.public, b"a text", &made), Ok(()));
-    let ours = sign(module, session, bare_mechanism(CKM_ML_DSA), pair.private, b"a text").expect("sign");
+    assert_eq!(verify(module, session, without_parameter(CKM_ML_DSA), pair.public, b"a text", &made), Ok(()));
+    let ours = sign(module, session, without_parameter(CKM_ML_DSA), pair.private, b"a text").expect("sign");
     std::fs::write(&signature, ours).expect("signature");
     strongroom(&["verify", "--signature-path"]);
 }
@@ -327,7 +327,7 @@ fn pkcs8_seed_files_are_imported() {
             sign(module, session, mechanism_with(CKM_ML_DSA, &mut parameter), key(CKO_PRIVATE_KEY), message);
         assert_eq!(made, Ok(test.sig.to_vec()), "{name:?}");
         let verified =
-            verify(module, session, bare_mechanism(CKM_ML_DSA), key(CKO_PUBLIC_KEY), message, &test.sig);
+            verify(module, session, without_parameter(CKM_ML_DSA), key(CKO_PUBLIC_KEY), message, &test.sig);
         assert_eq!(verified, Ok(()), "{name:?}");
     }
 }

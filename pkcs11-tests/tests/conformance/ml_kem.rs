@@ -3,12 +3,9 @@
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{Attribute, KeyPairHandles, bytes, no, number, template, yes};
+use pkcs11_tests::params::without_parameter;
 use pkcs11_tests::{call, fixture};
 use std::ptr::null_mut;
-
-fn bare_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
-    CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
-}
 
 /// Generates a key pair whose private key can be read.
 fn generate_readable_pair(
@@ -84,7 +81,7 @@ fn failed_encapsulation_creates_no_key() {
     let label = [bytes(CKA_LABEL, b"made")];
     let mut list = template(&label);
     let mut encapsulate = |kind, public, out: *mut u8, length: &mut CK_ULONG, key: *mut CK_OBJECT_HANDLE| {
-        let (mechanism, start) = (&mut bare_mechanism(kind), list.as_mut_ptr());
+        let (mechanism, start) = (&mut without_parameter(kind), list.as_mut_ptr());
         call!(module, C_EncapsulateKey, session, mechanism, public, start, 1, out, length, key)
     };
     let (mut out, mut length, mut key) = ([0; 2000], 0, 0);
@@ -145,7 +142,7 @@ fn encapsulation_templates_are_enforced() {
         module,
         C_GenerateKeyPair,
         session,
-        &mut bare_mechanism(CKM_ML_KEM_KEY_PAIR_GEN),
+        &mut without_parameter(CKM_ML_KEM_KEY_PAIR_GEN),
         public.as_mut_ptr(),
         2,
         private.as_mut_ptr(),

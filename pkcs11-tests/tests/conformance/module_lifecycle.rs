@@ -4,20 +4,8 @@
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, yes};
 use pkcs11_tests::params::any_mechanism;
-use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check};
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check, session_state, token_flags};
 use std::ptr::{addr_of_mut, null_mut};
-
-fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
-    let mut info = CK_SESSION_INFO::default();
-    assert_eq!(call!(module, C_GetSessionInfo, session, &mut info), CKR_OK);
-    info.state
-}
-
-fn token_flags(module: &Module) -> CK_FLAGS {
-    let mut info = CK_TOKEN_INFO::default();
-    assert_eq!(call!(module, C_GetTokenInfo, 0, &mut info), CKR_OK);
-    info.flags
-}
 
 fn check_initialize_arguments(module: &Module, config: &std::path::Path) {
     let early = call!(module, C_GetInfo, &mut CK_INFO::default());

@@ -4,15 +4,12 @@
 use cryptoki_sys::*;
 use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{ED25519, P256, bytes, no, number, template, yes};
+use pkcs11_tests::params::without_parameter;
 use pkcs11_tests::{Fixture, call, relaxed_fixture as fixture};
 use std::ptr::null_mut;
 
 fn open_session() -> (&'static Fixture, CK_SESSION_HANDLE) {
     (fixture(), fixture().open())
-}
-
-fn bare_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
-    CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
 /// The Go library crypto11 searches with an empty CKA_LABEL for a key that has no label. AWS CloudHSM rejects that
@@ -70,7 +67,7 @@ fn ec_key_allows_derivation_by_default() {
         ulPublicDataLen: point.len() as CK_ULONG,
         pPublicData: point.as_mut_ptr(),
     };
-    let mut mechanism = bare_mechanism(CKM_ECDH1_DERIVE);
+    let mut mechanism = without_parameter(CKM_ECDH1_DERIVE);
     mechanism.pParameter = (&raw mut params).cast();
     mechanism.ulParameterLen = size_of_val(&params) as CK_ULONG;
     let wanted =
@@ -127,7 +124,7 @@ fn keytool_copies_a_session_key_to_the_token() {
     let code = call!(at.module, C_CopyObject, session, pair.private, change.as_mut_ptr(), 2, &mut copy);
     assert_eq!(code, CKR_OK);
     assert_eq!(at.module.find(session, &[bytes(CKA_ID, b"keytool"), yes(CKA_TOKEN)]), Ok(vec![copy]));
-    assert_eq!(call!(at.module, C_SignInit, session, &mut bare_mechanism(CKM_ECDSA), copy), CKR_OK);
+    assert_eq!(call!(at.module, C_SignInit, session, &mut without_parameter(CKM_ECDSA), copy), CKR_OK);
     assert_eq!(call!(at.module, C_SessionCancel, session, CKF_SIGN), CKR_OK);
     at.module.destroy(session, copy).expect("destroy");
 }
@@ -172,7 +169,7 @@ fn ed25519_accepts_all_curve_and_point_encodings() {
                 yes(CKA_VERIFY),
             ];
             let public = at.module.create(session, &public).expect("public key");
-            let code = call!(at.module, C_VerifyInit, session, &mut bare_mechanism(CKM_EDDSA), public);
+            let code = call!(at.module, C_VerifyInit, session, &mut without_parameter(CKM_EDDSA), public);
             assert_eq!(code, CKR_OK);
             assert_eq!(call!(at.module, C_SessionCancel, session, CKF_VERIFY), CKR_OK);
         }
@@ -277,7 +274,7 @@ fn child_can_sign_after_login_and_fork() {
     let pair = at.module.generate_ec_pair(session, P256);
     let sign = || {
         let (mut hash, mut signature, mut length) = ([1u8; 32], [0u8; 64], 64);
-        let code = call!(at.module, C_SignInit, session, &mut bare_mechanism(CKM_ECDSA), pair.private);
+        let code = call!(at.module, C_SignInit, session, &mut without_parameter(CKM_ECDSA), pair.private);
         let signed =
             call!(at.module, C_Sign, session, hash.as_mut_ptr(), 32, signature.as_mut_ptr(), &mut length);
         code == CKR_OK && signed == CKR_OK

@@ -3,7 +3,7 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, KeyPairHandles, P256, bytes, no, number, template, yes};
-use pkcs11_tests::params::{mechanism, with_invalid_parameter};
+use pkcs11_tests::params::{mechanism, with_invalid_parameter, without_parameter};
 use pkcs11_tests::{Fixture, PIN, Result, call, check, fixture};
 use std::process::Command;
 use std::ptr::null_mut;
@@ -276,17 +276,12 @@ fn wrong_keys_mechanisms_and_states_are_rejected() {
     for (kind, _) in list_mechanisms_with_recovery_flag().into_iter().filter(|(_, recovers)| !*recovers) {
         let refusals = [CKR_MECHANISM_INVALID, CKR_MECHANISM_PARAM_INVALID];
         for result in [
-            run.sign_init(parameterless_mechanism(kind), pair.private),
-            run.verify_init(parameterless_mechanism(kind), pair.public),
+            run.sign_init(without_parameter(kind), pair.private),
+            run.verify_init(without_parameter(kind), pair.public),
         ] {
             assert!(result.is_err_and(|code| refusals.contains(&code)), "{kind:#x}: {result:x?}");
         }
     }
-}
-
-/// Returns a mechanism without a parameter, for calls that fail before reading the parameter or because it is missing.
-fn parameterless_mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
-    CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
 }
 
 /// Imports a public key with the template that SunPKCS11 uses, plus the given usage attributes.

@@ -4,7 +4,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{bytes, no, number, yes};
-use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, check};
+use pkcs11_tests::{Module, PIN, RW, Result, SO_PIN, call, check, session_state};
 use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
 
@@ -49,12 +49,6 @@ fn init_token_with_user(module: &Module, slot: CK_SLOT_ID, label: &str) -> CK_SE
     module.init_pin(session, PIN).expect("C_InitPIN");
     check(call!(module, C_Logout, session)).expect("logout");
     session
-}
-
-fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
-    let mut info = CK_SESSION_INFO::default();
-    assert_eq!(call!(module, C_GetSessionInfo, session, &mut info), CKR_OK);
-    info.state
 }
 
 fn check_slot_ids(module: &Module) {

@@ -6,7 +6,7 @@ use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::exclusive::ExclusiveFixture;
 use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{bytes, number, yes};
-use pkcs11_tests::{Module, PIN, RW, call};
+use pkcs11_tests::{PIN, RW, call, session_state};
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -15,12 +15,6 @@ use std::ptr::null_mut;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Barrier, Mutex};
 use std::time::{Duration, Instant};
-
-fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
-    let mut info = CK_SESSION_INFO::default();
-    assert_eq!(call!(module, C_GetSessionInfo, session, &mut info), CKR_OK);
-    info.state
-}
 
 /// The last session is closed while a login on it is still running the password KDF. The next session must not be
 /// logged in.

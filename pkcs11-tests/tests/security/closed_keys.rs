@@ -7,7 +7,7 @@ mod programs;
 mod remedies;
 
 use pkcs11_tests::approvers::{Approvers, json_data};
-use pkcs11_tests::cli::{RunCommand, assert_contains};
+use pkcs11_tests::cli::{RunCommand, assert_contains, words};
 use pkcs11_tests::officer::Machine;
 use pkcs11_tests::{PIN, cheap_config, create_crypto_user, tool_path};
 use serde_json::Value;
@@ -96,9 +96,4 @@ impl Office {
     fn assert_needs_approval(&self, arguments: &[&str]) {
         assert_contains(&self.local.run_expecting_failure(arguments), "needs approval");
     }
-}
-
-/// Splits a command line at its spaces.
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
 }

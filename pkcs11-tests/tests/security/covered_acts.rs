@@ -2,7 +2,7 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::approvers::{Approvers, json_data, request};
-use pkcs11_tests::cli::{RunCommand, assert_contains};
+use pkcs11_tests::cli::{RunCommand, assert_contains, words};
 use pkcs11_tests::clock::shifted_clock_env;
 use pkcs11_tests::keys::{ED25519, bytes, no, number, set, yes};
 use pkcs11_tests::officer::{AdministeredToken, Machine};
@@ -16,10 +16,6 @@ use strongroom_model::approval::acts;
 /// keys walk instead.
 const WALKED_ELSEWHERE: &str = "member-invite member-approve clone-approve member-remove cluster-recover token-initialize \
     user-lock quorum-set quorum-off key-open key-change key-share key-transfer key-rotate key-delete key-set-approvers";
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
 
 fn run(at: &Machine, line: &str) -> String {
     at.run(&words(line))

@@ -5,9 +5,9 @@
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{P256, bytes, yes};
-use pkcs11_tests::role;
 use pkcs11_tests::{
-    Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, copy_tool, create_crypto_user,
+    Module, PIN, RW, Result, SO_PIN, call, cheap_config, check, copy_tool, create_crypto_user, role,
+    session_state, token_flags,
 };
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
@@ -23,18 +23,6 @@ const ALICE_PIN: &[u8] = b"alice-9876";
 fn unique_wrong_pin() -> Vec<u8> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     format!("not-the-pin-{}", COUNT.fetch_add(1, Ordering::Relaxed)).into_bytes()
-}
-
-fn token_flags(module: &Module) -> CK_FLAGS {
-    let mut info = CK_TOKEN_INFO::default();
-    assert_eq!(call!(module, C_GetTokenInfo, 0, &mut info), CKR_OK);
-    info.flags
-}
-
-fn session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
-    let mut info = CK_SESSION_INFO::default();
-    assert_eq!(call!(module, C_GetSessionInfo, session, &mut info), CKR_OK);
-    info.state
 }
 
 fn logout(module: &Module, session: CK_SESSION_HANDLE) {

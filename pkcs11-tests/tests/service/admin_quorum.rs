@@ -2,7 +2,7 @@
 
 use pkcs11_tests::approvers::{Approvers, request};
 use pkcs11_tests::cheap_config;
-use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output};
+use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output, words};
 use pkcs11_tests::clock::shifted_clock_env;
 use pkcs11_tests::officer::{AdministeredToken, Machine};
 use serde_json::{Value, json};
@@ -13,10 +13,6 @@ use strongroom_model::config::Config;
 use strongroom_protocol::admin::report::{Failure, Report};
 use strongroom_protocol::admin::requests::approvals::{ApproveRequest, ListRequests};
 use strongroom_protocol::admin::requests::{self, AdminRequest};
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
 
 #[track_caller]
 fn assert_refused(at: &Machine, line: &str, reason: &str) {

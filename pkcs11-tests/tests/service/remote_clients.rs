@@ -15,7 +15,7 @@ use pkcs11_tests::network::{
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::service::Service;
 use pkcs11_tests::wait::{HOST_RETURN_TIMEOUT, wait_at_most, wait_until};
-use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check, create_crypto_user};
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check, create_crypto_user, session_state};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
@@ -583,20 +583,14 @@ fn forced_logout_on_one_host_applies_to_all_hosts() {
     );
 }
 
-fn query_session_state(module: &Module, session: CK_SESSION_HANDLE) -> CK_STATE {
-    let mut info = CK_SESSION_INFO::default();
-    assert_eq!(call!(module, C_GetSessionInfo, session, &mut info), CKR_OK);
-    info.state
-}
-
 #[test]
 fn session_info_reflects_a_forced_logout() {
     let mut site = Deployment::new(1);
     for client in [site.enroll("web1", &[]), site.hosts[0].service().client.clone()] {
         let (module, session, key) = login_and_find_signing_key(&client);
-        assert_eq!(query_session_state(&module, session), CKS_RW_USER_FUNCTIONS);
+        assert_eq!(session_state(&module, session), CKS_RW_USER_FUNCTIONS);
         site.hosts[0].run_serve_command(&["logout", "user"]);
-        assert_eq!(query_session_state(&module, session), CKS_RW_PUBLIC_SESSION);
+        assert_eq!(session_state(&module, session), CKS_RW_PUBLIC_SESSION);
 
         // `C_GetSessionInfo` must still report the login while the host hangs or is down. The client must also not
         // mistake the late response to an abandoned request for the response to its next call.
@@ -604,18 +598,16 @@ fn session_info_reflects_a_forced_logout() {
         site.hosts[0].service().freeze();
         wait_until("a check is abandoned", || {
             let begun = std::time::Instant::now();
-            assert_eq!(query_session_state(&module, session), CKS_RW_USER_FUNCTIONS);
+            assert_eq!(session_state(&module, session), CKS_RW_USER_FUNCTIONS);
             begun.elapsed().as_millis() >= 500
         });
         site.hosts[0].service().signal(libc::SIGCONT);
         assert_eq!(sign(&module, session, key), CKR_OK);
         site.hosts[0].kill();
-        assert_eq!(query_session_state(&module, session), CKS_RW_USER_FUNCTIONS);
+        assert_eq!(session_state(&module, session), CKS_RW_USER_FUNCTIONS);
         site.hosts[0].restart(&[]);
         site.hosts[0].run_serve_command(&["logout", "user"]);
-        wait_until("it shows after a restart", || {
-            query_session_state(&module, session) == CKS_RW_PUBLIC_SESSION
-        });
+        wait_until("it shows after a restart", || session_state(&module, session) == CKS_RW_PUBLIC_SESSION);
         assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     }
 }

@@ -3,15 +3,11 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::approvers::Approvers;
-use pkcs11_tests::cli::{self, RunCommand, assert_contains, combined_output};
+use pkcs11_tests::cli::{self, RunCommand, assert_contains, combined_output, words};
 use pkcs11_tests::network::load_client_module;
 use pkcs11_tests::officer::{AdministeredToken, Machine};
 use pkcs11_tests::{RW, SO_PIN, call, cheap_config};
 use serde_json::Value;
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
 
 fn create_officer(at: &Machine, name: &str) {
     at.command(&["user", "create", name, "--role", "CO"]).user_password(SO_PIN).expect_success();

@@ -3,7 +3,7 @@
 mod older_build;
 
 use pkcs11_tests::approvers::{Approvers, request};
-use pkcs11_tests::cli::{CliFixture, RunCommand, assert_contains, combined_output};
+use pkcs11_tests::cli::{CliFixture, RunCommand, assert_contains, combined_output, words};
 use pkcs11_tests::formats::backup_format;
 use rusqlite::{Connection, OpenFlags};
 use serde_json::{Value, json};
@@ -15,10 +15,6 @@ const CREATE_ROOT: &str = "key create root --approvers alice,bob,carol --needs 2
 fn token_format(path: &Path) -> u32 {
     let file = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY).expect("a token file");
     file.pragma_query_value(None, "user_version", |row| row.get(0)).expect("a version")
-}
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
 }
 
 /// A token with the registered approvers alice, bob and carol, the ordinary key `plain`, and a recovery key.

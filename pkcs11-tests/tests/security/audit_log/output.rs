@@ -1,14 +1,14 @@
 //! Checks that untrusted text is escaped in every output, and that failed writes are reported as errors.
 
 use super::to_lossy_string;
-use pkcs11_tests::cli::{CliFixture, RunCommand};
+use pkcs11_tests::cli::{CliFixture, KillOnDrop, RunCommand};
 use pkcs11_tests::module_path;
 use pkcs11_tests::wait::poll_until_some;
 use serde_json::Value;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
 const TEXT_WITH_CONTROL_CHARACTERS: &str = "x\u{1b}[2J\u{9b}\u{202e}";
 
@@ -30,15 +30,6 @@ name = "x\nstrongroom: forged\x1b[2J\x9b\u202e".encode() + b"\x01" * 900
 for _ in range(300):
     assert module.C_LoginUser(session, U(1), b"wrong", U(5), name, U(len(name))) != 0
 "#;
-
-/// A child process that is killed on drop, so that a failing test does not leave it running.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill().and_then(|()| self.0.wait());
-    }
-}
 
 #[test]
 fn a_client_without_a_pin_cannot_forge_or_flood_the_service_log() {
