@@ -242,6 +242,9 @@ impl ClientSessionOperations {
             }
             (kinds, Some(_)) => (kinds, status.awaiting_pin),
             _ if call.function == Function::C_GetOperationState => (!0, 0),
+            _ if call.function.is_context_login(&call.request.words) && status.awaiting_pin != 0 => {
+                (0, status.awaiting_pin)
+            }
             _ => (0, !0),
         };
         let operations = (essential | also) & status.active;
