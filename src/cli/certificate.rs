@@ -23,7 +23,9 @@ use strongroom_keyfile::read::{self, KeyFileContent};
 use strongroom_model::object::Value;
 use strongroom_model::token::AttributeResults;
 use strongroom_model::x509::{CertificateHead, names, validity_period};
-use strongroom_operations::certificate::bytes;
+use strongroom_operations::certificate::expiry::{self, Lifetime};
+use strongroom_operations::certificate::validity::{self, ValidityState};
+use strongroom_operations::certificate::{bytes, lookup};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum Command {
@@ -97,9 +99,7 @@ struct CertificateRow {
 
 /// Returns the certificate's expiry date as YYYY-MM-DD, or nothing if it cannot be read.
 pub(crate) fn expiry_date(der: &[u8]) -> String {
-    validity_period(der)
-        .map(|[_, end]| format!("{:.10}", strongroom_operations::certificate::validity::format_time(end)))
-        .unwrap_or_default()
+    validity_period(der).map(|[_, end]| format!("{:.10}", validity::format_time(end))).unwrap_or_default()
 }
 
 /// The attributes from which [`build_certificate_rows`] builds its rows.
@@ -108,28 +108,22 @@ const ROW_ATTRIBUTES: [u64; 4] = [CKA_LABEL, CKA_VALUE, CKA_ID, CKA_UNIQUE_ID];
 /// Returns two rows for a certificate: one for JSON output and one for the table. In the table row, the state also
 /// shows the time until expiry.
 fn build_certificate_rows(values: &AttributeResults) -> (CertificateRow, CertificateRow) {
-    let [label, value, key_id, id] =
-        std::array::from_fn(|at| strongroom_operations::certificate::expiry::attribute_bytes_at(values, at));
+    let [label, value, key_id, id] = std::array::from_fn(|at| expiry::attribute_bytes_at(values, at));
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     let parsed = CertificateHead::parse(value);
     let now = SystemTime::now();
-    let state =
-        (!value.is_empty()).then(|| strongroom_operations::certificate::validity::validity_state(value, now));
+    let state = (!value.is_empty()).then(|| validity::validity_state(value, now));
     let row = CertificateRow {
         label: text(label),
         subject: parsed.as_ref().map(|parsed| names::format_rfc4514(parsed.subject)).unwrap_or_default(),
         issuer: parsed.as_ref().map(|parsed| names::format_rfc4514(parsed.issuer)).unwrap_or_default(),
         not_after: expiry_date(value),
-        state: state.map_or("", strongroom_operations::certificate::validity::ValidityState::name).into(),
+        state: state.map_or("", ValidityState::name).into(),
         key_id: hex(key_id),
         id: text(id),
     };
-    let state = match strongroom_operations::certificate::expiry::Lifetime::from_certificate(value)
-        .filter(|lifetime| lifetime.expires_soon(now))
-    {
-        Some(lifetime)
-            if state == Some(strongroom_operations::certificate::validity::ValidityState::ExpiresSoon) =>
-        {
+    let state = match Lifetime::from_certificate(value).filter(|lifetime| lifetime.expires_soon(now)) {
+        Some(lifetime) if state == Some(ValidityState::ExpiresSoon) => {
             format!("{}, {}", row.state, lifetime.format_relative_expiry(now))
         }
         Some(lifetime) => format!("{}, expires {}", row.state, lifetime.format_relative_expiry(now)),
@@ -177,24 +171,16 @@ impl Run for Command {
                 Ok(Output::rows_with_table("certificates", json_rows, table_rows))
             }
             Command::Export { certificate, chain, out } => {
-                let (session, found) = context.find(|session| {
-                    strongroom_operations::certificate::lookup::find_by_name_or_key(session, certificate)
-                })?;
+                let (session, found) =
+                    context.find(|session| lookup::find_by_name_or_key(session, certificate))?;
                 let value = bytes(&session, found, CKA_VALUE)?;
-                let all = if *chain {
-                    strongroom_operations::certificate::lookup::chain(&session, value)?
-                } else {
-                    vec![value]
-                };
+                let all = if *chain { lookup::chain(&session, value)? } else { vec![value] };
                 let text: String = all.into_iter().map(|der| pem::encode("CERTIFICATE", der)).collect();
                 out.write(context, "certificate", &text, json!({ "certificate": certificate, "pem": text }))
             }
             Command::Delete { certificate } => {
                 let session = context.log_in(None)?.session;
-                let found = strongroom_operations::certificate::lookup::find_by_name_or_unambiguous_key(
-                    &session,
-                    certificate,
-                )?;
+                let found = lookup::find_by_name_or_unambiguous_key(&session, certificate)?;
                 if prompt::is_interactive()
                     && prompt::prompt_line(format!("Delete the certificate {certificate}? [yes/no] "))
                         != "yes"

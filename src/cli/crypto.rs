@@ -28,8 +28,9 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::token::Role;
 use strongroom_operations::crypto::default_mechanism::{FoundKey, InputKind, MechanismChoice};
-use strongroom_operations::crypto::signature::SignatureFormat;
-use strongroom_operations::crypto::task::{CryptoTask, append_to_buffer};
+use strongroom_operations::crypto::signature::{self, SignatureFormat};
+use strongroom_operations::crypto::task::{self, CryptoTask, KeyUser, append_to_buffer};
+use strongroom_operations::crypto::versions;
 use strongroom_operations::key::names::argument;
 use strongroom_operations::parameters::find_mechanism;
 
@@ -146,7 +147,7 @@ impl OperationOptions {
         (usage, found): (MechanismChoice, Option<FoundKey>),
     ) -> Result<CryptoTask, Failure> {
         let (mechanism, mut source) = (usage.mechanism, usage.prehash_input(self.data.open()?)?);
-        strongroom_operations::crypto::signature::check_digest_length(mechanism, source.length())?;
+        signature::check_digest_length(mechanism, source.length())?;
         let session = context.session()?;
         let token_ivs = purpose == Purpose::Encrypt && session.rules()?.token_ivs;
         let started = self.parameters.prepare_for_mechanism(mechanism, purpose, &mut source, token_ivs)?;
@@ -182,8 +183,8 @@ impl OperationOptions {
         format.check_applies_to(mechanism)?;
         let mut raw = Vec::new();
         self.prepare_task(context, Purpose::Sign, usage)?.run(context, &mut append_to_buffer(&mut raw))?;
-        let (result, remark) = match (format, strongroom_operations::crypto::signature::is_ecdsa(mechanism)) {
-            (SignatureFormat::Der, _) => (strongroom_operations::crypto::signature::to_der(&raw), ""),
+        let (result, remark) = match (format, signature::is_ecdsa(mechanism)) {
+            (SignatureFormat::Der, _) => (signature::to_der(&raw), ""),
             (SignatureFormat::Raw, true) => (
                 raw,
                 ": raw ECDSA format (r and s concatenated), as in PKCS#11; for OpenSSL use --signature-format der",
@@ -212,8 +213,7 @@ fn verify(
     format.map(|format| format.check_applies_to(mechanism)).transpose()?;
     let mut task = work.prepare_task(context, Purpose::Verify, usage)?;
     let (session, is_pipe) = (Rc::clone(&task.session), task.source.length().is_none());
-    let decoded =
-        strongroom_operations::crypto::signature::decode(supplied, format, mechanism, task.profile.curve)?;
+    let decoded = signature::decode(supplied, format, mechanism, task.profile.curve)?;
     let signature = &decoded.raw;
     match task.verify(context, task.key, signature)? {
         Err(Error::SignatureLenRange) if decoded.may_be_der => {
@@ -232,13 +232,10 @@ fn verify(
         // Check whether another version of the rotated key created the signature. Skip this for long piped input, which
         // cannot be read a second time.
         Err(error @ Error::SignatureInvalid) if !is_pipe => {
-            for other in strongroom_operations::crypto::versions::list_other_versions(&session, task.key)? {
+            for other in versions::list_other_versions(&session, task.key)? {
                 if matches!(task.verify(context, other, signature), Ok(Ok(()))) {
                     reasons();
-                    let (name, code) = (
-                        strongroom_operations::crypto::versions::version_label_or_id(&session, other)?,
-                        error.name(),
-                    );
+                    let (name, code) = (versions::version_label_or_id(&session, other)?, error.name());
                     return Err(Failure::new(format!(
                         "The signature was created by {name}, another version of this key. ({code})"
                     ))
@@ -259,12 +256,7 @@ fn hash_input(context: &mut Context, mechanism: &str, data: &InputOptions) -> Co
     let (mut source, mut digest) = (data.open()?, Vec::new());
     let session = context.session()?;
     session.start(Purpose::Digest, mechanism, Params::None, None)?;
-    strongroom_operations::crypto::task::run(
-        &session,
-        Purpose::Digest,
-        &mut source,
-        &mut append_to_buffer(&mut digest),
-    )?;
+    task::run(&session, Purpose::Digest, &mut source, &mut append_to_buffer(&mut digest))?;
     let digest = format::hex(&digest);
     Ok(Output::message(digest.clone(), json!({ "mechanism": mechanism.name, "digest": digest })))
 }
@@ -304,7 +296,7 @@ impl Run for Command {
     }
 }
 
-impl strongroom_operations::crypto::task::KeyUser for Context {
+impl KeyUser for Context {
     fn password(&mut self) -> Result<Secret, Failure> {
         let login = self.log_in(Some(Role::User))?;
         self.options.identity.reuse_or_read_credential(&login)

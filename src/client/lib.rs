@@ -4,7 +4,7 @@
 //!
 //! * [`transport`]: connections over Unix sockets and mutual TLS, name resolution, health checks and enrolment.
 //! * `pkcs11`: remote PKCS#11 sessions, with retries, failover and session recovery.
-//! * [`cluster`]: member lists, and the choice among a slot's hosts.
+//! * [`cluster`]: the choice among a slot's hosts.
 //! * [`admin`]: the typed calls of the `strongroom` command and the Windows provider.
 #![forbid(unsafe_code)]
 

@@ -6,5 +6,5 @@ pub mod kms;
 pub mod serve;
 pub mod service_log;
 pub mod setup;
-mod signals;
+pub mod signals;
 pub mod systemd;

@@ -15,7 +15,7 @@ static IS_STARTING: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(Atomic
 
 /// If this is a container's first process, makes SIGTERM and SIGINT end it until [`listen_for_termination`] takes over.
 /// The kernel discards the signals for which that process has no handler.
-pub(crate) fn allow_termination_of_first_process() {
+pub fn allow_termination_of_first_process() {
     if std::process::id() == 1 {
         for signal in [SIGTERM, SIGINT] {
             // Registration fails only for signals that cannot be caught.

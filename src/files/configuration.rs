@@ -199,6 +199,7 @@ pub fn encode_replacement(content: &[u8], text: &str) -> Vec<u8> {
     let mark = marks.into_iter().find(|mark| content.starts_with(mark)).unwrap_or_default();
     [mark, &encode_like_file(content, text)].concat()
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,7 +6,7 @@ pub use strongroom_base::real_path::real_path;
 use rustix::fs::{AtFlags, CWD, OFlags, linkat};
 use rustix::process::geteuid;
 use std::fs::{DirBuilder, File, Metadata, OpenOptions, Permissions};
-use std::io::{self};
+use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
@@ -131,5 +131,6 @@ pub fn create_readable(path: &Path, text: &str) -> io::Result<()> {
     }
     let file = crate::output::create_temporary_file(&path, text.as_bytes())?;
     file.as_file().set_permissions(Permissions::from_mode(0o644))?;
+    file.as_file().sync_all()?;
     sync_name(&file.persist_noclobber(&path)?, &path)
 }

@@ -21,6 +21,7 @@ use strongroom_token::WriteAuditLog;
 use strongroom_token::accounts::reconciliation;
 use strongroom_token::audit::{Event, PendingAuditEntry};
 use strongroom_token::cluster::{epochs, members};
+use strongroom_token::records::member::Member;
 
 /// A value from etcd: the record in it, or the reason why it was rejected.
 struct IncomingRecord {
@@ -251,9 +252,7 @@ impl Replica<'_> {
         if !matches!(self.member.store.has_tombstone(member.record.header.id), Ok(false)) {
             return;
         }
-        let Some(member) =
-            strongroom_token::records::member::Member::from_record(&*self.member.store, &member.record)
-        else {
+        let Some(member) = Member::from_record(&*self.member.store, &member.record) else {
             return;
         };
         if self.member.signers.insert(member.id, member.signing_key).is_none() {

@@ -2,7 +2,7 @@
 //!
 //! There is one [`Token`] per slot. Higher layers make no permission decisions: the functions here take an [`Access`]
 //! and consult the table in `policy.rs`. No lock is held while a mechanism or a password KDF runs. Signing calls into
-//! this module only for [`Token::key_for_use`], at C_SignInit, which is served from memory.
+//! this crate only for [`Token::key_for_use`], at C_SignInit, which is served from memory.
 //!
 //! This crate does not depend on etcd. `strongroom-replication` plugs in through [`crate::replica::sync`].
 

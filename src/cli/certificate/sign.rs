@@ -23,7 +23,7 @@ use strongroom_model::object::Value;
 use strongroom_model::x509::Certificate;
 use strongroom_model::x509::names::{parse_subject, validate_host};
 use strongroom_operations::certificate::file::{self, DocumentKind};
-use strongroom_operations::certificate::request::CertificateRequest;
+use strongroom_operations::certificate::request::{self, CertificateRequest};
 use strongroom_operations::certificate::signer::{
     CertificateSigner, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
     mark_critical_if_subject_empty,
@@ -208,9 +208,7 @@ impl Sign {
                 .next("add --subject NAME."));
         }
         if subject.is_empty()
-            && names.as_ref().is_none_or(|names| {
-                strongroom_operations::certificate::request::list_alternative_names(names).is_empty()
-            })
+            && names.as_ref().is_none_or(|names| request::list_alternative_names(names).is_empty())
         {
             return Err(Failure::new("The request has neither a subject nor alternative names.")
                 .next("add --subject NAME or --host NAME."));

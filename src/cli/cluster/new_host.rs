@@ -62,6 +62,9 @@ pub(super) fn prepare(context: &mut Context, options: &HostOptions) -> Result<Ho
         return Err(Failure::usage("This command starts a service, which interactive mode cannot do.")
             .next("run it from the shell."));
     }
+    if options.foreground {
+        strongroom_daemon::signals::allow_termination_of_first_process();
+    }
     if !options.defers_passwords {
         context.options.identity.read_password_files_now()?;
     }

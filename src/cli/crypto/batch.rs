@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::ParamShape;
-use strongroom_operations::batch::hosts::BatchHosts;
+use strongroom_operations::batch::hosts::{self, BatchHosts};
 use strongroom_operations::batch::queue::Queue;
 use strongroom_operations::batch::worker::Worker;
 use strongroom_operations::batch::{Batch, Method};
@@ -65,7 +65,7 @@ pub(super) fn run(
     format: Option<SignatureFormat>,
 ) -> CommandResult {
     let reader = inputs.open()?;
-    strongroom_operations::batch::hosts::limit_silence(&*context.session()?);
+    hosts::limit_silence(&*context.session()?);
     let found = work.key(context, purpose);
     let hosts = describe_hosts(context)?;
     let found = found.or_else(|failure| {
@@ -100,10 +100,7 @@ pub(super) fn run(
     std::thread::spawn(move || reader.feed(&for_reader));
     std::thread::scope(|scope| {
         let reporting = scope.spawn(|| report.write_all(&batch));
-        strongroom_operations::batch::hosts::work_and_add_other_hosts(
-            &batch,
-            Worker::new(&batch, &session, key),
-        );
+        hosts::work_and_add_other_hosts(&batch, Worker::new(&batch, &session, key));
         reporting.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }

@@ -133,9 +133,6 @@ impl HostSetup {
         options: &HostOptions,
         use_config: impl FnOnce(Config) -> Result<SlotConfig, Failure>,
     ) -> Result<HostSetup, Failure> {
-        if options.foreground {
-            crate::signals::allow_termination_of_first_process();
-        }
         let mut file = ConfigFile::read(named, options.template.as_deref())?;
         let account = file.find_account(id);
         let mut unit =

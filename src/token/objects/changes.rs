@@ -40,7 +40,7 @@ pub(super) fn with_attribute_values(audit_entry: PendingAuditEntry, changes: &Te
             Value::Date(None) => "-".to_owned(),
             _ => return audit_entry,
         };
-        // A restore reads the `trusted` detail to find keys from which trust was withdrawn (`audit/history.rs`).
+        // An older build's restore reads the `trusted` detail, and so does `log_migration.rs`.
         let audit_entry =
             if *kind == CKA_TRUSTED { audit_entry.detail("trusted", &text).marked() } else { audit_entry };
         audit_entry.detail(&format_attribute_names(&vec![(*kind, value.clone())]), text)

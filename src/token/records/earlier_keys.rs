@@ -9,7 +9,7 @@
 //!
 //! Keys from a discarded version may have no link yet. These *unlinked* keys stay in the record unchanged, encrypted
 //! under their password's KEK and under the reset key. The link is created as soon as they can be decrypted
-//! (`cluster/reconciliation.rs`).
+//! (`accounts/reconciliation.rs`).
 //!
 //! Two versions of a record are merged by taking the union. The merge is commutative and idempotent, and can run on any
 //! host.

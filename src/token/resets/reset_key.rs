@@ -4,7 +4,7 @@
 //!
 //! Deleting an officer rotates the reset key. Partitioned hosts may each rotate it, or write a user record
 //! concurrently, so each record identifies its reset key and officers retain the earlier ones. When an officer logs in,
-//! keys escrowed under an earlier reset key are moved to the current one (`cluster/reconciliation.rs`). That repair
+//! keys escrowed under an earlier reset key are moved to the current one (`accounts/reconciliation.rs`). That repair
 //! never encrypts to a stored reset public key, and never gives an officer a reset key: anyone who can write the file
 //! could have planted that public key or that officer.
 
