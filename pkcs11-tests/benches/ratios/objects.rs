@@ -72,7 +72,8 @@ fn read_four_attributes(subject: &BenchmarkedModule, key: CK_OBJECT_HANDLE) {
         .map(|(kind, capacity)| CK_ATTRIBUTE {
             type_: *kind,
             pValue: capacity.as_mut_ptr().cast(),
-            ulValueLen: 64,
+            // NSS refuses a buffer for a number that is longer than the number.
+            ulValueLen: if matches!(*kind, CKA_CLASS | CKA_KEY_TYPE) { 8 } else { 64 },
         })
         .collect();
     let code = call!(subject.module, C_GetAttributeValue, subject.session, key, list.as_mut_ptr(), 4);
