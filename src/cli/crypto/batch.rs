@@ -92,7 +92,7 @@ pub(super) fn run(
         profile,
         confirmation,
         hosts,
-        queue: Queue::new(),
+        queue: Queue::default(),
     });
 
     // The reader is never joined: if the batch stops early, it may still be waiting for a line.

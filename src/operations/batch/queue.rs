@@ -79,9 +79,9 @@ fn wait<'a>(condition: &Condvar, state: MutexGuard<'a, State>) -> MutexGuard<'a,
     condition.wait(state).unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Queue {
+impl Default for Queue {
     /// Creates a queue with one candidate host.
-    pub fn new() -> Queue {
+    fn default() -> Queue {
         Queue {
             state: Mutex::new(State { candidate_hosts: 1, ..State::default() }),
             has_room: Condvar::new(),
@@ -90,7 +90,9 @@ impl Queue {
             has_closed: Condvar::new(),
         }
     }
+}
 
+impl Queue {
     /// Waits for room, and adds an input. Returns `false` if the batch has ended.
     pub fn push(&self, subject: Subject, job: Result<Job, Failure>, key_type: u64) -> bool {
         let data_length = job.as_ref().map_or(0, |job| match &job.data {

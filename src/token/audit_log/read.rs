@@ -6,6 +6,7 @@ use crate::audit::request::REQUEST_ID_DETAIL;
 use crate::audit::{AuditEntry, AuditPrincipal, AuditTip, Event, hash_line};
 use crate::audit_log::entries::for_each_line;
 use crate::audit_log::{WriteAuditLog, audit_key_seed};
+use crate::records::user::ReadUsers;
 use crate::transaction::WriteDurability;
 use crate::{Access, Token, policy};
 use std::collections::BTreeSet;
@@ -102,8 +103,8 @@ impl Token {
     pub fn resolve_audit_user(&self, access: Access<'_>, name: &str) -> Result<AuditUserFilter> {
         policy::may_manage(access, policy::Operation::ReadLog)?;
         let mut named = AuditUserFilter { name: name.to_owned(), ids: BTreeSet::new() };
-        if let Some(user) = self.user(name)? {
-            named.ids.insert(user.id.to_string());
+        if let Some(user) = self.store()?.user_named(name)? {
+            named.ids.insert(user.header.id.to_string());
             return Ok(named);
         }
         self.read_audit_log(access, 1, |entry, _| {
