@@ -11,7 +11,6 @@
 
 use crate::pkcs11::accepted_calls::{Epoch, InitArguments, OutputQuery};
 use crate::pkcs11::recovery::build_request;
-use crate::pkcs11::sessions::SCRATCH_SESSION_BIT;
 use crate::pkcs11::slot::{Call, ClientSlotState, OutputCallback, Slot};
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -219,11 +218,7 @@ impl Slot {
     pub(crate) fn send_deferred_calls(&self) {
         let waiting: Vec<_> = {
             let state = locked(&self.state);
-            let waiting = state
-                .sessions
-                .iter()
-                .filter(|(number, _)| *number & SCRATCH_SESSION_BIT == 0)
-                .filter(|(_, session)| session.operations.has_deferred());
+            let waiting = state.program_sessions().filter(|(_, session)| session.operations.has_deferred());
             waiting.map(|(number, session)| (*number, Arc::clone(&session.calls))).collect()
         };
         for (number, calls) in waiting {

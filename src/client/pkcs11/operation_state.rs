@@ -79,10 +79,10 @@ impl Slot {
         let own_host = Some(locked(&self.state).session(number)?)
             .filter(|session| session.operations.mobility() == Mobility::Fixed)
             .map(|session| session.host);
-        let own_host = own_host
-            .filter(|host| saved.operations.irreproducible() == 0 && !self.hosts.selector.must_leave(*host));
+        let is_pinned = saved.operations.uses_session_objects && locked(&self.state).objects_are_pinned;
+        let own_host = own_host.filter(|host| !is_pinned && !self.hosts.selector.must_leave(*host));
         let saved_at = saved.application.filter(|id| self.hosts.has_application(*id));
-        call.host = own_host.or(saved_at.map(host_index_of_application));
+        call.host = saved_at.map(host_index_of_application).or(own_host);
         let mut code = self.call(call, deliver)?;
         if code == CKR_SAVED_STATE_INVALID {
             let (host, bytes) = self.replay_and_save_state(number, &saved, own_host)?;
@@ -142,7 +142,7 @@ impl Slot {
             bytes = response.output_at(PLACEHOLDER_BUFFER_ADDRESS).unwrap_or_default().to_vec();
             Ok(())
         });
-        self.close_session(scratch)?;
+        self.close_unless_last(scratch)?;
         match returned? {
             CKR_OK => Ok((host_index_of_application(call.application), bytes)),
             // The key handle was valid when the state was saved, so report that the key has changed.

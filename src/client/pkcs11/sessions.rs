@@ -136,6 +136,15 @@ impl ClientSlotState {
         self.sessions.get_mut(&number).ok_or(Error::SessionHandleInvalid)
     }
 
+    /// The sessions that the program has opened.
+    pub(crate) fn program_sessions(&self) -> impl Iterator<Item = (&u64, &ClientSession)> {
+        self.sessions.iter().filter(|(number, _)| *number & SCRATCH_SESSION_BIT == 0)
+    }
+
+    fn is_last_session(&self, number: u64) -> bool {
+        self.program_sessions().all(|(other, _)| *other == number)
+    }
+
     pub(crate) fn add_scratch_session(
         &mut self,
         number: u64,
@@ -189,7 +198,7 @@ impl Slot {
     pub fn close_session(&self, number: u64) -> Result<()> {
         let may_destroy_shared_keys = {
             let state = &mut *locked(&self.state);
-            let is_last = state.sessions.len() == 1;
+            let is_last = state.is_last_session(number);
             let has_objects = state.objects.has_objects_of_session(number);
             let session = state.session(number)?;
             // The session is closing, so discard the calls that the client has buffered but not yet sent.
@@ -206,7 +215,7 @@ impl Slot {
             let _sessions = self.recovery.lock_all_sessions();
             let mut state = locked(&self.state);
             state.session(number)?;
-            if state.sessions.len() == 1 {
+            if state.is_last_session(number) {
                 self.end_all_sessions(state);
                 return Ok(());
             }
@@ -214,11 +223,11 @@ impl Slot {
     }
 
     /// Closes a session, and returns true. If it is the program's last session, only returns false.
-    fn close_unless_last(&self, number: u64) -> Result<bool> {
+    pub(crate) fn close_unless_last(&self, number: u64) -> Result<bool> {
         let _sessions = self.recovery.keep_sessions_open();
         let mut state = locked(&self.state);
         state.session(number)?;
-        if state.sessions.len() == 1 {
+        if state.is_last_session(number) {
             return Ok(false);
         }
         let session = state.sessions.remove(&number).ok_or(Error::SessionHandleInvalid)?;
@@ -283,7 +292,7 @@ impl Slot {
     /// Returns the number of sessions, and the number of read-write sessions.
     pub fn session_counts(&self) -> (usize, usize) {
         let state = locked(&self.state);
-        let can_write = state.sessions.values().filter(|session| session.flags & CKF_RW_SESSION != 0);
-        (state.sessions.len(), can_write.count())
+        let can_write = state.program_sessions().filter(|(_, session)| session.flags & CKF_RW_SESSION != 0);
+        (state.program_sessions().count(), can_write.count())
     }
 }

@@ -16,7 +16,7 @@ use crate::pkcs11::prefetch::PrefetchCache;
 use crate::pkcs11::read_your_writes::WriteTracker;
 use crate::pkcs11::recovery::{RecoveryLocks, RemoteApplication, build_request};
 use crate::pkcs11::retry::{Attempts, Decision, Situation};
-use crate::pkcs11::sessions::{ClientSession, RemoteSession, SCRATCH_SESSION_BIT};
+use crate::pkcs11::sessions::{ClientSession, RemoteSession};
 use cryptoki_sys::*;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -192,11 +192,7 @@ impl Slot {
     /// Returns the slot for a forked child. It inherits everything except the connections and the server-side state.
     pub fn for_child(&self) -> Slot {
         let parent = locked(&self.state);
-        let sessions = parent
-            .sessions
-            .iter()
-            .filter(|(number, _)| *number & SCRATCH_SESSION_BIT == 0)
-            .map(|(number, session)| (*number, session.for_child()));
+        let sessions = parent.program_sessions().map(|(number, session)| (*number, session.for_child()));
         let state = ClientSlotState {
             sessions: sessions.collect(),
             login: parent.login.clone(),
