@@ -4,6 +4,7 @@ use crate::audit::{AuditEntry, AuditTip, Event, PendingAuditEntry, hash_line};
 use crate::audit_log::WriteAuditLog;
 use crate::audit_log::entries::for_each_line;
 use crate::audit_log::read::matches_saved_log_tip;
+use crate::objects::restrictions;
 use crate::records::login::check_login_valid;
 use crate::transaction::WriteDurability;
 use crate::{Access, Token, policy};
@@ -79,6 +80,8 @@ impl Token {
         exported: AuditTip,
     ) -> Result<AuditPruneResult> {
         let upto = first.sequence - 1;
+        // The migration passes over rotations while one of these records is damaged, so their entries must stay.
+        restrictions::load_all(store)?;
         self.migrate_audit_log()?;
         self.write_act(store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, access.login.ok_or(Error::UserNotLoggedIn)?)?;

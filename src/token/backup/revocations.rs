@@ -132,7 +132,7 @@ impl UsersLockedSinceBackup {
             if !mark.is_on(store)? {
                 continue;
             }
-            // The marks alone do not decide: a migrated one is younger than its lock, and a restore takes none from a backup.
+            // The marks alone do not decide: a migrated one is younger than its lock, and a backup may have another history.
             let marks_differ = mark.read(store)? != mark.find_in(&backup.logout_counters);
             let is_newer = match store.user(*id).ok().flatten() {
                 Some(User { last_lock: time @ Some(1..), .. }) => {
@@ -170,4 +170,20 @@ impl UsersLockedSinceBackup {
 pub(super) fn take_logout_counters(change: &mut WriteTransaction<'_>, backup: &BackupContents) -> Result<()> {
     let counters = backup.logout_counters.iter().filter(|(subject, _)| !is_mark(*subject));
     raise_logout_counters(change, &counters.copied().collect::<Vec<_>>())
+}
+
+/// Takes the marks of the restored users' locks that the backup has switched on, which can only take a right away. A later
+/// lock then differs from them.
+pub(super) fn take_lock_marks(
+    change: &mut WriteTransaction<'_>,
+    backup: &BackupContents,
+    is_restored: impl Fn(Id) -> bool,
+) -> Result<()> {
+    for mark in backup.accounts.keys().copied().filter(|id| is_restored(*id)).map(Mark::Lock) {
+        let value = mark.find_in(&backup.logout_counters);
+        if value % 2 == 1 {
+            mark.raise(change, value)?;
+        }
+    }
+    Ok(())
 }

@@ -9,7 +9,8 @@ use super::clients::{keep_clients, read_clients_to_keep, remove_revoked_clients}
 use super::contents::BackupContents;
 use super::restore::RestoreOutcome;
 use super::revocations::{
-    DistrustedObjects, UsersLockedSinceBackup, list_locked_users, relock_users, take_logout_counters,
+    DistrustedObjects, UsersLockedSinceBackup, list_locked_users, relock_users, take_lock_marks,
+    take_logout_counters,
 };
 use super::{public_objects, two_person};
 use crate::accounts::second_factor::SecondFactors;
@@ -179,9 +180,10 @@ fn clients_and_marks<'a>(
     }))
 }
 
-/// The backup may know of logouts and revoked certificates that a rolled-back token has missed.
+/// The backup may know of locks, logouts and revoked certificates that a rolled-back token has missed.
 fn logouts<'a>(_: &WriteTransaction<'_>, restore: &'a RestoreInputs<'a>) -> Result<Reapply<'a>> {
-    Ok(Box::new(move |change, _, _| {
+    Ok(Box::new(move |change, is_restored, _| {
+        take_lock_marks(change, restore.contents, is_restored)?;
         take_logout_counters(change, restore.contents)?;
         if restore.path == Whole { remove_revoked_clients(change) } else { Ok(()) }
     }))
