@@ -61,7 +61,6 @@ fn pss_only_mechanisms() -> Value {
 /// Why an import failed: the source is invalid, the key is not extractable, or this token rejects it.
 pub enum ImportError {
     Source(Failure),
-    #[cfg_attr(windows, expect(dead_code))]
     NotExtractable(Failure),
     Token(Error),
 }

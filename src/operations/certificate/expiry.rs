@@ -101,14 +101,11 @@ pub enum ExpiringKind {
     Certificate,
     Key,
     /// A remote client machine that is enrolled (registered for mutual TLS access) at this host.
-    #[cfg_attr(windows, expect(dead_code))]
     Client,
-    #[cfg_attr(windows, expect(dead_code))]
     Invitation,
     /// This machine's own client certificate, which it uses to connect to a remote token.
     Enrolment,
     /// A file with this host's certificate for etcd, or with etcd's CA.
-    #[cfg_attr(windows, expect(dead_code))]
     Etcd,
 }
 
