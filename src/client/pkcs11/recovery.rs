@@ -34,7 +34,7 @@ pub(crate) struct RemoteApplication {
     /// its last session closes, so this session keeps the login alive on that host.
     pub(crate) anchor_session: u64,
     /// The sequence number of the program's login that this host currently has, or `None` if it has none (see
-    /// [`crate::pkcs11::login::Login`]).
+    /// [`crate::pkcs11::login::ClientLogin`]).
     pub login: Option<u64>,
     /// When the host opened the anchor session.
     pub(crate) opened_at: Instant,

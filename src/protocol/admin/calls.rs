@@ -219,7 +219,7 @@ calls! {
     /// Reads attributes of an object. Returns one result per attribute type, in the order of `attribute_types`.
     Reads fn attributes as "attributes"(object as "object": Handle, attribute_types as "kinds": Vec<AttributeType>) -> AttributeResults;
 
-    /// Returns one page of the objects that match `template`, with the requested attributes. [`Session::list`] joins
+    /// Returns one page of the objects that match `template`, with the requested attributes. `Session::list` joins
     /// the pages.
     Reads fn page as "page"(template as "template": Template, attribute_types as "kinds": Vec<AttributeType>, after as "after": Id, limit as "most": usize) -> ObjectPage;
 
