@@ -28,6 +28,11 @@ pub fn check_token_file_rollback(hosts: &mut TestCluster) {
         (hosts.file(C).parent().expect("the parent directory").to_owned(), hosts.directory().join("old"));
     hosts.stop_agent(C);
     hosts.without_module(|| copy_files(&directory, &copy));
+    let data = |hosts: &TestCluster, host, words: &[&str]| {
+        let output = hosts.strongroom(host, words, "");
+        serde_json::from_str::<serde_json::Value>(output.lines().next().expect("a line")).expect("JSON")["data"].take()
+    };
+    let copied = data(hosts, C, &["--json", "verify"])["entries"].as_u64().expect("a count");
     hosts.start_agent(C);
     let user = hosts.user(C);
     hosts.generate_pair(user, "younger-than-the-copy");
@@ -35,6 +40,11 @@ pub fn check_token_file_rollback(hosts: &mut TestCluster) {
     assert_eq!(hosts.destroy(user, of(user, "old-destroyed")), CKR_OK);
     assert_eq!(hosts.set_attributes(user, of(user, "old-changed"), &[bytes(CKA_ID, b"changed")]), CKR_OK);
     hosts.assert_all_converged();
+    poll_until_some("c reports entries that the copy lacks", || {
+        let status = data(hosts, A, &["--json", "cluster", "status"]);
+        let row = status["members"].as_array()?.iter().find(|row| row["name"] == "c")?;
+        (row["audit_entries"].as_u64()? > copied).then_some(())
+    });
     hosts.stop_agent(C);
     hosts.without_module(|| {
         std::fs::remove_dir_all(&directory).expect("remove the directory");
