@@ -10,7 +10,7 @@ pub const DOCUMENTED_DIFFERENCES: [(&str, &str); 17] = [
     ("late-error", "not produced: no other process changes a key"),
     ("late-destruction", "not produced: it shows only in the memory of the host"),
     ("cancelled-use", "not produced: it shows only in the audit log"),
-    ("prefetch", "not produced: no other process changes an object"),
+    ("prefetch", "not produced: the test waits for replication before it continues in another process"),
     ("lost-login", "not produced: no other process ends a login"),
     (LONG_OPERATION_DIFFERENCE, "tolerated by `possible_losses`; the token never chooses an IV here"),
     (REAUTHENTICATION_DIFFERENCE, "tolerated by `possible_losses`"),

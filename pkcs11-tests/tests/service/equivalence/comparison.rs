@@ -105,6 +105,9 @@ impl<'a> Comparison<'a> {
     /// happens while the processes are executing it.
     fn execute(&mut self, step: &Step) -> Vec<Outcome> {
         for (target, process) in &mut self.slots {
+            if matches!(step.function(), "fork" | "exit") {
+                target.wait_for_replication();
+            }
             process.send(step);
             target.apply_restart_step(step);
         }

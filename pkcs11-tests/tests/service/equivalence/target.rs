@@ -159,6 +159,16 @@ impl Target {
         }
     }
 
+    /// Waits until each running host of a cluster has the others' changes, such as a count of wrong PINs. Another
+    /// process may use another host, and would otherwise meet the documented difference `replication`.
+    pub fn wait_for_replication(&self) {
+        if let Services::Managed(hosts) = &self.services {
+            // The first round sends what each host has queued, and the second takes each host past those changes.
+            wait_for_quorum(&hosts[..]);
+            wait_for_quorum(&hosts[..]);
+        }
+    }
+
     fn start_services(&mut self) {
         match &mut self.services {
             Services::None => {}
