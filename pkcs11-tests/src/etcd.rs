@@ -282,6 +282,13 @@ impl Etcd {
         assert!(ran.status.success() || printed.contains("has been compacted"), "{printed}");
     }
 
+    /// Defragments the members one by one. Given several, etcdctl logs in at one, whose token the next may not know yet.
+    pub fn defragment(&self) {
+        for endpoint in self.endpoints() {
+            run(&mut self.command_to(&[endpoint], &["defrag", "--command-timeout=60s"], true));
+        }
+    }
+
     /// Runs etcdctl with `input` on stdin. Returns whether it succeeded.
     fn etcdctl_with_input(&self, args: &[&str], input: &[u8]) -> bool {
         let mut command = self.command(args, true);

@@ -238,7 +238,7 @@ pub fn check_junk_keys_and_exhausted_quota(hosts: &mut TestCluster) {
         hosts.etcd.etcdctl(words);
     }
     hosts.etcd.compact();
-    hosts.etcd.etcdctl(&["defrag", "--command-timeout=60s"]);
+    hosts.etcd.defragment();
     hosts.etcd.etcdctl(&["alarm", "disarm"]);
     [A, B, C].iter().for_each(|host| hosts.wait_until_connected(*host));
     assert_keys_on_all_hosts(hosts, &["local-without-room"]);
