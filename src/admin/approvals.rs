@@ -1,6 +1,6 @@
 //! The requests of `strongroom approver` and `strongroom quorum`.
 
-use crate::{CommandResult, Execute, Failure, Host, Output};
+use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
 use std::time::Duration;
 use strongroom_base::error::{Error, with_reasons};
@@ -40,7 +40,7 @@ impl Host<'_> {
             (Error::ActionProhibited | Error::ArgumentsBad, Some((_, reason))) => {
                 // The reason would otherwise appear twice.
                 self.take_reasons();
-                Failure::new(format!("{message}: {reason}."))
+                failure!("{message}: {reason}.")
             }
             _ => error.into(),
         })
@@ -50,8 +50,8 @@ impl Host<'_> {
     fn map_registry_error(&self, error: Error, unchanged: &str) -> Failure {
         match error {
             Error::TokenWriteProtected if self.token.config().cluster.is_some() => {
-                Failure::new(format!("{unchanged}: such a change always needs the cluster's majority."))
-                    .next("try again when `strongroom cluster status` shows this host in sync.")
+                failure!("{unchanged}: such a change always needs the cluster's majority.")
+                    .hint("try again when `strongroom cluster status` shows this host in sync.")
             }
             _ => self.map_change_error(error, unchanged),
         }
@@ -99,7 +99,7 @@ impl Host<'_> {
         if needs == approvers {
             self.notice(format!(
                 "Warning: the quorum needs all of its {needs} approvers. If one of them loses their key or passphrase, \
-                 nobody can administer this token until an officer on a host runs `strongroom emergency quorum-off`. \
+                 nobody can administer this token until an officer runs `strongroom emergency quorum-off`. \
                  Give it one more approver than it needs."
             ));
         }

@@ -15,7 +15,7 @@ impl Execute<DescribeAuditLog> for Host<'_> {
     fn execute(&mut self, _: DescribeAuditLog) -> Result<AuditLogInfo, Failure> {
         let key = self.token.audit_key().map_err(|error| build_unusable_token_error(self.token, error))?;
         let key = key.ok_or_else(|| {
-            Failure::new("This host joined a cluster, but has not received the token's audit key yet.").next(
+            Failure::new("This host joined a cluster, but has not received the token's audit key yet.").hint(
                 "start this host's service or agent, and wait until `strongroom cluster status` shows that the host \
                  is in sync.",
             )

@@ -1,6 +1,6 @@
 //! The requests of `strongroom backup`.
 
-use crate::{CommandResult, Execute, Failure, Host};
+use crate::{CommandResult, Execute, Failure, Host, failure};
 use std::fs::File;
 use std::io::Read;
 use std::time::SystemTime;
@@ -38,8 +38,8 @@ fn send_file(host: &mut Host<'_>, mut file: &File, total: u64) -> Result<(), Fai
     for done in (0..total).step_by(CHUNK_DATA_LENGTH as usize) {
         let mut data = vec![0; CHUNK_DATA_LENGTH.min(total - done) as usize];
         file.read_exact(&mut data).map_err(|error| {
-            Failure::new(format!("The host cannot read the backup that it has written: {error}."))
-                .next("check the host's disk.")
+            failure!("The host cannot read the backup that it has written: {error}.")
+                .hint("check the host's disk.")
         })?;
         host.send(&encode(&Chunk { done, total, data: Some(data) }))?;
     }
@@ -50,7 +50,7 @@ fn build_staging_error(error: Error) -> Failure {
     let failure = build_backup_creation_error(error);
     match error {
         Error::DeviceMemory => {
-            failure.next("free some disk space on the host: it keeps the backup beside the token's file while it sends it.")
+            failure.hint("free some disk space on the host: it keeps the backup beside the token's file while it sends it.")
         }
         _ => failure,
     }
@@ -68,7 +68,7 @@ pub fn build_backup_creation_error(error: Error) -> Failure {
         }
         _ => "fix the error above; no file was left behind.",
     };
-    Failure::new("No backup was created.").next(next)
+    Failure::new("No backup was created.").hint(next)
 }
 
 impl Execute<ConfirmBackup> for Host<'_> {
@@ -84,7 +84,7 @@ impl Execute<ListBackups> for Host<'_> {
             return Ok(describe_missing_directory(&directory));
         }
         if !directory.is_dir() && self.caller().is_some() {
-            return Err(Failure::new(format!("There is no directory {} on the host.", directory.display())).next(
+            return Err(failure!("There is no directory {} on the host.", directory.display()).hint(
                 "only a host that runs the schedule's timer has backups, after its first run. --folder lists a \
                  directory of this machine.",
             ));

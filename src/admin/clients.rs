@@ -2,7 +2,7 @@
 
 pub mod hosts;
 
-use crate::{CommandResult, Execute, Failure, Host, Output};
+use crate::{CommandResult, Execute, Failure, Host, Output, failure, usage};
 use hosts::default_hosts;
 use serde::Serialize;
 use serde_json::json;
@@ -44,12 +44,12 @@ impl Execute<InviteClient> for Host<'_> {
         let lifetime = period.map(|period| ClientLifetime { period, renews: request.renews });
         token.invite_client(self.access(), name, &request.users, lifetime, &invitation.code).map_err(
             |error| match error {
-                Error::ActionProhibited => Failure::new(format!("A client named {name} already exists."))
-                    .next(format!("to extend its access, run `strongroom serve renew {name} --for TIME`; with --renew, it then renews \
+                Error::ActionProhibited => failure!("A client named {name} already exists.")
+                    .hint(format!("to extend its access, run `strongroom serve renew {name} --for TIME`; with --renew, it then renews \
                          itself. For another machine, choose another name, or run `strongroom serve revoke {name}` first.")),
                 Error::ArgumentsBad => {
-                    Failure::usage(format!("The invitation for {name} could not be created."))
-                        .next("correct the name or --users.")
+                    usage!("The invitation for {name} could not be created.")
+                        .hint("correct the name or --users.")
                 }
                 other => other.into(),
             },
@@ -76,15 +76,13 @@ impl Execute<RenewClient> for Host<'_> {
         let (token, name, period) = (self.token, &request.name, read_period(request.seconds)?);
         let client =
             token.renew_client(self.access(), name, period, request.renews).map_err(|error| match error {
-                Error::ArgumentsBad => Failure::new(format!("There is no enrolled client {name}."))
-                    .next("run `strongroom serve clients` to list the clients."),
-                Error::ActionProhibited => {
-                    Failure::new(format!("Several clients are called {name}.")).next(format!(
-                        "run `strongroom serve revoke {name}`, and enrol each of them under its own name."
-                    ))
-                }
-                Error::TemplateIncomplete => Failure::usage(format!("No period is stored for {name}."))
-                    .next("specify how long it has access with --for."),
+                Error::ArgumentsBad => failure!("There is no enrolled client {name}.")
+                    .hint("run `strongroom serve clients` to list the clients."),
+                Error::ActionProhibited => failure!("Several clients are called {name}.").hint(format!(
+                    "run `strongroom serve revoke {name}`, and enrol each of them under its own name."
+                )),
+                Error::TemplateIncomplete => usage!("No period is stored for {name}.")
+                    .hint("specify how long it has access with --for."),
                 other => other.into(),
             })?;
         let until = format_timestamp(client.valid_until.unwrap_or_default());
@@ -161,8 +159,8 @@ impl Execute<RevokeClient> for Host<'_> {
         own_connection.inspect(|connection| connection.close_after_response());
         let revoked = self.token.revoke_client(self.access(), name);
         let confirmation = self.confirm(&revoked).map_err(|error| match error {
-            Error::ArgumentsBad => Failure::new(format!("There is no client {name}."))
-                .next("run `strongroom serve clients` to list the clients."),
+            Error::ArgumentsBad => failure!("There is no client {name}.")
+                .hint("run `strongroom serve clients` to list the clients."),
             other => other.into(),
         })?;
         let remark = match confirmation.is_standalone() {

@@ -26,7 +26,7 @@ use strongroom_token::{JoinRequest, Token};
 /// Returns the etcd settings of this slot.
 pub fn etcd_config(slot: &SlotConfig) -> Result<&ClusterConfig, Failure> {
     slot.cluster.as_ref().ok_or_else(|| {
-        Failure::new("No etcd is configured for this slot.").next(
+        Failure::new("No etcd is configured for this slot.").hint(
             "on the host, run `strongroom cluster create`, or join a cluster with the line that `cluster invite` prints there. For an \
              etcd of your own, add a [slot.cluster] section as docs/external-etcd.md describes.",
         )
@@ -37,10 +37,10 @@ pub fn etcd_config(slot: &SlotConfig) -> Result<&ClusterConfig, Failure> {
 /// cause.
 pub fn build_replication_error(what: &str, stop: ReplicationError) -> Failure {
     match stop {
-        ReplicationError::Local(error) => Failure::new(what).because(error.cause()).next(error.remedy()),
+        ReplicationError::Local(error) => Failure::new(what).because(error.cause()).hint(error.remedy()),
         ReplicationError::Etcd(fault) => Failure::new(what)
             .because(fault)
-            .next("`strongroom cluster status` shows the state of etcd. With an etcd of your own, also check [slot.cluster] in the configuration."),
+            .hint("`strongroom cluster status` shows the state of etcd. With an etcd of your own, also check [slot.cluster] in the configuration."),
         ReplicationError::Removed
         | ReplicationError::NotRecognised(_)
         | ReplicationError::WrongEpoch(..)
@@ -53,7 +53,7 @@ pub fn map_not_a_member_error(error: Error) -> Failure {
         Error::ActionProhibited => Failure::new(
             "This token is not a member of a cluster, or was removed from its cluster.",
         )
-        .next("`strongroom cluster create` starts a cluster with a token that was never in one (`cluster init` does with an \
+        .hint("`strongroom cluster create` starts a cluster with a token that was never in one (`cluster init` does with an \
              etcd of your own). A removed host must join again, with a slot that has no token."),
         other => other.into(),
     }

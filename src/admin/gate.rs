@@ -3,7 +3,6 @@
 
 use crate::Failure;
 use strongroom_base::error::Error;
-use strongroom_base::problem::Problem;
 use strongroom_model::Id;
 use strongroom_protocol::admin::requests::{RequestKind, Right};
 use strongroom_server::administration::ServiceConnection;
@@ -17,7 +16,7 @@ pub(crate) fn admit(connection: &ServiceConnection<'_>, kind: &RequestKind) -> R
         return Err(Failure::new(
             "The host has been out of sync with its cluster for longer than its max_staleness.",
         )
-        .next("run `cluster status` on that host to see the cause."));
+        .hint("run `cluster status` on that host to see the cause."));
     }
     let login = connection.session.current_login()?;
     let admission = connection.token.admit_request(login.as_ref(), kind.name, requirement(kind.right))?;
@@ -118,7 +117,7 @@ fn explain(
         }
     };
     let code = if refusal == Refusal::NoLogin { Error::UserNotLoggedIn } else { Error::ActionProhibited };
-    let mut problem = Problem::new(message).next(advice);
+    let mut problem = Failure::new(message).hint(advice);
     problem.pkcs11_error = Some(code.name());
-    problem.into()
+    problem
 }

@@ -1,7 +1,7 @@
 //! Serves the administrative calls of a service: each request passes the gate, and a change runs at most once.
 
 use crate::outcomes::Outcomes;
-use crate::{Failure, Host, gate};
+use crate::{Failure, Host, failure, gate};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -67,9 +67,7 @@ impl ServiceHook {
         chunks: ChunkWriter<'_>,
     ) -> DecodeResult<Vec<u8>> {
         let mut sink = |chunk: &[u8]| match chunks(chunk) {
-            Err(error) if kind.effect == Effect::Reads => {
-                Err(Failure::new(format!("The client has gone: {error}.")))
-            }
+            Err(error) if kind.effect == Effect::Reads => Err(failure!("The client has gone: {error}.")),
             // A change is completed without its client, which then asks for the outcome.
             _ => Ok(()),
         };
@@ -84,9 +82,7 @@ impl ServiceHook {
         }
         let id = ticket.ok_or(DecodeError::Malformed)?.request_id();
         let Some(change) = self.outcomes.begin(&connection.caller.account, id) else {
-            return Ok(encode_report(Err(Failure::new(format!(
-                "The request {id} is not new, so it was not executed."
-            )))));
+            return Ok(encode_report(Err(failure!("The request {id} is not new, so it was not executed."))));
         };
         gate::with_request_id(connection, id, || host.run(arguments)).inspect(|report| change.finish(report))
     }

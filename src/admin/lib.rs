@@ -28,5 +28,5 @@ pub use hook::ServiceHook;
 pub use host::Host;
 pub use notices::add_to_report;
 
-pub(crate) use strongroom_protocol::admin::report::{CommandResult, Failure, Output};
+pub(crate) use strongroom_protocol::admin::report::{CommandResult, Failure, Output, failure, usage};
 pub(crate) use strongroom_protocol::admin::requests::Execute;

@@ -1,6 +1,6 @@
 //! The requests of `strongroom key open` and `key close`.
 
-use crate::{Execute, Failure, Host};
+use crate::{Execute, Failure, Host, failure};
 use std::sync::Mutex;
 use std::time::Duration;
 use strongroom_base::error::Error;
@@ -61,12 +61,12 @@ impl Host<'_> {
         clients.retain(|client| client.name == name && client.invited_until.is_none());
         match &clients[..] {
             [client] => Ok(client.id),
-            [] => Err(Failure::new(format!("There is no enrolled client {name}.")).next(
+            [] => Err(failure!("There is no enrolled client {name}.").hint(
                 "ask an officer for the name, which `serve clients` shows; for programs at the host's socket, use \
                  --account.",
             )),
-            _ => Err(Failure::new(format!("Several clients are named {name}."))
-                .next("run the command on that client, without --client.")),
+            _ => Err(failure!("Several clients are named {name}.")
+                .hint("run the command on that client, without --client.")),
         }
     }
 
@@ -100,8 +100,8 @@ fn resolve_account(name: &str) -> Result<u32, Failure> {
     // The name becomes an argument of `getent`.
     let uid = Some(name).filter(|name| !name.starts_with('-')).and_then(account::uid);
     uid.ok_or_else(|| {
-        Failure::new(format!("There is no account {name} on the host."))
-            .next("give the name or UID of the Unix account that the program runs as.")
+        failure!("There is no account {name} on the host.")
+            .hint("give the name or UID of the Unix account that the program runs as.")
     })
 }
 

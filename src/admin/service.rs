@@ -3,7 +3,7 @@
 
 pub mod drain;
 
-use crate::{CommandResult, Execute, Failure, Host, Output};
+use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
 use strongroom_base::error::Error;
 use strongroom_client::pkcs11::IDLE_LOGIN_CHECK_INTERVAL;
@@ -39,8 +39,7 @@ pub fn build_unstored_logout_error(code: &str) -> Failure {
         true => "this host is being removed from its cluster: repeat the command on another.",
         false => "run `strongroom doctor` on the host to find out why the token cannot be written.",
     };
-    Failure::new(format!("The logins ended on this host, but remote clients can still resume them ({code})."))
-        .next(advice)
+    failure!("The logins ended on this host, but remote clients can still resume them ({code}).").hint(advice)
 }
 
 /// Fails unless the name is empty, with which the package's scripts test whether the service knows this request.
@@ -48,7 +47,7 @@ pub fn report_unknown_user(name: &str) -> CommandResult {
     let sentence = format!("There is no user {name}, so nobody was logged out.");
     match name.is_empty() {
         true => Ok(Output::message(sentence, json!({ "username": name, "logins": 0 }))),
-        false => Err(Failure::new(sentence).next("run `strongroom user list` to see the users.")),
+        false => Err(Failure::new(sentence).hint("run `strongroom user list` to see the users.")),
     }
 }
 

@@ -43,7 +43,7 @@ impl Execute<DeleteUser> for Host<'_> {
         let confirmation = self.confirm(&deleted).map_err(|error| {
             let failure = self.map_change_error(error, &format!("{name} was not deleted"));
             match error {
-                Error::ActionProhibited if owns => failure.next(
+                Error::ActionProhibited if owns => failure.hint(
                     "use --destroy-objects to permanently destroy the user's objects, or ask the user to transfer \
                      them first.",
                 ),

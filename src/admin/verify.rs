@@ -1,7 +1,7 @@
 //! The request of `strongroom verify`.
 
 use crate::wording::build_unusable_token_error;
-use crate::{CommandResult, Execute, Failure, Host, Output};
+use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
 use strongroom_protocol::admin::requests::backup::VerifyToken;
 
@@ -21,7 +21,7 @@ impl Execute<VerifyToken> for Host<'_> {
                 json!({ "records": records, "entries": entries, "faults": report.faults }),
             ));
         }
-        let failure = Failure::new(format!("The token's file was altered or damaged: {sentence}.")).next(
+        let failure = failure!("The token's file was altered or damaged: {sentence}.").hint(
             "restore the token from a backup; the items listed above are unavailable, everything else still \
              works.",
         );

@@ -1,6 +1,6 @@
 //! Error messages that several requests share.
 
-use crate::Failure;
+use crate::{Failure, failure};
 use strongroom_base::error::Error;
 
 /// Converts the error of a change to an account. `unchanged` starts the message, for example "alice was not deleted".
@@ -8,7 +8,7 @@ pub fn map_change_error(error: Error, unchanged: &str, min_password_length: usiz
     match error {
         Error::PinLenRange => build_password_length_error(min_password_length),
         Error::ArgumentsBad | Error::ActionProhibited => {
-            Failure::new(format!("{unchanged}; nothing was changed."))
+            failure!("{unchanged}; nothing was changed.")
         }
         other => other.into(),
     }
@@ -20,14 +20,14 @@ pub fn build_unusable_token_error(token: &strongroom_token::Token, error: Error)
         Error::DeviceError => error.remedy(),
         _ => "run `strongroom doctor` to check the token's file and seal key.",
     };
-    Failure::new(format!("The token {} cannot be used.", token.path().display())).next(next)
+    failure!("The token {} cannot be used.", token.path().display()).hint(next)
 }
 
 /// Builds the error for a password that is too short or too long.
 pub fn build_password_length_error(min_length: usize) -> Failure {
-    Failure::new(format!(
+    failure!(
         "A password must have {min_length} to {} bytes; nothing was changed.",
         strongroom_token::MAX_PIN_LENGTH
-    ))
-    .next("choose another password.")
+    )
+    .hint("choose another password.")
 }

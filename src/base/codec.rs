@@ -312,3 +312,28 @@ impl<T: Field> Field for Answer<T> {
         Ok(Err(error))
     }
 }
+
+/// Implements [`Field`] for structs, as named fields in the order given, and defines the structs too if their fields have
+/// types. Fields that a newer peer adds are ignored, so no such field may change what a request does.
+#[macro_export]
+macro_rules! records {
+    ($($name:ident { $($field:ident as $wire:literal),+ $(,)? })+) => {$(
+        impl $crate::codec::Field for $name {
+            fn write(&self, to: &mut $crate::codec::Writer) {
+                to.fields(&[$(($wire, &self.$field)),+]);
+            }
+            fn read(from: &mut $crate::codec::Reader<'_>) -> $crate::codec::DecodeResult<Self> {
+                let mut fields = $crate::codec::Fields::read(from)?;
+                Ok($name { $($field: fields.take($wire)?),+ })
+            }
+        }
+    )+};
+    ($(
+        $(#[$meta:meta])*
+        $name:ident { $($(#[$field_meta:meta])* $field:ident as $wire:literal: $type:ty),+ $(,)? }
+    )+) => {$(
+        $(#[$meta])*
+        pub struct $name { $($(#[$field_meta])* pub $field: $type,)+ }
+        $crate::records! { $name { $($field as $wire),+ } }
+    )+};
+}

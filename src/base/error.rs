@@ -72,7 +72,7 @@ codes! {
          false, a rule of the token forbids it, or a service does not let this program log in as the user or call \
          C_InitToken.",
         "The log or a trace has the reason. These attributes can only become stricter: create a new object with \
-         the attributes you need. A service's token is initialised on its host, with `strongroom init`.";
+         the attributes you need. A service's token is initialised with `strongroom init` (on a host).";
     AeadDecryptFailed = CKR_AEAD_DECRYPT_FAILED:
         "The message failed authentication: the key, nonce, tag or additional data is wrong, or the message was \
          altered.",
@@ -313,7 +313,7 @@ codes! {
     TokenNotRecognized = CKR_TOKEN_NOT_RECOGNIZED:
         "There is no token yet, or its file cannot be opened: the seal key is missing, unreadable or belongs to \
          another token.",
-        "For a new token, run `strongroom cluster activate` on its host. Otherwise `strongroom doctor` says what is wrong \
+        "For a new token, run `strongroom cluster activate`. Otherwise `strongroom doctor` says what is wrong \
          with the file and the seal key.";
     TokenWriteProtected = CKR_TOKEN_WRITE_PROTECTED:
         "The token's file or directory cannot be written by this user, or this host is cut off from its cluster.",

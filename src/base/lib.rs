@@ -8,12 +8,14 @@ pub mod codec;
 #[cfg(unix)]
 pub mod descriptors;
 pub mod error;
+pub mod failure;
 pub mod format;
+pub mod hint;
 pub mod lock;
 pub mod notices;
+pub mod output;
 pub mod pasted;
 pub mod path;
-pub mod problem;
 #[cfg(unix)]
 pub mod real_path;
 pub mod released_words;

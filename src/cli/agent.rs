@@ -33,7 +33,7 @@ impl Run for Agent {
                 Failure::new(
                     "This slot has a managed etcd, so it needs no agent: the service replicates its token.",
                 )
-                .next("run `strongroom serve` instead, and disable the agent's unit if it has one."),
+                .hint("run `strongroom serve` instead, and disable the agent's unit if it has one."),
             ));
         }
         if self.print_unit {

@@ -9,7 +9,7 @@ pub(crate) use signer::Signer;
 use crate::Run;
 use crate::context::Context;
 use crate::identity::{IdentityOptions, password_from_file, prompt_new_password, secret_from_env};
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use clap::builder::RangedU64ValueParser;
 use key_source::KeySource;
 use serde_json::json;
@@ -90,8 +90,8 @@ impl Run for Keygen {
     fn run(&self, context: &mut Context) -> CommandResult {
         let Keygen { file, memory_kib, passes } = self;
         if file.symlink_metadata().is_ok() {
-            return Err(Failure::new(format!("{} already exists, and was not overwritten.", file.display()))
-                .next("specify another file."));
+            return Err(failure!("{} already exists, and was not overwritten.", file.display())
+                .hint("specify another file."));
         }
         let passphrase = read_new_passphrase(
             file,
@@ -121,8 +121,8 @@ fn change_passphrase(
         read_new_passphrase(file, new_passphrase_files, (NEW_PASSPHRASE_VARIABLE, &alternatives))?;
     let contents = ApproverKeyFile::encrypt(secret, &passphrase, cost)?.to_string();
     replace_atomically(file, contents.as_bytes()).map_err(|error| {
-        Failure::new(format!("{} was not changed: {error}.", file.display()))
-            .next("copy the file into a directory that you can write, and change the copy.")
+        failure!("{} was not changed: {error}.", file.display())
+            .hint("copy the file into a directory that you can write, and change the copy.")
     })?;
     let text =
         "The passphrase is changed. Copies of the file still open with the former one, so replace them.";
@@ -144,14 +144,14 @@ fn read_new_passphrase(
         [path] => password_from_file(path)?,
         _ => {
             return Err(Failure::usage("A key file has only one passphrase.")
-                .next("give --approver-passphrase-file once."));
+                .hint("give --approver-passphrase-file once."));
         }
     };
     if passphrase.len() < MIN_PASSPHRASE_LENGTH {
-        return Err(Failure::new(format!(
+        return Err(failure!(
             "An approver's passphrase must be at least {MIN_PASSPHRASE_LENGTH} bytes long; no file was written."
-        ))
-        .next("choose a longer passphrase: anyone who has the key file can guess passphrases offline."));
+        )
+        .hint("choose a longer passphrase: anyone who has the key file can guess passphrases offline."));
     }
     Ok(passphrase)
 }

@@ -10,7 +10,7 @@ mod verify;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, usage};
 use clap::builder::PossibleValue;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -169,10 +169,10 @@ fn parse_time(text: &str) -> Result<String, Failure> {
         _ => ago(trimmed.trim_end_matches(" ago")).or_else(absolute),
     };
     moment.map(format_audit_timestamp).ok_or_else(|| {
-        Failure::usage(format!(
+        usage!(
             "{text} is not a valid time; use today, yesterday, 2026-11-28, 2026-11-28T02:00:00Z, or 12h for \
              twelve hours ago."
-        ))
+        )
     })
 }
 

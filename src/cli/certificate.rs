@@ -141,7 +141,7 @@ impl Run for Command {
                 match items.iter().all(|item| matches!(item.kind, KeyFileContent::Certificate(_))) {
                     true => Ok(items),
                     false => Err(read::import_error(path, "it contains keys")
-                        .next("use `strongroom key import pem` to import keys with their certificates.")),
+                        .hint("use `strongroom key import pem` to import keys with their certificates.")),
                 }
             });
         }

@@ -5,7 +5,7 @@
 //! environment has a password whose user has no failed logins.
 
 use crate::context::{Context, Options};
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use crate::{Arguments, identity};
 use clap::builder::ValueParser;
 use clap::{Arg, Command, CommandFactory};
@@ -35,7 +35,7 @@ pub(crate) fn complete_if_requested() {
 /// Returns the script that registers completion with a shell.
 pub(crate) fn script(shell: Shell) -> Result<String, Failure> {
     let (mut script, name) = (Vec::new(), shell.to_string());
-    let failed = || Failure::new(format!("There are no completions for {name}."));
+    let failed = || failure!("There are no completions for {name}.");
     let writer = Shells::builtins();
     let writer = writer.completer(&name).ok_or_else(failed)?;
     writer

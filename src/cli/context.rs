@@ -127,7 +127,7 @@ impl Context {
                 None => Config::load(None),
             };
             let config = config.map_err(|_| {
-                Failure::new("The configuration cannot be used.").next(
+                Failure::new("The configuration cannot be used.").hint(
                     "correct the configuration, or specify another with --config; `strongroom doctor` shows which \
                      file is read.",
                 )
@@ -217,7 +217,7 @@ impl Context {
         let session = match remote {
             Some(_) if self.options.durability.is_some() => {
                 return Err(Failure::usage("--durability applies only to a local token.")
-                    .next("omit --durability: the service's configuration determines durability."));
+                    .hint("omit --durability: the service's configuration determines durability."));
             }
             Some(remote) => match &self.options.at_member {
                 Some(member) => members::connect_to_member(&remote, member)?,

@@ -8,7 +8,7 @@ mod result;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, reasons};
+use crate::output::{CommandResult, Failure, Output, failure, reasons};
 use crate::parameters::Parameters;
 use batch::ListOptions;
 #[cfg(feature = "fuzzing")]
@@ -218,7 +218,7 @@ fn verify(
     match task.verify(context, task.key, signature)? {
         Err(Error::SignatureLenRange) if decoded.may_be_der => {
             Err(Failure::new("This signature is in DER, not in the raw PKCS#11 format.")
-                .next("use --signature-format der, or leave the option out."))
+                .hint("use --signature-format der, or leave the option out."))
         }
         Ok(()) => Ok(Output::message(
             "The signature is valid.",
@@ -227,7 +227,7 @@ fn verify(
         Err(error @ Error::SignatureInvalid) if session.current_user()?.is_none() => {
             let next =
                 "if the key has earlier versions, or uses a non-default mechanism, log in with --user NAME.";
-            Err(Failure::from(error).next(next))
+            Err(Failure::from(error).hint(next))
         }
         // Check whether another version of the rotated key created the signature. Skip this for long piped input, which
         // cannot be read a second time.
@@ -236,10 +236,10 @@ fn verify(
                 if matches!(task.verify(context, other, signature), Ok(Ok(()))) {
                     reasons();
                     let (name, code) = (versions::version_label_or_id(&session, other)?, error.name());
-                    return Err(Failure::new(format!(
+                    return Err(failure!(
                         "The signature was created by {name}, another version of this key. ({code})"
-                    ))
-                    .next(format!(
+                    )
+                    .hint(format!(
                         "`strongroom crypto verify {} FILE SIGNATURE` verifies it with that version. Do not trust \
                          the signature if that version was stolen.", argument(&name)
                     )));

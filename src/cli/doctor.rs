@@ -26,7 +26,7 @@ use crate::Run;
 use crate::context::Context;
 #[cfg(windows)]
 use crate::output::FailureText;
-use crate::output::{self, CommandResult, Failure, Output};
+use crate::output::{self, CommandResult, Failure, Output, failure};
 use serde::Serialize;
 use serde_json::json;
 #[cfg(unix)]
@@ -145,7 +145,7 @@ impl Run for Doctor {
         if wrong.is_empty() {
             return Ok(output);
         }
-        let failure = Failure::new(format!("{} of {all} checks found a problem.", wrong.len()));
+        let failure = failure!("{} of {all} checks found a problem.", wrong.len());
         let reasons = wrong.iter().map(|f| format!("{}: {}. {}", f.check, f.found, f.what_to_do));
         Err(reasons.fold(failure, Failure::because).with_output(output))
     }

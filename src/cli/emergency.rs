@@ -3,7 +3,7 @@
 
 use crate::context::Context;
 use crate::identity::read_officer_credential;
-use crate::output::{CommandResult, Failure};
+use crate::output::{CommandResult, Failure, failure, usage};
 use crate::{Run, prompt};
 use serde_json::json;
 use strongroom_base::error::{Error, printable};
@@ -90,7 +90,7 @@ impl Run for Emergency {
             Confirmation::wait(&changed, || token.unconfirmed_members()).map_err(|error| match error {
                 Error::ArgumentsBad => Failure::new("There is nothing to remedy; nothing was changed."),
                 Error::PinIncorrect => {
-                    Failure::new("The password is wrong; nothing was changed.").next("try again.")
+                    Failure::new("The password is wrong; nothing was changed.").hint("try again.")
                 }
                 other => other.into(),
             })?;
@@ -101,8 +101,8 @@ impl Run for Emergency {
 
 fn find_owner(token: &Token, id: Id) -> Result<String, Failure> {
     let key = token.closed_key_margins()?.into_iter().find(|key| key.id == id).ok_or_else(|| {
-        Failure::new(format!("There is no closed key {id}; nothing was changed."))
-            .next("ask its owner for the ID that `strongroom key info` shows.")
+        failure!("There is no closed key {id}; nothing was changed.")
+            .hint("ask its owner for the ID that `strongroom key info` shows.")
     })?;
     Ok(key.owner)
 }
@@ -118,17 +118,13 @@ impl Emergency {
                 prompt::prompt_line(format_args!("To continue, type {what} ({expected}): "))
             }
             None => {
-                return Err(Failure::usage(format!(
-                    "{effect} There is no terminal to confirm on; nothing was changed."
-                ))
-                .next(format!("run the command again with --confirm and {what}, {expected}.")));
+                return Err(usage!("{effect} There is no terminal to confirm on; nothing was changed.")
+                    .hint(format!("run the command again with --confirm and {what}, {expected}.")));
             }
         };
         match typed.trim() == expected {
             true => Ok(()),
-            false => {
-                Err(Failure::new(format!("The confirmation is not {what}, {expected}; nothing was changed.")))
-            }
+            false => Err(failure!("The confirmation is not {what}, {expected}; nothing was changed.")),
         }
     }
 }

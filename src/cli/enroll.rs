@@ -8,7 +8,7 @@ mod update;
 
 use crate::Run;
 use crate::context::{Context, Options};
-use crate::output::{CommandResult, Failure, Output, quoted};
+use crate::output::{CommandResult, Failure, Output, failure, quoted, usage};
 use files::EnrolmentPlan;
 use serde::Serialize;
 use serde_json::json;
@@ -76,7 +76,7 @@ impl Run for Enroll {
             return Err(Failure::usage(
                 "--machine and --config cannot be combined: both select a configuration file.",
             )
-            .next("omit one of the two options."));
+            .hint("omit one of the two options."));
         }
         let config = Some(machine_configuration()?);
         self.run_in_context(&mut Context::new(Options { config, ..context.options.clone() }))
@@ -108,7 +108,7 @@ impl Enroll {
         }
         if self.all && context.options.slot.is_some() {
             return Err(
-                Failure::usage("--all and --slot cannot be combined.").next("omit one of the two options.")
+                Failure::usage("--all and --slot cannot be combined.").hint("omit one of the two options.")
             );
         }
         if self.update {
@@ -131,10 +131,10 @@ impl Enroll {
         let plan = EnrolmentPlan::prepare(&file, context.options.slot, &line.invitation)?;
         for host in &line.invitation.hosts[..unconfirmed] {
             InvitingHost(&line.invitation).probe(host).map_err(|error| {
-                Failure::new(format!(
+                failure!(
                     "No host responds at {host}, so this address may have a typo, or it was truncated: {error}."
-                ))
-                .next(HOST_LIST_ADVICE)
+                )
+                .hint(HOST_LIST_ADVICE)
             })?;
         }
         let mut identity = redeem_invitation(&line, &plan.slot)?;
@@ -185,11 +185,11 @@ impl Enroll {
 fn count_unconfirmed_hosts(line: &EnrolmentLine) -> Result<usize, Failure> {
     let count = line.invitation.hosts.len();
     match line.verdict {
-        ChecksumVerdict::AddressesChanged(printed) if count < printed => Err(Failure::usage(format!(
+        ChecksumVerdict::AddressesChanged(printed) if count < printed => Err(usage!(
             "This enrolment line has only {count} of the {printed} hosts that it was printed with, so it was \
              truncated."
-        ))
-        .next(HOST_LIST_ADVICE)),
+        )
+        .hint(HOST_LIST_ADVICE)),
         ChecksumVerdict::AddressesChanged(_) => {
             print_stderr(
                 "strongroom: Warning: the addresses do not match the line's checksum. They were replaced, or have \
@@ -211,15 +211,15 @@ fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientId
     };
     let slot = RemoteSlot { service: line.invitation.hosts.clone(), ..slot.clone() };
     InvitingHost(&line.invitation).accept().map_err(|cause| match cause {
-        ConnectError::Refused(Error::PinIncorrect) => Failure::new(format!(
+        ConnectError::Refused(Error::PinIncorrect) => failure!(
             "This enrolment line was already used, was cancelled, or was replaced by a newer one.{or_typo}"
-        ))
-        .next(another),
+        )
+        .hint(another),
         ConnectError::Refused(Error::PinExpired) => {
-            Failure::new("This enrolment line has expired.").next(another)
+            Failure::new("This enrolment line has expired.").hint(another)
         }
         _ if cause.tls_auth_error() == Some(TlsAuthError::UnknownHost) => {
-            build_connection_error(&slot, &cause).next(format!(
+            build_connection_error(&slot, &cause).hint(format!(
                 "include the address of the host that printed the enrolment line. If its key was renewed, \
              {another}{or_typo}"
             ))
@@ -286,8 +286,8 @@ fn config_path(context: &Context) -> PathBuf {
 fn enrolled_slot(context: &mut Context) -> Result<(RemoteSlot, PathBuf), Failure> {
     let slot = context.remote_slot()?.and_then(|slot| slot.identity.clone().map(|path| (slot, path)));
     slot.ok_or_else(|| {
-        Failure::new(format!("Slot {} is not configured with remote hosts.", context.slot_id()))
-            .next("select a slot with --slot; `strongroom slot list` shows the configured slots.")
+        failure!("Slot {} is not configured with remote hosts.", context.slot_id())
+            .hint("select a slot with --slot; `strongroom slot list` shows the configured slots.")
     })
 }
 
@@ -311,6 +311,6 @@ pub(crate) fn read_pasted_text(arguments: &[String]) -> Result<String, Failure> 
         Ok(length) if length > MAX_INPUT_BYTES => "is longer than 1 MiB".into(),
         Ok(_) => return Ok(decode_pasted_bytes(&bytes)),
     };
-    Err(Failure::usage(format!("Standard input {problem}."))
-        .next("pass the line that the host printed on standard input, or as an argument."))
+    Err(usage!("Standard input {problem}.")
+        .hint("pass the line that the host printed on standard input, or as an argument."))
 }

@@ -3,7 +3,7 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, FailureText, Output, format_timestamp};
+use crate::output::{CommandResult, Failure, FailureText, Output, failure, format_timestamp};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
@@ -94,8 +94,8 @@ impl Run for Expiring {
             1 => "1 item has expired or expires".to_owned(),
             _ => format!("{due} items have expired or expire"),
         };
-        Err(Failure::new(format!("{count} within {within}{or_unreadable}."))
-            .next(
+        Err(failure!("{count} within {within}{or_unreadable}.")
+            .hint(
                 "renew a certificate with `strongroom certificate request KEY`, extend a key with `strongroom key \
                  set-validity`, extend a client with `serve renew`, and replace an expiring file for etcd.",
             )

@@ -2,7 +2,7 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Output, failure};
 use serde::Serialize;
 use strongroom_base::error::Error;
 use strongroom_model::key_rule::Rule;
@@ -137,8 +137,8 @@ impl Run for Explain {
             (Some(error), _) => Ok(explain_code(error)),
             (None, _) if !named.is_empty() => Ok(list_codes(&named)),
             (None, Some(error)) => Ok(explain_code(error)),
-            (None, None) => Err(Failure::new(format!("Strongroom never returns the error code {code}."))
-                .next("`strongroom explain` lists all codes that it returns; this code may come from another module.")),
+            (None, None) => Err(failure!("Strongroom never returns the error code {code}.")
+                .hint("`strongroom explain` lists all codes that it returns; this code may come from another module.")),
         }
     }
 }

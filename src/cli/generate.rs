@@ -3,7 +3,7 @@
 
 use crate::completion;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Output, failure};
 use crate::{Arguments, Run};
 use clap::CommandFactory;
 use clap_complete::Shell;
@@ -35,14 +35,12 @@ impl Run for Man {
         let Some(folder) = &self.out else {
             let mut page = Vec::new();
             let rendered = clap_mangen::Man::new(Arguments::command()).render(&mut page);
-            rendered.map_err(|e| Failure::new(format!("The manual page cannot be generated: {e}.")))?;
+            rendered.map_err(|e| failure!("The manual page cannot be generated: {e}."))?;
             return Ok(Output::text(String::from_utf8_lossy(&page)));
         };
         let made = std::fs::create_dir_all(folder)
             .and_then(|()| clap_mangen::generate_to(Arguments::command(), folder));
-        made.map_err(|e| {
-            Failure::new(format!("{}: {e}.", folder.display())).next("specify a writable directory.")
-        })?;
+        made.map_err(|e| failure!("{}: {e}.", folder.display()).hint("specify a writable directory."))?;
         let folder = folder.display().to_string();
         Ok(Output::message(format!("The manual pages are in {folder}."), json!({ "folder": folder })))
     }

@@ -1,7 +1,7 @@
 //! What a client finds out about a slot's hosts: their reachability, round-trip time and state, and whether its member
 //! list is current.
 
-use crate::output::{CommandResult, Failure, FailureText, Output};
+use crate::output::{CommandResult, Failure, FailureText, Output, failure};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const LATENCY_SAMPLES: usize = 5;
 
 /// What to do when no chain of signed member lists leads from the client's hosts to the present ones.
 pub(crate) const TRUST_ADVICE: &str =
-    "run `serve host-key` on one of the hosts, and run the command that it prints here.";
+    "run `serve host-key` (on a host), and run the command that it prints here.";
 
 /// The status of a host that responded.
 pub(crate) struct HostHealth {
@@ -146,15 +146,15 @@ impl HostsReport {
         match &host.health {
             Ok(health) => health.is_stale().then(|| {
                 let reason = health.hosts.stale_reason.as_ref().map(|reason| format!(" ({reason})"));
-                Failure::new(format!(
+                failure!(
                     "The host is cut off from its cluster{}: its keys still work, but it receives no changes.",
                     reason.unwrap_or_default()
-                ))
-                .next("an officer sees the cause with `cluster status`, on that host or with --member.")
+                )
+                .hint("an officer sees the cause with `cluster status`, on that host or with --member.")
             }),
             Err(_) if self.is_obsolete(host) => Some(
                 Failure::new("No member of the cluster responds at this address, and all respond at others.")
-                    .next(format!("delete the address from `service` of slot {}, unless a new host will get it.", self.slot.id)),
+                    .hint(format!("delete the address from `service` of slot {}, unless a new host will get it.", self.slot.id)),
             ),
             Err(cause) => Some(build_connection_error(&self.slot.with_single_address(&host.address), cause)),
         }
@@ -193,15 +193,15 @@ impl HostsReport {
             let advice = if trusted.number == 0 { "run `strongroom enroll --update`." } else { TRUST_ADVICE };
             let found = "The cluster's members have changed, but too few of the hosts that this client trusts have signed \
                          the new member list.";
-            return Some(Failure::new(found).next(advice));
+            return Some(Failure::new(found).hint(advice));
         }
         let is_old = key_set(&ClientIdentity::read(path).ok()?.hosts.keys) != key_set(&trusted.keys);
         is_old.then(|| {
-            Failure::new(format!(
+            failure!(
                 "{} has an old member list. Programs follow the cluster from there, but each starts by trusting those hosts.",
                 path.display()
-            ))
-            .next("run `strongroom enroll --update`, or enable strongroom-enroll-update.timer.")
+            )
+            .hint("run `strongroom enroll --update`, or enable strongroom-enroll-update.timer.")
         })
     }
 }
@@ -275,10 +275,7 @@ pub(crate) fn show_hosts_status(slot: &RemoteSlot) -> CommandResult {
     if let Some(revoked) = errors.find(|cause| cause.tls_auth_error() == Some(TlsAuthError::Revoked)) {
         return Err(build_connection_error(slot, revoked).with_output(response));
     }
-    let failure = Failure::new(format!(
-        "{} of {} hosts are unreachable or partitioned.",
-        problems.len(),
-        report.hosts.len()
-    ));
+    let failure =
+        failure!("{} of {} hosts are unreachable or partitioned.", problems.len(), report.hosts.len());
     Err(problems.into_iter().fold(failure, Failure::because).with_output(response))
 }

@@ -22,7 +22,7 @@ mod user_lookup;
 #[cfg(unix)]
 use crate::context::LocalLogin;
 use crate::context::LoggedIn;
-use crate::output::Failure;
+use crate::output::{Failure, failure, usage};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -139,8 +139,8 @@ fn role_of_environment() -> Result<Option<Role>, Failure> {
     let Some(value) = std::env::var_os("STRONGROOM_ROLE") else { return Ok(None) };
     let role = value.to_str().and_then(|value| <RoleName as clap::ValueEnum>::from_str(value, true).ok());
     role.map(|role| Some(role.into())).ok_or_else(|| {
-        Failure::usage(format!("STRONGROOM_ROLE is {value:?}, which is not a role."))
-            .next("set STRONGROOM_ROLE to CU, CO or AUD.")
+        usage!("STRONGROOM_ROLE is {value:?}, which is not a role.")
+            .hint("set STRONGROOM_ROLE to CU, CO or AUD.")
     })
 }
 
@@ -148,19 +148,15 @@ fn role_of_environment() -> Result<Option<Role>, Failure> {
 pub(crate) fn password_from_file(path: &Path) -> Result<Secret, Failure> {
     let password = read_password(path)?;
     if password.is_empty() {
-        return Err(Failure::new(format!(
-            "{} is empty: no password was tried, and nothing was changed.",
-            path.display()
-        ))
-        .next("check that the file, or the secret mounted there, contains the password."));
+        return Err(failure!("{} is empty: no password was tried, and nothing was changed.", path.display())
+            .hint("check that the file, or the secret mounted there, contains the password."));
     }
     Ok(password)
 }
 
 fn read_password(path: &Path) -> Result<Secret, Failure> {
     let bytes = read_small(path).map_err(|e| {
-        Failure::new(format!("The password file {} cannot be read: {e}.", path.display()))
-            .next("specify a readable file.")
+        failure!("The password file {} cannot be read: {e}.", path.display()).hint("specify a readable file.")
     })?;
     let password = Secret::from(config::parse_password_file(bytes));
     if password.trim_ascii().len() != password.len() {
@@ -178,7 +174,7 @@ fn password_file_path(file: Option<&Path>, descriptor: Option<u32>) -> Option<Re
         (Some(path), _) => Some(Ok(path.into())),
         (None, Some(_)) if cfg!(windows) => {
             Some(Err(Failure::usage("Windows has no file descriptors.")
-                .next("pass the password in a file instead.")))
+                .hint("pass the password in a file instead.")))
         }
         (None, Some(number)) => Some(Ok(format!("/dev/fd/{number}").into())),
         (None, None) => None,
@@ -204,8 +200,7 @@ pub(crate) fn prompt_password(prompt: &str, alternatives: &str) -> Result<Secret
     }
     let typed = rpassword::prompt_password(format!("{prompt}: "));
     typed.map(|typed| Secret::from(typed.into_bytes())).map_err(|e| {
-        Failure::new(format!("There is no terminal for this prompt: {prompt} ({e})."))
-            .next(format!("set {alternatives}."))
+        failure!("There is no terminal for this prompt: {prompt} ({e}).").hint(format!("set {alternatives}."))
     })
 }
 
@@ -230,7 +225,7 @@ pub(crate) fn prompt_new_password(
             return Ok(password);
         };
         if attempt == MAX_ATTEMPTS {
-            return Err(Failure::new(format!("{mistake}; nothing was changed.")));
+            return Err(failure!("{mistake}; nothing was changed."));
         }
         print_stderr(format_args!("{mistake}. Try again.\n"));
         attempt += 1;

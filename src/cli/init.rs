@@ -6,7 +6,7 @@ use crate::cluster::command::{
 };
 use crate::context::Context;
 use crate::identity::{IdentityOptions, password_length_range, secret_from_env};
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::wording::{self, build_password_length_error};
 use crate::{Run, prompt};
 use clap::ValueEnum;
@@ -84,7 +84,7 @@ impl Init {
             token.path().display()
         );
         if !self.skip_existing {
-            return Err(Failure::new(sentence).next(
+            return Err(Failure::new(sentence).hint(
                 "use the existing token; `strongroom status` describes it. In scripts, use --skip-existing. For a \
                  second token, add a [[slot]] to the configuration.",
             ));
@@ -188,10 +188,10 @@ impl Run for Init {
             return Ok(output);
         }
         if let (None, ResetPolicy::Quorum { threshold }) = (given_policy, slot.reset_policy) {
-            return Err(Failure::new(format!(
+            return Err(failure!(
                 "With reset policy quorum, {threshold} officers must be created before the first user."
-            ))
-            .next("`strongroom cluster activate`, then `strongroom user create NAME --role CO`."));
+            )
+            .hint("`strongroom cluster activate`, then `strongroom user create NAME --role CO`."));
         }
         let (officer, user) = (&slot.default_officer, &slot.default_user);
         let new = self.token.read_passwords(context)?;

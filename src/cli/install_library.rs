@@ -2,7 +2,7 @@
 //! install` embeds the library. Any other binary copies the file that was installed with it.
 
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::{BUILD_INFO, Run};
 use rustix::process::geteuid;
 use serde_json::json;
@@ -49,18 +49,16 @@ impl Run for InstallLibrary {
 impl InstallLibrary {
     fn read_installed_library(&self) -> Result<Vec<u8>, Failure> {
         let source = find_installed_library().ok_or_else(|| {
-            Failure::new(format!(
-                "This command does not embed the library, and no {MODULE_FILE_NAME} is installed."
-            ))
-            .next("install a package, or build the command with the Cargo feature `embed-library`.")
+            failure!("This command does not embed the library, and no {MODULE_FILE_NAME} is installed.")
+                .hint("install a package, or build the command with the Cargo feature `embed-library`.")
         })?;
         if self.prefix.is_none() {
-            return Err(Failure::new(format!("The library is installed already: {}", source.display()))
-                .next("to make a copy of it, name a directory with --prefix."));
+            return Err(failure!("The library is installed already: {}", source.display())
+                .hint("to make a copy of it, name a directory with --prefix."));
         }
         std::fs::read(&source).map_err(|error| {
-            Failure::new(format!("{} cannot be read: {error}.", source.display()))
-                .next("run this command as an account that can read it.")
+            failure!("{} cannot be read: {error}.", source.display())
+                .hint("run this command as an account that can read it.")
         })
     }
 }
@@ -114,6 +112,6 @@ fn write(path: &Path, contents: &[u8]) -> Result<(), Failure> {
         std::fs::set_permissions(path, Permissions::from_mode(0o644))
     };
     written().map_err(|error| {
-        Failure::new(format!("{}: {error}.", path.display())).next("select another directory with --prefix.")
+        failure!("{}: {error}.", path.display()).hint("select another directory with --prefix.")
     })
 }

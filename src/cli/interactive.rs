@@ -2,7 +2,7 @@
 //! logout. No command takes a password as an argument, so the history never contains passwords.
 
 use crate::context::{Context, Options};
-use crate::output::{self, CommandResult, Failure, Output};
+use crate::output::{self, CommandResult, Failure, Output, failure};
 use crate::{Arguments, Run, prompt};
 use clap::CommandFactory;
 use rustyline::completion::{Completer, Pair};
@@ -113,7 +113,7 @@ impl Run for Interactive {
             return Err(Failure::usage("You are already in interactive mode."));
         }
         context.interactive = true;
-        let failed = |e: ReadlineError| Failure::new(format!("Cannot read from the terminal: {e}."));
+        let failed = |e: ReadlineError| failure!("Cannot read from the terminal: {e}.");
         let config = Config::builder().history_ignore_space(true).auto_add_history(false).build();
         let mut editor = Editor::<CommandCompleter, FileHistory>::with_config(config).map_err(failed)?;
         editor.set_helper(Some(CommandCompleter { command: build_command_tree() }));

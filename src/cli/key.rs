@@ -25,7 +25,7 @@ pub(crate) use result::write_public_data;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use list::list_keys;
 use refusal::explain_key_change_error;
 use serde_json::json;
@@ -257,6 +257,6 @@ fn refuse_unsharing_owner(owner: &str, names: &[String]) -> Result<(), Failure> 
         return Ok(());
     }
     let others = if names.len() > 1 { " The other users have lost their access." } else { "" };
-    Err(Failure::new(format!("{owner} owns the key, and can still use it.{others}"))
-        .next("run `strongroom key transfer KEY --to NAME`, or `strongroom key suspend KEY`."))
+    Err(failure!("{owner} owns the key, and can still use it.{others}")
+        .hint("run `strongroom key transfer KEY --to NAME`, or `strongroom key suspend KEY`."))
 }

@@ -9,7 +9,7 @@ mod serve;
 
 use crate::Run;
 use crate::context::{Context, LocalLogin};
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
@@ -133,8 +133,8 @@ fn open_user_view(context: &mut Context) -> Result<LoggedInUserSession, Failure>
 
 fn find_store(view: &LoggedInUserSession, name: &str) -> Result<XksKeyStore, Failure> {
     view.stores()?.into_iter().find(|store| store.name == name).ok_or_else(|| {
-        Failure::new(format!("You have no key store named {name}."))
-            .next("list your key stores with `strongroom kms list`, or create one with `strongroom kms create-store`.")
+        failure!("You have no key store named {name}.")
+            .hint("list your key stores with `strongroom kms list`, or create one with `strongroom kms create-store`.")
     })
 }
 
@@ -176,8 +176,8 @@ fn create_key_store(
     for other in view.stores()? {
         if other.name == name || other.settings.prefix == settings.prefix {
             let other = other.name;
-            return Err(Failure::new(format!("The key store {other} already uses this name or prefix."))
-                .next(format!("choose another name or prefix, or delete that store with `strongroom kms delete-store {other}`.")));
+            return Err(failure!("The key store {other} already uses this name or prefix.")
+                .hint(format!("choose another name or prefix, or delete that store with `strongroom kms delete-store {other}`.")));
         }
     }
     let region = settings.region.clone();
@@ -289,13 +289,13 @@ fn add_key(context: &mut Context, store: &str, key_id: &str, existing: Option<&s
     let view = open_user_view(context)?;
     let store = find_store(&view, store)?;
     if view.find_listed_key(&store, key_id)?.is_some() {
-        return Err(Failure::new(format!("The key store {} already has a key {key_id}.", store.name)));
+        return Err(failure!("The key store {} already has a key {key_id}.", store.name));
     }
     let key = match existing {
         Some(name) => {
             let key = view.find_secret_key(name)?;
             if let Some((reason, next)) = check_key_suitability(&view, key, name)? {
-                return Err(Failure::new(format!("{name} cannot be used as a KMS key: {reason}.")).next(next));
+                return Err(failure!("{name} cannot be used as a KMS key: {reason}.").hint(next));
             }
             key
         }
@@ -367,8 +367,8 @@ impl Run for Command {
                 let store = find_store(&view, store)?;
                 if !view.remove_key(&store, key_id)? {
                     let name = &store.name;
-                    return Err(Failure::new(format!("The key store {name} has no key {key_id}."))
-                        .next("run `strongroom kms list` to see the key store's keys."));
+                    return Err(failure!("The key store {name} has no key {key_id}.")
+                        .hint("run `strongroom kms list` to see the key store's keys."));
                 }
                 let sentence = format!("KMS cannot use {key_id} any more. The key is still in the token.");
                 Ok(Output::message(sentence, json!({ "store": store.name, "key_id": key_id })))

@@ -5,7 +5,7 @@ pub(crate) mod terminal;
 use crate::Run;
 use crate::context::Context;
 use crate::identity::{RoleName, TerminalLogin};
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use serde_json::json;
 use std::time::Duration;
 
@@ -40,14 +40,11 @@ impl Run for LogIn {
     fn run(&self, context: &mut Context) -> CommandResult {
         if let Some(token) = &self.hold {
             return terminal::serve_login_cache(token, self.time).map(|()| Output::silent()).map_err(
-                |error| {
-                    Failure::new(format!("The login cannot be cached: {error}."))
-                        .next("use `strongroom login`.")
-                },
+                |error| failure!("The login cannot be cached: {error}.").hint("use `strongroom login`."),
             );
         }
         if let Some(login) = context.logged_in_user()? {
-            return Err(Failure::new(format!("{} is already logged in.", login.name)).next("`logout` first."));
+            return Err(failure!("{} is already logged in.", login.name).hint("`logout` first."));
         }
         context.options.identity.user = self.name.clone().or(context.options.identity.user.take());
         context.options.identity.role = self.role.or(context.options.identity.role);

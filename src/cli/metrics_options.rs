@@ -1,6 +1,6 @@
 //! The options that make a service export metrics.
 
-use crate::output::Failure;
+use crate::output::{Failure, usage};
 use std::net::SocketAddr;
 use strongroom_model::config::parse_listen_address;
 
@@ -21,11 +21,9 @@ impl MetricsOptions {
         let Some(address) = self.metrics else { return Ok(configured) };
         if !address.ip().is_loopback() && !self.metrics_from_network {
             let port = address.port();
-            return Err(Failure::usage(format!("{address} can be reached from other machines.")).next(
-                format!(
-                    "choose a loopback address, such as 127.0.0.1:{port}, or add --metrics-from-network."
-                ),
-            ));
+            return Err(usage!("{address} can be reached from other machines.").hint(format!(
+                "choose a loopback address, such as 127.0.0.1:{port}, or add --metrics-from-network."
+            )));
         }
         Ok(Some(address))
     }

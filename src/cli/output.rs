@@ -2,19 +2,17 @@
 //! `{"error_code":0,"data":…}`, or `{"error_code":1,"data":"a sentence"}`. The exit code is 0 for success, 1 for a
 //! failure, and 2 for a usage error.
 
-mod advice;
-mod host_commands;
+mod hints;
 mod line_breaks;
 
-pub(crate) use advice::set_token_options;
-pub(crate) use host_commands::set_slot_is_remote;
+pub(crate) use hints::{set_slot_is_remote, set_token_options};
 pub(crate) use line_breaks::set_typed_words;
 pub(crate) use strongroom_base::path::quoted;
-pub(crate) use strongroom_protocol::admin::report::{CommandResult, Failure, Output};
+pub(crate) use strongroom_protocol::admin::report::{CommandResult, Failure, Output, failure, usage};
 pub(crate) use strongroom_protocol::admin::wording::format_timestamp;
 
 use crate::suggestions;
-use advice::add_token_options;
+use hints::{render_cause, render_hint};
 use line_breaks::escape_typed_words;
 use serde_json::{Value, json};
 use std::fmt::Display;
@@ -22,9 +20,10 @@ use std::io::{ErrorKind, IsTerminal, Write};
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use strongroom_base::failure::format_line;
+use strongroom_base::hint::Hint;
 use strongroom_base::lock::locked;
 use strongroom_base::notices::{queue_notice, take_notices};
-use strongroom_base::problem::Problem;
 use strongroom_base::text::{escape_json, needs_escape, printable};
 use strongroom_base::warning::print_stderr;
 
@@ -42,22 +41,24 @@ pub(crate) trait FailureText {
 
 impl FailureText for Failure {
     fn message_and_advice(&self) -> (String, String) {
-        let problem = localize(self);
-        (problem.message.trim_end_matches('.').to_owned(), problem.advice.unwrap_or_default())
+        (
+            self.message.trim_end_matches('.').to_owned(),
+            self.hint.clone().map(render_hint).unwrap_or_default(),
+        )
     }
 
     fn to_single_line(&self) -> String {
-        localize(self).to_line(&reasons())
+        render_line(self, &reasons())
     }
 
     fn render_json(&self, reasons: &[String]) -> Value {
-        let mut object = json!({ "error_code": 1, "data": localize(self).to_line(reasons) });
-        if let Some(shown) = self.output() {
+        let mut object = json!({ "error_code": 1, "data": render_line(self, reasons) });
+        if let Some(shown) = &self.output {
             object["shown"] = shown.data().clone();
         }
         // Messages logged by the library begin with the name of the PKCS#11 error, followed by a colon.
         let mut named = reasons.iter().filter_map(|reason| reason.split_once(':')).map(|(name, _)| name);
-        let name = self.problem().pkcs11_error.or_else(|| named.rfind(|name| name.starts_with("CKR_")));
+        let name = self.pkcs11_error.or_else(|| named.rfind(|name| name.starts_with("CKR_")));
         if let Some(name) = name {
             object["pkcs11_error"] = name.into();
         }
@@ -65,24 +66,18 @@ impl FailureText for Failure {
     }
 }
 
-/// Returns a failure's problem, with advice that works for this invocation.
-fn localize(failure: &Failure) -> Problem {
-    let problem = failure.problem();
-    let (message, causes) = (
-        problem.message.clone(),
-        problem.causes.iter().map(|cause| host_commands::mark_host_commands(cause)).collect(),
-    );
-    Problem { message, causes, advice: problem.advice.clone().map(add_token_options), ..*problem }
+fn render_line(failure: &Failure, reasons: &[String]) -> String {
+    let causes: Vec<_> = failure.causes.iter().chain(reasons).map(render_cause).collect();
+    format_line(&failure.message, &causes, failure.hint.clone().map(render_hint))
 }
 
 pub(crate) fn render_failure(failure: &Failure, reasons: &[String]) -> String {
-    let problem = localize(failure);
-    let mut text = format!("strongroom: {}\n", escape_typed_words(problem.message.clone()));
-    for reason in problem.causes.iter().chain(reasons) {
-        text += &format!("  {}\n", escape_typed_words(reason.clone()).trim_end().replace('\n', "\n  "));
+    let mut text = format!("strongroom: {}\n", escape_typed_words(failure.message.clone()));
+    for cause in failure.causes.iter().chain(reasons).map(render_cause) {
+        text += &format!("  {}\n", escape_typed_words(cause).trim_end().replace('\n', "\n  "));
     }
-    if let Some(next) = &problem.advice {
-        text += &format!("What to do: {}\n", escape_typed_words(next.clone()));
+    if let Some(hint) = failure.hint.clone().map(render_hint) {
+        text += &format!("What to do: {}\n", escape_typed_words(hint));
     }
     // User-supplied text must not inject terminal control sequences.
     text.lines().map(|line| printable(line) + "\n").collect()
@@ -90,7 +85,7 @@ pub(crate) fn render_failure(failure: &Failure, reasons: &[String]) -> String {
 
 /// Renders an output as text, with its suggested commands adapted to this invocation.
 pub(crate) fn render_for_terminal(output: &Output) -> Vec<u8> {
-    output.render_text_with(|message| add_token_options(escape_typed_words(message)))
+    output.render_text_with(|message| render_hint(Hint::parse(&escape_typed_words(message))))
 }
 
 /// Shows the outcome of a command, and returns the exit code.
@@ -109,17 +104,17 @@ pub(crate) fn print_command_result(outcome: &CommandResult, json: bool) -> ExitC
             }
             exit_code(0)
         }
-        Err(failure) if failure.problem().message.is_empty() => exit_code(failure.problem().exit_code),
+        Err(failure) if failure.message.is_empty() => exit_code(failure.exit_code),
         Err(failure) => {
-            let is_printed = match (json, failure.output()) {
+            let is_printed = match (json, failure.output.as_deref()) {
                 (true, _) => print_json_line(failure.render_json(&reasons)),
                 (false, shown) => shown.is_none_or(|output| print(&render_for_terminal(output))),
             };
-            let is_on_stdout = json || failure.replaces_message();
+            let is_on_stdout = json || failure.replaces_message;
             if !is_on_stdout || (!is_printed && locked(&WRITE_ERROR).is_some()) {
                 print_stderr(render_failure(failure, &reasons));
             }
-            exit_code(failure.problem().exit_code)
+            exit_code(failure.exit_code)
         }
     }
 }
@@ -184,8 +179,7 @@ fn exit_code(code: u8) -> ExitCode {
 /// Writes a part of a long result to standard output.
 pub(crate) fn print_part(bytes: &[u8]) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
-    out.write_all(bytes)
-        .map_err(|error| Failure::new(format!("The result is not complete: standard output: {error}.")))
+    out.write_all(bytes).map_err(|error| failure!("The result is not complete: standard output: {error}."))
 }
 
 /// Returns whether standard output may use colours (<https://no-color.org>). The classic Windows console is excluded,
@@ -200,7 +194,7 @@ pub(crate) fn supports_colour() -> bool {
 pub(crate) fn reasons() -> Vec<String> {
     let mut reasons = take_notices();
     reasons.dedup();
-    reasons.iter().map(|reason| host_commands::mark_host_commands(reason)).collect()
+    reasons.iter().map(render_cause).collect()
 }
 
 struct CollectingLogger;

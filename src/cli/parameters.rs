@@ -1,7 +1,7 @@
 //! Builds a PKCS#11 mechanism's parameters (IV, AAD, hash, salt length) from command-line options.
 
 use crate::ignored;
-use crate::output::Failure;
+use crate::output::{Failure, usage};
 use strongroom_base::error::Error;
 use strongroom_crypto::{Hash, random};
 use strongroom_model::Purpose;
@@ -69,7 +69,7 @@ impl Parameters {
             (None, Purpose::Decrypt) => {
                 let too_short = || {
                     Failure::new("The ciphertext is shorter than its IV.")
-                        .next("pass the whole ciphertext, or use --iv.")
+                        .hint("pass the whole ciphertext, or use --iv.")
                 };
                 data.take_prefix(required_iv_length)?.ok_or_else(too_short)?
             }
@@ -81,13 +81,13 @@ impl Parameters {
                 fresh_iv.clone()
             }
             (None, _) if required_iv_length > 0 => {
-                return Err(Failure::usage(format!("{} needs --iv.", mechanism.name))
-                    .next("use a different one for each message, and the same one to verify it."));
+                return Err(usage!("{} needs --iv.", mechanism.name)
+                    .hint("use a different one for each message, and the same one to verify it."));
             }
             (None, _) => Vec::new(),
         };
         if mechanism.params == ParamShape::Gcm && data.length().is_some_and(|length| length > MAX_GCM_BYTES) {
-            return Err(Failure::new("AES-GCM takes up to 64 GiB with one IV.").next("split the file."));
+            return Err(Failure::new("AES-GCM takes up to 64 GiB with one IV.").hint("split the file."));
         }
         let length = data.length().map_or(usize::MAX, |length| length as usize);
         let length = if purpose == Purpose::Decrypt { length.saturating_sub(CCM_TAG_LENGTH) } else { length };
@@ -101,8 +101,8 @@ impl Parameters {
         has_digests: bool,
     ) -> Result<Params, Failure> {
         if prepended_iv_length(mechanism.params) > 0 {
-            return Err(Failure::usage(format!("{} needs a different IV for each message.", mechanism.name))
-                .next("run the command for each input separately, with --iv."));
+            return Err(usage!("{} needs a different IV for each message.", mechanism.name)
+                .hint("run the command for each input separately, with --iv."));
         }
         self.warn_about_ignored_options(mechanism, has_digests);
         self.build_params(mechanism, Vec::new(), 0)
@@ -166,8 +166,7 @@ impl Parameters {
                 Params::ChaCha20Poly1305 { nonce: iv.try_into().map_err(invalid_iv)?, aad }
             }
             ParamShape::MacLength => Params::MacLength(
-                self.mac_length
-                    .ok_or_else(|| Failure::usage(format!("{} needs --mac-length.", mechanism.name)))?,
+                self.mac_length.ok_or_else(|| usage!("{} needs --mac-length.", mechanism.name))?,
             ),
             ParamShape::Pss => {
                 let salt_length = self.salt_length.unwrap_or(hash.length());
@@ -180,10 +179,9 @@ impl Parameters {
                 hash: (mechanism.params == ParamShape::HashSignContext).then_some(hash),
             },
             _ => {
-                return Err(Failure::usage(format!("This command has no options for {}.", mechanism.name))
-                    .next(
-                        "run `strongroom mechanism list` to see the other mechanisms and what they support.",
-                    ));
+                return Err(usage!("This command has no options for {}.", mechanism.name).hint(
+                    "run `strongroom mechanism list` to see the other mechanisms and what they support.",
+                ));
             }
         })
     }

@@ -1,7 +1,7 @@
 //! Keeps a command's output from overwriting the configuration, a token or a key.
 
 use crate::context::Context;
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use std::path::{Path, PathBuf};
 use strongroom_files::output::{FileSensitivity, PendingFile, build_write_error, is_same_file};
 use strongroom_files::system::real_path;
@@ -11,10 +11,8 @@ use strongroom_model::config::Config;
 /// Overwriting such a file would destroy keys or lock the user out.
 pub(crate) fn reject_protected_output_path(context: &mut Context, path: &Path) -> Result<(), Failure> {
     match list_protected_files(context)?.into_iter().find(|(protected, _)| is_same_file(path, protected)) {
-        Some((_, what)) => {
-            Err(Failure::new(format!("{} is {what}, and was not overwritten.", path.display()))
-                .next("specify another file with --out."))
-        }
+        Some((_, what)) => Err(failure!("{} is {what}, and was not overwritten.", path.display())
+            .hint("specify another file with --out.")),
         None => Ok(()),
     }
 }

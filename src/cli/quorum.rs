@@ -83,7 +83,7 @@ impl Run for Command {
 fn set(context: &mut Context, needs: Option<usize>, approvers: &[String]) -> CommandResult {
     match (needs, approvers) {
         (Some(_), []) => {
-            return Err(Failure::usage("A quorum needs approvers.").next(
+            return Err(Failure::usage("A quorum needs approvers.").hint(
                 "name them with --approvers; `strongroom approver list` shows those who are registered.",
             ));
         }

@@ -4,7 +4,7 @@
 
 use crate::context::{Context, LocalLogin};
 use crate::identity::{password_from_file, pin_from_env, prompt_password};
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use serde_json::json;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -41,14 +41,14 @@ impl ReplicationDestination {
             None => context.config()?.slots.clone(),
         };
         let slot = slots.into_iter().find(|slot| slot.id == number).ok_or_else(|| {
-            Failure::new(format!("There is no slot {number} to replicate to.")).next(
+            failure!("There is no slot {number} to replicate to.").hint(
                 "`strongroom slot list` shows the slots of a configuration; --to-config selects another \
                  configuration.",
             )
         })?;
         let token = Token::new(slot);
         token.check_ready().map_err(|_| {
-            Failure::new(format!("The token {} cannot be used.", token.path().display())).next(
+            failure!("The token {} cannot be used.", token.path().display()).hint(
                 "create the destination token with `strongroom cluster clone`, or check an existing one by \
                  running `doctor` with its --config and --slot.",
             )
@@ -68,7 +68,7 @@ impl ReplicationDestination {
         let name =
             self.to_user.clone().or(name_from_variable).unwrap_or_else(|| source_user.login.name.clone());
         let user = token.user(&name)?.ok_or_else(|| {
-            Failure::new(format!("There is no user {name} on the destination token.")).next(
+            failure!("There is no user {name} on the destination token.").hint(
                 "select a user of that token with --to-user; `strongroom user replicate` copies users to it.",
             )
         })?;
@@ -87,13 +87,13 @@ impl ReplicationDestination {
             Error::PinIncorrect
                 if status.key.is_some() && context.options.identity.approver_key_files().is_empty() =>
             {
-                Failure::new(format!("{name} has a second factor on the destination token."))
-                    .next("pass its key file with --approver-key.")
+                failure!("{name} has a second factor on the destination token.")
+                    .hint("pass its key file with --approver-key.")
             }
             Error::PinIncorrect => {
-                Failure::new(format!("The password of {name} on the destination token is wrong."))
+                failure!("The password of {name} on the destination token is wrong.")
             }
-            Error::PinLocked => Failure::new(format!("{name} is locked on the destination token.")),
+            Error::PinLocked => failure!("{name} is locked on the destination token."),
             other => other.into(),
         })
     }
@@ -110,7 +110,7 @@ pub(crate) fn map_replication_error(what: &str) -> impl Fn(Error) -> Failure {
         Error::UserNotLoggedIn | Error::ObjectHandleInvalid | Error::KeyHandleInvalid => Failure::new(
             &*unchanged,
         )
-        .next("log in to both tokens as the object's owner or as an officer, with --user and --to-user."),
+        .hint("log in to both tokens as the object's owner or as an officer, with --user and --to-user."),
         other => other.into(),
     }
 }

@@ -4,7 +4,7 @@
 use crate::Run;
 use crate::context::Context;
 use crate::identity::password_from_file;
-use crate::output::{CommandResult, Failure, Output, format_timestamp};
+use crate::output::{CommandResult, Failure, Output, format_timestamp, usage};
 use crate::wording::{describe_seal as described, map_user_change_error};
 use serde::Serialize;
 use serde_json::json;
@@ -60,9 +60,7 @@ impl SealSource {
         match (&self.key_file, &self.passphrase_file, &self.credential) {
             (Some(path), ..) => Ok(SealConfig::KeyFile(path.clone())),
             (_, Some(path), _) => Ok(SealConfig::Passphrase(PassphraseSource::File(path.clone()))),
-            (.., Some(name)) => {
-                SealConfig::credential(name).map_err(|reason| Failure::usage(format!("{reason}.")))
-            }
+            (.., Some(name)) => SealConfig::credential(name).map_err(|reason| usage!("{reason}.")),
             // Unreachable: clap requires one of `--key-file`, `--passphrase-file` and `--credential`.
             (None, None, None) => Err(Error::ArgumentsBad.into()),
         }
@@ -141,12 +139,12 @@ fn add_seal(context: &mut Context, config: &SealConfig) -> CommandResult {
         let failure = map_user_change_error(context, error, "No seal was added");
         match error {
             Error::ActionProhibited | Error::ArgumentsBad => {
-                failure.next("run `strongroom seal status` to see the existing seals.")
+                failure.hint("run `strongroom seal status` to see the existing seals.")
             }
             // The token has already been unlocked, so `TokenNotRecognized` here refers to the file or credential being
             // added.
             Error::TokenNotRecognized => Failure::new("No seal was added; nothing was changed.")
-                .next("specify a passphrase file, key file or credential that you can read."),
+                .hint("specify a passphrase file, key file or credential that you can read."),
             _ => failure,
         }
     })?;
@@ -162,10 +160,10 @@ fn remove_seal(context: &mut Context, number: u32, force: bool) -> CommandResult
     context.require_ready_token()?.remove_seal(officer.access(), number, force).map_err(|error| {
         let failure = map_user_change_error(context, error, &format!("Seal {number} was not removed"));
         match error {
-            Error::ActionProhibited => failure.next(
+            Error::ActionProhibited => failure.hint(
                 "add another seal first; --force removes the seal in use, but never the last intact one.",
             ),
-            Error::ArgumentsBad => failure.next("run `strongroom seal status` to see the existing seals."),
+            Error::ArgumentsBad => failure.hint("run `strongroom seal status` to see the existing seals."),
             _ => failure,
         }
     })?;
@@ -176,11 +174,8 @@ fn remove_seal(context: &mut Context, number: u32, force: bool) -> CommandResult
 fn rotate_seal(context: &mut Context, new: Option<&Path>) -> CommandResult {
     let config = context.slot()?.seal;
     if new.is_some() && !matches!(config, SealConfig::Passphrase(_)) {
-        return Err(Failure::usage(format!(
-            "This token is not sealed with a passphrase, but with a {}.",
-            described(&config)
-        ))
-        .next("omit --new-passphrase-file."));
+        return Err(usage!("This token is not sealed with a passphrase, but with a {}.", described(&config))
+            .hint("omit --new-passphrase-file."));
     }
     // The passphrase is no part of a request.
     let read = |file| if context.is_requesting { Ok(Secret::random(32)?) } else { password_from_file(file) };
@@ -189,7 +184,7 @@ fn rotate_seal(context: &mut Context, new: Option<&Path>) -> CommandResult {
     let rotated = context.require_ready_token()?.rotate_seal(officer.access(), new).map_err(|error| {
         let failure = map_user_change_error(context, error, "The seal was not rotated");
         match error {
-            Error::ActionProhibited => failure.next(
+            Error::ActionProhibited => failure.hint(
                 "add a new seal with `strongroom seal add`, switch every program's configuration to it, and then \
                  remove this seal with `strongroom seal remove`.",
             ),

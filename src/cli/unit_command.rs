@@ -6,7 +6,7 @@
 use crate::Arguments;
 use crate::context::{Context, Options};
 use crate::identity::IdentityOptions;
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, ValueEnum};
 use std::ffi::OsStr;
@@ -80,7 +80,7 @@ impl UnitCommand {
         // --json is not copied: it only selects how the unit itself is printed.
         let Options { config, slot, durability, at_member, json: _, identity: _ } = context.options.clone();
         if at_member.is_some() {
-            return Err(Failure::usage("--member cannot be used in a unit.").next("omit --member."));
+            return Err(Failure::usage("--member cannot be used in a unit.").hint("omit --member."));
         }
         let mut line = UnitCommand(Vec::new());
         if let Some(directory) = find_token_data_home(context) {
@@ -114,7 +114,7 @@ impl UnitCommand {
                 let what = format!(
                     "--{name}-fd cannot be used in a unit: the service will not have that descriptor."
                 );
-                return Err(Failure::usage(what).next(format!("use --{name}-file.")));
+                return Err(Failure::usage(what).hint(format!("use --{name}-file.")));
             }
         }
         user.iter().try_for_each(|user| self.add_value("user", user))?;
@@ -159,14 +159,13 @@ impl UnitCommand {
     }
 
     fn add_path(&mut self, option: &str, path: &Path) -> Result<(), Failure> {
-        let path =
-            std::path::absolute(path).map_err(|error| Failure::new(format!("--{option}: {error}.")))?;
+        let path = std::path::absolute(path).map_err(|error| failure!("--{option}: {error}."))?;
         if ["/dev/fd", "/dev/stdin", "/proc/self"].iter().any(|own| path.starts_with(own)) {
             let path = path.display();
             let what = format!(
                 "--{option} {path} cannot be used in a unit: the service will not have that descriptor."
             );
-            return Err(Failure::usage(what).next("specify a regular file."));
+            return Err(Failure::usage(what).hint("specify a regular file."));
         }
         self.add_value(option, path)
     }
@@ -174,8 +173,8 @@ impl UnitCommand {
     fn add_value(&mut self, option: &str, value: impl AsRef<OsStr>) -> Result<(), Failure> {
         let option = format!("--{option}");
         let value = value.as_ref().to_str().ok_or_else(|| {
-            Failure::new(format!("The value of {option} is not UTF-8, which a unit file cannot hold."))
-                .next("rename the file or directory, or use a symbolic link to it.")
+            failure!("The value of {option} is not UTF-8, which a unit file cannot hold.")
+                .hint("rename the file or directory, or use a symbolic link to it.")
         })?;
         reject_control_characters(value).map_err(|failure| failure.about(&option))?;
         match value.starts_with('-') {

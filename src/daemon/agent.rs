@@ -31,17 +31,17 @@ pub fn run_agent(
     migrate_log_in_background(token);
     sync::run(token, engine, &service, is_standby).map_err(|error| match error {
         Error::ActionProhibited if token.was_removed_from_cluster().unwrap_or(false) => {
-            Failure::new("This host was removed from its cluster: it continues to serve as a standalone host.").next(
+            Failure::new("This host was removed from its cluster: it continues to serve as a standalone host.").hint(
                 "no action is needed, but you can disable this host's agent. To rejoin, run `strongroom \
                  cluster join` with a slot that has no token.",
             )
             .code(EXIT_NO_RESTART)
         }
         Error::ActionProhibited => Failure::new("This token is not a member of a cluster.")
-            .next("create a cluster with `strongroom cluster init`, or join an existing one with `cluster join`.")
+            .hint("create a cluster with `strongroom cluster init`, or join an existing one with `cluster join`.")
             .code(EXIT_NO_RESTART),
         Error::CantLock => Failure::new("Another agent is already replicating this token.")
-            .next("no action is needed. To replace the running agent, stop it first, or use --standby to take over \
+            .hint("no action is needed. To replace the running agent, stop it first, or use --standby to take over \
              when it exits."),
         other => other.into(),
     })?;

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use strongroom_base::error::Error;
 use strongroom_model::config::{KmsAccessRule, KmsConfig, SlotConfig};
-use strongroom_protocol::admin::report::{CommandResult, Failure, Output};
+use strongroom_protocol::admin::report::{CommandResult, Failure, Output, failure};
 use strongroom_server::listeners::build_runtime;
 use strongroom_server::pending_connections::PendingConnections;
 use strongroom_server::supervision::{EXIT_NO_RESTART, classify_bind_failure};
@@ -75,8 +75,8 @@ fn log_in_accounts(
         let account = XksAccount::new(host, slot.id, (user, password), allowed.to_vec())?;
         let password = account.password()?;
         account.log_in(&password).map_err(|error| {
-            let failure = Failure::new(format!("{} cannot log in: {}.", account.user, error.cause()));
-            let failure = failure.next(error.remedy());
+            let failure = failure!("{} cannot log in: {}.", account.user, error.cause());
+            let failure = failure.hint(error.remedy());
             // For a wrong password, use the exit code that stops systemd from restarting the service. Repeated attempts
             // would lock the user out.
             if error == Error::PinIncorrect { failure.code(EXIT_NO_RESTART) } else { failure }
@@ -88,11 +88,11 @@ fn log_in_accounts(
 
 pub fn serve(proxy: Arc<XksProxy>, address: SocketAddr) -> CommandResult {
     let failed = |error: std::io::Error| {
-        let failure = Failure::new(format!("Cannot listen for KMS requests at {address}: {error}.")).next(
+        let failure = failure!("Cannot listen for KMS requests at {address}: {error}.").hint(
             "specify another address with --address; ports below 1024 need CAP_NET_BIND_SERVICE, which the \
              systemd unit grants.",
         );
-        Failure::from(classify_bind_failure(failure.into(), &error))
+        classify_bind_failure(failure, &error)
     };
     let listener = strongroom_server::tcp::bind(address, false).map_err(failed)?;
     let local_address =

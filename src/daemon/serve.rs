@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
 use strongroom_managed::daemon::{Daemon, FailureCallback, host_connection_hook};
 use strongroom_model::config::Config;
-use strongroom_protocol::admin::report::{CommandResult, Failure, Output};
+use strongroom_protocol::admin::report::{CommandResult, Failure, Output, failure};
 use strongroom_server::listeners::{self, build_runtime};
 use strongroom_server::{Server, account, isolation, network, socket, undumpable};
 use strongroom_store::sync_time::{read_lease_start, revoke_lease};
@@ -33,7 +33,7 @@ pub fn run_service(read_config: impl FnOnce() -> Result<Config, Failure>) -> Com
     undumpable::protect_memory()?;
     // Take over the sockets from systemd's socket activation before starting any child process, which would inherit
     // them.
-    let mut sockets = socket::systemd_listeners().map_err(Failure::from).map_err(mark_as_config_error)?;
+    let mut sockets = socket::systemd_listeners().map_err(mark_as_config_error)?;
     let config = read_config().map_err(mark_as_config_error);
     let mut config = config.inspect_err(|_| socket::reject_clients(&sockets))?;
     // If a configured Unix account does not exist, exit without rejecting the queued clients. The account may be
@@ -93,8 +93,8 @@ fn resolve_client_uids(config: &Config) -> Result<Vec<u32>, Failure> {
         let account = &client.account;
         let own = (account == "@self").then(|| rustix::process::geteuid().as_raw());
         own.or_else(|| account::uid(account)).ok_or_else(|| {
-            Failure::new(format!("There is no account {account} on this machine."))
-                .next("correct [[service.client]] in the configuration.")
+            failure!("There is no account {account} on this machine.")
+                .hint("correct [[service.client]] in the configuration.")
         })
     });
     named.collect()
@@ -191,7 +191,7 @@ pub fn serve(
     cluster_sync().stop();
     match ended {
         Ok(()) => Ok(Output::silent()),
-        Err(error) => Err(Failure::new(format!("The service cannot continue: {error}."))
-            .next("check the service's log for details, and restart the service.")),
+        Err(error) => Err(failure!("The service cannot continue: {error}.")
+            .hint("check the service's log for details, and restart the service.")),
     }
 }

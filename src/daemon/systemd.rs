@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use strongroom_base::notices::queue_notice;
 use strongroom_base::text::{needs_escape, printable};
 use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig};
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 use strongroom_server::supervision::{EXIT_NO_RESTART, SUPERVISED_VARIABLE, is_supervised};
 
 /// What a unit is printed for.
@@ -85,7 +85,7 @@ pub fn reject_control_characters(path: &str) -> Result<(), Failure> {
         "The path \"{}\" has a line break or another control character, which a unit file cannot hold.",
         printable(path)
     );
-    Err(Failure::new(what).next("rename the file or directory, or use a symbolic link to it."))
+    Err(Failure::new(what).hint("rename the file or directory, or use a symbolic link to it."))
 }
 
 /// Returns the directories of all tokens as a list for a unit, each preceded by `prefix`.
@@ -202,8 +202,8 @@ fn guess_token_owner(file: &Path, error: &std::io::Error) -> Result<u32, Failure
     if error.kind() != ErrorKind::NotFound {
         let cause = format!("The owner of the token {file} is unknown: {error}");
         let owner = directory_owner.ok_or_else(|| {
-            Failure::new(format!("{cause}. Without User=, the service would run as root."))
-                .next("run this command as the token's owner, or as root.")
+            failure!("{cause}. Without User=, the service would run as root.")
+                .hint("run this command as the token's owner, or as root.")
         })?;
         queue_notice(format!("{cause}. The unit has User={owner}, the owner of its directory."));
         return Ok(owner);

@@ -11,7 +11,7 @@ use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
 use strongroom_base::notices::queue_notice;
 use strongroom_base::path::parent_directory;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 use tempfile::{Builder, NamedTempFile};
 
 /// What a file holds, which decides the permissions of a new one.
@@ -67,17 +67,15 @@ pub fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
 pub fn build_write_error(path: &Path, error: &io::Error) -> Failure {
     let name = path.display();
     if path.is_dir() {
-        return Failure::new(format!("{name} is a directory.")).next("specify a file, not a directory.");
+        return failure!("{name} is a directory.").hint("specify a file, not a directory.");
     }
     match error.kind() {
-        ErrorKind::AlreadyExists => Failure::new(format!("{name} already exists, and was not overwritten."))
-            .next("specify another file with --out, or remove the existing file first."),
-        ErrorKind::NotFound => {
-            Failure::new(format!("{name} cannot be written: its directory does not exist."))
-                .next("create the directory, or specify another file.")
-        }
-        ErrorKind::Other => Failure::new(format!("{name}: {error}.")).next("specify another file."),
-        _ => Failure::new(format!("{name}: {error}.")).next("specify a writable file."),
+        ErrorKind::AlreadyExists => failure!("{name} already exists, and was not overwritten.")
+            .hint("specify another file with --out, or remove the existing file first."),
+        ErrorKind::NotFound => failure!("{name} cannot be written: its directory does not exist.")
+            .hint("create the directory, or specify another file."),
+        ErrorKind::Other => failure!("{name}: {error}.").hint("specify another file."),
+        _ => failure!("{name}: {error}.").hint("specify a writable file."),
     }
 }
 

@@ -9,8 +9,8 @@ use crate::unsupported_formats::{
 use const_oid::ObjectIdentifier;
 use const_oid::db::{DB, rfc5911, rfc5912};
 use std::path::Path;
+use strongroom_base::failure::Failure;
 use strongroom_base::path::quoted;
-use strongroom_base::problem::Problem;
 use strongroom_crypto::der::{GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, SEQUENCE, UTC_TIME};
 use strongroom_crypto::{Curve, Edwards, Montgomery, Secret, dh, ml_dsa, ml_kem, slh_dsa};
 use strongroom_model::ber::{self, BerError, Element};
@@ -31,19 +31,19 @@ const CERTIFICATE_DEPTH_IN_PKCS7: u8 = 4;
 const MAX_SIGNATURE_INTEGER_LENGTH: usize = 66;
 
 /// Returns the error for a truncated file. `detail` describes the symptom.
-pub(crate) fn truncated_file_error(path: &Path, detail: &str) -> Problem {
+pub(crate) fn truncated_file_error(path: &Path, detail: &str) -> Failure {
     import_error(path, &format!("it is truncated: {detail}"))
-        .next("copy the key file again from its source, completely.")
+        .hint("copy the key file again from its source, completely.")
 }
 
 /// Checks that `bytes` hold exactly one complete BER element. Otherwise returns an error that says how the file is
 /// damaged.
-pub(crate) fn check_single_complete_element(path: &Path, bytes: &[u8]) -> Result<(), Problem> {
+pub(crate) fn check_single_complete_element(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     match ber::split_first_element(bytes) {
         Ok((_, [])) => Ok(()),
         _ if has_converted_line_ends(bytes) => {
             Err(import_error(path, "it is binary, and was damaged by a conversion to Windows line endings")
-                .next("copy the whole file again, in binary mode."))
+                .hint("copy the whole file again, in binary mode."))
         }
         Err(BerError::Truncated) => {
             Err(truncated_file_error(path, &format!("its DER is incomplete after {} bytes", bytes.len())))
@@ -69,7 +69,7 @@ fn has_converted_line_ends(bytes: &[u8]) -> bool {
 }
 
 /// Returns the error for DER that no parser accepted. `label` is the label of its PEM block, if any.
-pub fn diagnose_rejected_der(path: &Path, der: &[u8], label: Option<&str>) -> Problem {
+pub fn diagnose_rejected_der(path: &Path, der: &[u8], label: Option<&str>) -> Failure {
     if let Err(failure) = check_single_complete_element(path, der) {
         return failure;
     }
@@ -94,19 +94,19 @@ fn contains_unreadable_dates(der: &[u8], depth: u8) -> bool {
 }
 
 /// Returns the error for a certificate whose notBefore or notAfter is not a time.
-pub(crate) fn unreadable_dates_error(path: &Path) -> Problem {
+pub(crate) fn unreadable_dates_error(path: &Path) -> Failure {
     import_error(path, "its certificate is damaged: the validity dates cannot be read")
-        .next("ask its issuer for a new certificate.")
+        .hint("ask its issuer for a new certificate.")
 }
 
 /// Returns the error for a key with an unsupported algorithm or curve.
-pub(crate) fn unsupported_key_error(path: &Path, what: &str) -> Problem {
-    import_error(path, &format!("it is {what}, which is not supported")).next(SUPPORTED_KEYS_ADVICE)
+pub(crate) fn unsupported_key_error(path: &Path, what: &str) -> Failure {
+    import_error(path, &format!("it is {what}, which is not supported")).hint(SUPPORTED_KEYS_ADVICE)
 }
 
-pub(crate) fn multi_prime_error(path: &Path) -> Problem {
+pub(crate) fn multi_prime_error(path: &Path) -> Failure {
     import_error(path, "its RSA key has more than two primes")
-        .next("generate a new key in Strongroom: multi-prime RSA keys cannot be converted.")
+        .hint("generate a new key in Strongroom: multi-prime RSA keys cannot be converted.")
 }
 
 /// Returns the name of the algorithm in an AlgorithmIdentifier; for PBES2, the names of its KDF and its cipher.
@@ -124,11 +124,11 @@ pub fn algorithm_name(identifier: &[u8]) -> Option<String> {
     Some(if nested.is_empty() { name(algorithm) } else { nested.join(" and ") })
 }
 
-fn not_a_key_error(path: &Path, what: &str) -> Problem {
+fn not_a_key_error(path: &Path, what: &str) -> Failure {
     import_error(path, &format!("it is {what}, not a key or a certificate"))
 }
 
-fn damaged_key_error(path: &Path) -> Problem {
+fn damaged_key_error(path: &Path) -> Failure {
     import_error(path, "its key is damaged, or the key's components are inconsistent")
 }
 
@@ -145,7 +145,7 @@ fn collect_tags(elements: &[Element<'_>]) -> Vec<u8> {
 }
 
 /// Identifies an ASN.1 structure by the tags of its fields, and returns the matching error.
-fn diagnose_by_structure(path: &Path, element: Element<'_>) -> Option<Problem> {
+fn diagnose_by_structure(path: &Path, element: Element<'_>) -> Option<Failure> {
     if element.tag == OID {
         return Some(unsupported_formats::unsupported_pem_block_error(path, EC_PARAMETERS_LABEL));
     }
@@ -183,7 +183,7 @@ fn diagnose_by_structure(path: &Path, element: Element<'_>) -> Option<Problem> {
 
 /// Explains why a key with this AlgorithmIdentifier could not be imported. `private` is the privateKey field of a
 /// PrivateKeyInfo, or `None` for a public key. Returns `None` if the identifier is malformed.
-fn diagnose_key(path: &Path, algorithm: &Element<'_>, private: Option<&[u8]>) -> Option<Problem> {
+fn diagnose_key(path: &Path, algorithm: &Element<'_>, private: Option<&[u8]>) -> Option<Failure> {
     let algorithm = algorithm.children()?;
     let (identifier, parameters) = (algorithm.first()?, algorithm.get(1));
     Some(match parse_oid(identifier)? {
@@ -221,20 +221,20 @@ fn is_supported_algorithm_oid(oid: &[u8]) -> bool {
         || slh_dsa::Set::ALL.iter().any(|set| set.oid_der() == oid)
 }
 
-fn diagnose_curve(path: &Path, parameters: Option<&Element<'_>>, is_private: bool) -> Problem {
+fn diagnose_curve(path: &Path, parameters: Option<&Element<'_>>, is_private: bool) -> Failure {
     match parameters.map(|parameters| (parameters, parse_oid(parameters))) {
         Some((named, Some(_))) if Curve::from_params(named.whole).is_some() => damaged_key_error(path),
         Some((_, Some(oid))) => unsupported_key_error(path, &format!("a key on the curve {}", name(oid))),
         Some((Element { tag: SEQUENCE, .. }, _)) => {
             let (what, options) = if is_private { ("key", "") } else { ("public key", "-pubin -pubout ") };
             let file = quoted(path);
-            import_error(path, &format!("its {what} has explicit curve parameters instead of a named curve")).next(format!(
+            import_error(path, &format!("its {what} has explicit curve parameters instead of a named curve")).hint(format!(
                 "`openssl pkey {options}-in {file} -ec_param_enc named_curve -out new.pem` converts it to a named \
                  curve."
             ))
         }
         _ => import_error(path, "its EC key does not name its curve")
-            .next("export the key again in PKCS#8 format."),
+            .hint("export the key again in PKCS#8 format."),
     }
 }
 
@@ -249,7 +249,7 @@ fn is_multi_prime(fields: &[Element<'_>]) -> bool {
 }
 
 /// Diagnoses a SEQUENCE of INTEGERs: an RSA or DSA key, a signature, or domain parameters.
-fn diagnose_integer_sequence(path: &Path, fields: &[Element<'_>]) -> Option<Problem> {
+fn diagnose_integer_sequence(path: &Path, fields: &[Element<'_>]) -> Option<Failure> {
     let lengths: Vec<_> = fields.iter().map(|field| significant_bytes(field).len()).collect();
     Some(match lengths[..] {
         _ if is_multi_prime(fields) => multi_prime_error(path),
@@ -270,7 +270,7 @@ fn diagnose_integer_sequence(path: &Path, fields: &[Element<'_>]) -> Option<Prob
         [_, 1] if significant_bytes(&fields[1])[0] % 2 == 1 => {
             let what = "it is Diffie-Hellman parameters, or an RSA public key with a tiny exponent: the two look the same in \
              DER";
-            import_error(path, what).next(format!(
+            import_error(path, what).hint(format!(
                 "if it is an RSA public key, convert it with `openssl rsa -RSAPublicKey_in -inform DER -in {} \
                  -pubout -out new.pem`.",
                 quoted(path)
@@ -284,7 +284,7 @@ fn diagnose_integer_sequence(path: &Path, fields: &[Element<'_>]) -> Option<Prob
 }
 
 /// Diagnoses a ContentInfo (RFC 5652 §3) from which no certificate could be read.
-fn diagnose_content_info(path: &Path, kind: ObjectIdentifier, content: Option<&Element<'_>>) -> Problem {
+fn diagnose_content_info(path: &Path, kind: ObjectIdentifier, content: Option<&Element<'_>>) -> Failure {
     let fields = || Some(collect_tags(&content?.children()?.first()?.children()?));
     match kind {
         rfc5911::ID_SIGNED_DATA => match fields() {
@@ -295,14 +295,14 @@ fn diagnose_content_info(path: &Path, kind: ObjectIdentifier, content: Option<&E
         },
         rfc5911::ID_ENVELOPED_DATA | rfc5911::ID_CT_AUTH_ENVELOPED_DATA => {
             not_a_key_error(path, "an encrypted message (PKCS#7 or CMS enveloped data)")
-                .next("run `openssl cms -decrypt`, which decrypts the message with the recipient's key.")
+                .hint("run `openssl cms -decrypt`, which decrypts the message with the recipient's key.")
         }
         other => not_a_key_error(path, &format!("a PKCS#7 or CMS message of the type {}", name(other))),
     }
 }
 
 /// Diagnoses a signed structure, such as a certificate, CSR or CRL, from the tags of its signed fields.
-fn diagnose_signed_structure(path: &Path, tags: &[u8]) -> Option<Problem> {
+fn diagnose_signed_structure(path: &Path, tags: &[u8]) -> Option<Failure> {
     Some(match tags {
         [CONTEXT_TAG_0, INTEGER, ..] | [INTEGER, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE] => {
             import_error(path, "its certificate is damaged")

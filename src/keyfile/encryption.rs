@@ -6,7 +6,7 @@ use pkcs5::pbes2::Kdf;
 use rc2::Rc2;
 use rc2::cipher::BlockCipherDecrypt;
 use std::path::Path;
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::Failure;
 use strongroom_crypto::der::{INTEGER, OCTET_STRING, OID, Reader};
 use strongroom_crypto::hash::{Context, Hmac};
 use strongroom_crypto::triple_des::{self, BlockCipher, Schedule};
@@ -43,7 +43,7 @@ pub(crate) enum DecryptionError {
 impl DecryptionError {
     /// Converts this into a user-facing error for the file at `path`. `unsupported` builds the error for an unsupported
     /// encryption scheme.
-    pub(crate) fn into_problem(self, path: &Path, unsupported: impl FnOnce() -> Problem) -> Problem {
+    pub(crate) fn into_problem(self, path: &Path, unsupported: impl FnOnce() -> Failure) -> Failure {
         match self {
             DecryptionError::Unsupported => unsupported(),
             DecryptionError::KdfTooExpensive => {

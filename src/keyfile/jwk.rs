@@ -8,7 +8,7 @@ use cryptoki_sys::{CKK_AES, CKK_GENERIC_SECRET};
 use serde::Deserialize;
 use std::borrow::Cow;
 use std::path::Path;
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::Failure;
 use strongroom_crypto::der::element;
 use strongroom_crypto::pkcs8::{self, PrivateKey};
 use strongroom_crypto::{Curve, Edwards, Montgomery, RsaPublic, Secret, edwards, rsa};
@@ -47,7 +47,7 @@ enum JwkFile<'a> {
 }
 
 /// Parses the keys in `text`, with their `x5c` certificates. Returns `None` if the text is not a JSON Web Key.
-pub(crate) fn parse_jwk_file(path: &Path, text: &str) -> Option<Result<Vec<KeyFileItem>, Problem>> {
+pub(crate) fn parse_jwk_file(path: &Path, text: &str) -> Option<Result<Vec<KeyFileItem>, Failure>> {
     let keys = match serde_json::from_str(text).ok()? {
         JwkFile::Set { keys } | JwkFile::List(keys) => keys,
         JwkFile::One(key) => vec![key],
@@ -55,7 +55,7 @@ pub(crate) fn parse_jwk_file(path: &Path, text: &str) -> Option<Result<Vec<KeyFi
     let read = |key: &Key<'_>| {
         if !["RSA", "EC", "OKP", "oct"].contains(&key.kty) {
             let what = format!("it is a JSON Web Key of the type {:?}, which is not supported", key.kty);
-            return Err(import_error(path, &what).next(SUPPORTED_KEYS_ADVICE));
+            return Err(import_error(path, &what).hint(SUPPORTED_KEYS_ADVICE));
         }
         if let Some(curve) =
             key.crv.filter(|curve| matches!(key.kty, "EC" | "OKP") && !is_supported_curve(curve))

@@ -7,8 +7,8 @@ use crate::unsupported_formats;
 use md5::{Digest, Md5};
 use std::path::Path;
 use strongroom_base::error::Error;
+use strongroom_base::failure::Failure;
 use strongroom_base::format::parse_hex;
-use strongroom_base::problem::Problem;
 use strongroom_crypto::{Direction, Mode, Secret, aes, triple_des};
 use strongroom_model::ber;
 
@@ -32,7 +32,7 @@ pub(crate) fn decrypt(
     header: &str,
     ciphertext: &[u8],
     passwords: &mut PasswordSource<'_>,
-) -> Result<Secret, Problem> {
+) -> Result<Secret, Failure> {
     let (name, iv) = header.split_once(',').unwrap_or((header, ""));
     let name = name.trim();
     let Some(&(_, key_length, block)) =

@@ -5,7 +5,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use pem::{EncodeConfig, LineEnding, Pem};
 use std::path::Path;
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::{Failure, failure};
 use strongroom_crypto::pkcs8::{self, PublicKey};
 use strongroom_crypto::{Edwards, Secret};
 use strongroom_model::config;
@@ -90,9 +90,9 @@ pub fn encode(tag: &str, der: Vec<u8>) -> String {
 
 /// Reads a file and returns the contents of its first PEM block whose label ends in `tag`. If there is no such block,
 /// returns the file's bytes, assuming that they are DER.
-pub fn read_der(path: &Path, tag: &str) -> Result<Vec<u8>, Problem> {
+pub fn read_der(path: &Path, tag: &str) -> Result<Vec<u8>, Failure> {
     let bytes = std::fs::read(path).map_err(|error| {
-        Problem::new(format!("{}: {error}.", path.display())).next("specify a file that you can read.")
+        failure!("{}: {error}.", path.display()).hint("specify a file that you can read.")
     })?;
     let blocks = blocks(&bytes).unwrap_or_default();
     let found = blocks.iter().find(|block| block.tag().ends_with(tag));
@@ -103,8 +103,8 @@ pub fn encode_ed25519_public_key(key: &[u8; 32]) -> String {
     encode("PUBLIC KEY", pkcs8::ed25519_public_info(key))
 }
 
-pub fn read_ed25519_public_key(path: &Path) -> Result<[u8; 32], Problem> {
-    let bytes = std::fs::read(path).map_err(|e| Problem::new(format!("{}: {e}.", path.display())))?;
+pub fn read_ed25519_public_key(path: &Path) -> Result<[u8; 32], Failure> {
+    let bytes = std::fs::read(path).map_err(|e| failure!("{}: {e}.", path.display()))?;
     let blocks = blocks(&bytes).unwrap_or_default();
     let found = blocks.iter().find(|block| block.tag() == "PUBLIC KEY");
     let key = match found.and_then(|block| pkcs8::decode_public(block.contents())) {
@@ -112,8 +112,8 @@ pub fn read_ed25519_public_key(path: &Path) -> Result<[u8; 32], Problem> {
         _ => None,
     };
     key.ok_or_else(|| {
-        Problem::new(format!("{}: not an Ed25519 public key in PEM format.", path.display()))
-            .next("export the public key in PEM format with `strongroom audit key`.")
+        failure!("{}: not an Ed25519 public key in PEM format.", path.display())
+            .hint("export the public key in PEM format with `strongroom audit key`.")
     })
 }
 

@@ -7,8 +7,8 @@ use crate::read::{self, KeyFileContent, KeyFileItem, import_error};
 use crate::validation::{extract_public_key_info, validate_private_key, validate_public_key};
 use cryptoki_sys::CKK_AES;
 use std::path::Path;
+use strongroom_base::failure::Failure;
 use strongroom_base::path::quoted;
-use strongroom_base::problem::Problem;
 use strongroom_crypto::der::{INTEGER, OCTET_STRING, OID, Reader, SEQUENCE};
 use strongroom_crypto::{Secret, pkcs8};
 use strongroom_model::ber;
@@ -167,14 +167,14 @@ fn decode_bmp_string(bytes: &[u8]) -> String {
     String::from_utf16_lossy(&units).trim_end_matches('\0').to_owned()
 }
 
-fn verify_and_decrypt_bags(path: &Path, der: &[u8], password: &[u8]) -> Result<Vec<Bag>, Problem> {
+fn verify_and_decrypt_bags(path: &Path, der: &[u8], password: &[u8]) -> Result<Vec<Bag>, Failure> {
     let to_problem = |error| {
         match error {
-        Pkcs12Error::Damaged => import_error(path, "its PKCS#12 structure is damaged").next(conversion_advice(path)),
+        Pkcs12Error::Damaged => import_error(path, "its PKCS#12 structure is damaged").hint(conversion_advice(path)),
         Pkcs12Error::Decryption(error) => error.into_problem(path, || {
             import_error(path, "it is protected in a way that is not supported")
                 .because("supported: PBES2 (AES, triple DES), and PKCS#12's own triple DES and RC2; MACs by SHA-1 or SHA-2")
-                .next(conversion_advice(path))
+                .hint(conversion_advice(path))
         }),
     }
     };
@@ -184,7 +184,7 @@ fn verify_and_decrypt_bags(path: &Path, der: &[u8], password: &[u8]) -> Result<V
     })?;
     // Without a MAC, tampering cannot be detected, so the whole file is rejected.
     let mac = mac.ok_or_else(|| {
-        import_error(path, "it has no MAC (PKCS#12 integrity check)").next(conversion_advice(path))
+        import_error(path, "it has no MAC (PKCS#12 integrity check)").hint(conversion_advice(path))
     })?;
     let read = || -> Result<_, Pkcs12Error> {
         verify_mac(mac, content, password)?;
@@ -199,7 +199,7 @@ fn verify_and_decrypt_bags(path: &Path, der: &[u8], password: &[u8]) -> Result<V
 }
 
 /// Parses a secret key, which Java stores as a PrivateKeyInfo.
-fn parse_secret_key(path: &Path, info: &[u8]) -> Result<KeyFileContent, Problem> {
+fn parse_secret_key(path: &Path, info: &[u8]) -> Result<KeyFileContent, Failure> {
     let read = || {
         let mut info = Reader::new(info).sequence()?;
         info.unsigned()?;
@@ -215,7 +215,7 @@ fn parse_secret_key(path: &Path, info: &[u8]) -> Result<KeyFileContent, Problem>
 }
 
 /// Checks that each certificate with the same localKeyId as the private key `key` contains the matching public key.
-fn check_certificate_matches_key(path: &Path, key: &Bag, bags: &[Bag]) -> Result<(), Problem> {
+fn check_certificate_matches_key(path: &Path, key: &Bag, bags: &[Bag]) -> Result<(), Failure> {
     // Skip the check if the key has no localKeyId or cannot be parsed. The caller rejects an unparsable key afterwards.
     let (Some(id), Ok(private)) = (&key.key_id, pkcs8::decode(&key.value)) else { return Ok(()) };
     let info = extract_public_key_info(
@@ -239,7 +239,7 @@ fn check_certificate_matches_key(path: &Path, key: &Bag, bags: &[Bag]) -> Result
 }
 
 /// Reads the keys and certificates in a PKCS#12 file.
-pub(crate) fn items(path: &Path, file: &[u8], password: &Secret) -> Result<Vec<KeyFileItem>, Problem> {
+pub(crate) fn items(path: &Path, file: &[u8], password: &Secret) -> Result<Vec<KeyFileItem>, Failure> {
     let bags = verify_and_decrypt_bags(path, &ber::to_der(file), password)?;
     let mut items = Vec::new();
     for bag in &bags {

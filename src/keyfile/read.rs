@@ -9,8 +9,8 @@ use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 use std::ffi::OsStr;
 use std::io::Read;
 use std::path::Path;
+use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::parse_hex;
-use strongroom_base::problem::Problem;
 use strongroom_crypto::Secret;
 use strongroom_crypto::der::{OCTET_STRING, OID, Reader, SEQUENCE};
 use strongroom_crypto::pkcs8::{self, PrivateKey};
@@ -100,10 +100,10 @@ fn decode_hex(text: &str) -> Option<Vec<u8>> {
 /// Supplies the password of an encrypted file when it is needed.
 pub struct PasswordSource<'a>(Box<PasswordCallback<'a>>);
 
-type PasswordCallback<'a> = dyn FnMut(&Path) -> Result<Secret, Problem> + 'a;
+type PasswordCallback<'a> = dyn FnMut(&Path) -> Result<Secret, Failure> + 'a;
 
 impl<'a> PasswordSource<'a> {
-    pub fn new(callback: impl FnMut(&Path) -> Result<Secret, Problem> + 'a) -> PasswordSource<'a> {
+    pub fn new(callback: impl FnMut(&Path) -> Result<Secret, Failure> + 'a) -> PasswordSource<'a> {
         PasswordSource(Box::new(callback))
     }
 
@@ -111,8 +111,8 @@ impl<'a> PasswordSource<'a> {
     pub(crate) fn unlock<T>(
         &mut self,
         path: &Path,
-        open: impl Fn(&Secret) -> Result<T, Problem>,
-    ) -> Result<T, Problem> {
+        open: impl Fn(&Secret) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
         let given = self.0(path)?;
         open(&given).or_else(|error| {
             config::passphrase_spellings(&given)
@@ -124,24 +124,23 @@ impl<'a> PasswordSource<'a> {
     }
 }
 
-pub fn import_error(path: &Path, what: &str) -> Problem {
-    Problem::new(format!("{}: {what}; nothing was imported from it.", path.display()))
+pub fn import_error(path: &Path, what: &str) -> Failure {
+    failure!("{}: {what}; nothing was imported from it.", path.display())
 }
 
-pub(crate) fn wrong_password_error(path: &Path) -> Problem {
-    import_error(path, "the password is wrong").next(
+pub(crate) fn wrong_password_error(path: &Path) -> Failure {
+    import_error(path, "the password is wrong").hint(
         "type it again, or pass it with --key-password-file. If it is the right one, the file was altered.",
     )
 }
 
 /// Reads a whole file. Rejects it if it is empty or larger than `MAX_FILE_SIZE`.
-pub fn file(path: &Path) -> Result<Secret, Problem> {
-    let read_error = |e: std::io::Error| {
-        Problem::new(format!("{}: {e}.", path.display())).next("name a file you can read.")
-    };
+pub fn file(path: &Path) -> Result<Secret, Failure> {
+    let read_error =
+        |e: std::io::Error| failure!("{}: {e}.", path.display()).hint("name a file you can read.");
     let file = std::fs::File::open(path).map_err(read_error)?;
     if file.metadata().map_err(read_error)?.is_dir() {
-        return Err(Problem::new(format!("{}: this is a directory.", path.display())));
+        return Err(failure!("{}: this is a directory.", path.display()));
     }
     let mut bytes = Vec::new();
     file.take(MAX_FILE_SIZE + 1).read_to_end(&mut bytes).map_err(read_error)?;
@@ -161,7 +160,7 @@ pub fn default_label_from_path(path: &Path) -> String {
 
 /// Reads a raw secret key from a file. `encoding` is `None` if the user did not specify one; a file that looks like hex
 /// or base64 is then rejected as ambiguous.
-pub fn read_raw_secret_key(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Problem> {
+pub fn read_raw_secret_key(path: &Path, encoding: Option<Encoding>) -> Result<Secret, Failure> {
     let bytes = file(path)?;
     let compact = compact_key_text(&bytes);
     let text = || std::str::from_utf8(compact.as_ref()?).ok();
@@ -172,7 +171,7 @@ pub fn read_raw_secret_key(path: &Path, encoding: Option<Encoding>) -> Result<Se
                 "the file contains text; importing those characters as raw bytes would not give the key that they \
                  encode",
             )
-            .next("specify --encoding hex or base64; use --encoding binary only if the characters themselves are the \
+            .hint("specify --encoding hex or base64; use --encoding binary only if the characters themselves are the \
              key."));
         }
         None | Some(Encoding::Binary) => return Ok(bytes),
@@ -187,7 +186,7 @@ pub fn read_raw_secret_key(path: &Path, encoding: Option<Encoding>) -> Result<Se
 }
 
 /// Reads the keys and certificates in a file of any supported format. The format is detected from the content.
-pub fn keys(path: &Path, passwords: &mut PasswordSource<'_>) -> Result<Vec<KeyFileItem>, Problem> {
+pub fn keys(path: &Path, passwords: &mut PasswordSource<'_>) -> Result<Vec<KeyFileItem>, Failure> {
     let bytes = file(path)?;
     // If the file starts like a long DER SEQUENCE, treat it as binary and do not search it for PEM. Any PEM inside
     // would only be the payload of a signed message.
@@ -225,7 +224,7 @@ fn parse_pem(
     path: &Path,
     bytes: &[u8],
     passwords: &mut PasswordSource<'_>,
-) -> Result<Vec<KeyFileItem>, Problem> {
+) -> Result<Vec<KeyFileItem>, Failure> {
     let blocks = pem::blocks(bytes).ok_or_else(|| unsupported_formats::invalid_pem_error(path, bytes))?;
     let mut items = Vec::new();
     // `openssl ecparam -genkey` writes an EC PARAMETERS block before the key. Skip it, because the key also names its
@@ -250,7 +249,7 @@ fn parse_pem_block(
     tag: &str,
     der: &[u8],
     passwords: &mut PasswordSource<'_>,
-) -> Result<Vec<KeyFileItem>, Problem> {
+) -> Result<Vec<KeyFileItem>, Failure> {
     let items = match tag {
         // Some programs write the wrong private key label, so ignore the label and detect PKCS#8, PKCS#1 or SEC 1 from
         // the content.
@@ -352,7 +351,7 @@ fn parse_der(
     path: &Path,
     bytes: &[u8],
     passwords: &mut PasswordSource<'_>,
-) -> Result<Vec<KeyFileItem>, Problem> {
+) -> Result<Vec<KeyFileItem>, Failure> {
     // A certificate keeps its bytes, as it does in PEM.
     if let Some(certificate) = parse_certificate(bytes) {
         return Ok(unnamed_item(certificate));
@@ -378,7 +377,7 @@ fn parse_pkcs12(
     path: &Path,
     bytes: &[u8],
     passwords: &mut PasswordSource<'_>,
-) -> Result<Vec<KeyFileItem>, Problem> {
+) -> Result<Vec<KeyFileItem>, Failure> {
     diagnosis::check_single_complete_element(path, bytes)?;
     if !pkcs12::is_pkcs12(&ber::to_der(bytes)) {
         return Err(not_pkcs12_error(path));
@@ -386,9 +385,9 @@ fn parse_pkcs12(
     passwords.unlock(path, |password| pkcs12::items(path, bytes, password))
 }
 
-fn not_pkcs12_error(path: &Path) -> Problem {
+fn not_pkcs12_error(path: &Path) -> Failure {
     import_error(path, "this is not a PKCS#12 file")
-        .next("run `strongroom key import FILE`, which detects the file's format.")
+        .hint("run `strongroom key import FILE`, which detects the file's format.")
 }
 
 /// Parses JSON Web Keys, SSH keys, and base64-encoded DER without PEM's BEGIN and END lines.
@@ -396,7 +395,7 @@ fn parse_text(
     path: &Path,
     bytes: &[u8],
     passwords: &mut PasswordSource<'_>,
-) -> Result<Vec<KeyFileItem>, Problem> {
+) -> Result<Vec<KeyFileItem>, Failure> {
     if bytes.starts_with(b"openssh-key-v1\0") {
         return ssh::parse_openssh_private_key(path, bytes, passwords).map(unnamed_item);
     }
@@ -437,7 +436,7 @@ fn decrypt_private_key(
     path: &Path,
     der: &[u8],
     passwords: &mut PasswordSource<'_>,
-) -> Result<KeyFileContent, Problem> {
+) -> Result<KeyFileContent, Failure> {
     let (scheme, ciphertext) = split_encrypted_key_info(der)
         .ok_or_else(|| diagnosis::diagnose_rejected_der(path, der, Some("ENCRYPTED PRIVATE KEY")))?;
     let unsupported = || match diagnosis::algorithm_name(scheme) {
@@ -463,7 +462,7 @@ fn decrypt_private_key(
 pub fn read_pkcs12_file(
     path: &Path,
     passwords: &mut PasswordSource<'_>,
-) -> Result<Vec<KeyFileItem>, Problem> {
+) -> Result<Vec<KeyFileItem>, Failure> {
     let bytes = file(path)?;
     if is_der(&bytes) { parse_pkcs12(path, &bytes, passwords) } else { Err(not_pkcs12_error(path)) }
 }

@@ -8,7 +8,7 @@ use ssh_key::private::KeypairData;
 use ssh_key::public::KeyData;
 use ssh_key::{EcdsaCurve, Mpint};
 use std::path::Path;
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::Failure;
 use strongroom_crypto::pkcs8::{self, PrivateKey};
 use strongroom_crypto::{Curve, Edwards, RsaPublic, Secret, rsa};
 
@@ -17,7 +17,7 @@ pub(crate) fn parse_openssh_private_key(
     path: &Path,
     bytes: &[u8],
     passwords: &mut PasswordSource<'_>,
-) -> Result<KeyFileContent, Problem> {
+) -> Result<KeyFileContent, Failure> {
     let key = ssh_key::PrivateKey::from_bytes(bytes).map_err(|_| diagnose_private_key(path, bytes))?;
     let key = match key.is_encrypted() {
         true => passwords
@@ -36,7 +36,7 @@ pub(crate) fn take_string<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 /// Explains why a private key in OpenSSH's format (PROTOCOL.key) could not be parsed.
-fn diagnose_private_key(path: &Path, bytes: &[u8]) -> Problem {
+fn diagnose_private_key(path: &Path, bytes: &[u8]) -> Failure {
     let broken = || import_error(path, "its OpenSSH key is damaged");
     let Some(mut rest) = bytes.strip_prefix(b"openssh-key-v1\0") else { return broken() };
     let mut names = || {
@@ -56,7 +56,7 @@ fn diagnose_private_key(path: &Path, bytes: &[u8]) -> Problem {
             path,
             &format!("it is encrypted with {cipher}, which is not supported"),
         )
-        .next(
+        .hint(
             "run `ssh-keygen -p -Z aes256-ctr -f FILE`, which re-encrypts the key with a supported cipher.",
         ),
         Some(_) => broken(),
@@ -64,7 +64,7 @@ fn diagnose_private_key(path: &Path, bytes: &[u8]) -> Problem {
 }
 
 /// Returns an error that explains why a line in OpenSSH public key format could not be parsed.
-fn diagnose_public_key(path: &Path, line: &str) -> Problem {
+fn diagnose_public_key(path: &Path, line: &str) -> Failure {
     let mut fields = line.split_whitespace();
     let (algorithm, text) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
     if !text.is_empty() && !is_supported_algorithm(algorithm) {
@@ -91,7 +91,7 @@ pub(crate) fn parse_putty_private_key(
     path: &Path,
     text: &str,
     passwords: &mut PasswordSource<'_>,
-) -> Result<KeyFileContent, Problem> {
+) -> Result<KeyFileContent, Failure> {
     // The last line holds a MAC in hex: SHA-256 in version 3, and SHA-1 in earlier versions.
     let mac_length = if text.starts_with("PuTTY-User-Key-File-3") { 64 } else { 40 };
     let mac = ["Private-MAC:", "Private-Hash:"].into_iter().find_map(|header| text.split_once(header));
@@ -115,14 +115,14 @@ pub(crate) fn parse_putty_private_key(
     pair(path, key?.key_data())
 }
 
-fn unsupported_algorithm_error(path: &Path, algorithm: &str) -> Problem {
+fn unsupported_algorithm_error(path: &Path, algorithm: &str) -> Failure {
     let failure = match algorithm {
         "ssh-dss" => unsupported_key_error(path, "a DSA key (ssh-dss)"),
         other => unsupported_key_error(path, &format!("a key for {other}")),
     };
     match algorithm.starts_with("sk-") {
         true => {
-            failure.next("the private key is stored in a FIDO security key, and cannot be exported from it.")
+            failure.hint("the private key is stored in a FIDO security key, and cannot be exported from it.")
         }
         false => failure,
     }
@@ -140,7 +140,7 @@ fn number(number: &Mpint) -> Vec<u8> {
     number.as_bytes().iter().copied().skip_while(|byte| *byte == 0).collect()
 }
 
-fn pair(path: &Path, pair: &KeypairData) -> Result<KeyFileContent, Problem> {
+fn pair(path: &Path, pair: &KeypairData) -> Result<KeyFileContent, Failure> {
     let key = match pair {
         KeypairData::Ed25519(pair) => {
             PrivateKey::Edwards(Edwards::Ed25519, Secret::from(&pair.private.to_bytes()[..]))
@@ -171,7 +171,7 @@ fn pair(path: &Path, pair: &KeypairData) -> Result<KeyFileContent, Problem> {
 
 /// Parses the public keys in a `.pub` file, an `authorized_keys` file or an RFC 4716 file. Returns `None` if there are
 /// none.
-pub(crate) fn parse_public_keys(path: &Path, text: &str) -> Option<Result<Vec<KeyFileContent>, Problem>> {
+pub(crate) fn parse_public_keys(path: &Path, text: &str) -> Option<Result<Vec<KeyFileContent>, Failure>> {
     let lines: Vec<_> = text.lines().map(str::trim).collect();
     if lines.first()?.starts_with("---- BEGIN SSH2 PUBLIC KEY") {
         return Some(
@@ -215,7 +215,7 @@ fn parse_rfc_4716(lines: &[&str]) -> Option<ssh_key::PublicKey> {
     ssh_key::PublicKey::from_bytes(&bytes).ok()
 }
 
-fn convert_public_key(path: &Path, key: &ssh_key::PublicKey) -> Result<KeyFileContent, Problem> {
+fn convert_public_key(path: &Path, key: &ssh_key::PublicKey) -> Result<KeyFileContent, Failure> {
     match key.key_data() {
         KeyData::Ed25519(key) => Ok(pkcs8::ed25519_public_info(&key.0)),
         KeyData::Ecdsa(key) => Ok(pkcs8::ec_public_info(curve(key.curve()), key.as_sec1_bytes())),

@@ -5,8 +5,8 @@ use crate::diagnosis::truncated_file_error;
 use crate::pem;
 use crate::read::{SUPPORTED_KEYS_ADVICE, import_error, looks_like_hex_or_base64};
 use std::path::Path;
+use strongroom_base::failure::Failure;
 use strongroom_base::path::quoted;
-use strongroom_base::problem::Problem;
 
 /// How a file format is detected.
 enum FormatDetector {
@@ -243,12 +243,12 @@ const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
     unsupported_format_entry(PemLabel("NEBULA"), NEBULA_DESCRIPTION, GENERATE_NEW_KEY_ADVICE),
 ];
 
-fn unsupported_format_error(path: &Path, form: &UnsupportedFormat) -> Problem {
+fn unsupported_format_error(path: &Path, form: &UnsupportedFormat) -> Failure {
     import_error(path, &format!("it is {}", form.description))
-        .next(form.advice.replace("FILE", &quoted(path)))
+        .hint(form.advice.replace("FILE", &quoted(path)))
 }
 
-fn find_format_error(path: &Path, is_match: impl Fn(&FormatDetector) -> bool) -> Option<Problem> {
+fn find_format_error(path: &Path, is_match: impl Fn(&FormatDetector) -> bool) -> Option<Failure> {
     UNSUPPORTED_FORMATS
         .iter()
         .find(|form| is_match(&form.detector))
@@ -257,7 +257,7 @@ fn find_format_error(path: &Path, is_match: impl Fn(&FormatDetector) -> bool) ->
 
 /// Returns the error for a file in a known but unsupported format, or `None` if the format is not recognised. `text` is
 /// the file's content if it is a text file.
-pub(crate) fn detect_format(path: &Path, bytes: &[u8], text: &str) -> Option<Problem> {
+pub(crate) fn detect_format(path: &Path, bytes: &[u8], text: &str) -> Option<Failure> {
     let is_incomplete =
         || serde_json::from_str::<serde::de::IgnoredAny>(text).is_err_and(|error| error.is_eof());
     if text.starts_with(['{', '[']) && is_incomplete() {
@@ -272,7 +272,7 @@ pub(crate) fn detect_format(path: &Path, bytes: &[u8], text: &str) -> Option<Pro
 }
 
 /// Returns the error for a file whose format is not recognised at all.
-pub(crate) fn unknown_format_error(path: &Path, bytes: &[u8]) -> Problem {
+pub(crate) fn unknown_format_error(path: &Path, bytes: &[u8]) -> Failure {
     if !bytes.trim_ascii().is_empty() && pem::BEGIN_MARKER.as_bytes().starts_with(bytes.trim_ascii()) {
         return truncated_file_error(path, "it ends in the middle of its first line");
     } else if bytes.windows(pem::END_MARKER.len()).any(|window| window == pem::END_MARKER.as_bytes()) {
@@ -280,7 +280,7 @@ pub(crate) fn unknown_format_error(path: &Path, bytes: &[u8]) -> Problem {
     }
     let failure = import_error(path, "this is neither PEM nor DER");
     match matches!(bytes.len(), 16 | 24 | 32) || looks_like_hex_or_base64(bytes) {
-        true => failure.next(format!(
+        true => failure.hint(format!(
             "if the file holds a secret key, run `strongroom key import secret {} --key-type aes`.",
             quoted(path)
         )),
@@ -289,7 +289,7 @@ pub(crate) fn unknown_format_error(path: &Path, bytes: &[u8]) -> Problem {
 }
 
 /// Returns the error for a PEM block that cannot be imported.
-pub(crate) fn unsupported_pem_block_error(path: &Path, tag: &str) -> Problem {
+pub(crate) fn unsupported_pem_block_error(path: &Path, tag: &str) -> Failure {
     let known = find_format_error(
         path,
         |detector| matches!(detector, PemLabel(unsupported_pem_block_error) if tag.starts_with(unsupported_pem_block_error)),
@@ -300,7 +300,7 @@ pub(crate) fn unsupported_pem_block_error(path: &Path, tag: &str) -> Problem {
 }
 
 /// Returns the error for a text whose blocks do not parse as PEM, such as OpenPGP's ASCII armour.
-pub(crate) fn invalid_pem_error(path: &Path, text: &[u8]) -> Problem {
+pub(crate) fn invalid_pem_error(path: &Path, text: &[u8]) -> Failure {
     let text = pem::text(text).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     if pem::is_truncated(&text) {
@@ -316,9 +316,9 @@ pub(crate) fn invalid_pem_error(path: &Path, text: &[u8]) -> Problem {
 }
 
 /// Returns the error for a private key that is encrypted with an unsupported scheme, such as PBES1.
-pub(crate) fn unsupported_encryption_error(path: &Path, what: &str) -> Problem {
+pub(crate) fn unsupported_encryption_error(path: &Path, what: &str) -> Failure {
     let command = "openssl pkcs8 -topk8 -provider legacy -provider default -in";
-    import_error(path, what).next(format!(
+    import_error(path, what).hint(format!(
         "run `{command} {} -out new.pem`, which re-encrypts the key, and import new.pem.",
         quoted(path)
     ))

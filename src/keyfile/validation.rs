@@ -5,7 +5,7 @@
 use crate::names::{curve_name, ml_dsa_name, ml_kem_name, slh_dsa_name};
 use crate::read::PSS_OID;
 use cryptoki_sys::*;
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::Failure;
 use strongroom_crypto::der::{OCTET_STRING, OID, Reader, element};
 use strongroom_crypto::pkcs8::{self, PrivateKey, PublicKey};
 use strongroom_crypto::{Edwards, Hash, Montgomery, RsaPublic, ec, edwards, ml_dsa, ml_kem, slh_dsa};
@@ -25,8 +25,8 @@ pub struct ValidatedPublicKey {
     pub description: String,
 }
 
-fn invalid_key_error(what: impl Into<String>) -> Problem {
-    Problem::new(what).next("ask whoever generated the key for a valid one; invalid keys cannot be imported.")
+fn invalid_key_error(what: impl Into<String>) -> Failure {
+    Failure::new(what).hint("ask whoever generated the key for a valid one; invalid keys cannot be imported.")
 }
 
 /// Returns the reason why no token can use this RSA key, regardless of configuration, or `None` if it is usable.
@@ -52,19 +52,19 @@ pub fn parse_rsa_pss_public_key(info: &[u8]) -> Option<RsaPublic> {
 }
 
 /// Like [`validate_public_key`], but for a key that is to be certified: also rejects a weak RSA exponent (FIPS 186-5 §A.1.1).
-pub fn validate_public_key_for_certificate(info: &[u8]) -> Result<ValidatedPublicKey, Problem> {
+pub fn validate_public_key_for_certificate(info: &[u8]) -> Result<ValidatedPublicKey, Failure> {
     let validated = validate_public_key(info)?;
     match pkcs8::decode_public(&validated.info) {
         Some(PublicKey::Rsa(rsa)) if bit_length(&rsa.public_exponent) < 17 => {
-            Err(Problem::new("Its public exponent is weak: less than 65537.")
-                .next("ask the requester to generate a new key."))
+            Err(Failure::new("Its public exponent is weak: less than 65537.")
+                .hint("ask the requester to generate a new key."))
         }
         _ => Ok(validated),
     }
 }
 
 /// Parses and validates the public key in a SubjectPublicKeyInfo.
-pub fn validate_public_key(info: &[u8]) -> Result<ValidatedPublicKey, Problem> {
+pub fn validate_public_key(info: &[u8]) -> Result<ValidatedPublicKey, Failure> {
     let unknown =
         || invalid_key_error("Its public key is invalid, or its algorithm or curve is not supported.");
     let key = pkcs8::decode_public(info).or_else(|| parse_rsa_pss_public_key(info).map(PublicKey::Rsa));
@@ -168,7 +168,7 @@ fn key_type(key: &PrivateKey) -> u64 {
 }
 
 /// Checks that a private key's components are consistent, and returns its PKCS#11 attributes.
-pub fn validate_private_key(key: &PrivateKey) -> Result<KeyMaterial, Problem> {
+pub fn validate_private_key(key: &PrivateKey) -> Result<KeyMaterial, Failure> {
     if let PrivateKey::Rsa(parts) = key
         && let Some(reason) =
             rsa_rejection_reason(bit_length(&parts.public.modulus), &parts.public.public_exponent)

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use strongroom_base::error::Error;
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::{Failure, failure};
 use strongroom_model::Id;
 use strongroom_model::config::{ClusterConfig, SlotConfig};
 use strongroom_replication::ReplicationMetrics;
@@ -74,13 +74,13 @@ impl Drop for PanicGuard {
 
 impl Daemon {
     /// Starts the daemon of a slot. Returns `None` unless the slot has a managed etcd and its token is in a cluster.
-    pub fn start(slot: &SlotConfig, on_failure: &FailureCallback) -> Result<Option<Daemon>, Problem> {
+    pub fn start(slot: &SlotConfig, on_failure: &FailureCallback) -> Result<Option<Daemon>, Failure> {
         let (Some(cluster), Some(managed)) = (&slot.cluster, slot.managed_etcd()) else { return Ok(None) };
         let token: &'static Token = Box::leak(Box::new(Token::new(slot.clone())));
         let failed = |cause: &dyn std::fmt::Display| {
-            Problem::new(format!("The cluster of {} cannot be started.", slot.path.display()))
+            failure!("The cluster of {} cannot be started.", slot.path.display())
                 .because(cause)
-                .next("run `strongroom doctor` on this host.")
+                .hint("run `strongroom doctor` on this host.")
         };
         let (token_failed, io_failed) =
             (|error: Error| failed(&error.cause()), |error: io::Error| failed(&error));
@@ -158,10 +158,10 @@ fn find_member_id(token: &Token) -> Result<Option<Id>, Error> {
     Ok(member)
 }
 
-fn build_lock_problem(slot: &SlotConfig) -> Problem {
+fn build_lock_problem(slot: &SlotConfig) -> Failure {
     let other = sync_lock::agent_pid(&slot.path).unwrap_or_default();
-    Problem::new(format!("Process {other} is already replicating {}.", slot.path.display()))
-        .next("stop that service or agent first.")
+    failure!("Process {other} is already replicating {}.", slot.path.display())
+        .hint("stop that service or agent first.")
 }
 
 impl DaemonState {
@@ -257,7 +257,7 @@ impl DaemonState {
     async fn found(&self) -> Result<Generation, String> {
         // The removals that made this necessary must be in effect before the other hosts see the new generation.
         self.peers.refresh().await;
-        self.supervisor.found().await.map_err(|problem| problem.to_line(&[]))
+        self.supervisor.found().await.map_err(|problem| problem.to_line())
     }
 
     async fn reconnect(&self, address: &str) -> Result<HostView, String> {

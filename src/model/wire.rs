@@ -10,22 +10,7 @@ use crate::token::{Enrolment, HostsInfo, ObjectPage, Role, RotatedKey, SlotSetti
 use crate::{Id, Purpose};
 use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Reader, Writer};
 
-/// Implements `Field` for structs, which are encoded as named fields.
-macro_rules! records {
-    ($($type:ident { $($field:ident as $wire:literal),+ })+) => {$(
-        impl Field for $type {
-            fn write(&self, to: &mut Writer) {
-                to.fields(&[$(($wire, &self.$field as &dyn Field)),+]);
-            }
-            fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-                let mut fields = Fields::read(from)?;
-                Ok($type { $($field: fields.take($wire)?),+ })
-            }
-        }
-    )+};
-}
-
-records! {
+strongroom_base::records! {
     User { name as "name", role as "role" }
     SecondFactorStatus { user as "user", key as "key" }
     HostsInfo { name as "name", is_partitioned as "is_cut_off", keys as "keys", stale_reason as "stale_reason", names as "names" }

@@ -5,7 +5,7 @@ use strongroom_base::error::Error;
 use strongroom_client::admin::ConnectError;
 use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_model::config::RemoteSlot;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 
 const ENROL_AGAIN_ADVICE: &str =
     "enrol this client again: ask an officer to run `serve enroll`, on their own client or on a host.";
@@ -15,14 +15,14 @@ pub fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failur
     let (id, address) = (slot.id, slot.display_addresses());
     match cause {
         _ if cause.tls_auth_error() == Some(TlsAuthError::Revoked) => {
-            Failure::new(format!("This client was revoked, and may no longer use the token of slot {id}."))
-                .next(ENROL_AGAIN_ADVICE)
+            failure!("This client was revoked, and may no longer use the token of slot {id}.")
+                .hint(ENROL_AGAIN_ADVICE)
         }
-        ConnectError::TooStale => Failure::new(format!(
+        ConnectError::TooStale => failure!(
             "The token of slot {id} cannot be used at {address}: a host refuses calls once it has been out of sync with \
              its cluster for longer than its max_staleness."
-        ))
-        .next("run `cluster status` on each host to see the cause."),
+        )
+        .hint("run `cluster status` on each host to see the cause."),
         ConnectError::NoService(error) if slot.uses_tls() => {
             // In the advice below, commands to run on the server omit the word `strongroom`. The error printer adds
             // this client's `--config` and `--slot` to every command that starts with that word.
@@ -38,34 +38,34 @@ pub fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failur
                 (None, ErrorKind::InvalidInput) => "give this account read access to the client identity file, or enrol this machine again.",
                 (None, _) => "check the network connection, and that the host runs `serve` with `listen` in [service].",
             };
-            Failure::new(format!("The token of slot {id} cannot be reached at {address}: {error}.")).next(next)
+            failure!("The token of slot {id} cannot be reached at {address}: {error}.").hint(next)
         }
-        ConnectError::ConnectionRejected if slot.uses_tls() => Failure::new(format!("The service at {address} closed the connection."))
-            .next("check the service's log for the reason; there may be too many connections."),
-        ConnectError::NoService(error) if error.kind() == ErrorKind::PermissionDenied => Failure::new(format!(
+        ConnectError::ConnectionRejected if slot.uses_tls() => failure!("The service at {address} closed the connection.")
+            .hint("check the service's log for the reason; there may be too many connections."),
+        ConnectError::NoService(error) if error.kind() == ErrorKind::PermissionDenied => failure!(
             "This account may not connect to the service {address}, which has the token of slot {id}."
-        ))
-        .next(
+        )
+        .hint(
             "add the account to the socket's group (strongroom-clients if installed from a package), and log in \
              to the system again.",
         ),
-        ConnectError::NoService(error) if error.kind() == ErrorKind::Other => Failure::new(format!(
+        ConnectError::NoService(error) if error.kind() == ErrorKind::Other => failure!(
             "The service {address}, which has the token of slot {id}, is not trusted: {error}."
-        ))
-        .next("check who may write to the socket's directory, or correct service_account."),
-        ConnectError::NoService(error) => Failure::new(format!(
+        )
+        .hint("check who may write to the socket's directory, or correct service_account."),
+        ConnectError::NoService(error) => failure!(
             "There is no service at {address}, which has the token of slot {id}: {error}."
-        ))
-        .next("start the service: `systemctl enable --now strongroom-serve.socket`, or `strongroom serve`."),
-        ConnectError::ConnectionRejected => Failure::new(format!("The service {address} rejected this account.")).next(
+        )
+        .hint("start the service: `systemctl enable --now strongroom-serve.socket`, or `strongroom serve`."),
+        ConnectError::ConnectionRejected => failure!("The service {address} rejected this account.").hint(
             "check the service's log: either the account is not listed in any [[service.client]], or there are \
              too many connections.",
         ),
-        ConnectError::UnsupportedProtocol => Failure::new(format!("The service {address} is older than this command."))
-            .next("restart the service with the installed version, or run the command as the service's account."),
+        ConnectError::UnsupportedProtocol => failure!("The service {address} is older than this command.")
+            .hint("restart the service with the installed version, or run the command as the service's account."),
         ConnectError::Refused(Error::SlotIdInvalid) => {
-            Failure::new(format!("The service {address} has no slot {}.", slot.service_slot))
-                .next("correct service_slot in the configuration.")
+            failure!("The service {address} has no slot {}.", slot.service_slot)
+                .hint("correct service_slot in the configuration.")
         }
         ConnectError::Refused(error) => (*error).into(),
     }

@@ -30,7 +30,7 @@ use strongroom_model::mechanism::{self, Mechanism};
 use strongroom_model::object::{AttributeEntry, Template, Value, text};
 use strongroom_model::token::Handle;
 use strongroom_model::x509::{Certificate, CertificateHead, has_unreadable_dates, may_be_ca};
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 
 /// The options of `key import`, whose help describes them.
 pub struct ImportSettings<'a> {
@@ -301,7 +301,7 @@ impl<'a> ImportPlanner<'a> {
     fn plan_certificate(&mut self, der: &[u8], name: Option<&String>, file: &[&[u8]]) -> Result<(), Failure> {
         let certificate = Certificate::parse(der).ok_or_else(|| {
             let detail = if has_unreadable_dates(der) { ": its validity dates cannot be read" } else { "" };
-            Failure::new(format!("A certificate in the file is damaged{detail}."))
+            failure!("A certificate in the file is damaged{detail}.")
         })?;
         let validated_key = validate_public_key(&certificate.public_key_info).ok();
         let matching_key = validated_key
@@ -374,7 +374,7 @@ impl<'a> ImportPlanner<'a> {
 }
 
 fn already_exists_error(label: &str) -> Failure {
-    Failure::new(format!("It is there already, as {label}.")).next(
+    failure!("It is there already, as {label}.").hint(
         "add --skip-existing to treat an existing object as success, or run `strongroom key list` to see the \
          object.",
     )
@@ -389,7 +389,7 @@ fn map_object_creation_error(error: Error) -> ImportError {
     let next = format!(
         "generate a new key; or set `{option} = true` in the token's [slot.allow], and import it again."
     );
-    Failure::new("The RSA key is weak; nothing was imported.").next(next).into()
+    Failure::new("The RSA key is weak; nothing was imported.").hint(next).into()
 }
 
 fn format_labels(labels: &[String]) -> String {

@@ -3,7 +3,7 @@
 use strongroom_base::format::parse_hex;
 use strongroom_crypto::Hash;
 use strongroom_model::mechanism::{Mechanism, Params, all};
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 
 /// The value of a command-line option that is written in hex.
 #[derive(Clone)]
@@ -52,7 +52,7 @@ pub fn find_mechanism(name: &str) -> Result<&'static Mechanism, Failure> {
     let number = name.strip_prefix("0x").and_then(|digits| u64::from_str_radix(digits, 16).ok());
     let found = all().find(|row| normalize(row.name) == normalize(name) || Some(row.id) == number);
     found.ok_or_else(|| {
-        Failure::new(format!("There is no mechanism {name}."))
-            .next("run `strongroom mechanism list` to see the supported mechanisms.")
+        failure!("There is no mechanism {name}.")
+            .hint("run `strongroom mechanism list` to see the supported mechanisms.")
     })
 }

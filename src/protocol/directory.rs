@@ -194,20 +194,9 @@ impl Field for SignedMemberList {
     }
 }
 
-impl Field for MemberAddress {
-    fn write(&self, to: &mut Writer) {
-        let MemberAddress { host, version, address, signature } = self;
-        to.fields(&[("host", host), ("version", version), ("address", address), ("signature", signature)]);
-    }
-
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let mut fields = Fields::read(from)?;
-        Ok(MemberAddress {
-            host: fields.take("host")?,
-            version: fields.take("version")?,
-            address: fields.take("address")?,
-            signature: fields.take("signature")?,
-        })
+strongroom_base::records! {
+    MemberAddress {
+        host as "host", version as "version", address as "address", signature as "signature"
     }
 }
 

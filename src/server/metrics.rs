@@ -11,7 +11,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::Failure;
 use strongroom_protocol::notice::Availability;
 use strongroom_store::sync_time::boot_clock;
 use strongroom_token::ClientCache;
@@ -35,11 +35,11 @@ pub struct ServiceMetrics {
 
 impl ServiceMetrics {
     /// Starts the threads that monitor the server's tokens.
-    pub fn start(server: &'static Server) -> Result<ServiceMetrics, Problem> {
+    pub fn start(server: &'static Server) -> Result<ServiceMetrics, Failure> {
         let tokens = TokenMetrics::start(server).map_err(|error| {
-            Problem::new("The threads for the metrics cannot be started.")
+            Failure::new("The threads for the metrics cannot be started.")
                 .because(&error)
-                .next("raise this process's limits on threads and memory.")
+                .hint("raise this process's limits on threads and memory.")
         })?;
         Ok(ServiceMetrics { server, names: Mutex::default(), clients: Mutex::default(), tokens })
     }

@@ -25,7 +25,7 @@ use std::convert::Infallible;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::{Failure, failure};
 use strongroom_base::text::escape_with;
 use worker::Worker;
 
@@ -68,11 +68,11 @@ impl<T: MetricsSource> MetricsSource for Arc<T> {
 }
 
 /// Serves the endpoint on new threads until the process ends.
-pub fn serve(address: SocketAddr, source: impl MetricsSource) -> Result<(), Problem> {
+pub fn serve(address: SocketAddr, source: impl MetricsSource) -> Result<(), Failure> {
     let failed = |error: std::io::Error| {
-        let failure = Problem::new(format!("Metrics cannot be served on {address}."))
+        let failure = failure!("Metrics cannot be served on {address}.")
             .because(&error)
-            .next("choose another address with --metrics, or stop the process that uses this one.");
+            .hint("choose another address with --metrics, or stop the process that uses this one.");
         classify_bind_failure(failure, &error)
     };
     crate::tcp::bind(address, false).and_then(|listener| start(listener, source)).map_err(failed)

@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use strongroom_base::codec::{DecodeLimits, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result};
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::{Failure, failure};
 use strongroom_client::transport::health::STATUS_REQUEST_BYTE;
 use strongroom_client::transport::stream::Stream;
 use strongroom_client::transport::tls;
@@ -47,15 +47,13 @@ const MAX_HANDSHAKE_BYTES: usize = 8 << 10;
 
 type LimitedTcpStream = ReadLimitedStream<TcpStream>;
 
-pub fn listen(address: SocketAddr, is_dual_stack: bool) -> std::result::Result<TcpListener, Problem> {
+pub fn listen(address: SocketAddr, is_dual_stack: bool) -> std::result::Result<TcpListener, Failure> {
     crate::tcp::bind(address, is_dual_stack).map_err(|error| {
         let is_sandboxed = error.raw_os_error() == Some(libc::EAFNOSUPPORT);
-        let failure = Problem::new(format!("The service cannot listen on {address}: {error}.")).next(
-            match is_sandboxed {
-                true => "give the service's systemd unit network access, as examples/hosts/README.md shows.",
-                false => "choose another address with `listen` in [service], or with --listen.",
-            },
-        );
+        let failure = failure!("The service cannot listen on {address}: {error}.").hint(match is_sandboxed {
+            true => "give the service's systemd unit network access, as examples/hosts/README.md shows.",
+            false => "choose another address with `listen` in [service], or with --listen.",
+        });
         classify_bind_failure(failure, &error)
     })
 }

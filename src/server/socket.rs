@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::{Duration, Instant};
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::{Failure, failure};
 use strongroom_model::config::ServiceConfig;
 
 /// How long the service keeps rejecting connections after a startup failure, before it exits. Without this delay,
@@ -15,10 +15,10 @@ use strongroom_model::config::ServiceConfig;
 const REJECTION_PERIOD: Duration = Duration::from_secs(1);
 
 /// Returns the listening sockets that systemd passed to this process.
-pub fn systemd_listeners() -> Result<Vec<UnixListener>, Problem> {
+pub fn systemd_listeners() -> Result<Vec<UnixListener>, Failure> {
     crate::take_systemd_listeners().map_err(|number| {
-        Problem::new(format!("Socket {number} from systemd is not a listening Unix socket."))
-            .next("set each ListenStream= in strongroom-serve.socket to the path of a Unix socket.")
+        failure!("Socket {number} from systemd is not a listening Unix socket.")
+            .hint("set each ListenStream= in strongroom-serve.socket to the path of a Unix socket.")
     })
 }
 
@@ -39,11 +39,11 @@ pub fn reject_clients(sockets: &[UnixListener]) {
 }
 
 /// Creates a listening socket at the configured path.
-pub fn create_listener(config: &ServiceConfig) -> Result<UnixListener, Problem> {
+pub fn create_listener(config: &ServiceConfig) -> Result<UnixListener, Failure> {
     let path = &config.socket;
     let failed = |error: std::io::Error| {
-        Problem::new(format!("The socket {} cannot be created: {error}.", path.display()))
-            .next("use --socket to choose a path in a directory that you own.")
+        failure!("The socket {} cannot be created: {error}.", path.display())
+            .hint("use --socket to choose a path in a directory that you own.")
     };
     remove_stale_socket(path)?;
     if let Some(directory) = path.parent() {
@@ -61,10 +61,10 @@ pub fn mode(config: &ServiceConfig) -> u32 {
 }
 
 /// Removes a stale socket left by a previous service. Fails if a service is still listening on it.
-fn remove_stale_socket(path: &Path) -> Result<(), Problem> {
+fn remove_stale_socket(path: &Path) -> Result<(), Failure> {
     match UnixStream::connect(path) {
-        Ok(_) => Err(Problem::new(format!("A service is already listening on {}.", path.display()))
-            .next("use the running service, or stop it first, or choose another socket with --socket.")),
+        Ok(_) => Err(failure!("A service is already listening on {}.", path.display())
+            .hint("use the running service, or stop it first, or choose another socket with --socket.")),
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
             let _ = std::fs::remove_file(path);
             Ok(())

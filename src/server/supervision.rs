@@ -1,6 +1,6 @@
 //! Exit codes that indicate to the service manager whether restarting a failed service can help.
 
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::Failure;
 use strongroom_model::config::variable;
 
 /// The exit code for a failure that a restart would not fix. The systemd unit does not restart the service after it.
@@ -17,10 +17,10 @@ pub fn is_supervised() -> bool {
 
 /// Sets the exit code of a failed `bind` to [`EXIT_NO_RESTART`] if the systemd sandbox forbids the port. Other
 /// failures, such as a port in use, keep their exit code, so that systemd restarts the service.
-pub fn classify_bind_failure(problem: Problem, error: &std::io::Error) -> Problem {
+pub fn classify_bind_failure(problem: Failure, error: &std::io::Error) -> Failure {
     match error.raw_os_error() {
         Some(libc::EAFNOSUPPORT | libc::EACCES) if is_supervised() => {
-            Problem { exit_code: EXIT_NO_RESTART, ..problem }
+            Failure { exit_code: EXIT_NO_RESTART, ..problem }
         }
         _ => problem,
     }

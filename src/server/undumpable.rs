@@ -3,7 +3,7 @@
 
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use std::time::Duration;
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::{Failure, failure};
 use strongroom_token::Token;
 
 /// How often the service checks whether a token's `-wal` or `-shm` file was deleted.
@@ -11,10 +11,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Makes the process non-dumpable. Afterwards only root can trace it, read its memory or environment, or open its file
 /// descriptors.
-pub fn protect_memory() -> Result<(), Problem> {
+pub fn protect_memory() -> Result<(), Failure> {
     set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(|error| {
-        Problem::new(format!("The service cannot protect its memory from being read by other processes of its Unix account: {error}."))
-            .next("allow the prctl system call in the service's sandbox.")
+        failure!("The service cannot protect its memory from being read by other processes of its Unix account: {error}.")
+            .hint("allow the prctl system call in the service's sandbox.")
     })
 }
 

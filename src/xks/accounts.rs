@@ -13,7 +13,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::Failure;
 use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
 use strongroom_model::config::{KmsAccessRule, principal_may_use_key};
@@ -29,7 +29,7 @@ const MIN_LOGIN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Supplies a user's password for each login.
 pub trait LoginPasswordSource: Send + Sync {
-    fn read(&self) -> std::result::Result<Secret, Problem>;
+    fn read(&self) -> std::result::Result<Secret, Failure>;
 
     /// Returns instructions for giving the proxy a changed password, as a sentence without a full stop.
     fn remedy(&self) -> String;
@@ -123,7 +123,7 @@ impl XksAccount {
         logged_in
     }
 
-    pub fn password(&self) -> std::result::Result<Secret, Problem> {
+    pub fn password(&self) -> std::result::Result<Secret, Failure> {
         self.password.read()
     }
 
@@ -152,7 +152,7 @@ impl XksAccount {
         }
         let password = match self.password() {
             Ok(password) => password,
-            Err(failure) => return self.report_login_failure(&failure.to_line(&[])),
+            Err(failure) => return self.report_login_failure(&failure.to_line()),
         };
         if rejected_password.as_ref() == Some(&password) {
             return Err(Error::UserNotLoggedIn);

@@ -12,8 +12,8 @@ use hyper::http::request::Parts;
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
+use strongroom_base::failure::Failure;
 use strongroom_base::format::hex;
-use strongroom_base::problem::Problem;
 use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{Hash, Secret};
 use strongroom_model::config::SlotConfig;
@@ -31,7 +31,7 @@ const DAY: &str = "@DAY";
 struct FixedPassword(Secret);
 
 impl LoginPasswordSource for FixedPassword {
-    fn read(&self) -> Result<Secret, Problem> {
+    fn read(&self) -> Result<Secret, Failure> {
         Ok(self.0.clone())
     }
 

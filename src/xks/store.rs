@@ -11,7 +11,7 @@ use crate::credentials::SigV4Credentials;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::{Failure, failure};
 use strongroom_model::key_store::{KEY_APPLICATION, KeyStoreSettings, STORE_APPLICATION, credentials_label};
 use strongroom_model::mechanism::{self, Params};
 use strongroom_model::object::attribute::{
@@ -260,17 +260,17 @@ impl LoggedInUserSession {
     }
 
     /// Finds a secret key by unique ID or label. Fails unless exactly one matches.
-    pub fn find_secret_key(&self, name: &str) -> std::result::Result<Handle, Problem> {
+    pub fn find_secret_key(&self, name: &str) -> std::result::Result<Handle, Failure> {
         let mut found = self.find(CKO_SECRET_KEY, &[text(CKA_UNIQUE_ID, name)])?;
         if found.is_empty() {
             found = self.find(CKO_SECRET_KEY, &[text(CKA_LABEL, name)])?;
         }
         match found[..] {
             [key] => Ok(key),
-            [] => Err(Problem::new(format!("There is no secret key {name}."))
-                .next("`strongroom key list` shows the available keys.")),
-            _ => Err(Problem::new(format!("{} keys are called {name}.", found.len()))
-                .next("specify the key by its id; `strongroom key list` shows the ids.")),
+            [] => Err(failure!("There is no secret key {name}.")
+                .hint("`strongroom key list` shows the available keys.")),
+            _ => Err(failure!("{} keys are called {name}.", found.len())
+                .hint("specify the key by its id; `strongroom key list` shows the ids.")),
         }
     }
 

@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::{Failure, failure};
 use strongroom_model::config::KmsConfig;
 use strongroom_model::x509::Certificate;
 use tokio_rustls::TlsAcceptor;
@@ -44,12 +44,12 @@ pub struct ReloadingTlsAcceptor {
     current: Mutex<LoadedConfig>,
 }
 
-fn invalid_file_error(path: &Path, error: impl std::fmt::Display) -> Problem {
-    Problem::new(format!("{} cannot be used: {error}.", path.display()))
-        .next("specify valid PEM files with --certificate, --private-key and --client-ca.")
+fn invalid_file_error(path: &Path, error: impl std::fmt::Display) -> Failure {
+    failure!("{} cannot be used: {error}.", path.display())
+        .hint("specify valid PEM files with --certificate, --private-key and --client-ca.")
 }
 
-fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Problem> {
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Failure> {
     let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match read {
         Ok(found) if !found.is_empty() => Ok(found),
@@ -64,7 +64,7 @@ impl TlsFiles {
         files.into_iter().flatten().map(|file| std::fs::metadata(file).ok()?.modified().ok()).collect()
     }
 
-    fn load_acceptor(&self) -> Result<TlsAcceptor, Problem> {
+    fn load_acceptor(&self) -> Result<TlsAcceptor, Failure> {
         let provider = Arc::new(ring::default_provider());
         let key = PrivateKeyDer::from_pem_file(&self.private_key);
         let key = key.map_err(|error| invalid_file_error(&self.private_key, error))?;
@@ -85,7 +85,7 @@ impl TlsFiles {
         &self,
         path: &Path,
         provider: Arc<CryptoProvider>,
-    ) -> Result<Arc<dyn ClientCertVerifier>, Problem> {
+    ) -> Result<Arc<dyn ClientCertVerifier>, Failure> {
         let mut roots = RootCertStore::empty();
         for certificate in read_certificates(path)? {
             roots.add(certificate).map_err(|error| invalid_file_error(path, error))?;
@@ -101,13 +101,13 @@ impl TlsFiles {
 }
 
 impl ReloadingTlsAcceptor {
-    pub fn new(config: &KmsConfig) -> Result<ReloadingTlsAcceptor, Problem> {
+    pub fn new(config: &KmsConfig) -> Result<ReloadingTlsAcceptor, Failure> {
         let (Some(certificate), Some(private_key)) = (config.certificate.clone(), config.private_key.clone())
         else {
-            return Err(Problem::usage(
+            return Err(Failure::usage(
                 "AWS KMS connects by HTTPS only, and no TLS server certificate is configured.",
             )
-            .next(
+            .hint(
                 "specify a certificate with --certificate and --private-key, or in the [kms] section of the \
                  configuration.",
             ));
@@ -145,7 +145,7 @@ impl ReloadingTlsAcceptor {
                         log::warn!(
                             "the changed TLS certificate files cannot be loaded, so the previous certificate stays in \
                          use: {}",
-                            failure.to_line(&[])
+                            failure.to_line()
                         )
                     }
                 }

@@ -61,8 +61,8 @@ fn check_report<T: Field + 'static>(bytes: &[u8]) -> Option<bool> {
     let printed = match &report.result {
         Ok(reply) => render_reply(reply),
         Err(failure) => {
-            assert_ne!(failure.problem().exit_code, 0);
-            let output = failure.output().map(render_output).unwrap_or_default();
+            assert_ne!(failure.exit_code, 0);
+            let output = failure.output.as_deref().map(render_output).unwrap_or_default();
             [output, render_failure(failure, &report.notices).into_bytes()].concat()
         }
     };

@@ -40,7 +40,7 @@ impl RawClient {
 
 #[track_caller]
 fn failure_message(result: Result<(), Failure>) -> String {
-    result.expect_err("the request must fail").problem().message.clone()
+    result.expect_err("the request must fail").message.clone()
 }
 
 /// Reads the host's whole audit log.

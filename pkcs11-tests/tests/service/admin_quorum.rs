@@ -184,7 +184,7 @@ impl RawApprover {
         let connection = self.session.connection().expect("a remote token");
         let report: Report<R::Reply> =
             connection.administer(R::KIND, requests::encode(&request), &mut |_| Ok(()));
-        report.result.map_err(|failure: Failure| failure.problem().message.clone())
+        report.result.map_err(|failure: Failure| failure.message.clone())
     }
 
     fn only_statement(&self) -> Statement {

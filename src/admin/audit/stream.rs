@@ -1,6 +1,6 @@
 //! Sends audit entries in chunks, in constant memory: for `audit list`, `follow` and `export`.
 
-use crate::{Execute, Failure, Host};
+use crate::{Execute, Failure, Host, failure};
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
@@ -89,7 +89,7 @@ impl Execute<ExportAuditLog> for Host<'_> {
         let expected = end.saturating_add(1).saturating_sub(request.from.max(start));
         if sent.entries < expected && find_start()? > start {
             return Err(Failure::new("The audit log was pruned meanwhile; the export is not complete.")
-                .next("run the command again."));
+                .hint("run the command again."));
         }
         Ok(sent)
     }
@@ -99,11 +99,11 @@ impl Execute<ExportAuditLog> for Host<'_> {
 fn check_export_start(host: &Host<'_>, from: u64) -> Result<(), Failure> {
     let (first, last) = host.token.audit_log_range().map_err(build_read_error)?.into_inner();
     if from > last.saturating_add(1) {
-        return Err(Failure::new(format!(
+        return Err(failure!(
             "The audit log ends with entry {last}, before entry {from}; nothing was exported."
-        ))
+        )
         .because("The number may be another host's, or this token was rolled back or replaced.")
-        .next("keep the earlier exports, and export this log without --from."));
+        .hint("keep the earlier exports, and export this log without --from."));
     } else if (2..first).contains(&from) {
         host.notice(format!("Warning: the entries before {first} were pruned, so the export begins there."));
     }
@@ -119,8 +119,8 @@ fn sign_log(host: &Host<'_>) -> Result<u64, Failure> {
             Ok(*host.token.audit_log_range().map_err(build_read_error)?.end())
         }
         Err(error) => {
-            Err(Failure::new(format!("The audit log cannot be signed ({error}); nothing was exported."))
-                .next(error.remedy()))
+            Err(failure!("The audit log cannot be signed ({error}); nothing was exported.")
+                .hint(error.remedy()))
         }
     }
 }
@@ -138,8 +138,8 @@ fn find_namesake(named: &AuditUserFilter, entry: &AuditEntry) -> Option<String> 
 }
 
 fn build_read_error(error: Error) -> Failure {
-    Failure::new(format!("The rest of the audit log cannot be read ({error})."))
-        .next("run `strongroom audit verify` to find out what is wrong with the audit log.")
+    failure!("The rest of the audit log cannot be read ({error}).")
+        .hint("run `strongroom audit verify` to find out what is wrong with the audit log.")
 }
 
 /// Collects lines into chunks.

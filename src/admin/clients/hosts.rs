@@ -1,7 +1,7 @@
 //! The hosts' addresses and keys, as they appear in the lines for `strongroom enroll`.
 
-use crate::Failure;
 use crate::cluster::name_or_hostname;
+use crate::{Failure, failure};
 use std::net::{SocketAddr, ToSocketAddrs};
 use strongroom_model::config::{Address, MAX_HOSTS, ServiceConfig};
 use strongroom_protocol::enrolment::trust_line::TrustLine;
@@ -23,8 +23,8 @@ fn port(address: &Address) -> Option<&str> {
 }
 
 fn build_invalid_name_error(name: &str) -> Failure {
-    Failure::new(format!("{name} is not a valid host name."))
-        .next("set `advertise` in [service] on that host, or specify the hosts with --hosts.")
+    failure!("{name} is not a valid host name.")
+        .hint("set `advertise` in [service] on that host, or specify the hosts with --hosts.")
 }
 
 fn find_published<'a>(all: &'a [PublishedAddress], member: &Member) -> Option<&'a PublishedAddress> {
@@ -42,7 +42,7 @@ fn own_address(
     let configured = service.advertise.clone().or_else(|| default_address(service.listen?, &name));
     configured.or(published).ok_or_else(|| match service.listen {
         Some(_) => build_invalid_name_error(&name),
-        None => Failure::new("The service is not configured to listen for remote clients.").next(
+        None => Failure::new("The service is not configured to listen for remote clients.").hint(
             "add listen = \"[::]:9466\" to [service] and restart the service, or specify the hosts with --hosts.",
         ),
     })

@@ -1,7 +1,7 @@
 //! `strongroom cluster invite`: prints the line with which a new host joins a cluster with a managed etcd.
 
 use super::{map_not_a_member_error, removal};
-use crate::{CommandResult, Execute, Failure, Host, Output};
+use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
 use std::time::Duration;
 use strongroom_base::error::Error;
@@ -61,7 +61,7 @@ fn invite(
         host.notice(format!("No member is called {name}, so none was removed."));
     }
     if token.members()?.iter().any(|member| member.name == existing) {
-        return Err(Failure::new(format!("A member is already called {existing}; nothing was changed.")).next(format!(
+        return Err(failure!("A member is already called {existing}; nothing was changed.").hint(format!(
             "choose another name. If that host is gone for good, run `strongroom cluster invite {name} --replace`."
         )));
     }
@@ -78,14 +78,14 @@ fn find_service_address(token: &Token) -> Result<Address, Failure> {
     match &token.config().cluster {
         Some(cluster) if cluster.managed().is_some() => {}
         Some(_) => {
-            return Err(Failure::new("This cluster has an etcd of its own, so it takes no invitations.").next(
+            return Err(Failure::new("This cluster has an etcd of its own, so it takes no invitations.").hint(
                 "run `strongroom cluster join --name NAME` on the new host, and approve it here. Or move to the \
                  managed etcd with `strongroom cluster migrate`.",
             ));
         }
         None => {
             return Err(Failure::new("This token is not a member of a cluster.")
-                .next("on the host, run `strongroom cluster create` to create a cluster with this token."));
+                .hint("on the host, run `strongroom cluster create` to create a cluster with this token."));
         }
     }
     if token.member_id()?.is_none() || token.was_removed_from_cluster()? {
@@ -93,7 +93,7 @@ fn find_service_address(token: &Token) -> Result<Address, Failure> {
     }
     let unavailable = || {
         Failure::new("A new host cannot reach this host's service; nothing was changed.")
-            .next("start the service, or invite the host on another member.")
+            .hint("start the service, or invite the host on another member.")
     };
     ControlClient::of_token(token.path()).view().map_err(|error| unavailable().because(error))?;
     let own = token.host_identity()?.map(|own| own.public);

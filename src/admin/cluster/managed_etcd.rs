@@ -2,7 +2,7 @@
 //! functions ask it through its control socket, and wait for the result. Each step can be repeated.
 
 use super::{build_replication_error, map_not_a_member_error};
-use crate::Failure;
+use crate::{Failure, failure};
 use std::time::{Duration, Instant};
 use strongroom_managed::control::{ClusterView, ControlClient, ControlError, HostView};
 use strongroom_managed::etcd::voter_target;
@@ -159,7 +159,7 @@ impl<'a> ManagedCluster<'a> {
             };
             return Err(Failure::new("A new etcd was started, but replication has not reached it.")
                 .because(failure)
-                .next("read the service's log, and run `strongroom cluster status`."));
+                .hint("read the service's log, and run `strongroom cluster status`."));
         }
     }
 
@@ -211,7 +211,7 @@ fn plan_removal(view: &ClusterView, removed: Id, had_quorum: bool) -> RemovalSte
 pub(super) fn require_original(view: &ClusterView) -> Result<(), Failure> {
     // Without a responding member, the verdict is outdated: the original may be lost with the others.
     if view.is_copy && view.peers.iter().any(|peer| peer.responds) {
-        return Err(Failure::new("Another process runs as this member; nothing was changed.").next(
+        return Err(Failure::new("Another process runs as this member; nothing was changed.").hint(
             "stop one of the two, or use another member. If this host has no copy, a compromised member may be claiming \
              so: remove it with `strongroom cluster remove NAME --no-drain`.",
         ));
@@ -257,14 +257,14 @@ pub(super) fn advise_recovery(view: &ClusterView) -> String {
 
 fn build_no_quorum_error(view: &ClusterView, removed: Id) -> Failure {
     let silent: Vec<&str> = list_silent_hosts(view, Some(removed)).iter().map(|host| &*host.name).collect();
-    Failure::new(format!("etcd has no quorum, and there is no response from {}.", silent.join(", ")))
-        .next(format!("start the hosts that are down. {}", advise_recovery(view)))
+    failure!("etcd has no quorum, and there is no response from {}.", silent.join(", "))
+        .hint(format!("start the hosts that are down. {}", advise_recovery(view)))
 }
 
 fn build_reconfiguration_error(view: &ClusterView) -> Failure {
     let (state, option) =
         if view.has_quorum { ("still lists a removed host", " --force") } else { ("has no quorum", "") };
-    Failure::new(format!("etcd {state}.")).next(format!(
+    failure!("etcd {state}.").hint(format!(
         "`strongroom cluster status` shows each host's etcd. If it does not recover, run `strongroom cluster \
          recover{option}`."
     ))
@@ -273,10 +273,10 @@ fn build_reconfiguration_error(view: &ClusterView) -> Failure {
 pub fn build_control_error(error: ControlError) -> Failure {
     match error {
         ControlError::NotRunning => Failure::new("This host's service, which runs etcd, is not running.")
-            .next(format!("{START_SERVICE_ADVICE}, and repeat this command.")),
+            .hint(format!("{START_SERVICE_ADVICE}, and repeat this command.")),
         ControlError::Failed(reason) => Failure::new("This host's service did not complete a request.")
             .because(reason)
-            .next("read the service's log, and repeat this command."),
+            .hint("read the service's log, and repeat this command."),
     }
 }
 

@@ -7,7 +7,7 @@ use super::managed_etcd::{
 };
 use super::member_list::describe_steps_for_clients;
 use super::{etcd_config, map_not_a_member_error};
-use crate::{CommandResult, Execute, Failure, Host, Output};
+use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
 use std::time::Duration;
 use strongroom_base::error::Error;
@@ -24,7 +24,7 @@ impl Execute<RecoverCluster> for Host<'_> {
         let (token, etcd) = (self.token, etcd_config(self.token.config())?);
         let cluster = ManagedCluster::of(token, etcd).ok_or_else(|| {
             Failure::new("This cluster has an external etcd, which Strongroom cannot replace; nothing was changed.")
-                .next("repair etcd, or set up an empty one and run `strongroom cluster resync`; see docs/external-etcd.md.")
+                .hint("repair etcd, or set up an empty one and run `strongroom cluster resync`; see docs/external-etcd.md.")
         })?;
         if token.member_id()?.is_none() || token.was_removed_from_cluster()? {
             return Err(map_not_a_member_error(Error::ActionProhibited));
@@ -39,17 +39,17 @@ impl Execute<RecoverCluster> for Host<'_> {
         // A member that only etcd knew of has not been judged yet.
         if token.members()?.iter().any(|member| view.host(member.id).is_none()) {
             return Err(Failure::new("etcd had a member that this host did not know; no host was removed.")
-                .next(
+                .hint(
                     "run `strongroom cluster status` to see whether it responds, and repeat this command.",
                 ));
         }
         // The members that only that host knows may have a quorum among themselves.
         if let Some(newer) = view.find_newer_list(token.member_list()?.number) {
-            return Err(Failure::new(format!(
+            return Err(failure!(
                 "{} has a newer member list than this host; no host was removed.",
                 newer.name
-            ))
-            .next("run `strongroom cluster status` on that host, and recover there if it is needed."));
+            )
+            .hint("run `strongroom cluster status` on that host, and recover there if it is needed."));
         }
         token.begin_cluster_recovery(self.access(), &ids)?;
         cluster.announce_removals()?;
@@ -92,7 +92,7 @@ impl Host<'_> {
         view: &'a ClusterView,
     ) -> Result<Vec<&'a HostView>, Failure> {
         if view.has_quorum && !request.force {
-            return Err(Failure::new("etcd has a quorum, so there is nothing to recover; nothing was changed.").next(
+            return Err(Failure::new("etcd has a quorum, so there is nothing to recover; nothing was changed.").hint(
                 "to remove a lost host, run `strongroom cluster remove NAME`. To replace an etcd whose data is \
                  unusable, add --force.",
             ));
@@ -104,20 +104,17 @@ impl Host<'_> {
         let is_named = |host: &HostView| request.remove.iter().any(|name| is_called(host, name));
         let command = format_recover_command(view);
         if let Some(host) = view.hosts().find(|host| host.responds && is_named(host)) {
-            return Err(Failure::new(format!(
-                "{} responds, so it is not lost; nothing was changed.",
-                host.name
-            ))
-            .next(format!("run {command}. You can remove {} afterwards.", host.name)));
+            return Err(failure!("{} responds, so it is not lost; nothing was changed.", host.name)
+                .hint(format!("run {command}. You can remove {} afterwards.", host.name)));
         }
         let lost = list_silent_hosts(view, None);
         if !lost.iter().all(|host| is_named(host)) {
             let names: Vec<&str> = lost.iter().map(|host| &*host.name).collect();
-            return Err(Failure::new(format!(
+            return Err(failure!(
                 "There is no response from {}, and a recovery removes every such host; nothing was changed.",
                 names.join(", ")
-            ))
-            .next(format!("start the hosts that are down, which loses nothing. {}", advise_recovery(view))));
+            )
+            .hint(format!("start the hosts that are down, which loses nothing. {}", advise_recovery(view))));
         }
         // An interrupted recovery has already removed some of the named hosts.
         for name in request.remove.iter().filter(|name| !lost.iter().any(|host| is_called(host, name))) {

@@ -6,7 +6,7 @@ use super::etcd_report::describe_tolerance;
 use super::managed_etcd::{ManagedCluster, require_original, require_removable};
 use super::member_list::describe_steps_for_clients;
 use super::{etcd_config, map_not_a_member_error};
-use crate::{CommandResult, Execute, Failure, Host};
+use crate::{CommandResult, Execute, Failure, Host, failure};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
@@ -75,16 +75,14 @@ pub fn replace_members(
 ) -> Result<(), Failure> {
     let etcd = cluster_config(token)?;
     if token.member_id()?.is_some_and(|own| ids.contains(&own)) {
-        return Err(Failure::new(format!(
-            "This host is {name}, and cannot replace itself; nothing was changed."
-        ))
-        .next("run this command on another member."));
+        return Err(failure!("This host is {name}, and cannot replace itself; nothing was changed.")
+            .hint("run this command on another member."));
     }
     if !ids.is_empty() && token.registry()?.quorum.is_some() {
         return Err(Failure::new(
             "--replace combines two acts, and the officers' quorum approves one at a time; nothing was changed.",
         )
-        .next(format!(
+        .hint(format!(
             "begin with `strongroom quorum request cluster remove {name}`, and then admit the new host without --replace."
         )));
     }
@@ -93,12 +91,10 @@ pub fn replace_members(
             |view: &ClusterView| ids.iter().filter_map(|id| view.host(*id)).any(|host| host.responds);
         let view = cluster.view_after_grace_period(responds)?;
         if responds(&view) {
-            return Err(Failure::new(format!(
-                "{name} still responds, so it was not replaced; nothing was changed."
-            ))
-            .next(format!(
-                "invite the new host under another name, or first run `strongroom cluster remove {name}`."
-            )));
+            return Err(failure!("{name} still responds, so it was not replaced; nothing was changed.")
+                .hint(format!(
+                    "invite the new host under another name, or first run `strongroom cluster remove {name}`."
+                )));
         }
         ids.iter().try_for_each(|id| require_removable(&view, *id))?;
     }
@@ -120,7 +116,7 @@ fn remove_member_as(token: &Token, access: Access<'_>, name: &str, may_drain: bo
     let (member, name) = find_member(token, name)?;
     if member == own {
         return Err(Failure::new("A host cannot remove itself; nothing was changed.")
-            .next("ask an officer to remove this host from another member."));
+            .hint("ask an officer to remove this host from another member."));
     }
     token.check_member_removal(access, member)?;
     let (overview, is_etcd_away) = observe_cluster(token, etcd)?;
@@ -220,7 +216,7 @@ fn remove_from_external_etcd(
     match epochs::rotate_epoch(token, etcd, access, Some(member)) {
         Err(stop @ ReplicationError::Etcd(_)) => {
             token.remove_member(access, member)?;
-            Ok(Err(Failure::new(INCOMPLETE_REMOVAL).because(stop).next(
+            Ok(Err(Failure::new(INCOMPLETE_REMOVAL).because(stop).hint(
                 "when etcd is reachable again, this host's agent replicates the removal and begins the epoch. \
                  Repeating this command does the same.",
             )))
@@ -246,11 +242,11 @@ fn find_member(token: &Token, wanted: &str) -> Result<(Id, String), Failure> {
     match <[(Id, String); 1]>::try_from(found) {
         Ok([member]) => Ok(member),
         Err(none) if none.is_empty() => removed.filter(is_wanted).ok_or_else(|| {
-            Failure::new(format!("No member is called {wanted}."))
-                .next("run `strongroom cluster list` to see the members.")
+            failure!("No member is called {wanted}.")
+                .hint("run `strongroom cluster list` to see the members.")
         }),
-        Err(_) => Err(Failure::new(format!("Several members are called {wanted}."))
-            .next("select one by its id; `strongroom cluster list` shows the ids.")),
+        Err(_) => Err(failure!("Several members are called {wanted}.")
+            .hint("select one by its id; `strongroom cluster list` shows the ids.")),
     }
 }
 

@@ -46,7 +46,7 @@ impl Execute<CheckCluster> for Host<'_> {
             None => Ok(output),
             Some(level) => {
                 let failure = Failure::new(line)
-                    .next("run `strongroom cluster status` to see the state of all members.");
+                    .hint("run `strongroom cluster status` to see the state of all members.");
                 Err(failure.code(level as u8).replace_message_with(output))
             }
         }

@@ -113,7 +113,7 @@ impl Execute<VerifyCluster> for Host<'_> {
         let shown = Output::rows_with_table("findings", Vec::<()>::new(), findings).render_text();
         let failure =
             Failure::new("This host, etcd and the members do not hold the same data.").because(sentence);
-        Err(failure.next(next).with_output(Output::bytes(shown, data)))
+        Err(failure.hint(next).with_output(Output::bytes(shown, data)))
     }
 }
 

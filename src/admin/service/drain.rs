@@ -26,7 +26,7 @@ impl DrainedService for Host<'_> {
             return Err(Failure::new(
                 "This service has several tokens, so an officer of one cannot drain it.",
             )
-            .next("run this command on the host, as root or as the service's account."));
+            .hint("run this command on the host, as root or as the service's account."));
         }
         if command != ControlCommand::Show {
             self.token.audit_drain(self.access(), command == ControlCommand::Drain)?;
@@ -68,12 +68,12 @@ pub fn drain(service: &mut impl DrainedService, timeout: Option<u32>) -> Command
     let state = wait(service, state, Duration::from_secs(timeout.into()))?;
     if !state.draining {
         return Err(Failure::new("The drain was undone, or the service was restarted, before it completed.")
-            .next("run `strongroom serve drain` again."));
+            .hint("run `strongroom serve drain` again."));
     }
     if !state.running.is_empty() {
         let what = format!("Still running after {timeout} s: {}.", list_work(&state.running));
         let next = "run `strongroom serve drain` again to keep waiting, or `strongroom serve drain --undo`.";
-        return Err(Failure::new(what).next(next).with_output(report("The service is draining.", &state)));
+        return Err(Failure::new(what).hint(next).with_output(report("The service is draining.", &state)));
     }
     let output = report("The service is drained: no operation is running.", &state);
     Ok(match state.slots.iter().any(|slot| slot.has_live_peer) {

@@ -2,7 +2,7 @@
 //! mention other users or clients.
 
 use super::programs::list_programs_using_token;
-use crate::{CommandResult, Execute, Failure, Host, Output};
+use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
 use strongroom_base::error::Error;
 use strongroom_crypto::Secret;
@@ -89,11 +89,11 @@ fn check_destruction(host: &Host<'_>, name: &str, has_consent: bool) -> Result<b
     if !destroys || has_consent {
         return Ok(destroys);
     }
-    Err(Failure::new(format!(
+    Err(failure!(
         "The reset policy is \"destroys\": if an officer sets a new password, {name} loses all private \
          objects; nothing was changed."
-    ))
-    .next(format!(
+    )
+    .hint(format!(
         "`strongroom user unlock {name}` unlocks the user and keeps the objects; --destroy-objects proceeds with \
          the reset."
     )))

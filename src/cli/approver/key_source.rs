@@ -1,6 +1,6 @@
 //! Recognises the files that hold an approver's key. Nothing here needs a passphrase.
 
-use crate::output::Failure;
+use crate::output::{Failure, failure, usage};
 use std::path::Path;
 use strongroom_base::pasted::decode_pasted_bytes;
 use strongroom_base::text::read_small;
@@ -19,11 +19,10 @@ pub(super) enum KeySource {
 impl KeySource {
     pub(super) fn read(path: &Path) -> Result<KeySource, Failure> {
         let name = path.display();
-        let bytes = read_small(path)
-            .map_err(|error| Failure::new(format!("{name} cannot be read: {error}.")).next(ADVICE))?;
-        KeySource::parse(&bytes).map_err(|reason| {
-            Failure::new(format!("{name} cannot be used as an approver's key: {reason}.")).next(ADVICE)
-        })
+        let bytes =
+            read_small(path).map_err(|error| failure!("{name} cannot be read: {error}.").hint(ADVICE))?;
+        KeySource::parse(&bytes)
+            .map_err(|reason| failure!("{name} cannot be used as an approver's key: {reason}.").hint(ADVICE))
     }
 
     fn parse(bytes: &[u8]) -> Result<KeySource, &'static str> {
@@ -52,9 +51,9 @@ pub(crate) fn read_public_key(line_or_file: &str) -> Result<ApproverKey, Failure
     match ApproverKey::from_pasted_text(line_or_file) {
         Ok(key) => Ok(key),
         Err(_) if path.exists() => Ok(KeySource::read(path)?.public().clone()),
-        Err(reason) => Err(Failure::usage(format!(
+        Err(reason) => Err(usage!(
             "The value of --public-key is not the name of a file, and cannot be used as a key: {reason}."
-        ))
-        .next("ask the approver for the first line that `strongroom approver show FILE` prints.")),
+        )
+        .hint("ask the approver for the first line that `strongroom approver show FILE` prints.")),
     }
 }

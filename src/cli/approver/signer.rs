@@ -2,7 +2,7 @@
 
 use super::key_source::KeySource;
 use crate::identity::{IdentityOptions, password_from_file, prompt_password, secret_from_env};
-use crate::output::Failure;
+use crate::output::{Failure, failure, usage};
 use std::cell::OnceCell;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -48,10 +48,10 @@ impl Signer {
     fn load(paths: Vec<PathBuf>, passphrase_paths: &[PathBuf]) -> Result<Vec<Signer>, Failure> {
         if paths.is_empty() {
             return Err(Failure::usage("This command needs an approver's key.")
-                .next("name its file with --approver-key, or set STRONGROOM_APPROVER_KEY."));
+                .hint("name its file with --approver-key, or set STRONGROOM_APPROVER_KEY."));
         } else if passphrase_paths.len() > 1 && passphrase_paths.len() != paths.len() {
             return Err(Failure::usage("The numbers of approvers' keys and of passphrase files differ.")
-                .next(
+                .hint(
                     "give --approver-passphrase-file once for all keys, or once for each, in their order.",
                 ));
         }
@@ -64,10 +64,8 @@ impl Signer {
             let source = KeySource::read(&path)?;
             if let Some(same) = signers.iter().find(|other| other.public().overlaps(source.public())) {
                 let (first, second) = (same.path.display(), path.display());
-                return Err(Failure::usage(format!(
-                    "{first} and {second} hold the same key, which counts only once."
-                ))
-                .next("use the keys of different approvers."));
+                return Err(usage!("{first} and {second} hold the same key, which counts only once.")
+                    .hint("use the keys of different approvers."));
             }
             signers.push(Signer {
                 path,
@@ -100,8 +98,8 @@ impl Signer {
         let signature = sign_with_ssh_keygen(&self.path, &statement.text())?;
         let approval = Approval { key: self.public().clone(), signature };
         approval.verify(statement).map_err(|_| {
-            Failure::new(format!("The signature that ssh-keygen made does not fit {}.", self.path.display()))
-                .next("check that the key's .pub file belongs to its private key.")
+            failure!("The signature that ssh-keygen made does not fit {}.", self.path.display())
+                .hint("check that the key's .pub file belongs to its private key.")
         })?;
         Ok(approval)
     }
@@ -112,12 +110,12 @@ impl Signer {
         match &self.source {
             KeySource::KeyFile(file) => get_or_try_init(&self.secret, || self.unlock(file)),
             KeySource::Public(key) if key.encryption_key().is_some() => {
-                Err(Failure::new(format!("{name} holds only the public key."))
-                    .next("use the key file that `strongroom approver keygen` created."))
+                Err(failure!("{name} holds only the public key.")
+                    .hint("use the key file that `strongroom approver keygen` created."))
             }
             KeySource::Public(_) => {
-                Err(Failure::new(format!("{name} is an SSH key, which can only approve officers' acts."))
-                    .next("use a key file that `strongroom approver keygen` created."))
+                Err(failure!("{name} is an SSH key, which can only approve officers' acts.")
+                    .hint("use a key file that `strongroom approver keygen` created."))
             }
         }
     }
@@ -138,8 +136,8 @@ impl Signer {
                 decrypted => return Ok(decrypted?),
             }
         }
-        Err(Failure::new(format!("The passphrase of {name} is wrong, or the file was altered."))
-            .next("check the passphrase, or use a copy of the key file."))
+        Err(failure!("The passphrase of {name} is wrong, or the file was altered.")
+            .hint("check the passphrase, or use a copy of the key file."))
     }
 }
 
@@ -158,8 +156,8 @@ fn sign_with_ssh_keygen(key: &Path, text: &str) -> Result<Vec<u8>, Failure> {
         std::fs::write(directory.path().join("statement"), text).map(|()| directory)
     };
     let directory = write().map_err(|error| {
-        Failure::new(format!("The statement cannot be written to a temporary file: {error}."))
-            .next(format!("set {} to a writable directory.", strongroom_files::system::TEMP_DIR_VARIABLE))
+        failure!("The statement cannot be written to a temporary file: {error}.")
+            .hint(format!("set {} to a writable directory.", strongroom_files::system::TEMP_DIR_VARIABLE))
     })?;
     let mut command = Command::new("ssh-keygen");
     command
@@ -174,14 +172,14 @@ fn sign_with_ssh_keygen(key: &Path, text: &str) -> Result<Vec<u8>, Failure> {
     }
     let input = if crate::prompt::is_interactive() { Stdio::inherit() } else { Stdio::null() };
     let output = command.stdin(input).output().map_err(|error| {
-        Failure::new(format!("ssh-keygen cannot be run: {error}."))
-            .next("install the client of OpenSSH 8.2 or later, or use an approver's key file.")
+        failure!("ssh-keygen cannot be run: {error}.")
+            .hint("install the client of OpenSSH 8.2 or later, or use an approver's key file.")
     })?;
     let signature =
         std::fs::read(directory.path().join("statement.sig")).ok().filter(|_| output.status.success());
     signature.as_deref().and_then(unpack_signature).ok_or_else(|| {
-        let failure = Failure::new(format!("ssh-keygen did not sign with {}.", key.display()))
-            .next("name the private key's file, or load the key into your agent with `ssh-add`.");
+        let failure = failure!("ssh-keygen did not sign with {}.", key.display())
+            .hint("name the private key's file, or load the key into your agent with `ssh-add`.");
         String::from_utf8_lossy(&output.stderr).lines().fold(failure, Failure::because)
     })
 }

@@ -1,7 +1,7 @@
 //! `--all-members`: logs in at each member of a cluster in turn, and accounts for every member that is left out.
 
 use crate::context::{Context, MemberHost};
-use crate::output::{CommandResult, Failure, FailureText, Output, reasons};
+use crate::output::{CommandResult, Failure, FailureText, Output, failure, reasons};
 use serde::Serialize;
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -64,7 +64,7 @@ pub(super) fn ask_all_members<R: AdminRequest, T>(
             }
             Err(failure) if is_stopped && position == 0 => return Err(failure),
             Err(failure) => {
-                is_stopped |= failure.problem().pkcs11_error == Some(Error::PinIncorrect.name());
+                is_stopped |= failure.pkcs11_error == Some(Error::PinIncorrect.name());
                 survey.add_failure(member, State::Failed, failure.to_single_line());
             }
         }
@@ -84,12 +84,12 @@ pub(super) fn export_path(directory: &Path, member: &str) -> PathBuf {
 
 fn check_slot_has_members(context: &mut Context) -> Result<(), Failure> {
     if context.options.at_member.is_some() {
-        return Err(Failure::usage("--all-members cannot be used with --member.").next("omit one of them."));
+        return Err(Failure::usage("--all-members cannot be used with --member.").hint("omit one of them."));
     }
     if context.remote_slot()?.is_some_and(|slot| slot.uses_tls()) {
         return Ok(());
     }
-    Err(Failure::usage("--all-members needs a client of the cluster, but this slot is one host's own token.").next(
+    Err(Failure::usage("--all-members needs a client of the cluster, but this slot is one host's own token.").hint(
         "omit --all-members to use this host's log, or run the command on a client whose --users names you. \
          `strongroom serve enroll NAME --users OFFICER` invites a machine, which may also be this one.",
     ))
@@ -129,8 +129,8 @@ impl<T> Survey<T> {
             return Ok(output.with("failed", json!([])));
         }
         let names: Vec<_> = self.failed.iter().map(|failed| &*failed.member).collect();
-        let failure = Failure::new(format!("The command failed for these members: {}.", names.join(", ")))
-            .next("`strongroom serve status` shows which hosts answer. --member repeats the command for one of them.")
+        let failure = failure!("The command failed for these members: {}.", names.join(", "))
+            .hint("`strongroom serve status` shows which hosts answer. --member repeats the command for one of them.")
             .with_output(shown(output).with("failed", json!(self.failed)));
         let add_cause = |failure: Failure, failed: &FailedMember| {
             failure.because(format_args!("{}: {}", failed.member, failed.error))

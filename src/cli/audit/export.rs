@@ -4,7 +4,7 @@ use super::all_members::{ask_all_members, export_path};
 use super::lines::receive_lines;
 use super::verify::{describe_log, open_export};
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use serde::Serialize;
 use std::fmt::Display;
 use std::io::{self, BufWriter, IsTerminal, Write};
@@ -41,8 +41,8 @@ struct ExportRow {
 pub(super) fn export_members(context: &mut Context, directory: &Path) -> CommandResult {
     let survey = ask_all_members::<ExportAuditLog, _>(context, |context, member| {
         std::fs::create_dir_all(directory).map_err(|error| {
-            Failure::new(format!("The directory {} cannot be created: {error}.", directory.display()))
-                .next("specify another directory with --out.")
+            failure!("The directory {} cannot be created: {error}.", directory.display())
+                .hint("specify another directory with --out.")
         })?;
         let path = export_path(directory, member);
         let ExportedEntries { entries, first, last } = export_to_file(context, 1, &path)?;
@@ -65,7 +65,7 @@ fn write_export(
     is_terminal: bool,
 ) -> Result<ExportedEntries, Failure> {
     let mut out = BufWriter::with_capacity(WRITE_BUFFER_LENGTH, out);
-    let incomplete = |error| Failure::new(format!("{name}: {error}; the export is not complete."));
+    let incomplete = |error| failure!("{name}: {error}; the export is not complete.");
     let exported = receive_lines(context, ExportAuditLog { from }, |line| {
         let written = match is_terminal {
             true => out.write_all(printable_lines(&String::from_utf8_lossy(line)).as_bytes()),
@@ -84,7 +84,7 @@ pub(super) fn prune_log(context: &mut Context, before: String, exported: &Path) 
     let ExportProof { first, tip, digest } =
         ExportProof::from_export(export, log.key, log.first).map_err(|error| match error {
             Error::ActionProhibited => Failure::new("The audit log was not pruned.")
-                .next("export the entries first with `strongroom audit export --out FILE`."),
+                .hint("export the entries first with `strongroom audit export --out FILE`."),
             other => other.into(),
         })?;
     context.administer(PruneAuditLog { before, first, tip: (tip.sequence, tip.hash), digest })

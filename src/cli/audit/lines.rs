@@ -23,7 +23,7 @@ pub(super) fn parse_entry(line: &[u8]) -> Result<AuditEntry, Failure> {
 
 fn build_invalid_line_error() -> Failure {
     Failure::new("The host sent something that is not an audit entry, so the output is not complete.")
-        .next("check that host, and install the same version here and there.")
+        .hint("check that host, and install the same version here and there.")
 }
 
 #[derive(Default)]

@@ -4,7 +4,7 @@ use super::all_members::ask_all_members;
 use super::format::{escape_untrusted, format_entry};
 use super::lines::{parse_entry, receive_lines};
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, check_written};
+use crate::output::{CommandResult, Failure, Output, check_written, failure};
 use serde_json::Value;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, LineWriter, Seek, Write};
@@ -123,7 +123,7 @@ impl SpooledLog {
 }
 
 fn build_spool_error(error: io::Error) -> Failure {
-    Failure::new(format!("The entries cannot be kept in a temporary file: {error}.")).next(format!(
+    failure!("The entries cannot be kept in a temporary file: {error}.").hint(format!(
         "select fewer with --since or --last, or set {TEMP_DIR_VARIABLE} to a directory with more space."
     ))
 }

@@ -2,7 +2,7 @@
 
 use super::all_members::{ask_all_members, export_path};
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::wording::format_count;
 use serde::Serialize;
 use std::fs::File;
@@ -61,8 +61,8 @@ impl VerifyReport {
         if self.faults.is_empty() {
             return Ok(self);
         }
-        let failure = Failure::new(format!("The audit log failed verification: {}.", self.summary()))
-            .next("compare the audit log with an earlier export or with the system log.");
+        let failure = failure!("The audit log failed verification: {}.", self.summary())
+            .hint("compare the audit log with an earlier export or with the system log.");
         Err(self.faults.iter().fold(failure, |failure, fault| failure.because(format!("FAULT  {fault}"))))
     }
 
@@ -104,7 +104,7 @@ pub(super) fn open_export(path: &Path) -> Result<BufReader<File>, Failure> {
 }
 
 fn build_read_error(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(format!("{}: {error}.", path.display()))
+    failure!("{}: {error}.", path.display())
 }
 
 fn ask_host_to_verify(context: &mut Context, against: Option<&Path>) -> Result<VerifyReport, Failure> {
@@ -129,7 +129,7 @@ fn verify_export(path: &Path, key: [u8; 32]) -> Result<AuditChainReport, Failure
     let found = verify_exported_audit_log(open_export(path)?, key);
     let mut found = found.map_err(|error| build_read_error(path, &error))?;
     if found.entries == 0 {
-        return Err(Failure::new(format!("{} holds no entries.", path.display())));
+        return Err(failure!("{} holds no entries.", path.display()));
     }
     // A valid export ends with a checkpoint (a signed entry). Report any later entries, because anybody could have
     // written them.

@@ -2,7 +2,7 @@
 
 use super::create::describe_new_backup;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, FailureText, Output};
+use crate::output::{CommandResult, Failure, FailureText, Output, failure};
 use crate::progress::Progress;
 use std::io::Write;
 use std::path::Path;
@@ -61,8 +61,8 @@ fn create_folder(folder: &Path) -> Result<(), Failure> {
     #[cfg(unix)]
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
     builder.recursive(true).create(folder).map_err(|error| {
-        Failure::new(format!("The directory {} cannot be created: {error}.", folder.display()))
-            .next("choose another directory with --folder.")
+        failure!("The directory {} cannot be created: {error}.", folder.display())
+            .hint("choose another directory with --folder.")
     })
 }
 
@@ -108,5 +108,5 @@ fn receive(
 
 fn build_damaged_error() -> Failure {
     Failure::new("The backup from the host is incomplete or damaged, and was not kept.")
-        .next("run the command again.")
+        .hint("run the command again.")
 }

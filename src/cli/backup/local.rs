@@ -2,7 +2,7 @@
 
 use super::create::describe_new_backup;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::progress::Progress;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -54,12 +54,12 @@ pub(super) fn create_scheduled_backup(context: &mut Context) -> CommandResult {
     progress.finish();
     let created = created.map_err(|error| match error {
         Error::ArgumentsBad => Failure::new("No backup was created.")
-            .next("have an officer run `strongroom backup schedule --every 24h --recipient KEY`."),
+            .hint("have an officer run `strongroom backup schedule --every 24h --recipient KEY`."),
         other => build_backup_creation_error(other),
     })?;
     let pruned = token.prune_backups_as_scheduled(ANONYMOUS_ACCESS, SystemTime::now()).map_err(|_| {
-        Failure::new(format!("{} was created; old backups were not removed.", created.path.display()))
-            .next("check the directory's permissions, or run `strongroom backup prune`.")
+        failure!("{} was created; old backups were not removed.", created.path.display())
+            .hint("check the directory's permissions, or run `strongroom backup prune`.")
     })?;
     Ok(build_backup_output(&created, &pruned))
 }

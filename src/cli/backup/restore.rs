@@ -6,7 +6,7 @@ use super::secrets::BackupSecretOptions;
 use super::{clients, notices};
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, quoted};
+use crate::output::{CommandResult, Failure, Output, failure, quoted, usage};
 use crate::progress::Progress;
 use crate::wording::format_count;
 use serde_json::json;
@@ -62,10 +62,8 @@ impl Run for Restore {
         let token = context.token()?;
         let file = &resolve_backup_path(token, &self.file);
         let id = |id: &String| {
-            let wrong = || {
-                Failure::usage(format!("{id} is not a valid object ID."))
-                    .next("specify the object's CKA_UNIQUE_ID.")
-            };
+            let wrong =
+                || usage!("{id} is not a valid object ID.").hint("specify the object's CKA_UNIQUE_ID.");
             parse_id(id).ok_or_else(wrong)
         };
         let scope = match (&self.only_user, &self.only_key, &self.only_version) {
@@ -75,7 +73,7 @@ impl Run for Restore {
             (None, None, None) => RestoreScope::Whole,
         };
         let outcome = "nothing was restored, and nothing changed.";
-        let refused = || Failure::new(format!("{}: {outcome}", file.display()));
+        let refused = || failure!("{}: {outcome}", file.display());
         let unusable = |error| build_unusable_backup_error(file, error, outcome);
         let failed = |error| match (error, scope) {
             (Error::UserNotLoggedIn, _) => Failure::from(error),
@@ -147,13 +145,13 @@ fn is_backup_of_another_token(token: &Token, id: &str) -> bool {
 
 fn build_token_mismatch_error(backup: &Path, token: &Path) -> Failure {
     let (files, aside) = (quoted(token), quoted(&token.with_file_name("previous-token")));
-    Failure::new(format!(
+    failure!(
         "{} is a backup of a different token than {}, and an existing token is never overwritten by another; \
          nothing was restored.",
         backup.display(),
         token.display()
-    ))
-    .next(format!(
+    )
+    .hint(format!(
         "a restore creates the token itself, and needs no `init`. If no program uses the existing token, move it \
          aside and run this command again: `mkdir {aside} && mv {files}* {aside}`. To keep both tokens, restore \
          into another [[slot]]."
@@ -163,7 +161,7 @@ fn build_token_mismatch_error(backup: &Path, token: &Path) -> Failure {
 /// Builds the error for restoring over an existing token that cannot be opened. Such a restore is impossible, because
 /// it requires an officer to log in to that token.
 fn build_unusable_token_error(path: &Path) -> Failure {
-    Failure::new(format!("The existing token {} cannot be used; nothing was restored.", path.display())).next(format!(
+    failure!("The existing token {} cannot be used; nothing was restored.", path.display()).hint(format!(
         "if it cannot be recovered, move its files away (`{0}`, `{0}-wal`, `{0}-shm`) and run this command again; \
          no login is needed then. `strongroom doctor` may suggest an alternative.",
         path.display()

@@ -4,7 +4,7 @@ use super::local::{backup_directory, format_pruned_message};
 use super::secrets::parse_recovery_keys;
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::unit_command::UnitCommand;
 use serde_json::json;
 use std::fmt::Write;
@@ -117,7 +117,7 @@ impl ScheduleArgs {
         };
         // Store an absolute path, because the scheduled job runs in a different working directory.
         let absolute = std::path::absolute(&folder);
-        let folder = absolute.map_err(|e| Failure::new(format!("{}: {e}.", folder.display())))?;
+        let folder = absolute.map_err(|e| failure!("{}: {e}.", folder.display()))?;
         let schedule =
             BackupSchedule { every_hours: self.every, keep_days: self.keep_days, folder, recipients };
         let folders = format_token_directories(context.config()?, "")?;
@@ -213,11 +213,11 @@ fn write_units(
     for (name, text) in units {
         let path = folder.join(name);
         fs::write(&path, text).map_err(|e| {
-            Failure::new(format!(
+            failure!(
                 "{}: {e}; the schedule was saved, but its systemd timer was not written.",
                 path.display()
-            ))
-            .next("specify a writable directory, or use the crontab line.")
+            )
+            .hint("specify a writable directory, or use the crontab line.")
         })?;
         let _ = writeln!(message, "Wrote {}.", path.display());
     }
@@ -231,11 +231,8 @@ impl Run for Prune {
         let token = context.require_ready_token()?;
         let folder = backup_directory(token, self.folder.as_deref());
         if self.folder.is_some() && matches!(folder.try_exists(), Ok(false)) {
-            return Err(Failure::new(format!(
-                "There is no directory {}; nothing was removed.",
-                folder.display()
-            ))
-            .next("correct --folder, or omit it."));
+            return Err(failure!("There is no directory {}; nothing was removed.", folder.display())
+                .hint("correct --folder, or omit it."));
         }
         let keep_days = match self.keep_days {
             Some(days) => days,
@@ -244,8 +241,7 @@ impl Run for Prune {
         let pruned = token.prune_backups(officer.access(), &folder, keep_days, SystemTime::now());
         let pruned = pruned.map_err(|error| match error {
             Error::UserNotLoggedIn => Failure::from(error),
-            other => Failure::new(format!("{}: not all old backups were removed.", folder.display()))
-                .next(other.remedy()),
+            other => failure!("{}: not all old backups were removed.", folder.display()).hint(other.remedy()),
         })?;
         let names: Vec<_> = pruned.iter().map(|path| path.display().to_string()).collect();
         let message = match pruned.is_empty() {

@@ -6,7 +6,7 @@ use crate::context::Context;
 #[cfg(unix)]
 use crate::identity::prompt_password;
 use crate::identity::{password_from_file, prompt_new_password, secret_from_env};
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure, usage};
 use serde_json::json;
 use std::path::PathBuf;
 #[cfg(unix)]
@@ -51,11 +51,11 @@ impl RecipientOptions {
         };
         if let Some(passphrase_bytes) = passphrase {
             if passphrase_bytes.len() < MIN_PASSPHRASE_LENGTH {
-                return Err(Failure::new(format!(
+                return Err(failure!(
                     "A backup passphrase must be at least {MIN_PASSPHRASE_LENGTH} bytes long; no backup was \
                      created."
-                ))
-                .next("choose a longer passphrase: anyone who has the backup file can guess passphrases offline."));
+                )
+                .hint("choose a longer passphrase: anyone who has the backup file can guess passphrases offline."));
             }
             recipients.push(Recipient::Passphrase(passphrase_bytes));
         }
@@ -72,7 +72,7 @@ pub(crate) fn parse_recovery_keys(texts: &[String]) -> Result<Vec<RecoveryKey>, 
     let parsed = |text: &String| {
         text.parse().map_err(|_| {
             let text = if text.contains("secret") { "A private key" } else { text };
-            Failure::usage(format!("{text} is not a recovery public key, or is mistyped.")).next(
+            usage!("{text} is not a recovery public key, or is mistyped.").hint(
                 "run `strongroom backup recovery-key generate` to create a recovery key and print its public key.",
             )
         })
@@ -99,10 +99,9 @@ impl BackupSecretOptions {
             (Some(path), _) => {
                 let next = "use the file that `strongroom backup recovery-key generate` created.";
                 let text = read_small(path).map(|bytes| Secret::from(parse_password_file(bytes)));
-                let text = text.map_err(|e| Failure::new(format!("{}: {e}.", path.display())).next(next))?;
-                BackupSecret::from_key_file(&text).map_err(|_| {
-                    Failure::new(format!("{} is not a recovery key.", path.display())).next(next)
-                })
+                let text = text.map_err(|e| failure!("{}: {e}.", path.display()).hint(next))?;
+                BackupSecret::from_key_file(&text)
+                    .map_err(|_| failure!("{} is not a recovery key.", path.display()).hint(next))
             }
             (None, Some(path)) => Ok(BackupSecret::Passphrase(password_from_file(path)?)),
             (None, None) => match secret_from_env(PASSPHRASE_VARIABLE) {

@@ -4,7 +4,7 @@ use super::local::resolve_backup_path;
 use super::secrets::BackupSecretOptions;
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::progress::Progress;
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -25,8 +25,8 @@ impl Run for Verify {
         let token = context.remote_slot()?.is_none().then(|| context.token()).transpose()?;
         let file = &token.map_or_else(|| self.file.clone(), |token| resolve_backup_path(token, &self.file));
         if token.is_none() && !file.exists() {
-            return Err(Failure::new(format!("There is no backup {} on this machine.", file.display()))
-                .next("specify a file of this machine. A backup in a host's directory can be verified only on that host."));
+            return Err(failure!("There is no backup {} on this machine.", file.display())
+                .hint("specify a file of this machine. A backup in a host's directory can be verified only on that host."));
         }
         // Reject a file that is not a backup before prompting for a secret.
         let failed = |error| build_unusable_backup_error(file, error, "the backup failed verification.");
@@ -72,18 +72,18 @@ fn describe_contents(contents: &BackupContents, over: &str) -> Output {
 /// clone was created." The underlying cause is logged separately.
 pub(crate) fn build_unusable_backup_error(file: &Path, error: Error, consequence: &str) -> Failure {
     if !file.exists() {
-        return Failure::new(format!("There is no backup {}.", file.display()))
-            .next("run `strongroom backup list` to see the backups of this token.");
+        return failure!("There is no backup {}.", file.display())
+            .hint("run `strongroom backup list` to see the backups of this token.");
     }
     let next = match error {
         Error::PinIncorrect => {
             let next = "use the passphrase that the backup was created with, or one of its recovery keys: `strongroom backup \
              list` shows its recipients.";
-            return Failure::new(format!(
+            return failure!(
                 "{}: the backup is intact, but this passphrase or recovery key does not decrypt it.",
                 file.display()
-            ))
-            .next(next);
+            )
+            .hint(next);
         }
         Error::EncryptedDataInvalid | Error::DeviceError => {
             "use another backup: `strongroom backup list` shows which are intact."
@@ -97,5 +97,5 @@ pub(crate) fn build_unusable_backup_error(file: &Path, error: Error, consequence
         Error::DeviceMemory => "free some disk space, and try again.",
         other => other.remedy(),
     };
-    Failure::new(format!("{}: {consequence}", file.display())).next(next)
+    failure!("{}: {consequence}", file.display()).hint(next)
 }

@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::key::write_public_data;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::protected_files::{open_output, reject_protected_output_path};
 use serde_json::{Value as Json, json};
 use std::io::Write;
@@ -31,8 +31,8 @@ impl Destination {
         self.path.iter().try_for_each(|path| reject_protected_output_path(context, path))?;
         match &self.path {
             Some(path) if !self.force && path.is_file() => {
-                Err(Failure::new(format!("{} already exists, and was not overwritten.", path.display()))
-                    .next("add --force to replace the file, or specify another file with --out."))
+                Err(failure!("{} already exists, and was not overwritten.", path.display())
+                    .hint("add --force to replace the file, or specify another file with --out."))
             }
             _ => Ok(()),
         }

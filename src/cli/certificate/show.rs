@@ -2,7 +2,7 @@
 //! prints.
 
 use super::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Output, failure};
 use cryptoki_sys::CKA_VALUE;
 use der::oid::AssociatedOid;
 use serde::Serialize;
@@ -171,8 +171,8 @@ pub(crate) fn show(context: &mut Context, name: &str) -> CommandResult {
     let der = bytes(&session, found, CKA_VALUE)?;
     describe_certificate(&der).map(Output::record).ok_or_else(|| {
         let part = if has_unreadable_dates(&der) { "validity dates of the " } else { "" };
-        Failure::new(format!("The {part}certificate {name} cannot be read."))
-            .next("run `strongroom certificate export` to write the certificate without parsing it.")
+        failure!("The {part}certificate {name} cannot be read.")
+            .hint("run `strongroom certificate export` to write the certificate without parsing it.")
     })
 }
 

@@ -3,7 +3,7 @@
 use super::show;
 use crate::certificate::destination::Destination;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, format_timestamp};
+use crate::output::{CommandResult, Failure, failure, format_timestamp};
 use cryptoki_sys::*;
 use der::oid::ObjectIdentifier;
 use der::oid::db::rfc5280::{
@@ -132,15 +132,13 @@ impl Sign {
             .filter(|certificate| is_ca_certificate_for(signer, certificate))
             .max_by_key(|certificate| preference(&certificate.der, now));
         best.ok_or_else(|| match self.ca_certificate {
-            Some(_) => Failure::new(format!("This is not a CA certificate for the key {}.", self.key))
-                .next("specify the CA certificate that belongs to the key."),
-            None => Failure::new(format!("The token has no CA certificate for the key {}.", self.key)).next(
-                format!(
-                    "import a CA certificate with `strongroom certificate import FILE`, or create one with \
+            Some(_) => failure!("This is not a CA certificate for the key {}.", self.key)
+                .hint("specify the CA certificate that belongs to the key."),
+            None => failure!("The token has no CA certificate for the key {}.", self.key).hint(format!(
+                "import a CA certificate with `strongroom certificate import FILE`, or create one with \
                  `strongroom certificate self-sign {} --ca`.",
-                    argument(&self.key)
-                ),
-            ),
+                argument(&self.key)
+            )),
         })
     }
 
@@ -150,12 +148,12 @@ impl Sign {
         let begin = Duration::from_secs(issuer.not_before.try_into().unwrap_or_default());
         if now < begin {
             let start = format_timestamp(begin.as_secs());
-            return Err(Failure::new(format!("The CA's certificate is not valid before {start}."))
-                .next("wait until then, or give the CA a certificate that is valid today."));
+            return Err(failure!("The CA's certificate is not valid before {start}.")
+                .hint("wait until then, or give the CA a certificate that is valid today."));
         }
         let left = not_after(issuer).checked_sub(now).filter(|left| !left.is_zero()).ok_or_else(|| {
-            Failure::new(format!("The CA's certificate expired on {}.", format_date(not_after(issuer))))
-                .next("renew the CA's certificate first.")
+            failure!("The CA's certificate expired on {}.", format_date(not_after(issuer)))
+                .hint("renew the CA's certificate first.")
         })?;
         let wanted = Duration::from_secs(self.days * 24 * 3600);
         if left + Duration::from_secs(24 * 3600) < wanted {
@@ -205,13 +203,13 @@ impl Sign {
         // RFC 5280 §4.1.2.6 requires a CA certificate to have a subject.
         if subject.is_empty() && self.ca {
             return Err(Failure::new("The request has an empty subject, but a CA's certificate needs one.")
-                .next("add --subject NAME."));
+                .hint("add --subject NAME."));
         }
         if subject.is_empty()
             && names.as_ref().is_none_or(|names| request::list_alternative_names(names).is_empty())
         {
             return Err(Failure::new("The request has neither a subject nor alternative names.")
-                .next("add --subject NAME or --host NAME."));
+                .hint("add --subject NAME or --host NAME."));
         }
         if names.is_none() && !self.ca && self.uses.contains(&Use::Server) {
             queue_notice(
@@ -236,18 +234,15 @@ pub(crate) fn sign(context: &mut Context, args: &Sign) -> CommandResult {
     let issuer = args.find_issuer_certificate(&signer)?;
     let limits = issuer.decode_extension::<BasicConstraints>().ok().flatten();
     if args.ca && limits.is_some_and(|basic| basic.path_len_constraint == Some(0)) {
-        return Err(Failure::new(format!(
-            "The CA of the key {} is not allowed to sign CA certificates.",
-            args.key
-        ))
-        .next("sign with its parent CA."));
+        return Err(failure!("The CA of the key {} is not allowed to sign CA certificates.", args.key)
+            .hint("sign with its parent CA."));
     }
     request.verify(&signer.session).map_err(|failure| failure.about(&args.request.display().to_string()))?;
     let subject = args.subject.clone().unwrap_or_else(|| request.subject.clone());
     let content = CertificateFields {
         issuer: Name::from_der(&issuer.subject).map_err(|_| {
             Failure::new("The subject of the CA's certificate has an encoding that is not supported.")
-                .next("give the CA a new certificate first.")
+                .hint("give the CA a new certificate first.")
         })?,
         key: request.public_key.clone(),
         validity: args.compute_validity(&issuer)?,

@@ -5,7 +5,7 @@
 use super::start::parse_host;
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read, Write};
@@ -87,7 +87,7 @@ impl CheckRollout {
     fn explain(&self, refusal: Refusal) -> Failure {
         let (failure, next) = match refusal {
             Refusal::DropsMembers(names) => (
-                Failure::new(format!("This change would drop members of the cluster: {}.", names.join(", "))),
+                failure!("This change would drop members of the cluster: {}.", names.join(", ")),
                 "keep these hosts, or first run `strongroom cluster remove NAME` for each.",
             ),
             Refusal::TooFewMembers => (
@@ -106,7 +106,7 @@ impl CheckRollout {
                 "wait for these hosts, or follow the advice of `strongroom cluster status` on a member.",
             ),
         };
-        failure.next(self.hint.as_ref().map_or(next.to_owned(), |hint| format!("{next} {hint}")))
+        failure.hint(self.hint.as_ref().map_or(next.to_owned(), |hint| format!("{next} {hint}")))
     }
 }
 

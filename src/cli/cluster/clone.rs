@@ -5,7 +5,7 @@ use crate::backup::build_unusable_backup_error;
 use crate::backup::secrets::BackupSecretOptions;
 use crate::cluster::membership::{await_approval, external_etcd_config, require_unused_prefix};
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::progress::Progress;
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -62,8 +62,8 @@ impl Run for Clone {
             )?,
         );
         if context.token()?.path().exists() {
-            return Err(Failure::new(format!("A token already exists at {}.", slot.path.display()))
-                .next("set a different `path` for the clone's slot."));
+            return Err(failure!("A token already exists at {}.", slot.path.display())
+                .hint("set a different `path` for the clone's slot."));
         }
         let name = name_or_hostname(self.name.clone());
         match &self.from_backup {
@@ -91,7 +91,7 @@ impl Clone {
     ) -> Result<(), Failure> {
         let failed = |error| match error {
             Error::ArgumentsBad => map_invalid_name_error(error),
-            Error::ActionProhibited => Failure::new(format!("{}: no clone was created.", file.display())),
+            Error::ActionProhibited => failure!("{}: no clone was created.", file.display()),
             error => build_unusable_backup_error(file, error, "no clone was created."),
         };
         let no_backup = |error| build_unusable_backup_error(file, error, "no clone was created.");
@@ -128,7 +128,7 @@ impl Clone {
             return Err(Failure::new(
                 "The officer approved this host as a member, but it requested a clone; nothing was created.",
             )
-            .next("try again, and ask the officer to approve with --as-clone; `cluster list` on the source cluster now \
+            .hint("try again, and ask the officer to approve with --as-clone; `cluster list` on the source cluster now \
              shows a member that does not exist."));
         }
         require_unused_prefix(etcd, joined.token())?;
@@ -168,10 +168,10 @@ impl Clone {
             return Err(Failure::new(
                 "The source cluster has a managed etcd, which only its members can reach.",
             )
-            .next("run `strongroom backup create` on one of its members, and clone with --from-backup."));
+            .hint("run `strongroom backup create` on one of its members, and clone with --from-backup."));
         }
         source.ok_or_else(|| {
-            Failure::new(format!("Slot {number} has no etcd configured to clone from.")).next(
+            failure!("Slot {number} has no etcd configured to clone from.").hint(
                 "specify the source cluster's configuration with --from-config, and the slot that has its \
                  [slot.cluster] section with --from-slot.",
             )

@@ -61,7 +61,7 @@ pub(crate) fn build_reset_policy(
             Ok(Some(ResetPolicy::Quorum { threshold }))
         }
         (_, Some(_)) => Err(Failure::usage("--reset-threshold applies only to --reset-policy quorum.")
-            .next("omit --reset-threshold, or use --reset-policy quorum.")),
+            .hint("omit --reset-threshold, or use --reset-policy quorum.")),
         (Some(ResetPolicyName::Keeps), None) => Ok(Some(ResetPolicy::Keeps)),
         (Some(ResetPolicyName::Destroys), None) => Ok(Some(ResetPolicy::Destroys)),
         (None, None) => Ok(None),

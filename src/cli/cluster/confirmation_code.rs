@@ -30,7 +30,7 @@ pub(super) fn check_code(expected: &str, cleanup: &str) -> Result<(), Failure> {
     print_stderr("Approved. Enter the code that `cluster approve` showed: ");
     let first = read_line().ok_or_else(|| {
         Failure::new("No code was entered; nothing was created.")
-            .next(format!("{cleanup}ask the officer for the confirmation code, and join again."))
+            .hint(format!("{cleanup}ask the officer for the confirmation code, and join again."))
     })?;
     let further = std::iter::from_fn(|| {
         print_stderr("That is not the expected code. Enter it again: ");
@@ -40,7 +40,7 @@ pub(super) fn check_code(expected: &str, cleanup: &str) -> Result<(), Failure> {
     {
         return Ok(());
     }
-    Err(Failure::new("The code does not match the response; nothing was created.").next(format!(
+    Err(Failure::new("The code does not match the response; nothing was created.").hint(format!(
         "{cleanup}join again. If you entered the code correctly, first find out who wrote to etcd: somebody tried to \
          make this host join a token that they control."
     )))

@@ -6,7 +6,7 @@
 use super::new_host::{self, HostArguments};
 use crate::context::{Context, LocalLogin};
 use crate::init::{self, NewToken, TokenOptions};
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::{Run, ignored, wording};
 use serde_json::json;
 use strongroom_admin::cluster::name_or_hostname;
@@ -95,18 +95,17 @@ impl Create {
         let token = context.require_ready_token()?;
         let Some(own) = strongroom_daemon::setup::find_own_member(token)? else { return Ok(None) };
         if host.cluster_before().is_none() && !EtcdLayout::of_token(token.path()).directory().exists() {
-            return Err(Failure::new(format!(
+            return Err(failure!(
                 "The token {} is a member of a cluster, but its slot has no [slot.cluster]; nothing was changed.",
                 token.path().display()
-            ))
-            .next("put that section back. `strongroom cluster migrate` then moves the host to the managed etcd."));
+            )
+            .hint("put that section back. `strongroom cluster migrate` then moves the host to the managed etcd."));
         }
         match &self.name {
-            Some(name) if !is_same_host(name, &own.name) => Err(Failure::new(format!(
-                "This host is a member already, as {}; nothing was changed.",
-                own.name
-            ))
-            .next("omit --name: a member cannot be renamed. --advertise changes its address.")),
+            Some(name) if !is_same_host(name, &own.name) => {
+                Err(failure!("This host is a member already, as {}; nothing was changed.", own.name)
+                    .hint("omit --name: a member cannot be renamed. --advertise changes its address."))
+            }
             _ => Ok(Some(own)),
         }
     }

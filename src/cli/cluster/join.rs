@@ -6,7 +6,7 @@ use super::new_host::{self, HostArguments};
 use crate::Run;
 use crate::context::Context;
 use crate::enroll::read_pasted_text;
-use crate::output::{CommandResult, Failure, FailureText, Output};
+use crate::output::{CommandResult, Failure, FailureText, Output, failure};
 use serde_json::json;
 use std::io::{ErrorKind, Write};
 use std::net::TcpListener;
@@ -92,18 +92,18 @@ impl Join {
             Some(path) => read_line_file(path)?,
             None if self.line.is_empty() => {
                 return Err(Failure::usage("These options need the line from `strongroom cluster invite`.")
-                    .next("pass that line as an argument, or with --line-file."));
+                    .hint("pass that line as an argument, or with --line-file."));
             }
             None => read_pasted_text(&self.line)?,
         };
-        Ok(JoinLine::parse(&text)?)
+        JoinLine::parse(&text)
     }
 }
 
 pub(super) fn read_line_file(path: &Path) -> Result<String, Failure> {
     let bytes = read_small(path).map_err(|error| {
-        Failure::new(format!("{} cannot be read: {error}.", path.display()))
-            .next("name a file that contains the line from `strongroom cluster invite`.")
+        failure!("{} cannot be read: {error}.", path.display())
+            .hint("name a file that contains the line from `strongroom cluster invite`.")
     })?;
     Ok(decode_pasted_bytes(&bytes))
 }
@@ -113,15 +113,15 @@ fn check_is_resumable(token: &Token, line: JoinLine) -> Result<String, Failure> 
     let path = token.path().display();
     let start_afresh = "stop its service and move the token's files away, or set another `path` for the slot";
     if token.was_removed_from_cluster().unwrap_or(false) {
-        return Err(Failure::new(format!(
+        return Err(failure!(
             "A token already exists at {path}, and was removed from its cluster; nothing was changed."
-        ))
-        .next(format!("to join as a new host, {start_afresh}. Then join with an unused line.")));
+        )
+        .hint(format!("to join as a new host, {start_afresh}. Then join with an unused line.")));
     }
     if token.has_joined_with(&line.id()).unwrap_or(false) {
         return Ok(line.name);
     }
-    Err(Failure::new(format!("A token already exists at {path}; nothing was changed.")).next(format!(
+    Err(failure!("A token already exists at {path}; nothing was changed.").hint(format!(
         "if this host is a member already, `strongroom cluster status` shows it. Otherwise its keys cannot become part \
          of the cluster by joining: {start_afresh}. Then run this command again."
     )))
@@ -197,7 +197,7 @@ pub(super) fn redeem(
     };
     create(host).map_err(|failure| {
         let (_, advice) = failure.message_and_advice();
-        RedeemError::Local(failure.next(format!(
+        RedeemError::Local(failure.hint(format!(
             "{advice} This host is a member already: run this command again, with the same line."
         )))
     })
@@ -212,8 +212,8 @@ fn read_salt(path: &Path) -> Result<Option<Secret>, Failure> {
     match read_small(path) {
         Ok(salt) => Ok(Some(Secret::from(salt)).filter(|salt| salt.len() == SALT_LENGTH)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Failure::new(format!("{} cannot be read: {error}.", path.display()))
-            .next("run this command as the account that ran it before.")),
+        Err(error) => Err(failure!("{} cannot be read: {error}.", path.display())
+            .hint("run this command as the account that ran it before.")),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Explains why `strongroom cluster join LINE` was refused, and what to do next.
 
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use strongroom_base::text::printable;
 use strongroom_managed::etcd::EtcdVersion;
 use strongroom_managed::join::{JoinError, JoinRefusal, Joiner};
@@ -10,8 +10,8 @@ use strongroom_token::cluster::invitations::InvitationRefusal;
 pub(super) fn explain_join_error(joiner: &Joiner<'_>, error: &JoinError, may_be_member: bool) -> Failure {
     let (name, (what, next)) = (&joiner.line.name, describe_join_error(joiner, error));
     match may_be_member {
-        false => Failure::new(format!("{what} Nothing was changed.")).next(next),
-        true => Failure::new(format!("{what} This host may be listed as a member already.")).next(format!(
+        false => failure!("{what} Nothing was changed.").hint(next),
+        true => failure!("{what} This host may be listed as a member already.").hint(format!(
             "{next} If you give up instead, and a member lists this host, run \"strongroom cluster remove {name}\" there."
         )),
     }
@@ -36,7 +36,7 @@ fn explain_refusal(joiner: &Joiner<'_>, refusal: &JoinRefusal) -> (String, Strin
         JoinRefusal::Invitation(refusal) => explain_invitation_refusal(joiner, *refusal),
         JoinRefusal::EtcdVersion(cluster) => {
             let problem = EtcdVersion::parse(cluster).and_then(|cluster| joiner.etcd_version.check_can_join(cluster).err());
-            problem.map(|problem| (problem.message, problem.advice.unwrap_or_default())).unwrap_or_else(|| {
+            problem.map(|problem| (problem.message, problem.hint.map(|hint| hint.to_string()).unwrap_or_default())).unwrap_or_else(|| {
                 let (own, cluster) = (joiner.etcd_version, printable(cluster));
                 (
                     format!("This host has etcd {own}, which cannot join a cluster of etcd {cluster}."),

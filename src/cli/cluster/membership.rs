@@ -4,7 +4,7 @@
 use crate::Run;
 use crate::cluster::admin;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, FailureText, Output};
+use crate::output::{CommandResult, Failure, FailureText, Output, failure};
 use crate::progress::Progress;
 use serde_json::json;
 use std::time::Duration;
@@ -89,10 +89,10 @@ pub(crate) fn external_etcd_config(
     instead: &str,
 ) -> Result<ClusterConfig, Failure> {
     Some(etcd_config(context)?).filter(|etcd| etcd.managed().is_none()).ok_or_else(|| {
-        Failure::new(format!(
+        failure!(
             "This slot has a managed etcd, and `{command}` is for an etcd of your own; nothing was changed."
-        ))
-        .next(instead)
+        )
+        .hint(instead)
     })
 }
 
@@ -108,11 +108,11 @@ pub(crate) fn require_unused_prefix(etcd: &ClusterConfig, token: Id) -> Result<(
     if !join::has_token_data(etcd, token).map_err(failed)? {
         return Ok(());
     }
-    Err(Failure::new(format!(
+    Err(failure!(
         "This etcd already has a cluster for this token under `{}`; nothing was created.",
         etcd.prefix
-    ))
-    .next(
+    )
+    .hint(
         "set another `prefix` or another etcd in [slot.cluster], or join the existing cluster with `strongroom \
          cluster join`.",
     ))
@@ -128,7 +128,7 @@ fn init_cluster(context: &mut Context, name: Option<String>) -> CommandResult {
     }
     token.create_cluster(officer.access(), &name).map_err(|error| match error {
         Error::ActionProhibited => Failure::new("This token is already a member of a cluster.")
-            .next("run `strongroom cluster list` to see the members."),
+            .hint("run `strongroom cluster list` to see the members."),
         other => map_invalid_name_error(other),
     })?;
     let sentence = format!(
@@ -149,8 +149,8 @@ pub(crate) fn join_cluster(context: &mut Context, name: Option<String>, wait: u6
         if is_join_incomplete(context)? {
             return run_initial_sync(context, &etcd_config);
         }
-        return Err(Failure::new(format!("A token already exists at {}.", slot.path.display()))
-            .next("no action is needed if this is the cluster's token; otherwise set a different `path` for the slot."));
+        return Err(failure!("A token already exists at {}.", slot.path.display())
+            .hint("no action is needed if this is the cluster's token; otherwise set a different `path` for the slot."));
     }
     let joining = PendingJoin::new(&name_or_hostname(name)).map_err(map_invalid_name_error)?;
     let joined = await_approval(&joining, &etcd_config, wait, "")?;
@@ -158,12 +158,12 @@ pub(crate) fn join_cluster(context: &mut Context, name: Option<String>, wait: u6
         return Err(Failure::new(
             "The officer approved a clone, but this host requested to join; nothing was created.",
         )
-        .next("join again, and ask the officer to approve without --as-clone."));
+        .hint("join again, and ask the officer to approve without --as-clone."));
     }
     let admitted = wait_until_admitted(&joined, &etcd_config, (joining.request.member.id, wait));
     admitted.and_then(|()| Ok(joined.create_token(&slot)?)).map_err(|failure| {
         let (_, advice) = failure.message_and_advice();
-        failure.next(format!("{}{advice}", describe_cleanup(joining.request.member.id)))
+        failure.hint(format!("{}{advice}", describe_cleanup(joining.request.member.id)))
     })?;
     run_initial_sync(context, &etcd_config)
 }
@@ -203,7 +203,7 @@ fn wait_until_admitted(
         return Ok(());
     }
     Err(Failure::new("The other members were not notified of this host in time; nothing was created.")
-        .next("check that the agent is running on the member that approved it, then join again."))
+        .hint("check that the agent is running on the member that approved it, then join again."))
 }
 
 /// Downloads all of the cluster's records from etcd, as the last step of `cluster join`.
@@ -248,10 +248,10 @@ pub(crate) fn await_approval<'a>(
     let sealed = join::request_to_join(etcd, &joining.request, Duration::from_secs(wait)).map_err(failed)?;
     let sealed = sealed.ok_or_else(|| {
         Failure::new("Nobody approved this host in time; nothing was created.")
-            .next("try again, with a longer --wait; the fingerprint will be different.")
+            .hint("try again, with a longer --wait; the fingerprint will be different.")
     })?;
     let joined = joining.decrypt_approval(&sealed).map_err(|_| {
-        Failure::new("The response is not from the expected cluster; nothing was created.").next(
+        Failure::new("The response is not from the expected cluster; nothing was created.").hint(
             "find out who wrote to etcd: somebody tried to make this host join a token that they control.",
         )
     })?;
@@ -294,7 +294,7 @@ fn approve_join_request(
     let mut requests = waiting.iter().cloned().chain(approved);
     let request = requests.find(|request| hex_digits_match(&request.fingerprint(), fingerprint));
     let request = request.ok_or_else(|| {
-        Failure::new(format!("There is no join request with the fingerprint {fingerprint}.")).next(
+        failure!("There is no join request with the fingerprint {fingerprint}.").hint(
             "`strongroom cluster join` must be waiting on the new host; `strongroom cluster list` shows the join \
              requests.",
         )
@@ -307,20 +307,19 @@ fn approve_join_request(
         .members;
     if here.iter().any(|row| row.member.id == request.member.id && (row.this_host || row.status.is_some())) {
         let name = &request.member.name;
-        return Err(Failure::new(format!(
+        return Err(failure!(
             "{name} is already a member; this join request is stale and was ignored."
-        ))
-        .next(
+        )
+        .hint(
             "no action is needed: the host's old request was left in etcd. `strongroom cluster list` shows the \
              join requests.",
         ));
     }
     if waiting.contains(&request) && join::is_host_too_old(token, &etcd_config, &request).map_err(failed)? {
         let name = &request.member.name;
-        return Err(Failure::new(format!(
-            "{name} is too old for this token, which uses two-person control."
-        ))
-        .next("update Strongroom on that host, and repeat its command; the fingerprint will be different."));
+        return Err(failure!("{name} is too old for this token, which uses two-person control.").hint(
+            "update Strongroom on that host, and repeat its command; the fingerprint will be different.",
+        ));
     }
     let members = token.members()?;
     let namesakes: Vec<_> =

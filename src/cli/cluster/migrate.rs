@@ -6,7 +6,7 @@
 use super::new_host::{self, HostArguments};
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::progress::Progress;
 use serde_json::json;
 use strongroom_admin::cluster::managed_etcd::build_control_error;
@@ -43,7 +43,7 @@ impl Run for Migrate {
         let mut host = new_host::prepare(context, &self.host.options())?;
         let before = host.cluster_before().cloned().ok_or_else(|| {
             let (slot, path) = (host.slot.id, host.config_path().display());
-            Failure::new(format!("Slot {slot} in {path} has no etcd, so there is nothing to move.")).next(
+            failure!("Slot {slot} in {path} has no etcd, so there is nothing to move.").hint(
                 "`strongroom cluster create` starts a new cluster. For another slot, use --slot or --config.",
             )
         })?;
@@ -105,7 +105,7 @@ impl Migrate {
         };
         if !self.force {
             return Err(failure
-                .next("repair the old etcd. If it is lost, add --force: each host has a copy of the keys."));
+                .hint("repair the old etcd. If it is lost, add --force: each host has a copy of the keys."));
         }
         Ok(())
     }
@@ -118,13 +118,13 @@ impl Migrate {
         match (self.first, peer::find_managed_host(token.id()?, &addresses)?) {
             (true, None) | (false, Some(_)) => Ok(()),
             (true, Some(address)) => {
-                Err(Failure::new(format!("The host at {address} has moved already; nothing was changed."))
-                    .next("run this command without --first."))
+                Err(failure!("The host at {address} has moved already; nothing was changed.")
+                    .hint("run this command without --first."))
             }
             (false, None) => {
                 let tried = addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
                 let failure = Failure::new("No member that has moved responds; nothing was changed.");
-                Err(if tried.is_empty() { failure } else { failure.because(format!("Tried: {tried}.")) }.next(
+                Err(if tried.is_empty() { failure } else { failure.because(format!("Tried: {tried}.")) }.hint(
                     "on the first host to move, add --first. On the others, check that this host can connect to that \
                      one's port, and that both could reach the old etcd.",
                 ))

@@ -60,7 +60,7 @@ impl HostArguments {
 pub(super) fn prepare(context: &mut Context, options: &HostOptions) -> Result<HostSetup, Failure> {
     if context.interactive {
         return Err(Failure::usage("This command starts a service, which interactive mode cannot do.")
-            .next("run it from the shell."));
+            .hint("run it from the shell."));
     }
     if options.foreground {
         strongroom_daemon::signals::allow_termination_of_first_process();

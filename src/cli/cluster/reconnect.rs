@@ -26,7 +26,7 @@ impl Run for Reconnect {
         let etcd = etcd_config(context)?;
         let managed = etcd.managed().ok_or_else(|| {
             Failure::new("This cluster has an external etcd, so its hosts do not connect to each other.")
-                .next("if etcd has moved, correct `endpoints` in [slot.cluster], and restart the agent.")
+                .hint("if etcd has moved, correct `endpoints` in [slot.cluster], and restart the agent.")
         })?;
         let control = ControlClient::of_token(&managed.token);
         let (mut lines, mut connected, mut errors) = (Vec::new(), Vec::new(), Vec::new());
@@ -61,7 +61,7 @@ impl Run for Reconnect {
             return Ok(output);
         }
         Err(Failure::new(errors.join(" "))
-            .next(
+            .hint(
                 "check the address, and that the service runs there. On that host, `strongroom cluster create \
                  --advertise ADDRESS` changes the address that it publishes.",
             )

@@ -28,7 +28,7 @@ impl Run for Resync {
             }
             ResyncError::Stop(stop) => build_replication_error("The resync did not read all records.", stop),
             ResyncError::Postponed(why) => {
-                Failure::new("This host will resync when etcd is reachable again.").because(why).next(
+                Failure::new("This host will resync when etcd is reachable again.").because(why).hint(
                     "no action is needed; `strongroom cluster status` shows when etcd is reachable again.",
                 )
             }
@@ -44,7 +44,7 @@ impl Run for Resync {
         if done.pending > 0 {
             sentence += &format!(" etcd still lacks {} records.", done.pending);
             return Err(Failure::new(sentence)
-                .next("run `strongroom cluster status`, and read this host's last error.")
+                .hint("run `strongroom cluster status`, and read this host's last error.")
                 .with_output(Output::bytes(Vec::new(), data)));
         }
         Ok(Output::message(sentence, data))

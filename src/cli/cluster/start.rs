@@ -12,7 +12,7 @@ use crate::Run;
 use crate::cluster::join::remove_salt;
 use crate::context::Context;
 use crate::init::TokenOptions;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure, usage};
 use std::path::PathBuf;
 use std::time::Duration;
 use strongroom_admin::cluster::name_or_hostname;
@@ -86,8 +86,8 @@ impl Run for Start {
 impl Start {
     fn find_own_entry(&self) -> Result<&NamedHost, Failure> {
         let invalid = |what: String| {
-            Failure::usage(format!("--hosts {what}; nothing was changed."))
-                .next("list each host once, in the same order on all hosts, and select this one with --name.")
+            usage!("--hosts {what}; nothing was changed.")
+                .hint("list each host once, in the same order on all hosts, and select this one with --name.")
         };
         if self.hosts.len() > MAX_MEMBERS {
             return Err(invalid(format!("has more than the {MAX_MEMBERS} members that a cluster can have")));
@@ -110,7 +110,7 @@ impl Start {
 
     fn read_join_secret(&self) -> Result<JoinSecret, Failure> {
         let unusable = |reason: String| {
-            Failure::new(format!("The join secret {} {reason}.", self.join_secret_file.display())).next(
+            failure!("The join secret {} {reason}.", self.join_secret_file.display()).hint(
                 "give all hosts the same file with --join-secret-file; \"openssl rand -hex 32\" makes one.",
             )
         };
@@ -129,11 +129,11 @@ impl Start {
     ) -> Result<(), Failure> {
         let (token, first, others) = (context.token()?, &self.hosts[0], &self.hosts[1..]);
         if token.file_exists() && own.name != first.name {
-            return Err(Failure::new(format!(
+            return Err(failure!(
                 "The token {} is not a member of a cluster; nothing was changed.",
                 token.path().display()
-            ))
-            .next(format!(
+            )
+            .hint(format!(
                 "to start the cluster with this token, give it to the first host, {}. To join, start this host with \
                  an empty volume.",
                 first.name
@@ -164,18 +164,18 @@ impl Start {
 fn is_member(token: &Token, name: &str, hosts: &[NamedHost]) -> Result<bool, Failure> {
     let path = token.path().display();
     if token.member_id()?.is_some() && token.was_removed_from_cluster()? {
-        return Err(Failure::new(format!("The token {path} was removed from its cluster; nothing was changed.")).next(
+        return Err(failure!("The token {path} was removed from its cluster; nothing was changed.").hint(
             "to join as a new host, start this one with an empty volume, and invite it with \"strongroom cluster \
              invite\" on a member.",
         ));
     }
     match find_own_member(token)? {
         Some(own) if resolve_host_name(&own.name, hosts.iter().map(|host| &host.name)) != name => {
-            Err(Failure::new(format!(
+            Err(failure!(
                 "The token {path} belongs to the member {}, not to {name}; nothing was changed.",
                 own.name
-            ))
-            .next("give each host its own volume. A member cannot be renamed."))
+            )
+            .hint("give each host its own volume. A member cannot be renamed."))
         }
         own => Ok(own.is_some()),
     }

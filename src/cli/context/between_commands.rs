@@ -1,7 +1,7 @@
 //! Moves the long-lived remote session of interactive mode away from a host that has become stale, is draining or is gone.
 
 use super::Context;
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use strongroom_base::error::without_error_logging;
 use strongroom_base::warning::print_stderr;
 use strongroom_client::admin::Placement;
@@ -23,12 +23,12 @@ impl Context {
         let Some(user) = user.filter(|_| checked.is_err() && session.is_closed()) else { return Ok(()) };
         let has_changed = self.changed_passwords.contains(&(self.slot_id(), user.clone()));
         if has_changed && self.options.identity.has_password(None, false) {
-            return Err(Failure::new(format!(
+            return Err(failure!(
                 "The session has left {}, and {user} is logged out. The password from this program's options or \
                  environment was not tried, because {user} has changed it.",
                 connection.address()
-            ))
-            .next("start interactive mode again with the new password."));
+            )
+            .hint("start interactive mode again with the new password."));
         }
         print_stderr(format_args!(
             "The session has left {}, so {user} logs in again.\n",

@@ -4,7 +4,7 @@
 use super::{Context, LoggedIn};
 use crate::identity::TerminalLogin;
 use crate::login::terminal;
-use crate::output::{Failure, Output};
+use crate::output::{Failure, Output, failure};
 use crate::permission_denied;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -86,7 +86,7 @@ impl Context {
         let id = self.slot_id();
         if let Some(remote) = self.remote_slot()? {
             let addresses = remote.display_addresses();
-            return Err(Failure::new(format!("The token of slot {id} is managed by the service {addresses}.")).next(
+            return Err(failure!("The token of slot {id} is managed by the service {addresses}.").hint(
                 "this command needs the token's file: run it on a host, as the service's account and with the \
                  service's configuration.",
             ));
@@ -94,8 +94,8 @@ impl Context {
         let config = self.config()?;
         let found = config.slots.iter().find(|slot| slot.id == id).cloned();
         found.ok_or_else(|| {
-            Failure::new(format!("There is no slot {id} in the configuration."))
-                .next("run `strongroom slot list` to see the configured slots.")
+            failure!("There is no slot {id} in the configuration.")
+                .hint("run `strongroom slot list` to see the configured slots.")
         })
     }
 
@@ -123,7 +123,7 @@ impl Context {
         if token.file_exists() {
             return Ok(token);
         }
-        Err(Failure::new(format!("There is no token yet at {}.", token.path().display())).next(
+        Err(failure!("There is no token yet at {}.", token.path().display()).hint(
             "`strongroom init` creates the token with an officer and a user; `strongroom cluster activate` \
              creates it with only an officer. If the token's directory was moved, move it back instead.",
         ))
@@ -134,12 +134,12 @@ impl Context {
         let token = self.token()?;
         let unusable = |_| {
             Failure::new("A token already exists, but it cannot be used.")
-                .next("run `strongroom doctor` to find the cause.")
+                .hint("run `strongroom doctor` to find the cause.")
         };
         if token.info().map_err(unusable)?.serial.is_empty() {
             return Ok(());
         }
-        Err(Failure::new(format!("The token {} is already initialised.", token.path().display())).next(
+        Err(failure!("The token {} is already initialised.", token.path().display()).hint(
             "use the existing token; `strongroom status` describes it. For a second token, add a [[slot]] to the \
              configuration.",
         ))
@@ -200,7 +200,7 @@ impl Context {
         if report.result.is_err()
             && let Some((found, next)) = permission_denied::diagnose_unreadable_token(path)
         {
-            report.result = Err(Failure::new(format!("{found}.")).next(next));
+            report.result = Err(failure!("{found}.").hint(next));
         }
         Ok(report)
     }
@@ -231,7 +231,7 @@ impl Context {
 /// Builds the error for a token that cannot be opened or read. The library logs the underlying cause separately.
 pub(crate) fn build_unusable_token_error(token: &Token, error: Error) -> Failure {
     if let Some((found, next)) = permission_denied::diagnose_unreadable_token(token.path()) {
-        return Failure::new(format!("{found}.")).next(next);
+        return failure!("{found}.").hint(next);
     }
     strongroom_admin::wording::build_unusable_token_error(token, error)
 }

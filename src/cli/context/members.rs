@@ -180,7 +180,7 @@ pub(super) fn connect_to_member(slot: &RemoteSlot, wanted: &str) -> Result<Rc<Se
         (None, _) => member.address.to_string(),
     };
     let hosts: Vec<_> = members.iter().map(describe).collect();
-    Err(Failure::new(what).next(format!("pass one of these hosts to --member: {}.", hosts.join(", "))))
+    Err(Failure::new(what).hint(format!("pass one of these hosts to --member: {}.", hosts.join(", "))))
 }
 
 fn new_selector(slot: &RemoteSlot) -> Arc<HostSelector> {
@@ -249,5 +249,5 @@ fn build_host_error(slot: &RemoteSlot, address: &Address, cause: &ConnectError) 
 
 fn build_misplaced_option_error() -> Failure {
     Failure::usage("--member applies only to a slot whose token is on other machines.")
-        .next("omit --member to use this host, or run the command on an enrolled client.")
+        .hint("omit --member to use this host, or run the command on an enrolled client.")
 }

@@ -2,7 +2,7 @@
 
 use super::Context;
 use crate::identity::TerminalLogin;
-use crate::output::{Failure, Output};
+use crate::output::{Failure, Output, failure};
 use std::rc::Rc;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
@@ -50,12 +50,12 @@ impl Context {
     /// Returns the error for a slot that has no remote hosts configured.
     pub(crate) fn not_enrolled(&mut self) -> Failure {
         if self.config().is_ok_and(|config| config.remote.is_empty()) {
-            return Failure::new("This machine is not enrolled as a client of any token yet.").next(
+            return Failure::new("This machine is not enrolled as a client of any token yet.").hint(
                 "ask an officer to run `serve enroll`; it prints the `strongroom enroll` command to run \
                  here.",
             );
         }
-        Failure::new(format!("No hosts are configured for slot {}.", self.slot_id()))
-            .next("select a slot with --slot; `strongroom slot list` shows the configured slots.")
+        failure!("No hosts are configured for slot {}.", self.slot_id())
+            .hint("select a slot with --slot; `strongroom slot list` shows the configured slots.")
     }
 }

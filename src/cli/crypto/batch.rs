@@ -7,7 +7,7 @@ mod report;
 use super::OperationOptions;
 use crate::context::Context;
 use crate::ignored;
-use crate::output::{CommandResult, Failure};
+use crate::output::{CommandResult, Failure, usage};
 use cryptoki_sys::{CKK_EC, CKK_RSA};
 #[cfg(feature = "fuzzing")]
 pub(crate) use input::fuzzing;
@@ -138,7 +138,7 @@ fn choose_mechanism(
         && matches!(mechanism.keys, [CKK_EC | CKK_RSA])
         && hash_in_mechanism_name(mechanism).is_some()
     {
-        return Err(Failure::usage(format!("{} would hash each digest again.", mechanism.name)).next(
+        return Err(usage!("{} would hash each digest again.", mechanism.name).hint(
             "use --mechanism ecdsa, rsa-pkcs or rsa-pkcs-pss, and name the digests' algorithm with --hash.",
         ));
     }

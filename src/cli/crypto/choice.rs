@@ -1,6 +1,6 @@
 //! Selects the key for an operation by label, `CKA_ID` or `CKA_UNIQUE_ID`.
 
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use cryptoki_sys::*;
 use serde_json::{Value as Json, json};
 use strongroom_base::format;
@@ -80,8 +80,8 @@ impl KeyChoice {
         }
         match matching[..] {
             [key] => Ok(key),
-            [] => Err(Failure::new(format!("You have no key {} that can {}.", self.display_name(), operation_verb(purpose)))
-                .next("run `strongroom key list` to see the keys that you own or that are shared with you; an officer \
+            [] => Err(failure!("You have no key {} that can {}.", self.display_name(), operation_verb(purpose))
+                .hint("run `strongroom key list` to see the keys that you own or that are shared with you; an officer \
                  (CO) cannot see private keys.")),
             _ => Err(find::build_ambiguous_name_error(session, "keys", &self.display_name(), &matching)),
         }

@@ -1,6 +1,6 @@
 //! The options that name the input of an operation: text, a file or standard input.
 
-use crate::output::Failure;
+use crate::output::{Failure, usage};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use std::io::{self, IsTerminal};
@@ -27,7 +27,7 @@ pub(crate) struct InputOptions {
 }
 
 pub(crate) fn decode_base64_argument(text: &str) -> Result<Vec<u8>, Failure> {
-    STANDARD.decode(text.trim()).map_err(|e| Failure::usage(format!("The input is not valid base64: {e}.")))
+    STANDARD.decode(text.trim()).map_err(|e| usage!("The input is not valid base64: {e}."))
 }
 
 pub(crate) fn read_input_file(path: &Path) -> Result<Vec<u8>, Failure> {

@@ -2,7 +2,7 @@
 //! connects only to this host's service; `strongroom cluster status` also reads etcd.
 
 use super::Finding;
-use crate::output::{Failure, FailureText};
+use crate::output::FailureText;
 use std::time::SystemTime;
 use strongroom_admin::cluster::etcd_report::{
     describe_tolerance, list_critical_problems, list_etcd_problems,
@@ -43,7 +43,7 @@ fn check_etcd_program(check: String, token: &Token) -> Option<Finding> {
             "Remove `confine_etcd = false` from [slot.cluster] once the kernel has Landlock.",
         ),
         Err(problem) => {
-            let (found, next) = Failure::from(problem).message_and_advice();
+            let (found, next) = problem.message_and_advice();
             Finding::error(check, found, next)
         }
     })

@@ -6,7 +6,7 @@
 
 use super::{recognition, service_list};
 use crate::context::Context;
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -66,7 +66,7 @@ pub(crate) fn map_write_error(path: &Path) -> impl Fn(io::Error) -> Failure {
                 "run this command as {ADMINISTRATOR}, or specify your own configuration file with --config."
             ),
         };
-        Failure::new(format!("{} cannot be written: {error}.", path.display())).next(next)
+        failure!("{} cannot be written: {error}.", path.display()).hint(next)
     }
 }
 
@@ -83,7 +83,7 @@ impl EnrolmentPlan {
         let exists = file.try_exists().map_err(map_write_error(file))?;
         let config = if exists { Config::read(file) } else { Config::with_defaults() }.map_err(|_| {
             Failure::new("The configuration cannot be used.")
-                .next("correct the configuration, or specify another with --config.")
+                .hint("correct the configuration, or specify another with --config.")
         })?;
         let (slot, change) = match recognition::find_slot(&config.remote, wanted, invitation) {
             Some(configured @ RemoteSlot { identity: Some(path), .. }) => {
@@ -126,11 +126,8 @@ impl EnrolmentPlan {
                 let addition = format_slot_section(&slot, keeps_default_slot);
                 drop(trial);
                 append_and_sync(&file, &encode_like_file(&before, &addition)).map_err(|error| {
-                    Failure::new(format!(
-                        "This machine is enrolled, but {} cannot be written: {error}.",
-                        file.display()
-                    ))
-                    .next(format!("add these lines to the configuration file:\n{addition}"))
+                    failure!("This machine is enrolled, but {} cannot be written: {error}.", file.display())
+                        .hint(format!("add these lines to the configuration file:\n{addition}"))
                 })?;
                 Ok(WrittenFiles { slot, key, previous_key: None })
             }
@@ -181,11 +178,8 @@ fn plan_new_slot(
     let used: Vec<u64> = local.chain(config.remote.iter().map(|slot| slot.id)).collect();
     let id = wanted.or_else(|| (0..).find(|id| !used.contains(id))).unwrap_or_default();
     if used.contains(&id) || id > i32::MAX as u64 {
-        return Err(Failure::new(format!(
-            "{}: slot {id} is already in use or out of range.",
-            file.display()
-        ))
-        .next("omit --slot, or specify another slot number."));
+        return Err(failure!("{}: slot {id} is already in use or out of range.", file.display())
+            .hint("omit --slot, or specify another slot number."));
     }
     // Avoid file names that another slot refers to, even if that file is currently missing.
     let is_named = |path: &PathBuf| {
@@ -219,11 +213,11 @@ fn plan_new_slot(
         [&before[..], &encode_like_file(&before, &format_slot_section(&slot, keeps_default_slot))].concat();
     let trial = create_temporary_file(file, &after).map_err(map_write_error(file))?;
     if Config::read(trial.path()).is_err() {
-        return Err(Failure::new(format!(
+        return Err(failure!(
             "{} would be invalid if another [[slot]] were appended.",
             file.display()
-        ))
-        .next("rewrite each slot in that file as a [[slot]] table, or specify another configuration with --config."));
+        )
+        .hint("rewrite each slot in that file as a [[slot]] table, or specify another configuration with --config."));
     }
     Ok((slot, ConfigChange::AddSlot { before, keeps_default_slot, trial }))
 }
@@ -237,7 +231,7 @@ fn key_file_names(beside: &Path, stem: &str) -> impl Iterator<Item = PathBuf> {
 }
 
 pub(super) fn read_client_identity(path: &Path) -> Result<ClientIdentity, Failure> {
-    ClientIdentity::read(path).map_err(|error| Failure::new(format!("{error}.")))
+    ClientIdentity::read(path).map_err(|error| failure!("{error}."))
 }
 
 /// Overwrites the client's identity file with `identity`, keeping the file's owner and permissions.

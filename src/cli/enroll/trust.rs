@@ -7,7 +7,7 @@ use super::files::{lock_configuration, map_write_error, read_client_identity, wr
 use super::{HostChanges, config_path, enrolled_slot, service_list};
 use crate::context::Context;
 use crate::hosts::HostsReport;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use serde_json::json;
 use strongroom_client::cluster::HostSelector;
 use strongroom_model::config::{Address, MAX_HOSTS, RemoteSlot};
@@ -19,11 +19,11 @@ pub(super) fn trust(context: &mut Context, line: TrustLine, hosts: &[Address], f
     let _lock = lock_configuration(context);
     let before = read_client_identity(path)?;
     if let Some((own, other)) = before.token.zip(line.token).filter(|(own, other)| own != other) {
-        return Err(Failure::new(format!(
+        return Err(failure!(
             "This line is from token {other}, but slot {} is a client of token {own}. Nothing was changed.",
             slot.id
-        ))
-        .next("check the line, and --slot. To use the other token, enrol this machine there."));
+        )
+        .hint("check the line, and --slot. To use the other token, enrol this machine there."));
     }
     let mut identity = before.clone();
     identity.hosts = line.hosts.clone();
@@ -84,7 +84,7 @@ fn build_no_host_error(reports: &[HostsReport]) -> Failure {
             causes.push(cause);
         }
     }
-    let failure = Failure::new("No host both has one of the line's keys and accepts this client. Nothing was changed.").next(
+    let failure = Failure::new("No host both has one of the line's keys and accepts this client. Nothing was changed.").hint(
         "check the line, and --slot. Use --hosts if the hosts have other addresses from here. If they are down, or another \
          machine responds at their address, add --force.",
     );

@@ -5,7 +5,7 @@ use super::files::{lock_configuration, read_client_identity, write_identity_file
 use super::{HostChanges, enrolled_slot};
 use crate::context::Context;
 use crate::hosts::{HostDescription, HostsReport, TRUST_ADVICE, key_set};
-use crate::output::{CommandResult, Failure, FailureText, Output};
+use crate::output::{CommandResult, Failure, FailureText, Output, failure};
 use serde_json::{Value, json};
 use std::io::ErrorKind;
 use std::path::Path;
@@ -75,12 +75,12 @@ fn update(slot: &RemoteSlot, path: &Path, evidence: Evidence) -> Result<HostChan
             Some(hosts) => identity.hosts = hosts,
             None if evidence == Evidence::Responses && identity.hosts.number == 0 => {
                 let apart = "The slot's hosts disagree about the cluster's members: no member is listed by all of them.";
-                problem = Some(Failure::new(apart).next("first delete any removed host from `service`."));
+                problem = Some(Failure::new(apart).hint("first delete any removed host from `service`."));
             }
             None => {
                 let by_hand = "the hosts sign no member lists yet. To believe them anyway, omit --all.";
                 let advice = if identity.hosts.number == 0 { by_hand } else { TRUST_ADVICE };
-                problem = report.member_list_warning().map(|warning| warning.next(advice));
+                problem = report.member_list_warning().map(|warning| warning.hint(advice));
             }
         }
     }
@@ -107,8 +107,8 @@ fn update(slot: &RemoteSlot, path: &Path, evidence: Evidence) -> Result<HostChan
 }
 
 fn build_read_only_error(path: &Path, changes: &HostChanges, error: &std::io::Error) -> Failure {
-    Failure::new(format!("The cluster's hosts have changed ({changes}), but {} cannot be written: {error}.", path.display()))
-        .next("repeat this command as the file's owner. If the file is a read-only copy, such as a mounted secret, update \
+    failure!("The cluster's hosts have changed ({changes}), but {} cannot be written: {error}.", path.display())
+        .hint("repeat this command as the file's owner. If the file is a read-only copy, such as a mounted secret, update \
                the original and distribute it again.")
 }
 
@@ -127,7 +127,7 @@ fn find_problem(report: &HostsReport) -> Option<Failure> {
     })?;
     let problem = report.problem(host)?;
     Some(if auth_error(host) == Some(TlsAuthError::UnknownHost) {
-        problem.next(TRUST_ADVICE)
+        problem.hint(TRUST_ADVICE)
     } else {
         problem
     })

@@ -7,7 +7,7 @@ use super::{
     role_of_environment,
 };
 use crate::context::{Context, LoggedIn, accept_report};
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use cryptoki_sys::CKF_WRITE_PROTECTED;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
@@ -64,21 +64,21 @@ fn resolve_actor(
     };
     if name == APPLIANCE_NAME {
         return Err(Failure::new("appliance is this host's own account (AU): nobody can log in as it.")
-            .next("specify the user with --user NAME."));
+            .hint("specify the user with --user NAME."));
     }
     let wrong_role = |name: &str, role, wanted| {
         let or_officer = if needed == Some(Role::Auditor) { "an officer (CO) or " } else { "" };
-        Failure::new(format!(
+        failure!(
             "{name} is {}, but this command needs {or_officer}{}.",
             role_description(role),
             role_description(wanted)
-        ))
-        .next("specify the user with --user NAME.")
+        )
+        .hint("specify the user with --user NAME.")
     };
     let user = users.find(&name)?.ok_or_else(|| match (wrong_role_user, needed) {
         (Some((pin_name, role)), Some(needed)) if !fits(role) => wrong_role(&pin_name, role, needed),
-        _ => Failure::new(format!("There is no user {name}."))
-            .next("run `strongroom user list` to see the users, and specify one with --user NAME."),
+        _ => failure!("There is no user {name}.")
+            .hint("run `strongroom user list` to see the users, and specify one with --user NAME."),
     })?;
     let unmet = match needed {
         Some(_) => needed.filter(|_| !fits(user.role)),
@@ -119,12 +119,8 @@ pub(crate) fn log_in(
         let fits = has_needed_role(user.role, needed) && named.as_ref().is_none_or(|name| *name == user.name);
         return match fits {
             true => Ok(LoggedIn { session, user, password: context.password.clone() }),
-            false => Err(Failure::new(format!(
-                "You are logged in as {} ({}).",
-                user.name,
-                user.role.abbreviation()
-            ))
-            .next("`logout`, then `login NAME` as a user who may do this.")),
+            false => Err(failure!("You are logged in as {} ({}).", user.name, user.role.abbreviation())
+                .hint("`logout`, then `login NAME` as a user who may do this.")),
         };
     }
     let identity = context.options.identity.clone();
@@ -144,7 +140,7 @@ pub(crate) fn log_in(
         None => identity.password(role, &name, new_password)?,
     };
     if password.is_empty() {
-        return Err(Failure::new(format!("The password of {name} is empty, so it was not tried.")));
+        return Err(failure!("The password of {name} is empty, so it was not tried."));
     }
     let password = identity.add_second_factor(&session, &name, password)?;
     session.login(role, &*name, password.clone()).map_err(|error| match error {
@@ -152,8 +148,8 @@ pub(crate) fn log_in(
             // The password stored by `strongroom login` is out of date. Discard it, so that later commands do not add
             // more failed attempts.
             context.end_terminal_login();
-            Failure::new(format!("The password or second factor of {name} has changed since `strongroom login`. This terminal is logged out."))
-                .next("run `strongroom login` with the new password.")
+            failure!("The password or second factor of {name} has changed since `strongroom login`. This terminal is logged out.")
+                .hint("run `strongroom login` with the new password.")
         }
         Error::PinIncorrect => {
             if let Some(failure) = explain_missing_factor(&session, &name, &password) {
@@ -167,8 +163,8 @@ pub(crate) fn log_in(
             build_wrong_password_error(&session, (&name, role), (is_named, source)).unwrap_or_else(Failure::from)
         }
         Error::PinLocked if role == Role::Officer => build_locked_officer_error(&name),
-        Error::PinLocked => Failure::new(format!("{name} is locked, by too many wrong passwords or by an officer."))
-            .next(format!("an officer can unlock the user: `strongroom user unlock {name}`; or set a new password: `strongroom \
+        Error::PinLocked => failure!("{name} is locked, by too many wrong passwords or by an officer.")
+            .hint(format!("an officer can unlock the user: `strongroom user unlock {name}`; or set a new password: `strongroom \
              user set-password {name}`.")),
         other => other.into(),
     })?;
@@ -190,11 +186,11 @@ pub(crate) fn read_officer_credential(context: &mut Context) -> Result<(String, 
 
 /// Builds the failure for a locked officer, with a recovery procedure that needs no other officer.
 fn build_locked_officer_error(name: &str) -> Failure {
-    Failure::new(format!(
+    failure!(
         "{name} is locked, by too many wrong passwords or by an officer. If you connect through a service, wrong \
          passwords may have locked out only this client or account."
-    ))
-    .next(format!(
+    )
+    .hint(format!(
         "another officer can clear either lockout: `strongroom user unlock {name} --user OFFICER`. On a host, \
          {name} can clear that of a client with the same command, and any other with `strongroom emergency unlock`."
     ))
@@ -211,20 +207,21 @@ fn build_wrong_password_error(
 ) -> Result<Failure, Error> {
     if session.info().is_ok_and(|info| info.flags & CKF_WRITE_PROTECTED != 0) {
         let reason = "the attempt was not counted, because the token's file cannot be written";
-        return Ok(Failure::new(format!("The password of {name} is wrong; {reason}.")).next("try again."));
+        return Ok(failure!("The password of {name} is wrong; {reason}.").hint("try again."));
     }
     let max_failures = session.rules()?.max_failures;
     let is_named = is_named || !session.has_other_users(name, role).unwrap_or(false);
-    Ok(Failure::new(format!("The password of {name} is wrong; the attempt was counted."))
-        .next(match (is_named, source) {
-            (true, Some(source)) => format!(
-                "the password came from {source}: unset that variable to be prompted; after {max_failures} \
+    Ok(failure!("The password of {name} is wrong; the attempt was counted.").hint(match (is_named, source) {
+        (true, Some(source)) => format!(
+            "the password came from {source}: unset that variable to be prompted; after {max_failures} \
                  different wrong passwords the user is locked."
-            ),
-            (true, None) => format!("try again; after {max_failures} different wrong passwords the user is locked."),
-            (false, _) => format!(
-                "if this is another user's password, specify that user with --user NAME; after {max_failures} \
+        ),
+        (true, None) => {
+            format!("try again; after {max_failures} different wrong passwords the user is locked.")
+        }
+        (false, _) => format!(
+            "if this is another user's password, specify that user with --user NAME; after {max_failures} \
                  different wrong passwords {name} is locked."
-            ),
-        }))
+        ),
+    }))
 }

@@ -3,7 +3,7 @@
 use super::IdentityOptions;
 use crate::approver::Signer;
 use crate::context::Context;
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
@@ -60,11 +60,11 @@ pub(super) fn explain_missing_factor(session: &Session, name: &str, credential: 
 }
 
 fn build_missing_factor_error(name: &str, key: Fingerprint) -> Failure {
-    Failure::new(format!(
+    failure!(
         "{name} logs in with a second factor: the key file with the fingerprint {key}. The password was not tried, and \
          the attempt was not counted."
-    ))
-    .next(format!(
+    )
+    .hint(format!(
         "pass that file with --approver-key. If it is lost, an officer can remove the second factor with `strongroom user \
          set-password {name}`. Under the reset policy \"destroys\", that destroys a crypto user's private keys: to keep \
          them, restore a backup from before the second factor on a host without a token."

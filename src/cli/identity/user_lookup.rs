@@ -1,7 +1,7 @@
 //! Looks up users before a login, without asking a remote token twice about the same user.
 
 use super::role_description;
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use strongroom_client::admin::Session;
 use strongroom_model::token::{Role, User};
 
@@ -23,15 +23,15 @@ impl UserLookup<'_> {
         }
         if role == Role::Auditor {
             return Err(Failure::new("There is no auditor who may log in here, or there are several.")
-                .next("specify the auditor with --user NAME."));
+                .hint("specify the auditor with --user NAME."));
         }
         self.session.default_user(role)?.ok_or_else(|| {
             let (who, list) = match self.session.connection().is_some_and(|host| host.host_key().is_some()) {
                 true => ("client", "the option --users of `serve enroll`"),
                 false => ("account", "the service's [[service.client]] entry"),
             };
-            Failure::new(format!("The service does not let this {who} log in as {}.", role_description(role)))
-                .next(format!("{list} lists the allowed users; specify one with --user NAME."))
+            failure!("The service does not let this {who} log in as {}.", role_description(role))
+                .hint(format!("{list} lists the allowed users; specify one with --user NAME."))
         })
     }
 

@@ -2,7 +2,7 @@
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::quorum::approve::{Consent, ShareOptions, sign_request};
 use crate::quorum::shares::ExpectedKey;
 use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID};
@@ -70,8 +70,8 @@ impl Run for SetApprovers {
         let session = context.user_session()?;
         let key = find_private_or_secret(&session, &self.key)?;
         if read_approvers(&session, key)?.is_none() {
-            return Err(Failure::new(format!("{} has no approvers; nothing was changed.", self.key))
-                .next("a key gets approvers only when it is created: `strongroom key create --approvers`."));
+            return Err(failure!("{} has no approvers; nothing was changed.", self.key)
+                .hint("a key gets approvers only when it is created: `strongroom key create --approvers`."));
         }
         let chosen = NamedApprovers::choose(&session, self.needs, &self.approvers)?;
         let change = |session: &Session| session.set_key_approvers(key, self.needs, chosen.approvers.keys());
@@ -81,7 +81,7 @@ impl Run for SetApprovers {
         } else if session.connection().is_none() {
             return Err(Failure::usage("On a local token, the key's approvers must be present; nothing was changed.")
                 .because("their shares exist only in the memory of this command")
-                .next("run `strongroom key set-approvers` with --approver-key FILE for each approver that the key needs."));
+                .hint("run `strongroom key set-approvers` with --approver-key FILE for each approver that the key needs."));
         }
         change(&session).map_err(|error| self.explain_error(error))?;
         let output = Output::message(format!("{} has new approvers.", self.key), json!({ "key": self.key }));
@@ -117,10 +117,8 @@ impl SetApprovers {
 
     fn explain_error(&self, error: Error) -> Failure {
         match error {
-            Error::ActionProhibited => {
-                Failure::new(format!("The approvers of {} were not changed.", self.key))
-                    .next("only the key's owner can change them, with the approval of the present ones.")
-            }
+            Error::ActionProhibited => failure!("The approvers of {} were not changed.", self.key)
+                .hint("only the key's owner can change them, with the approval of the present ones."),
             other => other.into(),
         }
     }

@@ -6,7 +6,7 @@ use super::versions::VersionScope;
 use crate::Run;
 use crate::context::{Context, LoggedIn};
 use crate::mechanism::parse_key_type_name;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure, usage};
 use cryptoki_sys::*;
 use serde_json::json;
 use strongroom_base::error::Error;
@@ -216,7 +216,7 @@ pub(crate) fn format_value(value: &Value) -> String {
 
 impl Run for SetAttribute {
     fn run(&self, context: &mut Context) -> CommandResult {
-        let wanted = parse(&self.name, &self.value).map_err(|text| Failure::usage(format!("{text}.")))?;
+        let wanted = parse(&self.name, &self.value).map_err(|text| usage!("{text}."))?;
         if !self.value.starts_with("0x") && decode_unprefixed_hex(&wanted).is_some() {
             let value = &self.value;
             queue_notice(format!(
@@ -249,15 +249,15 @@ impl Run for SetAttribute {
         let selection = for_all.then(|| self.only.select(&session, key)).transpose()?;
         session.modify(key, vec![wanted]).map_err(|error| match error {
             Error::ActionProhibited => {
-                Failure::new(format!("{} may not be changed by {}.", self.key, user.name))
-                    .next("run `strongroom key info` to see the key's owner, and whether the key is modifiable.")
+                failure!("{} may not be changed by {}.", self.key, user.name)
+                    .hint("run `strongroom key info` to see the key's owner, and whether the key is modifiable.")
             }
-            Error::AttributeReadOnly => Failure::new(format!(
+            Error::AttributeReadOnly => failure!(
                 "The attribute {} of {} was not changed.",
                 self.name, self.key
-            ))
+            )
             .because("the attribute is read-only, can change in one direction only, or can be set only by an officer")
-            .next(
+            .hint(
                 "run `strongroom key info` to see the current value; to get a different value, create a new key.",
             ),
             other => other.into(),
@@ -281,8 +281,8 @@ impl SetAttribute {
     /// Sets `CKA_TRUSTED` on a secret key that the officer cannot see, and therefore names by its ID.
     fn set_trust_by_id(&self, session: &Session, id: Id, trusted: bool) -> CommandResult {
         session.trust(id, trusted).map_err(|error| match error {
-            Error::ArgumentsBad => Failure::new(format!("There is no secret key {}.", self.key))
-                .next("the key's owner can look up its ID with `strongroom key info`."),
+            Error::ArgumentsBad => failure!("There is no secret key {}.", self.key)
+                .hint("the key's owner can look up its ID with `strongroom key info`."),
             other => other.into(),
         })?;
         let what = match trusted {

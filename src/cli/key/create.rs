@@ -7,7 +7,7 @@ use super::generate::{
 };
 use super::list::describe_key;
 use crate::context::{Context, LoggedIn};
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::{Run, prompt};
 use clap::ValueEnum;
 use cryptoki_sys::{CKO_PRIVATE_KEY, CKO_SECRET_KEY};
@@ -159,8 +159,8 @@ impl Create {
             let data = json!({ "label": label, "id": key.id, "skipped": true });
             return Ok(Some(Output::message(format!("{label} already exists; no key was created."), data)));
         };
-        Err(Failure::new(format!("A key {label} already exists, but {difference}; no key was created."))
-            .next("choose another label, or use options that match the existing key."))
+        Err(failure!("A key {label} already exists, but {difference}; no key was created.")
+            .hint("choose another label, or use options that match the existing key."))
     }
 
     /// Asks for confirmation if the label is in use, because a duplicate label is ambiguous and rarely intended.

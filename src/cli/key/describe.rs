@@ -6,7 +6,7 @@ use super::openings::{KnownOpenings, list_openings};
 use super::result::write_public_data;
 use crate::context::Context;
 use crate::mechanism::key_type_names;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
@@ -297,8 +297,8 @@ pub(crate) fn find_public_key_info(session: &Session, name: &str) -> Result<Vec<
     }
     match &mut found[..] {
         [one] => Ok(std::mem::take(one)),
-        [] => Err(Failure::new(format!("There is no key pair {name} that you can see."))
-            .next("run `strongroom key list` to see the available keys.")),
+        [] => Err(failure!("There is no key pair {name} that you can see.")
+            .hint("run `strongroom key list` to see the available keys.")),
         _ => Err(build_ambiguous_name_error(session, "key pairs", name, &keys)),
     }
 }

@@ -259,16 +259,16 @@ impl KeyPairOptions {
 fn build_generation_error(error: Error) -> Failure {
     match error {
         Error::KeySizeRange => Failure::new("That key length is not supported; no key was created.")
-            .next("supported lengths are 16, 24 or 32 bytes for AES; 2048 to 8192 bits in steps of 128 for RSA; and up \
+            .hint("supported lengths are 16, 24 or 32 bytes for AES; 2048 to 8192 bits in steps of 128 for RSA; and up \
              to 64 KiB for a generic secret."),
         Error::ArgumentsBad => Failure::new("No key was created.")
-            .next("keys can be shared only with crypto users (CU); `strongroom user list` shows them."),
+            .hint("keys can be shared only with crypto users (CU); `strongroom user list` shows them."),
         Error::AttributeValueInvalid => Failure::from(error)
-            .next("correct the attribute named above; `strongroom user list` shows the users that a key can be shared \
+            .hint("correct the attribute named above; `strongroom user list` shows the users that a key can be shared \
              with."),
         Error::AttributeTypeInvalid | Error::AttributeReadOnly | Error::TemplateInconsistent => {
             Failure::from(error)
-                .next("omit the attribute that this key type does not have, or that cannot be set.")
+                .hint("omit the attribute that this key type does not have, or that cannot be set.")
         }
         other => other.into(),
     }

@@ -14,7 +14,7 @@ use super::method::{OaepHashes, WrapMethod};
 use crate::Run;
 use crate::context::Context;
 use crate::key::import::options::{Encoding, ImportOptions, KeyPassword};
-use crate::output::{CommandResult, Failure, FailureText, Output};
+use crate::output::{CommandResult, Failure, FailureText, Output, failure, usage};
 use crate::progress::Progress;
 use cryptoki_sys::*;
 use serde_json::{Value as Json, json};
@@ -23,7 +23,6 @@ use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
 use strongroom_base::format::hex;
 use strongroom_base::notices::queue_notice;
-use strongroom_base::problem::Problem;
 use strongroom_client::admin::Session;
 use strongroom_keyfile::read::{self, KeyFileContent, KeyFileItem};
 use strongroom_operations::import::{ImportError, ImportResult};
@@ -199,7 +198,7 @@ fn expand_directories(paths: &[PathBuf], extensions: &[&str]) -> Result<Vec<Path
             files.push(path.clone());
             continue;
         }
-        let unreadable = |e: std::io::Error| Failure::new(format!("{}: {e}.", path.display()));
+        let unreadable = |e: std::io::Error| failure!("{}: {e}.", path.display());
         let entries = std::fs::read_dir(path)
             .map_err(unreadable)?
             .collect::<Result<Vec<_>, _>>()
@@ -212,12 +211,12 @@ fn expand_directories(paths: &[PathBuf], extensions: &[&str]) -> Result<Vec<Path
         found.retain(fits);
         found.sort();
         if found.is_empty() {
-            return Err(Failure::new(format!(
+            return Err(failure!(
                 "{}: the directory has no file with one of the extensions {}.",
                 path.display(),
                 extensions.join(", ")
-            ))
-            .next("specify the files individually."));
+            )
+            .hint("specify the files individually."));
         }
         files.extend(found);
     }
@@ -242,7 +241,7 @@ pub(crate) fn files(
     paths: &[PathBuf],
     extensions: &[&str],
     placing: &ImportOptions,
-    mut read: impl FnMut(&Path) -> Result<Vec<KeyFileItem>, Problem>,
+    mut read: impl FnMut(&Path) -> Result<Vec<KeyFileItem>, Failure>,
 ) -> CommandResult {
     let paths = expand_directories(paths, extensions)?;
     let files: Vec<_> = paths.iter().map(|path| (path.display().to_string(), path)).collect();
@@ -250,7 +249,7 @@ pub(crate) fn files(
         strongroom_operations::import::import_items(
             session,
             &placing.settings(),
-            &read(path).map_err(Failure::from)?,
+            &read(path)?,
             &read::default_label_from_path(path),
         )
     })
@@ -267,9 +266,7 @@ fn import_each<T>(
     mut import: impl FnMut(&T, &Session) -> Result<ImportResult, ImportError>,
 ) -> CommandResult {
     if sources.len() > 1 && (placing.label.is_some() || placing.id.is_some()) {
-        return Err(Failure::usage(format!(
-            "--label and --id can only be used when importing a single {noun}."
-        )));
+        return Err(usage!("--label and --id can only be used when importing a single {noun}."));
     }
     let session = context.user_session()?;
     // Fail once, and not for each source.
@@ -366,7 +363,7 @@ fn summarize_imports(
         }
     };
     let verb = if is_dry_run { "would not be" } else { "were not" };
-    let failure = Failure::new(format!("{failed} of {all} {noun}s {verb} imported.")).next(next);
+    let failure = failure!("{failed} of {all} {noun}s {verb} imported.").hint(next);
     Err(reasons.iter().fold(failure, Failure::because).with_output(output))
 }
 
@@ -377,7 +374,7 @@ impl Run for Import {
             return match paths.is_empty() {
                 true => command.run(context),
                 false => Err(Failure::usage("File names must come after the format subcommand.")
-                    .next("omit the subcommand; if a file has the same name as a subcommand, write ./NAME.")),
+                    .hint("omit the subcommand; if a file has the same name as a subcommand, write ./NAME.")),
             };
         }
         let mut passwords = password.password_source();

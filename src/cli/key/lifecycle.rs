@@ -5,7 +5,7 @@ use super::refusal::explain_key_change_error;
 use super::rotate::Rotate;
 use super::versions::{SelectedVersions, VersionScope};
 use crate::confirmation::Confirmation;
-use crate::output::{self, CommandResult, Failure, Output};
+use crate::output::{self, CommandResult, Failure, Output, failure};
 use crate::prompt;
 use cryptoki_sys::*;
 use serde::Serialize;
@@ -269,12 +269,10 @@ fn set_validity(
         session.modify(*one, changes.clone()).map_err(|error| match error {
             Error::TemplateInconsistent => {
                 Failure::new("Nothing was changed: the start date is after the end date.")
-                    .next("specify both --from and --until.")
+                    .hint("specify both --from and --until.")
             }
-            Error::AttributeReadOnly => {
-                Failure::new(format!("Nothing was changed: a newer version has replaced {key}."))
-                    .because("The end date of a replaced version can only be moved earlier.")
-            }
+            Error::AttributeReadOnly => failure!("Nothing was changed: a newer version has replaced {key}.")
+                .because("The end date of a replaced version can only be moved earlier."),
             other => explain_key_change_error(session, found, other, key),
         })?;
     }
@@ -302,7 +300,7 @@ fn set_validity(
 fn confirm_deletion(what: &str) -> Result<(), Failure> {
     if !prompt::is_interactive() {
         return Err(Failure::new("Nothing was deleted: there is no terminal to ask for confirmation.")
-            .next("pass --yes to confirm."));
+            .hint("pass --yes to confirm."));
     }
     let question =
         format!("Delete {what} permanently? Data that it encrypted can no longer be decrypted. Type yes: ");

@@ -1,6 +1,6 @@
 //! Key wrapping methods, named as in the CloudHSM CLI.
 
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use strongroom_base::error::Error;
 use strongroom_crypto::Hash;
 use strongroom_model::mechanism::{Mechanism, Params};
@@ -56,18 +56,18 @@ pub(crate) struct OaepHashes {
 pub(crate) fn build_not_allowed_error(error: Error, key: &str, other: &str, operation: &str) -> Failure {
     let code = error.name();
     match error {
-        Error::KeyFunctionNotPermitted => Failure::new(format!(
+        Error::KeyFunctionNotPermitted => failure!(
             "{key} may not {operation}: its {operation} attribute is false, it also allows data operations such \
              as encrypt, or it is not currently usable. ({code})"
-        ))
-        .next(format!(
+        )
+        .hint(format!(
             "`strongroom key info {}` shows its usages, which were set at creation. Create a dedicated wrapping \
              key with `--attributes wrap=true unwrap=true`.",
  argument(key)
         )),
         Error::KeyUnextractable => {
-            Failure::new(format!("{other} cannot be exported: its extractable attribute is false. ({code})"))
-                .next("this attribute cannot be changed; if you need an exportable key, generate a new one with \
+            failure!("{other} cannot be exported: its extractable attribute is false. ({code})")
+                .hint("this attribute cannot be changed; if you need an exportable key, generate a new one with \
                  extractable=true.")
         }
         other => other.into(),

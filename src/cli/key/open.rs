@@ -7,7 +7,7 @@ mod program;
 use super::approvers::identify_key;
 use super::openings::find_key_hosts;
 use crate::context::{Context, TargetHost};
-use crate::output::{self, CommandResult, Failure, Output};
+use crate::output::{self, CommandResult, Failure, Output, failure};
 use crate::quorum::approve::{Consent, ShareOptions, SignedRequest, sign_request};
 use crate::{Run, prompt};
 use serde_json::json;
@@ -88,7 +88,7 @@ impl Run for Open {
         let is_local = context.remote_slot()?.is_none();
         let Some((program, arguments)) = self.command.split_first() else {
             if is_local {
-                return Err(Failure::new("Only a service can keep a key open, and this token is local.").next(
+                return Err(Failure::new("Only a service can keep a key open, and this token is local.").hint(
                     "open it for one program, with `strongroom key open KEY --approver-key A --approver-key B -- \
                      COMMAND`; or use a configuration whose slot names a service.",
                 ));
@@ -102,7 +102,7 @@ impl Run for Open {
             return Err(Failure::usage(
                 "A COMMAND needs the approvers' keys, and cannot run in interactive mode.",
             )
-            .next("run this in a shell, with --approver-key FILE for each approver."));
+            .hint("run this in a shell, with --approver-key FILE for each approver."));
         }
         let mut command = Command::new(program);
         command.args(arguments);
@@ -148,7 +148,7 @@ impl Open {
             if held.is_empty() {
                 return Err(failure);
             }
-            queue_notice(format!("The key will stay closed at {host}. {}", failure.problem().message));
+            queue_notice(format!("The key will stay closed at {host}. {}", failure.message));
         }
         let missing = held.first().map(|held| held.request.missing.clone()).unwrap_or_default();
         Ok(RequestedOpening { id, held, rejected_hosts: Vec::new(), is_open: false, missing })
@@ -174,7 +174,7 @@ impl Open {
         // The program's arguments may hold a PIN, so only its name goes into the audit log.
         let program = self.command.first().map(|program| program.to_string_lossy().into_owned());
         match context.administer(request(program.clone())) {
-            Err(failure) if program.is_some() && failure.is_unsupported() => {
+            Err(failure) if program.is_some() && failure.is_unsupported => {
                 let request = context.administer(request(None))?;
                 queue_notice(format!(
                     "The host {} runs 0.4.0: it does not audit this command's uses, and keeps the key open if the \
@@ -212,8 +212,8 @@ impl Open {
         let ran = self.approve(context, key, &mut opening).and_then(|()| {
             if !opening.is_open {
                 let missing = opening.missing.join(", and ");
-                return Err(Failure::new(format!("{} was not opened: it also needs {missing}.", self.key))
-                    .next("give --approver-key FILE for each approver."));
+                return Err(failure!("{} was not opened: it also needs {missing}.", self.key)
+                    .hint("give --approver-key FILE for each approver."));
             }
             print_notices();
             program::run(command)
@@ -272,7 +272,7 @@ impl RequestedOpening {
 impl Run for Close {
     fn run(&self, context: &mut Context) -> CommandResult {
         if context.remote_slot()?.is_none() {
-            return Err(Failure::new("Only a service keeps keys open, and this token is local.").next(
+            return Err(Failure::new("Only a service keeps keys open, and this token is local.").hint(
                 "run this with a configuration whose slot names the service; or run `strongroom key suspend KEY`, \
                  which closes the key everywhere.",
             ));
@@ -302,14 +302,13 @@ fn sum_closings(
             (Ok(closed), _) => {
                 (openings, requests) = (openings + closed.openings, requests + closed.requests)
             }
-            (Err(failure), Some(host)) => failures.push(format!("{host}: {}", failure.problem().message)),
+            (Err(failure), Some(host)) => failures.push(format!("{host}: {}", failure.message)),
             (Err(failure), None) => return Err(failure),
         }
     }
     if !failures.is_empty() {
-        let failure =
-            Failure::new(format!("{name} may still be open at {}.", format_count(failures.len(), "host")));
-        return Err(failures.into_iter().fold(failure, Failure::because).next(
+        let failure = failure!("{name} may still be open at {}.", format_count(failures.len(), "host"));
+        return Err(failures.into_iter().fold(failure, Failure::because).hint(
             "run the command again, or restart those hosts' services. `strongroom key suspend KEY` also closes the key, \
              at each host as soon as it is in sync.",
         ));

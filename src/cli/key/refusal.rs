@@ -1,6 +1,6 @@
 //! Error messages for key changes that the token rejects.
 
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_APPROVERS, CKA_STRONGROOM_OWNER};
@@ -10,12 +10,10 @@ use strongroom_operations::key::state;
 
 pub(crate) fn build_key_change_error(error: Error, key: &str) -> Failure {
     match error {
-        Error::ActionProhibited => {
-            Failure::new(format!("Only the owner of {key} may do that; nothing was changed."))
-                .next("run `strongroom key list` to see the key's owner.")
-        }
+        Error::ActionProhibited => failure!("Only the owner of {key} may do that; nothing was changed.")
+            .hint("run `strongroom key list` to see the key's owner."),
         Error::ArgumentsBad | Error::AttributeValueInvalid => Failure::new("Nothing was changed.")
-            .next("only crypto users (CU) can own or use keys; `strongroom user list` shows all users."),
+            .hint("only crypto users (CU) can own or use keys; `strongroom user list` shows all users."),
         other => other.into(),
     }
 }
@@ -32,16 +30,15 @@ pub(crate) fn explain_key_change_error(session: &Session, found: Handle, error: 
     match error {
         // An approved change can be refused too, for example by a stale host.
         Error::ActionProhibited if is_own() && is_closed() => {
-            Failure::new(format!("The change to the closed key {key} was refused; nothing was changed."))
-                .next(format!(
-                    "if no reason is given, the key's attributes forbid it: run `strongroom key info {}`.",
-                    argument(key)
-                ))
+            failure!("The change to the closed key {key} was refused; nothing was changed.").hint(format!(
+                "if no reason is given, the key's attributes forbid it: run `strongroom key info {}`.",
+                argument(key)
+            ))
         }
-        Error::ActionProhibited if is_own() => Failure::new(format!(
-            "The attributes of {key} forbid this change, even for its owner; nothing was changed."
-        ))
-        .next(format!("run `strongroom key info {}` to see what the key allows.", argument(key))),
+        Error::ActionProhibited if is_own() => {
+            failure!("The attributes of {key} forbid this change, even for its owner; nothing was changed.")
+                .hint(format!("run `strongroom key info {}` to see what the key allows.", argument(key)))
+        }
         other => build_key_change_error(other, key),
     }
 }

@@ -1,7 +1,7 @@
 //! `key replicate`: copies a key to a clone of the token (a separate cluster created with `cluster clone`).
 
 use crate::context::{Context, LocalLogin};
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::quorum::request::is_refusal_for_approval;
 use crate::replicate::{ReplicationDestination, map_replication_error, write_access};
 use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID, CKO_CERTIFICATE};
@@ -49,8 +49,8 @@ fn find_objects_to_copy(
             match of_class.len() {
                 0 => continue,
                 many => {
-                    return Err(Failure::new(format!("{many} {word} keys are named {key}."))
-                        .next("select one key by its ID: `strongroom key list`."));
+                    return Err(failure!("{many} {word} keys are named {key}.")
+                        .hint("select one key by its ID: `strongroom key list`."));
                 }
             }
         };
@@ -113,7 +113,7 @@ pub(crate) fn key(
     } else {
         let ObjectsToCopy { handles, ids, labels } = find_objects_to_copy(context, &local_login, key, *only)?;
         if handles.is_empty() {
-            return Err(Failure::new(format!("There is no key {key} that you can see.")).next(
+            return Err(failure!("There is no key {key} that you can see.").hint(
                 "run `strongroom key list` to see your keys; an officer must specify a key by its ID.",
             ));
         }
@@ -168,15 +168,14 @@ pub(crate) fn key(
 }
 
 fn explain_related_error(key: &str, error: Error) -> Failure {
-    let failure =
-        Failure::new(format!("{key} was replicated, but not all of its public keys and certificates."));
+    let failure = failure!("{key} was replicated, but not all of its public keys and certificates.");
     if error == Error::ActionProhibited && is_refusal_for_approval(&failure) {
-        return failure.next(
+        return failure.hint(
             "an officer needs approval for each of them: request and run this command with that object's ID in place \
              of the key's. The key's owner can replicate them all without approval.",
         );
     }
-    failure.because(format!("{} ({})", error.cause(), error.name())).next("run the command again.")
+    failure.because(format!("{} ({})", error.cause(), error.name())).hint("run the command again.")
 }
 
 fn class_name(related: &RelatedObject) -> &'static str {

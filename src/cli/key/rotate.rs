@@ -2,7 +2,7 @@
 //! JSON, `key` is the new version and `old` the previous one.
 
 use super::refusal::build_key_change_error;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::prompt;
 use serde_json::json;
 use strongroom_base::error::Error;
@@ -94,7 +94,7 @@ impl Rotate {
                 ),
             ),
         };
-        Err(Failure::new(format!("{reason}; nothing was changed.")).next(advice))
+        Err(failure!("{reason}; nothing was changed.").hint(advice))
     }
 
     fn ask_if_public_key_is_in_use(&self) -> Result<bool, Failure> {
@@ -115,7 +115,7 @@ impl Rotate {
             Error::KeySizeRange => Failure::new(
                 "Nothing was changed: keys of this size can still be used, but no longer generated.",
             )
-            .next("generate a longer key with another label, and migrate your programs to it."),
+            .hint("generate a longer key with another label, and migrate your programs to it."),
             other => build_key_change_error(other, &self.key),
         }
     }

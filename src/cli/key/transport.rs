@@ -9,7 +9,7 @@ use super::{attributes, describe};
 use crate::Run;
 use crate::context::Context;
 use crate::key::import::options::{Encoding, KeyPassword};
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use cryptoki_sys::*;
 use serde_json::json;
 use std::path::PathBuf;
@@ -108,11 +108,11 @@ impl WrapFor {
         let path = self.transport.display();
         let found = read::keys(&self.transport, &mut self.password.password_source())?;
         let [KeyFileItem { kind: KeyFileContent::Public(info), .. }] = &found[..] else {
-            return Err(Failure::new(format!("{path}: expected exactly one public key."))
-                .next("use the file that `strongroom key transport export` writes."));
+            return Err(failure!("{path}: expected exactly one public key.")
+                .hint("use the file that `strongroom key transport export` writes."));
         };
         let Some(PublicKey::Rsa(rsa)) = pkcs8::decode_public(info) else {
-            return Err(Failure::new(format!("{path}: a transport key must be an RSA key.")));
+            return Err(failure!("{path}: a transport key must be an RSA key."));
         };
         let object = Object::new(vec![
             (CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)),
@@ -123,14 +123,14 @@ impl WrapFor {
         let key = Arc::new(Key::new(object));
         match key.size() {
             2048.. => Ok(key),
-            bits => Err(Failure::new(format!("{path}: {bits} bits are too few for a transport key."))),
+            bits => Err(failure!("{path}: {bits} bits are too few for a transport key.")),
         }
     }
 
     /// Reads the key to wrap. Returns PKCS#8 for a private key, and the raw bytes for a secret key.
     fn read_key_to_wrap(&self) -> Result<Secret, Failure> {
         if self.secret {
-            return Ok(read::read_raw_secret_key(&self.key, self.encoding.map(Into::into))?);
+            return read::read_raw_secret_key(&self.key, self.encoding.map(Into::into));
         }
         let found = read::keys(&self.key, &mut self.password.password_source())?;
         let mut private = found.into_iter().filter_map(|item| match item.kind {
@@ -139,8 +139,8 @@ impl WrapFor {
         });
         match (private.next(), private.next()) {
             (Some(key), None) => Ok(pkcs8::encode(&key)?),
-            _ => Err(Failure::new(format!("{}: expected exactly one private key.", self.key.display()))
-                .next("give a file with one private key that is not restricted to RSA-PSS.")),
+            _ => Err(failure!("{}: expected exactly one private key.", self.key.display())
+                .hint("give a file with one private key that is not restricted to RSA-PSS.")),
         }
     }
 }

@@ -6,7 +6,7 @@ use super::result::write_wrapped_key;
 use crate::Run;
 use crate::context::Context;
 use crate::key::import::options::ImportOptions;
-use crate::output::{CommandResult, Failure};
+use crate::output::{CommandResult, failure};
 use cryptoki_sys::*;
 use serde_json::json;
 use std::path::PathBuf;
@@ -71,8 +71,8 @@ impl Run for Wrap {
             if read_attribute(&session, key, CKA_STRONGROOM_SUSPENDED)
                 .is_ok_and(|value| value == Value::Bool(true))
             {
-                return Err(Failure::new(format!("{name} is suspended; nothing was wrapped."))
-                    .next(strongroom_operations::key::state::format_suspension_advice(name)));
+                return Err(failure!("{name} is suspended; nothing was wrapped.")
+                    .hint(strongroom_operations::key::state::format_suspension_advice(name)));
             }
         }
         let params = self.method.params(self.hashes.hash, self.hashes.mgf);

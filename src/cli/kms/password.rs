@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::{Failure, failure};
 use strongroom_crypto::Secret;
 use strongroom_xks::accounts::LoginPasswordSource;
 
@@ -16,7 +16,7 @@ pub(crate) enum ProxyPassword {
 
 impl LoginPasswordSource for ProxyPassword {
     /// Reads the password. Fails if other accounts can read the password file.
-    fn read(&self) -> Result<Secret, Problem> {
+    fn read(&self) -> Result<Secret, Failure> {
         match self {
             ProxyPassword::Known(password) => Ok(password.clone()),
             ProxyPassword::Credential(path) => Ok(crate::identity::password_from_file(path)?),
@@ -24,8 +24,8 @@ impl LoginPasswordSource for ProxyPassword {
                 let mode = std::fs::metadata(path).map_or(0, |file| file.permissions().mode());
                 if mode & 0o077 != 0 {
                     let display_path = path.display();
-                    return Err(Problem::new(format!("Others can read the password in {display_path}."))
-                        .next(format!("chmod 600 {display_path}")));
+                    return Err(failure!("Others can read the password in {display_path}.")
+                        .hint(format!("chmod 600 {display_path}")));
                 }
                 Ok(crate::identity::password_from_file(path)?)
             }

@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::kms::password::ProxyPassword;
-use crate::output::{self, CommandResult, Failure, Output};
+use crate::output::{self, CommandResult, Failure, Output, failure};
 use crate::unit_command::{RawOptions, UnitCommand};
 use crate::{ignored, metrics_options};
 use std::net::SocketAddr;
@@ -119,7 +119,7 @@ fn resolve_proxy_users(
             }
             (None, None) => {
                 let name = &user.name;
-                return Err(Failure::new(format!("No password is configured for {name}.")).next(format!(
+                return Err(failure!("No password is configured for {name}.").hint(format!(
                     "give the service the systemd credential {}, or set password_file in [[kms.user]].",
                     unit::credential_name(name)
                 )));

@@ -5,7 +5,7 @@
 //! Nothing is written to a file: it listens on an abstract socket, which disappears with it.
 
 use crate::identity::TerminalLogin;
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::{Timeout, set_socket_timeout, socket_peercred};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
@@ -130,7 +130,7 @@ pub(crate) fn spawn_login_cache(token: &str, login: &TerminalLogin, time: Durati
     if TerminalSession::of_current_process().is_none() {
         let reason = "The login cannot be cached for this terminal: its session leader has exited, or is outside this \
          container.";
-        return Err(Failure::new(reason).next(instead));
+        return Err(Failure::new(reason).hint(instead));
     }
     end(token);
     let text = Secret::from([login.name.as_bytes(), b"\n", &login.password].concat());
@@ -159,7 +159,7 @@ pub(crate) fn spawn_login_cache(token: &str, login: &TerminalLogin, time: Durati
             }
             _ => error.to_string(),
         };
-        Failure::new(format!("The login cannot be cached for this terminal: {reason}.")).next(instead)
+        failure!("The login cannot be cached for this terminal: {reason}.").hint(instead)
     })
 }
 

@@ -6,7 +6,7 @@
 
 use super::hosts::HostRequests;
 use crate::context::Context;
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use crate::prompt;
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Write};
@@ -61,7 +61,7 @@ impl Memory {
     fn load() -> Result<Memory, Failure> {
         let Ok(path) = Memory::path() else { return Ok(Memory::default()) };
         let damaged = |reason: String| {
-            Failure::new(format!("{} cannot be read: {reason}; nothing was signed.", path.display())).next(
+            failure!("{} cannot be read: {reason}; nothing was signed.", path.display()).hint(
                 "repair the file. If you remove it, the hosts' own word counts again at each key's next use.",
             )
         };
@@ -239,7 +239,7 @@ fn ask_for_original_hosts(context: &mut Context, hosts: &[HostRequests], key: Id
     let (mut agreed, mut has_newer_release) = (None::<BTreeSet<Id>>, false);
     for host in hosts {
         let answer = host.target.ask(context, |context| context.administer(ListOriginalHosts { key }));
-        has_newer_release |= !answer.as_ref().is_err_and(Failure::is_unsupported);
+        has_newer_release |= !answer.as_ref().is_err_and(|failure| failure.is_unsupported);
         if let Ok(original) = answer.map(BTreeSet::from_iter) {
             agreed = Some(agreed.map_or_else(|| original.clone(), |agreed| &agreed & &original));
         }

@@ -9,7 +9,7 @@ use crate::approver::Signer;
 use crate::context::Context;
 use crate::identity::second_factor_of_login;
 use crate::ignored::warn_unless_used;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::prompt;
 use strongroom_base::error::Error;
 use strongroom_base::notices::queue_notice;
@@ -108,7 +108,7 @@ pub(crate) fn sign_request(
         return Err(Failure::new(
             "No host that still needs this approval is one that you have accepted; nothing was signed.",
         )
-        .next(
+        .hint(
             "have the request made at a host that you trust, or accept one with --accept-host FINGERPRINT.",
         ));
     }
@@ -149,10 +149,8 @@ fn choose_hosts(
         let Named { name, id } = &request.statement.host;
         // A statement names its host by the host's own word, so that must agree with the key that it has proved.
         let key = host.key.filter(|key| member_id_of_key(key) == *id).ok_or_else(|| {
-            Failure::new(format!(
-                "A host has sent a request in the name of another, {name}; nothing was signed."
-            ))
-            .next(shares::DISAGREEMENT_ADVICE)
+            failure!("A host has sent a request in the name of another, {name}; nothing was signed.")
+                .hint(shares::DISAGREEMENT_ADVICE)
         })?;
         rejected.extend((!accepted.accept(name, &key, may_ask)).then_some(*id));
     }
@@ -206,11 +204,12 @@ fn describe_statements(holders: &[HeldRequest<'_>]) -> Result<String, Failure> {
     let mut text = format!("{}\n", first.text());
     for other in statements {
         if (Statement { host: first.host.clone(), expires: first.expires, ..other.clone() }) != *first {
-            return Err(Failure::new(format!(
+            return Err(failure!(
                 "The hosts {} and {} hold different requests with the same ID; nothing was signed.",
-                first.host.name, other.host.name
-            ))
-            .next(shares::DISAGREEMENT_ADVICE));
+                first.host.name,
+                other.host.name
+            )
+            .hint(shares::DISAGREEMENT_ADVICE));
         }
         text += &format!("The same at the host {}, until {}.\n", other.host, other.format_expiry());
     }
@@ -244,7 +243,7 @@ fn prepare_tasks<'a>(
 fn ask_for_confirmation() -> Result<(), Failure> {
     if !prompt::is_interactive() {
         return Err(Failure::usage("There is no terminal to confirm on; nothing was signed.")
-            .next("read the request, and run the command again with --yes."));
+            .hint("read the request, and run the command again with --yes."));
     }
     match prompt::confirm("Approve this? [yes/no] ") {
         true => Ok(()),

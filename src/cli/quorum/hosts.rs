@@ -1,7 +1,7 @@
 //! Finds requests for approval, each of which is kept by the host that will carry it out.
 
 use crate::context::{Context, TargetHost};
-use crate::output::Failure;
+use crate::output::{Failure, failure, usage};
 use strongroom_base::error::printable;
 use strongroom_base::notices::queue_notice;
 use strongroom_model::Id;
@@ -41,7 +41,7 @@ pub(crate) fn requests_of_all_hosts(context: &mut Context) -> Result<Vec<HostReq
         if hosts.is_empty() {
             return Err(failure);
         }
-        queue_notice(format!("The requests at {label} are left out. {}", failure.problem().message));
+        queue_notice(format!("The requests at {label} are left out. {}", failure.message));
     }
     let unreadable: usize = hosts.iter().map(|host| host.list.unreadable).sum();
     if unreadable > 0 {
@@ -59,21 +59,18 @@ pub(crate) fn find_request<'a>(
 ) -> Result<(Id, Vec<HeldRequest<'a>>), Failure> {
     const ADVICE: &str = "run `strongroom quorum list` to see the requests and their IDs.";
     if prefix.len() < MIN_ID_LENGTH {
-        return Err(Failure::usage(format!("Give at least {MIN_ID_LENGTH} characters of the request's ID."))
-            .next(ADVICE));
+        return Err(usage!("Give at least {MIN_ID_LENGTH} characters of the request's ID.").hint(ADVICE));
     }
     let prefix = printable(&prefix.to_ascii_lowercase());
     let all = hosts.iter().flat_map(|host| host.list.requests.iter().map(move |request| (host, request)));
     let found: Vec<_> = all.filter(|(_, request)| request.id().to_string().starts_with(&prefix)).collect();
     match found.first().map(|(_, request)| request.id()) {
         Some(id) if found.iter().all(|(_, request)| request.id() == id) => Ok((id, found)),
-        Some(_) => {
-            Err(Failure::new(format!("The IDs of several requests begin with {prefix}.")).next(ADVICE))
-        }
-        None => Err(Failure::new(format!("There is no request {prefix}."))
+        Some(_) => Err(failure!("The IDs of several requests begin with {prefix}.").hint(ADVICE)),
+        None => Err(failure!("There is no request {prefix}.")
             .because(
                 "a request ends when it expires, is carried out or is cancelled, and when the quorum changes",
             )
-            .next(format!("{ADVICE} On a host, it shows only that host's."))),
+            .hint(format!("{ADVICE} On a host, it shows only that host's."))),
     }
 }

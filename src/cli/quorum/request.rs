@@ -4,7 +4,7 @@
 //! its act a second time.
 
 use crate::context::Context;
-use crate::output::{self, CommandResult, Failure, quoted};
+use crate::output::{self, CommandResult, Failure, failure, quoted, usage};
 use crate::{Arguments, Run};
 use std::ffi::OsString;
 use std::path::Path;
@@ -53,8 +53,7 @@ impl Request {
     pub(crate) fn record(&self, arguments: &Arguments, context: &mut Context) -> CommandResult {
         let command = &*arguments.line.command;
         if SELF_REQUESTING_COMMANDS.contains(&command) {
-            return Err(Failure::usage(format!("`{command}` makes its own request."))
-                .next("run it without `quorum request`."));
+            return Err(usage!("`{command}` makes its own request.").hint("run it without `quorum request`."));
         }
         if !acts::is_requestable(command) {
             return Err(build_not_covered_error(command));
@@ -70,10 +69,10 @@ impl Request {
                 Ok(request.describe_as_new().append_line("That command is the program that calls C_InitToken."))
             }
             Some(request) => Ok(request.describe_as_new()),
-            None if needs_no_approval => Err(Failure::new(format!(
+            None if needs_no_approval => Err(failure!(
                 "This `{}` needs no approval, so no request was made; nothing was changed.", name_as_typed(arguments)
-            ))
-            .next("run it without `quorum request`. `strongroom quorum show` shows whether the officers have a quorum.")),
+            )
+            .hint("run it without `quorum request`. `strongroom quorum show` shows whether the officers have a quorum.")),
             None => {
                 reasons.into_iter().for_each(strongroom_base::notices::queue_notice);
                 outcome
@@ -93,17 +92,17 @@ fn name_as_typed(arguments: &Arguments) -> &str {
 }
 
 fn build_not_covered_error(command: &str) -> Failure {
-    let failure = Failure::usage(format!("`{command}` never needs approval; it was not run."));
+    let failure = usage!("`{command}` never needs approval; it was not run.");
     acts::find_exemption(command)
         .into_iter()
         .fold(failure, Failure::because)
-        .next("run it without `quorum request`.")
+        .hint("run it without `quorum request`.")
 }
 
 /// Returns whether the token has refused for this cause.
 fn has_reason(failure: &Failure, cause: Cause<'_>) -> bool {
     strongroom_base::notices::has_logged(|message| cause.is_stated_by(message))
-        || failure.problem().causes.iter().any(|message| cause.is_stated_by(message))
+        || failure.causes.iter().any(|message| cause.is_stated_by(message))
 }
 
 /// Returns whether a command has failed because the token has no approved request for it.
@@ -129,27 +128,27 @@ pub(crate) fn run_command(arguments: &Arguments, context: &mut Context) -> Comma
     if SELF_REQUESTING_COMMANDS.contains(&command) || !lacks_approval(&outcome) {
         return outcome;
     }
-    outcome.map_err(|refusal| match refusal.output() {
+    outcome.map_err(|refusal| match refusal.output.as_deref() {
         Some(_) => refusal,
         None => explain_missing_approval(arguments, &refusal),
     })
 }
 
 fn explain_missing_approval(arguments: &Arguments, refusal: &Failure) -> Failure {
-    let (command, problem) = (&*arguments.line.command, refusal.problem());
+    let (command, problem) = (&*arguments.line.command, &refusal);
     let failure = if acts::is_requestable(command) {
         let line: Vec<_> = arguments.words.iter().map(|word| quoted(Path::new(word))).collect();
         let command = name_as_typed(arguments);
-        Failure::new(format!("`{command}` needs approval, and was not carried out.")).next(format!(
+        failure!("`{command}` needs approval, and was not carried out.").hint(format!(
             "unless you have done so, run `strongroom quorum request {}`. Repeat this command when the request is \
              approved.",
             line.join(" ")
         ))
     } else {
         // The act is only one step of this command, so earlier steps may have taken effect.
-        Failure::new(format!("`{command}` stopped at a step that needs approval."))
+        failure!("`{command}` stopped at a step that needs approval.")
             .because(&problem.message)
-            .next("carry out that step by itself, with the command that the reason names.")
+            .hint("carry out that step by itself, with the command that the reason names.")
     };
     problem
         .causes

@@ -5,7 +5,7 @@
 
 use super::hosts::HeldRequest;
 use crate::approver::Signer;
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use strongroom_base::error::printable;
 use strongroom_base::notices::queue_notice;
 use strongroom_model::approval::{Act, acts};
@@ -50,17 +50,17 @@ pub(super) fn read_dealing(holders: &[HeldRequest<'_>]) -> Result<Option<Dealing
     } else {
         return Ok(Some(Dealing::decode(&first.attachment)?));
     };
-    Err(Failure::new(format!("{objection}; nothing was signed.")).next(DISAGREEMENT_ADVICE))
+    Err(failure!("{objection}; nothing was signed.").hint(DISAGREEMENT_ADVICE))
 }
 
 /// Decrypts an approver's share, and checks that it belongs to `dealing`.
 pub(super) fn decrypt_share(signer: &Signer, dealing: &Dealing) -> Result<Share, Failure> {
     if !dealing.approvers.keys().contains(signer.public()) {
-        return Err(Failure::new(format!(
+        return Err(failure!(
             "{} is not among the approvers of this key; nothing was signed.",
             signer.path().display()
-        ))
-        .next("use the key file of one of the approvers that `strongroom key info` names."));
+        )
+        .hint("use the key file of one of the approvers that `strongroom key info` names."));
     }
     Ok(dealing.decrypt_share(signer.secret()?)?)
 }
@@ -102,18 +102,18 @@ pub(super) fn check_key(
         return Ok(());
     }
     Err(Failure::new("The approvers' shares belong to another key than the expected one; nothing was signed.")
-        .next("after a rotation, update --expect-key. Otherwise the host has substituted a key, so do not trust it."))
+        .hint("after a rotation, update --expect-key. Otherwise the host has substituted a key, so do not trust it."))
 }
 
 /// Encrypts a share for one host's request.
 pub(super) fn encrypt_for_host(share: &Share, request: &RequestView) -> Result<Vec<u8>, Failure> {
     let recipient = request.share_recipient.ok_or_else(|| {
-        Failure::new(format!(
+        failure!(
             "The host {} cannot receive shares for this request: its service has restarted, or the request was made in \
              another process.",
             request.statement.host.name
-        ))
-        .next("approve it through the service; after a restart, the requester makes a new request.")
+        )
+        .hint("approve it through the service; after a restart, the requester makes a new request.")
     })?;
     Ok(encrypt_share(&recipient, &request.statement, share)?)
 }

@@ -3,7 +3,7 @@
 use crate::Run;
 use crate::context::Context;
 use crate::enroll::parse_host_address;
-use crate::output::{CommandResult, Failure};
+use crate::output::{CommandResult, Failure, usage};
 #[cfg(unix)]
 use crate::serve::control::SocketOption;
 use std::time::Duration;
@@ -187,8 +187,8 @@ pub(crate) fn require_named_host(context: &mut Context, act: &str) -> Result<(),
     };
     let trusted_keys = selector.membership().map_or(0, |membership| membership.trusted.keys.len());
     if trusted_keys > 1 || selector.slot().service.len() > 1 {
-        return Err(Failure::usage(format!("This client has several hosts, and {act} applies to one."))
-            .next("name it with --member NAME; `strongroom serve status` lists the hosts."));
+        return Err(usage!("This client has several hosts, and {act} applies to one.")
+            .hint("name it with --member NAME; `strongroom serve status` lists the hosts."));
     }
     Ok(())
 }

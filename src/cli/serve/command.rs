@@ -87,7 +87,7 @@ impl Serve {
             return Err(Failure::new(
                 "No slot of this configuration has a local token: each points to a service.",
             )
-            .next("give the service its own configuration, with a slot that sets `path` or uses the default path."));
+            .hint("give the service its own configuration, with a slot that sets `path` or uses the default path."));
         }
         strongroom_daemon::serve::managed::require_listen_address(&config)?;
         Ok(config)

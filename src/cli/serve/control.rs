@@ -4,7 +4,7 @@
 use super::status::{build_no_response_error, send_control_request, socket_path};
 use crate::cluster::admin::outdated::warn_about_outdated_members;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure};
+use crate::output::{CommandResult, Failure, failure};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use strongroom_admin::connections::send_request;
@@ -104,8 +104,8 @@ impl DrainedService for ServiceAtSocket<'_> {
 }
 
 fn build_refusal(request: &str) -> Failure {
-    Failure::new(format!("This service did not accept the {request} request."))
-        .next("run this as root or the service's account; if the service was updated, restart it. To reach a host of a \
+    failure!("This service did not accept the {request} request.")
+        .hint("run this as root or the service's account; if the service was updated, restart it. To reach a host of a \
                remote slot instead, pass --member.")
 }
 

@@ -25,7 +25,7 @@ impl HostKey {
                         "This host is a member of a cluster, so its key cannot be renewed: the other members \
                          identify it by that key.",
                     )
-                    .next("remove this host with `strongroom cluster remove` on another member, and then join it again.")
+                    .hint("remove this host with `strongroom cluster remove` on another member, and then join it again.")
                 }
                 other => other.into(),
             })?;

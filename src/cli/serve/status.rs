@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::hosts;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use serde_json::json;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -32,12 +32,8 @@ pub(super) fn socket_path(explicit: &Option<PathBuf>, context: &mut Context) -> 
 }
 
 pub(super) fn build_no_response_error(socket: &Path, error: std::io::Error) -> Failure {
-    Failure::new(format!(
-        "No service responds at {}: {}.",
-        socket.display(),
-        health::normalize_timeout_error(error)
-    ))
-    .next("start the service with `strongroom serve`, or specify another socket with --socket.")
+    failure!("No service responds at {}: {}.", socket.display(), health::normalize_timeout_error(error))
+        .hint("start the service with `strongroom serve`, or specify another socket with --socket.")
 }
 
 impl Status {

@@ -4,7 +4,7 @@
 //! rotated seal key file keeps its mode.
 
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Output, failure};
 use serde_json::json;
 use std::fs::{self, Permissions};
 use std::io::Result;
@@ -51,11 +51,10 @@ pub(crate) fn share_token_with_group(context: &mut Context, group: &str) -> Comm
     let token = context.require_existing_token()?;
     let seal = context.slot()?.seal.file().map(Path::to_owned);
     let gid = lookup_group_id(group).ok_or_else(|| {
-        Failure::new(format!("There is no group {group} on this host."))
-            .next(format!("create the group with `groupadd {group}`."))
+        failure!("There is no group {group} on this host.")
+            .hint(format!("create the group with `groupadd {group}`."))
     })?;
-    let file =
-        real_path(token.path()).map_err(|e| Failure::new(format!("{}: {e}.", token.path().display())))?;
+    let file = real_path(token.path()).map_err(|e| failure!("{}: {e}.", token.path().display()))?;
     let directory = file.parent().unwrap_or(Path::new("/"));
     let stem = file.file_stem().unwrap_or_default().to_string_lossy().into_owned();
     let file_name = file.file_name().unwrap_or_default().to_string_lossy();
@@ -75,16 +74,16 @@ pub(crate) fn share_token_with_group(context: &mut Context, group: &str) -> Comm
             && !name.ends_with(".toml")
     });
     if let Some(unrelated) = unrelated {
-        return Err(Failure::new(format!(
+        return Err(failure!(
             "{} contains other files, such as {}; nothing was changed.",
             directory.display(),
             unrelated.to_string_lossy()
-        ))
-        .next("give the token its own directory: the group will be able to write there."));
+        )
+        .hint("give the token its own directory: the group will be able to write there."));
     }
     if let Some(closed) = find_inaccessible_ancestor(directory) {
-        return Err(Failure::new(format!("Other users cannot traverse {}; nothing was changed.", closed.display()))
-            .next("move the token to a directory that they can reach, such as /var/lib/strongroom, and set it as `path` \
+        return Err(failure!("Other users cannot traverse {}; nothing was changed.", closed.display())
+            .hint("move the token to a directory that they can reach, such as /var/lib/strongroom, and set it as `path` \
              for all of them."));
     }
     let result = (|| {
@@ -100,8 +99,7 @@ pub(crate) fn share_token_with_group(context: &mut Context, group: &str) -> Comm
         }
     })();
     result.map_err(|e| {
-        Failure::new(format!("{}: {e}.", directory.display()))
-            .next("run this as root: root will own the seal key.")
+        failure!("{}: {e}.", directory.display()).hint("run this as root: root will own the seal key.")
     })?;
     let sentence = format!(
         "The Unix users of the group {group} share the token {}.\nNext: run `usermod -aG {group} NAME` for each \

@@ -3,7 +3,7 @@
 use crate::approver::Signer;
 use crate::context::{Context, LoggedIn};
 use crate::identity::{derive_factor, password_from_file, prompt_password};
-use crate::output::{CommandResult, Failure};
+use crate::output::{CommandResult, Failure, failure};
 use crate::{ignored, prompt};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
@@ -162,8 +162,6 @@ fn confirm_logout(name: &str, preview: PasswordChangePreview) -> Result<(), Fail
     ));
     match agrees {
         true => Ok(()),
-        false => {
-            Err(Failure::new(format!("The password of {name} is the same as before; nothing was changed.")))
-        }
+        false => Err(failure!("The password of {name} is the same as before; nothing was changed.")),
     }
 }

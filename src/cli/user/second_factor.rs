@@ -41,7 +41,7 @@ fn enable(context: &mut Context) -> CommandResult {
     let login = context.authorize::<EnableSecondFactor>(false)?;
     let current = context.options.identity.reuse_or_read_credential(&login)?;
     let status = login.session.second_factor(&*login.user.name)?.ok_or_else(|| {
-        Failure::new("The service is too old for a second factor.").next("upgrade it, and restart it.")
+        Failure::new("The service is too old for a second factor.").hint("upgrade it, and restart it.")
     })?;
     let secret = match Credential::parse(&current).factor {
         // The login has opened this file already, so do not ask for its passphrase again.

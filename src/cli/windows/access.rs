@@ -6,7 +6,7 @@ use super::win32::{self, Account, Permissions};
 use super::{machine, os_failure};
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use serde_json::json;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -50,7 +50,7 @@ impl Run for Grant {
             return Err(Failure::usage(
                 "This command grants access to the machine's configuration, with all its slots.",
             )
-            .next("omit --config and --slot."));
+            .hint("omit --config and --slot."));
         }
         let account = self.resolve_account()?;
         let file = machine::existing_config_path()?;
@@ -60,12 +60,8 @@ impl Run for Grant {
 
         if let Ok(access) = EffectiveAccess::read(directory) {
             if self.revoke && access.readers.iter().any(|reader| reader.sid == account.sid) {
-                return Err(Failure::new(format!(
-                    "{} inherits its access to {}.",
-                    account.name,
-                    directory.display()
-                ))
-                .next(format!("stop the inheritance: {}", access.repair_command())));
+                return Err(failure!("{} inherits its access to {}.", account.name, directory.display())
+                    .hint(format!("stop the inheritance: {}", access.repair_command())));
             }
             if let Some(exposure) = access.exposure() {
                 queue_notice(format!("Warning: {exposure}. `strongroom doctor` says how to restrict it."));
@@ -96,22 +92,19 @@ impl Grant {
     fn resolve_account(&self) -> Result<Account, Failure> {
         // icacls prefixes a SID with an asterisk.
         let account = win32::lookup_account(self.account.trim_start_matches('*')).map_err(|error| {
-            Failure::new(format!("Windows cannot find the account {}: {error}.", self.account))
-                .next(r#"an application pool is "IIS AppPool\NAME" and a service "NT SERVICE\NAME", once they exist."#)
+            failure!("Windows cannot find the account {}: {error}.", self.account)
+                .hint(r#"an application pool is "IIS AppPool\NAME" and a service "NT SERVICE\NAME", once they exist."#)
         })?;
         if !self.revoke && includes_ordinary_users(&account) {
-            return Err(Failure::new(format!(
+            return Err(failure!(
                 "Granting access to {} would let any user read the password.",
                 account.name
-            ))
-            .next("specify the service's own account."));
+            )
+            .hint("specify the service's own account."));
         }
         if self.revoke && [SYSTEM, ADMINISTRATORS].contains(&&*account.sid) {
-            return Err(Failure::new(format!(
-                "{} must keep its access: TLS and these commands need it.",
-                account.name
-            ))
-            .next("to revoke the whole machine's access, ask an officer to run `serve revoke`."));
+            return Err(failure!("{} must keep its access: TLS and these commands need it.", account.name)
+                .hint("to revoke the whole machine's access, ask an officer to run `serve revoke`."));
         }
         Ok(account)
     }

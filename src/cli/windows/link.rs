@@ -8,7 +8,7 @@ use crate::Run;
 use crate::certificate::expiry_date;
 use crate::certificate::sign::load_candidate_certificates;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID, CKO_PRIVATE_KEY};
 use serde_json::json;
 use std::path::PathBuf;
@@ -99,13 +99,13 @@ impl Link {
     fn no_certificate_error(&self) -> Failure {
         let key = &self.key;
         match &self.certificate {
-            Some(file) => Failure::new(format!(
+            Some(file) => failure!(
                 "{} does not begin with a certificate of the key {key}.",
                 file.display()
-            ))
-            .next("name the one that belongs to it, or the key's version: `strongroom key versions` lists them."),
-            None => Failure::new(format!("The token has no certificate of the key {key}."))
-                .next("specify the certificate's file, or import the certificate with `strongroom certificate import \
+            )
+            .hint("name the one that belongs to it, or the key's version: `strongroom key versions` lists them."),
+            None => failure!("The token has no certificate of the key {key}.")
+                .hint("specify the certificate's file, or import the certificate with `strongroom certificate import \
                  FILE`."),
         }
     }

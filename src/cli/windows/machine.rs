@@ -14,7 +14,7 @@ const DIRECTORY_SDDL: &str = "O:BAD:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)";
 /// Returns the path of the configuration file, which need not exist.
 pub(crate) fn config_path() -> Result<PathBuf, Failure> {
     windows_config::machine_config_path()
-        .ok_or_else(|| Failure::new("%ProgramData% is not set.").next(r"set it, usually to C:\ProgramData."))
+        .ok_or_else(|| Failure::new("%ProgramData% is not set.").hint(r"set it, usually to C:\ProgramData."))
 }
 
 /// Like [`config_path`], and creates the directory with a restrictive ACL if `install.cmd` has not. By default, all users
@@ -41,7 +41,7 @@ pub(crate) fn existing_config_path() -> Result<PathBuf, Failure> {
 
 pub(crate) fn not_enrolled() -> Failure {
     Failure::new("No hosts are configured in the machine-wide configuration yet.")
-        .next("run `strongroom enroll --machine LINE` as an administrator.")
+        .hint("run `strongroom enroll --machine LINE` as an administrator.")
 }
 
 /// Returns the slot that the key storage provider uses: the first remote slot that is reached over TLS.

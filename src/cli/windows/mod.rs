@@ -15,7 +15,7 @@ pub(crate) use password::follow_password_change;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use serde_json::json;
 use std::io::{self, ErrorKind};
 use strongroom_model::config::windows::PROVIDER;
@@ -67,9 +67,9 @@ impl Run for Command {
 /// Returns a function that converts the OS error of a failed `action` into the command's error.
 fn os_failure(action: &str) -> impl Fn(io::Error) -> Failure {
     move |error| {
-        let failure = Failure::new(format!("Windows could not {action}: {error}."));
+        let failure = failure!("Windows could not {action}: {error}.");
         match error.kind() {
-            ErrorKind::PermissionDenied => failure.next("run this as an administrator."),
+            ErrorKind::PermissionDenied => failure.hint("run this as an administrator."),
             _ => failure,
         }
     }

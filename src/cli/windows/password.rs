@@ -5,7 +5,7 @@
 use super::access::EffectiveAccess;
 use super::{CREDENTIAL_TARGET, machine, os_failure, win32};
 use crate::context::{Context, Options};
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure, usage};
 use crate::{Run, ignored};
 use serde_json::json;
 use std::io::{ErrorKind, Write};
@@ -38,7 +38,7 @@ impl Run for Password {
             return Err(Failure::usage(
                 "--machine and --config cannot be combined: both select a configuration file.",
             )
-            .next("omit one of the two options."));
+            .hint("omit one of the two options."));
         }
         match (&self.name, self.machine) {
             (Some(name), false) => store_for_account(context, name),
@@ -100,14 +100,12 @@ fn verify_password(context: &mut Context, name: &str) -> Result<Zeroizing<String
     );
     let password = context.log_in(Some(Role::User))?.password.unwrap_or_default();
     if Credential::parse(&password).factor.is_some() {
-        return Err(Failure::new(format!(
-            "{name} has a second factor, so programs cannot log in as this user."
-        ))
-        .next("create another user for programs, and share the keys with that user."));
+        return Err(failure!("{name} has a second factor, so programs cannot log in as this user.")
+            .hint("create another user for programs, and share the keys with that user."));
     }
     let password = str::from_utf8(&password).map_err(|_| {
         Failure::new("Windows can only store passwords that are valid UTF-8 text.")
-            .next("choose another password.")
+            .hint("choose another password.")
     })?;
     Ok(Zeroizing::new(password.to_owned()))
 }
@@ -130,15 +128,14 @@ fn store_for_machine(options: &Options, name: &str) -> CommandResult {
     let mut context = Context::new(Options { config: Some(configuration), ..options.clone() });
     let slot = machine::provider_slot(context.config()?).ok_or_else(machine::not_enrolled)?.id;
     if *context.options.slot.get_or_insert(slot) != slot {
-        return Err(Failure::usage(format!(
-            "The key storage provider uses slot {slot}, the first remote slot."
-        ))
-        .next("omit --slot."));
+        return Err(
+            usage!("The key storage provider uses slot {slot}, the first remote slot.").hint("omit --slot.")
+        );
     }
     let password = verify_password(&mut context, name)?;
     if password.ends_with(['\r', '\n']) {
         return Err(Failure::new("A password file cannot hold a password that ends with a line break.")
-            .next("choose another password."));
+            .hint("choose another password."));
     }
 
     let mut draft = PendingFile::new(&file).map_err(os_failure(&action))?;

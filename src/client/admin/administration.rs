@@ -8,7 +8,7 @@ use strongroom_base::path::quoted;
 use strongroom_model::Id;
 use strongroom_protocol::admin::calls::CallRequest;
 use strongroom_protocol::admin::envelope::{ADMINISTER_CALL, CHECK_CALL, Outcome, Sink, Ticket};
-use strongroom_protocol::admin::report::{Failure, Report};
+use strongroom_protocol::admin::report::{Failure, Report, failure};
 use strongroom_protocol::admin::requests::{self, Effect, RequestKind, Right};
 
 /// The maximum length of a response with a report, in bytes.
@@ -53,19 +53,19 @@ impl Connection {
         let failure = match response.map(|report| requests::decode(&report, MAX_REPORT_ITEMS)) {
             Ok(Ok(report)) => return report,
             Ok(Err(_)) => {
-                Failure::new(format!("The service at {address} has answered `{command}`, but its report cannot be read."))
-                    .next("check whether the command has taken effect, and install the same version here and on the hosts.")
+                failure!("The service at {address} has answered `{command}`, but its report cannot be read.")
+                    .hint("check whether the command has taken effect, and install the same version here and on the hosts.")
             }
             Err(Interruption::Unsupported(name)) => Failure::unsupported(format!(
                 "The service at {address} is too old for this `{command}` from a client; nothing was changed."
             ))
             .because(format_args!("it does not support {name:?}"))
-            .next("upgrade Strongroom on that host and restart its service, or run the command on the host."),
-            Err(Interruption::Lost(cause)) => Failure::new(format!(
+            .hint("upgrade Strongroom on that host and restart its service, or run the command on the host."),
+            Err(Interruption::Lost(cause)) => failure!(
                 "The connection to the service at {address} was lost, so the output of `{command}` is not complete."
-            ))
+            )
             .because(cause)
-            .next("run the command again."),
+            .hint("run the command again."),
             Err(Interruption::Failed(failure)) => failure,
         };
         Err(failure).into()
@@ -82,18 +82,15 @@ impl Connection {
         let repeat = if has_steps { " If it did only some of its steps, run it again." } else { "" };
         let lost = format!("The connection to the service at {address} was lost");
         match outcome {
-            Outcome::NotExecuted => {
-                Failure::new(format!("{lost}. `{command}` was not executed; nothing was changed."))
-                    .next("run the command again.")
-            }
+            Outcome::NotExecuted => failure!("{lost}. `{command}` was not executed; nothing was changed.")
+                .hint("run the command again."),
             Outcome::Executed | Outcome::Reported(_) => {
-                Failure::new(format!("{lost}. `{command}` was executed, but its report is gone."))
-                    .next(format!("{look_up} shows what it did.{repeat}"))
+                failure!("{lost}. `{command}` was executed, but its report is gone.")
+                    .hint(format!("{look_up} shows what it did.{repeat}"))
             }
-            Outcome::Unknown => Failure::new(format!("{lost}, and the outcome of `{command}` is unknown."))
-                .next(format!(
-                    "when that host is back, {look_up} lists an entry if the command was executed."
-                )),
+            Outcome::Unknown => failure!("{lost}, and the outcome of `{command}` is unknown.").hint(format!(
+                "when that host is back, {look_up} lists an entry if the command was executed."
+            )),
         }
     }
 }

@@ -6,7 +6,7 @@ use crate::systemd::{
 };
 use strongroom_base::notices::queue_notice;
 use strongroom_model::config::{KmsConfig, SealConfig};
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 
 /// Returns the name of the systemd credential that holds a user's password.
 pub fn credential_name(user: &str) -> String {
@@ -30,11 +30,8 @@ pub fn render_unit(
     for user in config.users.iter().filter(|user| user.password_file.is_none()) {
         let name = credential_name(&user.name);
         SealConfig::credential(&name).map_err(|reason| {
-            Failure::new(format!(
-                "systemd cannot pass the password of {} to the service: {reason}.",
-                user.name
-            ))
-            .next("set password_file in [[kms.user]].")
+            failure!("systemd cannot pass the password of {} to the service: {reason}.", user.name)
+                .hint("set password_file in [[kms.user]].")
         })?;
         let word = shlex::try_quote(&name).unwrap_or_default();
         credentials += &format!("# systemd-creds encrypt --name={word} - /etc/credstore.encrypted/{word}\n");

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use strongroom_managed::daemon::{Daemon, DaemonState, FailureCallback};
 use strongroom_managed::report::EtcdState;
 use strongroom_model::config::Config;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 use strongroom_server::Server;
 use strongroom_server::metrics::ServiceMetrics;
 use strongroom_server::metrics_endpoint::{self, MetricsSource};
@@ -17,11 +17,11 @@ use strongroom_server::readiness::Readiness;
 /// Fails if a slot has a managed etcd, but the other hosts could not connect to the service.
 pub fn require_listen_address(config: &Config) -> Result<(), Failure> {
     match config.slots.iter().find(|slot| slot.managed_etcd().is_some()) {
-        Some(slot) if config.service.listen.is_none() => Err(Failure::new(format!(
+        Some(slot) if config.service.listen.is_none() => Err(failure!(
             "Slot {} has a managed etcd, but the service has no port for the other hosts.",
             slot.id
-        ))
-        .next("set `listen` in the [service] table, for example to \"[::]:9466\".")),
+        )
+        .hint("set `listen` in the [service] table, for example to \"[::]:9466\".")),
         _ => Ok(()),
     }
 }
@@ -29,7 +29,7 @@ pub fn require_listen_address(config: &Config) -> Result<(), Failure> {
 pub(super) fn start_daemons(server: &Server, on_failure: &FailureCallback) -> Result<Vec<Daemon>, Failure> {
     let started =
         server.tokens().iter().filter_map(|token| Daemon::start(token.config(), on_failure).transpose());
-    Ok(started.collect::<Result<_, _>>()?)
+    started.collect::<Result<_, _>>()
 }
 
 /// Serves the service's metrics at `address`, with those of its first cluster. The cluster metrics have no label for the

@@ -8,7 +8,7 @@ use crate::systemd::{
 use std::os::unix::net::SocketAddr;
 use std::path::Path;
 use strongroom_model::config::{Config, ServiceConfig};
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 use strongroom_server::socket;
 
 /// What a service needs to run etcd, as in ci/packaging/cluster.conf. The system calls are named, because older versions
@@ -34,8 +34,8 @@ pub fn render_socket_unit(source: &UnitSource, service: &ServiceConfig) -> Resul
 /// because systemd would keep the quotes.
 fn format_listen_stream(socket: &Path) -> Result<String, Failure> {
     let unusable = |reason: &dyn std::fmt::Display| {
-        Failure::new(format!("The socket {} cannot be used in a systemd unit: {reason}.", socket.display()))
-            .next("specify another socket with --socket, or with `socket` in [service].")
+        failure!("The socket {} cannot be used in a systemd unit: {reason}.", socket.display())
+            .hint("specify another socket with --socket, or with `socket` in [service].")
     };
     let path = std::path::absolute(socket).map_err(|error| unusable(&error))?;
     let text = path.to_string_lossy();

@@ -14,7 +14,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 
 /// The account that the packages create.
 const PACKAGED_ACCOUNT: &str = "strongroom";
@@ -102,8 +102,8 @@ impl ServiceAccount {
             return Ok(());
         }
         set_ids(self.uid, self.gid, &self.groups).map_err(|error| {
-            Failure::new(format!("This command cannot act as the account {}: {error}.", self.name))
-                .next("run it as that account.")
+            failure!("This command cannot act as the account {}: {error}.", self.name)
+                .hint("run it as that account.")
         })
     }
 
@@ -119,8 +119,7 @@ impl ServiceAccount {
         if !self.is_assumed {
             return Ok(());
         }
-        set_ids(0, 0, &[])
-            .map_err(|error| Failure::new(format!("This command cannot become root again: {error}.")))
+        set_ids(0, 0, &[]).map_err(|error| failure!("This command cannot become root again: {error}."))
     }
 }
 

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs};
 use strongroom_base::notices::queue_notice;
 use strongroom_model::config::Address;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 use strongroom_server::directory::default_address;
 use strongroom_server::tcp::Families;
 use strongroom_token::PendingJoin;
@@ -29,7 +29,7 @@ pub(super) fn build_port_error(listen: SocketAddr, error: &std::io::Error) -> Fa
             "choose an address of this machine with --listen. Behind NAT, pass the outer address as --advertise."
         }
     };
-    Failure::new(format!("The service cannot listen on {listen}: {error}; nothing was changed.")).next(next)
+    failure!("The service cannot listen on {listen}: {error}; nothing was changed.").hint(next)
 }
 
 /// Returns the address that the host will publish. Warns if other machines probably cannot use it.
@@ -40,10 +40,8 @@ pub(super) fn check(name: &str, listen: SocketAddr, advertise: Option<&Address>)
     let is_localhost = name.split('.').next().is_some_and(|label| label.eq_ignore_ascii_case("localhost"));
     let address = advertise.cloned().or_else(|| default_address(listen, name));
     let address = address.filter(|_| !(is_by_name && is_localhost)).ok_or_else(|| {
-        Failure::new(format!(
-            "Other machines cannot reach this host by the name {name}; nothing was changed."
-        ))
-        .next(format!("add {option}, with this host's IP address or DNS name."))
+        failure!("Other machines cannot reach this host by the name {name}; nothing was changed.")
+            .hint(format!("add {option}, with this host's IP address or DNS name."))
     })?;
     let resolved: Vec<_> = address.to_string().to_socket_addrs().into_iter().flatten().collect();
     let is_loopback = resolved.iter().all(|address| address.ip().is_loopback());
@@ -85,8 +83,8 @@ pub(super) fn check_family(
         Families::Ipv6 => format!("listen on {everywhere} with `dual_stack = true` in [service]"),
         Families::Ipv4 => "enable IPv6 on this machine".to_owned(),
     };
-    Err(Failure::new(format!(
+    Err(failure!(
         "Other machines would connect to {published} with {other}, but {listen} accepts only {own}."
-    ))
-    .next(format!("{remedy}, or publish an {own} address.")))
+    )
+    .hint(format!("{remedy}, or publish an {own} address.")))
 }

@@ -13,7 +13,7 @@ use strongroom_files::configuration::{self, Changes, encode_replacement};
 use strongroom_files::output::replace_content;
 use strongroom_files::system::create_readable;
 use strongroom_model::config::{Config, SlotConfig, base_directory, read_small, text, variable};
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 use strongroom_server::tcp::Families;
 
 pub(super) const SYSTEM_CONFIG: &str = "/etc/strongroom/config.toml";
@@ -62,12 +62,12 @@ fn choose_private_path(token: &Path) -> Result<Option<PathBuf>, Failure> {
     let is_used = |path: &Path| [path, &salt_path(path)].iter().any(|file| file.try_exists().unwrap_or(true));
     let is_open = directory.metadata().is_ok_and(|found| found.mode() & WORLD_WRITABLE != 0);
     match (is_used(token), is_used(&private)) {
-        (true, true) => Err(Failure::new(format!(
+        (true, true) => Err(failure!(
             "This volume has two tokens, {} and {}, or cannot be read; nothing was changed.",
             token.display(),
             private.display()
-        ))
-        .next(
+        )
+        .hint(
             "check the volume's permissions, or move away the files of the token that is no longer a member.",
         )),
         (true, false) => Ok(None),
@@ -86,8 +86,8 @@ fn read_if_present(path: &Path) -> io::Result<Option<Vec<u8>>> {
 fn format_path(path: &Path) -> Result<String, Failure> {
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     absolute.into_os_string().into_string().map_err(|_| {
-        Failure::new(format!("The path {} is not UTF-8, which a configuration cannot hold.", path.display()))
-            .next("rename the file or directory, or use a symbolic link to it.")
+        failure!("The path {} is not UTF-8, which a configuration cannot hold.", path.display())
+            .hint("rename the file or directory, or use a symbolic link to it.")
     })
 }
 
@@ -97,9 +97,9 @@ impl ConfigFile {
         let path = choose_path(named);
         let unusable = |file: &Path, reason: String| {
             let option = if Some(file) == template { "--config-template" } else { "--config" };
-            Failure::new(format!("The configuration {} cannot be used; nothing was changed.", file.display()))
+            failure!("The configuration {} cannot be used; nothing was changed.", file.display())
                 .because(reason)
-                .next(format!("correct the configuration, or specify another with {option}."))
+                .hint(format!("correct the configuration, or specify another with {option}."))
         };
         let decode = |file: &Path, bytes: &[u8]| {
             let decoded =
@@ -179,11 +179,11 @@ impl ConfigFile {
         account: &ServiceAccount,
     ) -> Result<Config, Failure> {
         if self.before.remote.iter().any(|slot| slot.id == id) {
-            return Err(Failure::new(format!(
+            return Err(failure!(
                 "In {}, slot {id} is a client of a service, and cannot hold a token; nothing was changed.",
                 self.path.display()
-            ))
-            .next("choose an unused slot number with --slot, or another configuration with --config."));
+            )
+            .hint("choose an unused slot number with --slot, or another configuration with --config."));
         }
         let ((token, is_new_path), service) =
             (account.as_invoker(|| self.token_path(id))?, &self.before.service);
@@ -229,12 +229,11 @@ impl ConfigFile {
     fn apply(&mut self, changes: &Changes) -> Result<Config, Failure> {
         let id = changes.slot;
         let refused = |reason: String| {
-            Failure::new(format!(
-                "Slot {id} cannot be added to {}; nothing was changed.",
-                self.path.display()
-            ))
-            .because(reason)
-            .next("write the slot as a [[slot]] table with a `path`, or choose another --slot or --config.")
+            failure!("Slot {id} cannot be added to {}; nothing was changed.", self.path.display())
+                .because(reason)
+                .hint(
+                    "write the slot as a [[slot]] table with a `path`, or choose another --slot or --config.",
+                )
         };
         let new_text = configuration::apply(&self.new_text, changes);
         let new_text = new_text.ok_or_else(|| refused("its slots are a list of inline tables".into()))?;
@@ -264,9 +263,9 @@ impl ConfigFile {
                 (true, _) | (_, 0) => "make it writable, or specify another file with --config".to_owned(),
                 _ => "run this command as root, or specify your own file with --config".to_owned(),
             };
-            Failure::new(format!("{} cannot be written: {error}.", self.path.display()))
+            failure!("{} cannot be written: {error}.", self.path.display())
                 .because(format!("It needs these lines:\n{}", added.join("\n")))
-                .next(format!("{next}."))
+                .hint(format!("{next}."))
         })
     }
 
@@ -276,12 +275,12 @@ impl ConfigFile {
             self.as_writer(account, || check_writable(&self.path))?;
         }
         read_if_present(&self.path).map(drop).map_err(|error| {
-            Failure::new(format!(
+            failure!(
                 "The service runs as {}, which cannot read {}: {error}; nothing was changed.",
                 account.name,
                 self.path.display()
-            ))
-            .next(
+            )
+            .hint(
                 "let that account read the file and enter its directories, or specify another with --config.",
             )
         })

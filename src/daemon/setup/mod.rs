@@ -35,7 +35,7 @@ use strongroom_model::Id;
 use strongroom_model::config::{
     Address, ClusterConfig, Config, PassphraseSource, SealConfig, ServiceConfig, SlotConfig, variable,
 };
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure, usage};
 use strongroom_server::tcp;
 use strongroom_store::{check_key_material, sync_lock};
 use strongroom_token::{Member, Token};
@@ -115,8 +115,8 @@ pub fn find_own_member(token: &Token) -> Result<Option<Member>, Failure> {
     let own = token.members()?.into_iter().find(|member| member.id == id);
     match own {
         Some(own) if !token.was_removed_from_cluster()? => Ok(Some(own)),
-        _ => Err(Failure::new(format!("The token {} was removed from its cluster; nothing was changed.", token.path().display()))
-            .next(
+        _ => Err(failure!("The token {} was removed from its cluster; nothing was changed.", token.path().display())
+            .hint(
                 "set another `path` for the slot. To start a cluster with this token's keys, restore a backup of it \
                  there with `backup restore --new-cluster`.",
             )),
@@ -146,8 +146,8 @@ impl HostSetup {
         file.check_access(&account)?;
         let listen = service.listen.filter(|listen| listen.port() != 0).ok_or_else(|| {
             let path = file.path.display();
-            Failure::usage(format!("The cluster of slot {id} in {path} needs a fixed port, not port 0."))
-                .next("use --listen with a port such as 9466.")
+            usage!("The cluster of slot {id} in {path} needs a fixed port, not port 0.")
+                .hint("use --listen with a port such as 9466.")
         })?;
         let managed = slot.managed_etcd().ok_or(Error::GeneralError)?;
         let etcd_version =
@@ -176,21 +176,21 @@ impl HostSetup {
     fn check_files(&self) -> Result<(), Failure> {
         let refused = |action: &str, path: &Path, error: io::Error| {
             let (name, path) = (&self.account.name, path.display());
-            Failure::new(format!(
+            failure!(
                 "The service runs as {name}, which cannot {action} {path}: {error}; nothing was changed."
-            ))
+            )
         };
         let (token, socket) = (&self.slot.path, &self.service.socket);
         [token.clone(), process::log_path(token), process::pid_path(token)].iter().try_for_each(|path| {
             check_writable(path).map_err(|error| {
                 refused("write", path, error)
-                    .next("give that account the token's directory, or set another `path` in the slot.")
+                    .hint("give that account the token's directory, or set another `path` in the slot.")
             })
         })?;
         if let SealConfig::Passphrase(PassphraseSource::File(path)) = &self.slot.seal {
             access(path, Access::READ_OK).map_err(|error| {
                 refused("read", path, error.into())
-                    .next("put the seal passphrase into that file, and let the account read it.")
+                    .hint("put the seal passphrase into that file, and let the account read it.")
             })?;
         }
         if let SealConfig::KeyFile(path) = &self.slot.seal {
@@ -201,7 +201,7 @@ impl HostSetup {
             };
             usable.map_err(|error| {
                 refused("use", path, error)
-                    .next("let that account read the seal key, or name another key_file in [slot.seal].")
+                    .hint("let that account read the seal key, or name another key_file in [slot.seal].")
             })?;
             if path.exists() {
                 if self.options.foreground {
@@ -213,12 +213,12 @@ impl HostSetup {
         if let Ok(program) = std::env::current_exe() {
             access(&program, Access::EXEC_OK).map_err(|error| {
                 refused("run", &program, error.into())
-                    .next("install Strongroom where that account can reach it.")
+                    .hint("install Strongroom where that account can reach it.")
             })?;
         }
         std::os::unix::net::SocketAddr::from_pathname(socket).map(drop).map_err(|error| {
             refused("listen on", socket, error)
-                .next("set `socket` in [service] to a path of at most 107 bytes.")
+                .hint("set `socket` in [service] to a path of at most 107 bytes.")
         })
     }
 
@@ -241,11 +241,8 @@ impl HostSetup {
             }
             _ => return Ok(()),
         };
-        Err(Failure::new(format!(
-            "A service is already listening on {}; nothing was changed.",
-            socket.display()
-        ))
-        .next(next))
+        Err(failure!("A service is already listening on {}; nothing was changed.", socket.display())
+            .hint(next))
     }
 
     fn reserve_port(&mut self) -> Result<(), Failure> {
@@ -284,8 +281,8 @@ impl HostSetup {
         if !self.was_external() {
             return Ok(());
         }
-        Err(Failure::new(format!("{} names an etcd of your own for this slot; nothing was changed.", self.file.path.display()))
-            .next(
+        Err(failure!("{} names an etcd of your own for this slot; nothing was changed.", self.file.path.display())
+            .hint(
                 "if this host is a member of that cluster, `strongroom cluster migrate` moves it to the managed etcd. \
                  Otherwise delete [slot.cluster], and run this command again.",
             ))
@@ -309,7 +306,7 @@ impl HostSetup {
         if is_new && !self.advertises() {
             return Err(failure);
         }
-        queue_notice(format!("Warning: {}", failure.problem().to_line(&[])));
+        queue_notice(format!("Warning: {}", failure.to_line()));
         Ok(())
     }
 
@@ -321,8 +318,8 @@ impl HostSetup {
     /// Hands over the bound port. Fails if this host's service has it.
     pub fn take_listener(&mut self) -> Result<TcpListener, Failure> {
         self.port.take().ok_or_else(|| {
-            Failure::new(format!("This host's service is using {}; nothing was changed.", self.listen))
-                .next("stop the service, and run this command again: it starts the service at the end.")
+            failure!("This host's service is using {}; nothing was changed.", self.listen)
+                .hint("stop the service, and run this command again: it starts the service at the end.")
         })
     }
 
@@ -359,11 +356,10 @@ impl HostSetup {
         let removed = [std::fs::remove_file(layout.state_file()), std::fs::remove_dir_all(layout.work())];
         match removed.into_iter().filter_map(Result::err).find(|error| error.kind() != ErrorKind::NotFound) {
             None => Ok(()),
-            Some(error) => Err(Failure::new(format!(
-                "{} cannot be emptied: {error}.",
-                layout.directory().display()
-            ))
-            .next("delete that directory, which belongs to an earlier cluster, and run this command again.")),
+            Some(error) => Err(failure!("{} cannot be emptied: {error}.", layout.directory().display())
+                .hint(
+                    "delete that directory, which belongs to an earlier cluster, and run this command again.",
+                )),
         }
     }
 
@@ -382,7 +378,7 @@ impl HostSetup {
             }
             Err(error) => Err(Failure::new("The service could not start a new etcd.")
                 .because(error)
-                .next("stop the service, and run this command again.")),
+                .hint("stop the service, and run this command again.")),
         }
     }
 
@@ -409,7 +405,7 @@ pub fn map_invalid_name_error(error: Error) -> Failure {
     match error {
         Error::ArgumentsBad => {
             Failure::new("A host name must have 1 to 64 visible ASCII characters and no spaces.")
-                .next("choose a valid name with --name.")
+                .hint("choose a valid name with --name.")
         }
         other => other.into(),
     }

@@ -13,7 +13,7 @@ use std::process::{Command, Stdio};
 use strongroom_base::path::{parent_directory, quoted};
 use strongroom_base::real_path::real_path;
 use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig};
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 
 const SERVICE: &str = "strongroom-serve.service";
 const AGENT: &str = "strongroom-agent.service";
@@ -31,9 +31,9 @@ pub(super) struct PackagedUnit {
 
 fn systemctl(args: &[&str]) -> Result<String, Failure> {
     let failed = |reason: String| {
-        Failure::new(format!("`systemctl {}` failed.", args.join(" ")))
+        failure!("`systemctl {}` failed.", args.join(" "))
             .because(reason.trim())
-            .next("`journalctl -u strongroom-serve` shows the cause. Correct it, and run this command again.")
+            .hint("`journalctl -u strongroom-serve` shows the cause. Correct it, and run this command again.")
     };
     let output = Command::new("systemctl").args(args).stdin(Stdio::null()).output();
     let output = output.map_err(|error| failed(error.to_string()))?;
@@ -85,21 +85,21 @@ impl PackagedUnit {
         if user != account.name && user != account.uid.to_string() {
             if slot.path.symlink_metadata().is_err() {
                 let directory = quoted(directory);
-                return Err(Failure::new(format!(
+                return Err(failure!(
                     "The service runs as {user}, which does not own {directory}; nothing was changed."
-                ))
-                .next(format!(
+                )
+                .hint(format!(
                     "run `install -d -m 700 -o {user} {directory}`, or set another `path` in the slot."
                 )));
             }
             let files = slot.path.with_extension("*");
             let moved = Path::new(SYSTEM_TOKEN_DIRECTORY).join(files.file_name().unwrap_or_default());
-            return Err(Failure::new(format!(
+            return Err(failure!(
                 "The service runs as {user}, but the token {} belongs to {}; nothing was changed.",
                 slot.path.display(),
                 account.name
-            ))
-            .next(format!(
+            )
+            .hint(format!(
                 "stop the programs that use the token, run `mv {} {SYSTEM_TOKEN_DIRECTORY}/ && chown -h {user}: {}`, correct \
                  `path` if the slot has one, and run this command again. To run the service yourself, use --no-start.",
                 files.display(),
@@ -108,7 +108,7 @@ impl PackagedUnit {
         }
         if slot.seal == SealConfig::Passphrase(PassphraseSource::Environment) {
             return Err(Failure::new("The service would not have STRONGROOM_SEAL_PASSPHRASE; nothing was changed.")
-                .next("name a passphrase_file in [slot.seal], or unset the variable to seal a new token with a key file."));
+                .hint("name a passphrase_file in [slot.seal], or unset the variable to seal a new token with a key file."));
         }
         self.host_lines = format_seal_credential_lines(&config.slots);
         if !directory.starts_with(SYSTEM_TOKEN_DIRECTORY) {
@@ -145,8 +145,8 @@ impl PackagedUnit {
     /// Enables the unit and starts it. One that is running is restarted only if it has to be.
     pub(super) fn start(&self, needs_restart: bool) -> Result<(), Failure> {
         let is_changed = self.install_drop_ins().map_err(|error| {
-            Failure::new(format!("{DROP_IN_DIRECTORY} cannot be written: {error}."))
-                .next("make it writable and run this command again, or use --no-start.")
+            failure!("{DROP_IN_DIRECTORY} cannot be written: {error}.")
+                .hint("make it writable and run this command again, or use --no-start.")
         })?;
         systemctl(&["daemon-reload"])?;
         systemctl(&["enable", SERVICE])?;

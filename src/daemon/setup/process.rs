@@ -12,7 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use strongroom_base::real_path::real_path;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 
 /// A service drains its clients for up to 20 seconds, and then stops etcd.
 const STOP_TIMEOUT: Timespec = Timespec { tv_sec: 60, tv_nsec: 0 };
@@ -68,8 +68,8 @@ pub(super) fn stop(pid: u32, what: &str) -> Result<(), Failure> {
         Ok(false) => "it is still running after a minute".to_owned(),
         Err(error) => error.to_string(),
     };
-    Err(Failure::new(format!("The {what} (process {pid}) could not be stopped: {reason}."))
-        .next("stop it, and run this command again."))
+    Err(failure!("The {what} (process {pid}) could not be stopped: {reason}.")
+        .hint("stop it, and run this command again."))
 }
 
 /// Builds the command line of the service. Of Strongroom's variables it gets only those that it reads, and of root's

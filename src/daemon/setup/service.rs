@@ -14,7 +14,7 @@ use strongroom_base::warning::print_stderr;
 use strongroom_managed::control::ControlClient;
 use strongroom_managed::layout::EtcdLayout;
 use strongroom_model::config::ServiceConfig;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 use strongroom_store::sync_lock;
 use strongroom_store::sync_time::boot_clock;
 use strongroom_token::Token;
@@ -92,8 +92,8 @@ pub(super) fn find_daemon(token: &Path) -> Option<u32> {
 }
 
 fn build_start_error(error: std::io::Error) -> Failure {
-    Failure::new(format!("The service could not be started: {error}."))
-        .next("correct that, and run this command again; it continues where it stopped.")
+    failure!("The service could not be started: {error}.")
+        .hint("correct that, and run this command again; it continues where it stopped.")
 }
 
 impl HostSetup {
@@ -214,7 +214,7 @@ impl HostSetup {
             if let Some(last_words) = exited {
                 return Err(Failure::new("The service has exited.")
                     .because(last_words)
-                    .next("correct that, and run this command again; it continues where it stopped."));
+                    .hint("correct that, and run this command again; it continues where it stopped."));
             }
             let kind: String =
                 reason.text.chars().filter(|c| reason.shows_progress || !c.is_ascii_digit()).collect();
@@ -235,7 +235,7 @@ impl HostSetup {
             None => process::log_path(&self.slot.path).display().to_string(),
         };
         let view = ControlClient::of_token(&self.slot.path).view().ok();
-        let failure = Failure::new(format!("The service was started, but {what}.")).because(reason);
+        let failure = failure!("The service was started, but {what}.").because(reason);
         let is_alone = view
             .as_ref()
             .is_some_and(|view| view.peers.iter().map(|peer| peer.responds).max() == Some(false));
@@ -246,7 +246,7 @@ impl HostSetup {
             }
             false => "",
         };
-        view.and_then(|view| view.this_host.report?.problem).into_iter().fold(failure, Failure::because).next(format!(
+        view.and_then(|view| view.this_host.report?.problem).into_iter().fold(failure, Failure::because).hint(format!(
             "{reconnect}{log} and `strongroom cluster status` show more. The service keeps trying; run this command \
              again to wait for it."
         ))

@@ -9,7 +9,7 @@ use super::{EtcdVersion, Result, cluster_version};
 use crate::layout::EtcdLayout;
 use crate::report::{EtcdState, Generation, HostReport};
 use std::time::{Duration, Instant};
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::{Failure, failure};
 use strongroom_model::Id;
 use strongroom_model::config::ManagedEtcd;
 use strongroom_replication::etcd_client::{EtcdClient, EtcdMember, StatusResponse};
@@ -370,22 +370,22 @@ impl LocalMember {
             lacks_space: !self.has_space(),
             is_reverted: self.backlog().is_reverted,
             awaited: self.backlog().awaited.iter().cloned().collect(),
-            problem: self.describe_failure(lost_member.is_some()).map(|problem| problem.to_line(&[])),
+            problem: self.describe_failure(lost_member.is_some()).map(|problem| problem.to_line()),
             ..HostReport::default()
         }
     }
 
-    fn describe_failure(&self, is_lost: bool) -> Option<Problem> {
+    fn describe_failure(&self, is_lost: bool) -> Option<Failure> {
         let reason = self.failures.last_reason.as_ref();
         if is_lost {
-            let problem = Problem::new(match self.state.is_distrusted {
+            let problem = Failure::new(match self.state.is_distrusted {
                 true => {
                     "etcd's data on this host has another history than the cluster's, and must be replaced."
                 }
                 false => "etcd's data on this host is missing or damaged.",
             });
-            return Some(reason.into_iter().fold(problem, Problem::because));
+            return Some(reason.into_iter().fold(problem, Failure::because));
         }
-        reason.map(|reason| Problem::new(format!("etcd has exited, and is being restarted ({reason}).")))
+        reason.map(|reason| failure!("etcd has exited, and is being restarted ({reason})."))
     }
 }

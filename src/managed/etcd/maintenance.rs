@@ -40,7 +40,7 @@ impl Maintenance {
         // etcd writes a copy of the database, and exits if that fails.
         let result = match check_free_space(layout, status.size_in_use.unsigned_abs().saturating_mul(2)) {
             Ok(()) => compact_and_defragment(client, status).await.map_err(|error| error.to_string()),
-            Err(problem) => Err(problem.to_line(&[])),
+            Err(problem) => Err(problem.to_line()),
         };
         match result {
             Ok(()) => log::info!("cluster: defragmented etcd's database of {} MiB", status.size >> 20),

@@ -36,4 +36,4 @@ pub use state::{found_offline, read_generation};
 pub use supervisor::{Supervisor, SupervisorHandle};
 pub use version::{EtcdVersion, cluster_version};
 
-type Result<T> = std::result::Result<T, strongroom_base::problem::Problem>;
+type Result<T> = std::result::Result<T, strongroom_base::failure::Failure>;

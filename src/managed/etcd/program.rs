@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::{Failure, failure};
 
 /// The path of the packaged program, relative to the prefix under which Strongroom is installed.
 const PACKAGED_PROGRAM: &str = "libexec/strongroom/etcd";
@@ -29,7 +29,7 @@ pub fn find_program(configured: Option<&Path>) -> Result<PathBuf> {
     };
     candidates.iter().find(|program| program.is_file()).cloned().ok_or_else(|| {
         let expected = candidates.first().map(|program| program.display().to_string()).unwrap_or_default();
-        Problem::new(format!("There is no etcd program at {expected}.")).next(INSTALL_ADVICE)
+        failure!("There is no etcd program at {expected}.").hint(INSTALL_ADVICE)
     })
 }
 
@@ -62,7 +62,7 @@ impl Program {
             return Ok(known.clone());
         }
         let read = move || read_version(&path, confine).map(|version| Program { path, version, identity });
-        tokio::task::spawn_blocking(read).await.map_err(|panic| Problem::new(panic.to_string()))?
+        tokio::task::spawn_blocking(read).await.map_err(|panic| Failure::new(panic.to_string()))?
     }
 }
 
@@ -92,6 +92,6 @@ fn read_output(mut child: Child) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&output).into_owned())
 }
 
-pub(super) fn cannot_run(program: &Path, cause: impl ToString) -> Problem {
-    Problem::new(format!("{} cannot be run as etcd.", program.display())).because(cause).next(INSTALL_ADVICE)
+pub(super) fn cannot_run(program: &Path, cause: impl ToString) -> Failure {
+    failure!("{} cannot be run as etcd.", program.display()).because(cause).hint(INSTALL_ADVICE)
 }

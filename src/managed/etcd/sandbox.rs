@@ -20,7 +20,7 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::Failure;
 
 /// The newest Landlock ABI whose rights are denied. An older kernel enforces the rights that it knows.
 const LANDLOCK_ABI: ABI = ABI::V10;
@@ -58,7 +58,7 @@ pub(super) fn command(program: &Path, work: Option<&Path>, confine: bool) -> Res
 
 fn create_ruleset(program: &Path, work: Option<&Path>) -> Result<OwnedFd> {
     let unavailable = || {
-        Problem::new("etcd cannot be confined, because Landlock is not available.").next(
+        Failure::new("etcd cannot be confined, because Landlock is not available.").hint(
             "Use Linux 5.13 or later with Landlock enabled. To run etcd with access to the token and the seal key, \
              pass --allow-unconfined-etcd, or set `confine_etcd = false` in [slot.cluster].",
         )
@@ -108,7 +108,7 @@ fn create_filter() -> Result<Vec<libc::sock_filter>> {
     #[cfg(target_endian = "little")]
     if let Ok(architecture) = std::env::consts::ARCH.try_into() {
         return seccomp::build_filter(architecture)
-            .map_err(|error| Problem::new("The seccomp filter for etcd cannot be built.").because(error));
+            .map_err(|error| Failure::new("The seccomp filter for etcd cannot be built.").because(error));
     }
     Ok(Vec::new())
 }

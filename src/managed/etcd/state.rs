@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::path::Path;
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::{Failure, failure};
 use strongroom_model::Id;
 
 /// The contents of `state.json`.
@@ -53,7 +53,7 @@ impl State {
     /// Returns the state of a host that founds a generation after `previous`.
     pub(super) fn founding(host: Id, previous: Option<Generation>) -> Result<State> {
         let number = previous.map_or(0, |generation| generation.number).checked_add(1).ok_or_else(|| {
-            Problem::new("A member has reported the last possible generation of etcd.").next(
+            Failure::new("A member has reported the last possible generation of etcd.").hint(
                 "Remove that member. Then stop the service on all hosts, delete the directory that ends in .etcd \
                  beside each token file, start the services, and run `strongroom cluster recover`.",
             )
@@ -86,7 +86,7 @@ pub fn found_offline(layout: &EtcdLayout, host: Id) -> Result<Generation> {
     let state = State::founding(host, read_generation(layout, host)?)?;
     delete_data(layout)?;
     state.save(layout)?;
-    state.generation.ok_or_else(|| Problem::new("No generation was founded."))
+    state.generation.ok_or_else(|| Failure::new("No generation was founded."))
 }
 
 /// Returns the generation that the member `host` has founded or adopted.
@@ -130,7 +130,7 @@ pub(super) fn check_free_space(layout: &EtcdLayout, bytes: u64) -> Result<()> {
         Ok(disk) if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < bytes => {
             let message =
                 format!("etcd needs {} MiB of free space in {}.", bytes >> 20, layout.work().display());
-            Err(Problem::new(message).next("Free some space on that file system."))
+            Err(Failure::new(message).hint("Free some space on that file system."))
         }
         _ => Ok(()),
     }
@@ -143,9 +143,9 @@ fn or_if_missing<T>(result: io::Result<T>, default: T) -> io::Result<T> {
     }
 }
 
-fn file_problem(path: &Path, error: &io::Error) -> Problem {
-    Problem::new(format!("{}: {error}.", path.display()))
-        .next("Check the free space there, and that the service's account owns the directory.")
+fn file_problem(path: &Path, error: &io::Error) -> Failure {
+    failure!("{}: {error}.", path.display())
+        .hint("Check the free space there, and that the service's account owns the directory.")
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use replacement::Checks;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::Failure;
 use strongroom_model::Id;
 use strongroom_model::config::ManagedEtcd;
 use strongroom_replication::ReplicationMetrics;
@@ -49,7 +49,7 @@ impl SupervisorHandle {
     pub async fn found(&self) -> Result<Generation> {
         let (reply, response) = oneshot::channel();
         let _ = self.commands.send(Command::Found(reply));
-        response.await.unwrap_or_else(|_| Err(Problem::new("The service is stopping.")))
+        response.await.unwrap_or_else(|_| Err(Failure::new("The service is stopping.")))
     }
 
     /// Makes [`Supervisor::run`] stop etcd and return.
@@ -125,10 +125,7 @@ impl Supervisor {
                 Ok(local) => return Some(local),
                 Err(problem) => problem,
             };
-            publish(
-                &self.report,
-                HostReport { problem: Some(problem.to_line(&[])), ..HostReport::default() },
-            );
+            publish(&self.report, HostReport { problem: Some(problem.to_line()), ..HostReport::default() });
             match timeout(IDLE_INTERVAL, self.commands.recv()).await {
                 Ok(Some(Command::Found(reply))) => drop(reply.send(Err(problem))),
                 Ok(Some(Command::Stop) | None) => return None,
@@ -205,7 +202,7 @@ impl Rounds {
             return;
         };
         let followed = self.local.follow_members(&members, can_start);
-        self.membership_problem = followed.err().map(|problem| problem.to_line(&[]));
+        self.membership_problem = followed.err().map(|problem| problem.to_line());
         self.members.send_replace(members);
     }
 
@@ -236,8 +233,8 @@ impl Rounds {
         let is_overdue =
             self.local.generation().is_none() && self.started_at.elapsed() > FIRST_CONTACT_TIMEOUT;
         if is_overdue && self.peers.list().iter().all(|peer| peer.responds) {
-            return Err(Problem::new("No host has etcd's state file.")
-                .next("If this lasts, run `strongroom cluster recover` on one host."));
+            return Err(Failure::new("No host has etcd's state file.")
+                .hint("If this lasts, run `strongroom cluster recover` on one host."));
         }
         Ok(())
     }
@@ -250,9 +247,9 @@ impl Rounds {
         hosts.map(|(id, report)| (id, report.filter(|report| report.generation == generation))).collect()
     }
 
-    fn publish(&mut self, problem: Option<Problem>) {
+    fn publish(&mut self, problem: Option<Failure>) {
         let mut report = self.local.report();
-        let problem = problem.map(|problem| problem.to_line(&[]));
+        let problem = problem.map(|problem| problem.to_line());
         report.problem = problem.or(self.membership_problem.clone()).or(report.problem);
         let complete_in = self.replication.lock().complete_in;
         if report.generation != self.report.borrow().generation {
@@ -308,7 +305,7 @@ impl Rounds {
     async fn found(&mut self) -> Result<Generation> {
         if self.peers.is_removed() {
             return Err(
-                Problem::new("This host was removed from its cluster.").next("Use one of the members.")
+                Failure::new("This host was removed from its cluster.").hint("Use one of the members.")
             );
         }
         self.obey_quarantine()?;
@@ -318,16 +315,16 @@ impl Rounds {
             self.run_round().await;
             let report = self.report.borrow().clone();
             if report.generation != founded {
-                return Err(Problem::new("Another host has started a new etcd at the same time.")
-                    .next("Wait until `strongroom cluster status` shows a quorum."));
+                return Err(Failure::new("Another host has started a new etcd at the same time.")
+                    .hint("Wait until `strongroom cluster status` shows a quorum."));
             }
             if let Some(generation) = founded.filter(|_| report.etcd == EtcdState::Leader) {
                 log::info!("cluster: started etcd generation {}", generation.number);
                 return Ok(generation);
             }
             if Instant::now() > deadline {
-                let problem = Problem::new("etcd has not started.").next("Read the service's log.");
-                return Err(report.problem.into_iter().fold(problem, Problem::because));
+                let problem = Failure::new("etcd has not started.").hint("Read the service's log.");
+                return Err(report.problem.into_iter().fold(problem, Failure::because));
             }
             sleep(BUSY_INTERVAL).await;
         }

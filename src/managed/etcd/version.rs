@@ -3,7 +3,7 @@
 use super::Result;
 use crate::report::HostReport;
 use std::fmt;
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::{Failure, failure};
 
 /// The minor versions of etcd 3 that the tests have run. Learners need 3.4.
 const SUPPORTED_MINOR_VERSIONS: std::ops::RangeInclusive<u16> = 4..=5;
@@ -29,7 +29,7 @@ impl EtcdVersion {
         }
         let (oldest, newest) = SUPPORTED_MINOR_VERSIONS.into_inner();
         let message = format!("etcd {self} is not supported: Strongroom runs etcd 3.{oldest} to 3.{newest}.");
-        Err(Problem::new(message).next(super::program::INSTALL_ADVICE))
+        Err(Failure::new(message).hint(super::program::INSTALL_ADVICE))
     }
 
     /// Checks that this version can become a member of a cluster whose oldest member has the version `cluster`.
@@ -37,8 +37,8 @@ impl EtcdVersion {
         if self.is_same_or_next_minor(cluster) {
             return Ok(());
         }
-        Err(Problem::new(format!("etcd {self} cannot join a cluster that runs etcd {cluster}."))
-            .next(cluster.install_advice()))
+        Err(failure!("etcd {self} cannot join a cluster that runs etcd {cluster}.")
+            .hint(cluster.install_advice()))
     }
 
     /// Checks that this version can start on data that the version `previous` has written.
@@ -47,8 +47,8 @@ impl EtcdVersion {
             return Ok(());
         }
         let reason = if self < previous { "cannot be downgraded" } else { "cannot skip a minor version" };
-        Err(Problem::new(format!("etcd {self} is not started on the data of {previous}: etcd {reason}."))
-            .next(previous.install_advice()))
+        Err(failure!("etcd {self} is not started on the data of {previous}: etcd {reason}.")
+            .hint(previous.install_advice()))
     }
 
     fn is_same_or_next_minor(self, other: EtcdVersion) -> bool {

@@ -9,7 +9,6 @@ use super::tls::{ServerStream, within};
 use super::{Peers, RESPONSE_TIMEOUT, outbound};
 use std::io::{self, ErrorKind};
 use std::time::Duration;
-use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_model::Id;
 use strongroom_token::Token;
 use tokio::time::sleep;
@@ -68,12 +67,4 @@ pub(super) async fn serve(relay: &Relay, link: &Link, mut stream: ServerStream) 
     within(RESPONSE_TIMEOUT, message::send(&mut stream, &response)).await
 }
 
-impl Field for DrainResponse {
-    fn write(&self, to: &mut Writer) {
-        to.fields(&[("digest", &self.digest)]);
-    }
-
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        Ok(DrainResponse { digest: Fields::read(from)?.take("digest")? })
-    }
-}
+strongroom_base::records! { DrainResponse { digest as "digest" } }

@@ -200,16 +200,7 @@ impl Field for Update {
     }
 }
 
-impl Field for Introduction {
-    fn write(&self, to: &mut Writer) {
-        to.fields(&[("lists", &self.lists), ("record", &self.record)]);
-    }
-
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let mut fields = Fields::read(from)?;
-        Ok(Introduction { lists: fields.take("lists")?, record: fields.take("record")? })
-    }
-}
+strongroom_base::records! { Introduction { lists as "lists", record as "record" } }
 
 /// Makes the texts of a report short, and safe to print.
 fn sanitize(report: HostReport) -> HostReport {

@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use std::fmt::{self, Display};
 use std::str::FromStr;
-use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Reader, Writer};
+use strongroom_base::codec::{DecodeError, DecodeResult, Field, Reader, Writer};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::{from_hex, hex};
 use strongroom_base::pasted::{JoinedWords, without_comments};
@@ -294,22 +294,6 @@ impl Field for Fingerprint {
     }
 }
 
-impl Field for Approver {
-    fn write(&self, to: &mut Writer) {
-        to.fields(&[("name", &self.name), ("key", &self.key)]);
-    }
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let mut fields = Fields::read(from)?;
-        Ok(Approver { name: fields.take("name")?, key: fields.take("key")? })
-    }
-}
+strongroom_base::records! { Approver { name as "name", key as "key" } }
 
-impl Field for Approval {
-    fn write(&self, to: &mut Writer) {
-        to.fields(&[("key", &self.key), ("signature", &self.signature)]);
-    }
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let mut fields = Fields::read(from)?;
-        Ok(Approval { key: fields.take("key")?, signature: fields.take("signature")? })
-    }
-}
+strongroom_base::records! { Approval { key as "key", signature as "signature" } }

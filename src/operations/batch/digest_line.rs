@@ -2,7 +2,7 @@
 
 use crate::parameters::{self, hash_name};
 use strongroom_crypto::Hash;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 
 /// An algorithm's name is at most this long, and any digest is longer.
 const MAX_ALGORITHM_LENGTH: usize = 24;
@@ -43,12 +43,10 @@ pub fn check_algorithm(algorithm: &str, expected: Hash) -> Result<(), Failure> {
     let name = algorithm.to_ascii_lowercase().replace("sha2-", "sha").replace("512t", "512").replace('/', "");
     match parameters::hash(if name == "blake2b" { "blake2b512" } else { &name }) {
         Ok(hash) if hash == expected => Ok(()),
-        Ok(hash) => {
-            Err(Failure::new(format!("The line says {algorithm}, but --hash is {}.", hash_name(expected)))
-                .next(format!("use --hash {} for this line.", hash_name(hash))))
-        }
-        Err(_) => Err(Failure::new(format!("The line says {algorithm}, which is not a supported hash."))
-            .next(format!("compute the digest with {}.", hash_name(expected)))),
+        Ok(hash) => Err(failure!("The line says {algorithm}, but --hash is {}.", hash_name(expected))
+            .hint(format!("use --hash {} for this line.", hash_name(hash)))),
+        Err(_) => Err(failure!("The line says {algorithm}, which is not a supported hash.")
+            .hint(format!("compute the digest with {}.", hash_name(expected)))),
     }
 }
 

@@ -16,7 +16,7 @@ use strongroom_client::cluster::{HostIndex, HostSelector, HostSet, Standing};
 use strongroom_crypto::Secret;
 use strongroom_model::object::Value;
 use strongroom_model::token::User;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 use strongroom_protocol::notice::Availability;
 
 /// How often a batch looks for hosts that have joined the cluster.
@@ -112,10 +112,7 @@ fn is_stale(session: &Session) -> bool {
 }
 
 fn pass_over(selector: &HostSelector, host: HostIndex, reason: &str) -> HostFailure {
-    HostFailure {
-        error: Failure::new(format!("The host {} {reason}.", selector.address(host))),
-        is_permanent: false,
-    }
+    HostFailure { error: failure!("The host {} {reason}.", selector.address(host)), is_permanent: false }
 }
 
 const NOT_AMONG_BEST: &str = "is not among the best ones";

@@ -8,7 +8,7 @@ use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
 use strongroom_keyfile::pem;
 use strongroom_model::config;
 use strongroom_model::x509::{CertificateHead, has_unreadable_dates};
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum DocumentKind {
@@ -44,18 +44,17 @@ impl DocumentKind {
 /// Reads a file in PEM, DER or plain base64, and returns the DER of the first document whose kind is in `wanted`.
 pub fn read_document(path: &Path, wanted: &[DocumentKind]) -> Result<(DocumentKind, Vec<u8>), Failure> {
     let name = path.display();
-    let bytes = std::fs::read(path)
-        .map_err(|error| Failure::new(format!("{name}: {error}.")).next("specify a readable file."))?;
-    let incomplete = |cause: &str| {
-        Failure::new(format!("{name} {cause}.")).next("copy the whole file again from its source.")
-    };
+    let bytes =
+        std::fs::read(path).map_err(|error| failure!("{name}: {error}.").hint("specify a readable file."))?;
+    let incomplete =
+        |cause: &str| failure!("{name} {cause}.").hint("copy the whole file again from its source.");
     let unexpected = |found: &str| {
         let nouns = wanted.iter().map(|kind| kind.display_name()).collect::<Vec<_>>().join(" or ");
         let next = match wanted {
             [DocumentKind::Request] => "create a certificate request with `strongroom certificate request`.",
             _ => "specify a file in PEM or DER format.",
         };
-        Failure::new(format!("{name} contains {found}, not a {nouns}.")).next(next)
+        failure!("{name} contains {found}, not a {nouns}.").hint(next)
     };
     if bytes.trim_ascii().is_empty() {
         return Err(incomplete("is empty"));
@@ -98,8 +97,8 @@ pub fn read_document(path: &Path, wanted: &[DocumentKind]) -> Result<(DocumentKi
 
 /// Builds the error for a file that holds a complete certificate or request that cannot be parsed.
 pub fn build_malformed_error(path: &Path, kind: DocumentKind) -> Failure {
-    Failure::new(format!("{}: the {} in this file is malformed.", path.display(), kind.display_name()))
-        .next("ask the sender for a new file.")
+    failure!("{}: the {} in this file is malformed.", path.display(), kind.display_name())
+        .hint("ask the sender for a new file.")
 }
 
 /// Decodes base64 without PEM boundary lines, as web forms and Windows tools produce it.

@@ -21,7 +21,7 @@ use strongroom_model::object::certificate::CertificateStatus;
 use strongroom_model::token::Handle;
 use strongroom_model::x509::Certificate;
 use strongroom_model::x509::names::format_name;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 use x509_cert::ext::Extension;
 use x509_cert::ext::pkix::{AuthorityKeyIdentifier, SubjectAltName, SubjectKeyIdentifier};
 use x509_cert::name::Name;
@@ -108,10 +108,10 @@ fn find_certificate_by_name(session: &Session, name: &str) -> Result<Handle, Fai
 fn select_only_certificate(name: &str, found: &[Handle]) -> Result<Handle, Failure> {
     match *found {
         [one] => Ok(one),
-        [] => Err(Failure::new(format!("There is no certificate {name}."))
-            .next("run `strongroom certificate list` to see the available certificates.")),
-        _ => Err(Failure::new(format!("{} certificates are named {name}.", found.len()))
-            .next("select one certificate by its ID: `strongroom certificate list`.")),
+        [] => Err(failure!("There is no certificate {name}.")
+            .hint("run `strongroom certificate list` to see the available certificates.")),
+        _ => Err(failure!("{} certificates are named {name}.", found.len())
+            .hint("select one certificate by its ID: `strongroom certificate list`.")),
     }
 }
 
@@ -139,18 +139,18 @@ fn find_certificate(session: &Session, name: &str, must_be_only: bool) -> Result
     match &keys[..] {
         [] => select_only_certificate(name, &named),
         [key] if must_be_only && all.iter().filter(|one| one.is_for_key(key)).count() > 1 => {
-            Err(Failure::new(format!("The key {name} has several certificates."))
-                .next("select one certificate by its label or ID: `strongroom certificate list`."))
+            Err(failure!("The key {name} has several certificates.")
+                .hint("select one certificate by its label or ID: `strongroom certificate list`."))
         }
         [key] => match find_preferred_certificate(&all, key) {
             Some(found) => find_certificate_by_name(session, &String::from_utf8_lossy(&found.unique_id)),
-            None => Err(Failure::new(format!(
-                "There is no certificate named {name}, and the key {name} has no certificate."
-            ))
-            .next("import a certificate with `strongroom certificate import FILE`.")),
+            None => {
+                Err(failure!("There is no certificate named {name}, and the key {name} has no certificate.")
+                    .hint("import a certificate with `strongroom certificate import FILE`."))
+            }
         },
-        _ => Err(Failure::new(format!("{} keys are named {name}.", keys.len()))
-            .next("select the certificate by its ID: `strongroom certificate list`.")),
+        _ => Err(failure!("{} keys are named {name}.", keys.len())
+            .hint("select the certificate by its ID: `strongroom certificate list`.")),
     }
 }
 
@@ -243,7 +243,7 @@ fn list_version_keys(session: &Session, key: Handle) -> Result<Vec<SubjectPublic
 pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> {
     let (all, now) = (StoredCertificate::load_all(session)?, SystemTime::now());
     let mut last = StoredCertificate::parse(leaf, String::new(), Vec::new()).ok_or_else(|| {
-        Failure::new("The certificate cannot be parsed, so its issuer is unknown.").next("omit --chain.")
+        Failure::new("The certificate cannot be parsed, so its issuer is unknown.").hint("omit --chain.")
     })?;
     let mut chain = vec![last.der.clone()];
     loop {

@@ -86,7 +86,7 @@ impl CertificateRequest {
             &self.public_key.to_der().map_err(map_encoding_error)?,
         )? {
             true => Ok(()),
-            false => Err(Failure::new("The request's signature is invalid.").next(
+            false => Err(Failure::new("The request's signature is invalid.").hint(
                 "ask the sender for a new certificate request: this one was altered after it was signed.",
             )),
         }

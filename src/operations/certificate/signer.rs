@@ -18,7 +18,7 @@ use strongroom_crypto::Hash;
 use strongroom_keyfile::x509::{CertificateFields, SignedStructure};
 use strongroom_model::Purpose;
 use strongroom_model::token::Handle;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure, usage};
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::{Extension, ToExtension};
@@ -45,19 +45,19 @@ impl CertificateSigner {
         let key = find_private_or_secret(&session, name)?;
         let info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
         if info.is_empty() {
-            return Err(Failure::new(format!("{name} is not a key pair."))
-                .next("run `strongroom key list` to see the available keys."));
+            return Err(failure!("{name} is not a key pair.")
+                .hint("run `strongroom key list` to see the available keys."));
         }
         if !algorithm::can_sign(&info) {
-            return Err(Failure::new("This key cannot sign certificates.").next("use a signing key."));
+            return Err(Failure::new("This key cannot sign certificates.").hint("use a signing key."));
         }
         let usage = match mechanism {
             Some(name) => default_mechanism::choose_prehash_for(&session, key, find_mechanism(name)?)?,
             None => default_mechanism::choose_for_key(&session, key, Purpose::Sign)?,
         };
         let algorithm = algorithm::build_signature_identifier(&usage, &info).ok_or_else(|| {
-            Failure::usage(format!("{} cannot sign certificates with this key.", usage.mechanism.name))
-                .next("omit --mechanism, or specify a mechanism that uses SHA-256, SHA-384 or SHA-512.")
+            usage!("{} cannot sign certificates with this key.", usage.mechanism.name)
+                .hint("omit --mechanism, or specify a mechanism that uses SHA-256, SHA-384 or SHA-512.")
         })?;
         let info = SubjectPublicKeyInfoOwned::from_der(&info).map_err(map_encoding_error)?;
         Ok(CertificateSigner { session, key, info, usage, algorithm })

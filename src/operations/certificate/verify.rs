@@ -20,7 +20,7 @@ use strongroom_keyfile::x509::SignedStructure;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{self, Mechanism, ParamShape, Params};
 use strongroom_model::object::Value;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
 
 #[derive(Clone, Copy)]
@@ -87,15 +87,12 @@ struct PssParameters {
 const USE_SHA_2_ADVICE: &str = "ask for a new request that is signed with SHA-256, SHA-384 or SHA-512.";
 
 fn build_insecure_hash_error(hash: &str) -> Failure {
-    Failure::new(format!("The signature uses {hash}, which is no longer secure.")).next(USE_SHA_2_ADVICE)
+    failure!("The signature uses {hash}, which is no longer secure.").hint(USE_SHA_2_ADVICE)
 }
 
 fn build_unsupported_algorithm_error(oid: &ObjectIdentifier) -> Failure {
-    Failure::new(format!(
-        "The signature uses {}, which is not supported for this key type.",
-        algorithm_name(oid)
-    ))
-    .next(USE_SHA_2_ADVICE)
+    failure!("The signature uses {}, which is not supported for this key type.", algorithm_name(oid))
+        .hint(USE_SHA_2_ADVICE)
 }
 
 /// Returns the name of an OID, or its dotted form if it is unknown.
@@ -112,7 +109,7 @@ fn parse_hash(identifier: Option<AlgorithmIdentifierOwned>) -> Result<Hash, Fail
 
 fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<Algorithm, Failure> {
     let malformed =
-        || Failure::new("The signature's RSASSA-PSS parameters are malformed.").next(USE_SHA_2_ADVICE);
+        || Failure::new("The signature's RSASSA-PSS parameters are malformed.").hint(USE_SHA_2_ADVICE);
     let parameters = identifier.parameters.as_ref().map(|any| any.decode_as::<PssParameters>());
     let parameters = parameters.transpose().map_err(|_| malformed())?.unwrap_or_default();
     let mgf = match parameters.mask {
@@ -192,7 +189,7 @@ fn validate_verifying_key(info: &SubjectPublicKeyInfoOwned) -> Result<ValidatedP
                 format!("The public key's type or parameters ({}) are not supported", algorithm_name(&oid))
             }
         };
-        Failure::new(format!("{what}.")).next("ask for a request with a new key, such as P-256 or RSA-3072.")
+        failure!("{what}.").hint("ask for a request with a new key, such as P-256 or RSA-3072.")
     })
 }
 

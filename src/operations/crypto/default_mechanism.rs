@@ -187,8 +187,8 @@ pub(super) fn choose_for_profile(
     let fits = |usage: &MechanismChoice| allowed.is_empty() || allowed.contains(&usage.mechanism.id);
     without_prehash.chain(with_prehash).filter_map(usage).find(fits).ok_or_else(|| match input {
         InputKind::Message => Failure::usage("This key has no default mechanism for this operation.")
-            .next("specify a mechanism with --mechanism; `strongroom mechanism list` shows all mechanisms."),
-        InputKind::Digest => Failure::usage("This key has no default mechanism for digests.").next(
+            .hint("specify a mechanism with --mechanism; `strongroom mechanism list` shows all mechanisms."),
+        InputKind::Digest => Failure::usage("This key has no default mechanism for digests.").hint(
             "pass the files instead. To treat each digest as the message, specify a mechanism with --mechanism.",
         ),
     })

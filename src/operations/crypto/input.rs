@@ -6,7 +6,7 @@ use std::path::Path;
 use strongroom_crypto::Hash;
 use strongroom_crypto::hash::Context;
 use strongroom_files::system::{self, FileExt, TEMP_DIR_VARIABLE};
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 
 /// The maximum number of bytes of a pipe that are buffered in memory. Longer input can be read only once.
 const MAX_BUFFERED_INPUT_BYTES: usize = 8 << 20;
@@ -27,7 +27,7 @@ pub enum InputData {
 }
 
 pub fn build_input_read_error(name: &str, error: &io::Error) -> Failure {
-    Failure::new(format!("{name}: {error}.")).next("specify a readable file.")
+    failure!("{name}: {error}.").hint("specify a readable file.")
 }
 
 pub fn open(mut file: File) -> io::Result<InputData> {
@@ -135,8 +135,8 @@ impl InputSource {
         }
         let directory = std::env::temp_dir();
         let failed = |error: io::Error| {
-            Failure::new(format!("{}: {error}.", directory.display()))
-                .next(format!("give the data as a file (--data-path), or set {TEMP_DIR_VARIABLE} to a directory with enough free \
+            failure!("{}: {error}.", directory.display())
+                .hint(format!("give the data as a file (--data-path), or set {TEMP_DIR_VARIABLE} to a directory with enough free \
                  space."))
         };
         let copy = tempfile::tempfile_in(&directory).map_err(failed)?;

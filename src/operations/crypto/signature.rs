@@ -4,7 +4,7 @@ use cryptoki_sys::{CKK_EC, CKM_ECDSA};
 use strongroom_crypto::der::{Reader, SEQUENCE, element, integer};
 use strongroom_crypto::{Curve, Hash};
 use strongroom_model::mechanism::Mechanism;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, usage};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum SignatureFormat {
@@ -21,11 +21,11 @@ pub fn is_ecdsa(mechanism: &Mechanism) -> bool {
 /// input, so most of a file would not be signed.
 pub fn check_digest_length(mechanism: &Mechanism, length: Option<u64>) -> Result<(), Failure> {
     match mechanism.id == CKM_ECDSA && !Hash::ALL.iter().any(|hash| Some(hash.length() as u64) == length) {
-        true => Err(Failure::usage(format!(
+        true => Err(usage!(
             "CKM_ECDSA takes a hash, and {} bytes is not a valid hash length.",
             length.unwrap_or(u64::MAX)
-        ))
-        .next("ecdsa-sha256 and similar mechanisms hash the data first; `strongroom crypto hash` computes a hash.")),
+        )
+        .hint("ecdsa-sha256 and similar mechanisms hash the data first; `strongroom crypto hash` computes a hash.")),
         false => Ok(()),
     }
 }
@@ -34,11 +34,11 @@ impl SignatureFormat {
     /// Rejects `--signature-format der` unless the mechanism is ECDSA. Other signatures have only one encoding.
     pub fn check_applies_to(self, mechanism: &Mechanism) -> Result<(), Failure> {
         match self == SignatureFormat::Der && !is_ecdsa(mechanism) {
-            true => Err(Failure::usage(format!(
+            true => Err(usage!(
                 "--signature-format der applies only to ECDSA; {} has only one format.",
                 mechanism.name
-            ))
-            .next("omit --signature-format.")),
+            )
+            .hint("omit --signature-format.")),
             false => Ok(()),
         }
     }
@@ -63,7 +63,7 @@ pub fn decode(
         (Some(SignatureFormat::Der), Some(raw)) => Ok(DecodedSignature { raw, may_be_der: false }),
         (Some(SignatureFormat::Der), None) => {
             Err(Failure::new("This is not a DER-encoded ECDSA signature for the key's curve.")
-                .next("omit --signature-format if the signature is in the raw PKCS#11 format."))
+                .hint("omit --signature-format if the signature is in the raw PKCS#11 format."))
         }
         // A raw signature may happen to be valid DER, so a signature with the exact length of a raw one counts as raw.
         (None, Some(raw)) if raw.len() != supplied.len() => Ok(DecodedSignature { raw, may_be_der: false }),

@@ -60,7 +60,7 @@ pub fn build_start_error(session: &Session, key: u64, error: Error) -> Failure {
     let values = session.attributes(key, state::STATE_ATTRIBUTES).unwrap_or_default();
     let next = match state::compute_key_state(&values, state::date_days_from_now(0)) {
         KeyState::Suspended => {
-            return Failure::from(error).next(state::format_suspension_advice("KEY"));
+            return Failure::from(error).hint(state::format_suspension_advice("KEY"));
         }
         KeyState::NotYetValid | KeyState::Expired => {
             "the key's owner can change its validity period: `strongroom key set-validity KEY --from DATE --until \
@@ -69,7 +69,7 @@ pub fn build_start_error(session: &Session, key: u64, error: Error) -> Failure {
         KeyState::Replaced => "use the newer version: `strongroom key versions KEY`.",
         _ => return error.into(),
     };
-    Failure::from(error).next(next)
+    Failure::from(error).hint(next)
 }
 
 /// The logged-in user, who is asked again if a key has `CKA_ALWAYS_AUTHENTICATE`.
@@ -95,7 +95,7 @@ pub(crate) fn reauthenticate(
     session.confirm(user.password()?).map_err(|error| match error {
         Error::FunctionNotSupported => {
             Failure::new("This key requires the password for each use, which the service does not support.")
-                .next("restart the service with the installed version.")
+                .hint("restart the service with the installed version.")
         }
         other => other.into(),
     })
@@ -261,7 +261,7 @@ impl CryptoTask {
         let failure = Failure::from(error);
         Err(match untried.is_empty() {
             true => failure,
-            false => failure.next(format!(
+            false => failure.hint(format!(
                 "the data may have been encrypted with one of these key versions, which were not tried: {}.",
                 untried.join(", ")
             )),

@@ -18,7 +18,7 @@ use strongroom_model::object::{Value, text};
 use strongroom_model::token::Handle;
 use strongroom_model::x509::names::{MAX_COMMON_NAME_LENGTH, extract_label_from_subject};
 use strongroom_model::x509::{Certificate, may_be_ca};
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 use strongroom_protocol::admin::wording::format_timestamp;
 
 const IMPORT_AGAIN_ADVICE: &str = " Import it again when it is valid.";
@@ -146,11 +146,11 @@ impl Renewal {
             return Ok(());
         }
         match session.checks_certificate_dates() {
-            Err(Error::FunctionNotSupported) => Err(Failure::new(format!(
+            Err(Error::FunctionNotSupported) => Err(failure!(
                 "The certificate {}, but this service would finish its key's rotation; nothing was imported.",
                 self.describe_invalidity()
-            ))
-            .next("import a certificate that is valid today, or update the service.")),
+            )
+            .hint("import a certificate that is valid today, or update the service.")),
             result => Ok(result?),
         }
     }

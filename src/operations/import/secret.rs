@@ -9,7 +9,7 @@ use strongroom_base::format::hex;
 use strongroom_crypto::Secret;
 use strongroom_model::mechanism::import;
 use strongroom_model::object::{Object, Value, check_value, text};
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 
 impl ImportPlanner<'_> {
     pub(super) fn plan_secret_key(
@@ -19,8 +19,8 @@ impl ImportPlanner<'_> {
         name: Option<&String>,
     ) -> Result<(), Failure> {
         let material = import::parse_key_material(CKO_SECRET_KEY, kind, value).map_err(|_| {
-            Failure::new(format!("{} bytes is not a valid length for that key type.", value.len()))
-                .next("an AES key must have 16, 24 or 32 bytes; a file of hex digits needs --encoding hex.")
+            failure!("{} bytes is not a valid length for that key type.", value.len())
+                .hint("an AES key must have 16, 24 or 32 bytes; a file of hex digits needs --encoding hex.")
         })?;
         let label = self.choose_label(name);
         let mut id = self.options.id.as_ref().map(|Bytes(id)| id.clone()).unwrap_or_default();
@@ -80,12 +80,12 @@ impl ImportPlanner<'_> {
             // A concurrent import created the same key between the two searches.
             return Ok(Some(label.into()));
         }
-        Err(Failure::new(format!("A different key already has the label {label}; nothing was imported."))
+        Err(failure!("A different key already has the label {label}; nothing was imported.")
             .because(format!(
                 "the existing key's check value is {}, but the new key's is {}",
                 hex(&other),
                 hex(check_value)
             ))
-            .next("check the file, its encoding and its key type; or import it with another --label."))
+            .hint("check the file, its encoding and its key type; or import it with another --label."))
     }
 }

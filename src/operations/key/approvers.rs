@@ -12,7 +12,7 @@ use strongroom_model::object::attribute::{CKA_STRONGROOM_APPROVALS_NEEDED, CKA_S
 use strongroom_model::object::closed::KeyApprovers;
 use strongroom_model::object::{Object, Template};
 use strongroom_model::token::Handle;
-use strongroom_protocol::admin::report::{CommandResult, Failure, Output};
+use strongroom_protocol::admin::report::{CommandResult, Failure, Output, failure};
 
 /// The approvers that a new key is to have, by name. Without `needs`, the key is not closed.
 pub struct ApproverChoice<'a> {
@@ -40,8 +40,8 @@ impl ApproverChoice<'_> {
         if !found.is_empty() && found.iter().all(|found| chosen.are_same_as(found.as_ref())) {
             return Ok(());
         }
-        Err(Failure::new(format!("The key is there already, as {label}, but not with these approvers."))
-            .next("a key gets approvers only when it is created: delete that key first, or choose another."))
+        Err(failure!("The key is there already, as {label}, but not with these approvers.")
+            .hint("a key gets approvers only when it is created: delete that key first, or choose another."))
     }
 
     /// Adds to the output of a command that has stored a key who its approvers are.
@@ -69,14 +69,14 @@ impl NamedApprovers {
         let registered = session.approvers().map_err(|error| match error {
             Error::FunctionNotSupported => {
                 Failure::new("The service is too old for closed keys; nothing was changed.")
-                    .next("upgrade Strongroom on that host, and restart its service.")
+                    .hint("upgrade Strongroom on that host, and restart its service.")
             }
             other => other.into(),
         })?;
         let find = |name: &String| {
             let found = registered.iter().find(|approver| approver.name == *name);
             found.map(|approver| approver.key.clone()).ok_or_else(|| {
-                Failure::new(format!("There is no approver {name}; nothing was changed.")).next(
+                failure!("There is no approver {name}; nothing was changed.").hint(
                     "`strongroom approver list` shows the approvers, and `strongroom approver add` adds one.",
                 )
             })
@@ -87,7 +87,7 @@ impl NamedApprovers {
         let approvers =
             KeyApprovers::new(needs, names.iter().map(find).collect::<Result<_, _>>()?).map_err(|_| {
                 Failure::new("These approvers could not open the key; nothing was changed.")
-                    .next("change --approvers or --needs.")
+                    .hint("change --approvers or --needs.")
             })?;
         Ok(NamedApprovers { approvers, registered })
     }

@@ -8,7 +8,7 @@ use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_model::object::{AttributeType, Template, Value, text};
 use strongroom_model::token::Handle;
-use strongroom_protocol::admin::report::Failure;
+use strongroom_protocol::admin::report::{Failure, failure};
 
 pub const KEY_CLASSES: [(&str, u64); 3] =
     [("private", CKO_PRIVATE_KEY), ("secret", CKO_SECRET_KEY), ("public", CKO_PUBLIC_KEY)];
@@ -62,7 +62,7 @@ pub fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Result<Ve
 
 /// Builds the error for a name that matches several keys, with advice on resolving it. `what` is "keys" or "key pairs".
 pub fn build_ambiguous_name_error(session: &Session, what: &str, name: &str, keys: &[Handle]) -> Failure {
-    let mut failure = Failure::new(format!("{} {what} are named {name}.", keys.len()));
+    let mut failure = failure!("{} {what} are named {name}.", keys.len());
     let mut class = CKO_SECRET_KEY;
     for key in keys.iter().take(MAX_LISTED_IDS) {
         let values = session.attributes(*key, [CKA_UNIQUE_ID, CKA_CLASS]);
@@ -78,7 +78,7 @@ pub fn build_ambiguous_name_error(session: &Session, what: &str, name: &str, key
         CKO_PUBLIC_KEY => (" --class public", " --class public", ""),
         _ => ("", "", ""),
     };
-    failure.next(format!(
+    failure.hint(format!(
         "select one by its ID; `strongroom key list` shows all keys. To make the name unique, delete one with \
          `strongroom key delete ID{delete}`, or rename it with `strongroom key set-attribute ID{rename} --name \
          label --value NEW`{public_key_advice}."
@@ -104,8 +104,7 @@ pub fn find_unique_key(session: &Session, key: &str, classes: &[u64]) -> Result<
                     "run `strongroom key list` to see the keys that you own or that are shared with you."
                 }
             };
-            Err(Failure::new(format!("There is no {} key {key} that you can see.", words.join(" or ")))
-                .next(next))
+            Err(failure!("There is no {} key {key} that you can see.", words.join(" or ")).hint(next))
         }
         _ => Err(build_ambiguous_name_error(session, "keys", key, &found)),
     }

@@ -1,6 +1,6 @@
 //! The output of `strongroom backup list`, for a directory of the host or of the machine where the command is typed.
 
-use super::report::{Failure, Output};
+use super::report::{Failure, Output, failure};
 use serde::Serialize;
 use serde_json::json;
 use std::path::Path;
@@ -13,12 +13,12 @@ pub fn read_backup_directory(
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Vec<ListedBackup>, Failure> {
     if !directory.is_dir() {
-        return Err(Failure::new(format!("There is no directory {}.", directory.display()))
-            .next("specify the directory with the backups: --folder FOLDER."));
+        return Err(failure!("There is no directory {}.", directory.display())
+            .hint("specify the directory with the backups: --folder FOLDER."));
     }
     list_backups(directory, progress).map_err(|_| {
-        Failure::new(format!("The backup directory {} cannot be read.", directory.display()))
-            .next("check the directory's permissions.")
+        failure!("The backup directory {} cannot be read.", directory.display())
+            .hint("check the directory's permissions.")
     })
 }
 

@@ -65,7 +65,7 @@ impl Confirmation {
         Err(Failure::new(
             "The change is in effect on one host, but the cluster's majority has not stored it.",
         )
-        .next(
+        .hint(
             "run this command on the other hosts too. That host replicates the change when it reaches etcd again, unless \
              it is being removed.",
         )

@@ -1,8 +1,8 @@
 //! The calls that carry an administrative request, and that ask what became of a change.
 
-use crate::admin::report::failure::Failure;
 use std::time::Duration;
 use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
+use strongroom_base::failure::Failure;
 use strongroom_crypto::Hash;
 use strongroom_model::Id;
 

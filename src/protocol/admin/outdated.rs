@@ -2,7 +2,6 @@
 
 use super::report::Output;
 use serde_json::json;
-use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 
 /// The advice shown when a cluster member runs an outdated release.
 pub const OUTDATED_MEMBER_ADVICE: &str =
@@ -46,12 +45,4 @@ impl OutdatedMembers {
     }
 }
 
-impl Field for OutdatedMembers {
-    fn write(&self, to: &mut Writer) {
-        to.fields(&[("older", &self.older), ("unknown", &self.unknown)]);
-    }
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let mut fields = Fields::read(from)?;
-        Ok(OutdatedMembers { older: fields.take("older")?, unknown: fields.take("unknown")? })
-    }
-}
+strongroom_base::records! { OutdatedMembers { older as "older", unknown as "unknown" } }

@@ -3,9 +3,9 @@
 
 use super::line_parser::{parse_enrolment_line, parse_trust_line, split_into_words};
 use std::fmt;
+use strongroom_base::failure::Failure;
 use strongroom_base::format::{from_hex, hex};
 use strongroom_base::pasted::JoinedWords;
-use strongroom_base::problem::Problem;
 use strongroom_crypto::{Hash, Secret, derive};
 use strongroom_model::config::Address;
 
@@ -74,32 +74,32 @@ impl JoinLine {
     }
 
     /// Extracts the line from pasted text, in which it may be wrapped, quoted, or surrounded by other text.
-    pub fn parse(text: &str) -> Result<JoinLine, Problem> {
+    pub fn parse(text: &str) -> Result<JoinLine, Failure> {
         let words = split_into_words(text);
         let mut lines = JoinLine::find_all(&words);
         if lines.len() > 1 {
-            return Err(Problem::usage("This text has several join lines; nothing was changed.")
-                .next("pass only the newest line for this host."));
+            return Err(Failure::usage("This text has several join lines; nothing was changed.")
+                .hint("pass only the newest line for this host."));
         }
         lines.pop().ok_or_else(|| explain_missing_line(text, &words))
     }
 }
 
-fn explain_missing_line(text: &str, words: &JoinedWords) -> Problem {
+fn explain_missing_line(text: &str, words: &JoinedWords) -> Failure {
     let invite = "to add this host to the cluster, run `strongroom cluster invite NAME` on a member.";
     if parse_enrolment_line(text).is_ok() {
-        return Problem::usage("This line enrols a client, and cannot add a host; nothing was changed.")
-            .next(format!("pass it to `strongroom enroll` on the client. Or, {invite}"));
+        return Failure::usage("This line enrols a client, and cannot add a host; nothing was changed.")
+            .hint(format!("pass it to `strongroom enroll` on the client. Or, {invite}"));
     }
     if parse_trust_line(text).is_ok() {
-        return Problem::usage("This line is a list of host keys for a client; nothing was changed.")
-            .next(format!("pass it to `strongroom enroll --trust` on the client. Or, {invite}"));
+        return Failure::usage("This line is a list of host keys for a client; nothing was changed.")
+            .hint(format!("pass it to `strongroom enroll --trust` on the client. Or, {invite}"));
     }
     let problem = match words.joined.contains(PREFIX) {
         true => "This join line has a typo, or it was truncated: its checksum is wrong.",
         false => "This is not a line from `strongroom cluster invite`, which begins with \"join:\".",
     };
-    Problem::usage(problem).next(
+    Failure::usage(problem).hint(
         "copy the whole line again from the output of `strongroom cluster invite`. Nothing was sent or changed.",
     )
 }

@@ -11,8 +11,8 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use std::net::SocketAddr;
 use std::ops::Range;
+use strongroom_base::failure::{Failure, usage};
 use strongroom_base::pasted::JoinedWords;
-use strongroom_base::problem::Problem;
 use strongroom_model::Id;
 use strongroom_model::config::{Address, MAX_HOSTS};
 
@@ -128,7 +128,7 @@ fn choose_invitation_candidate(mut candidates: Vec<(&str, Invitation)>) -> Optio
     })
 }
 
-pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Problem> {
+pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Failure> {
     let words = split_into_words(text);
     let tails = words
         .joined
@@ -141,19 +141,19 @@ pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Problem> {
         .collect();
     let Some(last) = lines.pop() else {
         if parse_trust_line(text).is_ok() {
-            return Err(Problem::usage("This line is a list of host keys from `strongroom serve host-key`, not an enrolment invitation.")
-                .next("pass this line to --trust."));
+            return Err(Failure::usage("This line is a list of host keys from `strongroom serve host-key`, not an enrolment invitation.")
+                .hint("pass this line to --trust."));
         }
         refuse_join_line(&words)?;
-        return Err(Problem::usage("This line is not from `strongroom serve enroll`, or it was truncated.")
-            .next("copy the whole line again from the output of the command that printed it."));
+        return Err(Failure::usage("This line is not from `strongroom serve enroll`, or it was truncated.")
+            .hint("copy the whole line again from the output of the command that printed it."));
     };
     // Text with several different invitations is ambiguous, unless it ends with one. In that case use the last
     // invitation, as earlier releases did.
     let is_last_word = words.joined.ends_with(&last.invitation.to_string());
     if !is_last_word && lines.iter().any(|line| line.invitation.code != last.invitation.code) {
-        return Err(Problem::usage("This text has several enrolment lines.")
-            .next("pass only the enrolment line for this machine."));
+        return Err(Failure::usage("This text has several enrolment lines.")
+            .hint("pass only the enrolment line for this machine."));
     }
     if last.verdict == ChecksumVerdict::Mistyped {
         return Err(build_checksum_error("serve enroll"));
@@ -162,31 +162,29 @@ pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Problem> {
 }
 
 /// Fails if the text has a line from `strongroom cluster invite`.
-fn refuse_join_line(words: &JoinedWords) -> Result<(), Problem> {
+fn refuse_join_line(words: &JoinedWords) -> Result<(), Failure> {
     if JoinLine::find_all(words).is_empty() {
         return Ok(());
     }
-    Err(Problem::usage("This line adds a host to a cluster, and is not for a client. Nothing was sent or changed.")
-        .next(
+    Err(Failure::usage("This line adds a host to a cluster, and is not for a client. Nothing was sent or changed.")
+        .hint(
             "pass it to `strongroom cluster join` on the new host. For a client, run `strongroom serve enroll NAME` on \
              one of the hosts.",
         ))
 }
 
-fn build_checksum_error(command: &str) -> Problem {
-    Problem::usage(format!(
-        "This line from `strongroom {command}` has a typo, or it was truncated: its checksum is wrong."
-    ))
-    .next("copy the whole line again from that command's output. Nothing was sent or changed.")
+fn build_checksum_error(command: &str) -> Failure {
+    usage!("This line from `strongroom {command}` has a typo, or it was truncated: its checksum is wrong.")
+        .hint("copy the whole line again from that command's output. Nothing was sent or changed.")
 }
 
 /// Extracts a [`TrustLine`] from pasted text. Also accepts the form `keys:KEY,KEY`, without a checksum.
-pub fn parse_trust_line(text: &str) -> Result<TrustLine, Problem> {
+pub fn parse_trust_line(text: &str) -> Result<TrustLine, Failure> {
     let words = split_into_words(text);
     let (mut found, mut previous_line) = (Vec::new(), 0);
     let mut failure =
-        Problem::usage("This line is not from `strongroom serve host-key`, or it was truncated.")
-            .next("copy the whole line again from the output of the command that printed it.");
+        Failure::usage("This line is not from `strongroom serve host-key`, or it was truncated.")
+            .hint("copy the whole line again from the output of the command that printed it.");
     for (start, prefix) in words.joined.match_indices("keys:") {
         match parse_host_keys_at(&words, start + prefix.len()) {
             Ok(Some(keys)) => {
@@ -200,8 +198,8 @@ pub fn parse_trust_line(text: &str) -> Result<TrustLine, Problem> {
     }
     found.dedup();
     if found.len() > 1 {
-        return Err(Problem::usage("This text has several lines of host keys.")
-            .next("pass only the newest line of host keys."));
+        return Err(Failure::usage("This text has several lines of host keys.")
+            .hint("pass only the newest line of host keys."));
     }
     found.pop().map_or_else(|| refuse_join_line(&words).and(Err(failure)), Ok)
 }
@@ -237,7 +235,7 @@ fn parse_trust_prefix(words: &JoinedWords, range: Range<usize>, keys: Vec<Public
 }
 
 /// Parses the host keys that follow the `keys:` prefix. Returns `None` if the text there is not a key list.
-fn parse_host_keys_at(words: &JoinedWords, mut position: usize) -> Result<Option<Vec<PublicKey>>, Problem> {
+fn parse_host_keys_at(words: &JoinedWords, mut position: usize) -> Result<Option<Vec<PublicKey>>, Failure> {
     let checksum = words.joined[position..].split_once(':').map(|(checksum, _)| checksum);
     let checksum = checksum.filter(|checksum| checksum.len() < KEY_BASE64_LENGTH);
     position += checksum.map_or(0, |checksum| checksum.len() + 1);

@@ -125,25 +125,10 @@ impl Authority {
     }
 }
 
-impl Field for Authority {
-    fn write(&self, to: &mut Writer) {
-        to.fields(&[
-            ("groups", &self.groups),
-            ("new_approvers", &self.new_approvers),
-            ("officers", &self.officers),
-            ("allows_stale_host", &self.allows_stale_host),
-            ("attachment", &self.attachment),
-        ]);
-    }
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let mut fields = Fields::read(from)?;
-        Ok(Authority {
-            groups: fields.take("groups")?,
-            new_approvers: fields.take("new_approvers")?,
-            officers: fields.take("officers")?,
-            allows_stale_host: fields.take("allows_stale_host")?,
-            attachment: fields.take("attachment")?,
-        })
+strongroom_base::records! {
+    Authority {
+        groups as "groups", new_approvers as "new_approvers", officers as "officers",
+        allows_stale_host as "allows_stale_host", attachment as "attachment"
     }
 }
 

@@ -9,7 +9,6 @@ use crate::records::{host, user_keys};
 use crate::{Login, Token};
 use std::sync::Arc;
 use std::time::Duration;
-use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_base::time::unix_now;
 use strongroom_model::Id;
@@ -210,38 +209,15 @@ impl Token {
     }
 }
 
-impl Field for PendingRequest {
-    fn write(&self, to: &mut Writer) {
-        let PendingRequest { statement, approvals, authority, source } = self;
-        to.fields(&[
-            ("statement", statement),
-            ("approvals", approvals),
-            ("authority", authority),
-            ("source", source),
-        ]);
-    }
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let mut fields = Fields::read(from)?;
-        Ok(PendingRequest {
-            statement: fields.take("statement")?,
-            approvals: fields.take("approvals")?,
-            authority: fields.take("authority")?,
-            source: fields.take("source")?,
-        })
+strongroom_base::records! {
+    PendingRequest {
+        statement as "statement", approvals as "approvals", authority as "authority", source as "source"
     }
 }
 
-impl Field for GivenApproval {
-    fn write(&self, to: &mut Writer) {
-        to.fields(&[("key", &self.key), ("signature", &self.signature), ("attachment", &self.attachment)]);
-    }
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let mut fields = Fields::read(from)?;
-        Ok(GivenApproval {
-            key: fields.take("key")?,
-            signature: fields.take("signature")?,
-            attachment: fields.take("attachment")?,
-        })
+strongroom_base::records! {
+    GivenApproval {
+        key as "key", signature as "signature", attachment as "attachment"
     }
 }
 

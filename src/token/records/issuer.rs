@@ -4,7 +4,6 @@
 use crate::records::client;
 use crate::records::login::Login;
 use crate::records::user::{ReadUsers, User};
-use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_store::{ReadRecords, RecordKind};
@@ -41,23 +40,8 @@ impl Issuer {
     }
 }
 
-impl Field for Issuer {
-    fn write(&self, to: &mut Writer) {
-        let Issuer { officer, last_lock, logouts, client } = self;
-        to.fields(&[
-            ("officer", officer),
-            ("last_lock", last_lock),
-            ("logouts", logouts),
-            ("client", client),
-        ]);
-    }
-    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
-        let mut fields = Fields::read(from)?;
-        Ok(Issuer {
-            officer: fields.take("officer")?,
-            last_lock: fields.take("last_lock")?,
-            logouts: fields.take("logouts")?,
-            client: fields.take("client")?,
-        })
+strongroom_base::records! {
+    Issuer {
+        officer as "officer", last_lock as "last_lock", logouts as "logouts", client as "client"
     }
 }

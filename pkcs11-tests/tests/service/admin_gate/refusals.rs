@@ -66,7 +66,7 @@ const READ_ONLY: &[&str] = &[
 fn passes_gate(client: &RawClient, kind: &RequestKind) -> bool {
     const UNKNOWN_ARGUMENT: &[u8] = b"\xa1\x67unknown\x01";
     let failure = client.send_encoded(kind, UNKNOWN_ARGUMENT.to_vec()).expect_err(kind.name);
-    !matches!(failure.problem().pkcs11_error, Some("CKR_ACTION_PROHIBITED" | "CKR_USER_NOT_LOGGED_IN"))
+    !matches!(failure.pkcs11_error, Some("CKR_ACTION_PROHIBITED" | "CKR_USER_NOT_LOGGED_IN"))
 }
 
 fn start_with_auditor() -> AdministeredToken {

@@ -123,7 +123,7 @@ fn pass_request(name: &str, effect: Effect, arguments: &Value, reply: &Value) ->
     let mut host = MockHost { arguments: Value::Null, reply: cbor::encode(reply) };
     let reply = requests::dispatch(&mut host, kind, &cbor::encode(arguments))
         .map_err(|error| format!("a host cannot decode the request: {error:?}"))?
-        .map_err(|failure| format!("a client cannot decode the reply: {}", failure.problem().message))?;
+        .map_err(|failure| format!("a client cannot decode the reply: {}", failure.message))?;
     Ok(vec![host.arguments, to_json(&reply)])
 }
 

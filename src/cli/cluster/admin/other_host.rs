@@ -5,7 +5,7 @@
 //! login, so a host is avoided if any of them gives it that name, or if its address has it.
 
 use crate::context::{Context, MemberHost};
-use crate::output::{CommandResult, Failure, Output};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::quorum::request::lacks_approval;
 use crate::serve::admin::require_named_host;
 use strongroom_model::config::{Address, is_same_host};
@@ -31,11 +31,11 @@ pub(super) fn administer_elsewhere<R: AdminRequest<Reply = Output>>(
     let members = context.members_awaiting(remains)?;
     let remaining = members.iter().filter(|host| remains(host));
     let Some(host) = remaining.clone().min_by_key(|host| (host.key.is_none(), host.availability)) else {
-        return Err(Failure::new(format!(
+        return Err(failure!(
             "This client knows no host other than {}, and a host cannot remove itself; nothing was changed.",
             removed.join(", ")
-        ))
-        .next("`strongroom serve status` lists the hosts. If one gives false names, select another with --member ADDRESS."));
+        )
+        .hint("`strongroom serve status` lists the hosts. If one gives false names, select another with --member ADDRESS."));
     };
     // Interactive mode has logged in at the host of its own session.
     let user = context.open_session().and_then(|session| session.current_user().ok()?);
@@ -64,11 +64,10 @@ pub(super) fn check_remote_recovery(context: &mut Context, lost: &[String]) -> R
     let mut answering = members.iter().filter(|host| host.key.is_some());
     match answering.find(|host| is_among(lost, host.key.as_ref(), &host.address, &host.claimed_names)) {
         None => Ok(()),
-        Some(host) => Err(Failure::new(format!(
-            "{} answers this client, so it is not lost; nothing was changed.",
-            host.label()
-        ))
-        .next("repair the network between the hosts, or turn that host off and repeat this command.")),
+        Some(host) => {
+            Err(failure!("{} answers this client, so it is not lost; nothing was changed.", host.label())
+                .hint("repair the network between the hosts, or turn that host off and repeat this command."))
+        }
     }
 }
 
@@ -80,7 +79,7 @@ fn check_named_host(context: &mut Context, removed: &[String]) -> Result<(), Fai
         return Err(Failure::new(
             "A host cannot remove itself; no password was sent, and nothing was changed.",
         )
-        .next("omit --member, or name a host that stays."));
+        .hint("omit --member, or name a host that stays."));
     }
     Ok(())
 }

@@ -69,7 +69,7 @@ fn redraw_screen(text: &[u8]) -> bool {
 fn run_monitoring_check(context: &mut Context) -> CommandResult {
     const UNKNOWN: u8 = 3;
     context.administer(CheckCluster {}).map_err(|failure| match context.options.json {
-        _ if failure.replaces_message() => failure,
+        _ if failure.replaces_message => failure,
         true => failure.code(UNKNOWN),
         false => {
             let line = format!("UNKNOWN - {}", failure.to_single_line());

@@ -2,7 +2,7 @@
 //! to join, and logs what it is waiting for.
 
 use crate::cluster::join::{RedeemError, read_line_file, redeem};
-use crate::output::{Failure, FailureText};
+use crate::output::{Failure, FailureText, failure};
 use std::net::TcpListener;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::path::Path;
@@ -132,7 +132,7 @@ impl<'a> WaitingHost<'a> {
         }
         match JoinLine::parse(&text).map_err(|problem| problem.about(&path.to_string_lossy()))? {
             line if is_same_host(&line.name, &self.own.name) => Ok(Some(line)),
-            line => Err(Failure::new(format!("The line in {} is for {}.", path.display(), line.name))),
+            line => Err(failure!("The line in {} is for {}.", path.display(), line.name)),
         }
     }
 
@@ -182,6 +182,6 @@ fn describe(NamedHost { name, address }: &NamedHost, reason: &Unconfirmed) -> St
 }
 
 fn build_port_failure(error: std::io::Error) -> Failure {
-    Failure::new(format!("This host cannot respond to the other hosts: {error}."))
-        .next("check the container's limits on open files and memory, and start it again.")
+    failure!("This host cannot respond to the other hosts: {error}.")
+        .hint("check the container's limits on open files and memory, and start it again.")
 }

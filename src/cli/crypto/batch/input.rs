@@ -6,7 +6,7 @@ pub(crate) mod fuzzing;
 
 use super::lines::{Line, Lines, MAX_LINE_LENGTH};
 use crate::ignored;
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
@@ -54,7 +54,7 @@ impl DigestFormat {
                 let is_base64 = STANDARD
                     .decode(&*text)
                     .is_ok_and(|digest| Hash::ALL.iter().any(|hash| hash.length() == digest.len()));
-                Failure::new("The digest is not valid hex.").next(match is_base64 {
+                Failure::new("The digest is not valid hex.").hint(match is_base64 {
                     true => "for digests in base64, use --base64.",
                     false => "write each line as sha256sum does.",
                 })
@@ -63,8 +63,8 @@ impl DigestFormat {
         let (length, expected) = (digest.len(), self.hash.length());
         if length != expected {
             let hash = hash_name(self.hash);
-            return Err(Failure::new(format!("The digest has {length} bytes, but {hash} has {expected}."))
-                .next("name the digests' algorithm with --hash."));
+            return Err(failure!("The digest has {length} bytes, but {hash} has {expected}.")
+                .hint("name the digests' algorithm with --hash."));
         }
         if !self.is_base64 {
             *text = hex(&digest);
@@ -135,7 +135,7 @@ impl Reader {
                 let job = match path.to_str() {
                     Some(_) => self.prepare_job(batch, &mut subject, None),
                     None => Err(Failure::new("The file's name is not UTF-8.")
-                        .next("rename it, or sign it by itself.")),
+                        .hint("rename it, or sign it by itself.")),
                 };
                 if !batch.queue.push(subject, job, batch.profile.key_type) {
                     break;
@@ -152,14 +152,12 @@ impl Reader {
         for number in 1.. {
             let parsed = match lines.read_line()? {
                 None => break,
-                Some(Line::TooLong) => {
-                    Err(Failure::new(format!("The line is longer than {MAX_LINE_LENGTH} characters.")))
-                }
+                Some(Line::TooLong) => Err(failure!("The line is longer than {MAX_LINE_LENGTH} characters.")),
                 Some(Line::Text(line)) if line.trim().is_empty() => continue,
                 Some(Line::Text(line)) if has_comments && line.trim_start().starts_with('#') => continue,
                 Some(Line::Text(line)) if line.contains('\0') => {
                     Err(Failure::new("The line contains a zero byte.")
-                        .next("write one input on each line, without -z or -print0."))
+                        .hint("write one input on each line, without -z or -print0."))
                 }
                 Some(Line::Text(line)) => self.parse_line(batch.purpose, &line),
             };
@@ -217,7 +215,7 @@ impl Reader {
         if let Inputs::Digests(_, format) = self.inputs {
             let text = subject.digest.as_mut().ok_or_else(|| {
                 Failure::new("This line has no digest.")
-                    .next("verify the signatures of files with --files-from.")
+                    .hint("verify the signatures of files with --files-from.")
             })?;
             check_algorithm(&subject.algorithm, format.hash)?;
             let data = batch.method.usage.encode_digest(format.hash, &format.decode(text)?);
@@ -250,7 +248,7 @@ fn check_listed_digest(
     let Some(mut text) = subject.digest.take() else {
         return match batch.listed_digest_method.is_some() && !batch.method.hashes_input {
             true => Err(Failure::new("This line has no digest.")
-                .next("if the files themselves were signed, omit --hash.")),
+                .hint("if the files themselves were signed, omit --hash.")),
             false => Ok(None),
         };
     };
@@ -260,20 +258,17 @@ fn check_listed_digest(
         _ if batch.method.hashes_input => return Ok(None),
         _ if matches!(batch.method.usage.mechanism.params, ParamShape::Pss | ParamShape::HashSignContext) => {
             return Err(Failure::new("This line is the signature of a digest.")
-                .next("name the hash in --mechanism: sha256-rsa-pkcs-pss, or hash-ml-dsa-sha256."));
+                .hint("name the hash in --mechanism: sha256-rsa-pkcs-pss, or hash-ml-dsa-sha256."));
         }
         _ => {
             return Err(Failure::new("This line is the signature of a digest.")
-                .next("give the --mechanism and the --hash with which it was signed."));
+                .hint("give the --mechanism and the --hash with which it was signed."));
         }
     };
     subject.had_digest = true;
     ignored::warn_unless_used(true, "--hash", "");
     if subject.open_file()?.digest(format.hash)? != digest {
-        return Err(Failure::new(format!(
-            "The file's {} digest is not the one in the list.",
-            hash_name(format.hash)
-        )));
+        return Err(failure!("The file's {} digest is not the one in the list.", hash_name(format.hash)));
     }
     Ok(Some(method.usage.encode_digest(format.hash, &digest)))
 }

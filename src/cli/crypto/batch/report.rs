@@ -2,7 +2,7 @@
 
 use super::input::{FAILED, Inputs};
 use crate::context::Context;
-use crate::output::{self, CommandResult, Failure, FailureText, Output};
+use crate::output::{self, CommandResult, Failure, FailureText, Output, failure};
 use crate::progress::Progress;
 use crate::protected_files::open_output;
 use crate::wording::format_count;
@@ -181,7 +181,7 @@ impl<'a> BatchReport<'a> {
             }
             None => {
                 let verb = if purpose == Purpose::Verify { "verified" } else { "signed" };
-                let summary = Failure::new(format!("{} of {inputs} could not be {verb}.", self.failed));
+                let summary = failure!("{} of {inputs} could not be {verb}.", self.failed);
                 self.first_failures.into_iter().fold(summary, Failure::because)
             }
         };

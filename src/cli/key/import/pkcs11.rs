@@ -7,7 +7,7 @@ use super::import_each;
 use crate::context::Context;
 use crate::identity::{prompt_password, secret_from_env};
 use crate::key::import::options::ImportOptions;
-use crate::output::{CommandResult, Failure, quoted};
+use crate::output::{CommandResult, Failure, failure, quoted};
 use cryptoki_sys::*;
 use module::{Module, ModuleError, Session};
 use std::path::{Path, PathBuf};
@@ -70,16 +70,16 @@ fn token(module: &Module, label: Option<&str>) -> Result<(CK_SLOT_ID, String), F
     tokens.retain(|(_, own)| label.is_none_or(|label| label == own));
     match (tokens.pop(), tokens.is_empty()) {
         (Some(token), true) => Ok(token),
-        (Some(_), false) => Err(Failure::new(format!("There are several tokens: {labels}."))
-            .next("select one with --from-token; if labels are identical, rename the source tokens first.")),
+        (Some(_), false) => Err(failure!("There are several tokens: {labels}.")
+            .hint("select one with --from-token; if labels are identical, rename the source tokens first.")),
         (None, _) if labels.is_empty() => {
             Err(Failure::new("The source PKCS#11 library reports no initialised token.")
-                .next("run this as a user who may read that token (SoftHSM2: `softhsm2-util --show-slots`)."))
+                .hint("run this as a user who may read that token (SoftHSM2: `softhsm2-util --show-slots`)."))
         }
-        (None, _) => Err(Failure::new(format!(
-            "The source PKCS#11 library has no token with that label; it has: {labels}."
-        ))
-        .next("select one of these tokens with --from-token.")),
+        (None, _) => {
+            Err(failure!("The source PKCS#11 library has no token with that label; it has: {labels}.")
+                .hint("select one of these tokens with --from-token."))
+        }
     }
 }
 
@@ -87,14 +87,14 @@ fn log_in<'a>(module: &'a Module, (slot, label): &(CK_SLOT_ID, String)) -> Resul
     let pin = secret_from_env(SOURCE_PIN_VARIABLE)
         .map_or_else(|| prompt_password(&format!("PIN of the token {label}"), SOURCE_PIN_VARIABLE), Ok)?;
     module.log_in(*slot, &pin).map_err(|module_error| match module_error.code {
-        CKR_PIN_INCORRECT | CKR_PIN_LEN_RANGE | CKR_PIN_INVALID => Failure::new(format!(
+        CKR_PIN_INCORRECT | CKR_PIN_LEN_RANGE | CKR_PIN_INVALID => failure!(
             "The PIN of the token {label} is wrong; that token counts this as a failed login."
-        ))
-        .next(format!(
+        )
+        .hint(format!(
             "try again with that token's user PIN ({SOURCE_PIN_VARIABLE}): too many wrong ones may lock it."
         )),
-        CKR_PIN_LOCKED => Failure::new(format!("The PIN of the token {label} is locked."))
-            .next("ask its security officer to set a new PIN with that token's own tools."),
+        CKR_PIN_LOCKED => failure!("The PIN of the token {label} is locked.")
+            .hint("ask its security officer to set a new PIN with that token's own tools."),
         _ => module_error.into(),
     })
 }
@@ -131,7 +131,7 @@ impl SourceObject {
         let value = |kind| session.attribute(self.handle, kind).ok().flatten();
         if value(CKA_LOCAL).is_none_or(|local| local[..] != [CK_FALSE]) {
             return ImportError::NotExtractable(
-                Failure::new(reason).next("generate a new key in Strongroom to replace it."),
+                Failure::new(reason).hint("generate a new key in Strongroom to replace it."),
             );
         }
         let source = match self.class {
@@ -143,7 +143,7 @@ impl SourceObject {
         };
         let label = quoted(Path::new(&self.label));
         let id = if self.id.is_empty() { String::new() } else { format!(" --id {}", hex(&self.id)) };
-        ImportError::NotExtractable(Failure::new(reason).next(format!(
+        ImportError::NotExtractable(Failure::new(reason).hint(format!(
             "this key was imported into the source token, so import its original file: `strongroom key import \
              {source} --label {label}{id}`."
         )))
@@ -219,11 +219,7 @@ impl SourceObject {
                 KeyFileContent::Private(pkcs8::decode_wrapped(&bytes).map_err(|_| {
                     let unpadded = strongroom_model::ber::split_first_element(&bytes)
                         .map_or(&bytes[..], |(key, _)| key.whole);
-                    Failure::from(diagnosis::diagnose_rejected_der(
-                        Path::new(&self.name()),
-                        unpadded,
-                        Some("key"),
-                    ))
+                    diagnosis::diagnose_rejected_der(Path::new(&self.name()), unpadded, Some("key"))
                 })?)
             }
         })
@@ -238,14 +234,14 @@ impl Pkcs11 {
         let module = Module::load(&self.module)?;
         if module.manufacturer()? == MANUFACTURER {
             return Err(Failure::new("That is Strongroom's own library, not another token's.")
-                .next("to copy a key between Strongroom tokens, use `strongroom key wrap` and `key import wrapped`."));
+                .hint("to copy a key between Strongroom tokens, use `strongroom key wrap` and `key import wrapped`."));
         }
         let token = token(&module, self.from_token.as_deref())?;
         let session = log_in(&module, &token)?;
         let source_objects = list_source_objects(&session)?;
         if source_objects.is_empty() {
-            return Err(Failure::new(format!("The token {} has no keys or certificates.", token.1))
-                .next("select another token with --from-token, if there is one."));
+            return Err(failure!("The token {} has no keys or certificates.", token.1)
+                .hint("select another token with --from-token, if there is one."));
         }
         // Always skip objects that already exist, because migrating from another token may take several runs of this
         // command.

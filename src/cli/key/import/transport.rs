@@ -2,7 +2,7 @@
 //! key pair that only receives wrapped keys (BYOK).
 
 use crate::key::attributes;
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use cryptoki_sys::*;
 use strongroom_client::admin::Session;
 use strongroom_model::object::Value;
@@ -17,7 +17,7 @@ pub(crate) fn find_unexpired_transport_key(session: &Session, name: &str) -> Res
     match values.first() {
         Some(Ok(Value::Date(Some(last)))) if *last < date_days_from_now(0) => {
             let last = attributes::format_value(&Value::Date(Some(*last)));
-            Err(Failure::new(format!("{name} expired after {last}; nothing was imported.")).next(
+            Err(failure!("{name} expired after {last}; nothing was imported.").hint(
                 "create a new transport key with `strongroom key transport create`, and ask the sender to wrap \
                  the key again.",
             ))
@@ -35,11 +35,11 @@ pub(crate) fn require_transport_key(session: &Session, key: Handle, name: &str) 
     let ends = matches!(values.get(1), Some(Ok(Value::Date(Some(_)))));
     match has(0) && ends && !(2..kinds.len()).any(has) {
         true => Ok(()),
-        false => Err(Failure::new(format!(
+        false => Err(failure!(
             "{name} is not a transport key: it allows more than unwrapping, or has no end date; nothing was \
              imported."
-        ))
-        .next("leave out --delete-transport; `strongroom key delete` deletes other keys.")),
+        )
+        .hint("leave out --delete-transport; `strongroom key delete` deletes other keys.")),
     }
 }
 
@@ -48,7 +48,7 @@ pub(crate) fn delete_transport_pair(session: &Session, private: Handle) -> Resul
     let mut keys = session.public_keys_of(private)?;
     keys.push(private);
     session.destroy(keys).map_err(|error| {
-        Failure::from(error).next(
+        Failure::from(error).hint(
             "the key is imported; delete its transport key yourself: `strongroom key delete NAME --with-public`.",
         )
     })

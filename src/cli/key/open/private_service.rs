@@ -3,7 +3,7 @@
 
 use crate::context::Context;
 use crate::login::terminal::TOKEN_ALIAS_VARIABLE;
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
@@ -27,8 +27,8 @@ impl Drop for PrivateService {
 /// Serves the slot's token on a socket that only this account can reach. Both `context` and `program` then use it.
 pub(super) fn start(context: &mut Context, program: &mut Command) -> Result<PrivateService, Failure> {
     let failed = |error: std::io::Error| {
-        Failure::new(format!("The service for the command cannot be started: {error}."))
-            .next("set TMPDIR to a directory with a short path in which you can create files.")
+        failure!("The service for the command cannot be started: {error}.")
+            .hint("set TMPDIR to a directory with a short path in which you can create files.")
     };
     let slot = context.slot()?;
     context.require_ready_token()?;

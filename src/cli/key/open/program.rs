@@ -1,6 +1,6 @@
 //! Runs the program of `key open -- COMMAND`. The command outlives it, so that it can close the key.
 
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use std::io::{self, ErrorKind};
 use std::process::Command;
 
@@ -12,8 +12,8 @@ const NOT_EXECUTABLE: u8 = 126;
 pub(super) fn run(mut command: Command) -> Result<u8, Failure> {
     command.env_remove("STRONGROOM_APPROVER_PASSPHRASE");
     wait_for_exit_code(&mut command).map_err(|error| {
-        Failure::new(format!("{} cannot be run: {error}.", command.get_program().display()))
-            .next("check the command after `--`.")
+        failure!("{} cannot be run: {error}.", command.get_program().display())
+            .hint("check the command after `--`.")
             .code(if error.kind() == ErrorKind::NotFound { NOT_FOUND } else { NOT_EXECUTABLE })
     })
 }

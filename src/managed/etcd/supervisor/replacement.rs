@@ -10,7 +10,7 @@ use crate::peer::Quarantine;
 use crate::report::{Generation, HostReport};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
-use strongroom_base::problem::Problem;
+use strongroom_base::failure::Failure;
 use strongroom_model::Id;
 use strongroom_replication::etcd_client::EtcdMember;
 use strongroom_replication::salvage::salvage_changes;
@@ -63,10 +63,10 @@ impl Rounds {
         if self.peers.quarantine() == Some(Quarantine::Copy) {
             self.local.kill();
             sync_time::revoke_lease(self.token.path())?;
-            return Err(Problem::new(
+            return Err(Failure::new(
                 "Another process runs as this member, so this one takes no part in the cluster.",
             )
-            .next("If this lasts, stop one of the two."));
+            .hint("If this lasts, stop one of the two."));
         }
         Ok(())
     }
@@ -118,7 +118,7 @@ impl Rounds {
         let (token, sockets) = (self.token, self.client_sockets(|report| is_responding(report.etcd)));
         if let Some(cluster) = &token.config().cluster {
             let salvage = move || salvage_changes(token, cluster, &sockets, SALVAGE_TIMEOUT);
-            tokio::task::spawn_blocking(salvage).await.map_err(|error| Problem::new(error.to_string()))??;
+            tokio::task::spawn_blocking(salvage).await.map_err(|error| Failure::new(error.to_string()))??;
         }
         // etcd may have had a member that this host did not know.
         self.peers.refresh().await;

@@ -59,7 +59,7 @@ requests! {
     } -> Option<RequestView>, "quorum request", Anybody, Changes, NoLoginOnHost;
 }
 
-records! {
+strongroom_base::records! {
     /// A request for approval at one host. Approvers sign only the statement; the other fields are the host's word.
     #[derive(Clone)]
     RequestView {

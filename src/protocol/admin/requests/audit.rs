@@ -45,7 +45,7 @@ requests! {
     } -> Output, "audit prune", PruneLog, Changes;
 }
 
-records! {
+strongroom_base::records! {
     AuditLogInfo {
         /// The Ed25519 public key that verifies checkpoints.
         key as "key": [u8; 32],

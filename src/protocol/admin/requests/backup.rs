@@ -32,7 +32,7 @@ requests! {
     VerifyToken as "verify_token" {} -> Output, "verify", ReadStatus, Reads, NoLoginOnHost;
 }
 
-records! {
+strongroom_base::records! {
     /// The progress of a request, and possibly the next part of a file.
     Chunk {
         /// The number of items that are done, or with `data` its offset in the file.
@@ -49,7 +49,7 @@ impl Chunk {
         const MAX_FIELDS: usize = 32;
         super::decode(bytes, MAX_FIELDS).map_err(|_| {
             Failure::new("The host sent data that this command cannot read.")
-                .next("check that this machine and the host run the same version of Strongroom.")
+                .hint("check that this machine and the host run the same version of Strongroom.")
         })
     }
 }

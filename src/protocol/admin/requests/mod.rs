@@ -68,29 +68,6 @@ macro_rules! requests {
     (@login NoLoginOnHost) => { false };
 }
 
-/// Defines structs that are arguments or replies. Fields that a newer peer adds are ignored, so an argument that changes
-/// what a request does must be a field of the request itself.
-#[allow(unused_macros)]
-macro_rules! records {
-    ($(
-        $(#[$meta:meta])*
-        $name:ident { $($(#[$field_meta:meta])* $field:ident as $wire:literal: $type:ty),+ $(,)? }
-    )+) => {$(
-        $(#[$meta])*
-        pub struct $name { $($(#[$field_meta])* pub $field: $type,)+ }
-
-        impl strongroom_base::codec::Field for $name {
-            fn write(&self, to: &mut strongroom_base::codec::Writer) {
-                to.fields(&[$(($wire, &self.$field)),+]);
-            }
-            fn read(from: &mut strongroom_base::codec::Reader<'_>) -> strongroom_base::codec::DecodeResult<Self> {
-                let mut fields = strongroom_base::codec::Fields::read(from)?;
-                Ok($name { $($field: fields.take($wire)?,)+ })
-            }
-        }
-    )+};
-}
-
 pub mod approvals;
 pub mod audit;
 pub mod backup;

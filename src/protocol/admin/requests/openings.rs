@@ -45,7 +45,7 @@ requests! {
     ListOriginalHosts as "list_original_hosts" { key as "key": Id } -> Vec<Id>, "quorum approve", Anybody, Reads, NoLoginOnHost;
 }
 
-records! {
+strongroom_base::records! {
     /// What `key close` has ended at one host.
     #[derive(Default)]
     ClosedOpenings {

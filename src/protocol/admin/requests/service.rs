@@ -1,6 +1,6 @@
 //! The requests of `strongroom serve`: the token's clients, and the running service.
 
-use crate::admin::report::{Failure, Output};
+use crate::admin::report::{Failure, Output, usage};
 use std::time::Duration;
 use strongroom_model::config::{Address, MAX_HOSTS};
 
@@ -46,10 +46,8 @@ requests! {
 /// Checks that a host list has no duplicates and no more than `MAX_HOSTS` entries.
 pub fn check_host_list(hosts: &[Address]) -> Result<(), Failure> {
     if hosts.len() > MAX_HOSTS || (1..hosts.len()).any(|index| hosts[..index].contains(&hosts[index])) {
-        return Err(Failure::usage(format!(
-            "A client can have at most {MAX_HOSTS} hosts, with no duplicates."
-        ))
-        .next("specify the hosts with --hosts."));
+        return Err(usage!("A client can have at most {MAX_HOSTS} hosts, with no duplicates.")
+            .hint("specify the hosts with --hosts."));
     }
     Ok(())
 }

@@ -89,7 +89,7 @@ requests! {
     ListResets as "list_resets" {} -> Output, "reset list", ReadStatus, Reads;
 }
 
-records! {
+strongroom_base::records! {
     PasswordChangePreview {
         /// Whether the current password is temporary, so that changing it ends the user's other logins.
         ends_logins as "ends_logins": bool,

@@ -4,7 +4,7 @@
 #![allow(unsafe_code)]
 
 use crate::explain;
-use crate::output::Failure;
+use crate::output::{Failure, failure};
 use cryptoki_sys::*;
 use std::path::Path;
 use std::ptr::{from_ref, null_mut};
@@ -23,7 +23,7 @@ impl From<ModuleError> for Failure {
             Some(error) => error.name().to_owned(),
             None => format!("{:#x}", module_error.code),
         };
-        Failure::new(format!("The other token's library returned {name} from {}.", module_error.call))
+        failure!("The other token's library returned {name} from {}.", module_error.call)
     }
 }
 
@@ -65,7 +65,7 @@ impl Module {
         let resolved_path = real_path(path).unwrap_or_else(|_| path.into());
         // SAFETY: loading runs the library's initialisers, which we cannot check. The user explicitly asked to load it.
         let library = unsafe { Pkcs11::new(&resolved_path) }
-            .map_err(|e| Failure::new(format!("{display_path} cannot be loaded.")).because(e).next(next))?;
+            .map_err(|e| failure!("{display_path} cannot be loaded.").because(e).hint(next))?;
         let mut list = null_mut();
         if let Ok(function) = &library.C_GetFunctionList {
             // SAFETY: the function has this type in every PKCS#11 library.
@@ -74,11 +74,11 @@ impl Module {
         // SAFETY: `list` is either NULL or points to the library's function table, which is valid while the library is
         // loaded.
         let functions = unsafe { list.as_ref() }.copied();
-        let functions = functions
-            .ok_or_else(|| Failure::new(format!("{display_path} is not a PKCS#11 library.")).next(next))?;
+        let functions =
+            functions.ok_or_else(|| failure!("{display_path} is not a PKCS#11 library.").hint(next))?;
         let module = Module { functions, _library: library };
         call!(module, C_Initialize(null_mut())).map_err(|module_error| {
-            Failure::from(module_error).next(
+            Failure::from(module_error).hint(
                 "check that the library can find its configuration (SoftHSM2: SOFTHSM2_CONF), and that you can \
                  read that file.",
             )

@@ -1,17 +1,20 @@
 //! The output of a successful command, and its layout as a table or as text.
 
+use crate::codec::{DecodeError, DecodeResult, Field, Fields, Reader, Writer};
+use crate::text::{printable, printable_lines};
 use serde::Serialize;
 use serde_json::Value;
-use strongroom_base::text::{printable, printable_lines};
 use unicode_width::UnicodeWidthStr;
 
 /// The output of a successful command: JSON data, and its human-readable layout.
+#[derive(Debug)]
 pub struct Output {
     pub data: Value,
-    pub(super) layout: Layout,
+    layout: Layout,
 }
 
-pub(super) enum Layout {
+#[derive(Debug)]
+enum Layout {
     /// Prints one line for each field.
     Record,
     /// A table of the rows in this JSON field, with their field names as headings.
@@ -186,4 +189,37 @@ fn render_table(rows: &[Value]) -> String {
     let cells =
         |row: &Value| row.as_object().into_iter().flatten().map(|(_, value)| format_cell(value)).collect();
     align_columns(&head.chain(rows.iter().map(cells)).collect::<Vec<_>>())
+}
+
+/// A host is not trusted with the terminal: whatever it sends ends up in a layout that is escaped when it is printed.
+impl Field for Output {
+    fn write(&self, to: &mut Writer) {
+        let (layout, text) = match &self.layout {
+            Layout::Record => ("record", String::new()),
+            Layout::Rows(name) => ("rows", name.clone()),
+            Layout::Message(text) => ("message", text.clone()),
+            Layout::Text(text) => ("text", text.clone()),
+            Layout::Bytes(bytes) => ("formatted", String::from_utf8_lossy(bytes).into_owned()),
+            Layout::Silent => ("silent", String::new()),
+        };
+        to.fields(&[("data", &self.data.to_string()), ("layout", &layout.to_owned()), ("text", &text)]);
+    }
+
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
+        let mut fields = Fields::read(from)?;
+        // serde_json limits the nesting depth to 128.
+        let data =
+            serde_json::from_str(&fields.take::<String>("data")?).map_err(|_| DecodeError::Malformed)?;
+        let text: String = fields.take("text")?;
+        let layout = match &*fields.take::<String>("layout")? {
+            "record" => Layout::Record,
+            "rows" => Layout::Rows(text),
+            "message" => Layout::Message(text),
+            "text" => Layout::Text(text),
+            "formatted" => Layout::Bytes(printable_lines(&text).as_bytes().to_vec()),
+            "silent" => Layout::Silent,
+            _ => return Err(DecodeError::Malformed),
+        };
+        Ok(Output { data, layout })
+    }
 }

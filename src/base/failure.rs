@@ -1,0 +1,157 @@
+//! The error of a command: what went wrong, why, and what to do next. Libraries return it, and only `cli` prints it.
+
+use crate::codec::{DecodeResult, Field, Fields, Reader, Writer};
+use crate::error::Error;
+use crate::hint::Hint;
+use crate::output::Output;
+
+/// Creates a [`Failure`] from a format string.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! format_failure {
+    ($($message:tt)+) => { $crate::failure::Failure::new(format!($($message)+)) };
+}
+
+/// Creates a [`Failure::usage`] from a format string.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! format_usage {
+    ($($message:tt)+) => { $crate::failure::Failure::usage(format!($($message)+)) };
+}
+
+pub use {format_failure as failure, format_usage as usage};
+
+#[derive(Debug)]
+pub struct Failure {
+    /// What went wrong, as a sentence.
+    pub message: String,
+    /// The underlying causes, each printed on a separate line.
+    pub causes: Vec<String>,
+    pub hint: Option<Hint>,
+    /// 1 in general, 2 for a usage error, and up to 3 for monitoring systems.
+    pub exit_code: u8,
+    /// The name of the underlying PKCS#11 error, if there is one.
+    pub pkcs11_error: Option<&'static str>,
+    /// Output to show along with the failure.
+    pub output: Option<Box<Output>>,
+    /// Whether `output` is printed instead of the message. Has no effect with --json.
+    pub replaces_message: bool,
+    /// Whether a request was not executed, because the service is too old for it.
+    pub is_unsupported: bool,
+}
+
+impl Failure {
+    pub fn new(message: impl Into<String>) -> Failure {
+        Failure {
+            message: message.into(),
+            causes: Vec::new(),
+            hint: None,
+            exit_code: 1,
+            pkcs11_error: None,
+            output: None,
+            replaces_message: false,
+            is_unsupported: false,
+        }
+    }
+
+    /// Creates the error of an invalid command line.
+    pub fn usage(message: impl Into<String>) -> Failure {
+        Failure::new(message).code(2)
+    }
+
+    pub fn unsupported(message: String) -> Failure {
+        Failure { is_unsupported: true, ..Failure::new(message) }
+    }
+
+    /// Creates a failure without a message, for a command that has already printed its errors.
+    pub fn reported() -> Failure {
+        Failure::new("")
+    }
+
+    pub fn code(self, exit_code: u8) -> Failure {
+        Failure { exit_code, ..self }
+    }
+
+    /// Adds an underlying cause.
+    pub fn because(mut self, cause: impl ToString) -> Failure {
+        self.causes.push(cause.to_string());
+        self
+    }
+
+    /// Says what to do next, in the markup of [`Hint::parse`].
+    pub fn hint(self, markup: impl AsRef<str>) -> Failure {
+        Failure { hint: Some(Hint::parse(markup.as_ref())), ..self }
+    }
+
+    /// Adds output that is printed before the message.
+    pub fn with_output(self, output: Output) -> Failure {
+        Failure { output: Some(Box::new(output)), ..self }
+    }
+
+    /// Prints this output, which describes the failure, instead of the message.
+    pub fn replace_message_with(self, output: Output) -> Failure {
+        Failure { replaces_message: true, ..self.with_output(output) }
+    }
+
+    /// Prefixes the message with a file name, unless it already starts with that name.
+    pub fn about(mut self, file: &str) -> Failure {
+        if !self.message.starts_with(file) {
+            self.message = format!("{file}: {}", self.message);
+        }
+        self
+    }
+
+    /// Formats the failure as one line, for a log.
+    pub fn to_line(&self) -> String {
+        format_line(&self.message, &self.causes, self.hint.as_ref().map(Hint::to_string))
+    }
+}
+
+/// Joins the parts of a failure in one line.
+pub fn format_line(message: &str, causes: &[String], hint: Option<String>) -> String {
+    let causes = causes.iter().map(|cause| format!(" {}.", cause.trim_end_matches('.')));
+    causes
+        .chain(hint.map(|hint| format!(" What to do: {hint}")))
+        .fold(message.into(), |line, part| line + &part)
+}
+
+/// Takes the message and the hint from the table of PKCS#11 errors.
+impl From<Error> for Failure {
+    fn from(error: Error) -> Failure {
+        let failure = Failure::new(format!("{} ({})", error.cause(), error.name())).hint(error.remedy());
+        Failure { pkcs11_error: Some(error.name()), ..failure }
+    }
+}
+
+impl Field for Failure {
+    fn write(&self, to: &mut Writer) {
+        to.fields(&[
+            ("message", &self.message),
+            ("causes", &self.causes),
+            ("advice", &self.hint.as_ref().map(Hint::to_string)),
+            ("exit_code", &u32::from(self.exit_code)),
+            ("pkcs11_error", &self.pkcs11_error.map(str::to_owned)),
+            ("output", self.output.as_deref().map_or(&() as &dyn Field, |output| output)),
+            ("replaces_message", &self.replaces_message),
+        ]);
+    }
+
+    fn read(from: &mut Reader<'_>) -> DecodeResult<Self> {
+        let mut fields = Fields::read(from)?;
+        // Whatever a host sends, a failure stays a failure.
+        let exit_code = Some(fields.take::<u32>("exit_code")?).filter(|code| (1..=3).contains(code));
+        let error: Option<String> = fields.take("pkcs11_error")?;
+        let mut names = Error::ALL.iter().map(|known| known.name());
+        let output = fields.take::<Option<Output>>("output")?.map(Box::new);
+        Ok(Failure {
+            message: fields.take("message")?,
+            causes: fields.take("causes")?,
+            hint: fields.take::<Option<String>>("advice")?.as_deref().map(Hint::parse),
+            exit_code: exit_code.unwrap_or(1) as u8,
+            pkcs11_error: names.find(|name| error.as_deref() == Some(name)),
+            replaces_message: fields.take::<bool>("replaces_message")? && output.is_some(),
+            output,
+            is_unsupported: false,
+        })
+    }
+}
