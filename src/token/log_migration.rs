@@ -90,10 +90,7 @@ impl Rotations {
         if self.keys.is_empty() {
             return Ok(Vec::new());
         }
-        // A damaged record must not prevent the removal of an approver.
-        let Some(records) = skip_if_tampered(restrictions::load_all(store).map(Some))? else {
-            return Ok(Vec::new());
-        };
+        let records = restrictions::load_all(store)?;
         let mut series_of = BTreeMap::new();
         for (series, record) in &records {
             let ids = record.listed_versions().map(|listed| listed.id).chain(record.active_version_id());
@@ -102,12 +99,14 @@ impl Rotations {
         let mut unlisted = Vec::new();
         for (earliest, mut versions) in self.keys {
             let ids = || versions.iter().map(|version| Id(version.id)).chain([earliest]);
-            let series = ids()
+            let mut series = ids()
                 .find_map(|id| series_of.get(&id).copied())
-                .or(versions.first().filter(|version| version.number == 2).map(|_| earliest))
-                .or_else(|| {
-                    find_first_version_id(store, &ids().find_map(|id| store.full_record(id).ok()?)?).ok()?
-                });
+                .or(versions.first().filter(|version| version.number == 2).map(|_| earliest));
+            if series.is_none()
+                && let Some(row) = ids().find_map(|id| store.full_record(id).transpose())
+            {
+                series = find_first_version_id(store, &row?)?;
+            }
             let Some(series) = series else { continue };
             versions.retain(|version| records.get(&series).is_none_or(|record| record.lacks(*version)));
             unlisted.extend((!versions.is_empty()).then_some((series, versions)));
@@ -116,25 +115,31 @@ impl Rotations {
     }
 }
 
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Migration {
+    /// Passes over rotations if a record is damaged, which must not prevent a restore or the removal of an approver.
+    Usual,
+    /// Fails instead, because the entries are about to be deleted.
+    Complete,
+    /// For a log that came from a backup, whose marks a restore does not take.
+    AdoptedLog,
+}
+
 impl Token {
     /// Reads the whole log, and writes the records that are missing, if there are any.
     pub fn migrate_audit_log(&self) -> Result<()> {
-        self.migrate_entries(|entry| !entry.details.contains_key(MARKED_DETAIL))
+        self.migrate_entries(Migration::Usual)
     }
 
-    /// For a log that came from a backup, whose marks a restore does not take.
-    pub(crate) fn migrate_adopted_log(&self) -> Result<()> {
-        self.migrate_entries(|_| true)
-    }
-
-    fn migrate_entries(&self, lacks_mark: impl Fn(&AuditEntry) -> bool) -> Result<()> {
+    pub(crate) fn migrate_entries(&self, migration: Migration) -> Result<()> {
         let store = self.store()?;
         let (mut withdrawals, mut rotations) = (BTreeMap::new(), Rotations::default());
         for_each_line(&store, 1, |_, line| {
             let Some((line, entry)) = line.zip(line.and_then(AuditEntry::parse)) else { return Ok(true) };
             match Withdrawal::of(&entry) {
                 Some((withdrawal, false)) => drop(withdrawals.remove(&withdrawal)),
-                Some(_) if !lacks_mark(&entry) => {}
+                Some(_)
+                    if migration != Migration::AdoptedLog && entry.details.contains_key(MARKED_DETAIL) => {}
                 Some((withdrawal, true)) => drop(withdrawals.insert(withdrawal, hash_line(line))),
                 None if entry.event == Event::Rotate.name() => drop(rotations.add(&entry)),
                 None => {}
@@ -142,7 +147,12 @@ impl Token {
             Ok(true)
         })?;
         withdrawals.retain(|withdrawal, entry| !matches!(withdrawal.proof(entry).read(&*store), Ok(1..)));
-        let unlisted = rotations.find_unlisted(&store)?;
+        let unlisted = rotations.find_unlisted(&store);
+        let unlisted = if migration == Migration::Complete {
+            unlisted?
+        } else {
+            skip_if_tampered(unlisted.map(Some))?.unwrap_or_default()
+        };
         if withdrawals.is_empty() && unlisted.is_empty() {
             return Ok(());
         }

@@ -4,7 +4,7 @@ use crate::audit::{AuditEntry, AuditTip, Event, PendingAuditEntry, hash_line};
 use crate::audit_log::WriteAuditLog;
 use crate::audit_log::entries::for_each_line;
 use crate::audit_log::read::matches_saved_log_tip;
-use crate::objects::restrictions;
+use crate::log_migration::Migration;
 use crate::records::login::check_login_valid;
 use crate::transaction::WriteDurability;
 use crate::{Access, Token, policy};
@@ -80,9 +80,7 @@ impl Token {
         exported: AuditTip,
     ) -> Result<AuditPruneResult> {
         let upto = first.sequence - 1;
-        // The migration passes over rotations while one of these records is damaged, so their entries must stay.
-        restrictions::load_all(store)?;
-        self.migrate_audit_log()?;
+        self.migrate_entries(Migration::Complete)?;
         self.write_act(store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, access.login.ok_or(Error::UserNotLoggedIn)?)?;
             if !is_log_unchanged(change, first, exported)? {

@@ -13,6 +13,7 @@ use super::survivors::{RestoreInputs, RestorePath};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::cluster::members;
+use crate::log_migration::Migration;
 use crate::objects::closed;
 use crate::policy::Operation;
 use crate::records::login::check_login_valid;
@@ -308,7 +309,7 @@ impl Token {
             change.append_audit_entry(audit_entry)?;
             Ok(Some(restored))
         })?;
-        if with_log && restored.is_some() && self.migrate_adopted_log().is_err() {
+        if with_log && restored.is_some() && self.migrate_entries(Migration::AdoptedLog).is_err() {
             log::warn!(
                 "the backup's locks and withdrawals of trust may not outlive the next restore: repeat them"
             );

@@ -42,6 +42,7 @@ const SURVIVORS: &[(Capture, &[RestorePath])] = &[
     (locks, &[Whole, User]),
     (clients_and_marks, &[Whole]),
     (logouts, &[Whole, User, Key, Merge]),
+    (revoked_clients, &[Whole]),
 ];
 
 /// Reads one kind of state, and returns the function that puts it back.
@@ -184,7 +185,10 @@ fn clients_and_marks<'a>(
 fn logouts<'a>(_: &WriteTransaction<'_>, restore: &'a RestoreInputs<'a>) -> Result<Reapply<'a>> {
     Ok(Box::new(move |change, is_restored, _| {
         take_lock_marks(change, restore.contents, is_restored)?;
-        take_logout_counters(change, restore.contents)?;
-        if restore.path == Whole { remove_revoked_clients(change) } else { Ok(()) }
+        take_logout_counters(change, restore.contents)
     }))
+}
+
+fn revoked_clients<'a>(_: &WriteTransaction<'_>, _: &'a RestoreInputs<'a>) -> Result<Reapply<'a>> {
+    Ok(Box::new(|change, _, _| remove_revoked_clients(change)))
 }
