@@ -4,6 +4,7 @@
 //! It also checks that locking a user ends the logins of idle applications on other hosts.
 
 use crate::support::{A, C, TestCluster};
+use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::model_based::commands::Command;
 use pkcs11_tests::model_based::driver::{ModelDriver, PROPAGATION_DELAY};
 use pkcs11_tests::model_based::environment::{
@@ -198,4 +199,35 @@ fn key_changes_take_effect_on_all_hosts() {
         }
     }
     search(vec![fixture], &model(&[]), 6);
+}
+
+/// Only the audit log of the host that took a lock shows it, and only until that log is pruned.
+#[test]
+fn lock_outlives_a_restore_at_any_host() {
+    let mut pair = HostPair::new();
+    let (config, directory) = (pair.begin(), pair.directory());
+    let command = |slot: usize, line: &str| {
+        let mut command = cli::command(&config, &cli::words(&format!("--slot {slot} {line}")));
+        command.current_dir(&directory).envs(PASSWORD_VARIABLES);
+        command
+    };
+    for (user, (restorer, prunes)) in USERS.into_iter().zip([(1, false), (0, true), (1, true)]) {
+        command(restorer, &format!("backup create --out {user}")).expect_success();
+        command(0, &format!("user lock {user}")).expect_success();
+        command(0, &format!("user set-password {user}")).expect_success();
+        pair.settle(TokenRelation::Connected);
+        if prunes {
+            command(restorer, &format!("audit export --out {user}.log")).expect_success();
+            command(restorer, &format!("audit prune --before 2999-01-01 --exported {user}.log"))
+                .expect_success();
+        }
+        command(restorer, &format!("backup restore {user} --only-user {user} --force")).expect_success();
+        for slot in [restorer, 1 - restorer] {
+            cli::assert_contains(
+                &command(slot, &format!("--user {user} key list")).expect_failure(),
+                "locked",
+            );
+            pair.settle(TokenRelation::Connected);
+        }
+    }
 }

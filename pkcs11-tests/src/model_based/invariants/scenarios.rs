@@ -70,6 +70,12 @@ pub const SCENARIOS: &[Scenario] = &[
         ],
     ),
     ("a pruned log, and a lock", Pair, &[Lock, PruneLog, Restore(Token, First)]),
+    ("a pruned log, and a stolen password", Pair, &[Lock, SetPassword, PruneLog, Restore(Token, First)]),
+    (
+        "a pruned log, and a user's stolen password",
+        Pair,
+        &[Lock, SetPassword, PruneLog, Restore(User, First)],
+    ),
     ("a pending version is replaced", Pair, &[BeginRotation, BackUp, Restore(NewestForced, Latest)]),
     ("the active version is deleted during a rotation", Pair, &[BeginRotation, DeleteActive]),
     (

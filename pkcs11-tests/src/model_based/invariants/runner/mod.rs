@@ -119,6 +119,8 @@ struct BackupFile {
     key_id: Option<String>,
     newest_id: Option<String>,
     lacks_active: bool,
+    /// The owner was locked since, and not unlocked, so the password in the backup may be stolen.
+    precedes_lock: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -20,6 +20,7 @@ impl Sequence<'_, '_> {
             }
             (Action::Unlock | Action::SetPassword, OwnerState::Locked) => {
                 self.must_be_locked = false;
+                self.backups.iter_mut().for_each(|backup| backup.precedes_lock &= action != Action::Unlock);
                 let verb = if action == Action::Unlock { "unlock" } else { "set-password" };
                 Some(self.run(&format!("user {verb} {owner}")))
             }
@@ -36,6 +37,7 @@ impl Sequence<'_, '_> {
             (Action::Lock, OwnerState::Present(_)) => {
                 self.start_programs();
                 (self.programs, self.must_be_locked) = (ProgramState::IdleSinceLock, true);
+                self.backups.iter_mut().for_each(|backup| backup.precedes_lock = true);
                 Some(self.run(&format!("user lock {owner}")))
             }
             (Action::WakePrograms, OwnerState::Present(_)) => self.wake_programs(),
@@ -140,6 +142,7 @@ impl Sequence<'_, '_> {
             key_id,
             newest_id,
             lacks_active: self.history.may_lack_active,
+            precedes_lock: false,
         });
     }
 
@@ -160,6 +163,7 @@ impl Sequence<'_, '_> {
         };
         // Restoring a whole token or user discards the versions that were created after the backup.
         if matches!(kind, Restore::Token | Restore::User) {
+            self.must_be_locked |= backup.precedes_lock;
             self.history.live.clear();
         }
         self.history.live.extend(backup.versions.iter().cloned());
