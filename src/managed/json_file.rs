@@ -17,9 +17,8 @@ pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
 
 /// Replaces the file atomically and durably.
 pub(crate) fn save(path: &Path, contents: &impl Serialize) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    let _ = std::fs::remove_file(&temporary);
-    let mut file = File::create_new(&temporary)?;
+    let draft = strongroom_store::Draft::beside(path);
+    let mut file = File::create_new(&draft.0)?;
     file.write_all(&serde_json::to_vec(contents)?)?;
     // A command that root runs writes this file for the service's account.
     let directory = File::open(path.parent().ok_or(ErrorKind::InvalidInput)?)?;
@@ -27,6 +26,5 @@ pub(crate) fn save(path: &Path, contents: &impl Serialize) -> io::Result<()> {
     let _ = std::os::unix::fs::fchown(&file, Some(owner.st_uid), Some(owner.st_gid));
     rustix::fs::fchmod(&file, rustix::fs::Mode::from_raw_mode(owner.st_mode & 0o660))?;
     file.sync_all()?;
-    std::fs::rename(&temporary, path)?;
-    directory.sync_all()
+    draft.replace(path)
 }

@@ -61,11 +61,6 @@ impl ClusterView {
         self.hosts().find(|host| host.id == member.to_string())
     }
 
-    /// Returns the etcd member that runs on a host, if etcd's member list is known and has one.
-    pub fn etcd_member_of(&self, member: Id) -> Option<&EtcdMemberView> {
-        self.etcd_members.iter().flatten().find(|one| one.host == Some(member.to_string()))
-    }
-
     pub fn voters(&self) -> impl Iterator<Item = &EtcdMemberView> {
         self.etcd_members.iter().flatten().filter(|member| !member.is_learner)
     }

@@ -1,6 +1,7 @@
 //! The wire format between the PKCS#11 library and a service: framing and requests. See docs/protocol.md. Integers are
 //! little-endian, and C structures have the layout of 64-bit Linux.
 
+use crate::admin::frame;
 use crate::receive_buffer::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
 use cryptoki_sys::CK_RV;
 use std::borrow::Cow;
@@ -390,19 +391,14 @@ impl ReceiveBuffer {
             return Ok(None);
         }
         // Use a saturating addition, because the sum could overflow on 32-bit platforms.
-        let length = self.peek_message_length().saturating_add(PREFIX_LENGTH);
+        let length = frame::announced_length(self.buffered()).unwrap_or(0).saturating_add(PREFIX_LENGTH);
         let is_received = self.fill_or_discard(from, length, max_length.saturating_add(PREFIX_LENGTH))?;
         Ok(Some(if is_received { Ok(&self.take(length)[PREFIX_LENGTH..]) } else { Err(Error::HostMemory) }))
     }
 
     /// Whether a complete message is already buffered.
     pub fn has_message(&self) -> bool {
-        self.buffered().len() >= PREFIX_LENGTH
-            && self.buffered().len() - PREFIX_LENGTH >= self.peek_message_length()
-    }
-
-    fn peek_message_length(&self) -> usize {
-        self.buffered().first_chunk().map_or(0, |head| u32::from_le_bytes(*head) as usize)
+        frame::is_complete(self.buffered())
     }
 }
 

@@ -13,6 +13,7 @@ pub mod control;
 mod counters;
 pub mod directory;
 mod drain;
+pub mod frame;
 mod gate;
 mod health_probe;
 pub mod host_connections;

@@ -209,11 +209,7 @@ async fn read_anonymous_request(tls: &mut TlsStream<&mut LimitedTcpStream>) -> i
     tls.flush().await?;
     let not_an_enrolment =
         || io::Error::other("the client presented no certificate, and did not request enrolment");
-    let length = usize::try_from(tls.read_u32_le().await?)
-        .ok()
-        .filter(|length| *length <= MAX_ENROLMENT_REQUEST_LENGTH);
-    let mut request = vec![0; length.ok_or_else(not_an_enrolment)?];
-    tls.read_exact(&mut request).await?;
+    let request = crate::frame::read(tls, MAX_ENROLMENT_REQUEST_LENGTH).await?;
     parse_anonymous_request(&request).ok_or_else(not_an_enrolment)
 }
 

@@ -8,8 +8,9 @@ use super::location::{self, FileId, file_id};
 use super::new_file::{create_directory, create_file};
 use super::reader::{self, Reader, TokenFilesSnapshot, write_access_error};
 use super::reserve::DiskReserve;
-use super::temp_file::{check_no_leftover_wal, sync_parent_directory, temp_path_for};
+use super::temp_file::check_no_leftover_wal;
 use super::{format, vfs};
+use crate::Draft;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags};
 use rustix::io::Errno;
@@ -83,12 +84,12 @@ impl Connector {
             create_directory(directory, None)?;
         }
         check_no_leftover_wal(path)?;
-        let temp_path = temp_path_for(path);
+        let draft = Draft::beside(path);
         let result = (|| {
             // Give the new token file the same owner as the seal key file (the key that unlocks it). The token then
             // stays accessible to that owner when root restores it from a backup.
-            create_file(&temp_path, 0o600, config.seal.file()).map_err(failed)?;
-            let connection = open_with_vfs(&temp_path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+            create_file(&draft.0, 0o600, config.seal.file()).map_err(failed)?;
+            let connection = open_with_vfs(&draft.0, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
             // No syncs or on-disk journal are needed: an incomplete temporary file is discarded, and a complete one is
             // synced at the end.
             connection
@@ -100,18 +101,17 @@ impl Connector {
             fill(&connection)?;
             connection.pragma_update(None, "journal_mode", "WAL").map_err(sql_error)?;
             connection.close().map_err(|(_, e)| sql_error(e))?;
-            fs::File::open(&temp_path).and_then(|file| file.sync_all()).map_err(failed)?;
+            fs::File::open(&draft.0).and_then(|file| file.sync_all()).map_err(failed)?;
             // Remove any empty file at the destination, such as one created by `mktemp`, so that the new token file can
             // be linked there.
             if fs::metadata(path).is_ok_and(|file| file.len() == 0) {
                 fs::remove_file(path).map_err(failed)?;
             }
             check_no_leftover_wal(path)?;
-            fs::hard_link(&temp_path, path).map_err(failed)?;
-            sync_parent_directory(path).map_err(failed)
+            draft.link(path).map_err(failed)
         })();
-        for suffix in ["", "-wal", "-shm", "-journal"] {
-            let mut leftover = temp_path.clone().into_os_string();
+        for suffix in ["-wal", "-shm", "-journal"] {
+            let mut leftover = draft.0.clone().into_os_string();
             leftover.push(suffix);
             let _ = fs::remove_file(leftover);
         }

@@ -97,7 +97,7 @@ use strongroom_base::lock::Mutex;
 use strongroom_base::path::parent_directory;
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
-pub use temp_file::{create_anonymous_file, sync_parent_directory};
+pub use temp_file::{Draft, create_anonymous_file, sync_parent_directory};
 pub use unlinked_wal::is_sole_user_of_unlinked_wal;
 #[cfg(any(test, feature = "testing"))]
 pub use vfs::work_counter::WorkCounter;

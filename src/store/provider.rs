@@ -8,7 +8,7 @@
 
 use super::connection::io_error;
 use super::new_file::create_directory;
-use super::temp_file::{sync_parent_directory, temp_path_for};
+use crate::Draft;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown};
@@ -215,13 +215,10 @@ fn create_key_file(path: &Path) -> Result<()> {
     }
     let text = format_key_file(&Secret::random(32)?);
     // Create the file atomically. If another process is creating it too, the first one wins.
-    let temp_path = temp_path_for(path);
-    let linked = write_temp_file(&temp_path, &text).and_then(|()| fs::hard_link(&temp_path, path));
-    let _ = fs::remove_file(&temp_path);
-    match linked {
+    let draft = Draft::beside(path);
+    match write_temp_file(&draft.0, &text).and_then(|()| draft.link(path)) {
         Err(e) if e.kind() == std::io::ErrorKind::AlreadyExists => Ok(()),
-        // Sync the directory: if a power failure lost the key file, the token would be lost too.
-        other => other.and_then(|()| sync_parent_directory(path)).map_err(|e| io_error(path, &e)),
+        other => other.map_err(|e| io_error(path, &e)),
     }
 }
 
@@ -235,7 +232,7 @@ fn write_temp_file(temp_path: &Path, text: &[u8]) -> std::io::Result<()> {
 /// removed on drop unless it was installed.
 pub(crate) struct StagedSealKey {
     pub material: Secret,
-    temp_path: PathBuf,
+    draft: Draft,
     target: PathBuf,
 }
 
@@ -264,7 +261,7 @@ impl StagedSealKey {
         // Resolve symlinks, so that the key file itself is replaced rather than a link to it.
         let target =
             strongroom_base::real_path::real_path(path).map_err(|e| build_unreadable_key_error(path, &e))?;
-        let successor = StagedSealKey { material, temp_path: temp_path_for(&target), target };
+        let successor = StagedSealKey { material, draft: Draft::beside(&target), target };
         successor.write_staged_file(&text).map_err(|e| io_error(&successor.target, &e))?;
         Ok(successor)
     }
@@ -272,24 +269,17 @@ impl StagedSealKey {
     /// Writes the temporary file, with the same owner, group and mode as the file that it replaces.
     fn write_staged_file(&self, text: &[u8]) -> std::io::Result<()> {
         let existing = fs::metadata(&self.target)?;
-        write_temp_file(&self.temp_path, text)?;
-        let made = fs::metadata(&self.temp_path)?;
+        write_temp_file(&self.draft.0, text)?;
+        let made = fs::metadata(&self.draft.0)?;
         if (made.uid(), made.gid()) != (existing.uid(), existing.gid()) {
-            chown(&self.temp_path, Some(existing.uid()), Some(existing.gid()))?;
+            chown(&self.draft.0, Some(existing.uid()), Some(existing.gid()))?;
         }
-        fs::set_permissions(&self.temp_path, fs::Permissions::from_mode(existing.mode() & 0o777))?;
-        fs::File::open(&self.temp_path)?.sync_all()
+        fs::set_permissions(&self.draft.0, fs::Permissions::from_mode(existing.mode() & 0o777))?;
+        fs::File::open(&self.draft.0)?.sync_all()
     }
 
     /// Atomically and durably replaces the old file with the staged one.
     pub(crate) fn install(&self) -> Result<()> {
-        let moved = fs::rename(&self.temp_path, &self.target);
-        moved.and_then(|()| sync_parent_directory(&self.target)).map_err(|e| io_error(&self.target, &e))
-    }
-}
-
-impl Drop for StagedSealKey {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(&self.temp_path);
+        self.draft.replace(&self.target).map_err(|e| io_error(&self.target, &e))
     }
 }

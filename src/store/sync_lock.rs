@@ -11,6 +11,7 @@ use super::connection::io_error;
 use super::new_file::create_file;
 use super::process_lock::ProcessLock;
 use super::temp_file::temp_path_for;
+use crate::Draft;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use std::fs::OpenOptions;
@@ -124,13 +125,10 @@ fn resync_request_path(token: &Path) -> PathBuf {
 
 /// Atomically replaces a file next to the token file.
 pub(super) fn write_atomically(token: &Path, path: &Path, text: &[u8]) -> Result<()> {
-    let temp_path = temp_path_for(path);
-    let written = create_file(&temp_path, 0o644, Some(token)).and_then(|mut file| file.write_all(text));
-    let written = written.and_then(|()| std::fs::rename(&temp_path, path));
-    written.map_err(|e| {
-        let _ = std::fs::remove_file(&temp_path);
-        io_error(path, &e)
-    })
+    let draft = Draft::beside(path);
+    let written = create_file(&draft.0, 0o644, Some(token)).and_then(|mut file| file.write_all(text));
+    // These files are written often, and need not survive a power failure.
+    written.and_then(|()| std::fs::rename(&draft.0, path)).map_err(|e| io_error(path, &e))
 }
 
 /// Replaces the status in an existing file, which needs no free space. A reader may find it half written, and then

@@ -10,6 +10,31 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 
+/// The path of a file that is being written. The file is removed on drop, unless it has been given its final name.
+pub struct Draft(pub PathBuf);
+
+impl Draft {
+    pub fn beside(target: &Path) -> Draft {
+        Draft(temp_path_for(target))
+    }
+
+    /// Replaces `target` atomically. That is durable if the file was synced.
+    pub fn replace(&self, target: &Path) -> std::io::Result<()> {
+        fs::rename(&self.0, target).and_then(|()| sync_parent_directory(target))
+    }
+
+    /// Like [`Draft::replace`], but fails if `target` exists.
+    pub(crate) fn link(&self, target: &Path) -> std::io::Result<()> {
+        fs::hard_link(&self.0, target).and_then(|()| sync_parent_directory(target))
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
 /// Fails if a WAL or journal from an earlier database exists next to `path`, because SQLite would apply it to the new
 /// file. The leftover file is not deleted, because it may hold the earlier token's last commits.
 pub(crate) fn check_no_leftover_wal(path: &Path) -> Result<()> {

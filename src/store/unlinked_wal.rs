@@ -113,9 +113,8 @@ impl Store {
 
 /// Copies a file atomically: the copy is synced before it is renamed to `name`.
 fn copy_atomically(from: &Path, name: &Path) -> std::io::Result<()> {
-    let temp_path = super::temp_file::temp_path_for(name);
-    fs::copy(from, &temp_path)?;
-    fs::File::open(&temp_path)?.sync_all()?;
-    fs::rename(&temp_path, name)?;
-    super::sync_parent_directory(name)
+    let draft = super::Draft::beside(name);
+    fs::copy(from, &draft.0)?;
+    fs::File::open(&draft.0)?.sync_all()?;
+    draft.replace(name)
 }

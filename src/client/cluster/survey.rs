@@ -15,6 +15,7 @@ use rustls::ClientConnection;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
+use strongroom_protocol::admin::frame;
 use strongroom_protocol::directory::{
     DIRECTORY_REQUEST_BYTE, DirectoryResponse, MAX_DIRECTORY_LENGTH, PublicKey,
 };
@@ -306,8 +307,9 @@ fn invalid_directory() -> io::Error {
 
 /// Decodes a length-prefixed response. Returns `None` while it is incomplete.
 fn decode_frame(received: &[u8]) -> io::Result<Option<DirectoryResponse>> {
-    let Some((prefix, response)) = received.split_first_chunk() else { return Ok(None) };
-    match u32::from_le_bytes(*prefix) as usize {
+    let Some(length) = frame::announced_length(received) else { return Ok(None) };
+    let response = &received[frame::PREFIX_LENGTH..];
+    match length {
         length if length > MAX_DIRECTORY_LENGTH || length < response.len() => Err(invalid_directory()),
         length if length > response.len() => Ok(None),
         _ => DirectoryResponse::decode(response).map(Some).map_err(|_| invalid_directory()),

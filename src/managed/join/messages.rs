@@ -1,6 +1,5 @@
 //! The messages of the join protocol. Their field names never change, and unknown fields are ignored.
 
-use crate::peer::frame;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -9,6 +8,7 @@ use strongroom_base::format::{from_hex, hex};
 use strongroom_crypto::Secret;
 use strongroom_crypto::hash::Hmac;
 use strongroom_protocol::enrolment::join_line::InvitationId;
+use strongroom_server::frame;
 use strongroom_token::cluster::invitations::InvitationRefusal;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::rustls::ConnectionCommon;

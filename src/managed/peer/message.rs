@@ -1,13 +1,13 @@
 //! The messages of the peer protocol (docs/peer-protocol.md). Decoding checks their form and limits, and verifies
 //! nothing. Fields that a later release has added are ignored.
 
-use super::frame;
 use crate::report::{Generation, HostReport};
 use std::io::{self, ErrorKind};
 use strongroom_base::codec::{DecodeError, DecodeLimits, DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::text::log_message;
 use strongroom_model::Id;
 use strongroom_protocol::directory::{MAX_MEMBERS, MemberAddress, SignedMemberList};
+use strongroom_server::frame;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// The maximum length of a message, in bytes.

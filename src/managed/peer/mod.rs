@@ -16,7 +16,6 @@ mod conversation;
 mod copies;
 mod counters;
 mod drain;
-pub(crate) mod frame;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod inbound;

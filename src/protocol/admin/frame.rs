@@ -20,11 +20,13 @@ pub fn end(mut message: Vec<u8>) -> Option<Vec<u8>> {
 }
 
 /// Returns whether `bytes` begin with a whole frame.
+#[inline]
 pub fn is_complete(bytes: &[u8]) -> bool {
     announced_length(bytes).is_some_and(|length| bytes.len() - PREFIX_LENGTH >= length)
 }
 
 /// Returns the length of the message whose frame begins with `bytes`.
+#[inline]
 pub fn announced_length(bytes: &[u8]) -> Option<usize> {
     bytes.first_chunk().map(|prefix| u32::from_le_bytes(*prefix) as usize)
 }

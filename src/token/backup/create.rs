@@ -33,8 +33,8 @@ use strongroom_model::backup::{
 };
 use strongroom_model::token::Role;
 use strongroom_store::{
-    ExportVerifier, ExportedRow, ReadRecords, Store, TokenIdentity, create_anonymous_file, create_directory,
-    create_file, sync_parent_directory,
+    Draft, ExportVerifier, ExportedRow, ReadRecords, Store, TokenIdentity, create_anonymous_file,
+    create_directory, create_file,
 };
 
 /// Where a backup is written.
@@ -86,42 +86,23 @@ const STAGING_FREE_SPACE_MARGIN: u64 = 16 << 20;
 /// A temporary file unmodified for this long is assumed to be left over from a crashed process.
 const STALE_TEMP_FILE_AGE: Duration = Duration::from_secs(600);
 
-/// The temporary file of an unfinished backup. It is removed on drop unless it has been persisted.
-struct TempBackupFile(PathBuf);
-
-impl TempBackupFile {
-    /// Creates a temporary file next to `path`, after removing stale ones.
-    fn new(path: &Path) -> Result<(TempBackupFile, fs::File)> {
-        let temp_file =
-            path.with_file_name(format!("{}.draft", path.file_name().unwrap_or_default().to_string_lossy()));
-        remove_stale_temp_files(path, &temp_file);
-        // If root creates the backup in the service's directory, the file is made readable by the service. In any other
-        // directory the file belongs to root.
-        let file = create_file(&temp_file, 0o600, Some(parent_directory(&temp_file)));
-        let file = file.map_err(|e| match e.kind() {
-            ErrorKind::AlreadyExists => Error::ArgumentsBad.because(format_args!(
-                "{} exists: another backup to this name is in progress, or crashed within the last {} minutes",
-                temp_file.display(),
-                STALE_TEMP_FILE_AGE.as_secs() / 60
-            )),
-            _ => file_error(&temp_file, &e),
-        })?;
-        Ok((TempBackupFile(temp_file), file))
-    }
-
-    /// Renames the temporary file to `path`. Fails if `path` already exists.
-    fn persist(self, path: &Path) -> Result<()> {
-        let failed = |e: std::io::Error| file_error(path, &e);
-        check_path_does_not_exist(path)?;
-        fs::rename(&self.0, path).map_err(failed)?;
-        sync_parent_directory(path).map_err(failed)
-    }
-}
-
-impl Drop for TempBackupFile {
-    fn drop(&mut self) {
-        let _ = fs::remove_file(&self.0);
-    }
+/// Creates a temporary file next to `path`, after removing stale ones.
+fn create_draft(path: &Path) -> Result<(Draft, fs::File)> {
+    let temp_file =
+        path.with_file_name(format!("{}.draft", path.file_name().unwrap_or_default().to_string_lossy()));
+    remove_stale_temp_files(path, &temp_file);
+    // If root creates the backup in the service's directory, the file is made readable by the service. In any other
+    // directory the file belongs to root.
+    let file = create_file(&temp_file, 0o600, Some(parent_directory(&temp_file)));
+    let file = file.map_err(|e| match e.kind() {
+        ErrorKind::AlreadyExists => Error::ArgumentsBad.because(format_args!(
+            "{} exists: another backup to this name is in progress, or crashed within the last {} minutes",
+            temp_file.display(),
+            STALE_TEMP_FILE_AGE.as_secs() / 60
+        )),
+        _ => file_error(&temp_file, &e),
+    })?;
+    Ok((Draft(temp_file), file))
 }
 
 /// Removes stale temporary backup files from the directory of `path`. `own` is this backup's temporary file name, which
@@ -318,13 +299,14 @@ impl Token {
         };
         check_path_does_not_exist(&path)?;
         self.recheck_officer(&store, access)?;
-        let (temp_file, file) = TempBackupFile::new(&path)?;
+        let (temp_file, file) = create_draft(&path)?;
         let written = self.encrypt_token(&store, HashingFile::new(file, &path), recipients, now, progress)?;
         // Write the audit entry before the temporary file gets its final name, so that no backup exists without an
         // audit entry.
         let audit_entry = PendingAuditEntry::of(Event::Backup).detail("file", path.display());
         self.audit_backup_event(&store, access, written.describe(audit_entry, recipients), act)?;
-        temp_file.persist(&path)?;
+        check_path_does_not_exist(&path)?;
+        temp_file.replace(&path).map_err(|e| file_error(&path, &e))?;
         let WrittenBackup { header, bytes, records } = written;
         Ok(CreatedBackup { path, header, bytes, records })
     }
