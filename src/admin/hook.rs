@@ -36,7 +36,7 @@ impl Administration for ServiceHook {
                 let ticket = fields.take::<Option<_>>("ticket")?.map(Ticket);
                 fields.check_fully_consumed()?;
                 // A connection's thread has a small stack, and some requests talk to etcd.
-                with_enough_stack(|| self.administer(connection, (kind, &arguments), ticket, chunks))
+                with_enough_stack(|| self.administer(connection, kind, &arguments, ticket, chunks))
             }
             CHECK_CALL => {
                 let (kind, user) = (take_kind(fields)?, fields.take::<Option<String>>("user")?);
@@ -62,7 +62,8 @@ impl ServiceHook {
     fn administer(
         &self,
         connection: &ServiceConnection<'_>,
-        (kind, arguments): (&'static RequestKind, &[u8]),
+        kind: &'static RequestKind,
+        arguments: &[u8],
         ticket: Option<Ticket>,
         chunks: ChunkWriter<'_>,
     ) -> DecodeResult<Vec<u8>> {

@@ -96,7 +96,8 @@ impl Run for Keygen {
         let passphrase = read_new_passphrase(
             file,
             &context.options.identity.approver_passphrase_file,
-            (PASSPHRASE_VARIABLE, PASSPHRASE_ALTERNATIVES),
+            PASSPHRASE_VARIABLE,
+            PASSPHRASE_ALTERNATIVES,
         )?;
         let cost = PassphraseCost { memory_kib: *memory_kib, passes: *passes };
         let contents = ApproverKeyFile::encrypt(&ApproverSecret::generate()?, &passphrase, cost)?;
@@ -117,8 +118,7 @@ fn change_passphrase(
     let signer = Signer::load_one(file, options)?;
     let (secret, cost) = (signer.secret()?, signer.passphrase_cost().ok_or(Error::GeneralError)?);
     let alternatives = format!("{NEW_PASSPHRASE_VARIABLE}, or use --new-passphrase-file");
-    let passphrase =
-        read_new_passphrase(file, new_passphrase_files, (NEW_PASSPHRASE_VARIABLE, &alternatives))?;
+    let passphrase = read_new_passphrase(file, new_passphrase_files, NEW_PASSPHRASE_VARIABLE, &alternatives)?;
     let contents = ApproverKeyFile::encrypt(secret, &passphrase, cost)?.to_string();
     replace_atomically(file, contents.as_bytes()).map_err(|error| {
         failure!("{} was not changed: {error}.", file.display())
@@ -133,7 +133,8 @@ fn change_passphrase(
 fn read_new_passphrase(
     key_file: &Path,
     passphrase_files: &[PathBuf],
-    (variable, alternatives): (&str, &str),
+    variable: &str,
+    alternatives: &str,
 ) -> Result<Secret, Failure> {
     let prompt = || {
         let prompt = format!("Passphrase for {}", key_file.display());

@@ -152,7 +152,7 @@ pub(crate) fn traced(
     let micros = start.elapsed().as_micros();
     let notes = TRACE_ANNOTATIONS.with(|notes| notes.borrow_mut().take()).unwrap_or_default();
     catch_to_rv("call trace", || {
-        tracer::write(&format_line(name, arguments, &notes, (code, &reasons), micros));
+        tracer::write(&format_line(name, arguments, &notes, code, &reasons, micros));
         Ok(())
     });
     Some(code)
@@ -163,7 +163,8 @@ fn format_line(
     name: &str,
     arguments: &[TracedArgument],
     notes: &[TraceAnnotation],
-    (code, reasons): (CK_RV, &Reasons),
+    code: CK_RV,
+    reasons: &Reasons,
     micros: u128,
 ) -> String {
     let since = since_epoch();

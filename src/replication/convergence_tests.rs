@@ -383,11 +383,11 @@ impl<'a> Simulation<'a> {
                 objects.insert(id);
             }
             let gone = self.messages.iter().filter(|(place, _)| *place == key).any(|(_, value)| {
-                let place = (&self.hosts[0].member.etcd_keys, &key[..]);
                 let sent = wire::unpack_record(
                     &self.hosts[0].member.store,
                     &self.hosts[0].member.signers,
-                    place,
+                    &self.hosts[0].member.etcd_keys,
+                    &key[..],
                     value,
                 );
                 sent.unwrap().record.header.kind == RecordKind::Gone

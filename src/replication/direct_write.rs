@@ -251,7 +251,8 @@ async fn send_until_outcome_known(
     host: &mut Replica<'_>,
     client: &mut EtcdClient,
     cluster: &ClusterConfig,
-    (store, changed): (&Store, &[RecordHeader]),
+    store: &Store,
+    changed: &[RecordHeader],
 ) -> Result<ReplicationOutcome> {
     loop {
         let failure = match send_batch(host, client).await {
@@ -305,7 +306,7 @@ impl PendingWrite for DirectWrite<'_> {
         let EtcdConnectionWithRuntime { client, runtime, .. } =
             self.connection.as_mut().ok_or(Error::GeneralError)?;
         let settled = with_enough_stack(|| {
-            let sending = send_until_outcome_known(&mut self.host, client, self.cluster, (store, changed));
+            let sending = send_until_outcome_known(&mut self.host, client, self.cluster, store, changed);
             let in_time = async { timeout_at(until.into(), sending).await };
             runtime.block_on(in_time).unwrap_or(Ok(ReplicationOutcome::Pending))
         });

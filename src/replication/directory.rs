@@ -89,7 +89,7 @@ impl Replica<'_> {
         let new = || statuses.iter().filter(|kv| kv.key.starts_with(&prefix) && kv.mod_revision > handled);
         let accepted = new().try_for_each(|kv| {
             let plain =
-                self.member.store.decrypt_from_member((LEAVING_ENCRYPTION_LABEL, None), &kv.key, &kv.value);
+                self.member.store.decrypt_from_member(LEAVING_ENCRYPTION_LABEL, None, &kv.key, &kv.value);
             match plain.and_then(|plain| DirectoryEntry::decode(&plain)) {
                 Some(DirectoryEntry::List(signed)) => self.member.token.accept_leaving_signature(&signed),
                 _ => Ok(()),
@@ -114,7 +114,7 @@ pub(crate) async fn leave_cluster(token: &Token, config: &ClusterConfig) -> Resu
         let prefix = leaving_prefix(&EtcdKeys::new(&config.prefix, store.token_id()));
         let (key, plain) =
             ([prefix, own.to_string().into_bytes()].concat(), DirectoryEntry::List(signed).encode());
-        let value = store.encrypt_for_members((LEAVING_ENCRYPTION_LABEL, None), &key, &plain)?;
+        let value = store.encrypt_for_members(LEAVING_ENCRYPTION_LABEL, None, &key, &plain)?;
         let sent = timeout(LEAVING_TIMEOUT, put_with_retry(config, &key, &value)).await;
         if let Err(error) = sent.unwrap_or_else(|_| Err(EtcdError::Unavailable("no response in time".into())))
         {

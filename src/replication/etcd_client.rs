@@ -307,7 +307,8 @@ impl EtcdClient {
     /// modified at revision `since` or later.
     pub async fn get_range(
         &mut self,
-        (prefix, from): (&[u8], &[u8]),
+        prefix: &[u8],
+        from: &[u8],
         limit: i64,
         since: i64,
         revision: i64,

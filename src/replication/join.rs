@@ -120,7 +120,8 @@ pub fn approve_join_request(
     token: &Token,
     config: &ClusterConfig,
     access: Access<'_>,
-    (request, as_clone): (&JoinRequest, bool),
+    request: &JoinRequest,
+    as_clone: bool,
 ) -> ReplicationResult<JoinApproval> {
     token.catch_up_for_act()?;
     let mut host = Replica::new(token, &config.prefix)?;

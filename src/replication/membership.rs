@@ -53,6 +53,6 @@ impl<'a> Membership<'a> {
         key: &[u8],
         value: &[u8],
     ) -> std::result::Result<RecordRow, ValueRejection> {
-        wire::unpack_record(&self.store, &self.signers, (&self.etcd_keys, key), value)
+        wire::unpack_record(&self.store, &self.signers, &self.etcd_keys, key, value)
     }
 }

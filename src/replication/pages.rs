@@ -55,7 +55,7 @@ impl Paginator {
         // remaining keys, which would be slow if repeated for every page.
         let since = if self.read == 0 { self.since } else { 0 };
         let found = loop {
-            match client.get_range((&self.prefix, from), self.limit, since, self.revision).await {
+            match client.get_range(&self.prefix, from, self.limit, since, self.revision).await {
                 Err(EtcdError::ResponseTooLarge) if self.limit > 1 => self.limit = (self.limit / 8).max(1),
                 // The requested revision was compacted during the read, so continue at the latest revision.
                 Err(EtcdError::Compacted) if self.revision > 0 => self.revision = 0,

@@ -55,8 +55,16 @@ struct PeerState {
     public: MemberSyncStatus,
 }
 
+/// One reading of both clocks.
+#[derive(Clone, Copy)]
+pub(crate) struct Moment {
+    pub now: Instant,
+    /// In Unix seconds.
+    pub time: u64,
+}
+
 impl PeerState {
-    fn new(id: Id, (now, time): (Instant, u64)) -> PeerState {
+    fn new(id: Id, Moment { now, time }: Moment) -> PeerState {
         PeerState {
             revision: 0,
             last_update: now,
@@ -72,7 +80,7 @@ impl PeerState {
     }
 
     /// Takes note of a status that this host has not seen before.
-    fn accept_status(&mut self, revision: i64, status: &HostStatus, (now, time): (Instant, u64)) {
+    fn accept_status(&mut self, revision: i64, status: &HostStatus, Moment { now, time }: Moment) {
         let clock = status.unix_time();
         // The first status that this host can read may be old too.
         let is_first = self.revision == 0;
@@ -110,8 +118,9 @@ impl PeerState {
     fn classify(
         &mut self,
         status: &HostStatus,
-        (history, newest): (&RevisionHistory, i64),
-        (now, time): (Instant, u64),
+        history: &RevisionHistory,
+        newest: i64,
+        Moment { now, time }: Moment,
     ) -> MemberSyncState {
         let lag = history.lag(status.revision, now).max(self.measure_send_lag(status, now));
         if now.duration_since(self.last_update) >= SILENCE_TIMEOUT {
@@ -150,14 +159,15 @@ impl PeerMonitor {
         &mut self,
         all: &[ObservedPeer<'_>],
         newest: i64,
-        (now, time): (Instant, SystemTime),
+        now: Instant,
+        time: SystemTime,
     ) -> Vec<(bool, String)> {
         self.peers.retain(|id, _| all.iter().any(|peer| peer.id == *id));
         self.history.record(newest, now);
         let time = unix_seconds(time);
         let mut lines = Vec::new();
         for peer in all {
-            lines.extend(self.observe_member(peer, newest, (now, time)));
+            lines.extend(self.observe_member(peer, newest, Moment { now, time }));
             lines.extend(self.check_audit_log(peer).map(|line| (true, line)));
         }
         lines
@@ -167,15 +177,16 @@ impl PeerMonitor {
         &mut self,
         peer: &ObservedPeer<'_>,
         newest: i64,
-        (now, time): (Instant, u64),
+        Moment { now, time }: Moment,
     ) -> Option<(bool, String)> {
-        let state = self.peers.entry(peer.id).or_insert_with(|| PeerState::new(peer.id, (now, time)));
+        let state =
+            self.peers.entry(peer.id).or_insert_with(|| PeerState::new(peer.id, Moment { now, time }));
         let was_in_sync = state.public.in_step;
         let standing = peer.status.as_ref().map_or(MemberSyncState::Unheard, |(revision, status)| {
             if *revision != state.revision {
-                state.accept_status(*revision, status, (now, time));
+                state.accept_status(*revision, status, Moment { now, time });
             }
-            state.classify(status, (&self.history, newest), (now, time))
+            state.classify(status, &self.history, newest, Moment { now, time })
         });
         state.last_observed = Some(now);
         if standing != state.public.standing {
@@ -205,7 +216,7 @@ impl PeerMonitor {
         member: Id,
         is_equal: Option<bool>,
         took: Duration,
-        (now, time): (Instant, u64),
+        Moment { now, time }: Moment,
     ) {
         let Some(state) = self.peers.get_mut(&member) else { return };
         state.divergence.record(is_equal, took, now);

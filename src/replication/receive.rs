@@ -75,11 +75,12 @@ impl Replica<'_> {
                 continue;
             };
             self.etcd.update_newest(&key, &value, revision);
-            let location = (&self.member.etcd_keys, &key[..], signed);
             let record = wire::unpack_record_with_batch_result(
                 &self.member.store,
                 &self.member.signers,
-                location,
+                &self.member.etcd_keys,
+                &key[..],
+                signed,
                 &value,
             );
             match record {

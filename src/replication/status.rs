@@ -11,6 +11,7 @@ use super::peer_monitor::{ObservedPeer, SILENCE_TIMEOUT};
 use super::replica::Replica;
 use super::restore_detection::EtcdWitness;
 use super::{etcd_messages, recognition, versions, wire};
+use crate::peer_monitor::Moment;
 use std::time::{Duration, Instant, SystemTime};
 use strongroom_base::error::Result;
 use strongroom_base::time::from_unix_seconds;
@@ -196,7 +197,7 @@ pub(crate) async fn compare_digests(host: &mut Replica<'_>, client: &mut EtcdCli
     for (member, checkpoint) in host.report.peers.take_due_checkpoints(applied) {
         let began = Instant::now();
         let is_equal = host.digest_at(client, checkpoint.revision).await.map(|own| own == checkpoint.digest);
-        let now = (Instant::now(), strongroom_base::time::unix_now());
+        let now = Moment { now: Instant::now(), time: strongroom_base::time::unix_now() };
         host.report.peers.record_comparison(member, is_equal, began.elapsed(), now);
     }
 }
@@ -221,7 +222,7 @@ fn observe_peers(
     let newest = newest.unwrap_or(0).max(local.newest);
     host.report.metrics.cluster_revision = newest;
     for (warning, line) in
-        host.report.peers.observe(&peer_statuses, newest, (Instant::now(), SystemTime::now()))
+        host.report.peers.observe(&peer_statuses, newest, Instant::now(), SystemTime::now())
     {
         match warning {
             true => log::warn!("cluster: {line}"),

@@ -188,7 +188,7 @@ pub(crate) fn encrypt_and_sign(
     plain: &[u8],
 ) -> Result<Vec<u8>> {
     let epoch = (!is_epoch_independent(key)).then(|| store.ring().current_epoch());
-    let sealed = store.encrypt_for_members((ENCRYPTION_LABEL, epoch), key, plain)?;
+    let sealed = store.encrypt_for_members(ENCRYPTION_LABEL, epoch, key, plain)?;
     let (tail, has_epoch_number) = match epoch {
         Some(number @ 2..) => ([&number.to_le_bytes()[..], &sealed].concat(), true),
         _ => (sealed, false),
@@ -216,12 +216,12 @@ pub(crate) fn is_current_epoch(store: &Store, key: &[u8], value: &[u8]) -> bool 
 /// with an epoch (cluster key generation) number. Returns `None` if decryption fails.
 fn decrypt_value(store: &Store, key: &[u8], tail: &[u8]) -> Option<(Secret, bool)> {
     if is_epoch_independent(key) {
-        return Some((store.decrypt_from_member((ENCRYPTION_LABEL, None), key, tail)?, false));
+        return Some((store.decrypt_from_member(ENCRYPTION_LABEL, None, key, tail)?, false));
     }
     let epoch_number = epoch_number(tail)
-        .and_then(|number| store.decrypt_from_member((ENCRYPTION_LABEL, Some(number)), key, &tail[4..]));
+        .and_then(|number| store.decrypt_from_member(ENCRYPTION_LABEL, Some(number), key, &tail[4..]));
     let first =
-        || store.decrypt_from_member((ENCRYPTION_LABEL, Some(1)), key, tail).map(|plain| (plain, false));
+        || store.decrypt_from_member(ENCRYPTION_LABEL, Some(1), key, tail).map(|plain| (plain, false));
     epoch_number.map(|plain| (plain, true)).or_else(first)
 }
 
@@ -287,7 +287,7 @@ pub(crate) fn verify_and_decrypt(
     key: &[u8],
     value: &[u8],
 ) -> std::result::Result<Secret, ValueRejection> {
-    verify_and_decrypt_with_batch_result(store, signers, (key, None), value)
+    verify_and_decrypt_with_batch_result(store, signers, key, None, value)
 }
 
 /// Verifies and decrypts an etcd value. Skips the signature check if `signed`, this value's result from `batch_verify`,
@@ -295,7 +295,8 @@ pub(crate) fn verify_and_decrypt(
 fn verify_and_decrypt_with_batch_result(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
-    (key, signed): (&[u8], Option<bool>),
+    key: &[u8],
+    signed: Option<bool>,
     value: &[u8],
 ) -> std::result::Result<Secret, ValueRejection> {
     let (signer, signature, tail) = split_value(value)
@@ -332,10 +333,11 @@ fn verify_and_decrypt_with_batch_result(
 pub(crate) fn unpack_record(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
-    location: (&EtcdKeys, &[u8]),
+    etcd_keys: &EtcdKeys,
+    key: &[u8],
     value: &[u8],
 ) -> std::result::Result<RecordRow, ValueRejection> {
-    unpack_record_with_batch_result(store, signers, (location.0, location.1, None), value)
+    unpack_record_with_batch_result(store, signers, etcd_keys, key, None, value)
 }
 
 /// Verifies, decrypts and decodes a record from etcd. Skips the signature check if `signed`, this value's result from
@@ -343,10 +345,12 @@ pub(crate) fn unpack_record(
 pub(crate) fn unpack_record_with_batch_result(
     store: &Store,
     signers: &BTreeMap<Id, [u8; 32]>,
-    (etcd_keys, key, signed): (&EtcdKeys, &[u8], Option<bool>),
+    etcd_keys: &EtcdKeys,
+    key: &[u8],
+    signed: Option<bool>,
     value: &[u8],
 ) -> std::result::Result<RecordRow, ValueRejection> {
-    let plain = verify_and_decrypt_with_batch_result(store, signers, (key, signed), value)?;
+    let plain = verify_and_decrypt_with_batch_result(store, signers, key, signed, value)?;
     let whole = plain.split_first().filter(|(form, _)| **form == FORMAT_VERSION);
     let whole = whole.and_then(|(_, row)| RecordRow::decode(row)).ok_or(ValueRejection::NewerFormat)?;
     let (kind, id) = (whole.record.header.kind, whole.record.header.id);
@@ -404,7 +408,7 @@ mod tests {
         assert_eq!(etcd_keys.parse_record_id(&key), Some(id));
         let ((member, public), (unknown_signer, _)) = (generate_signer(1), generate_signer(2));
         let signers = BTreeMap::from([(member.id, public)]);
-        let take = |key: &[u8], value: &[u8]| unpack_record(&store, &signers, (&etcd_keys, key), value);
+        let take = |key: &[u8], value: &[u8]| unpack_record(&store, &signers, &etcd_keys, key, value);
         let value = encrypt_and_sign(&store, &member, &key, &encode_plaintext(&whole)).unwrap();
         assert_eq!(take(&key, &value), Ok(whole.clone()));
         for at in [0, 15, 16, 79, 80, 96, value.len() - 1] {
@@ -526,7 +530,7 @@ mod tests {
         // could decrypt that record.
         let taken = |plain: &[u8]| {
             let value = encrypt_and_sign(&store, &member, &key, plain).unwrap();
-            unpack_record(&store, &signers, (&etcd_keys, &key), &value)
+            unpack_record(&store, &signers, &etcd_keys, &key, &value)
         };
         let object = store.load(RecordKind::Object, out.id).unwrap().unwrap();
         let mut row = RecordRow { record: object, keys: Vec::new(), terms: Vec::new() };

@@ -42,12 +42,20 @@ const MAX_COLLECTED_RESPONSE_BYTES: usize = 16 << 10;
 /// How long a client may take to accept one chunk.
 const CHUNK_WRITE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
+/// Who has connected, and what their calls count against.
+pub(crate) struct AdminClient<'a> {
+    pub caller: &'a Caller,
+    pub counts: &'a ConnectionCounters,
+    pub quota: &'a AccountQuota,
+}
+
 /// Serves one connection, whose first byte has already been read, until the client disconnects. `max_length` limits a
 /// request, in bytes. `server` executes the administrative requests.
 pub(crate) fn serve(
-    (host, server): (&ApplicationHost, Option<&'static Server>),
+    host: &ApplicationHost,
+    server: Option<&'static Server>,
     stream: &mut Stream,
-    (caller, counts, quota): (&Caller, &ConnectionCounters, &AccountQuota),
+    AdminClient { caller, counts, quota }: AdminClient<'_>,
     gate: &RequestGate,
     max_length: usize,
 ) -> io::Result<()> {

@@ -116,7 +116,7 @@ impl Applications {
         stream.write_all(&[&[VERSION][..], &shared.name].concat())?;
         client.set_library(shared.application.library());
         let mut executor = RequestExecutor::new(&shared.application, client);
-        let ended = handle_requests(stream, &mut executor, (client, gate), max_length);
+        let ended = handle_requests(stream, &mut executor, client, gate, max_length);
         match shared.application.library().logged_in_users().is_empty() {
             // The service is shutting down. Keep the saved login files, so that the client and its forked children can
             // resume their logins after the restart.
@@ -136,7 +136,8 @@ impl Applications {
 fn handle_requests(
     stream: &mut Stream,
     executor: &mut RequestExecutor<'_>,
-    (client, gate): (&AdmittedClient<'_>, &RequestGate),
+    client: &AdmittedClient<'_>,
+    gate: &RequestGate,
     max_length: usize,
 ) -> io::Result<()> {
     let (mut incoming, mut responses) = (ReceiveBuffer::new(heap::check_allocation), Writer::default());

@@ -278,9 +278,14 @@ impl Server {
                 max_length + REQUEST_OVERHEAD_BYTES,
             ),
             ADMIN_PROTOCOL_BYTE => {
-                let client = (admitted.caller(), admitted.counts(), admitted.quota());
+                let client = admin::AdminClient {
+                    caller: admitted.caller(),
+                    counts: admitted.counts(),
+                    quota: admitted.quota(),
+                };
                 admin::serve(
-                    (self.host, Some(self)),
+                    self.host,
+                    Some(self),
                     stream,
                     client,
                     &gate,

@@ -158,8 +158,13 @@ impl Library {
                     policy::may_create(access, made.0.attributes())?;
                     Ok(made)
                 };
-                let defaults = (Some(CKO_SECRET_KEY), Some(CKK_GENERIC_SECRET));
-                made(session.slot.token.apply_slot_defaults(sources.origin(), defaults, template, made))?
+                made(session.slot.token.apply_slot_defaults(
+                    sources.origin(),
+                    Some(CKO_SECRET_KEY),
+                    Some(CKK_GENERIC_SECRET),
+                    template,
+                    made,
+                ))?
             };
             if let (1.., Params::Kdf(kdf)) = (index, &mut params) {
                 kdf.lengths.push(made.1.ok_or(Error::TemplateIncomplete)?);

@@ -22,7 +22,7 @@ fn build_object(token: &Token, access: Access<'_>, template: Template) -> Result
             check_may_create(access, new(template))?.attributes(),
         )
     };
-    let builder = new(token.apply_slot_defaults(Origin::Created, (None, None), template, validate))?;
+    let builder = new(token.apply_slot_defaults(Origin::Created, None, None, template, validate))?;
     let material = import::validate_import(builder.attributes())?;
     builder.complete(material)
 }

@@ -139,7 +139,8 @@ impl Operation {
 /// This is not attempted for keys that need a login for each result (`one_result`), because repeated calls would reveal
 /// the lengths of many plaintexts after a single login.
 fn finish_into_short_buffer(
-    (transform, one_result): (&mut dyn Transform, bool),
+    transform: &mut dyn Transform,
+    one_result: bool,
     max_length: usize,
     output: &mut OperationOutput<'_>,
     f: impl FnOnce(&mut dyn Transform, &mut [u8]) -> Result<usize>,
@@ -173,7 +174,7 @@ fn transform_single_part(
             let f = |transform: &mut dyn Transform, destination: &mut [u8]| {
                 transform.one_shot(input, destination)
             };
-            let outcome = finish_into_short_buffer((transform, one_result), max_length, output, f);
+            let outcome = finish_into_short_buffer(transform, one_result, max_length, output, f);
             if outcome == Err(Error::BufferTooSmall) {
                 transform.rewind()?;
             }
@@ -436,7 +437,8 @@ impl Library {
             let max_length = transform.finish_length();
             if output.is_shorter_than(max_length) {
                 return finish_into_short_buffer(
-                    (transform, one_result),
+                    transform,
+                    one_result,
                     max_length,
                     output,
                     |transform, destination| transform.finish(destination),

@@ -214,7 +214,8 @@ pub(super) fn decrypt_bytes(base: &Secret, associated: &[u8], body: &[u8]) -> Op
 /// of cluster keys), or from the token's root secret if the epoch is `None`.
 pub(crate) fn encrypt_for_purpose(
     keys: &StoreKeys,
-    (purpose, epoch): (&str, Option<u32>),
+    purpose: &str,
+    epoch: Option<u32>,
     associated: &[u8],
     plain: &[u8],
 ) -> Result<Vec<u8>> {
@@ -230,7 +231,8 @@ pub(crate) fn encrypt_for_purpose(
 /// Decrypts the output of `encrypt_for_purpose`. Returns `None` on failure.
 pub(crate) fn decrypt_for_purpose(
     keys: &StoreKeys,
-    (purpose, epoch): (&str, Option<u32>),
+    purpose: &str,
+    epoch: Option<u32>,
     associated: &[u8],
     sealed: &[u8],
 ) -> Option<Secret> {

@@ -435,20 +435,22 @@ impl Store {
     /// members can.
     pub fn encrypt_for_members(
         &self,
-        purpose: (&str, Option<u32>),
+        purpose: &str,
+        epoch: Option<u32>,
         associated: &[u8],
         plain: &[u8],
     ) -> Result<Vec<u8>> {
-        encryption::encrypt_for_purpose(&self.keys, purpose, associated, plain)
+        encryption::encrypt_for_purpose(&self.keys, purpose, epoch, associated, plain)
     }
 
     /// Decrypts the output of `encrypt_for_members`. Returns `None` if decryption fails.
     pub fn decrypt_from_member(
         &self,
-        purpose: (&str, Option<u32>),
+        purpose: &str,
+        epoch: Option<u32>,
         associated: &[u8],
         sealed: &[u8],
     ) -> Option<Secret> {
-        encryption::decrypt_for_purpose(&self.keys, purpose, associated, sealed)
+        encryption::decrypt_for_purpose(&self.keys, purpose, epoch, associated, sealed)
     }
 }

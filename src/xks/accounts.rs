@@ -102,7 +102,7 @@ impl XksAccount {
 
     /// Checks whether an AWS principal may use the given key of a key store.
     pub(crate) fn is_key_use_allowed(&self, store: &str, key: &str, principal: Option<&str>) -> bool {
-        principal_may_use_key(&self.access_rules, (store, key), principal.unwrap_or_default())
+        principal_may_use_key(&self.access_rules, store, key, principal.unwrap_or_default())
     }
 
     pub fn library(&self) -> &'static Library {

@@ -198,12 +198,12 @@ impl XksProxy {
         let _ = served.await;
     }
 
-    /// Handles one HTTP request. `client` is the peer's IP address, and whether the peer passed the client certificate
+    /// Handles one HTTP request. `client` is the peer's IP address. `is_known`: it passed the client certificate
     /// check; if not, it may only request `/ping`. `signed` is notified if the request has a valid signature.
     async fn answer(
         self: &Arc<Self>,
         request: Request<Incoming>,
-        client: (&str, bool),
+        (client, is_known): (&str, bool),
         signed: &Notify,
     ) -> HttpResponse {
         let (head, body) = request.into_parts();
@@ -219,7 +219,7 @@ impl XksProxy {
             // connection closes when the process exits, and KMS then retries.
             return std::future::pending().await;
         }
-        let (mut entry, response) = match client.1 {
+        let (mut entry, response) = match is_known {
             true => self.request(head, body).await,
             false => build_missing_certificate_response(),
         };
@@ -229,7 +229,7 @@ impl XksProxy {
         }
         let elapsed = since.elapsed();
         self.metrics.record_request(&entry, elapsed);
-        self.access_log.record_request(client.0, &entry, elapsed);
+        self.access_log.record_request(client, &entry, elapsed);
         self.in_flight.fetch_sub(1, Ordering::SeqCst);
         response
     }

@@ -52,8 +52,8 @@ impl EtcdBaseline {
 
     /// Counts the keys with this prefix.
     pub fn count(&mut self, prefix: &str) -> usize {
-        let range = (prefix.as_bytes(), prefix.as_bytes());
-        self.runtime.block_on(self.engine.get_range(range, 1, 0, 0)).expect("a range").count as usize
+        let (prefix, from) = (prefix.as_bytes(), prefix.as_bytes());
+        self.runtime.block_on(self.engine.get_range(prefix, from, 1, 0, 0)).expect("a range").count as usize
     }
 
     /// Returns the name and value lengths of the newest key with this prefix.

@@ -33,7 +33,7 @@ impl Execute<SetPassword> for Host<'_> {
         if had_second_factor {
             sentence += " The second factor was removed.";
         }
-        Ok(build_output(self, sentence, (&name, ended), &format!("user set-password {name}")))
+        Ok(build_output(self, sentence, &name, ended, &format!("user set-password {name}")))
     }
 }
 
@@ -64,7 +64,7 @@ impl Execute<ChangePassword> for Host<'_> {
             sentence += "\nTo take part in resets, this officer needs the other officers' approval: `strongroom reset request` \
              and `approve` with this officer's name.";
         }
-        Ok(build_output(self, sentence, (name, ended), &format!("user change-password --user {name}")))
+        Ok(build_output(self, sentence, name, ended, &format!("user change-password --user {name}")))
     }
 }
 
@@ -101,7 +101,7 @@ fn check_destruction(host: &Host<'_>, name: &str, has_consent: bool) -> Result<b
 
 /// Builds the output of a password change, including whether the user's running programs were logged out (`ended`).
 /// `command` is the subcommand to suggest repeating with `--end-logins`.
-fn build_output(host: &Host<'_>, sentence: String, (name, ended): (&str, bool), command: &str) -> Output {
+fn build_output(host: &Host<'_>, sentence: String, name: &str, ended: bool, command: &str) -> Output {
     let programs = ended.then(|| list_programs_using_token(host)).flatten().unwrap_or_default();
     let logins = match (ended, programs.join(", ")) {
         (true, programs) if programs.is_empty() => format!("{name} is logged out of all other programs."),

@@ -23,7 +23,7 @@ pub(super) fn export_log(context: &mut Context, from: u64, output: Option<&Path>
     match output {
         Some(path) => export_to_file(context, from, path)?,
         None => {
-            write_export(context, from, (&mut io::stdout(), &"standard output"), io::stdout().is_terminal())?
+            write_export(context, from, &mut io::stdout(), &"standard output", io::stdout().is_terminal())?
         }
     };
     Ok(Output::silent())
@@ -53,7 +53,7 @@ pub(super) fn export_members(context: &mut Context, directory: &Path) -> Command
 
 fn export_to_file(context: &mut Context, from: u64, path: &Path) -> Result<ExportedEntries, Failure> {
     let mut file = NewFile::create(path, FileSensitivity::Secret)?;
-    let exported = write_export(context, from, (&mut file, &path.display()), false)?;
+    let exported = write_export(context, from, &mut file, &path.display(), false)?;
     file.commit().map(|()| exported)
 }
 
@@ -61,7 +61,8 @@ fn export_to_file(context: &mut Context, from: u64, path: &Path) -> Result<Expor
 fn write_export(
     context: &mut Context,
     from: u64,
-    (out, name): (&mut dyn Write, &dyn Display),
+    out: &mut dyn Write,
+    name: &dyn Display,
     is_terminal: bool,
 ) -> Result<ExportedEntries, Failure> {
     let mut out = BufWriter::with_capacity(WRITE_BUFFER_LENGTH, out);

@@ -160,7 +160,7 @@ pub(crate) fn join_cluster(context: &mut Context, name: Option<String>, wait: u6
         )
         .hint("join again, and ask the officer to approve without --as-clone."));
     }
-    let admitted = wait_until_admitted(&joined, &etcd_config, (joining.request.member.id, wait));
+    let admitted = wait_until_admitted(&joined, &etcd_config, joining.request.member.id, wait);
     admitted.and_then(|()| Ok(joined.create_token(&slot)?)).map_err(|failure| {
         let (_, advice) = failure.message_and_advice();
         failure.hint(format!("{}{advice}", describe_cleanup(joining.request.member.id)))
@@ -190,7 +190,8 @@ fn is_join_incomplete(context: &mut Context) -> Result<bool, Failure> {
 fn wait_until_admitted(
     joined: &ApprovedJoin<'_>,
     etcd: &ClusterConfig,
-    (host, wait): (Id, u64),
+    host: Id,
+    wait: u64,
 ) -> Result<(), Failure> {
     let failed = |stop| build_replication_error("This host did not join; nothing was created.", stop);
     let is_known =
@@ -328,7 +329,7 @@ fn approve_join_request(
         let ids: Vec<Id> = namesakes.iter().map(|member| member.id).collect();
         removal::replace_members(token, officer.access(), &request.member.name, &ids, queue_notice)?;
     }
-    let welcome = join::approve_join_request(token, &etcd_config, officer.access(), (&request, as_clone))
+    let welcome = join::approve_join_request(token, &etcd_config, officer.access(), &request, as_clone)
         .map_err(failed)?;
     for Member { name, id, .. } in namesakes.iter().filter(|_| !replace) {
         queue_notice(format!(

@@ -37,7 +37,7 @@ fn check_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding
     let anonymous = Access { login: None, write: false, session: 0 };
     let template = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
     let found = token
-        .list_objects(anonymous, &template, &expiry::CERTIFICATE_ATTRIBUTES, (Id::NONE, usize::MAX))
+        .list_objects(anonymous, &template, &expiry::CERTIFICATE_ATTRIBUTES, Id::NONE, usize::MAX)
         .ok()?;
     let found = expiry::format_expiry_warning(&expiry::build_certificate_items(&found.rows, &[], now), now)?;
     Some(Finding::warning(check, found, expiry::RENEW_CERTIFICATE_ADVICE))

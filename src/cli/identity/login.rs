@@ -160,7 +160,7 @@ pub(crate) fn log_in(
                 let _ = error.because(format_args!("user {name}"));
             }
             let is_named = identity.explicit_user_name().is_some();
-            build_wrong_password_error(&session, (&name, role), (is_named, source)).unwrap_or_else(Failure::from)
+            build_wrong_password_error(&session, &name, role, is_named, source).unwrap_or_else(Failure::from)
         }
         Error::PinLocked if role == Role::Officer => build_locked_officer_error(&name),
         Error::PinLocked => failure!("{name} is locked, by too many wrong passwords or by an officer.")
@@ -202,8 +202,10 @@ fn build_locked_officer_error(name: &str) -> Failure {
 /// another user's, and retrying could lock out the default user.
 fn build_wrong_password_error(
     session: &Session,
-    (name, role): (&str, Role),
-    (is_named, source): (bool, Option<&str>),
+    name: &str,
+    role: Role,
+    is_named: bool,
+    source: Option<&str>,
 ) -> Result<Failure, Error> {
     if session.info().is_ok_and(|info| info.flags & CKF_WRITE_PROTECTED != 0) {
         let reason = "the attempt was not counted, because the token's file cannot be written";

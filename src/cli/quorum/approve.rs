@@ -102,7 +102,7 @@ pub(crate) fn sign_request(
         }
         (None, None) => {}
     }
-    let (accepted, rejected_hosts) = choose_hosts(context, (&hosts, &holders), (&signers, summary), consent)?;
+    let (accepted, rejected_hosts) = choose_hosts(context, &hosts, &holders, &signers, summary, consent)?;
     tasks.retain(|task| !rejected_hosts.contains(&task.held.1.statement.host.id));
     if tasks.is_empty() {
         return Err(Failure::new(
@@ -126,8 +126,10 @@ pub(crate) fn sign_request(
 /// A local token or a socket is on the approver's own machine, which sees their key file anyway.
 fn choose_hosts(
     context: &mut Context,
-    (hosts, holders): (&[HostRequests], &[HeldRequest<'_>]),
-    (signers, summary): (&[Signer], Option<&DealingSummary>),
+    hosts: &[HostRequests],
+    holders: &[HeldRequest<'_>],
+    signers: &[Signer],
+    summary: Option<&DealingSummary>,
     consent: &Consent<'_>,
 ) -> Result<(Option<AcceptedHosts>, Vec<Id>), Failure> {
     let act = &holders.first().ok_or(Error::GeneralError)?.1.statement.act;

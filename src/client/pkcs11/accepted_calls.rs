@@ -203,7 +203,8 @@ impl ClientSlotState {
     pub(crate) fn record_accepted_init(
         &mut self,
         arguments: InitArguments,
-        (status, is_status_reported): (OperationStatus, bool),
+        status: OperationStatus,
+        is_status_reported: bool,
         generation: u64,
     ) {
         if status.awaiting_pin != 0 || self.accepted_init(&arguments).is_some() {
@@ -243,7 +244,7 @@ mod tests {
         };
         for key in 0..2 * MAX_KEYS {
             for mechanism in 0..=MAX_INITS_PER_KEY {
-                state.record_accepted_init(init(key, mechanism), (OperationStatus::default(), true), 0);
+                state.record_accepted_init(init(key, mechanism), OperationStatus::default(), true, 0);
             }
             let arguments = DataKeyArguments { unwrapping_key: key as u64, template: Template::new() };
             state.accepted_calls().record_data_key(key as u64, arguments);

@@ -69,7 +69,8 @@ impl RoundTrip {
     fn receive_response(
         &mut self,
         message: Result<&[u8]>,
-        (call, request): (&mut Call<'_>, &[u8]),
+        call: &mut Call<'_>,
+        request: &[u8],
         deliver: OutputCallback<'_>,
         check_allocation: AllocationCheck,
     ) -> Result<()> {
@@ -91,7 +92,8 @@ impl RoundTrip {
             }
             (Ordering::Equal, Ok(message)) => self.receive_call_response(
                 &Response::parse(message)?,
-                (call, request),
+                call,
+                request,
                 deliver,
                 check_allocation,
             )?,
@@ -104,7 +106,8 @@ impl RoundTrip {
     fn receive_call_response(
         &mut self,
         response: &Response<'_>,
-        (call, request): (&Call<'_>, &[u8]),
+        call: &Call<'_>,
+        request: &[u8],
         deliver: OutputCallback<'_>,
         check_allocation: AllocationCheck,
     ) -> Result<()> {
@@ -152,7 +155,7 @@ impl Slot {
         let mut messages = Writer::default();
         messages.reserve(call.request.input_length() + DEFERRED_INIT_LENGTH, self.check_allocation)?;
         let (to, first_argument) = match call.session {
-            Some(number) => self.prepare_session(call, (number, route), &mut exchange, &mut messages)?,
+            Some(number) => self.prepare_session(call, number, route, &mut exchange, &mut messages)?,
             None => (Destination::Host(route.host), self.config.service_slot),
         };
         let machine = (route.host, self.hosts.pools[route.host].peer());
@@ -177,8 +180,8 @@ impl Slot {
             ..CallOptions::default()
         };
         let own = &messages.written()[own];
-        let result = self.hosts.call(to, options, (messages.written(), count), |message| {
-            exchange.receive_response(message, (call, own), deliver, self.check_allocation)
+        let result = self.hosts.call(to, options, messages.written(), count, |message| {
+            exchange.receive_response(message, call, own, deliver, self.check_allocation)
         });
         if !exchange.destructions.is_empty() {
             let are_confirmed = exchange.confirmed_destructions == exchange.destructions.len();
@@ -205,7 +208,7 @@ impl Slot {
             let _ = Error::KeyFunctionNotPermitted.because(reason);
         }
         let uses_zero_iv = exchange.uses_zero_iv;
-        self.update_state_from_round_trip(call, route.host, (exchange, own), result.write_token);
+        self.update_state_from_round_trip(call, route.host, exchange, own, result.write_token);
         if let Some(number) = call.session.filter(|_| uses_zero_iv) {
             self.claim_zero_iv(number, call.request.words[2])?;
         }
@@ -228,7 +231,8 @@ impl Slot {
     fn prepare_session(
         &self,
         call: &Call<'_>,
-        (number, route): (u64, Route),
+        number: u64,
+        route: Route,
         exchange: &mut RoundTrip,
         messages: &mut Writer,
     ) -> AttemptResult<(Destination, u64)> {
@@ -280,7 +284,8 @@ impl Slot {
         &self,
         call: &mut Call<'_>,
         host: HostIndex,
-        (exchange, message): (RoundTrip, &[u8]),
+        exchange: RoundTrip,
+        message: &[u8],
         write_token: Vec<u8>,
     ) {
         let RoundTrip { replay, generation, epoch, code, has_trailer, status, body, objects, .. } = exchange;

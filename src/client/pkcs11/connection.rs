@@ -342,7 +342,8 @@ impl ConnectionPool {
         drop(state);
         last.login_generation = None;
         match self.connect(
-            (application, None),
+            application,
+            None,
             AddressChoice::Any(LookupUrgency::Urgent),
             ConnectionTimeouts::for_socket(SHORT_WAIT_TIMEOUT),
         ) {

@@ -132,7 +132,7 @@ impl ClientSlotState {
         {
             let status = operations.status().restricted_to(kind);
             if status.active != 0 {
-                self.record_accepted_init(arguments.clone(), (status, seen.has_trailer), seen.generation);
+                self.record_accepted_init(arguments.clone(), status, seen.has_trailer, seen.generation);
             }
             if let Some((length, accepted)) = seen.signature_length.zip(self.accepted_init(arguments)) {
                 accepted.record_length(OutputQuery::Fixed, length);

@@ -160,7 +160,8 @@ impl LoadBalancer {
         &self,
         to: Destination,
         options: CallOptions,
-        (messages, count): (&[u8], usize),
+        messages: &[u8],
+        count: usize,
         on_response: impl FnMut(Result<&[u8]>) -> Result<()>,
     ) -> std::result::Result<CallOutcome, CallError> {
         let selector = &self.selector;

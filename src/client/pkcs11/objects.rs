@@ -337,11 +337,11 @@ impl Slot {
         batch.iter().for_each(|(_, message)| messages.raw(message));
         messages.set_first_argument(session);
         let (mut codes, mut transient) = (Vec::new(), None);
-        let written = (messages.written(), batch.len());
         self.hosts.call(
             Destination::Application(application),
             CallOptions::default(),
-            written,
+            messages.written(),
+            batch.len(),
             |message| {
                 let response = Response::parse(message?)?;
                 codes.push(response.code);

@@ -133,7 +133,7 @@ impl Slot {
         let mut messages = Writer::default();
         requests.iter().for_each(|request| request.write(&mut messages));
         let read = |message: Result<&[u8]>| Response::parse(message?).map(|response| read(&response));
-        Ok(self.hosts.call(to, options, (messages.written(), requests.len()), read)?.application)
+        Ok(self.hosts.call(to, options, messages.written(), requests.len(), read)?.application)
     }
 
     /// Sends requests that release something in an application, also if its host is stale. If they are not executed,

@@ -42,7 +42,8 @@ impl Leader {
     /// Takes at most one step. Returns whether there was one.
     pub(super) async fn step(
         &mut self,
-        (client, status): (&mut EtcdClient, &StatusResponse),
+        client: &mut EtcdClient,
+        status: &StatusResponse,
         cluster: &ClusterFacts<'_>,
         maintenance: &mut Maintenance,
     ) -> Result<bool> {

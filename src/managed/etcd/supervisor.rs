@@ -280,7 +280,7 @@ impl Rounds {
             self.maintenance.defragment(&layout, client, status).await;
         } else if report.etcd == EtcdState::Leader {
             let cluster = ClusterFacts { token: self.token, hosts: &hosts, members: &members };
-            match self.leader.step((client, status), &cluster, &mut self.maintenance).await {
+            match self.leader.step(client, status, &cluster, &mut self.maintenance).await {
                 Ok(true) => self.changed_at = Instant::now(),
                 Ok(false) => {}
                 // Usually the learner has not caught up yet. The next round tries again.

@@ -104,7 +104,7 @@ async fn serve_member(
         PeerRequest::Exchange(update) => {
             let _permit = link.inbound_exchanges.try_acquire().map_err(io::Error::other)?;
             let mut is_counted = false;
-            let ended = answer_updates(relay, &link, (stream, conversation), *update, &mut is_counted).await;
+            let ended = answer_updates(relay, &link, stream, conversation, *update, &mut is_counted).await;
             let mut state = link.state.lock();
             state.inbound_exchanges -= usize::from(is_counted);
             // After a restart or a partition, the member may have a newer connection and newer tunnels.
@@ -122,7 +122,8 @@ async fn serve_member(
 async fn answer_updates(
     relay: &Relay,
     link: &Link,
-    (mut stream, mut conversation): (ServerStream, Conversation),
+    mut stream: ServerStream,
+    mut conversation: Conversation,
     mut update: Update,
     is_counted: &mut bool,
 ) -> io::Result<()> {

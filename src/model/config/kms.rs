@@ -73,7 +73,7 @@ impl KmsAccessRule {
 }
 
 /// Returns whether a KMS principal may use a key. Every rule that applies to the key must list the principal.
-pub fn principal_may_use_key(allowed: &[KmsAccessRule], (store, key): (&str, &str), principal: &str) -> bool {
+pub fn principal_may_use_key(allowed: &[KmsAccessRule], store: &str, key: &str, principal: &str) -> bool {
     allowed.iter().filter(|one| one.applies_to_key(store, key)).all(|one| one.matches_principal(principal))
 }
 

@@ -214,6 +214,6 @@ fn kms_access_rules_deny_unlisted_principals() {
         (("nile", "other"), "arn:b:role/any", false),
         (("rhine", "pay"), "arn:b:role/any", true),
     ] {
-        assert_eq!(principal_may_use_key(&allowed, key, principal), may, "{key:?} {principal}");
+        assert_eq!(principal_may_use_key(&allowed, key.0, key.1, principal), may, "{key:?} {principal}");
     }
 }

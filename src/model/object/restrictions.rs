@@ -237,7 +237,8 @@ impl Restrictions {
     fn set_for_all_versions(
         &mut self,
         writer: StatementAuthor,
-        (kind, user): (AttributeType, RawId),
+        kind: AttributeType,
+        user: RawId,
         value: &[u8],
     ) {
         self.statements.retain(|one| (one.subject.kind, one.subject.user) != (kind, user));
@@ -270,7 +271,8 @@ impl Restrictions {
     fn set_for_version(
         &mut self,
         writer: StatementAuthor,
-        (kind, user): (AttributeType, RawId),
+        kind: AttributeType,
+        user: RawId,
         version: RawId,
         value: &[u8],
     ) {
@@ -288,13 +290,14 @@ impl Restrictions {
     fn set_value(
         &mut self,
         writer: StatementAuthor,
-        subject: (AttributeType, RawId),
+        kind: AttributeType,
+        user: RawId,
         version: Option<RawId>,
         value: &[u8],
     ) {
         match version {
-            None => self.set_for_all_versions(writer, subject, value),
-            Some(version) => self.set_for_version(writer, subject, version, value),
+            None => self.set_for_all_versions(writer, kind, user, value),
+            Some(version) => self.set_for_version(writer, kind, user, version, value),
         }
     }
 
@@ -302,7 +305,7 @@ impl Restrictions {
     /// for all versions. The caller must also write the changes to the key objects of those versions.
     pub fn record_changes(&mut self, writer: StatementAuthor, changes: &Template, version: Option<RawId>) {
         for (kind, value) in changes.iter().filter(|(kind, _)| is_restriction(*kind)) {
-            self.set_value(writer, (*kind, WILDCARD_ID), version, &value.to_c());
+            self.set_value(writer, *kind, WILDCARD_ID, version, &value.to_c());
         }
     }
 
@@ -315,9 +318,8 @@ impl Restrictions {
         shared: bool,
         version: Option<RawId>,
     ) {
-        let subject = (CKA_STRONGROOM_SHARED_WITH, user);
-        if !shared || self.has_recorded_value(subject.0, user) {
-            self.set_value(writer, subject, version, &[u8::from(shared)]);
+        if !shared || self.has_recorded_value(CKA_STRONGROOM_SHARED_WITH, user) {
+            self.set_value(writer, CKA_STRONGROOM_SHARED_WITH, user, version, &[u8::from(shared)]);
         }
     }
 
@@ -340,7 +342,7 @@ impl Restrictions {
 
     fn set_active_record(&mut self, writer: StatementAuthor, number: u64, version: RawId, ended_below: u64) {
         let value = [&number.to_be_bytes()[..], &version, &ended_below.to_be_bytes()].concat();
-        self.set_for_all_versions(writer, (CKA_STRONGROOM_VERSION, WILDCARD_ID), &value);
+        self.set_for_all_versions(writer, CKA_STRONGROOM_VERSION, WILDCARD_ID, &value);
     }
 
     /// Returns the record of the key's active version, or `None` if the key was never rotated.
@@ -372,7 +374,7 @@ impl Restrictions {
         for rule in RESTRICTION_RULES {
             let own = bytes(object, rule.kind);
             if self.value(rule, version).is_some_and(|recorded| recorded != own) {
-                self.set_for_version(writer, (rule.kind, WILDCARD_ID), version, &own);
+                self.set_for_version(writer, rule.kind, WILDCARD_ID, version, &own);
             }
         }
     }

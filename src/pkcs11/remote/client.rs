@@ -184,7 +184,7 @@ fn call(
     arguments: &[Argument],
     run_locally: &dyn Fn() -> CK_RV,
 ) -> Result<CK_RV> {
-    if let Some(result) = handle_from_client_state((slot_index, slot), function, arguments) {
+    if let Some(result) = handle_from_client_state(slot_index, slot, function, arguments) {
         return result.map(|()| CKR_OK);
     }
     // SAFETY: these are the caller's unchanged arguments.
@@ -244,7 +244,8 @@ fn forward_to_service(
 /// Handles the session and search calls that the client can answer from its own state, without contacting the service.
 /// Returns `None` if the call must go to the service.
 fn handle_from_client_state(
-    (position, slot): (u64, &Slot),
+    position: u64,
+    slot: &Slot,
     function: Function,
     arguments: &[Argument],
 ) -> Option<Result<()>> {

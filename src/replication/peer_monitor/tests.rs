@@ -35,12 +35,16 @@ impl Observer {
         let status = HostStatus { time: humantime::format_rfc3339(clock(published)).to_string(), ..status };
         let all = [ObservedPeer { id: MEMBER, name: "b", status: Some((published as i64 + 1, status)) }];
         let now = self.start + Duration::from_secs(second);
-        self.log.extend(
-            self.monitor.observe(&all, newest, (now, clock(second))).into_iter().map(|(_, line)| line),
-        );
+        self.log
+            .extend(self.monitor.observe(&all, newest, now, clock(second)).into_iter().map(|(_, line)| line));
         for (id, checkpoint) in self.monitor.take_due_checkpoints(newest) {
             let is_equal = Some(checkpoint.digest == "same");
-            self.monitor.record_comparison(id, is_equal, Duration::ZERO, (now, START_TIME + second));
+            self.monitor.record_comparison(
+                id,
+                is_equal,
+                Duration::ZERO,
+                Moment { now, time: START_TIME + second },
+            );
         }
         self.monitor.member_states()[0].standing
     }

@@ -1,6 +1,7 @@
 //! Tests of the admin protocol: message encoding, streaming, and what an unauthenticated client can access.
 
 use super::serve;
+use crate::admin::AdminClient;
 use crate::callers::Caller;
 use crate::counters::ConnectionCounters;
 use crate::gate::RequestGate;
@@ -140,9 +141,10 @@ fn with_service_session(users: &[&str], f: impl FnOnce(&Session, &Path)) {
             std::io::Read::read_exact(&mut &client, &mut [0]).unwrap();
             let caller = Caller::local(Default::default(), u32::MAX, users);
             serve(
-                (&host, None),
+                &host,
+                None,
                 &mut strongroom_client::transport::stream::Stream::plain(client),
-                (&caller, &counts, &AccountQuota::privileged()),
+                AdminClient { caller: &caller, counts: &counts, quota: &AccountQuota::privileged() },
                 &RequestGate::default(),
                 MAX_REQUEST_LENGTH,
             )

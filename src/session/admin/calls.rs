@@ -97,9 +97,11 @@ impl Calls for LocalSession {
         after: Id,
         most: usize,
     ) -> Result<ObjectPage> {
-        let range = (after, most.min(self.page_size));
-        let list =
-            || self.run_with_access(|token, access| token.list_objects(access, &template, &kinds, range));
+        let list = || {
+            self.run_with_access(|token, access| {
+                token.list_objects(access, &template, &kinds, after, most.min(self.page_size))
+            })
+        };
         self.token()?.search_with_catch_up(&template, list, |page| after == Id::NONE && page.rows.is_empty())
     }
 

@@ -93,7 +93,7 @@ pub(crate) fn renew_keys_on_password_change(
         // old keys until it receives this change. Also, an officer holds Shamir shares for resetting other users'
         // passwords, and each share stays encrypted for the officer's old keys until that user gets a new password.
         let earlier = user.earlier_keys.decrypt_history(login.user, &login.keys);
-        user.earlier_keys.record_key_renewal(login.user, (&login.keys, &earlier), &keys.public)?;
+        user.earlier_keys.record_key_renewal(login.user, &login.keys, &earlier, &keys.public)?;
     }
     Ok(Some(keys))
 }

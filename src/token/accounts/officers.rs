@@ -122,7 +122,7 @@ impl NewPassword {
         let skip_unreadable = in_cluster || !user.earlier_keys.unlinked.is_empty();
         if in_cluster {
             let earlier = user.earlier_keys.decrypt_history(former.user, &former.keys);
-            user.earlier_keys.record_key_renewal(former.user, (&former.keys, &earlier), &keys.public)?;
+            user.earlier_keys.record_key_renewal(former.user, &former.keys, &earlier, &keys.public)?;
         }
         user.escrowed_keys.clear();
         self.apply_to_user(change, &mut user, &keys)?;

@@ -127,7 +127,7 @@ impl Token {
         let id = parse_login_file_user(&file, &boot).filter(|_| !is_expired).ok_or(Error::UserNotLoggedIn)?;
         let keys = UserKeys::unwrap(&derive_login_file_key(secret, &store, header), keys)
             .map_err(|_| Error::UserNotLoggedIn)?;
-        self.restore_login(&store, (id, keys), (age, logouts), AuthenticationMethod::ResumableLogin)
+        self.restore_login(&store, id, keys, age, logouts, AuthenticationMethod::ResumableLogin)
     }
 
     /// Restores a login without the password. `age` is the time since the user entered the password, and `keys` and
@@ -136,8 +136,10 @@ impl Token {
     pub(super) fn restore_login(
         &self,
         store: &Store,
-        (id, keys): (Id, UserKeys),
-        (age, logouts): (Duration, Option<u64>),
+        id: Id,
+        keys: UserKeys,
+        age: Duration,
+        logouts: Option<u64>,
         proof: AuthenticationMethod,
     ) -> Result<Arc<Login>> {
         let user = store.user(id)?.ok_or(Error::UserNotLoggedIn)?;

@@ -78,12 +78,7 @@ impl Token {
                 .because("a login is older than login_hours by this host's clock, which the other members do not confirm"));
         }
         let restore = || {
-            self.restore_login(
-                &store,
-                (user, keys.clone()),
-                (age, Some(logouts)),
-                AuthenticationMethod::Ticket,
-            )
+            self.restore_login(&store, user, keys.clone(), age, Some(logouts), AuthenticationMethod::Ticket)
         };
         match restore() {
             Err(Error::UserNotLoggedIn) => {

@@ -47,7 +47,8 @@ impl RestoreDetails {
     pub(super) fn add_object(
         &mut self,
         change: &mut WriteTransaction<'_>,
-        (id, key_restrictions): (Id, Option<&Restrictions>),
+        id: Id,
+        key_restrictions: Option<&Restrictions>,
         users: Option<&[Id]>,
     ) -> Result<()> {
         let Some(record) = change.load(RecordKind::Object, id)? else { return Ok(()) };

@@ -144,8 +144,8 @@ impl Token {
             let what = format!("the user {}, with all objects", user.name_and_id());
             let act = build_restore_act(&what, &user_records.contents.header, &[("--force", force)]);
             two_person::raise_formats_for(change, &user_records.contents.header)?;
-            let keys = (closed::closed_keys_of(change, id)?, &user_records.objects[..]);
-            self.require_restore_approval(change, officer, act, keys)?;
+            let keys = closed::closed_keys_of(change, id)?;
+            self.require_restore_approval(change, officer, act, keys, &user_records.objects)?;
             let survivors = restore.capture(change)?;
             let removed = if present { remove_user_objects(change, id)? } else { Vec::new() };
             restrictions::merge_for_keys(change, &user_records.restriction_rows, user_records.objects.iter())?;
@@ -357,7 +357,7 @@ impl UserRecords {
             importer.import(change, row, true)?;
             own.insert(id);
             let key_restrictions = importer.restrictions_of(change, row);
-            restored.details.add_object(change, (id, key_restrictions), None)?;
+            restored.details.add_object(change, id, key_restrictions, None)?;
             restored.objects += 1;
         }
         let user_id = user.header.id;
@@ -383,7 +383,7 @@ impl UserRecords {
                         change.bump_version(id)?;
                     }
                     let key_restrictions = importer.restrictions_of(change, row);
-                    restored.details.add_object(change, (id, key_restrictions), Some(&[user_id]))?;
+                    restored.details.add_object(change, id, key_restrictions, Some(&[user_id]))?;
                     restored.objects += 1;
                 }
                 None => restored.skipped += 1,

@@ -74,7 +74,8 @@ impl KeyPairVersion {
     fn contains_object(
         &self,
         change: &WriteTransaction<'_>,
-        (id, object): (Id, &Object),
+        id: Id,
+        object: &Object,
         is_active: bool,
     ) -> Result<bool> {
         let info = object.bytes(CKA_PUBLIC_KEY_INFO);
@@ -109,7 +110,7 @@ impl KeyPairVersion {
 
     /// Returns `object` with the attributes that it had before it was retired. `clashes` means that the object has the
     /// same label or `CKA_ID` as the active version, although it belongs to a different version.
-    fn undo_retirement(&self, (id, object): (Id, &Object), clashes: bool) -> Object {
+    fn undo_retirement(&self, id: Id, object: &Object, clashes: bool) -> Object {
         let mut updated = self.strip_version_suffix(object);
         if version::is_retired(object) {
             updated.set(CKA_STRONGROOM_RETIRED, Value::Bool(false));
@@ -188,14 +189,14 @@ impl ChangedKeyPair {
             let has_active_id = self.active.has_same_attribute_value(change, object, CKA_ID)?;
             let mut updated = None;
             for (position, one) in [&self.active].into_iter().chain(&self.pending).enumerate() {
-                if updated.is_none() && one.contains_object(change, (header.id, object), position == 0)? {
+                if updated.is_none() && one.contains_object(change, header.id, object, position == 0)? {
                     // A version that went from active back to pending still has the label and `CKA_ID` of the active
                     // version, so check for a name clash.
                     let renamed = one.strip_version_suffix(object);
                     let clashes = position > 0
                         && (self.active.has_same_attribute_value(change, &renamed, CKA_ID)?
                             || self.active.has_same_attribute_value(change, &renamed, CKA_LABEL)?);
-                    updated = Some(one.undo_retirement((header.id, object), clashes));
+                    updated = Some(one.undo_retirement(header.id, object, clashes));
                 }
             }
             let info = object.bytes(CKA_PUBLIC_KEY_INFO);

@@ -286,10 +286,10 @@ impl Token {
             }
             let audit_entry =
                 audit_entry.detail("over_sequence", tip.sequence).detail("over_hash", hex(&tip.hash));
-            let keys = (closed::closed_keys(change)?, &closed_keys[..]);
+            let keys = closed::closed_keys(change)?;
             // Leave the cluster first: otherwise removing the records would destroy them on every member.
             change.leave_cluster()?;
-            let approved = self.require_restore_approval(change, officer, act, keys)?;
+            let approved = self.require_restore_approval(change, officer, act, keys, &closed_keys)?;
             closed_keys
                 .iter()
                 .try_for_each(|key| closed::record_restored_key(change, key.record.header.id))?;

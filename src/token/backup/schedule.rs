@@ -197,7 +197,7 @@ impl Token {
         let absolute = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
         let act = acts::BACKUP_PRUNE.with(&[&absolute.display(), &format_args!("{keep_days}d")]);
         self.check_officers_approval(access.login, &act)?;
-        self.remove_expired_backups(access, directory, (keep_days, None), now, Some(act))
+        self.remove_expired_backups(access, directory, keep_days, None, now, Some(act))
     }
 
     /// Removes backups older than the schedule's retention period from its directory, provided that newer backups cover
@@ -211,7 +211,8 @@ impl Token {
         self.remove_expired_backups(
             access,
             &schedule.folder,
-            (schedule.keep_days, Some(schedule.interval())),
+            schedule.keep_days,
+            Some(schedule.interval()),
             now,
             None,
         )
@@ -221,7 +222,8 @@ impl Token {
         &self,
         access: Access<'_>,
         directory: &Path,
-        (keep_days, interval): (u32, Option<Duration>),
+        keep_days: u32,
+        interval: Option<Duration>,
         now: SystemTime,
         act: Option<Act>,
     ) -> Result<Vec<PathBuf>> {

@@ -64,7 +64,8 @@ impl Token {
         change: &mut WriteTransaction<'_>,
         officer: &Arc<Login>,
         mut act: Act,
-        (present, in_backup): (Vec<RecordRow>, &[RecordRow]),
+        present: Vec<RecordRow>,
+        in_backup: &[RecordRow],
     ) -> Result<Option<Approved>> {
         for row in in_backup.iter().filter(|row| closed::is_closed(change, row)) {
             check_has_last_approvers(change, row)?;

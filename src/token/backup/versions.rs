@@ -158,7 +158,7 @@ impl Token {
                 BackupInput { path, secrets },
                 force,
                 |change, replaced, in_backup| {
-                    self.require_restore_approval(change, officer, act, (replaced, in_backup)).map(drop)
+                    self.require_restore_approval(change, officer, act, replaced, in_backup).map(drop)
                 },
             )?;
             Ok(())
@@ -232,7 +232,7 @@ impl KeyRestore<'_> {
             let id = row.record.header.id;
             importer.import(change, row, true)?;
             let key_restrictions = importer.restrictions_of(change, row);
-            restore_details.add_object(change, (id, key_restrictions), None)?;
+            restore_details.add_object(change, id, key_restrictions, None)?;
             audit_entry = audit_entry.object(id);
         }
         change.audit(

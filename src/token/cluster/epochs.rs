@@ -169,7 +169,7 @@ fn remove(
 ) -> Result<()> {
     let Member { id, name, .. } = member;
     let last_removal = [&store.ring().current_epoch().to_le_bytes()[..], &id.0, name.as_bytes()].concat();
-    let last_removal = store.encrypt_for_members((LAST_REMOVED_MEMBER_ROW_NAME, None), &[], &last_removal)?;
+    let last_removal = store.encrypt_for_members(LAST_REMOVED_MEMBER_ROW_NAME, None, &[], &last_removal)?;
     change.remove(RecordKind::Member, *id)?;
     sign_after_removal(change, *id)?;
     change.set_local_value(LAST_REMOVED_MEMBER_ROW_NAME, &last_removal)?;
@@ -234,7 +234,7 @@ impl Token {
         let store = self.store()?;
         let row = store
             .local_value(LAST_REMOVED_MEMBER_ROW_NAME)?
-            .and_then(|row| store.decrypt_from_member((LAST_REMOVED_MEMBER_ROW_NAME, None), &[], &row));
+            .and_then(|row| store.decrypt_from_member(LAST_REMOVED_MEMBER_ROW_NAME, None, &[], &row));
         let parts = row.as_ref().and_then(|row| {
             let (epoch, rest) = row.split_first_chunk::<4>()?;
             let (id, name) = rest.split_first_chunk::<16>()?;

@@ -163,7 +163,8 @@ fn save(change: &mut WriteTransaction<'_>, invitations: &[HostInvitation]) -> Re
 /// Stores an invitation, and replaces an unused one for the same name.
 pub(super) fn issue(
     change: &mut WriteTransaction<'_>,
-    (officer, issuer): (&Arc<Login>, Issuer),
+    officer: &Arc<Login>,
+    issuer: Issuer,
     line: &JoinLine,
     lifetime: Duration,
 ) -> Result<()> {
@@ -248,7 +249,7 @@ impl Token {
             self.require_officers_approval(change, Some(officer), || {
                 acts::MEMBER_INVITE.with(&[&name, &acts::format_seconds(lifetime.as_secs())])
             })?;
-            issue(change, (officer, issuer), &line, lifetime)
+            issue(change, officer, issuer, &line, lifetime)
         })?;
         Ok(line)
     }

@@ -261,8 +261,8 @@ impl Token {
                 );
                 return Ok(());
             }
-            let issuer = (officer, Issuer::new(officer, None));
-            lines.iter().try_for_each(|line| invitations::issue(change, issuer, line, lifetime))
+            let issuer = Issuer::new(officer, None);
+            lines.iter().try_for_each(|line| invitations::issue(change, officer, issuer, line, lifetime))
         })
         .map(drop)
     }

@@ -195,7 +195,7 @@ impl Token {
             _ => return Ok(None),
         };
         let object = trusted::apply_trust(store, &header, Object::decode(&body)?)?;
-        let Some(object) = self.apply_restrictions(store, login, (&header, object))? else { return Ok(None) };
+        let Some(object) = self.apply_restrictions(store, login, &header, object)? else { return Ok(None) };
         let key = Arc::new(Key::new(object));
         let opened = DecryptedObject { header, grantee: if private { grantee } else { Id::NONE }, key };
         Ok(Some(CachedRecord { opened, row, has_own_data_key, is_shared: false }))

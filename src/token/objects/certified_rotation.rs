@@ -179,7 +179,7 @@ impl Token {
                     &version::clear_expired_end_date(key.object(), utc_date(0)),
                     &mut object,
                 );
-                record_succession(change, &old.key, (&object, one.header.id), None)?;
+                record_succession(change, &old.key, &object, one.header.id, None)?;
                 rewrite_object(change, login, one, &object, std::slice::from_ref(&users))?;
             }
             Ok(())

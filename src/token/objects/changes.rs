@@ -140,7 +140,8 @@ fn compute_access_changes(
 fn write_next_revision(
     change: &mut WriteTransaction<'_>,
     login: &Arc<Login>,
-    (found, mut object): (&DecryptedObject, Object),
+    found: &DecryptedObject,
+    mut object: Object,
     sharing_changes: &[SharingChange],
 ) -> Result<()> {
     if let [.., SharingChange::TransferTo(owner)] = sharing_changes {
@@ -203,7 +204,7 @@ fn write_related_object(
             return Ok(());
         }
     }
-    write_next_revision(change, login, (other, object), request.sharing_changes)
+    write_next_revision(change, login, other, object, request.sharing_changes)
 }
 
 impl Token {
@@ -235,7 +236,7 @@ impl Token {
         for _ in 0..MAX_WRITE_ATTEMPTS {
             let (found, key) = self.resolve_handle(access, handle)?;
             let (object, audit_entries) =
-                self.authorize_and_build_change(access, (found.as_ref(), &key), &request)?;
+                self.authorize_and_build_change(access, found.as_ref(), &key, &request)?;
             let Some(found) = found else {
                 self.lock_handles_for_change()
                     .replace_session_object(handle, Arc::new(key.with_attributes(object)));
@@ -248,7 +249,7 @@ impl Token {
                 None if !request.affects_all_versions() => false,
                 None => *applies_to_all.insert(self.should_apply_change_to_all_versions(access, &found)?),
             };
-            match self.write_changes(access, found, (object, audit_entries), (&request, applies_to_all)) {
+            match self.write_changes(access, found, object, audit_entries, &request, applies_to_all) {
                 Err(Error::FunctionFailed) => {}
                 result => return result,
             }
@@ -260,7 +261,8 @@ impl Token {
     fn authorize_and_build_change(
         &self,
         access: Access<'_>,
-        (found, key): (Option<&DecryptedObject>, &Key),
+        found: Option<&DecryptedObject>,
+        key: &Key,
         request: &ChangeRequest<'_>,
     ) -> Result<(Object, Vec<PendingAuditEntry>)> {
         request.authorize_sharing_changes(access, key, found)?;
@@ -288,8 +290,10 @@ impl Token {
         &self,
         access: Access<'_>,
         found: DecryptedObject,
-        (object, audit_entries): (Object, Vec<PendingAuditEntry>),
-        (request, applies_to_all): (&ChangeRequest<'_>, bool),
+        object: Object,
+        audit_entries: Vec<PendingAuditEntry>,
+        request: &ChangeRequest<'_>,
+        applies_to_all: bool,
     ) -> Result<()> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let restriction_changes = request.restrictions();
@@ -313,16 +317,18 @@ impl Token {
         }
         let written = self.write(&*self.store()?, request.durability(access.session), |change| {
             check_login_valid(change, login)?;
-            self.apply_trust_rules(change, login, (&found, &object))?;
+            self.apply_trust_rules(change, login, &found, &object)?;
             self.require_change_approval(
                 change,
                 login,
-                (&found, &others),
-                (&request.attributes(), request.sharing_changes),
+                &found,
+                &others,
+                &request.attributes(),
+                request.sharing_changes,
             )?;
             let access_changes = compute_access_changes(change, id, request.sharing_changes)?;
             if !(restriction_changes.is_empty() && access_changes.is_empty()) {
-                restrictions::update_for_object(change, (&object, id), |restrictions, author| {
+                restrictions::update_for_object(change, &object, id, |restrictions, author| {
                     restrictions.record_changes(author, &restriction_changes, only_version);
                     for (user, shared) in &access_changes {
                         restrictions.record_sharing(author, user.0, *shared, only_version);
@@ -348,7 +354,7 @@ impl Token {
                 {
                     keep_end_date(&load_stored_object(change, login, &found)?, &mut object);
                 }
-                write_next_revision(change, login, (&found, object), request.sharing_changes)?;
+                write_next_revision(change, login, &found, object, request.sharing_changes)?;
             }
             others.iter().try_for_each(|other| write_related_object(change, login, other, request))
         });

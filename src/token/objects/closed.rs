@@ -87,7 +87,7 @@ fn find_registered<'a>(
 const ADD_APPROVER_ADVICE: &str = "an officer registers it with `strongroom approver add`";
 
 /// Replaces a new key that names approvers with its stored form.
-pub(super) fn close_new_key(change: &mut WriteTransaction<'_>, (id, key): (Id, &mut Object)) -> Result<()> {
+pub(super) fn close_new_key(change: &mut WriteTransaction<'_>, id: Id, key: &mut Object) -> Result<()> {
     if !key.is_closed() {
         return Ok(());
     }
@@ -99,11 +99,12 @@ pub(super) fn close_new_key(change: &mut WriteTransaction<'_>, (id, key): (Id, &
 /// approved the rotation, whatever the stored attributes say.
 pub(super) fn close_next_version(
     change: &mut WriteTransaction<'_>,
-    (id, key): (Id, &mut Object),
+    id: Id,
+    key: &mut Object,
     predecessor: &DecryptedObject,
 ) -> Result<()> {
     if !predecessor.key.is_closed() {
-        return close_new_key(change, (id, key));
+        return close_new_key(change, id, key);
     }
     deal(change, key, Dealing::of(predecessor.key.object())?.approvers)?;
     hosts::record_new_key(change, id, Some(predecessor.header.id))
@@ -147,7 +148,8 @@ impl Token {
         &self,
         change: &mut WriteTransaction<'_>,
         login: &Arc<Login>,
-        (old, replaced): (&DecryptedObject, &[DecryptedObject]),
+        old: &DecryptedObject,
+        replaced: &[DecryptedObject],
         activation: Activation,
     ) -> Result<()> {
         if old.key.is_closed() {

@@ -284,7 +284,7 @@ impl Token {
         sharing_attributes: &Template,
     ) -> bool {
         let same = |(kind, wanted): &(AttributeType, Value)| {
-            self.read_attribute(access, (Some(opened), &opened.key), *kind)
+            self.read_attribute(access, Some(opened), &opened.key, *kind)
                 .is_ok_and(|value| value.has_same_value(wanted))
         };
         matches_readable_attributes(access, &opened.key, Some(opened), template)

@@ -32,7 +32,8 @@ impl Token {
         access: Access<'_>,
         template: &Template,
         kinds: &[AttributeType],
-        (after, limit): (Id, usize),
+        after: Id,
+        limit: usize,
     ) -> Result<ObjectPage> {
         let (sharing_attributes, plain) = sharing::split_search_template(template);
         let store = self.refresh_and_get_store()?;
@@ -53,13 +54,7 @@ impl Token {
             page = ObjectPage { remaining: ids.len().saturating_sub(limit), ..ObjectPage::default() };
             ids.truncate(limit);
             (page.scanned, page.last) = (ids.len(), ids.last().copied().unwrap_or_default());
-            self.read_attribute_rows(
-                &store,
-                access,
-                (&plain, &sharing_attributes),
-                kinds,
-                (ids, &mut page.rows),
-            )?;
+            page.rows = self.read_attribute_rows(&store, access, &plain, &sharing_attributes, kinds, ids)?;
             // Retry if the file changed. Otherwise a search by label could find nothing while a concurrent rotation
             // moves that label to another key.
             if template.is_empty() || version == store.data_version()? {
@@ -73,10 +68,12 @@ impl Token {
         &self,
         store: &Store,
         access: Access<'_>,
-        (template, sharing_attributes): (&Template, &Template),
+        template: &Template,
+        sharing_attributes: &Template,
         kinds: &[AttributeType],
-        (ids, rows): (Vec<Id>, &mut Vec<AttributeResults>),
-    ) -> Result<()> {
+        ids: Vec<Id>,
+    ) -> Result<Vec<AttributeResults>> {
+        let mut rows = Vec::new();
         let names = RefCell::new(HashMap::new());
         let name = |id: Id| {
             if let Some(name) = names.borrow().get(&id) {
@@ -99,7 +96,7 @@ impl Token {
             let grantees = |_| Ok(row.keys.iter().map(|(grantee, _)| *grantee).collect());
             let user_lookup = UserLookup { grantees: &grantees, name: &name };
             let read = |kind| {
-                self.read_attribute_with_lookup(access, (Some(&opened), &opened.key), kind, &user_lookup)
+                self.read_attribute_with_lookup(access, Some(&opened), &opened.key, kind, &user_lookup)
             };
             let same = |(kind, wanted): &(AttributeType, Value)| {
                 read(*kind).is_ok_and(|value| value.has_same_value(wanted))
@@ -110,7 +107,8 @@ impl Token {
                 rows.push(kinds.iter().map(|kind| read(*kind)).collect());
             }
             Ok(())
-        })
+        })?;
+        Ok(rows)
     }
 
     /// Decrypts records for the caller and passes each to `on_record`, with `None` if it is gone, damaged or not
@@ -204,7 +202,7 @@ impl Token {
         let has = |term: &_| Ok(store.row_has_term(row, header.owner, term));
         let object = Object::decode(&body)?;
         let object = if load_trust { trusted::apply_trust_with(&header, object, has)? } else { object };
-        let object = self.apply_restrictions(store, login, (&header, object))?;
+        let object = self.apply_restrictions(store, login, &header, object)?;
         Ok(object.map(|object| DecryptedObject { header, grantee, key: Arc::new(Key::new(object)) }))
     }
 }

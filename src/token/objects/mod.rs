@@ -98,7 +98,7 @@ impl Token {
                 idempotency::finalize_record_ids(change, &mut new_objects)?;
                 new_objects
                     .iter_mut()
-                    .try_for_each(|(id, object, _)| closed::close_new_key(change, (*id, object)))?;
+                    .try_for_each(|(id, object, _)| closed::close_new_key(change, *id, object))?;
                 let stored = new_objects.iter().filter(|(_, object, _)| object.is_token());
                 let (records, ids) = (stored.clone().count(), stored.clone().map(|(id, ..)| *id));
                 let is_already_applied = Self::is_already_applied(change, ids)?;
@@ -214,7 +214,7 @@ impl Token {
     ) -> Result<Vec<Result<Value>>> {
         let (found, key) = self.resolve_handle(access, handle)?;
         let key = self.join_for_reading(access, handle, key);
-        Ok(kinds.iter().map(|kind| self.read_attribute(access, (found.as_ref(), &key), *kind)).collect())
+        Ok(kinds.iter().map(|kind| self.read_attribute(access, found.as_ref(), &key, *kind)).collect())
     }
 
     /// Implements `C_DestroyObject`.

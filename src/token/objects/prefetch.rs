@@ -25,7 +25,7 @@ impl Token {
             if !key.is_token() {
                 continue;
             }
-            let encoded = self.encode_prefetched_object(access, (found.as_ref(), &key));
+            let encoded = self.encode_prefetched_object(access, found.as_ref(), &key);
             encoded_length += encoded.written().len();
             if encoded_length > MAX_BATCH_LENGTH {
                 break;
@@ -44,13 +44,14 @@ impl Token {
     fn encode_prefetched_object(
         &self,
         access: Access<'_>,
-        (found, key): (Option<&DecryptedObject>, &Key),
+        found: Option<&DecryptedObject>,
+        key: &Key,
     ) -> Writer {
         let (object, mut encoded) = (key.object(), Writer::default());
         for &(kind, _, shape) in KNOWN_ATTRIBUTES {
             let result = match is_withheld(object, kind, shape) {
                 true => rules::check_readable(object, kind).map(|()| None),
-                false => self.read_attribute(access, (found, key), kind).map(|value| Some(value.to_c())),
+                false => self.read_attribute(access, found, key, kind).map(|value| Some(value.to_c())),
             };
             let attribute = match &result {
                 Ok(Some(bytes)) => PrefetchedAttribute::Value(bytes),

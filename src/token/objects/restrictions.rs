@@ -150,7 +150,8 @@ impl RestrictionsRecord {
 /// Updates the restrictions of the key that `object` is a version of. Does nothing for objects that have no versions.
 pub(crate) fn update_for_object(
     change: &mut WriteTransaction<'_>,
-    (object, id): (&Object, Id),
+    object: &Object,
+    id: Id,
     update_for_object: impl FnOnce(&mut Restrictions, StatementAuthor),
 ) -> Result<()> {
     first_version_id(object, id).map_or(Ok(()), |series| update(change, series, update_for_object))
@@ -178,7 +179,8 @@ pub(crate) fn update(
 /// Filters out the users whose access to this key version was revoked.
 pub(crate) fn without_revoked_users(
     change: &mut WriteTransaction<'_>,
-    (object, id): (&Object, Id),
+    object: &Object,
+    id: Id,
     users: BTreeSet<Id>,
 ) -> Result<BTreeSet<Id>> {
     let restrictions = match first_version_id(object, id) {
@@ -330,7 +332,8 @@ impl Token {
         &self,
         store: &Store,
         login: Option<&Arc<Login>>,
-        (header, mut object): (&RecordHeader, Object),
+        header: &RecordHeader,
+        mut object: Object,
     ) -> Result<Option<Object>> {
         let Some(entry) = self.load_key_restrictions(store, &object, header.id)? else {
             return Ok(Some(object));

@@ -153,7 +153,8 @@ fn generate_next_secret_key(allowed: AllowedSwitches, old: &Object, login: &Arc<
 /// as their CKA_ID.
 fn generate_next_key_pair(
     allowed: AllowedSwitches,
-    (public, private): (Option<&Object>, &Object),
+    public: Option<&Object>,
+    private: &Object,
     login: &Arc<Login>,
 ) -> Result<(Object, Object)> {
     let key_type = private.key_type().unwrap_or_default();
@@ -315,7 +316,7 @@ impl Token {
         }
         let audit_entry =
             PendingAuditEntry::of(Event::Rotate).detail("from", key.id()).detail("version", number);
-        self.store_version(access, login, audit_entry, (&rotations, activation), &replaced)?;
+        self.store_version(access, login, audit_entry, &rotations, activation, &replaced)?;
         let mut index = self.index.write();
         let mut handles = rotations.iter().map(|rotation| index.get_or_assign_handle(rotation.id));
         let key = handles.next().ok_or(Error::GeneralError)?;
@@ -328,7 +329,8 @@ impl Token {
         access: Access<'_>,
         login: &Arc<Login>,
         audit_entry: PendingAuditEntry,
-        (rotations, activation): (&[ObjectRotation], Activation),
+        rotations: &[ObjectRotation],
+        activation: Activation,
         replaced: &[DecryptedObject],
     ) -> Result<()> {
         let audit_entry = if activation == Activation::Pending {
@@ -343,9 +345,9 @@ impl Token {
             return Err(Error::GeneralError);
         };
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
-            self.require_rotation_approval(change, login, (old, replaced), activation)?;
+            self.require_rotation_approval(change, login, old, replaced, activation)?;
             change.audit(access.login, audit_entry)?;
-            record_succession(change, old, (new, *id), Some(activation))?;
+            record_succession(change, old, new, *id, Some(activation))?;
             let number = version::number(old.key.object());
             replaced.iter().try_for_each(|other| retire_object(change, login, other, number))?;
             rotations.iter().try_for_each(|rotation| rotation.store(change, login, activation))
@@ -376,7 +378,7 @@ impl Token {
                 let first = if public_keys.is_empty() { None } else { Some(public_keys.remove(0)) };
                 let old = first.as_ref().map(|opened| opened.key.object());
                 let (public, private) =
-                    generate_next_key_pair(self.relaxed_rules(), (old, key.object()), login)?;
+                    generate_next_key_pair(self.relaxed_rules(), old, key.object(), login)?;
                 Ok((
                     vec![ObjectRotation::new(Some(found), private)?, ObjectRotation::new(first, public)?],
                     public_keys,
@@ -393,10 +395,11 @@ impl Token {
 pub(super) fn record_succession(
     change: &mut WriteTransaction<'_>,
     old: &DecryptedObject,
-    (new, id): (&Object, Id),
+    new: &Object,
+    id: Id,
     activation: Option<Activation>,
 ) -> Result<()> {
-    restrictions::update_for_object(change, (new, id), |key_restrictions, author| {
+    restrictions::update_for_object(change, new, id, |key_restrictions, author| {
         let active = ActiveVersion { number: version::number(new), id: id.0 };
         match activation {
             Some(Activation::Immediate { compromised }) => {
@@ -480,8 +483,8 @@ impl ObjectRotation {
         }
         let mut new = self.new.clone();
         match &self.old {
-            Some(old) => closed::close_next_version(change, (self.id, &mut new), old)?,
-            None => closed::close_new_key(change, (self.id, &mut new))?,
+            Some(old) => closed::close_next_version(change, self.id, &mut new, old)?,
+            None => closed::close_new_key(change, self.id, &mut new)?,
         }
         if !new.is_private() {
             new.set(CKA_STRONGROOM_OWNER, Value::Bytes(login.user.0.to_vec()));

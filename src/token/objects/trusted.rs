@@ -148,7 +148,8 @@ impl Token {
         &self,
         change: &mut WriteTransaction<'_>,
         login: &Arc<Login>,
-        (found, after): (&DecryptedObject, &Object),
+        found: &DecryptedObject,
+        after: &Object,
     ) -> Result<()> {
         if found.key.flag(CKA_TRUSTED) != after.flag(CKA_TRUSTED) {
             record_trust(change, found.header.id, after.flag(CKA_TRUSTED))?;

@@ -189,9 +189,11 @@ impl NewObject<'_> {
 /// `validate` checks a complete template as the call would, without side effects. It is called once with all defaults
 /// and, if that fails, once per default.
 pub(crate) fn apply_defaults<T>(
-    (token, allowed): (Defaults, AllowedSwitches),
+    token: Defaults,
+    allowed: AllowedSwitches,
     origin: Origin,
-    (class, key_type): (Option<u64>, Option<u64>),
+    class: Option<u64>,
+    key_type: Option<u64>,
     template: Template,
     validate: impl Fn(Template) -> Result<T>,
 ) -> Template {
@@ -210,13 +212,14 @@ impl Token {
     pub fn apply_slot_defaults<T>(
         &self,
         origin: Origin,
-        class_and_type: (Option<u64>, Option<u64>),
+        class: Option<u64>,
+        key_type: Option<u64>,
         template: Template,
         validate: impl Fn(Template) -> Result<T>,
     ) -> Template {
         match self.config().defaults {
             Some(token) => {
-                apply_defaults((token, self.relaxed_rules()), origin, class_and_type, template, validate)
+                apply_defaults(token, self.relaxed_rules(), origin, class, key_type, template, validate)
             }
             None => template,
         }

@@ -33,7 +33,8 @@ fn describe_unknown_request(id: Id) -> String {
 /// Returns the approver's name if the approval counts for `request`, which is the one with this `id`.
 fn examine(
     records: &impl ReadRecords,
-    (id, request): (Id, Option<&PendingRequest>),
+    id: Id,
+    request: Option<&PendingRequest>,
     approval: &GivenApproval,
 ) -> Result<std::result::Result<String, Rejection>> {
     let reject = |name, reason| Ok(Err(Rejection { name, reason }));
@@ -86,7 +87,7 @@ impl Token {
         };
         // An approval that does not count must not take the file's write lock.
         let stored = load_requests(&*store)?.into_iter().find(|request| request.id() == id);
-        if let Err(Rejection { name, reason }) = examine(&*store, (id, stored.as_ref()), &approval)? {
+        if let Err(Rejection { name, reason }) = examine(&*store, id, stored.as_ref(), &approval)? {
             let refused = entry(Event::ApprovalRefused).detail("reason", name);
             // The refusal stands even if the entry cannot be written.
             let _ = self.record_rejection(&store, format!("approval {name}"), refused);
@@ -96,7 +97,7 @@ impl Token {
         self.write(&store, WriteDurability::OnDisk, |change| {
             let mut requests = load_requests(change)?;
             let request = requests.iter_mut().find(|request| request.id() == id);
-            let name = examine(change, (id, request.as_deref()), &approval)?
+            let name = examine(change, id, request.as_deref(), &approval)?
                 .map_err(|rejection| Error::ActionProhibited.because(rejection.reason))?;
             let request = request.ok_or(Error::GeneralError)?;
             request.approvals.push(approval.clone());

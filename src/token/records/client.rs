@@ -154,7 +154,8 @@ impl Client {
         self.issuer.iter().for_each(|issuer| fields.set(ISSUER_FIELD, Value::Bytes(encode(issuer))));
         write_next_version(
             change,
-            (CLIENT_OWNER, self.id),
+            CLIENT_OWNER,
+            self.id,
             self.officer_changes,
             &fields.encode(),
             &[credential_index_term(&self.credential_digest)],
@@ -165,7 +166,8 @@ impl Client {
 /// Writes the next version of a record.
 fn write_next_version(
     change: &mut WriteTransaction<'_>,
-    (owner, id): (Id, Id),
+    owner: Id,
+    id: Id,
     strictness: u32,
     body: &[u8],
     terms: &[IndexTerm],
@@ -203,7 +205,7 @@ pub(crate) fn parse_logout_counter(header: &RecordHeader) -> Option<(Id, u64)> {
 /// Ends all current logins of a user. Call this before changing the user's record, so that other hosts receive the new
 /// counter before that change.
 pub(crate) fn increment_logout_counter(change: &mut WriteTransaction<'_>, user: Id) -> Result<()> {
-    write_next_version(change, (LOGOUT_COUNTER_OWNER, flip_user_and_counter_id(user)), 0, &[], &[])
+    write_next_version(change, LOGOUT_COUNTER_OWNER, flip_user_and_counter_id(user), 0, &[], &[])
 }
 
 /// Raises logout counters to at least these values, so that logins that were ended stay invalid after a restore.

@@ -129,7 +129,8 @@ impl EarlierKeys {
     pub(crate) fn record_key_renewal(
         &mut self,
         user: Id,
-        (former, earlier): (&UserKeys, &[UserKeys]),
+        former: &UserKeys,
+        earlier: &[UserKeys],
         new: &UserPublicKey,
     ) -> Result<()> {
         let known = self.reachable_from(&former.public);
@@ -288,7 +289,7 @@ mod tests {
     fn later_keys_decrypt_earlier_keys_but_not_the_reverse() {
         let (one, two, three) = (random_user_keys(), random_user_keys(), random_user_keys());
         let mut earlier_keys = EarlierKeys::default();
-        earlier_keys.record_key_renewal(TEST_USER_ID, (&one, &[]), &two.public).unwrap();
+        earlier_keys.record_key_renewal(TEST_USER_ID, &one, &[], &two.public).unwrap();
         assert_eq!(
             (can_decrypt(&earlier_keys, &two), can_decrypt(&earlier_keys, &one)),
             (vec![one.public], vec![])
@@ -296,7 +297,8 @@ mod tests {
         earlier_keys
             .record_key_renewal(
                 TEST_USER_ID,
-                (&two, &earlier_keys.decrypt_history(TEST_USER_ID, &two)),
+                &two,
+                &earlier_keys.decrypt_history(TEST_USER_ID, &two),
                 &three.public,
             )
             .unwrap();
@@ -313,11 +315,11 @@ mod tests {
     fn history_is_bounded_and_dropped_keys_do_not_return() {
         let (mut earlier_keys, mut now, first) =
             (EarlierKeys::default(), random_user_keys(), random_user_keys());
-        earlier_keys.record_key_renewal(TEST_USER_ID, (&first, &[]), &now.public).unwrap();
+        earlier_keys.record_key_renewal(TEST_USER_ID, &first, &[], &now.public).unwrap();
         for _ in 0..2 * MAX_EARLIER_KEYS {
             let next = random_user_keys();
             let earlier = earlier_keys.decrypt_history(TEST_USER_ID, &now);
-            earlier_keys.record_key_renewal(TEST_USER_ID, (&now, &earlier), &next.public).unwrap();
+            earlier_keys.record_key_renewal(TEST_USER_ID, &now, &earlier, &next.public).unwrap();
             now = next;
         }
         assert_eq!(can_decrypt(&earlier_keys, &now).len(), MAX_EARLIER_KEYS);
@@ -333,7 +335,7 @@ mod tests {
             (random_user_keys(), random_user_keys(), random_user_keys(), random_user_keys());
         let renewed = |to: &UserKeys| {
             let mut earlier_keys = EarlierKeys::default();
-            earlier_keys.record_key_renewal(TEST_USER_ID, (&root, &[]), &to.public).unwrap();
+            earlier_keys.record_key_renewal(TEST_USER_ID, &root, &[], &to.public).unwrap();
             earlier_keys
         };
         let (of_here, of_there, of_third) = (renewed(&here), renewed(&there), renewed(&third));

@@ -217,7 +217,7 @@ pub(crate) fn prepare_officer_deletion(
             change.put_token_record(header, &fields)?;
             for header in change.list(RecordKind::User)? {
                 match change.user(header.id)?.filter(|user| user.header.id != deleted_officer.header.id) {
-                    Some(user) => move_to_new_reset_key(change, user, (&old, &new))?,
+                    Some(user) => move_to_new_reset_key(change, user, &old, &new)?,
                     None => continue,
                 }
             }
@@ -229,7 +229,8 @@ pub(crate) fn prepare_officer_deletion(
 fn move_to_new_reset_key(
     change: &mut WriteTransaction<'_>,
     mut user: User,
-    (old, new): (&ResetKey, &ResetKey),
+    old: &ResetKey,
+    new: &ResetKey,
 ) -> Result<()> {
     if user.role == Role::Officer {
         let public = user.public;

@@ -97,9 +97,10 @@ fn removed_member_cannot_decrypt_after_cluster_key_rotation() {
     }
     let decrypt_with_old_epoch = |purpose| {
         store.decrypt_from_member(
-            (purpose, Some(1)),
+            purpose,
+            Some(1),
             b"key",
-            &one.store().unwrap().encrypt_for_members((purpose, Some(2)), b"key", b"x").unwrap(),
+            &one.store().unwrap().encrypt_for_members(purpose, Some(2), b"key", b"x").unwrap(),
         )
     };
     assert!(decrypt_with_old_epoch("strongroom cluster").is_none());

@@ -136,7 +136,8 @@ impl ConnectionPool {
             timeouts.connect = timeouts.connect.min(ConnectionTimeouts::WITH_FAILOVER.connect);
         }
         let connected = self.connect(
-            (known.unwrap_or([0; 24]), early_requests),
+            known.unwrap_or([0; 24]),
+            early_requests,
             peer.map_or(AddressChoice::Any(need), AddressChoice::Pinned),
             timeouts,
         );
@@ -196,7 +197,8 @@ impl ConnectionPool {
     /// credential. The caller must read the responses to `early_requests`.
     pub(super) fn connect(
         &self,
-        (application, early_requests): (ApplicationCredential, Option<RequestBatch<'_>>),
+        application: ApplicationCredential,
+        early_requests: Option<RequestBatch<'_>>,
         target: AddressChoice,
         timeouts: ConnectionTimeouts,
     ) -> io::Result<(ApplicationCredential, PooledConnection)> {

@@ -15,7 +15,8 @@ fn start(
     key: &[u8],
     nonce: &[u8],
     aad: &[u8],
-    (tag, tag_length): (*const u8, usize),
+    tag: *const u8,
+    tag_length: usize,
     length: usize,
 ) -> Result<CipherContext> {
     check_ccm(nonce, tag_length, length)?;
@@ -55,7 +56,7 @@ pub fn seal(
     plain: &[u8],
     out: &mut [u8],
 ) -> Result<()> {
-    let context = start(Direction::Encrypt, key, nonce, aad, (null(), tag_length), plain.len())?;
+    let context = start(Direction::Encrypt, key, nonce, aad, null(), tag_length, plain.len())?;
     let (body, tag) = out.split_at_mut_checked(plain.len()).ok_or(Error::GeneralError)?;
     if tag.len() != tag_length {
         return Err(Error::GeneralError);
@@ -76,7 +77,7 @@ pub fn seal(
 pub fn open(key: &[u8], nonce: &[u8], aad: &[u8], tag_length: usize, input: &[u8]) -> Result<Secret> {
     let length = input.len().checked_sub(tag_length).ok_or(Error::EncryptedDataLenRange)?;
     let (body, tag) = input.split_at(length);
-    let context = start(Direction::Decrypt, key, nonce, aad, (tag.as_ptr(), tag_length), length)?;
+    let context = start(Direction::Decrypt, key, nonce, aad, tag.as_ptr(), tag_length, length)?;
     let (mut out, mut written) = (Secret::zeroed(length), 0);
     // SAFETY: the output is as long as the input.
     let code = unsafe {

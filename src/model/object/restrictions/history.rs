@@ -197,6 +197,6 @@ impl Restrictions {
     /// Suspends one key version by changing only the restrictions record, not the key's attributes. This is for callers
     /// that cannot decrypt the key object.
     pub fn suspend(&mut self, writer: StatementAuthor, version: RawId) {
-        self.set_for_version(writer, (CKA_STRONGROOM_SUSPENDED, WILDCARD_ID), version, &[1]);
+        self.set_for_version(writer, CKA_STRONGROOM_SUSPENDED, WILDCARD_ID, version, &[1]);
     }
 }

@@ -85,7 +85,8 @@ impl Token {
                         access,
                         &source_object,
                         &mut unknown,
-                        (to, destination),
+                        to,
+                        destination,
                     )?);
                 }
             }
@@ -105,7 +106,8 @@ impl Token {
         access: Access<'_>,
         source_object: &DecryptedObject,
         only_at_clone: &mut Vec<DecryptedObject>,
-        (to, destination): (&Token, Access<'_>),
+        to: &Token,
+        destination: Access<'_>,
     ) -> Result<Vec<RelatedObject>> {
         let (id, store) = (source_object.header.id, to.store()?);
         let is_renewed_at_clone = only_at_clone.iter().any(|clone_object| {

@@ -39,7 +39,7 @@ fn only_unshares(
     changes: &[SharingChange],
 ) -> Result<bool> {
     let grantees = change.grantees(key.header.id)?.into_iter().collect();
-    let grantees = without_revoked_users(change, (key.key.object(), key.header.id), grantees)?;
+    let grantees = without_revoked_users(change, key.key.object(), key.header.id, grantees)?;
     Ok(changes.iter().all(|sharing_change| match sharing_change {
         SharingChange::Unshare(_) => true,
         SharingChange::ShareWith(users) => users.iter().all(|user| grantees.contains(user)),
@@ -90,8 +90,10 @@ impl Token {
         &self,
         change: &mut WriteTransaction<'_>,
         login: &Arc<Login>,
-        (named, others): (&DecryptedObject, &[DecryptedObject]),
-        (attributes, sharing): (&Template, &[SharingChange]),
+        named: &DecryptedObject,
+        others: &[DecryptedObject],
+        attributes: &Template,
+        sharing: &[SharingChange],
     ) -> Result<()> {
         let keys = || [named].into_iter().chain(others);
         let mut is_free = true;

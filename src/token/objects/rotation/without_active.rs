@@ -121,7 +121,7 @@ impl Token {
             infer_usages(&mut key, public.as_mut());
             let orphans = self.find_orphaned_public_objects(access, &key, public.as_ref())?;
             let (mut public, mut private) =
-                generate_next_key_pair(self.relaxed_rules(), (public.as_ref(), &key), login)?;
+                generate_next_key_pair(self.relaxed_rules(), public.as_ref(), &key, login)?;
             [&mut public, &mut private]
                 .into_iter()
                 .for_each(|object| version::copy_cka_id_from_replaced_key(object, &key));
@@ -141,9 +141,9 @@ impl Token {
         };
         let activation = Activation::Immediate { compromised };
         self.write(&store, WriteDurability::AsConfigured, |change| {
-            self.require_rotation_approval(change, login, (old, &orphans), activation)?;
+            self.require_rotation_approval(change, login, old, &orphans, activation)?;
             change.audit(access.login, audit_entry)?;
-            record_succession(change, old, (new, *id), Some(activation))?;
+            record_succession(change, old, new, *id, Some(activation))?;
             let deleted = key_restrictions.active().map_or(number - 1, |active| active.number);
             orphans.iter().try_for_each(|orphan| retire_object(change, login, orphan, deleted))?;
             rotations.iter().try_for_each(|rotation| rotation.store(change, login, activation))

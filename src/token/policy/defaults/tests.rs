@@ -110,11 +110,12 @@ fn defaults_do_not_change_whether_template_is_accepted() {
                 .iter()
                 .flat_map(|token| [Origin::Generated, Origin::Unwrapped].map(|origin| (*token, origin)))
             {
-                let class_and_type = (Some(*class), *key_type);
                 let completed = apply_defaults(
-                    (token, AllowedSwitches::default()),
+                    token,
+                    AllowedSwitches::default(),
                     origin,
-                    class_and_type,
+                    Some(*class),
+                    *key_type,
                     requested.clone(),
                     |template| new_object_builder(*class, *key_type, template),
                 );
@@ -132,20 +133,34 @@ fn defaults_do_not_change_whether_template_is_accepted() {
 /// apply.
 #[test]
 fn only_rejected_defaults_are_skipped() {
-    let at = (Defaults::SoftHsm2, AllowedSwitches::default());
-    let class_and_type = (Some(CKO_SECRET_KEY), Some(CKK_AES));
     let hidden = |template: Template| match template.contains(&(CKA_SENSITIVE, Value::Bool(false))) {
         true => Err(strongroom_base::error::Error::TemplateInconsistent.because("a test")),
         false => Ok(()),
     };
-    let completed = apply_defaults(at, Origin::Unwrapped, class_and_type, vec![], hidden);
+    let completed = apply_defaults(
+        Defaults::SoftHsm2,
+        AllowedSwitches::default(),
+        Origin::Unwrapped,
+        Some(CKO_SECRET_KEY),
+        Some(CKK_AES),
+        vec![],
+        hidden,
+    );
     assert!(
         !has_attribute(&completed, CKA_SENSITIVE)
             && has_any_flag_set(&completed, &[CKA_ENCRYPT])
             && has_any_flag_set(&completed, &[CKA_WRAP])
     );
     let extractable = vec![(CKA_EXTRACTABLE, Value::Bool(true))];
-    let completed = apply_defaults(at, Origin::Unwrapped, class_and_type, extractable, hidden);
+    let completed = apply_defaults(
+        Defaults::SoftHsm2,
+        AllowedSwitches::default(),
+        Origin::Unwrapped,
+        Some(CKO_SECRET_KEY),
+        Some(CKK_AES),
+        extractable,
+        hidden,
+    );
     assert!(!has_attribute(&completed, CKA_WRAP), "a sensitive key that wraps could not leave");
 }
 
