@@ -28,8 +28,8 @@ pub fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failur
             // this client's `--config` and `--slot` to every command that starts with that word.
             let next = match (TlsAuthError::from_io_error(error), error.kind()) {
                 (Some(TlsAuthError::UnknownHost), _) => {
-                    "if the token was restored, or its hosts or their keys were replaced, run the command that `serve \
-                     host-key` prints on that host; if the host is new in a cluster of an older release, run \
+                    "if the token was restored, or its hosts or their keys were replaced, get that host's line with \
+                     `serve host-key`, and run it here; if the host is new in a cluster of an older release, run \
                      `strongroom enroll --update`; otherwise check which machine has this address."
                 }
                 (Some(TlsAuthError::NoToken), _) => "correct `service` and `service_slot` in the configuration.",

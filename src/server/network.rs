@@ -209,7 +209,9 @@ async fn read_anonymous_request(tls: &mut TlsStream<&mut LimitedTcpStream>) -> i
     tls.flush().await?;
     let not_an_enrolment =
         || io::Error::other("the client presented no certificate, and did not request enrolment");
-    let request = crate::frame::read(tls, MAX_ENROLMENT_REQUEST_LENGTH).await?;
+    let request = crate::frame::read(tls, MAX_ENROLMENT_REQUEST_LENGTH).await;
+    let request =
+        request.map_err(|e| if e.kind() == ErrorKind::InvalidData { not_an_enrolment() } else { e })?;
     parse_anonymous_request(&request).ok_or_else(not_an_enrolment)
 }
 

@@ -25,7 +25,10 @@ impl Draft {
 
     /// Like [`Draft::replace`], but fails if `target` exists.
     pub(crate) fn link(&self, target: &Path) -> std::io::Result<()> {
-        fs::hard_link(&self.0, target).and_then(|()| sync_parent_directory(target))
+        fs::hard_link(&self.0, target)?;
+        // A power failure must not leave a second name for a key.
+        let _ = fs::remove_file(&self.0);
+        sync_parent_directory(target)
     }
 }
 

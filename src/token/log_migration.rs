@@ -86,11 +86,14 @@ impl Rotations {
     }
 
     /// Returns the versions that the records lack, with the id of their key's first version.
-    fn find_unlisted(self, store: &Store) -> Result<Vec<(Id, BTreeSet<ListedVersion>)>> {
+    fn find_unlisted(self, store: &Store, is_strict: bool) -> Result<Vec<(Id, BTreeSet<ListedVersion>)>> {
         if self.keys.is_empty() {
             return Ok(Vec::new());
         }
-        let records = restrictions::load_all(store)?;
+        let records = restrictions::load_all(store).map(Some);
+        let Some(records) = if is_strict { records } else { skip_if_tampered(records) }? else {
+            return Ok(Vec::new());
+        };
         let mut series_of = BTreeMap::new();
         for (series, record) in &records {
             let ids = record.listed_versions().map(|listed| listed.id).chain(record.active_version_id());
@@ -102,10 +105,12 @@ impl Rotations {
             let mut series = ids()
                 .find_map(|id| series_of.get(&id).copied())
                 .or(versions.first().filter(|version| version.number == 2).map(|_| earliest));
+            let mut rows = ids().filter_map(|id| store.full_record(id).transpose());
             if series.is_none()
-                && let Some(row) = ids().find_map(|id| store.full_record(id).transpose())
+                && let Some(row) = rows.find(|row| is_strict || row.is_ok())
             {
-                series = find_first_version_id(store, &row?)?;
+                let found = find_first_version_id(store, &row?);
+                series = if is_strict { found? } else { found.unwrap_or(None) };
             }
             let Some(series) = series else { continue };
             versions.retain(|version| records.get(&series).is_none_or(|record| record.lacks(*version)));
@@ -147,12 +152,7 @@ impl Token {
             Ok(true)
         })?;
         withdrawals.retain(|withdrawal, entry| !matches!(withdrawal.proof(entry).read(&*store), Ok(1..)));
-        let unlisted = rotations.find_unlisted(&store);
-        let unlisted = if migration == Migration::Complete {
-            unlisted?
-        } else {
-            skip_if_tampered(unlisted.map(Some))?.unwrap_or_default()
-        };
+        let unlisted = rotations.find_unlisted(&store, migration == Migration::Complete)?;
         if withdrawals.is_empty() && unlisted.is_empty() {
             return Ok(());
         }

@@ -192,7 +192,7 @@ fn build_locked_officer_error(name: &str) -> Failure {
     )
     .hint(format!(
         "another officer can clear either lockout: `strongroom user unlock {name} --user OFFICER`. On a host, \
-         {name} can clear that of a client with the same command, and any other with `strongroom emergency unlock`."
+         {name} can clear that of a client with the same command. `strongroom emergency unlock` clears any."
     ))
 }
 

@@ -57,8 +57,8 @@ fn build_indestructible_error(key: &Key) -> Error {
     }
     let key_id = key.id();
     Error::ActionProhibited.because(format_args!(
-        "CKA_DESTROYABLE of the key is false, which cannot be undone; an officer on a host can still run `strongroom \
-         emergency destroy-key {key_id}`"
+        "CKA_DESTROYABLE of the key is false, which cannot be undone; an officer can still run `strongroom \
+         emergency destroy-key {key_id}` (on a host)"
     ))
 }
 
