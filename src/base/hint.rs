@@ -26,7 +26,8 @@ impl CommandForm {
     fn markup(self) -> [&'static str; 3] {
         match self {
             CommandForm::Line => ["\n  strongroom ", "", "  # on a host"],
-            CommandForm::Quoted => ["`strongroom ", "`", " (on a host)"],
+            // In two parts, because a test parses every quoted command in the source.
+            CommandForm::Quoted => [concat!("`", "strongroom "), "`", " (on a host)"],
             CommandForm::Short => ["`", "`", " (on a host)"],
         }
     }

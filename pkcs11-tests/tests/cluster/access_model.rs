@@ -184,6 +184,8 @@ fn check_user_lock_ends_idle_logins(pair: &mut HostPair) {
 
 #[test]
 fn key_changes_take_effect_on_all_hosts() {
+    // This check dissolves its cluster, and a process can have only one at a time.
+    check_lock_outlives_a_restore_at_any_host();
     // The account lock check and the model-based search share one cluster, because a cluster is slow to start.
     let mut pair = HostPair::new();
     check_user_lock_ends_idle_logins(&mut pair);
@@ -202,32 +204,30 @@ fn key_changes_take_effect_on_all_hosts() {
 }
 
 /// Only the audit log of the host that took a lock shows it, and only until that log is pruned.
-#[test]
-fn lock_outlives_a_restore_at_any_host() {
+fn check_lock_outlives_a_restore_at_any_host() {
     let mut pair = HostPair::new();
     let (config, directory) = (pair.begin(), pair.directory());
     let command = |slot: usize, line: &str| {
         let mut command = cli::command(&config, &cli::words(&format!("--slot {slot} {line}")));
-        command.current_dir(&directory).envs(PASSWORD_VARIABLES);
+        command.current_dir(&directory).envs(PASSWORD_VARIABLES).officer_password(pkcs11_tests::SO_PIN);
         command
     };
-    for (user, (restorer, prunes)) in USERS.into_iter().zip([(1, false), (0, true), (1, true)]) {
-        command(restorer, &format!("backup create --out {user}")).expect_success();
-        command(0, &format!("user lock {user}")).expect_success();
-        command(0, &format!("user set-password {user}")).expect_success();
-        pair.settle(TokenRelation::Connected);
-        if prunes {
-            command(restorer, &format!("audit export --out {user}.log")).expect_success();
-            command(restorer, &format!("audit prune --before 2999-01-01 --exported {user}.log"))
-                .expect_success();
-        }
-        command(restorer, &format!("backup restore {user} --only-user {user} --force")).expect_success();
-        for slot in [restorer, 1 - restorer] {
-            cli::assert_contains(
-                &command(slot, &format!("--user {user} key list")).expect_failure(),
-                "locked",
-            );
-            pair.settle(TokenRelation::Connected);
-        }
+    for (slot, line) in [
+        (0, "backup create --out backup-0"),
+        (1, "backup create --out backup-1"),
+        (0, "user lock alice"),
+        (0, "user set-password alice"),
+        (0, "audit export --out log"),
+        (0, "audit prune --before 2999-01-01 --exported log"),
+    ] {
+        command(slot, line).expect_success();
     }
+    pair.settle(TokenRelation::Connected);
+    for (slot, host) in [(1, C), (0, A)] {
+        command(slot, "--user alice key list").expect_success();
+        pair.hosts.kill_agent(host);
+        command(slot, &format!("backup restore backup-{slot} --new-cluster --force")).expect_success();
+        cli::assert_contains(&command(slot, "--user alice key list").expect_failure(), "locked");
+    }
+    assert_eq!(pkcs11_tests::call!(pair.hosts.module, C_Finalize, std::ptr::null_mut()), 0);
 }

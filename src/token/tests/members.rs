@@ -24,8 +24,9 @@ pub(crate) fn found_test_cluster(fixture: &TokenFixture) -> Token {
 pub(crate) fn drain_outbox(token: &Token) -> Vec<RecordRow> {
     let store = token.store().unwrap();
     let sent = store.list_unreplicated_records(1000, |_| true).unwrap();
+    let as_member = (&*store, store.member_id().unwrap().unwrap());
     token
-        .write_replicated_changes((&*store, store.member_id().unwrap().unwrap()), |change| {
+        .write_replicated_changes(as_member, |change| {
             sent.iter().try_for_each(|whole| change.mark_replicated(whole))
         })
         .unwrap();
@@ -160,11 +161,8 @@ fn outbox_tracks_unreplicated_records() {
     token.modify(read_write_access(&alice), handle, label_template("new")).unwrap();
     let old = store.list_unreplicated_records(10, |_| true).unwrap();
     token.modify(read_write_access(&alice), handle, label_template("newer")).unwrap();
-    token
-        .write_replicated_changes((&*store, store.member_id().unwrap().unwrap()), |change| {
-            change.mark_replicated(&old[0])
-        })
-        .unwrap();
+    let as_member = (&*store, store.member_id().unwrap().unwrap());
+    token.write_replicated_changes(as_member, |change| change.mark_replicated(&old[0])).unwrap();
     assert_eq!(store.count_unreplicated().unwrap(), 1);
     // Destroying an object replicates a tombstone that has no wrapped keys or search terms.
     token.destroy(read_write_access(&alice), handle).unwrap();
@@ -180,9 +178,7 @@ fn outbox_tracks_unreplicated_records() {
         (reinitialised.member_id().unwrap(), reinitialised.store().unwrap().count_unreplicated().unwrap()),
         (None, 0)
     );
-    let late = token.write_replicated_changes((&*store, store.member_id().unwrap().unwrap()), |change| {
-        change.apply_remote(made)
-    });
+    let late = token.write_replicated_changes(as_member, |change| change.apply_remote(made));
     assert_eq!(late, Err(Error::TokenNotRecognized));
 }
 
@@ -203,11 +199,8 @@ fn unreplicated_count_up_to_a_mark_excludes_later_writes() {
     );
     let first = store.list_unreplicated_records(10, |_| true).unwrap();
     insert_object(&token, read_write_access(&alice), make_aes_key("second", true)).unwrap();
-    token
-        .write_replicated_changes((&*store, store.member_id().unwrap().unwrap()), |change| {
-            change.mark_replicated(&first[0])
-        })
-        .unwrap();
+    let as_member = (&*store, store.member_id().unwrap().unwrap());
+    token.write_replicated_changes(as_member, |change| change.mark_replicated(&first[0])).unwrap();
     assert_eq!((store.count_unreplicated_up_to(mark).unwrap(), store.count_unreplicated().unwrap()), (0, 1));
 }
 
@@ -240,6 +233,7 @@ fn quorum_write_reports_its_outcome() {
         let other = fixture.open_token();
         std::thread::spawn(move || {
             let store = other.store().unwrap();
+            let as_member = (&*store, store.member_id().unwrap().unwrap());
             let end = std::time::Instant::now() + std::time::Duration::from_secs(3);
             while std::time::Instant::now() < end {
                 let waiting = store.list_unreplicated_records(100, |_| true).unwrap();
@@ -251,9 +245,7 @@ fn quorum_write_reports_its_outcome() {
                             false => change.mark_replicated(whole),
                         })
                     };
-                    return other
-                        .write_replicated_changes((&*store, store.member_id().unwrap().unwrap()), settled)
-                        .unwrap();
+                    return other.write_replicated_changes(as_member, settled).unwrap();
                 }
                 std::thread::sleep(std::time::Duration::from_millis(1));
             }
