@@ -1,6 +1,5 @@
 //! The requests of `strongroom cluster`, and the parts of them that the commands of a host share.
 
-mod epochs;
 pub mod etcd_report;
 mod invite;
 pub mod managed_etcd;

@@ -3,7 +3,6 @@
 
 mod all_members;
 mod export;
-mod format;
 mod lines;
 mod list;
 mod verify;

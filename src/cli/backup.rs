@@ -3,8 +3,6 @@
 //! An officer must log in to create, schedule or prune backups, and to restore over an existing token. If there is no
 //! token yet, the backup's passphrase or recovery key is enough to restore. Only a host restores, schedules and prunes.
 
-#[cfg(unix)]
-mod clients;
 mod create;
 mod download;
 #[cfg(unix)]
@@ -12,8 +10,6 @@ pub(crate) mod last;
 mod list;
 #[cfg(unix)]
 mod local;
-#[cfg(unix)]
-mod notices;
 #[cfg(unix)]
 mod restore;
 #[cfg(unix)]

@@ -2,37 +2,41 @@
 //! application would.
 
 mod batch;
-mod choice;
-mod data;
-mod result;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, failure, reasons};
+use crate::output::{self, CommandResult, Failure, Output, failure, reasons, usage};
 use crate::parameters::Parameters;
+use crate::protected_files::open_output;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use batch::ListOptions;
 #[cfg(feature = "fuzzing")]
 pub(crate) use batch::fuzzing;
-use choice::KeyChoice;
-use data::{InputOptions, decode_base64_argument, read_input_file};
-use result::OutputSink;
+use cryptoki_sys::*;
 use serde_json::{Value as Json, json};
-use std::path::PathBuf;
+use std::io::{self, IsTerminal, Write};
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use strongroom_base::error::Error;
 use strongroom_base::format;
+use strongroom_base::warning::print_stderr;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
-use strongroom_files::output::FileSensitivity;
+use strongroom_files::output::{FileSensitivity, PendingFile, build_write_error, is_same_file};
+use strongroom_files::system::{self, END_OF_INPUT};
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
+use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Role;
 use strongroom_operations::crypto::default_mechanism::{FoundKey, InputKind, MechanismChoice};
+use strongroom_operations::crypto::input::{InputSource, build_input_read_error};
 use strongroom_operations::crypto::signature::{self, SignatureFormat};
 use strongroom_operations::crypto::task::{self, CryptoTask, KeyUser, append_to_buffer};
 use strongroom_operations::crypto::versions;
+use strongroom_operations::key::find::{self, find_paired_key};
 use strongroom_operations::key::names::argument;
-use strongroom_operations::parameters::find_mechanism;
+use strongroom_operations::parameters::{Bytes, find_mechanism, hex};
 
 /// The arguments of `crypto verify` that give a single signature.
 const SIGNATURE_ARGUMENTS: [&str; 3] = ["signature", "signature_file", "signature_path"];
@@ -317,5 +321,220 @@ impl FormatArgument {
             FormatArgument::Raw => SignatureFormat::Raw,
             FormatArgument::Der => SignatureFormat::Der,
         }
+    }
+}
+
+#[derive(clap::Args)]
+#[group(required = true, multiple = true)]
+pub(crate) struct KeyChoice {
+    /// The key's label or its id (CKA_UNIQUE_ID).
+    #[arg(value_name = "KEY", conflicts_with_all = ["key_label", "key_id"])]
+    name: Option<String>,
+    /// The key's label.
+    #[arg(long, value_name = "LABEL")]
+    key_label: Option<String>,
+    /// The key's id (CKA_ID) in hex.
+    #[arg(long, value_name = "HEX", value_parser = hex)]
+    key_id: Option<Bytes>,
+}
+
+/// Returns the key classes that can perform the operation: private or secret for signing and decryption, and public or
+/// secret otherwise.
+fn key_classes(purpose: Purpose) -> [u64; 2] {
+    match purpose {
+        Purpose::Sign | Purpose::Decrypt => [CKO_PRIVATE_KEY, CKO_SECRET_KEY],
+        _ => [CKO_PUBLIC_KEY, CKO_SECRET_KEY],
+    }
+}
+
+fn operation_verb(purpose: Purpose) -> &'static str {
+    match purpose {
+        Purpose::Sign => "sign",
+        Purpose::Encrypt => "encrypt",
+        Purpose::Decrypt => "decrypt",
+        _ => "verify",
+    }
+}
+
+impl KeyChoice {
+    /// Finds the one key that matches the command-line options and whose class suits the operation. If a public-key
+    /// operation matches only a private key, returns the corresponding public key.
+    pub(crate) fn find(&self, session: &Session, purpose: Purpose) -> Result<u64, Failure> {
+        let classes = key_classes(purpose);
+        let search = |terms: &Template| find::for_each_class(terms, &classes);
+        let Some(name) = &self.name else {
+            let id = self.key_id.clone().map(|Bytes(id)| (CKA_ID, Value::Bytes(id)));
+            let label = self.key_label.as_ref().map(|label| text(CKA_LABEL, label));
+            let terms = id.into_iter().chain(label).collect();
+            return self.select_unique(session, purpose, &terms, session.find_each(search(&terms))?.concat());
+        };
+        let [by_id, by_label] = [CKA_UNIQUE_ID, CKA_LABEL].map(|kind| vec![text(kind, name)]);
+        let found = session.find_each([search(&by_id), search(&by_label)].concat())?;
+        let (with_id, with_label) = found.split_at(classes.len());
+        self.select_unique(session, purpose, &by_id, with_id.concat())
+            .or_else(|_| self.select_unique(session, purpose, &by_label, with_label.concat()))
+            .or_else(|failure| {
+                let named = find::find_by_name(session, name, &classes)?;
+                if let [key] = named[..] { Ok(key) } else { Err(failure) }
+            })
+    }
+
+    /// Returns the only key in `matching`, which are the keys of suitable classes that match `terms`.
+    fn select_unique(
+        &self,
+        session: &Session,
+        purpose: Purpose,
+        terms: &Template,
+        mut matching: Vec<u64>,
+    ) -> Result<u64, Failure> {
+        if matching.is_empty() && key_classes(purpose).contains(&CKO_PUBLIC_KEY) {
+            for private in session.find_each(find::for_each_class(terms, &[CKO_PRIVATE_KEY]))?.concat() {
+                matching.extend(find_paired_key(session, private, CKO_PUBLIC_KEY)?);
+            }
+        }
+        match matching[..] {
+            [key] => Ok(key),
+            [] => Err(failure!("You have no key {} that can {}.", self.display_name(), operation_verb(purpose))
+                .hint("run `strongroom key list` to see the keys that you own or that are shared with you; an officer \
+                 (CO) cannot see private keys.")),
+            _ => Err(find::build_ambiguous_name_error(session, "keys", &self.display_name(), &matching)),
+        }
+    }
+
+    /// Returns the key's label or ID as the user typed it, for use in messages.
+    fn display_name(&self) -> String {
+        let label = self.name.as_ref().or(self.key_label.as_ref());
+        let id = self.key_id.as_ref().map(|Bytes(id)| format::hex(id));
+        label.cloned().or(id).unwrap_or_default()
+    }
+
+    pub(crate) fn to_json(&self) -> Json {
+        let id = self.key_id.as_ref().map(|Bytes(id)| format::hex(id));
+        json!({ "label": self.key_label.as_ref().or(self.name.as_ref()), "id": id })
+    }
+}
+
+#[derive(clap::Args)]
+pub(crate) struct InputOptions {
+    /// The input file [default: standard input].
+    #[arg(value_name = "FILE", conflicts_with_all = ["data", "data_path"])]
+    file: Option<PathBuf>,
+    /// The data as text.
+    #[arg(long, value_name = "TEXT")]
+    data: Option<String>,
+    /// A file with the data, as an option instead of FILE.
+    #[arg(long, value_name = "FILE", conflicts_with = "data")]
+    data_path: Option<PathBuf>,
+    /// Decode the value of --data, or each digest of --digests, from base64.
+    #[arg(long, requires = "data")]
+    base64: bool,
+}
+
+pub(crate) fn decode_base64_argument(text: &str) -> Result<Vec<u8>, Failure> {
+    STANDARD.decode(text.trim()).map_err(|e| usage!("The input is not valid base64: {e}."))
+}
+
+pub(crate) fn read_input_file(path: &Path) -> Result<Vec<u8>, Failure> {
+    std::fs::read(path).map_err(|error| build_input_read_error(&path.display().to_string(), &error))
+}
+
+impl InputOptions {
+    /// Returns whether the input comes from this file.
+    fn reads(&self, file: &Path) -> bool {
+        let input = self.file.as_deref().or(self.data_path.as_deref()).unwrap_or(Path::new("/dev/stdin"));
+        self.data.is_none() && is_same_file(input, file)
+    }
+
+    pub(crate) fn open(&self) -> Result<InputSource, Failure> {
+        match (&self.data, self.file.as_ref().or(self.data_path.as_ref())) {
+            (Some(text), _) if self.base64 => decode_base64_argument(text).map(InputSource::from),
+            (Some(text), _) => Ok(InputSource::from(text.clone().into_bytes())),
+            (None, Some(path)) => InputSource::open_file(path),
+            (None, None) => {
+                if io::stdin().is_terminal() {
+                    print_stderr(format!(
+                        "Type the data, and end it with {END_OF_INPUT} on a line of its own.\n"
+                    ));
+                }
+                InputSource::new("Standard input".to_owned(), system::standard_input())
+            }
+        }
+    }
+}
+
+/// The maximum number of bytes buffered before output is streamed.
+const MAX_BUFFERED_OUTPUT_BYTES: usize = 12 << 20;
+
+pub(crate) struct OutputSink<'a> {
+    file: Option<(&'a Path, PendingFile)>,
+    /// Output that has not been printed yet. When base64 is streamed, it starts with the bytes that did not fill a
+    /// 3-byte group.
+    buffer: Vec<u8>,
+    /// Whether standard output is base64-encoded.
+    as_text: bool,
+    /// Whether `--json` is set. The result is then buffered completely instead of streamed.
+    as_json: bool,
+    /// Whether a non-empty file is being overwritten.
+    overwrites_file: bool,
+    length: u64,
+}
+
+impl<'a> OutputSink<'a> {
+    pub(crate) fn new(
+        work: &'a OperationOptions,
+        contents: FileSensitivity,
+        context: &mut Context,
+    ) -> Result<OutputSink<'a>, Failure> {
+        let (out, as_json) = (work.out.as_deref(), context.options.json);
+        let open =
+            |path| open_output(context, path, contents, work.data.reads(path)).map(|draft| (path, draft));
+        // Print public results (signatures and ciphertexts) in base64, and secret results (plaintexts) as raw bytes.
+        let as_text = matches!(contents, FileSensitivity::Public);
+        // Do not report overwriting an empty file, such as one created by `mktemp`, because no data is lost.
+        let before = out.and_then(|path| path.metadata().ok());
+        let overwrites_file = before.is_some_and(|before| before.is_file() && before.len() > 0);
+        let file = out.map(open).transpose()?;
+        Ok(OutputSink { file, buffer: Vec::new(), as_text, as_json, overwrites_file, length: 0 })
+    }
+
+    pub(crate) fn write(&mut self, part: &[u8]) -> Result<(), Failure> {
+        self.length += part.len() as u64;
+        if let Some((path, file)) = &mut self.file {
+            return file.write_all(part).map_err(|error| build_write_error(path, &error));
+        }
+        self.buffer.extend_from_slice(part);
+        if self.as_json || self.buffer.len() <= MAX_BUFFERED_OUTPUT_BYTES {
+            return Ok(());
+        }
+        // Chunks can be base64-encoded separately if each is a multiple of 3 bytes.
+        let rest = if self.as_text { self.buffer.len() / 3 * 3 } else { self.buffer.len() };
+        let rest = self.buffer.split_off(rest);
+        let ready = std::mem::replace(&mut self.buffer, rest);
+        output::print_part(&if self.as_text { STANDARD.encode(ready).into_bytes() } else { ready })
+    }
+
+    /// Finishes writing the result and returns the command's output. `name` is the kind of result, such as `signature`;
+    /// it is also the result's key in the JSON `fields`. `remark` is appended to the message "… was written to FILE".
+    pub(crate) fn finish(self, name: &str, mut fields: Json, remark: &str) -> CommandResult {
+        let length = self.length;
+        if let Some((path, file)) = self.file {
+            file.commit().map_err(|error| build_write_error(path, &error))?;
+            let path = path.display().to_string();
+            let sentence = format!("The {name} was written to {path}{remark}.");
+            let finish = Output::message(sentence, json!({ "file": path, "bytes": length }));
+            return Ok(match self.overwrites_file {
+                true => {
+                    finish.append_line("The existing file was overwritten.").with("overwritten", true.into())
+                }
+                false => finish,
+            });
+        }
+        if self.as_json {
+            fields[name] = STANDARD.encode(&self.buffer).into();
+        }
+        Ok(match self.as_text {
+            true => Output::message(STANDARD.encode(self.buffer), fields),
+            false => Output::bytes(self.buffer, fields),
+        })
     }
 }

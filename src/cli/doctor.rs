@@ -7,7 +7,6 @@ mod certificates;
 mod clients;
 #[cfg(unix)]
 mod cluster;
-mod configuration;
 #[cfg(unix)]
 mod enrolled;
 #[cfg(unix)]
@@ -16,8 +15,6 @@ mod files;
 mod log;
 #[cfg(unix)]
 mod records;
-#[cfg(unix)]
-mod reset_policy;
 mod services;
 #[cfg(unix)]
 mod two_person;
@@ -36,6 +33,8 @@ use std::io::Write;
 #[cfg(unix)]
 use std::path::Path;
 use strongroom_base::error::printable;
+use strongroom_files::system;
+use strongroom_model::config::Config;
 
 #[derive(clap::Args)]
 pub(crate) struct Doctor {
@@ -104,8 +103,7 @@ impl Doctor {
     #[cfg(unix)]
     fn findings(&self, context: &mut Context) -> Result<Vec<Finding>, Failure> {
         let usable = context.config().is_ok();
-        let mut findings =
-            vec![files::check_module_installed(), configuration::check_configuration(context, usable)];
+        let mut findings = vec![files::check_module_installed(), check_configuration(context, usable)];
         if usable {
             files::check_slots(context, self.quick, &mut findings)?;
             findings.extend(log::check_recent_errors(context)?);
@@ -119,7 +117,7 @@ impl Doctor {
     #[cfg(windows)]
     fn findings(&self, context: &mut Context) -> Result<Vec<Finding>, Failure> {
         let usable = context.config().is_ok();
-        let mut findings = vec![configuration::check_configuration(context, usable)];
+        let mut findings = vec![check_configuration(context, usable)];
         if usable {
             findings.extend(context.config()?.remote.iter().flat_map(services::check_service));
             if context.config()?.remote.is_empty() {
@@ -195,4 +193,30 @@ fn build_table_rows(finding: &Finding) -> Vec<TableRow> {
         lines.push(TableRow { check: String::new(), state: None, found: format!("-> {what_to_do}") });
     }
     lines
+}
+
+pub(crate) fn check_configuration(context: &Context, usable: bool) -> Finding {
+    let path = context.options.config.clone().or_else(Config::default_path);
+    let found = match &path {
+        Some(path) => path.display().to_string(),
+        None => "no file: built-in defaults".into(),
+    };
+    if !usable {
+        return Finding::error(
+            "configuration",
+            format!("{found} cannot be used"),
+            "Fix the error shown below.",
+        );
+    }
+    match path.as_deref().map(std::fs::metadata) {
+        Some(Ok(file)) if system::others_can_write(&file) => Finding::error(
+            "configuration",
+            format!("{found} can be written by others"),
+            "Run chmod go-w on the file: anyone who can write to it controls which token programs see.",
+        ),
+        Some(Ok(file)) if file.len() == 0 => {
+            Finding::ok("configuration", format!("{found}: empty, so built-in defaults apply"))
+        }
+        _ => Finding::ok("configuration", found),
+    }
 }

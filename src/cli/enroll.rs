@@ -1,7 +1,6 @@
 //! `strongroom enroll`: makes this machine a client of a token on other hosts.
 
 pub(crate) mod files;
-mod recognition;
 mod service_list;
 mod trust;
 mod update;

@@ -17,7 +17,6 @@
 
 mod login;
 mod second_factor;
-mod user_lookup;
 
 #[cfg(unix)]
 use crate::context::LocalLogin;

@@ -4,7 +4,6 @@
 //! `strongroom_xks::store`), so every host of a cluster serves the same key stores. [`serve`] handles the requests from
 //! KMS.
 
-mod password;
 mod serve;
 
 use crate::Run;

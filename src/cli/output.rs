@@ -3,18 +3,16 @@
 //! failure, and 2 for a usage error.
 
 mod hints;
-mod line_breaks;
 
 pub(crate) use hints::{set_slot_is_remote, set_token_options};
-pub(crate) use line_breaks::set_typed_words;
 pub(crate) use strongroom_base::path::quoted;
 pub(crate) use strongroom_protocol::admin::report::{CommandResult, Failure, Output, failure, usage};
 pub(crate) use strongroom_protocol::admin::wording::format_timestamp;
 
 use crate::suggestions;
 use hints::{render_cause, render_hint};
-use line_breaks::escape_typed_words;
 use serde_json::{Value, json};
+use std::ffi::OsString;
 use std::fmt::Display;
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::process::ExitCode;
@@ -221,4 +219,25 @@ impl log::Log for CollectingLogger {
 pub(crate) fn install_collecting_logger() {
     let _ = log::set_logger(&CollectingLogger);
     log::set_max_level(log::LevelFilter::Warn);
+}
+
+/// The arguments of the running command that contain a line break, longest first.
+static BROKEN_WORDS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+pub(crate) fn set_typed_words(words: &[OsString]) {
+    let words = words.iter().map(|word| word.to_string_lossy());
+    // The value of `--label=VALUE` appears without its option.
+    let values = words.map(|word| match word.split_once('=') {
+        Some((option, value)) if option.starts_with("--") => value.to_owned(),
+        _ => word.into_owned(),
+    });
+    let mut broken: Vec<_> =
+        values.filter(|value| value.contains('\n') && !value.trim().is_empty()).collect();
+    broken.sort_by_key(|value| std::cmp::Reverse(value.len()));
+    *locked(&BROKEN_WORDS) = broken;
+}
+
+/// Escapes the line breaks of each argument that `text` repeats.
+fn escape_typed_words(text: String) -> String {
+    locked(&BROKEN_WORDS).iter().fold(text, |text, word| text.replace(word, &printable(word)))
 }

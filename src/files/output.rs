@@ -1,10 +1,6 @@
 //! Safe writing of output files. [`create_new`] never overwrites. A [`NewFile`] does not either, and gets its name only
 //! when it is complete. A [`PendingFile`] replaces a file atomically, so the previous contents survive a full disk.
 
-mod new_file;
-
-pub use new_file::NewFile;
-
 use crate::system::{self, real_path};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Seek, Write};
@@ -12,7 +8,7 @@ use std::path::{Path, PathBuf};
 use strongroom_base::notices::queue_notice;
 use strongroom_base::path::parent_directory;
 use strongroom_protocol::admin::report::{Failure, failure};
-use tempfile::{Builder, NamedTempFile};
+use tempfile::{Builder, NamedTempFile, TempPath};
 
 /// What a file holds, which decides the permissions of a new one.
 #[derive(Clone, Copy)]
@@ -254,4 +250,70 @@ fn copy_access_attributes(from: &Path, to: &File) -> io::Result<()> {
 fn create_hidden(beside: &Path, contents: FileSensitivity) -> io::Result<NamedTempFile> {
     let create = |path: &Path| contents.options().create_new(true).open(path);
     Builder::new().prefix(".strongroom-").make_in(parent_directory(beside), create)
+}
+
+/// Until [`NewFile::commit`], the file has no name, so even a killed command leaves nothing behind. Where the file system
+/// cannot do that, it has a hidden name that ends in `.partial`, and is removed on drop.
+pub struct NewFile {
+    file: File,
+    temporary_name: Option<TempPath>,
+    path: PathBuf,
+}
+
+impl NewFile {
+    pub fn create(path: &Path, contents: FileSensitivity) -> Result<NewFile, Failure> {
+        let created = match path.symlink_metadata() {
+            Ok(_) => Err(ErrorKind::AlreadyExists.into()),
+            Err(_) => create_temporary(parent_directory(path), contents),
+        };
+        let (file, temporary_name) = created.map_err(|error| build_write_error(path, &error))?;
+        Ok(NewFile { file, temporary_name, path: path.to_owned() })
+    }
+
+    /// Returns a handle for reading what was written. It shares the position of the writes.
+    pub fn read_back(&self) -> Result<File, Failure> {
+        self.file.try_clone().map_err(|error| build_write_error(&self.path, &error))
+    }
+
+    /// Syncs the file and gives it its name, unless another file has taken that name meanwhile.
+    pub fn commit(self) -> Result<(), Failure> {
+        let path = self.path.clone();
+        self.commit_as(&path)
+    }
+
+    /// Like [`NewFile::commit`], with another name in the same directory.
+    pub fn commit_as(self, path: &Path) -> Result<(), Failure> {
+        let failed = |error| build_write_error(path, &error);
+        self.file.sync_all().map_err(failed)?;
+        match self.temporary_name {
+            Some(name) => name.persist_noclobber(path).map_err(|error| failed(error.error))?,
+            None => system::name_anonymous_file(&self.file, path).map_err(failed)?,
+        }
+        system::sync_name(&self.file, path).map_err(|error| {
+            let _ = std::fs::remove_file(path);
+            failed(error)
+        })
+    }
+}
+
+fn create_temporary(directory: &Path, contents: FileSensitivity) -> io::Result<(File, Option<TempPath>)> {
+    let mut options = contents.options();
+    options.read(true);
+    if let Some(file) = system::create_anonymous_file(directory, options.clone()) {
+        return Ok((file, None));
+    }
+    let create = |path: &Path| options.create_new(true).open(path);
+    let (file, name) =
+        Builder::new().prefix(".strongroom-").suffix(".partial").make_in(directory, create)?.into_parts();
+    Ok((file, Some(name)))
+}
+
+impl Write for NewFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }

@@ -1,6 +1,5 @@
 //! Managed etcd: the service runs etcd as its child, and carries etcd's traffic between the hosts.
 
-mod agent;
 pub mod control;
 pub mod daemon;
 pub mod etcd;

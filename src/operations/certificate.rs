@@ -1,6 +1,5 @@
 //! Finds, signs and verifies X.509 certificates and requests.
 
-pub mod algorithm;
 pub mod expiry;
 pub mod file;
 pub mod lookup;

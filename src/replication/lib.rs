@@ -51,7 +51,6 @@ mod connection;
 mod convergence_tests;
 mod direct_write;
 mod directory;
-mod divergence;
 pub mod epochs;
 mod error;
 mod etcd_admin;

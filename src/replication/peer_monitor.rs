@@ -4,8 +4,7 @@
 //! Whether a member is silent is decided by this host's clock and by the etcd revision of the member's status. The
 //! timestamp in that status only tells what the member's clock shows, which may be wrong.
 
-use super::checkpoint::Checkpoint;
-use super::divergence::DivergenceCheck;
+use super::checkpoint::{Checkpoint, pause_after};
 use super::host_status::HostStatus;
 use super::lag::{LAG_TOLERANCE, MAX_MEASURED_LAG, RevisionHistory};
 use std::collections::BTreeMap;
@@ -271,6 +270,58 @@ fn format_state_change(
             "{name} holds different records from this host for the same revision: run `strongroom cluster verify` \
              on both hosts to list them"
         ),
+    }
+}
+
+/// The number of unequal comparisons in a row that prove a difference. One does not, because commands that change the
+/// membership write to etcd themselves, and the replicating process learns of that a moment later.
+const REQUIRED_MISMATCHES: u32 = 2;
+/// The bounds of the pause between two comparisons with one member.
+const MIN_COMPARISON_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_COMPARISON_INTERVAL: Duration = Duration::from_secs(15);
+/// How long a checkpoint waits for this host to reach its revision. After a restore of etcd, that may never happen.
+const MAX_CHECKPOINT_AGE: Duration = Duration::from_secs(20);
+
+/// The comparisons with one member.
+#[derive(Default)]
+pub(crate) struct DivergenceCheck {
+    /// The checkpoint to compare next, and when it arrived.
+    waiting: Option<(Checkpoint, Instant)>,
+    not_before: Option<Instant>,
+    mismatches: u32,
+}
+
+impl DivergenceCheck {
+    /// Offers the checkpoint of a new status. An earlier one that is still waiting is kept: a host that lags slightly
+    /// would never reach the latest.
+    pub(crate) fn offer(&mut self, checkpoint: Checkpoint, now: Instant) {
+        self.waiting.take_if(|(_, arrived)| now.duration_since(*arrived) > MAX_CHECKPOINT_AGE);
+        if self.waiting.is_none() && self.not_before.is_none_or(|due| due <= now) {
+            self.waiting = Some((checkpoint, now));
+        }
+    }
+
+    /// Returns the checkpoint to compare now, when this host has applied all changes up to `applied`.
+    pub(crate) fn take_due(&mut self, applied: i64) -> Option<Checkpoint> {
+        self.waiting
+            .take_if(|(checkpoint, _)| checkpoint.revision <= applied)
+            .map(|(checkpoint, _)| checkpoint)
+    }
+
+    /// Records a comparison that ended at `now`. `is_equal` is `None` if this host could not compute its digest.
+    pub(crate) fn record(&mut self, is_equal: Option<bool>, took: Duration, now: Instant) {
+        match is_equal {
+            Some(true) => self.mismatches = 0,
+            Some(false) => self.mismatches = self.mismatches.saturating_add(1),
+            None => {}
+        }
+        let is_unconfirmed = is_equal == Some(false) && !self.has_diverged();
+        let pause = if is_unconfirmed { Duration::ZERO } else { pause_after(took, MAX_COMPARISON_INTERVAL) };
+        self.not_before = Some(now + pause.max(MIN_COMPARISON_INTERVAL));
+    }
+
+    pub(crate) fn has_diverged(&self) -> bool {
+        self.mismatches >= REQUIRED_MISMATCHES
     }
 }
 

@@ -3,10 +3,12 @@
 //! It runs on a dedicated thread that never blocks, so it responds even while all other threads are waiting for etcd or
 //! the disk. Scrapes and readiness checks read the token, so each kind has a worker thread, and neither waits for the
 //! other.
+//!
+//! Blocking work goes to workers that run one job at a time. However many requests arrive, and however long a disk
+//! hangs, the endpoint therefore needs a fixed number of threads.
 
 #[cfg(test)]
 mod tests;
-mod worker;
 
 use crate::listeners::build_runtime;
 use crate::pending_connections::PendingConnections;
@@ -23,11 +25,12 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use std::convert::Infallible;
 use std::net::{SocketAddr, TcpListener};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::text::escape_with;
-use worker::Worker;
+use tokio::sync::{mpsc, oneshot};
 
 /// The maximum duration of one connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -224,4 +227,33 @@ fn escape_labels(metrics: &str) -> String {
         out.extend(c.escape_unicode());
     };
     escape_with(metrics, &['\n'], spell_out).into_owned()
+}
+
+type Job = Box<dyn FnOnce() + Send>;
+
+struct Worker(mpsc::Sender<Job>);
+
+impl Worker {
+    fn spawn(name: &str) -> std::io::Result<Worker> {
+        let (sender, mut jobs) = mpsc::channel::<Job>(1);
+        std::thread::Builder::new().name(name.into()).spawn(move || {
+            while let Some(job) = jobs.blocking_recv() {
+                // A panic fails only its own request. The panic hook has reported it.
+                let _ = catch_unwind(AssertUnwindSafe(job));
+            }
+        })?;
+        Ok(Worker(sender))
+    }
+
+    /// Returns the result of `work`, or `None` if it panicked. It is skipped if the caller stops waiting before its turn.
+    async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let (sender, result) = oneshot::channel();
+        let job = move || {
+            if !sender.is_closed() {
+                let _ = sender.send(work());
+            }
+        };
+        self.0.send(Box::new(job)).await.ok()?;
+        result.await.ok()
+    }
 }

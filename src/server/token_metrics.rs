@@ -4,7 +4,6 @@
 //! check the backup files, and a scrape only applies the changes of the last moment.
 
 mod backups;
-mod certificates;
 mod inventory;
 
 use crate::Server;

@@ -3,11 +3,18 @@
 //!
 //! A single read verifies the record's whole bucket of the state digest. With 100,000 records, a bucket holds 24.
 //! Repeating that for each record would make the cost of a listing grow faster than the number of records.
+//!
+//! Outlines are the exception. They hold an object's header and index entries, and are not verified against the state
+//! digest. They suit statistics, and must not decide about access.
 
+use super::connection::sql_error;
 use super::export::{read_search_terms, read_wrapped_keys};
 use super::search::select_record_with_row_id;
-use super::{Id, ReadRecords, RecordKind, RecordRow, RowId, Store, digest};
-use rusqlite::Connection;
+use super::{
+    HEADER_COLUMNS, Id, IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, RowId, Store, change,
+    digest, read_header_from_row,
+};
+use rusqlite::{Connection, params};
 use strongroom_base::error::{Error, Result};
 
 /// The number of records that a bulk read loads per transaction. Long listings use several short transactions, because
@@ -88,5 +95,44 @@ pub fn skip_if_tampered<T>(row: Result<Option<T>>) -> Result<Option<T>> {
     match row {
         Err(Error::DeviceError) => Ok(None),
         other => other,
+    }
+}
+
+/// The keyed hash under which a search term is stored for one user.
+pub type IndexEntry = [u8; 16];
+
+/// The parts of an object's record that are not encrypted.
+pub struct ObjectOutline {
+    pub header: RecordHeader,
+    pub index_entries: Vec<IndexEntry>,
+}
+
+impl Store {
+    /// Returns the hash under which `term` is stored in the index of the user `scope`.
+    pub fn index_entry(&self, scope: Id, term: &IndexTerm) -> IndexEntry {
+        self.keys.index_entry(scope, term)
+    }
+
+    /// Returns up to `limit` object ids in ascending order, starting after the id `after`.
+    pub fn object_ids_after(&self, after: Id, limit: usize) -> Result<Vec<Id>> {
+        let query = "SELECT id FROM records WHERE kind = ? AND id > ? ORDER BY id LIMIT ?";
+        self.read(|connection| {
+            change::query_ids(connection, query, params![RecordKind::Object as u8, after.0, limit as i64])
+        })
+    }
+
+    /// Returns the outline of each object in one transaction, or `None` for an id that has no record.
+    pub fn object_outlines(&self, ids: &[Id]) -> Result<Vec<Option<ObjectOutline>>> {
+        let query = format!("SELECT {HEADER_COLUMNS} FROM records WHERE kind = ? AND id = ?");
+        self.read(|connection| {
+            let mut select = connection.prepare_cached(&query).map_err(sql_error)?;
+            let outline = |id: &Id| {
+                let mut rows = select.query(params![RecordKind::Object as u8, id.0]).map_err(sql_error)?;
+                let Some(row) = rows.next().map_err(sql_error)? else { return Ok(None) };
+                let header = read_header_from_row(row)?;
+                Ok(Some(ObjectOutline { header, index_entries: read_search_terms(connection, *id)? }))
+            };
+            ids.iter().map(outline).collect()
+        })
     }
 }

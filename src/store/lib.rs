@@ -29,13 +29,11 @@ mod format;
 mod group_commit;
 mod key_ring;
 mod key_slot;
-mod last_close;
 pub mod library_claim;
 mod location;
 pub mod merge;
 mod new_file;
 mod opening;
-mod outline;
 pub mod process_lock;
 mod provider;
 mod read_records;
@@ -57,6 +55,7 @@ mod vfs;
 #[cfg(test)]
 mod tests;
 
+pub use crate::bulk_read::{IndexEntry, ObjectOutline};
 pub use audit_table::AuditLine;
 pub use auditor_records::AUDITOR_OWNER;
 pub use bulk_read::skip_if_tampered;
@@ -75,7 +74,6 @@ pub use key_ring::{KeyRing, ReencryptCursor};
 pub use key_slot::{KeySlotKey, UnlockedKeySlot};
 pub use location::report_setup_error;
 pub use new_file::{create_directory, create_file};
-pub use outline::{IndexEntry, ObjectOutline};
 pub use provider::{
     SealProvider, check_key_material, explain_kubernetes_mode, forbidden_mode_bits, passphrase,
 };

@@ -19,10 +19,8 @@ mod details;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod key_slots;
-mod last;
 mod merge;
 mod notices;
-mod origin;
 mod partial;
 mod public_objects;
 mod restore;

@@ -30,6 +30,7 @@ mod tests;
 mod transaction;
 pub mod write_tokens;
 
+pub use crate::accounts::clients::ClientCache;
 use crate::audit_log::PendingLoginCounts;
 pub use crate::audit_log::{AuditFilter, AuditUserFilter, RecentRequests, RequestTrace, WriteAuditLog};
 use crate::policy::Operation;
@@ -38,7 +39,6 @@ use crate::records::token::ReadTokenRecord;
 use crate::records::user::ReadUsers;
 use crate::replica::majority::{AgentOnlyWriter, MajorityWriter};
 pub use accounts::administrators::{Admission, Refusal, Requirement};
-pub use accounts::client_cache::ClientCache;
 pub use accounts::enrolment::ClientLifetime;
 pub use accounts::second_factor::NewSecondFactor;
 use accounts::{LocalFailures, PasswordCache};

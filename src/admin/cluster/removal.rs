@@ -1,12 +1,13 @@
 //! `strongroom cluster remove`: removes a host from the cluster, and begins a new epoch (key generation), so that the host
 //! cannot decrypt later writes. The removal takes effect on this host even if etcd is unreachable.
+//!
+//! `strongroom cluster rotate`: begins a new epoch (key generation), which replaces the keys that encrypt replicated data.
 
-use super::epochs::map_rotation_error;
 use super::etcd_report::describe_tolerance;
 use super::managed_etcd::{ManagedCluster, require_original, require_removable};
 use super::member_list::describe_steps_for_clients;
-use super::{etcd_config, map_not_a_member_error};
-use crate::{CommandResult, Execute, Failure, Host, failure};
+use super::{build_replication_error, etcd_config, map_not_a_member_error};
+use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
@@ -14,7 +15,7 @@ use strongroom_managed::control::ClusterView;
 use strongroom_model::Id;
 use strongroom_model::config::{ClusterConfig, resolve_host_name};
 use strongroom_protocol::admin::confirmation::Confirmation;
-use strongroom_protocol::admin::requests::cluster::RemoveMember;
+use strongroom_protocol::admin::requests::cluster::{RemoveMember, RotateEpoch};
 use strongroom_protocol::admin::wording::format_timestamp;
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
 use strongroom_replication::{ReplicationError, epochs};
@@ -349,4 +350,26 @@ fn list_clients_invited_by(clients: &[Client], host: Option<Id>) -> Vec<&str> {
 /// Formats a line that lists names, or nothing if there are none.
 fn format_list_line(heading: &str, names: &[impl std::borrow::Borrow<str>]) -> String {
     if names.is_empty() { String::new() } else { format!("\n{heading}: {}.", names.join(", ")) }
+}
+
+pub(super) fn map_rotation_error(result: Result<u32, ReplicationError>, what: &str) -> Result<u32, Failure> {
+    result.map_err(|stop| match stop {
+        ReplicationError::Local(error @ Error::ActionProhibited) => map_not_a_member_error(error),
+        other => build_replication_error(what, other),
+    })
+}
+
+impl Execute<RotateEpoch> for Host<'_> {
+    fn execute(&mut self, _: RotateEpoch) -> CommandResult {
+        let etcd = etcd_config(self.token.config())?;
+        let epoch = map_rotation_error(
+            epochs::rotate_epoch(self.token, etcd, self.access(), None),
+            "The new epoch did not begin.",
+        )?;
+        let sentence = format!(
+            "Epoch {epoch} begins. The members re-encrypt everything; `strongroom cluster status` shows their \
+         progress."
+        );
+        Ok(Output::message(sentence, json!({ "epoch": epoch })))
+    }
 }

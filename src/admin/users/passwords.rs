@@ -1,7 +1,10 @@
-//! The requests about passwords. Those about one's own account also come from crypto users, so their replies must not
-//! mention other users or clients.
+//! The requests about passwords and second factors. Those about one's own account also come from crypto users, so their
+//! replies must not mention other users or clients.
+//!
+//! A host cannot tell which user a program is logged in as. As the programs that a change may log out, it therefore
+//! lists every program that uses the token on this host, and every enrolled client.
 
-use super::programs::list_programs_using_token;
+use crate::connections::{fetch_connected_clients, parse_client_list};
 use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
 use strongroom_base::error::Error;
@@ -9,10 +12,11 @@ use strongroom_crypto::Secret;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::token::Role;
 use strongroom_protocol::admin::requests::users::{
-    ChangePassword, PasswordChangePreview, PreviewChangePassword, PreviewSetPassword, SetPassword,
-    UseFormerPassword,
+    ChangePassword, DisableSecondFactor, EnableSecondFactor, PasswordChangePreview, PreviewChangePassword,
+    PreviewSetPassword, SetPassword, UseFormerPassword,
 };
-use strongroom_token::ShareholderStatus;
+use strongroom_store::other_processes_using;
+use strongroom_token::{NewSecondFactor, ShareholderStatus};
 
 impl Execute<PreviewSetPassword> for Host<'_> {
     fn execute(&mut self, request: PreviewSetPassword) -> Result<bool, Failure> {
@@ -117,4 +121,108 @@ fn build_output(host: &Host<'_>, sentence: String, name: &str, ended: bool, comm
     };
     let data = json!({ "username": name, "logins_ended": ended, "programs": programs });
     Output::message(format!("{sentence}\n{logins}"), data)
+}
+
+/// The process name of the service, which is the same executable as the command.
+const SERVICE_PROCESS_NAME: &str = "strongroom";
+
+/// Lists the programs that use the token, such as `nginx (process 812)`: other processes that have its file open,
+/// programs connected to the service, and enrolled remote clients. Returns `None` if the caller may not know them.
+pub(super) fn list_programs_using_token(host: &Host<'_>) -> Option<Vec<String>> {
+    if !may_know_programs(host) {
+        return None;
+    }
+    let named = |process: u32| {
+        let name = std::fs::read_to_string(format!("/proc/{process}/comm")).unwrap_or_default();
+        (name.trim_end().to_owned(), process)
+    };
+    let mut processes = other_processes_using(host.token.path());
+    processes.sort_unstable();
+    let mut all: Vec<_> = processes.into_iter().map(named).collect();
+    let connected = match host.server() {
+        Some(server) => parse_client_list(&server.format_client_list()),
+        None if all.iter().any(|(name, _)| name == SERVICE_PROCESS_NAME) => {
+            fetch_connected_clients(&host.config.service.socket).unwrap_or_default()
+        }
+        None => Vec::new(),
+    };
+    // A service or an agent has no password of its own.
+    all.retain(|(name, process)| name != SERVICE_PROCESS_NAME || may_hold_login(*process));
+    let command = host.caller().map_or_else(std::process::id, |caller| caller.process.pid);
+    let here = connected.into_iter().filter(|client| !client.is_remote && client.process != command);
+    all.extend(here.map(|client| (client.program, client.process)));
+    // List every enrolled client, because its programs may be connected to another host, where we cannot see them.
+    let clients = host.token.clients().unwrap_or_default();
+    let clients = clients.into_iter().map(|client| format!("programs on {}", client.name));
+    Some(
+        all.into_iter().map(|(name, process)| format!("{name} (process {process})")).chain(clients).collect(),
+    )
+}
+
+/// Returns whether a `strongroom` process runs anything but a service or an agent. The KMS proxy does log in.
+fn may_hold_login(process: u32) -> bool {
+    let line = std::fs::read(format!("/proc/{process}/cmdline")).unwrap_or_default();
+    let has = |word: &str| line.split(|byte| *byte == 0).any(|argument| argument == word.as_bytes());
+    has("kms") || !(has("serve") || has("agent") || has("cluster"))
+}
+
+/// Returns whether the caller can read the token's file, or could list the clients with `serve clients`.
+fn may_know_programs(host: &Host<'_>) -> bool {
+    host.caller().is_none_or(|caller| {
+        let administers = host.login.as_ref().filter(|login| login.role != Role::User);
+        caller.account.is_privileged() || administers.is_some_and(|login| caller.users.contains(&login.name))
+    })
+}
+
+impl Execute<EnableSecondFactor> for Host<'_> {
+    fn execute(&mut self, request: EnableSecondFactor) -> CommandResult {
+        let login = self.acting()?;
+        let (name, role) = (login.name.clone(), login.role);
+        let secret = request.secret[..].try_into().map_err(|_| Error::ArgumentsBad)?;
+        let factor = NewSecondFactor { key: request.key, secret };
+        let had_raised_formats = self.token.level_required_to_join()? > 0;
+        self.library.set_second_factor(self.session, &request.current, Some(factor)).map_err(|error| {
+            self.map_change_error(error, &format!("The second factor of {name} was not enabled"))
+        })?;
+        if !had_raised_formats {
+            self.notice("From now on, releases before 0.4.0 cannot open this token or its new backups. Tell its officers.".into());
+        }
+        if role == Role::Officer
+            && self.token.users()?.iter().filter(|user| user.role == Role::Officer).count() == 1
+        {
+            self.notice(format!(
+                "Warning: {name} is the only officer. If the key file is lost, nobody can administer this token again. \
+                 Create a second officer."
+            ));
+        }
+        let message = format!(
+            "{name} now logs in with the password and --approver-key, and is logged out everywhere else. PKCS#11 \
+             programs cannot log in as {name}.\n{}",
+            describe_recovery(self, role)?
+        );
+        Ok(Output::message(message, json!({ "username": name, "second_factor": true })))
+    }
+}
+
+impl Execute<DisableSecondFactor> for Host<'_> {
+    fn execute(&mut self, request: DisableSecondFactor) -> CommandResult {
+        let name = self.acting()?.name.clone();
+        self.library.set_second_factor(self.session, &request.current, None).map_err(|error| {
+            self.map_change_error(error, &format!("The second factor of {name} was not disabled"))
+        })?;
+        let message = format!("{name} now logs in with the password alone.");
+        Ok(Output::message(message, json!({ "username": name, "second_factor": false })))
+    }
+}
+
+/// Says what the loss of the key file would cost an account with this role.
+fn describe_recovery(host: &Host<'_>, role: Role) -> Result<String, Failure> {
+    let remedy = match (role, host.token.reset_policy()?) {
+        (Role::Officer, _) => "only another officer can help, by resetting the password",
+        (Role::User, ResetPolicy::Destroys) => {
+            "this user's private keys are lost too, also closed keys, unless they are shared"
+        }
+        _ => "the password must be reset",
+    };
+    Ok(format!("Keep a copy of the key file: if it or its passphrase is lost, {remedy}."))
 }

@@ -3,21 +3,25 @@
 use super::build_unusable_backup_error;
 use super::local::{ANONYMOUS_ACCESS, resolve_backup_path};
 use super::secrets::BackupSecretOptions;
-use super::{clients, notices};
 use crate::Run;
+use crate::backup::restore;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, failure, quoted, usage};
+use crate::output::{CommandResult, Failure, Output, failure, format_timestamp, quoted, usage};
 use crate::progress::Progress;
 use crate::wording::format_count;
+use serde::Serialize;
 use serde_json::json;
 use std::path::{Path, PathBuf};
+use strongroom_admin::clients::hosts::{build_trust_line, format_trust_command};
 use strongroom_base::error::Error;
 use strongroom_keyfile::pem;
 use strongroom_model::backup::{BackupFile, parse_id};
-use strongroom_token::Token;
+use strongroom_model::config::ServiceConfig;
 use strongroom_token::backup::{
-    ClusterRestoreMode, MergeCounts, RestoreOptions, RestoreOutcome, RestoreScope, RestoredObject,
+    ClusterRestoreMode, MergeCounts, RestoreNotices, RestoreOptions, RestoreOutcome, RestoreScope,
+    RestoredKeyNotice, RestoredObject,
 };
+use strongroom_token::{Client, Token};
 
 #[derive(clap::Args)]
 pub(crate) struct Restore {
@@ -126,7 +130,7 @@ impl Run for Restore {
         Ok(match (named, self.merge) {
             (true, _) => returned(&restored, scope, &made, token.path()),
             (false, true) => merged(restored),
-            (false, false) if self.with_clients => clients::add_restored_clients(
+            (false, false) if self.with_clients => restore::add_restored_clients(
                 build_full_restore_output(restored, token.path().display()),
                 token,
                 &context.config()?.service,
@@ -181,12 +185,12 @@ fn build_full_restore_output(restored: RestoreOutcome, path: impl std::fmt::Disp
             "\n{left_out} objects were skipped: they now have a different owner or different data keys."
         );
     }
-    for line in notices::format_notice_lines(&notices) {
+    for line in restore::format_notice_lines(&notices) {
         sentence += &format!("\n{line}");
     }
     sentence += "\nNext: `strongroom verify`; the passwords from the time of the backup are valid.";
     let data = json!({ "new": new, "users": users, "objects": objects, "left_out": left_out });
-    notices::add_notice_fields(Output::message(sentence, data), &notices)
+    restore::add_notice_fields(Output::message(sentence, data), &notices)
 }
 
 /// The maximum number of objects that the output of a restore lists. Keys that are unusable after the restore do not
@@ -227,7 +231,7 @@ fn returned(restored: &RestoreOutcome, what: RestoreScope<'_>, made: &str, path:
             "{left_out} objects were skipped: they now have a different owner or different data keys."
         ));
     }
-    lines.extend(notices::format_notice_lines(notices));
+    lines.extend(restore::format_notice_lines(notices));
     if returned.needs_former_password {
         let owner = returned.objects.first().map_or("", |object| object.owner.as_str());
         lines.push(format!(
@@ -261,7 +265,7 @@ fn returned(restored: &RestoreOutcome, what: RestoreScope<'_>, made: &str, path:
         "new": false, "users": users, "objects": objects, "left_out": left_out, "as_on": made, "returned": returned,
         "merged": merged,
     });
-    notices::add_notice_fields(Output::message(lines.join("\n"), data), notices)
+    restore::add_notice_fields(Output::message(lines.join("\n"), data), notices)
 }
 
 fn describe_object(object: &RestoredObject) -> String {
@@ -314,4 +318,132 @@ fn merged(restored: RestoreOutcome) -> Output {
     };
     let data = json!({ "users": users, "objects": objects, "left_out": left_out, "merged": merged });
     Output::message(sentence, data)
+}
+
+#[derive(Serialize)]
+struct RestoredClient {
+    name: String,
+    /// The users that the client may log in as. Empty means any user.
+    users: Vec<String>,
+    /// When the client's access ends, or `None` if it never does.
+    until: Option<String>,
+    expired: bool,
+}
+
+impl RestoredClient {
+    fn new(token: &Token, client: Client) -> Result<RestoredClient, Error> {
+        let (users, expired) = (token.allowed_user_names(&client)?, client.has_expired());
+        Ok(RestoredClient {
+            name: client.name,
+            users,
+            until: client.valid_until.map(format_timestamp),
+            expired,
+        })
+    }
+
+    fn describe(&self) -> String {
+        let users = if self.users.is_empty() { "anybody".into() } else { self.users.join(" ") };
+        let end = match &self.until {
+            Some(until) if self.expired => format!("; expired at {until}, until `serve renew` extends it"),
+            Some(until) => format!("; until {until}"),
+            None => String::new(),
+        };
+        format!("  {} (users: {users}{end})", self.name)
+    }
+}
+
+/// Adds the restored token's clients to `output`. `made` is the time of the backup.
+pub(super) fn add_restored_clients(
+    output: Output,
+    token: &Token,
+    service: &ServiceConfig,
+    made: &str,
+) -> CommandResult {
+    let clients = token.clients()?.into_iter().map(|client| RestoredClient::new(token, client));
+    let mut clients = clients.collect::<Result<Vec<_>, _>>()?;
+    clients.sort_by(|one, other| one.name.cmp(&other.name));
+    let line = build_trust_line(token, service)?;
+    let command = format_trust_command(&line);
+    let text = match clients.iter().map(RestoredClient::describe).collect::<Vec<_>>().join("\n") {
+        none if none.is_empty() => "The backup has no enrolled clients.".to_owned(),
+        list => format!(
+            "These clients are enrolled, as of {made}:\n{list}\nIf one was revoked after that time, revoke it again \
+             before you start the service: `strongroom serve revoke NAME`.\nThen run this line, which is not secret, \
+             on each client. Its programs must log in again.\n{command}"
+        ),
+    };
+    Ok(output
+        .append_line(text)
+        .with("clients", json!(clients))
+        .with("as_on", json!(made))
+        .with("line", json!(line.to_string())))
+}
+
+pub(crate) fn add_notice_fields(output: Output, notices: &RestoreNotices) -> Output {
+    let RestoreNotices { keys, dropped, locked, untrusted } = notices;
+    let output = output.with("keys", json!(keys)).with("dropped", json!(dropped));
+    output.with("locked", json!(locked)).with("untrusted", json!(untrusted))
+}
+
+pub(crate) fn format_notice_lines(notices: &RestoreNotices) -> Vec<String> {
+    let RestoreNotices { keys, dropped, locked, untrusted } = notices;
+    // A key is unusable after the restore if it is suspended or has no active version. List all such keys, even if
+    // there are more than `MAX_LISTED_OBJECTS`.
+    let (unusable, working): (Vec<_>, Vec<_>) =
+        keys.iter().partition(|key| key.active.is_none() || !key.suspended.is_empty());
+    let mut lines: Vec<_> =
+        unusable.iter().chain(working.iter().take(MAX_LISTED_OBJECTS)).map(|key| describe_key(key)).collect();
+    if working.len() > MAX_LISTED_OBJECTS {
+        let more = working.len() - MAX_LISTED_OBJECTS;
+        lines.push(format!("{more} more keys have a different active version: --json lists them all."));
+    }
+    if !dropped.is_empty() {
+        lines.push(format!(
+            "These objects were removed because they are not in the backup: {}. Only a later backup can restore \
+             them, or recover data encrypted with any of those keys.",
+            format_id_list(dropped)
+        ));
+    }
+    for name in locked {
+        lines.push(format!("{name} stays locked. The password restored from the backup may have been stolen: replace it with \
+         `strongroom user set-password {name}`, or keep it with `strongroom user unlock {name}`."));
+    }
+    if !untrusted.is_empty() {
+        lines.push(format!(
+            "These keys stay untrusted, because an officer has revoked their trust: {}.",
+            format_id_list(untrusted)
+        ));
+    }
+    lines
+}
+
+fn format_id_list(ids: &[String]) -> String {
+    match ids.split_at_checked(MAX_LISTED_OBJECTS) {
+        Some((named, rest @ [_, ..])) => {
+            format!("{} and {} more (--json lists them all)", named.join(", "), rest.len())
+        }
+        _ => ids.join(", "),
+    }
+}
+
+fn describe_key(RestoredKeyNotice { key, label, active, previous, suspended }: &RestoredKeyNotice) -> String {
+    let name = label.as_ref().map_or_else(|| key.clone(), |label| format!("{label:?} ({key})"));
+    let Some(active) = active else {
+        return format!(
+            "Key {name} has no active version: only retired versions are left. To create one, its owner runs \
+             `strongroom key rotate KEY.vN` on the newest retired version."
+        );
+    };
+    let previous = previous.as_ref().filter(|previous| *previous != active);
+    let instead = previous.map_or_else(String::new, |previous| format!(", instead of {previous}"));
+    let mut line = format!("Key {name}: version {active} is active{instead}.");
+    if !suspended.is_empty() {
+        line += &format!(
+            " It was rotated with --retire-now after the backup and may be stolen, so this restore suspended {}. Its owner \
+             replaces it with `strongroom key rotate {active} --retire-now`, and then runs `strongroom key resume` on the \
+             new version.",
+            suspended.join(", ")
+        );
+    }
+    line
 }

@@ -1,7 +1,6 @@
 //! `crypto sign` and `crypto verify` with many inputs: reads the lists, starts the batch, and prints its results.
 
 mod input;
-mod lines;
 mod report;
 
 use super::OperationOptions;

@@ -62,7 +62,7 @@ pub(crate) fn check_slots(
         findings.push(opened);
         if opens {
             findings.extend(check_seals(name("seals"), token));
-            findings.extend(super::reset_policy::describe_reset_policy(name("reset policy"), token));
+            findings.extend(crate::doctor::two_person::describe_reset_policy(name("reset policy"), token));
             findings.extend(super::two_person::check_two_person_control(name, token));
             if !quick {
                 findings.push(records::check_record_integrity(name("records"), token));

@@ -3,15 +3,21 @@
 //!
 //! An invitation is single-use, so [`EnrolmentPlan::prepare`] does everything that can fail before it is redeemed.
 //! Existing keys are never lost.
+//!
+//! Enrolling at the same token again replaces its slot instead of adding another.
 
-use super::{recognition, service_list};
+use super::service_list;
 use crate::context::Context;
+use crate::enroll::files;
+use crate::hosts::HostsReport;
 use crate::output::{Failure, failure};
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use strongroom_base::notices::queue_notice;
 use strongroom_base::path::parent_directory;
 use strongroom_base::warning::print_stderr;
+use strongroom_client::transport::enrolment::InvitingHost;
 use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_files::configuration::{encode_like_file, format_slot_section};
 use strongroom_files::output::{
@@ -85,7 +91,7 @@ impl EnrolmentPlan {
             Failure::new("The configuration cannot be used.")
                 .hint("correct the configuration, or specify another with --config.")
         })?;
-        let (slot, change) = match recognition::find_slot(&config.remote, wanted, invitation) {
+        let (slot, change) = match files::find_slot(&config.remote, wanted, invitation) {
             Some(configured @ RemoteSlot { identity: Some(path), .. }) => {
                 let (service, service_slot) = (invitation.hosts.clone(), invitation.slot);
                 (
@@ -237,4 +243,58 @@ pub(super) fn read_client_identity(path: &Path) -> Result<ClientIdentity, Failur
 /// Overwrites the client's identity file with `identity`, keeping the file's owner and permissions.
 pub(super) fn write_identity_file(path: &Path, identity: &ClientIdentity) -> io::Result<()> {
     replace_content(path, identity.pem().as_bytes())
+}
+
+/// Returns the slot that the invitation's enrolment replaces. `wanted` is the slot that the user chose, if any.
+pub(super) fn find_slot<'a>(
+    slots: &'a [RemoteSlot],
+    wanted: Option<u64>,
+    invitation: &Invitation,
+) -> Option<&'a RemoteSlot> {
+    let candidates = || slots.iter().filter(|slot| slot.uses_tls() && wanted.is_none_or(|id| id == slot.id));
+    let has_same_address = |slot: &&RemoteSlot| {
+        slot.service_slot == invitation.slot
+            && invitation.hosts.iter().any(|host| slot.service.contains(host))
+    };
+    if let Some(slot) = candidates().find(has_same_address) {
+        return Some(slot);
+    }
+    let read = |slot: &'a RemoteSlot| Some((slot, ClientIdentity::read(slot.identity.as_deref()?).ok()?));
+    let identities: Vec<_> = candidates().filter_map(read).collect();
+    if let Some((slot, _)) =
+        identities.iter().find(|(_, identity)| identity.hosts.keys.contains(&invitation.host))
+    {
+        return Some(slot);
+    }
+    let token = (!identities.is_empty()).then(|| InvitingHost(invitation).identify_token().ok()).flatten();
+    let mut undecided = Vec::new();
+    for (slot, identity) in identities {
+        if identity.token.zip(token).is_some_and(|(own, other)| own != other) {
+            continue;
+        }
+        let report = HostsReport::probe(slot);
+        if report
+            .membership
+            .as_ref()
+            .is_some_and(|membership| membership.trusted.keys.contains(&invitation.host))
+        {
+            return Some(slot);
+        }
+        // A clone has the ID of its original, so the ID counts only if the slot's own hosts are gone.
+        if report.responding().next().is_some() {
+            continue;
+        }
+        let has_same_id = token.is_some() && identity.token == token;
+        if has_same_id || wanted.is_some() || InvitingHost(invitation).knows_client(&identity) {
+            return Some(slot);
+        }
+        undecided.push(slot.id);
+    }
+    for id in undecided {
+        queue_notice(format!(
+            "Warning: the hosts of slot {id} do not respond, and nothing shows whether it has the same token, so it was \
+             kept. To replace such a slot, enrol with --slot {id}."
+        ));
+    }
+    None
 }

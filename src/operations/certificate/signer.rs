@@ -1,22 +1,25 @@
 //! Signs certificates and certificate requests with a key in the token (RFC 5280, RFC 2986).
 
-use super::algorithm;
-use crate::certificate::bytes;
+use crate::certificate::{bytes, signer};
 use crate::crypto::default_mechanism::{self, MechanismChoice};
 use crate::crypto::task::KeyUser;
 use crate::key::find::find_private_or_secret;
 use crate::parameters::find_mechanism;
 use cryptoki_sys::CKA_PUBLIC_KEY_INFO;
-use der::asn1::{Any, Ia5String, OctetString};
-use der::{Decode, Encode};
+use der::asn1::{Any, Ia5String, Null, OctetString};
+use der::oid::ObjectIdentifier;
+use der::oid::db::rfc5912::*;
+use der::{Decode, Encode, Sequence};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::str::FromStr;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
+use strongroom_crypto::pkcs8::{self, PublicKey};
 use strongroom_keyfile::x509::{CertificateFields, SignedStructure};
 use strongroom_model::Purpose;
+use strongroom_model::mechanism::ParamShape;
 use strongroom_model::token::Handle;
 use strongroom_protocol::admin::report::{Failure, failure, usage};
 use x509_cert::ext::pkix::SubjectAltName;
@@ -48,14 +51,14 @@ impl CertificateSigner {
             return Err(failure!("{name} is not a key pair.")
                 .hint("run `strongroom key list` to see the available keys."));
         }
-        if !algorithm::can_sign(&info) {
+        if !signer::can_sign(&info) {
             return Err(Failure::new("This key cannot sign certificates.").hint("use a signing key."));
         }
         let usage = match mechanism {
             Some(name) => default_mechanism::choose_prehash_for(&session, key, find_mechanism(name)?)?,
             None => default_mechanism::choose_for_key(&session, key, Purpose::Sign)?,
         };
-        let algorithm = algorithm::build_signature_identifier(&usage, &info).ok_or_else(|| {
+        let algorithm = signer::build_signature_identifier(&usage, &info).ok_or_else(|| {
             usage!("{} cannot sign certificates with this key.", usage.mechanism.name)
                 .hint("omit --mechanism, or specify a mechanism that uses SHA-256, SHA-384 or SHA-512.")
         })?;
@@ -112,4 +115,78 @@ pub fn mark_critical_if_subject_empty(names: Extension, subject: &Name) -> Exten
 pub fn compute_key_identifier(info: &SubjectPublicKeyInfoOwned) -> Result<OctetString, Failure> {
     OctetString::new(Hash::Sha1.digest(info.subject_public_key.raw_bytes()).to_vec())
         .map_err(map_encoding_error)
+}
+
+/// RSASSA-PSS-params (RFC 4055 §3.1).
+#[derive(Sequence)]
+struct PssParameters {
+    #[asn1(context_specific = "0")]
+    hash: AlgorithmIdentifierOwned,
+    #[asn1(context_specific = "1")]
+    mask: AlgorithmIdentifierOwned,
+    #[asn1(context_specific = "2")]
+    salt_length: u8,
+}
+
+fn build_pss_identifier(hash: Hash) -> Option<AlgorithmIdentifierOwned> {
+    // Reject hashes other than SHA-2, which CAs do not accept: `rsa_signature_oid` returns `None` for them. Then
+    // extract the hash's AlgorithmIdentifier from its DigestInfo prefix, `SEQUENCE { identifier, OCTET STRING }`.
+    rsa_signature_oid(hash)?;
+    let identifier = AlgorithmIdentifierOwned::from_der(hash.digest_info_prefix().get(2..17)?).ok()?;
+    let mask =
+        AlgorithmIdentifierOwned { oid: ID_MGF_1, parameters: Some(Any::encode_from(&identifier).ok()?) };
+    let parameters = PssParameters { hash: identifier, mask, salt_length: hash.length() as u8 };
+    let parameters = Some(Any::encode_from(&parameters).ok()?);
+    Some(AlgorithmIdentifierOwned { oid: ID_RSASSA_PSS, parameters })
+}
+
+fn rsa_signature_oid(hash: Hash) -> Option<ObjectIdentifier> {
+    Some(match hash {
+        Hash::Sha224 => SHA_224_WITH_RSA_ENCRYPTION,
+        Hash::Sha256 => SHA_256_WITH_RSA_ENCRYPTION,
+        Hash::Sha384 => SHA_384_WITH_RSA_ENCRYPTION,
+        Hash::Sha512 => SHA_512_WITH_RSA_ENCRYPTION,
+        _ => return None,
+    })
+}
+
+fn ecdsa_signature_oid(hash: Hash) -> Option<ObjectIdentifier> {
+    Some(match hash {
+        Hash::Sha224 => ECDSA_WITH_SHA_224,
+        Hash::Sha256 => ECDSA_WITH_SHA_256,
+        Hash::Sha384 => ECDSA_WITH_SHA_384,
+        Hash::Sha512 => ECDSA_WITH_SHA_512,
+        _ => return None,
+    })
+}
+
+/// Returns whether the key in this SubjectPublicKeyInfo is of a type that can sign.
+pub fn can_sign(info: &[u8]) -> bool {
+    use PublicKey::*;
+    matches!(pkcs8::decode_public(info), Some(Rsa(_) | Ec(..) | Edwards(..) | MlDsa(..) | SlhDsa(..)))
+}
+
+/// Returns the signature algorithm for this mechanism and SubjectPublicKeyInfo, or `None` if X.509 has no such
+/// combination.
+pub(crate) fn build_signature_identifier(
+    usage: &MechanismChoice,
+    info: &[u8],
+) -> Option<AlgorithmIdentifierOwned> {
+    let hash = usage.signed_hash();
+    let plain = |oid| Some(AlgorithmIdentifierOwned { oid, parameters: None });
+    match pkcs8::decode_public(info)? {
+        PublicKey::Rsa(_) if usage.mechanism.params == ParamShape::Pss => build_pss_identifier(hash?),
+        PublicKey::Rsa(_) => {
+            Some(AlgorithmIdentifierOwned { oid: rsa_signature_oid(hash?)?, parameters: Some(Null.into()) })
+        }
+        PublicKey::Ec(..) => plain(ecdsa_signature_oid(hash?)?),
+        // For EdDSA, ML-DSA and SLH-DSA, the signature OID is the same as the key OID (RFC 8410, RFC 9881, RFC 9909).
+        // Their pre-hash mechanisms are excluded, because those have different OIDs.
+        PublicKey::Edwards(..) | PublicKey::MlDsa(..) | PublicKey::SlhDsa(..)
+            if !usage.mechanism.name.contains("_HASH_") =>
+        {
+            plain(SubjectPublicKeyInfoOwned::from_der(info).ok()?.algorithm.oid)
+        }
+        _ => None,
+    }
 }

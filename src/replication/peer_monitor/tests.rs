@@ -157,3 +157,43 @@ fn local_disconnection_does_not_count_as_peer_silence() {
     assert_eq!(observer.observe_published(101, 1, 0, idle(1, "same")), InSync);
     assert_eq!(observer.observe_published(115, 1, 0, idle(1, "same")), Silent);
 }
+
+fn checkpoint(revision: i64) -> Checkpoint {
+    Checkpoint { revision, ..Checkpoint::default() }
+}
+
+#[test]
+fn divergence_needs_two_mismatches_and_ends_only_with_a_match() {
+    let mut check = DivergenceCheck::default();
+    let (equal, unequal) = (Some(true), Some(false));
+    let verdicts = [unequal, equal, unequal, None, unequal, None, equal].map(|is_equal| {
+        check.record(is_equal, Duration::ZERO, Instant::now());
+        check.has_diverged()
+    });
+    assert_eq!(verdicts, [false, false, false, false, true, true, false]);
+}
+
+#[test]
+fn slow_host_that_always_lags_finds_a_difference_within_half_a_minute() {
+    let (mut check, start) = (DivergenceCheck::default(), Instant::now());
+    let took = Duration::from_secs(1);
+    check.record(Some(true), took, start);
+    let mut comparisons = 0;
+    for second in 1..30 {
+        let now = start + Duration::from_secs(second as u64);
+        check.offer(checkpoint(second), now);
+        if check.take_due(second - 3).is_some() {
+            comparisons += 1;
+            check.record(Some(false), took, now);
+        }
+    }
+    assert_eq!((check.has_diverged(), comparisons), (true, 2));
+}
+
+#[test]
+fn unreachable_checkpoint_is_replaced() {
+    let (mut check, start) = (DivergenceCheck::default(), Instant::now());
+    check.offer(checkpoint(i64::MAX), start);
+    check.offer(checkpoint(5), start + 2 * MAX_CHECKPOINT_AGE);
+    assert_eq!(check.take_due(5), Some(checkpoint(5)));
+}

@@ -2,6 +2,12 @@
 //!
 //! Locking never needs approval, so one officer could lock all others. Under an officers' quorum, the approvers can
 //! therefore lock and unlock officers without any login.
+//!
+//! Global logout: ends all logins of a user, in every process and on every host.
+//!
+//! Every operation that ends logins increments the user's logout counter (`records/client.rs`), and each login stores
+//! the value that it started with. So a program that was idle while the user was locked is logged out too, and a
+//! restore cannot revive a login.
 
 use crate::accounts::LocalFailures;
 use crate::approvals::Authority;
@@ -17,10 +23,11 @@ use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
+use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::second_factor::Credential;
 use strongroom_model::token::Role;
-use strongroom_store::WriteTransaction;
+use strongroom_store::{ReadRecords, Store, WriteTransaction};
 
 /// Loads the user whom an officer, or without one the approvers, may lock or unlock.
 fn load_target(change: &mut WriteTransaction<'_>, officer: Option<&Arc<Login>>, name: &str) -> Result<User> {
@@ -134,5 +141,31 @@ impl Token {
             return Ok(officer);
         }
         self.reject_login(&store, &officer, Error::PinIncorrect)
+    }
+}
+
+impl Token {
+    /// Ends all logins of a user, in every process and on every host. The account is not locked, so the user can log in
+    /// again.
+    pub fn log_out_everywhere(&self, user: Id) -> Result<()> {
+        self.prune_resumable_logins(Some(user));
+        let store = self.store()?;
+        // Logging out must also work on a host that is partitioned from the cluster, so this write does not wait for a
+        // quorum.
+        self.write(&store, WriteDurability::OnDisk, |change| {
+            let Some(user) = change.user(user)? else { return Ok(()) };
+            client::increment_logout_counter(change, user.header.id)?;
+            change.append_audit_entry(
+                PendingAuditEntry::of(Event::Logout).user(user.audit_principal()).detail("logins", "all"),
+            )
+        })?;
+        self.check_revocation_precedes_fence(&store)?;
+        self.refresh_cache(&store)
+    }
+
+    /// Ends this process's logins to the previous token, after the token was reinitialised.
+    pub(crate) fn end_logins_of_previous_token(&self, store: &Store) {
+        let logins = self.verifiers.read().logins();
+        logins.iter().filter(|login| login.token != store.token_id()).for_each(|login| login.end());
     }
 }

@@ -3,24 +3,19 @@
 
 pub(crate) mod administrators;
 mod after_login;
-pub(crate) mod client_cache;
-mod clients;
-mod deletion;
+pub(crate) mod clients;
 pub(super) mod enrolment;
 mod failures;
 mod host_key;
 pub(crate) mod key_renewal;
 pub(super) mod locks;
-mod logouts;
 pub(crate) mod officers;
 mod password_cache;
 mod passwords;
 pub mod reconciliation;
-mod renewal;
 pub(crate) mod resumable_logins;
 pub(super) mod second_factor;
 mod tickets;
-mod unknown_users;
 mod users;
 
 pub(crate) use failures::LocalFailures;

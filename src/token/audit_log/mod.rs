@@ -3,31 +3,34 @@
 //! To record an event, call `change.audit(access.login, PendingAuditEntry::of(Event::…).object(id))` inside the write
 //! that performs it. Always write through [`Token::write`], never directly to the store: `Token::write` adds this
 //! process's aggregated login events, and forwards the entries to syslog after the commit.
+//!
+//! Logouts, and logins with a cached password, are only counted in memory, because a durable write would cost more than
+//! the login itself. The counts are added with the next write, or when the library is finalised.
 
-use crate::audit::{self, Event, PendingAuditEntry};
+use crate::audit::{self, AuditPrincipal, Event, PendingAuditEntry, format_audit_timestamp};
+use crate::policy::{Operation, may_manage};
 use crate::records::token::ReadTokenRecord;
 use crate::records::user::AUDIT_KEY_FIELD;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
 use cryptoki_sys::{CKA_PUBLIC_KEY_INFO, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
+use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::Object;
 use strongroom_store::{ReadRecords, WriteTransaction};
 
 pub(crate) mod entries;
-mod login_counts;
 pub(crate) mod logins;
 pub(crate) mod read;
 mod requests;
 mod rule_changes;
-mod service_acts;
 
 pub(crate) use entries::{for_each_entry, for_each_line, removed_approver};
-pub(crate) use login_counts::PendingLoginCounts;
 pub use read::{AuditFilter, AuditUserFilter};
 pub use requests::{RecentRequests, RequestTrace};
 
@@ -175,6 +178,98 @@ impl Token {
         if let Some(store) = store.filter(|store| has_counts && !store.read_only()) {
             let _ = self.write(&store, WriteDurability::OnDisk, |_| Ok(()));
         }
+    }
+}
+
+impl Token {
+    /// Records that an officer begins or ends a drain of this host.
+    pub fn audit_drain(&self, access: Access<'_>, is_draining: bool) -> Result<()> {
+        may_manage(access, Operation::ControlService)?;
+        self.write_drain_entry(access.login, is_draining)
+    }
+
+    /// Like [`Token::audit_drain`], for root or the service's account, who need no login at the socket.
+    pub fn audit_drain_at_socket(&self, is_draining: bool) -> Result<()> {
+        self.write_drain_entry(None, is_draining)
+    }
+
+    fn write_drain_entry(&self, officer: Option<&Arc<Login>>, is_draining: bool) -> Result<()> {
+        let entry = PendingAuditEntry::of(Event::Drain).detail("draining", is_draining);
+        self.write(&*self.store()?, WriteDurability::OnDisk, |change| change.audit(officer, entry))
+    }
+}
+
+struct UserLoginCounts {
+    principal: AuditPrincipal,
+    logins: u64,
+    logouts: u64,
+    first: SystemTime,
+    last: SystemTime,
+}
+
+/// Per-user login and logout counts that have not been written to the audit log yet.
+#[derive(Default)]
+pub(crate) struct PendingLoginCounts {
+    /// The id of the process that collected the counts. A forked child must not log the counts that it inherited.
+    process: u32,
+    users: BTreeMap<Id, UserLoginCounts>,
+}
+
+impl PendingLoginCounts {
+    pub(crate) fn record_event(&mut self, user: Id, principal: AuditPrincipal, is_login: bool) {
+        let process = std::process::id();
+        if self.process != process {
+            *self = PendingLoginCounts { process, users: BTreeMap::new() };
+        }
+        let now = SystemTime::now();
+        let fresh = || UserLoginCounts { principal, logins: 0, logouts: 0, first: now, last: now };
+        let record_event = self.users.entry(user).or_insert_with(fresh);
+        record_event.logins += u64::from(is_login);
+        record_event.logouts += u64::from(!is_login);
+        record_event.last = now;
+    }
+
+    /// Adds back counts that were taken for an audit write that then failed.
+    pub(crate) fn add(&mut self, earlier: PendingLoginCounts) {
+        if self.process != earlier.process {
+            if self.users.is_empty() {
+                *self = earlier;
+            }
+            return;
+        }
+        for (user, count) in earlier.users {
+            match self.users.get_mut(&user) {
+                Some(existing) => {
+                    existing.logins += count.logins;
+                    existing.logouts += count.logouts;
+                    existing.first = count.first;
+                }
+                None => drop(self.users.insert(user, count)),
+            }
+        }
+    }
+
+    /// Returns one audit entry per user: a single logout, or the aggregated counts.
+    pub(crate) fn audit_entries(&self) -> Vec<PendingAuditEntry> {
+        if self.process != std::process::id() {
+            return Vec::new();
+        }
+        let note = |count: &UserLoginCounts| {
+            let note = match (count.logins, count.logouts) {
+                (0, 1) => {
+                    return PendingAuditEntry::of(Event::Logout)
+                        .with_actor(Some(count.principal.clone()))
+                        .detail("at", format_audit_timestamp(count.last));
+                }
+                (logins, logouts) => PendingAuditEntry::of(Event::LoginsRepeated)
+                    .detail("logins", logins)
+                    .detail("logouts", logouts),
+            };
+            let note = note.with_actor(Some(count.principal.clone()));
+            note.detail("first", format_audit_timestamp(count.first))
+                .detail("last", format_audit_timestamp(count.last))
+        };
+        self.users.values().map(note).collect()
     }
 }
 

@@ -1,26 +1,44 @@
 //! Scheduled backups and retention: stores the schedule in the token record, lists the backups in a directory, and
 //! prunes old ones.
+//!
+//! The time of the last backup that a client has stored. The host has no file of that backup, so it keeps the time in the
+//! token file. The record is neither replicated nor part of a backup.
+//!
+//! Pruning must know which host created a backup. The token id is not enough: clones (independent copies) of a token share it,
+//! and may write their backups to the same directory.
+//!
+//! The backup's header names the creating host by its host identity, which clones do not share. Members of a cluster
+//! have the same contents, so each treats the others' backups as its own. Older Strongroom versions did not name the
+//! host; for their backups the audit log decides. When in doubt, a backup is attributed to another host, and so is not
+//! pruned.
 
-use super::origin::BackupOriginClassifier;
-use crate::audit::{Event, PendingAuditEntry};
-use crate::audit_log::WriteAuditLog;
+use crate::audit::{AuditEntry, Event, PendingAuditEntry, hash_line};
+use crate::audit_log::{WriteAuditLog, for_each_entry};
 use crate::policy::{self, Operation};
+use crate::records::host::{self, HostIdentity};
 use crate::records::login::check_login_valid;
 use crate::records::token::{ReadTokenRecord, WriteTokenRecord};
+use crate::records::user_keys;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
 use serde::{Deserialize, Serialize};
+use std::cell::OnceCell;
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use strongroom_base::error::{Error, Result};
+use strongroom_base::format::hex;
 use strongroom_base::path::file_error;
+use strongroom_base::time::unix_seconds;
+use strongroom_model::Id;
 use strongroom_model::approval::{Act, acts};
 use strongroom_model::backup::{
-    BackupFile, BackupOrigin, ListedBackup, MAX_RECIPIENTS, RecoveryKey, assign_origins,
+    BackupFile, BackupOrigin, BackupSource, ListedBackup, MAX_RECIPIENTS, RecoveryKey, assign_origins,
     build_too_many_recipients_error, collect_sources, is_future_dated, list_backup_files, list_backups,
 };
 use strongroom_model::object::Value;
+use strongroom_store::{ReadRecords, RecordKind, Store};
 
 /// The field of the token record that holds the schedule as JSON. See `records/token.rs` for the other fields.
 const BACKUP_SCHEDULE_FIELD_TAG: u64 = 30;
@@ -279,4 +297,119 @@ fn select_expired_backups(
         }
     }
     if last_good.is_some() { expired } else { Vec::new() }
+}
+
+const ROW_NAME: &str = "last-client-backup";
+const WRAPPING_KEY_LABEL: &[u8] = b"last client backup";
+
+impl Token {
+    /// Returns the time in the header of the last backup that a client has stored, or `None` if this host has no authentic
+    /// record of one. Reads one row of the token file, and requires no login.
+    pub fn last_client_backup(&self) -> Result<Option<SystemTime>> {
+        let store = self.store()?;
+        let Some(sealed) = store.local_value(ROW_NAME)? else { return Ok(None) };
+        let made = user_keys::unwrap(&store.derived_secret(WRAPPING_KEY_LABEL), &store.token_id().0, &sealed);
+        let made = made.ok().and_then(|bytes| <[u8; 8]>::try_from(&bytes[..]).ok()).map(u64::from_be_bytes);
+        Ok(made.and_then(|made| UNIX_EPOCH.checked_add(Duration::from_secs(made))))
+    }
+
+    /// Records that a client has stored the [staged backup](Token::stage_backup) whose header has the Unix time `made`.
+    /// Requires an officer. A time after `now` counts as `now`.
+    pub fn confirm_backup_on_client(&self, access: Access<'_>, made: u64, now: SystemTime) -> Result<()> {
+        policy::may_manage(access, Operation::Backup)?;
+        let now = unix_seconds(now);
+        // A slow download can end after a newer backup.
+        if self.last_client_backup()?.map(unix_seconds).is_some_and(|last| made < last && last <= now) {
+            return Ok(());
+        }
+        self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
+            let key = change.derived_secret(WRAPPING_KEY_LABEL);
+            let sealed = user_keys::wrap(&key, &change.token_id().0, &made.min(now).to_be_bytes())?;
+            change.set_local_value(ROW_NAME, &sealed)
+        })
+    }
+}
+
+impl Token {
+    /// Returns the origin of each backup. If this host has no token, all belong to another one.
+    pub fn classify_backups(&self, sources: &[BackupSource]) -> Result<Vec<BackupOrigin>> {
+        if !self.file_exists() {
+            return Ok(vec![BackupOrigin::OtherToken; sources.len()]);
+        }
+        let store = self.store()?;
+        let classifier = BackupOriginClassifier::new(self, &store)?;
+        sources.iter().map(|source| classifier.classify(source)).collect()
+    }
+}
+
+/// Classifies backups by their origin.
+pub(super) struct BackupOriginClassifier<'a> {
+    store: &'a Store,
+    own: Option<HostIdentity>,
+    /// The ids of this host and of the other members of its cluster.
+    hosts: BTreeSet<String>,
+    is_member: bool,
+    /// Cached sequence number of the audit entry that created this host's identity.
+    identity_start: OnceCell<Option<u64>>,
+}
+
+impl<'a> BackupOriginClassifier<'a> {
+    pub(super) fn new(token: &Token, store: &'a Store) -> Result<BackupOriginClassifier<'a>> {
+        let own = host::load_host_identity(store).ok().flatten();
+        let is_member = store.member_id()?.is_some() && !token.was_removed_from_cluster()?;
+        let members = if is_member { store.list(RecordKind::Member)? } else { Vec::new() };
+        let ids = members.iter().map(|member| member.id).chain(own.map(|host| host.id));
+        // A removed host has a new identity, but its earlier backups are still its own.
+        let ids = ids.chain(store.member_id()?);
+        let hosts = ids.map(|id: Id| id.to_string()).collect();
+        Ok(BackupOriginClassifier { store, own, hosts, is_member, identity_start: OnceCell::new() })
+    }
+
+    pub(crate) fn classify(&self, source: &BackupSource) -> Result<BackupOrigin> {
+        if source.token != self.store.token_id().to_string() {
+            return Ok(BackupOrigin::OtherToken);
+        }
+        if let Some(host) = &source.host
+            && self.hosts.contains(host)
+        {
+            return Ok(BackupOrigin::Own);
+        }
+        // Whether the local log contains the backup's last entry. `None` if it has no entry with that sequence number.
+        let line = self.store.audit_lines(source.sequence, 1)?.pop().filter(|(at, _)| *at == source.sequence);
+        let same = line.map(|(_, line)| line.is_some_and(|line| hex(&hash_line(&line)) == source.hash));
+        Ok(match (&source.host, same) {
+            (None, Some(true)) if self.host_creation_sequence()?.is_some_and(|at| at <= source.sequence) => {
+                BackupOrigin::Own
+            }
+            (_, Some(true)) => BackupOrigin::Ancestor,
+            // Each cluster member has a separate audit log. So on a member, a backup whose log does not match may still
+            // come from this cluster, and not from a diverged copy of the token.
+            (None, same) if self.is_member || same.is_none() => BackupOrigin::Ancestor,
+            _ => BackupOrigin::Clone,
+        })
+    }
+
+    /// Returns the sequence number of the audit entry that created this host's identity, or `None` if the log has no
+    /// such entry. Entries from that point on exist only on this host.
+    fn host_creation_sequence(&self) -> Result<Option<u64>> {
+        if let Some(known) = self.identity_start.get() {
+            return Ok(*known);
+        }
+        let found = self.own.map_or(Ok(None), |own| self.find_host_creation_entry(own))?;
+        Ok(*self.identity_start.get_or_init(|| found))
+    }
+
+    fn find_host_creation_entry(&self, own: HostIdentity) -> Result<Option<u64>> {
+        let (fingerprint, id) = (own.fingerprint(), own.id.to_string());
+        let identity_start = |entry: &AuditEntry| {
+            entry.details.get("appliance") == Some(&fingerprint)
+                || entry.event == Event::ClusterJoined.name() && entry.objects.contains(&id)
+        };
+        let mut found = None;
+        for_each_entry(self.store, 1, &mut |at, entry| {
+            found = identity_start(entry).then_some(at);
+            found.is_none()
+        })?;
+        Ok(found)
+    }
 }

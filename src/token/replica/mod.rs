@@ -2,7 +2,6 @@
 //! that. What changes the cluster itself is in `cluster`.
 
 pub mod clock;
-mod confirmation;
 pub mod feature_levels;
 pub(crate) mod formats;
 pub mod freshness;
