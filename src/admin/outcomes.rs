@@ -15,11 +15,11 @@ const MAX_KEPT_REPORT_LENGTH: usize = 64 << 10;
 
 #[derive(Default)]
 pub(crate) struct Outcomes {
-    changes: Mutex<BTreeMap<Account, VecDeque<Change>>>,
+    changes: Mutex<BTreeMap<Account, VecDeque<RememberedChange>>>,
     finished: Condvar,
 }
 
-struct Change {
+struct RememberedChange {
     id: Id,
     /// `None` while the change is running.
     finished_at: Option<Instant>,
@@ -38,15 +38,22 @@ impl Outcomes {
     /// Returns `None` if the change must not be executed, because it has been, or because its client was told that it was
     /// not.
     pub(crate) fn begin<'a>(&'a self, account: &'a Account, id: Id) -> Option<RunningChange<'a>> {
-        let is_new =
-            insert(&mut self.changes.lock(), account, Change { id, finished_at: None, report: None });
+        let is_new = insert(
+            &mut self.changes.lock(),
+            account,
+            RememberedChange { id, finished_at: None, report: None },
+        );
         is_new.then(|| RunningChange { outcomes: self, account, id, report: None })
     }
 
     /// Waits until a change is not running, prevents it from beginning, and returns its report if that was kept.
     pub(crate) fn settle(&self, account: &Account, id: Id) -> Option<Vec<u8>> {
         let mut changes = self.changes.lock();
-        insert(&mut changes, account, Change { id, finished_at: Some(Instant::now()), report: None });
+        insert(
+            &mut changes,
+            account,
+            RememberedChange { id, finished_at: Some(Instant::now()), report: None },
+        );
         loop {
             let change = changes.get(account)?.iter().find(|change| change.id == id)?;
             if change.finished_at.is_some() {
@@ -58,7 +65,11 @@ impl Outcomes {
 }
 
 /// Adds a change unless it is known, and returns whether it did. Forgets old ones.
-fn insert(all: &mut BTreeMap<Account, VecDeque<Change>>, account: &Account, change: Change) -> bool {
+fn insert(
+    all: &mut BTreeMap<Account, VecDeque<RememberedChange>>,
+    account: &Account,
+    change: RememberedChange,
+) -> bool {
     all.retain(|_, changes| {
         changes.retain(|change| change.finished_at.is_none_or(|at| at.elapsed() < MAX_KEPT_AGE));
         !changes.is_empty()

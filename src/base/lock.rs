@@ -126,12 +126,12 @@ impl<T> Mutex<T> {
 }
 
 /// The guard that [`RwLock::write_for_fork`] returns.
-pub type ForkGuard<'a, T> = std::sync::RwLockWriteGuard<'a, T>;
+pub type LocksForkGuard<'a, T> = std::sync::RwLockWriteGuard<'a, T>;
 
 impl<T> RwLock<T> {
     /// Takes the write lock without checking the lock order. Before a fork, one thread must hold several locks of the
     /// same rank, which the check would reject.
-    pub fn write_for_fork(&self) -> ForkGuard<'_, T> {
+    pub fn write_for_fork(&self) -> LocksForkGuard<'_, T> {
         self.inner.write().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -25,7 +25,7 @@ use strongroom_model::backup::MIN_PASSPHRASE_LENGTH;
 const NEW_PASSPHRASE_VARIABLE: &str = "STRONGROOM_APPROVER_NEW_PASSPHRASE";
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum ApproverCommand {
     /// Create an approver's key file, protected by a passphrase, and print its public key. Needs no token.
     Keygen(Keygen),
     /// Print the public key and the fingerprint of a key file or an SSH key. Needs no token.
@@ -48,7 +48,7 @@ pub(crate) enum Command {
         new_passphrase_file: Option<PathBuf>,
     },
     #[command(flatten)]
-    Registry(crate::quorum::approvers::Command),
+    Registry(crate::quorum::approvers::RegistryCommand),
 }
 
 #[derive(clap::Args)]
@@ -69,19 +69,21 @@ fn within(range: RangeInclusive<u32>) -> RangedU64ValueParser<u32> {
     RangedU64ValueParser::new().range(u64::from(*range.start())..=u64::from(*range.end()))
 }
 
-impl Run for Command {
+impl Run for ApproverCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Keygen(keygen) => keygen.run(context),
-            Command::Show { file, check: false } => Ok(describe_key(file, KeySource::read(file)?.public())),
-            Command::Show { file, check: true } => {
+            ApproverCommand::Keygen(keygen) => keygen.run(context),
+            ApproverCommand::Show { file, check: false } => {
+                Ok(describe_key(file, KeySource::read(file)?.public()))
+            }
+            ApproverCommand::Show { file, check: true } => {
                 let signer = Signer::load_one(file, &context.options.identity)?;
                 Ok(describe_key(file, signer.secret()?.public()).append_line("The passphrase is correct."))
             }
-            Command::ChangePassphrase { file, new_passphrase_file } => {
+            ApproverCommand::ChangePassphrase { file, new_passphrase_file } => {
                 change_passphrase(file, new_passphrase_file.as_slice(), &context.options.identity)
             }
-            Command::Registry(command) => command.run(context),
+            ApproverCommand::Registry(command) => command.run(context),
         }
     }
 }

@@ -54,7 +54,7 @@ impl FilterOptions {
 }
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum AuditCommand {
     /// Show the audit log, oldest entry first. With --json, print each entry as one line, as it is stored. Needs an
     /// officer or an auditor.
     List {
@@ -112,32 +112,36 @@ pub(crate) enum Command {
     Key,
 }
 
-impl Run for Command {
+impl Run for AuditCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::List { wanted, last, all_members: true } => {
+            AuditCommand::List { wanted, last, all_members: true } => {
                 list::merge_members(context, &wanted.to_selection()?, *last)
             }
-            Command::List { wanted, last, .. } => list::print_entries(
+            AuditCommand::List { wanted, last, .. } => list::print_entries(
                 context,
                 ListAuditEntries { selection: wanted.to_selection()?, last: *last },
             ),
-            Command::Follow { wanted } => {
+            AuditCommand::Follow { wanted } => {
                 list::print_entries(context, FollowAuditLog { selection: wanted.to_selection()? })
             }
-            Command::Export { output: Some(directory), all_members: true, .. } => {
+            AuditCommand::Export { output: Some(directory), all_members: true, .. } => {
                 export::export_members(context, directory)
             }
-            Command::Export { output, from, .. } => export::export_log(context, *from, output.as_deref()),
-            Command::Verify { export: Some(path), key, .. } => {
+            AuditCommand::Export { output, from, .. } => {
+                export::export_log(context, *from, output.as_deref())
+            }
+            AuditCommand::Verify { export: Some(path), key, .. } => {
                 verify::verify_file(context, path, key.as_deref())
             }
-            Command::Verify { against, all_members: true, .. } => {
+            AuditCommand::Verify { against, all_members: true, .. } => {
                 verify::verify_members(context, against.as_deref())
             }
-            Command::Verify { against, .. } => verify::verify_log(context, against.as_deref()),
-            Command::Prune { before, exported } => export::prune_log(context, parse_time(before)?, exported),
-            Command::Key => {
+            AuditCommand::Verify { against, .. } => verify::verify_log(context, against.as_deref()),
+            AuditCommand::Prune { before, exported } => {
+                export::prune_log(context, parse_time(before)?, exported)
+            }
+            AuditCommand::Key => {
                 Ok(Output::text(pem::encode_ed25519_public_key(&verify::describe_log(context)?.key)))
             }
         }

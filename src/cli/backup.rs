@@ -26,14 +26,14 @@ use crate::context::Context;
 use crate::output::CommandResult;
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum BackupCommand {
     /// Create a backup on this machine. Programs can keep using the token. Needs an officer.
-    Create(create::Create),
+    Create(create::BackupCreate),
     /// List the backups in a folder. Needs no login on a host, and an officer or an auditor on a client.
     List(list::List),
     /// Read a whole backup, check it and count what is in it. Needs its passphrase or recovery key, and no login.
     #[cfg(unix)]
-    Verify(verify::Verify),
+    Verify(verify::BackupVerify),
     /// Restore a backup. Needs its passphrase or recovery key, and an officer if there is a token already.
     #[cfg(unix)]
     Restore(restore::Restore),
@@ -48,20 +48,20 @@ pub(crate) enum Command {
     RecoveryKey(secrets::RecoveryKeys),
 }
 
-impl Run for Command {
+impl Run for BackupCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Create(create) => create.run(context),
-            Command::List(list) => list.run(context),
+            BackupCommand::Create(create) => create.run(context),
+            BackupCommand::List(list) => list.run(context),
             #[cfg(unix)]
-            Command::Verify(verify) => verify.run(context),
+            BackupCommand::Verify(verify) => verify.run(context),
             #[cfg(unix)]
-            Command::Restore(restore) => restore.run(context),
+            BackupCommand::Restore(restore) => restore.run(context),
             #[cfg(unix)]
-            Command::Schedule(scheduling) => scheduling.run(context),
+            BackupCommand::Schedule(scheduling) => scheduling.run(context),
             #[cfg(unix)]
-            Command::Prune(prune) => prune.run(context),
-            Command::RecoveryKey(keys) => keys.run(context),
+            BackupCommand::Prune(prune) => prune.run(context),
+            BackupCommand::RecoveryKey(keys) => keys.run(context),
         }
     }
 }

@@ -28,7 +28,7 @@ use strongroom_operations::certificate::validity::{self, ValidityState};
 use strongroom_operations::certificate::{bytes, lookup};
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum CertificateCommand {
     /// Import certificates from PEM or DER files. A certificate that matches a key in the token gets that key's CKA_ID.
     #[command(override_usage = "strongroom certificate import <FILE>... [OPTIONS]")]
     Import {
@@ -55,7 +55,7 @@ pub(crate) enum Command {
         #[arg(long)]
         chain: bool,
         #[command(flatten)]
-        out: crate::certificate::destination::Destination,
+        out: crate::certificate::destination::DocumentOutput,
     },
     /// Create a certificate signing request (PKCS#10).
     #[command(override_usage = "strongroom certificate request <KEY> [OPTIONS]")]
@@ -132,9 +132,9 @@ fn build_certificate_rows(values: &AttributeResults) -> (CertificateRow, Certifi
     (row.clone(), CertificateRow { state, ..row })
 }
 
-impl Run for Command {
+impl Run for CertificateCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
-        if let Command::Import { files, password, options } = self {
+        if let CertificateCommand::Import { files, password, options } = self {
             let mut passwords = password.password_source();
             return import::files(context, files, &["pem", "crt", "cer", "der"], options, |path| {
                 let items = read::keys(path, &mut passwords)?;
@@ -146,21 +146,21 @@ impl Run for Command {
             });
         }
         match self {
-            Command::Request(options) => return self_signed::request(context, options),
-            Command::SelfSign { options, days, ca } => {
+            CertificateCommand::Request(options) => return self_signed::request(context, options),
+            CertificateCommand::SelfSign { options, days, ca } => {
                 return self_signed::self_sign(context, options, *days, *ca);
             }
-            Command::Sign(options) => return sign::sign(context, options),
-            Command::Show { certificate } => return show::show(context, certificate),
+            CertificateCommand::Sign(options) => return sign::sign(context, options),
+            CertificateCommand::Show { certificate } => return show::show(context, certificate),
             _ => {}
         }
         match self {
-            Command::Import { .. }
-            | Command::Request(_)
-            | Command::SelfSign { .. }
-            | Command::Sign(_)
-            | Command::Show { .. } => Err(Error::GeneralError.into()),
-            Command::List => {
+            CertificateCommand::Import { .. }
+            | CertificateCommand::Request(_)
+            | CertificateCommand::SelfSign { .. }
+            | CertificateCommand::Sign(_)
+            | CertificateCommand::Show { .. } => Err(Error::GeneralError.into()),
+            CertificateCommand::List => {
                 let all = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
                 let (_, (found, _)) =
                     context.find(|session| Ok(session.list(all.clone(), ROW_ATTRIBUTES, usize::MAX)?))?;
@@ -170,7 +170,7 @@ impl Run for Command {
                 let (json_rows, table_rows): (Vec<_>, Vec<_>) = row_pairs.into_iter().unzip();
                 Ok(Output::rows_with_table("certificates", json_rows, table_rows))
             }
-            Command::Export { certificate, chain, out } => {
+            CertificateCommand::Export { certificate, chain, out } => {
                 let (session, found) =
                     context.find(|session| lookup::find_by_name_or_key(session, certificate))?;
                 let value = bytes(&session, found, CKA_VALUE)?;
@@ -178,7 +178,7 @@ impl Run for Command {
                 let text: String = all.into_iter().map(|der| pem::encode("CERTIFICATE", der)).collect();
                 out.write(context, "certificate", &text, json!({ "certificate": certificate, "pem": text }))
             }
-            Command::Delete { certificate } => {
+            CertificateCommand::Delete { certificate } => {
                 let session = context.log_in(None)?.session;
                 let found = lookup::find_by_name_or_unambiguous_key(&session, certificate)?;
                 if prompt::is_interactive()

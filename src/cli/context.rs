@@ -24,7 +24,7 @@ use strongroom_client::admin::{Session, retry_while_hung};
 use strongroom_crypto::Secret;
 use strongroom_model::config::{Config, Durability, RemoteSlot};
 use strongroom_model::second_factor::Credential;
-use strongroom_model::token::{Role, User};
+use strongroom_model::token::{Role, UserListing};
 use strongroom_operations::connection::build_connection_error;
 use strongroom_protocol::admin::requests::RequestKind;
 #[cfg(windows)]
@@ -93,7 +93,7 @@ type SessionKey = (u64, Option<String>);
 #[derive(Clone)]
 pub(crate) struct LoggedIn {
     pub(crate) session: Rc<Session>,
-    pub(crate) user: User,
+    pub(crate) user: UserListing,
     /// The password supplied for this command, with the user's second factor if there is one. `None` if the login is from
     /// an earlier command; callers that need the password must then prompt for it.
     pub(crate) password: Option<Secret>,
@@ -243,7 +243,7 @@ impl Context {
     }
 
     /// Returns the user who is already logged in, from an earlier command in interactive mode.
-    pub(crate) fn logged_in_user(&mut self) -> Result<Option<User>, Failure> {
+    pub(crate) fn logged_in_user(&mut self) -> Result<Option<UserListing>, Failure> {
         Ok(self.open_session().map(|session| session.current_user()).transpose()?.flatten())
     }
 
@@ -263,7 +263,7 @@ impl Context {
         request: Option<&RequestKind>,
     ) -> Result<LoggedIn, Failure> {
         let login = identity::log_in(self, needed, new_password, request)?;
-        let User { name, role } = &login.user;
+        let UserListing { name, role } = &login.user;
         // Check the parsed global `--role` here. `user create` has a different option with the same name, so the raw
         // command line does not show which of the two was passed.
         if self.options.identity.role.is_some_and(|given| Role::from(given) != *role) {

@@ -42,7 +42,7 @@ use strongroom_operations::parameters::{Bytes, find_mechanism, hex};
 const SIGNATURE_ARGUMENTS: [&str; 3] = ["signature", "signature_file", "signature_path"];
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum CryptoCommand {
     /// Sign a file, or make a MAC of it. Several files, or a list of files or digests, are signed as a batch.
     Sign {
         #[command(flatten)]
@@ -265,10 +265,10 @@ fn hash_input(context: &mut Context, mechanism: &str, data: &InputOptions) -> Co
     Ok(Output::message(digest.clone(), json!({ "mechanism": mechanism.name, "digest": digest })))
 }
 
-impl Run for Command {
+impl Run for CryptoCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Sign { work, more_files, lists, signature_format } => {
+            CryptoCommand::Sign { work, more_files, lists, signature_format } => {
                 match lists.select(work, more_files) {
                     Some(inputs) => {
                         batch::run(context, work, Purpose::Sign, inputs, Some(signature_format.get()))
@@ -276,10 +276,17 @@ impl Run for Command {
                     None => work.sign(context, signature_format.get()),
                 }
             }
-            Command::Encrypt(work) => work.encrypt(context),
-            Command::Decrypt(work) => work.decrypt(context),
-            Command::Hash { mechanism, data } => hash_input(context, mechanism, data),
-            Command::Verify { work, signature_file, signature, signature_path, signature_format, lists } => {
+            CryptoCommand::Encrypt(work) => work.encrypt(context),
+            CryptoCommand::Decrypt(work) => work.decrypt(context),
+            CryptoCommand::Hash { mechanism, data } => hash_input(context, mechanism, data),
+            CryptoCommand::Verify {
+                work,
+                signature_file,
+                signature,
+                signature_path,
+                signature_format,
+                lists,
+            } => {
                 if let Some(inputs) = lists.select(work, &[]) {
                     return batch::run(
                         context,

@@ -46,7 +46,7 @@ pub(crate) struct Doctor {
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum State {
+enum Severity {
     Ok,
     /// The checked item is absent, but it is optional.
     None,
@@ -58,22 +58,22 @@ enum State {
 #[derive(Clone, Serialize)]
 pub(crate) struct Finding {
     check: String,
-    state: State,
+    state: Severity,
     found: String,
     what_to_do: String,
 }
 
 impl Finding {
-    fn new(check: impl Into<String>, state: State, found: impl Into<String>) -> Finding {
+    fn new(check: impl Into<String>, state: Severity, found: impl Into<String>) -> Finding {
         Finding { check: check.into(), state, found: found.into(), what_to_do: String::new() }
     }
 
     pub(crate) fn ok(check: impl Into<String>, found: impl Into<String>) -> Finding {
-        Finding::new(check, State::Ok, found)
+        Finding::new(check, Severity::Ok, found)
     }
 
     pub(crate) fn none(check: impl Into<String>, found: impl Into<String>) -> Finding {
-        Finding::new(check, State::None, found)
+        Finding::new(check, Severity::None, found)
     }
 
     /// Creates a warning: something works but needs attention.
@@ -82,7 +82,7 @@ impl Finding {
         found: impl Into<String>,
         what_to_do: impl Into<String>,
     ) -> Finding {
-        Finding { what_to_do: what_to_do.into(), ..Finding::new(check, State::Look, found) }
+        Finding { what_to_do: what_to_do.into(), ..Finding::new(check, Severity::Look, found) }
     }
 
     pub(crate) fn error(
@@ -90,12 +90,12 @@ impl Finding {
         found: impl Into<String>,
         what_to_do: impl Into<String>,
     ) -> Finding {
-        Finding { what_to_do: what_to_do.into(), ..Finding::new(check, State::Wrong, found) }
+        Finding { what_to_do: what_to_do.into(), ..Finding::new(check, Severity::Wrong, found) }
     }
 
     #[cfg(unix)]
     fn is_error(&self) -> bool {
-        self.state == State::Wrong
+        self.state == Severity::Wrong
     }
 }
 
@@ -133,7 +133,7 @@ impl Doctor {
 impl Run for Doctor {
     fn run(&self, context: &mut Context) -> CommandResult {
         let findings = self.findings(context)?;
-        let wrong: Vec<Finding> = findings.iter().filter(|f| f.state == State::Wrong).cloned().collect();
+        let wrong: Vec<Finding> = findings.iter().filter(|f| f.state == Severity::Wrong).cloned().collect();
         let all = findings.len();
         let table_rows: Vec<TableRow> = findings.iter().flat_map(build_table_rows).collect();
         let output = match output::supports_colour() {
@@ -163,7 +163,7 @@ fn probe_write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
 #[derive(Serialize)]
 struct TableRow {
     check: String,
-    state: Option<State>,
+    state: Option<Severity>,
     found: String,
 }
 
@@ -175,8 +175,8 @@ fn render_coloured_table(table_lines: &[TableRow]) -> Vec<u8> {
         String::from_utf8_lossy(&table).lines().map(|row| format!("{row}\n")).collect();
     for (row, line) in rows.iter_mut().skip(1).zip(table_lines) {
         let (word, colour) = match line.state {
-            Some(State::Wrong) => ("wrong", "1;31"),
-            Some(State::Look) => ("look", "1;33"),
+            Some(Severity::Wrong) => ("wrong", "1;31"),
+            Some(Severity::Look) => ("look", "1;33"),
             _ => continue,
         };
         if let Some((check, rest)) = row.split_at_checked(printable(&line.check).len()) {
@@ -189,7 +189,7 @@ fn render_coloured_table(table_lines: &[TableRow]) -> Vec<u8> {
 fn build_table_rows(finding: &Finding) -> Vec<TableRow> {
     let Finding { check, state, found, what_to_do } = finding.clone();
     let mut lines = vec![TableRow { check, state: Some(state), found }];
-    if state == State::Look {
+    if state == Severity::Look {
         lines.push(TableRow { check: String::new(), state: None, found: format!("-> {what_to_do}") });
     }
     lines

@@ -19,7 +19,7 @@ use strongroom_base::notices::queue_notice;
 use strongroom_base::pasted::decode_pasted_bytes;
 use strongroom_base::warning::print_stderr;
 use strongroom_client::admin::ConnectError;
-use strongroom_client::cluster::Membership;
+use strongroom_client::cluster::LearnedMembers;
 use strongroom_client::transport::enrolment::InvitingHost;
 use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_client::transport::tls::TlsAuthError;
@@ -264,7 +264,10 @@ impl fmt::Display for HostChanges {
 }
 
 /// Copies what the client has learned from its hosts into its identity. A different order is not a change.
-fn adopt_membership(identity: &mut ClientIdentity, Membership { trusted, token, addresses }: Membership) {
+fn adopt_membership(
+    identity: &mut ClientIdentity,
+    LearnedMembers { trusted, token, addresses }: LearnedMembers,
+) {
     identity.token = identity.token.or(token);
     if trusted.number != identity.hosts.number {
         identity.hosts = trusted;

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::{ConnectError, Connection, Placement, Session};
-use strongroom_client::cluster::{Affinity, HostSelector, Membership};
+use strongroom_client::cluster::{Affinity, HostSelector, LearnedMembers};
 use strongroom_client::transport::identity::ClientIdentity;
 use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_model::config::{Address, RemoteSlot};
 use strongroom_model::token::HostsInfo;
 use strongroom_operations::connection::build_connection_error;
-use strongroom_protocol::directory::PublicKey;
+use strongroom_protocol::directory::HostPublicKey;
 use strongroom_protocol::notice::Availability;
 
 /// The number of round trips measured for each host. The shortest time is reported.
@@ -46,10 +46,10 @@ pub(crate) struct HostsReport {
     slot: RemoteSlot,
     pub(crate) hosts: Vec<HostDescription>,
     /// `None` if the identity file cannot be read.
-    pub(crate) membership: Option<Membership>,
+    pub(crate) membership: Option<LearnedMembers>,
 }
 
-pub(crate) fn key_set<'a>(keys: impl IntoIterator<Item = &'a PublicKey>) -> BTreeSet<PublicKey> {
+pub(crate) fn key_set<'a>(keys: impl IntoIterator<Item = &'a HostPublicKey>) -> BTreeSet<HostPublicKey> {
     keys.into_iter().copied().collect()
 }
 
@@ -92,7 +92,7 @@ impl HostHealth {
     }
 
     /// The host's own key.
-    pub(crate) fn key(&self) -> Option<&PublicKey> {
+    pub(crate) fn key(&self) -> Option<&HostPublicKey> {
         self.hosts.keys.first()
     }
 

@@ -1,7 +1,7 @@
 //! `strongroom init`: creates a token with an officer and a crypto user in one step, and suggests first commands.
 
 use crate::cluster::command::{
-    ResetPolicyName, activate_without_user, build_reset_policy, build_threshold_parser, initialize_token,
+    ResetPolicyOption, activate_without_user, build_reset_policy, build_threshold_parser, initialize_token,
     parse_token_label,
 };
 use crate::context::Context;
@@ -44,7 +44,7 @@ pub(crate) struct TokenOptions {
     /// What a password reset does to the user's keys. Cannot be changed later. With `quorum`, only the first officer is
     /// created [default: `reset_policy` in the configuration, or `keeps`].
     #[arg(long, value_enum, value_name = "POLICY")]
-    reset_policy: Option<ResetPolicyName>,
+    reset_policy: Option<ResetPolicyOption>,
     /// With `quorum`: the number of officers needed to reset a password [default: 2].
     #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = build_threshold_parser())]
     reset_threshold: Option<u32>,
@@ -238,7 +238,7 @@ fn prompt_reset_policy() -> Result<ResetPolicy, Failure> {
     print_stderr(RESET_POLICY_HELP);
     loop {
         let output = prompt::prompt_line("Reset policy (keeps, quorum or destroys) [keeps]: ");
-        let name = ResetPolicyName::from_str(&output, true).ok();
+        let name = ResetPolicyOption::from_str(&output, true).ok();
         if name.is_some() || output.is_empty() {
             return Ok(build_reset_policy(name, None)?.unwrap_or(ResetPolicy::Keeps));
         }

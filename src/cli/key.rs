@@ -36,7 +36,7 @@ use strongroom_operations::key::find::{find_private_or_secret, find_unique_key};
 use versions::VersionScope;
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum KeyCommand {
     /// List the keys you own, those shared with you, and public keys.
     ///
     /// The ID column is CKA_UNIQUE_ID. On a terminal there is also a KEY ID column: the CKA_ID that pkcs11-tool and
@@ -52,7 +52,7 @@ pub(crate) enum Command {
     },
     /// Make a key or a key pair.
     #[command(visible_alias = "generate", override_usage = "strongroom key create <LABEL> [OPTIONS]")]
-    Create(create::Create),
+    Create(create::KeyCreate),
     /// Generate a secret key, with the full set of options.
     #[command(subcommand)]
     GenerateSymmetric(generate::SymmetricKeyCommand),
@@ -62,7 +62,7 @@ pub(crate) enum Command {
     Import(Box<import::Import>),
     /// Receive keys that others wrap for this token.
     #[command(subcommand)]
-    Transport(transport::Command),
+    Transport(transport::TransportCommand),
     /// Wrap a key file for someone's transport key; needs no token.
     WrapFor(transport::WrapFor),
     /// Export a key of yours, wrapped (encrypted) by another key.
@@ -124,7 +124,7 @@ pub(crate) enum Command {
     Open(open::Open),
     Close(open::Close),
     #[command(flatten)]
-    Lifecycle(lifecycle::Command),
+    Lifecycle(lifecycle::LifecycleCommand),
 }
 
 /// The arguments of `key share` and `key unshare`: a key, and the users whose access changes.
@@ -153,24 +153,24 @@ pub(crate) enum FileEncoding {
     Pem,
 }
 
-impl Run for Command {
+impl Run for KeyCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Create(command) => command.run(context),
-            Command::GenerateSymmetric(command) => command.run(context),
-            Command::GenerateAsymmetricPair(command) => command.run(context),
-            Command::Import(command) => command.run(context),
-            Command::Transport(command) => command.run(context),
-            Command::WrapFor(command) => command.run(context),
-            Command::Open(command) => command.run(context),
-            Command::Close(command) => command.run(context),
-            Command::Wrap(command) => command.run(context),
-            Command::Unwrap(command) => command.run(context),
-            Command::SetAttribute(command) => command.run(context),
-            Command::SetApprovers(command) => command.run(context),
+            KeyCommand::Create(command) => command.run(context),
+            KeyCommand::GenerateSymmetric(command) => command.run(context),
+            KeyCommand::GenerateAsymmetricPair(command) => command.run(context),
+            KeyCommand::Import(command) => command.run(context),
+            KeyCommand::Transport(command) => command.run(context),
+            KeyCommand::WrapFor(command) => command.run(context),
+            KeyCommand::Open(command) => command.run(context),
+            KeyCommand::Close(command) => command.run(context),
+            KeyCommand::Wrap(command) => command.run(context),
+            KeyCommand::Unwrap(command) => command.run(context),
+            KeyCommand::SetAttribute(command) => command.run(context),
+            KeyCommand::SetApprovers(command) => command.run(context),
             #[cfg(unix)]
-            Command::Replicate { key, to } => replicate::key(context, key, to),
-            Command::GenerateFile { key, path, encoding: FileEncoding::Pem } => {
+            KeyCommand::Replicate { key, to } => replicate::key(context, key, to),
+            KeyCommand::GenerateFile { key, path, encoding: FileEncoding::Pem } => {
                 describe::export_public_key(context, key, path.as_deref())
             }
             other => other.run_as_user(context),
@@ -178,24 +178,24 @@ impl Run for Command {
     }
 }
 
-impl Command {
+impl KeyCommand {
     /// Runs the subcommands that need a crypto user's session.
     fn run_as_user(&self, context: &mut Context) -> CommandResult {
         let session = context.user_session()?;
         let is_for_terminal = !context.options.json && std::io::stdout().is_terminal();
         match self {
-            Command::Lifecycle(command) => command.run(&session, context.is_requesting),
-            Command::List { search, filter } => {
+            KeyCommand::Lifecycle(command) => command.run(&session, context.is_requesting),
+            KeyCommand::List { search, filter } => {
                 list_keys(&session, filter, search.as_deref(), is_for_terminal)
             }
-            Command::Info { key, class } => {
+            KeyCommand::Info { key, class } => {
                 let found = match class {
                     Some(class) => find_unique_key(&session, key, &[*class])?,
                     None => find_private_or_secret(&session, key)?,
                 };
                 describe::show_key_info(context, &session, found)
             }
-            Command::Share(sharing) => {
+            KeyCommand::Share(sharing) => {
                 let (key, names) = (&sharing.key, sharing.names());
                 let found = find_private_or_secret(&session, key)?;
                 let selection = sharing.only.select(&session, found)?;
@@ -216,7 +216,7 @@ impl Command {
                     &names,
                 )))
             }
-            Command::Unshare(sharing) => {
+            KeyCommand::Unshare(sharing) => {
                 let (key, names) = (&sharing.key, sharing.names());
                 let found = find_private_or_secret(&session, key)?;
                 let selection = sharing.only.select(&session, found)?;
@@ -230,7 +230,7 @@ impl Command {
                     &names,
                 )))
             }
-            Command::Transfer { key, to, only } => {
+            KeyCommand::Transfer { key, to, only } => {
                 let found = find_private_or_secret(&session, key)?;
                 let selection = only.select(&session, found)?;
                 session

@@ -25,9 +25,9 @@ use strongroom_xks::store::{LoggedInUserSession, XksKeyStore};
 use strongroom_xks::{credentials, operations};
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum KmsCommand {
     /// Serve requests from KMS over HTTPS, until SIGTERM.
-    Serve(serve::Serve),
+    Serve(serve::KmsServe),
     /// Create a key store, and write the file to upload in the KMS console.
     CreateStore {
         /// The key store's name: letters, digits, - and _.
@@ -344,11 +344,11 @@ fn list_key_stores(view: &LoggedInUserSession) -> CommandResult {
     Ok(Output::rows("key_stores", rows))
 }
 
-impl Run for Command {
+impl Run for KmsCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Serve(serve) => serve.run(context),
-            Command::CreateStore { name, region, prefix, out, opens_sample_proxy } => {
+            KmsCommand::Serve(serve) => serve.run(context),
+            KmsCommand::CreateStore { name, region, prefix, out, opens_sample_proxy } => {
                 let settings = KeyStoreSettings {
                     prefix: prefix.as_ref().unwrap_or(name).clone(),
                     region: region.clone(),
@@ -357,11 +357,11 @@ impl Run for Command {
                 };
                 create_key_store(context, name, settings, out)
             }
-            Command::RotateCredentials { store, out, end_old } => {
+            KmsCommand::RotateCredentials { store, out, end_old } => {
                 rotate_credentials(context, store, out, *end_old)
             }
-            Command::AddKey { store, key_id, key } => add_key(context, store, key_id, key.as_deref()),
-            Command::RemoveKey { store, key_id } => {
+            KmsCommand::AddKey { store, key_id, key } => add_key(context, store, key_id, key.as_deref()),
+            KmsCommand::RemoveKey { store, key_id } => {
                 let view = open_user_view(context)?;
                 let store = find_store(&view, store)?;
                 if !view.remove_key(&store, key_id)? {
@@ -372,8 +372,8 @@ impl Run for Command {
                 let sentence = format!("KMS cannot use {key_id} any more. The key is still in the token.");
                 Ok(Output::message(sentence, json!({ "store": store.name, "key_id": key_id })))
             }
-            Command::List => list_key_stores(&open_user_view(context)?),
-            Command::DeleteStore { store } => {
+            KmsCommand::List => list_key_stores(&open_user_view(context)?),
+            KmsCommand::DeleteStore { store } => {
                 let view = open_user_view(context)?;
                 let store = find_store(&view, store)?;
                 view.delete_store(&store)?;

@@ -123,7 +123,7 @@ struct Arguments {
     words: Vec<OsString>,
     /// Set if `command` is not to be carried out, because it was typed after `quorum request`.
     #[arg(skip)]
-    request: Option<quorum::request::Request>,
+    request: Option<quorum::request::AskApproval>,
 }
 
 impl Arguments {
@@ -133,7 +133,9 @@ impl Arguments {
         args: impl IntoIterator<Item = impl Into<OsString>>,
     ) -> Result<Arguments, clap::Error> {
         let parsed = Arguments::parse_words(description, args.into_iter().map(Into::into).collect())?;
-        let Command::Quorum(quorum::Command::Request(request)) = &parsed.command else { return Ok(parsed) };
+        let Command::Quorum(quorum::QuorumCommand::Request(request)) = &parsed.command else {
+            return Ok(parsed);
+        };
         let mut args = vec![description.get_name().into()];
         args.extend(parsed.line.global_options(description).into_iter().chain(request.words()));
         Ok(Arguments { request: Some(request.clone()), ..Arguments::parse_words(description, args)? })
@@ -208,67 +210,67 @@ commands! {
     Verify(verify::Verify),
     /// Replicate a token across several hosts.
     #[command(subcommand)]
-    Cluster(cluster::command::Command) if unix,
+    Cluster(cluster::command::ClusterCommand) if unix,
     /// Show the token's cluster, and invite and remove hosts.
     #[command(subcommand)]
-    Cluster(cluster::admin::Command) if windows,
+    Cluster(cluster::admin::ClusterAdminCommand) if windows,
     /// Synchronise this host's token with the cluster's other members.
     Agent(agent::Agent) if unix,
     /// Run the service that isolates keys from programs, which connect over a socket or from other machines.
     Serve(serve::command::Serve) if unix,
     /// Show and administer the token's hosts and clients.
     #[command(subcommand)]
-    Serve(windows::serve::Command) if windows,
+    Serve(windows::serve::ServeCommand) if windows,
     /// Make this machine a client of a token on other hosts.
     Enroll(enroll::Enroll),
     /// Let AWS KMS use keys of the token.
     #[command(subcommand)]
-    Kms(kms::Command) if unix,
+    Kms(kms::KmsCommand) if unix,
     /// Manage users and officers, their passwords and locks.
     #[command(subcommand)]
-    User(user::Command),
+    User(user::UserCommand),
     /// Create, import, share, rotate and delete keys.
     #[command(subcommand)]
-    Key(key::Command),
+    Key(key::KeyCommand),
     /// Request, sign, import and show certificates.
     #[command(subcommand)]
-    Certificate(certificate::Command),
+    Certificate(certificate::CertificateCommand),
     /// Create approvers' keys, and register the people whose approval an act or a key can need.
     #[command(subcommand)]
-    Approver(approver::Command),
+    Approver(approver::ApproverCommand),
     /// Reset a user's password with the approval of several officers (reset policy `quorum`).
     #[command(subcommand)]
-    Reset(reset::Command),
+    Reset(reset::ResetCommand),
     /// Request and approve acts that need several people, and set the officers' quorum.
     #[command(subcommand)]
-    Quorum(quorum::Command),
+    Quorum(quorum::QuorumCommand),
     /// Regain control without approval, after key files were lost or an officer turned hostile. Runs only on a host.
     Emergency(emergency::Emergency) if unix,
     /// Manage the key files, credentials and passphrases that unlock the token's file.
     #[command(subcommand)]
-    Seal(seal::Command) if unix,
+    Seal(seal::SealCommand) if unix,
     /// Log in for a limited time, so that commands in this terminal need no password.
     Login(login::LogIn) if unix,
     /// End the login of this terminal, or of the interactive mode.
     Logout(login::LogOut) if unix,
     /// Sign, verify, encrypt, decrypt and hash.
     #[command(subcommand)]
-    Crypto(crypto::Command),
+    Crypto(crypto::CryptoCommand),
     /// Read, export and verify the audit log.
     #[command(subcommand)]
-    Audit(audit::Command),
+    Audit(audit::AuditCommand),
     /// Create encrypted backups of the token, and restore them.
     #[command(subcommand)]
-    Backup(backup::Command),
+    Backup(backup::BackupCommand),
     /// List, rename and share the configured tokens.
     #[command(subcommand)]
-    Slot(slot::Command) if unix,
+    Slot(slot::SlotCommand) if unix,
     /// List the configured tokens.
     #[command(subcommand)]
-    Slot(slot::Command) if windows,
+    Slot(slot::SlotCommand) if windows,
     /// List the algorithms that the token has (PKCS#11 mechanisms).
     #[command(subcommand)]
-    Mechanism(mechanism::Command),
+    Mechanism(mechanism::MechanismCommand),
     /// Diagnose problems with the installation, its files and its programs.
     Doctor(doctor::Doctor),
     /// List the certificates, keys and clients that expire soon; exits with 3 if any needs renewing.
@@ -287,7 +289,7 @@ commands! {
     InstallLibrary(install_library::InstallLibrary) if unix,
     /// Let Windows' programs use keys of the token: the provider, certificates, the password.
     #[command(subcommand)]
-    Windows(windows::Command) if windows,
+    Windows(windows::WindowsCommand) if windows,
 }
 
 /// Runs the command that the process's arguments name, and returns its exit code.

@@ -9,7 +9,7 @@ use strongroom_model::mechanism::{Mechanism, all, table};
 use strongroom_operations::parameters::find_mechanism;
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum MechanismCommand {
     /// List every mechanism and the operations that it supports.
     List {
         /// Print the Markdown table of docs/reference/mechanisms.md.
@@ -111,14 +111,14 @@ pub(crate) fn parse_key_type_name(word: &str) -> Option<u64> {
     found.map(|(_, number)| *number)
 }
 
-impl Run for Command {
+impl Run for MechanismCommand {
     fn run(&self, _: &mut Context) -> CommandResult {
         match self {
-            Command::List { markdown: true } => Ok(Output::text(table::render_markdown_tables())),
-            Command::List { markdown: false } => {
+            MechanismCommand::List { markdown: true } => Ok(Output::text(table::render_markdown_tables())),
+            MechanismCommand::List { markdown: false } => {
                 Ok(Output::rows("mechanisms", all().map(MechanismRow::from).collect()))
             }
-            Command::Info { name } => {
+            MechanismCommand::Info { name } => {
                 let found = find_mechanism(name)?;
                 let key_types = found.keys.iter().flat_map(|number| key_type_names(*number)).collect();
                 Ok(Output::record(MechanismDetails { row: found.into(), key_types }))

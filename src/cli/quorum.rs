@@ -17,7 +17,7 @@ use strongroom_model::token::Role;
 use strongroom_protocol::admin::requests::approvals::{CancelRequest, RequestView, SetQuorum, ShowQuorum};
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum QuorumCommand {
     /// Make officers' acts need the approval of several approvers, or turn that off. Needs an officer.
     ///
     /// The first run makes a request. The present quorum must approve it, and so must each approver who is new to the
@@ -34,7 +34,7 @@ pub(crate) enum Command {
     },
     /// Show the officers' quorum. Needs no login.
     Show,
-    Request(request::Request),
+    Request(request::AskApproval),
     /// List the requests that wait for approvers, or to be carried out. Needs no login.
     ///
     /// A request is kept by the host that will carry it out. On a client, this command asks every host.
@@ -67,15 +67,15 @@ fn parse_needs(text: &str) -> Result<Needs, &'static str> {
     }
 }
 
-impl Run for Command {
+impl Run for QuorumCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Set { needs: Needs(needs), approvers } => set(context, *needs, approvers),
-            Command::Show => context.administer(ShowQuorum {}),
-            Command::Request(request) => request.run(context),
-            Command::List => list(context),
-            Command::Approve { id, yes, shares } => approve::approve(context, id, *yes, shares),
-            Command::Cancel { id } => cancel(context, id),
+            QuorumCommand::Set { needs: Needs(needs), approvers } => set(context, *needs, approvers),
+            QuorumCommand::Show => context.administer(ShowQuorum {}),
+            QuorumCommand::Request(request) => request.run(context),
+            QuorumCommand::List => list(context),
+            QuorumCommand::Approve { id, yes, shares } => approve::approve(context, id, *yes, shares),
+            QuorumCommand::Cancel { id } => cancel(context, id),
         }
     }
 }

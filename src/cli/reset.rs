@@ -7,7 +7,7 @@ use crate::output::CommandResult;
 use strongroom_protocol::admin::requests::users::{ApproveReset, CancelReset, ListResets, RequestReset};
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum ResetCommand {
     /// Ask the other officers to approve a user's password reset, or to admit a new officer to the reset quorum.
     ///
     /// When enough officers have approved a reset, `user set-password` completes it.
@@ -29,13 +29,13 @@ pub(crate) enum Command {
     List,
 }
 
-impl Run for Command {
+impl Run for ResetCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Request { name } => context.administer(RequestReset { user: name.clone() }),
-            Command::Approve { name } => context.administer(ApproveReset { user: name.clone() }),
-            Command::Cancel { name } => context.administer(CancelReset { user: name.clone() }),
-            Command::List => context.administer(ListResets {}),
+            ResetCommand::Request { name } => context.administer(RequestReset { user: name.clone() }),
+            ResetCommand::Approve { name } => context.administer(ApproveReset { user: name.clone() }),
+            ResetCommand::Cancel { name } => context.administer(CancelReset { user: name.clone() }),
+            ResetCommand::List => context.administer(ListResets {}),
         }
     }
 }

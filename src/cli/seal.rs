@@ -16,7 +16,7 @@ use strongroom_model::config::{PassphraseSource, SealConfig};
 use strongroom_token::SealState;
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum SealCommand {
     /// List all seals, and which of them this configuration opens the token with. Needs no login.
     Status,
     /// Add a key file, passphrase or credential that opens the token. Needs an officer.
@@ -67,13 +67,15 @@ impl SealSource {
     }
 }
 
-impl Run for Command {
+impl Run for SealCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Status => list_seals(context),
-            Command::Add(source) => add_seal(context, &source.config()?),
-            Command::Remove { number, force } => remove_seal(context, *number, *force),
-            Command::Rotate { new_passphrase_file } => rotate_seal(context, new_passphrase_file.as_deref()),
+            SealCommand::Status => list_seals(context),
+            SealCommand::Add(source) => add_seal(context, &source.config()?),
+            SealCommand::Remove { number, force } => remove_seal(context, *number, *force),
+            SealCommand::Rotate { new_passphrase_file } => {
+                rotate_seal(context, new_passphrase_file.as_deref())
+            }
         }
     }
 }

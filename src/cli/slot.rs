@@ -12,7 +12,7 @@ use serde::Serialize;
 use strongroom_model::config::{Address, RemoteSlot};
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum SlotCommand {
     /// List the slots of the configuration, and what is in them.
     List,
     /// Show one slot's token.
@@ -57,10 +57,10 @@ fn build_remote_row(slot: &RemoteSlot) -> SlotRow {
     SlotRow { slot: slot.id, state: "at a service", label, serial, file, seal, loosened }
 }
 
-impl Run for Command {
+impl Run for SlotCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::List => {
+            SlotCommand::List => {
                 let mut rows = Vec::new();
                 #[cfg(unix)]
                 rows.extend(local::build_local_rows(context)?);
@@ -68,11 +68,11 @@ impl Run for Command {
                 Ok(Output::rows("slots", rows))
             }
             #[cfg(unix)]
-            Command::Rename { label } => local::rename_token(context, label),
+            SlotCommand::Rename { label } => local::rename_token(context, label),
             #[cfg(unix)]
-            Command::Share { group } => share::share_token_with_group(context, group),
+            SlotCommand::Share { group } => share::share_token_with_group(context, group),
             #[cfg(unix)]
-            Command::Info { number } => {
+            SlotCommand::Info { number } => {
                 context.options.slot = number.or(context.options.slot);
                 crate::status::local::show_local_status(context)
             }

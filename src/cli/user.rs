@@ -16,7 +16,7 @@ use strongroom_protocol::admin::requests::users::{
 };
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum UserCommand {
     /// List all users, including this host's appliance user (AU).
     ///
     /// On the token's file this needs no login. Through a service it needs an officer or auditor.
@@ -84,10 +84,10 @@ pub(crate) enum Command {
     },
     /// Change your own password, or as an officer set another user's password, which also unlocks that user.
     #[command(visible_alias = "set-password")]
-    ChangePassword(passwords::Change),
+    ChangePassword(passwords::PasswordChange),
     /// Make your own logins need a key file as well as the password, or undo that.
     #[command(subcommand)]
-    SecondFactor(second_factor::Command),
+    SecondFactor(second_factor::SecondFactorCommand),
 }
 
 /// The arguments of `user lock` and `user unlock`.
@@ -101,36 +101,36 @@ pub(crate) struct Lock {
     by_approvers: bool,
 }
 
-impl Run for Command {
+impl Run for UserCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::List => {
+            UserCommand::List => {
                 let explains = !context.options.json && std::io::stdout().is_terminal();
                 context.administer(ListUsers { explains })
             }
-            Command::Create { name, role, new_password_file } => {
+            UserCommand::Create { name, role, new_password_file } => {
                 passwords::create_user(context, name, (*role).into(), new_password_file.as_deref())
             }
-            Command::Delete { name, destroy_objects } => {
+            UserCommand::Delete { name, destroy_objects } => {
                 context.administer(DeleteUser { user: name.clone(), destroy_objects: *destroy_objects })
             }
-            Command::Rename { who, name } => {
+            UserCommand::Rename { who, name } => {
                 context.administer(RenameUser { user: who.clone(), name: name.clone() })
             }
-            Command::Lock(Lock { name, by_approvers: true })
-            | Command::Unlock(Lock { name, by_approvers: true }) => {
-                let is_locked = matches!(self, Command::Lock(_));
+            UserCommand::Lock(Lock { name, by_approvers: true })
+            | UserCommand::Unlock(Lock { name, by_approvers: true }) => {
+                let is_locked = matches!(self, UserCommand::Lock(_));
                 context.administer(SetLockByApprovers { officer: name.clone(), is_locked })
             }
-            Command::Lock(Lock { name, .. }) => context.administer(LockUser { user: name.clone() }),
-            Command::Unlock(Lock { name, .. }) => context.administer(UnlockUser { user: name.clone() }),
-            Command::FormerPassword { former_password_file } => {
+            UserCommand::Lock(Lock { name, .. }) => context.administer(LockUser { user: name.clone() }),
+            UserCommand::Unlock(Lock { name, .. }) => context.administer(UnlockUser { user: name.clone() }),
+            UserCommand::FormerPassword { former_password_file } => {
                 passwords::use_former_password(context, former_password_file.as_deref())
             }
             #[cfg(unix)]
-            Command::Replicate { name, to } => replicate::replicate_user(context, name, to),
-            Command::ChangePassword(change) => change.run(context),
-            Command::SecondFactor(command) => command.run(context),
+            UserCommand::Replicate { name, to } => replicate::replicate_user(context, name, to),
+            UserCommand::ChangePassword(change) => change.run(context),
+            UserCommand::SecondFactor(command) => command.run(context),
         }
     }
 }

@@ -8,7 +8,7 @@ use strongroom_base::error::{Error, Result};
 const BLOCK_SIZE: u64 = 64;
 
 /// A running cipher.
-pub enum Stream {
+pub enum ChaChaStream {
     /// Bernstein's original: a nonce of 8 bytes, a counter of 64 bits.
     Original(Box<ChaCha20Legacy>),
     /// RFC 8439: a nonce of 12 bytes, a counter of 32 bits.
@@ -17,23 +17,26 @@ pub enum Stream {
     Extended(Box<XChaCha20>),
 }
 
-impl Stream {
+impl ChaChaStream {
     /// Creates a cipher whose key stream starts at block number `block`. Returns `MechanismParamInvalid` if `block`
     /// does not fit the counter, or if the nonce length is unsupported.
-    pub fn new(key: &[u8], nonce: &[u8], block: u64) -> Result<Stream> {
+    pub fn new(key: &[u8], nonce: &[u8], block: u64) -> Result<ChaChaStream> {
         let wrong = Error::MechanismParamInvalid;
         let key = key.try_into().map_err(|_| Error::KeySizeRange)?;
         let mut stream = match nonce.len() {
-            8 => Stream::Original(Box::new(ChaCha20Legacy::new(key, nonce.try_into().map_err(|_| wrong)?))),
-            12 => Stream::Ietf(Box::new(ChaCha20::new(key, nonce.try_into().map_err(|_| wrong)?))),
-            24 => Stream::Extended(Box::new(XChaCha20::new(key, nonce.try_into().map_err(|_| wrong)?))),
+            8 => ChaChaStream::Original(Box::new(ChaCha20Legacy::new(
+                key,
+                nonce.try_into().map_err(|_| wrong)?,
+            ))),
+            12 => ChaChaStream::Ietf(Box::new(ChaCha20::new(key, nonce.try_into().map_err(|_| wrong)?))),
+            24 => ChaChaStream::Extended(Box::new(XChaCha20::new(key, nonce.try_into().map_err(|_| wrong)?))),
             _ => return Err(wrong),
         };
         let start = u128::from(block) * u128::from(BLOCK_SIZE);
         let sought = match &mut stream {
-            Stream::Original(stream) => stream.try_seek(start),
-            Stream::Ietf(stream) => stream.try_seek(start),
-            Stream::Extended(stream) => stream.try_seek(start),
+            ChaChaStream::Original(stream) => stream.try_seek(start),
+            ChaChaStream::Ietf(stream) => stream.try_seek(start),
+            ChaChaStream::Extended(stream) => stream.try_seek(start),
         };
         sought.map(|()| stream).map_err(|_| wrong)
     }
@@ -46,9 +49,9 @@ impl Stream {
         }
         out.copy_from_slice(input);
         let done = match self {
-            Stream::Original(stream) => stream.try_apply_keystream(out),
-            Stream::Ietf(stream) => stream.try_apply_keystream(out),
-            Stream::Extended(stream) => stream.try_apply_keystream(out),
+            ChaChaStream::Original(stream) => stream.try_apply_keystream(out),
+            ChaChaStream::Ietf(stream) => stream.try_apply_keystream(out),
+            ChaChaStream::Extended(stream) => stream.try_apply_keystream(out),
         };
         done.map_err(|_| Error::DataLenRange)
     }
@@ -64,7 +67,7 @@ mod tests {
 
     fn key_stream(key: &[u8], nonce: &[u8], block: u64, length: usize) -> Vec<u8> {
         let mut out = vec![0; length];
-        Stream::new(key, nonce, block).unwrap().update(&vec![0; length], &mut out).unwrap();
+        ChaChaStream::new(key, nonce, block).unwrap().update(&vec![0; length], &mut out).unwrap();
         out
     }
 
@@ -82,7 +85,7 @@ mod tests {
         let nonce = bytes("404142434445464748494a4b4c4d4e4f5051525354555658");
         let plain = b"The dhole (pronounced \"dole\") is also known as the Asiatic wild dog";
         let mut sealed = vec![0; plain.len()];
-        Stream::new(&key, &nonce, 0).unwrap().update(plain, &mut sealed).unwrap();
+        ChaChaStream::new(&key, &nonce, 0).unwrap().update(plain, &mut sealed).unwrap();
         assert_eq!(sealed[..16], bytes("4559abba4e48c16102e8bb2c05e6947f"));
     }
 
@@ -92,22 +95,22 @@ mod tests {
             let nonce = vec![5; nonce];
             let whole = key_stream(&[7; 32], &nonce, 0, 300);
             assert_eq!(key_stream(&[7; 32], &nonce, 3, 108), whole[192..]);
-            let mut stream = Stream::new(&[7; 32], &nonce, 0).unwrap();
+            let mut stream = ChaChaStream::new(&[7; 32], &nonce, 0).unwrap();
             let mut parts = vec![0; 300];
             parts.chunks_mut(41).for_each(|part| stream.update(&vec![0; part.len()], part).unwrap());
             assert_eq!(parts, whole);
         }
         let last = u64::from(u32::MAX);
         let mut out = [0; 65];
-        let near = Stream::new(&[7; 32], &[5; 12], last - 1).unwrap().update(&[0; 65], &mut out);
+        let near = ChaChaStream::new(&[7; 32], &[5; 12], last - 1).unwrap().update(&[0; 65], &mut out);
         assert_eq!(near, Err(Error::DataLenRange));
-        assert!(Stream::new(&[7; 32], &[5; 8], last + 1).is_ok());
+        assert!(ChaChaStream::new(&[7; 32], &[5; 8], last + 1).is_ok());
         for (key, nonce, block, error) in [
             (32, 12, last + 1, Error::MechanismParamInvalid),
             (32, 16, 0, Error::MechanismParamInvalid),
             (31, 12, 0, Error::KeySizeRange),
         ] {
-            assert_eq!(Stream::new(&vec![7; key], &vec![5; nonce], block).err(), Some(error));
+            assert_eq!(ChaChaStream::new(&vec![7; key], &vec![5; nonce], block).err(), Some(error));
         }
     }
 }

@@ -44,9 +44,9 @@ pub(super) fn encode_secret(value: &impl Encode) -> der::Result<Secret> {
 
 /// Reads elements one after the other; every method returns `None` for anything that is not strict DER.
 #[derive(Clone, Copy)]
-pub struct Reader<'a>(&'a [u8]);
+pub struct DerReader<'a>(&'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> DerReader<'a> {
     pub fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
@@ -86,8 +86,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Consumes a SEQUENCE, and returns a reader over its elements.
-    pub fn sequence(&mut self) -> Option<Reader<'a>> {
-        self.take(SEQUENCE).map(Reader)
+    pub fn sequence(&mut self) -> Option<DerReader<'a>> {
+        self.take(SEQUENCE).map(DerReader)
     }
 }
 
@@ -100,12 +100,12 @@ mod tests {
         for length in [0, 1, 127, 128, 255, 256, 70000] {
             let contents = vec![5; length];
             let written = element(OCTET_STRING, &[&contents]);
-            let mut reader = Reader::new(&written);
+            let mut reader = DerReader::new(&written);
             assert_eq!(reader.take(OCTET_STRING), Some(&contents[..]));
             assert!(reader.is_empty());
         }
         for number in [&[0x80u8, 1][..], &[1], &[0x7f, 0xff], &[]] {
-            assert_eq!(Reader::new(&integer(number)).unsigned().unwrap()[..], *number);
+            assert_eq!(DerReader::new(&integer(number)).unsigned().unwrap()[..], *number);
         }
         assert_eq!(integer(&[0, 0]), [2, 1, 0]);
         assert_eq!(integer(&[]), [2, 1, 0]);
@@ -116,10 +116,10 @@ mod tests {
         for malformed in
             [&[4u8, 0x81, 0x05, 1, 1, 1, 1, 1][..], &[4, 0x80], &[4, 5, 1], &[4], &[4, 0x85, 1, 1, 1, 1, 1]]
         {
-            assert_eq!(Reader::new(malformed).take(OCTET_STRING), None, "{malformed:?}");
+            assert_eq!(DerReader::new(malformed).take(OCTET_STRING), None, "{malformed:?}");
         }
         for malformed in [&[2u8, 0][..], &[2, 2, 0, 1], &[2, 1, 0x80]] {
-            assert!(Reader::new(malformed).unsigned().is_none(), "{malformed:?}");
+            assert!(DerReader::new(malformed).unsigned().is_none(), "{malformed:?}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Key derivation that is the same in every build: HKDF (RFC 5869), ANSI X9.63, SP 800-56C in one step, PBKDF2
 //! (RFC 8018) and SHAKE.
 
-use super::hash::{Context, Hmac};
+use super::hash::{HashContext, Hmac};
 use super::{Hash, Secret};
 use shake::{ExtendableOutput, Shake128, Shake256, Update};
 use strongroom_base::error::{Error, Result};
@@ -108,7 +108,7 @@ pub(crate) fn one_step(hash: Hash, shared: &[u8], info: &[u8], length: usize) ->
 fn counter_kdf(hash: Hash, length: usize, pieces: [Option<&[u8]>; 3]) -> Secret {
     let mut out = Secret::zeroed(length);
     let mut block = Secret::zeroed(hash.length());
-    let mut context = Context::new(hash);
+    let mut context = HashContext::new(hash);
     for (counter, part) in (1u32..).zip(out.chunks_mut(hash.length())) {
         let counter = counter.to_be_bytes();
         pieces.iter().for_each(|piece| context.update(piece.unwrap_or(&counter)));

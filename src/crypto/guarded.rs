@@ -25,7 +25,7 @@ const CHUNK_SIZE: usize = 64 << 10;
 
 /// Where a block came from.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Origin {
+enum BlockSource {
     /// No memory: an empty block.
     Nothing,
     Chunk,
@@ -37,7 +37,7 @@ enum Origin {
 pub struct Block {
     start: NonNull<u8>,
     capacity: usize,
-    origin: Origin,
+    origin: BlockSource,
 }
 
 // SAFETY: a block exclusively owns its memory, like a `Box<[u8]>`.
@@ -118,13 +118,13 @@ impl Block {
     /// Allocates a zeroed block of at least `size` bytes.
     pub fn new(size: usize) -> Block {
         if size == 0 {
-            return Block { start: NonNull::dangling(), capacity: 0, origin: Origin::Nothing };
+            return Block { start: NonNull::dangling(), capacity: 0, origin: BlockSource::Nothing };
         }
         if size > MAX_POOLED_SIZE {
             let capacity = size.next_multiple_of(MAX_POOLED_SIZE);
             let Some(start) = map_locked_pages(capacity) else { return Block::on_heap(size) };
             locked(&ARENA).add(start, capacity);
-            return Block { start, capacity, origin: Origin::Mapping };
+            return Block { start, capacity, origin: BlockSource::Mapping };
         }
         let (class, capacity) = size_class(size);
         let mut arena = locked(&ARENA);
@@ -135,7 +135,7 @@ impl Block {
                 .extend((0..CHUNK_SIZE).step_by(capacity).map(|offset| chunk.as_ptr() as usize + offset));
         }
         match arena.free[class].pop().and_then(|address| NonNull::new(address as *mut u8)) {
-            Some(start) => Block { start, capacity, origin: Origin::Chunk },
+            Some(start) => Block { start, capacity, origin: BlockSource::Chunk },
             None => Block::on_heap(size),
         }
     }
@@ -144,7 +144,7 @@ impl Block {
         let layout = Self::layout(size);
         // SAFETY: the size is not zero.
         match NonNull::new(unsafe { alloc_zeroed(layout) }) {
-            Some(start) => Block { start, capacity: size, origin: Origin::Heap },
+            Some(start) => Block { start, capacity: size, origin: BlockSource::Heap },
             None => handle_alloc_error(layout),
         }
     }
@@ -173,15 +173,17 @@ impl Drop for Block {
         let capacity = self.capacity;
         self.bytes_mut(capacity).zeroize();
         match self.origin {
-            Origin::Nothing => {}
-            Origin::Chunk => locked(&ARENA).free[size_class(capacity).0].push(self.start.as_ptr() as usize),
-            Origin::Mapping => {
+            BlockSource::Nothing => {}
+            BlockSource::Chunk => {
+                locked(&ARENA).free[size_class(capacity).0].push(self.start.as_ptr() as usize)
+            }
+            BlockSource::Mapping => {
                 locked(&ARENA).remove(self.start);
                 // SAFETY: mapped with this length, and unmapped once.
                 let _ = unsafe { libc::munmap(self.start.as_ptr().cast(), capacity) };
             }
             // SAFETY: allocated with this layout, and freed once.
-            Origin::Heap => unsafe { dealloc(self.start.as_ptr(), Self::layout(capacity)) },
+            BlockSource::Heap => unsafe { dealloc(self.start.as_ptr(), Self::layout(capacity)) },
         }
     }
 }

@@ -5,7 +5,7 @@ use hpke::{Deserializable, Kem, OpModeR, OpModeS, Serializable};
 use strongroom_base::error::{Error, Result};
 
 type Scheme = hpke::kem::X25519HkdfSha256;
-type Kdf = hpke::kdf::HkdfSha256;
+type HpkeKdf = hpke::kdf::HkdfSha256;
 type Aead = hpke::aead::AesGcm256;
 type Public = <Scheme as Kem>::PublicKey;
 type Private = <Scheme as Kem>::PrivateKey;
@@ -35,7 +35,7 @@ pub fn seal(public: &[u8; 32], info: &[u8], aad: &[u8], plain: &[u8]) -> Result<
     let failed = |e| Error::GeneralError.because(e);
     let public = Public::from_bytes(public).map_err(failed)?;
     let (encapsulated, sealed) =
-        hpke::single_shot_seal::<Aead, Kdf, Scheme>(&OpModeS::Base, &public, info, plain, aad)
+        hpke::single_shot_seal::<Aead, HpkeKdf, Scheme>(&OpModeS::Base, &public, info, plain, aad)
             .map_err(failed)?;
     Ok([&encapsulated.to_bytes()[..], &sealed].concat())
 }
@@ -47,7 +47,7 @@ pub fn open(private: &Secret, info: &[u8], aad: &[u8], sealed: &[u8]) -> Result<
     let (encapsulated, body) =
         sealed.split_at_checked(ENCAPSULATED_LENGTH).ok_or(Error::EncryptedDataInvalid)?;
     let encapsulated = Encapsulated::from_bytes(encapsulated).map_err(failed)?;
-    hpke::single_shot_open::<Aead, Kdf, Scheme>(&OpModeR::Base, &private, &encapsulated, info, body, aad)
+    hpke::single_shot_open::<Aead, HpkeKdf, Scheme>(&OpModeR::Base, &private, &encapsulated, info, body, aad)
         .map(Secret::from)
         .map_err(failed)
 }

@@ -137,7 +137,7 @@ pub fn decode(der: &[u8]) -> Result<PrivateKey> {
 /// Parses a PrivateKeyInfo after unwrapping. Up to seven trailing zero bytes are allowed, because SoftHSM2 pads the
 /// last block with zeros.
 pub fn decode_wrapped(bytes: &[u8]) -> Result<PrivateKey> {
-    let mut reader = der::Reader::new(bytes);
+    let mut reader = der::DerReader::new(bytes);
     let key = reader.take_tlv(der::SEQUENCE).ok_or(Error::WrappedKeyInvalid)?;
     let is_filled = reader.rest().len() < 8 && reader.rest().iter().all(|byte| *byte == 0);
     if is_filled { decode(key) } else { Err(Error::WrappedKeyInvalid) }
@@ -297,7 +297,7 @@ pub fn decode_public(der: &[u8]) -> Option<PublicKey> {
 /// Returns the subjectPublicKey bytes of any SubjectPublicKeyInfo, ignoring trailing data. Key identifiers are computed
 /// from them (RFC 5280 §4.2.1.2).
 pub fn public_bits(der: &[u8]) -> Option<&[u8]> {
-    let info = der::Reader::new(der).take_tlv(der::SEQUENCE)?;
+    let info = der::DerReader::new(der).take_tlv(der::SEQUENCE)?;
     SubjectPublicKeyInfoRef::from_der(info).ok()?.subject_public_key.as_bytes()
 }
 

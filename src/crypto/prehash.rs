@@ -2,7 +2,7 @@
 //! fixed-length SHAKE.
 
 use super::Hash;
-use super::hash::Context;
+use super::hash::HashContext;
 use super::resumable::Resumable;
 use shake::{ExtendableOutput, Shake128, Shake256, Update};
 
@@ -37,7 +37,7 @@ impl PreHash {
 
     pub fn start(self) -> PreHasher {
         match self {
-            PreHash::Plain(hash) => PreHasher::Plain(Context::new(hash)),
+            PreHash::Plain(hash) => PreHasher::Plain(HashContext::new(hash)),
             PreHash::Shake128 => PreHasher::Shake128(Shake128::default()),
             PreHash::Shake256 => PreHasher::Shake256(Shake256::default()),
         }
@@ -46,7 +46,7 @@ impl PreHash {
 
 /// A running hash.
 pub enum PreHasher {
-    Plain(Context),
+    Plain(HashContext),
     Shake128(Shake128),
     Shake256(Shake256),
 }

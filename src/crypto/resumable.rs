@@ -1,6 +1,6 @@
 //! Running digests and MACs that can be saved as bytes and continued later: C_GetOperationState.
 
-use super::hash::{Context, Hmac};
+use super::hash::{HashContext, Hmac};
 use strongroom_base::error::Result;
 use zeroize::Zeroizing;
 
@@ -13,12 +13,12 @@ pub trait Resumable {
     fn load(&mut self, saved: &[u8]) -> Result<()>;
 }
 
-impl Resumable for Context {
+impl Resumable for HashContext {
     fn save(&mut self) -> Result<Zeroizing<Vec<u8>>> {
-        Context::save(self)
+        HashContext::save(self)
     }
     fn load(&mut self, saved: &[u8]) -> Result<()> {
-        Context::load(self, saved)
+        HashContext::load(self, saved)
     }
 }
 

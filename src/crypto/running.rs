@@ -72,29 +72,29 @@ macro_rules! states {
         #[derive(Clone)]
         enum DigestState { $($name($type),)* }
 
-        impl Context {
+        impl HashContext {
             pub fn new(hash: Hash) -> Self {
-                Context { hash, state: match hash { $(Hash::$name => DigestState::$name(<$type>::new()),)* } }
+                HashContext { hash, state: match hash { $(Hash::$name => DigestState::$name(<$type>::new()),)* } }
             }
 
             pub fn update(&mut self, data: &[u8]) {
                 match &mut self.state { $(DigestState::$name(state) => Digest::update(state, data),)* }
             }
 
-            /// Writes the digest into `out`, exactly [`Context::length`] bytes, and resets the state.
+            /// Writes the digest into `out`, exactly [`HashContext::length`] bytes, and resets the state.
             pub fn finish(&mut self, out: &mut [u8]) {
                 match &mut self.state {
                     $(DigestState::$name(state) => out.copy_from_slice(&state.finalize_reset()),)*
                 }
             }
 
-            /// Serialises the running state for [`Context::load`] with the same hash and build. The bytes contain up to
+            /// Serialises the running state for [`HashContext::load`] with the same hash and build. The bytes contain up to
             /// one block of plaintext input. Returns `StateUnsaveable` for BLAKE2b.
             pub fn save(&self) -> Result<Zeroizing<Vec<u8>>> {
                 match &self.state { $(DigestState::$name(state) => $saving::save(state),)* }
             }
 
-            /// Restores a state that [`Context::save`] produced. Returns `SavedStateInvalid` if the bytes are not a
+            /// Restores a state that [`HashContext::save`] produced. Returns `SavedStateInvalid` if the bytes are not a
             /// state of this hash. The caller must ensure that they are authentic.
             pub fn load(&mut self, saved: &[u8]) -> Result<()> {
                 match &mut self.state { $(DigestState::$name(state) => $saving::load(state, saved),)* }
@@ -107,12 +107,12 @@ for_each_hash!(states);
 
 /// A running digest.
 #[derive(Clone)]
-pub struct Context {
+pub struct HashContext {
     hash: Hash,
     state: DigestState,
 }
 
-impl Context {
+impl HashContext {
     pub fn length(&self) -> usize {
         self.hash.length()
     }
@@ -127,7 +127,7 @@ pub trait IncrementalHash: Clone {
     fn finish(&mut self, out: &mut [u8]);
 }
 
-impl IncrementalHash for Context {
+impl IncrementalHash for HashContext {
     fn length(&self) -> usize {
         self.length()
     }
@@ -142,7 +142,7 @@ impl IncrementalHash for Context {
 /// An incremental HMAC (FIPS 198-1): the keyed inner and outer digests. Cloning one skips the key setup. Unlike the
 /// states of the crate `hmac`, it can be saved.
 #[derive(Clone)]
-pub struct Hmac<C = Context> {
+pub struct Hmac<C = HashContext> {
     inner: C,
     outer: C,
 }
@@ -196,7 +196,7 @@ impl<C: IncrementalHash> Hmac<C> {
 
 impl Hmac {
     pub fn new(hash: Hash, key: &[u8]) -> Self {
-        Hmac::with_digest(&Context::new(hash), block_length(hash), key)
+        Hmac::with_digest(&HashContext::new(hash), block_length(hash), key)
     }
 
     /// One call for short inputs: HMAC-SHA-256 over the concatenation of `parts`.
@@ -207,13 +207,13 @@ impl Hmac {
         out
     }
 
-    /// Serialises the running state, like [`Context::save`]. The HMAC key is not included, so the state must be loaded
+    /// Serialises the running state, like [`HashContext::save`]. The HMAC key is not included, so the state must be loaded
     /// into an HMAC with the same key.
     pub fn save(&self) -> Result<Zeroizing<Vec<u8>>> {
         self.inner.save()
     }
 
-    /// Restores a saved state, like [`Context::load`].
+    /// Restores a saved state, like [`HashContext::load`].
     pub fn load(&mut self, saved: &[u8]) -> Result<()> {
         self.inner.load(saved)
     }

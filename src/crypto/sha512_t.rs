@@ -25,7 +25,7 @@ const SHA512_INITIAL_STATE: [u64; 8] = [
 /// A running SHA-512/t digest of `bits` bits. If `bits` is not a multiple of 8, the unused low bits of the last byte
 /// are zero.
 #[derive(Clone)]
-pub struct Context {
+pub struct HashContext {
     state: [u64; 8],
     buffer: [u8; BLOCK_SIZE],
     buffered: usize,
@@ -34,21 +34,22 @@ pub struct Context {
     bits: usize,
 }
 
-impl Context {
+impl HashContext {
     /// Starts a digest of `bits` bits. Returns `MechanismParamInvalid` unless `bits` is from 1 to 511. The standard
     /// also excludes 384, because SHA-384 has a different initial value.
-    pub fn new(bits: usize) -> Result<Context> {
+    pub fn new(bits: usize) -> Result<HashContext> {
         if !(1..512).contains(&bits) || bits == 384 {
             return Err(Error::MechanismParamInvalid);
         }
-        let mut naming = Context::start(SHA512_INITIAL_STATE.map(|word| word ^ 0xa5a5_a5a5_a5a5_a5a5), 512);
+        let mut naming =
+            HashContext::start(SHA512_INITIAL_STATE.map(|word| word ^ 0xa5a5_a5a5_a5a5_a5a5), 512);
         naming.update(format!("SHA-512/{bits}").as_bytes());
         naming.pad();
-        Ok(Context::start(naming.state, bits))
+        Ok(HashContext::start(naming.state, bits))
     }
 
-    fn start(state: [u64; 8], bits: usize) -> Context {
-        Context { state, buffer: [0; BLOCK_SIZE], buffered: 0, length: 0, bits }
+    fn start(state: [u64; 8], bits: usize) -> HashContext {
+        HashContext { state, buffer: [0; BLOCK_SIZE], buffered: 0, length: 0, bits }
     }
 
     fn append_to_buffer(&mut self, bytes: &[u8]) {
@@ -66,7 +67,7 @@ impl Context {
     }
 }
 
-impl IncrementalHash for Context {
+impl IncrementalHash for HashContext {
     fn length(&self) -> usize {
         self.bits.div_ceil(8)
     }
@@ -100,7 +101,7 @@ impl IncrementalHash for Context {
 }
 
 /// Wipes the state, because the buffer may hold part of a key.
-impl Drop for Context {
+impl Drop for HashContext {
     fn drop(&mut self) {
         self.buffer.zeroize();
         self.state.zeroize();
@@ -108,11 +109,11 @@ impl Drop for Context {
 }
 
 /// A running HMAC over SHA-512/t.
-pub type Hmac = running::Hmac<Context>;
+pub type Hmac = running::Hmac<HashContext>;
 
-/// Starts an HMAC over SHA-512/t. `bits` has the same limits as in [`Context::new`].
+/// Starts an HMAC over SHA-512/t. `bits` has the same limits as in [`HashContext::new`].
 pub fn hmac(bits: usize, key: &[u8]) -> Result<Hmac> {
-    Ok(Hmac::with_digest(&Context::new(bits)?, BLOCK_SIZE, key))
+    Ok(Hmac::with_digest(&HashContext::new(bits)?, BLOCK_SIZE, key))
 }
 
 #[cfg(test)]
@@ -121,7 +122,7 @@ mod tests {
     use crate::{Hash, hash};
 
     fn digest(bits: usize, data: &[u8]) -> Vec<u8> {
-        let mut context = Context::new(bits).unwrap();
+        let mut context = HashContext::new(bits).unwrap();
         data.chunks(97).for_each(|piece| context.update(piece));
         let mut out = vec![0; context.length()];
         context.finish(&mut out);
@@ -156,7 +157,7 @@ mod tests {
         assert_eq!((digest(1, b"abc").len(), digest(1, b"abc")[0] & 0x7f), (1, 0));
         assert_ne!(digest(160, b"abc")[..], digest(168, b"abc")[..20]);
         for wrong in [0, 384, 512, 513, usize::MAX] {
-            assert_eq!(Context::new(wrong).err(), Some(Error::MechanismParamInvalid), "{wrong}");
+            assert_eq!(HashContext::new(wrong).err(), Some(Error::MechanismParamInvalid), "{wrong}");
             assert_eq!(hmac(wrong, b"").err(), Some(Error::MechanismParamInvalid), "{wrong}");
         }
     }

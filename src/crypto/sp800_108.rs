@@ -8,7 +8,7 @@ use strongroom_base::error::{Error, Result};
 
 /// A pseudo-random function with its key.
 #[allow(clippy::large_enum_variant)] // Only one `Prf` exists per derivation, so the large variant wastes little memory.
-pub enum Prf<'a> {
+pub enum KeyedPrf<'a> {
     Hmac(Hmac),
     /// AES-CMAC under this key of 16, 24 or 32 bytes.
     Cmac(&'a [u8]),
@@ -16,29 +16,29 @@ pub enum Prf<'a> {
     Xcbc(&'a [u8]),
 }
 
-impl Prf<'_> {
+impl KeyedPrf<'_> {
     /// Returns the length in bytes of one PRF output, which PKCS#11 calls a segment.
     pub fn length(&self) -> usize {
         match self {
-            Prf::Hmac(keyed) => keyed.length(),
-            Prf::Cmac(_) | Prf::Xcbc(_) => 16,
+            KeyedPrf::Hmac(keyed) => keyed.length(),
+            KeyedPrf::Cmac(_) | KeyedPrf::Xcbc(_) => 16,
         }
     }
 
     pub fn run(&self, data: &[u8]) -> Result<Secret> {
         let mut out = Secret::zeroed(self.length());
         match self {
-            Prf::Hmac(keyed) => {
+            KeyedPrf::Hmac(keyed) => {
                 let mut state = keyed.clone();
                 state.update(data);
                 state.finish(&mut out);
             }
-            Prf::Cmac(key) => {
+            KeyedPrf::Cmac(key) => {
                 let mut state = Cmac::new(key)?;
                 state.update(data)?;
                 out.copy_from_slice(&state.finish()?);
             }
-            Prf::Xcbc(key) => {
+            KeyedPrf::Xcbc(key) => {
                 let mut state = Xcbc::new(key)?;
                 state.update(data)?;
                 out.copy_from_slice(&state.finish()?);
@@ -73,7 +73,7 @@ impl IntegerFormat {
 
 /// One field of the PRF input.
 #[derive(Clone, Copy)]
-pub enum Field<'a> {
+pub enum PrfInputField<'a> {
     /// The iteration counter, starting at 1.
     Counter(IntegerFormat),
     /// The chaining value from the previous iteration. Counter mode has none.
@@ -101,7 +101,7 @@ const INPUT_CAPACITY: usize = 128;
 /// out; the result is then the initial value for double-pipeline mode.
 fn build_prf_input(
     buffer: &mut Vec<u8>,
-    fields: &[Field],
+    fields: &[PrfInputField],
     counter: u64,
     chain: Option<&[u8]>,
     bits: [u64; 2],
@@ -109,12 +109,14 @@ fn build_prf_input(
     buffer.clear();
     for field in fields {
         match (field, chain) {
-            (Field::Counter(_) | Field::Chain, None) => {}
+            (PrfInputField::Counter(_) | PrfInputField::Chain, None) => {}
             // Fails if the iteration number overflows the counter field.
-            (Field::Counter(format), _) => format.encode(counter, buffer)?,
-            (Field::Chain, Some(chain)) => buffer.extend_from_slice(chain),
-            (Field::Length { format, segments }, _) => format.encode(bits[usize::from(*segments)], buffer)?,
-            (Field::Data(data), _) => buffer.extend_from_slice(data),
+            (PrfInputField::Counter(format), _) => format.encode(counter, buffer)?,
+            (PrfInputField::Chain, Some(chain)) => buffer.extend_from_slice(chain),
+            (PrfInputField::Length { format, segments }, _) => {
+                format.encode(bits[usize::from(*segments)], buffer)?
+            }
+            (PrfInputField::Data(data), _) => buffer.extend_from_slice(data),
         }
     }
     Ok(())
@@ -122,7 +124,7 @@ fn build_prf_input(
 
 /// Derives one key for each entry of `lengths` (in bytes), and returns them concatenated. Each key starts at a new PRF
 /// output block (PKCS#11 3.2 §6.42). Returns `KeySizeRange` if a counter or length does not fit its field.
-pub fn derive(prf: &Prf, mode: &Mode, fields: &[Field], lengths: &[usize]) -> Result<Secret> {
+pub fn derive(prf: &KeyedPrf, mode: &Mode, fields: &[PrfInputField], lengths: &[usize]) -> Result<Secret> {
     let segments: usize = lengths.iter().map(|length| length.div_ceil(prf.length())).sum();
     let bits = [lengths.iter().sum(), segments * prf.length()].map(|bytes: usize| 8 * bytes as u64);
     let mut out = Secret::zeroed(lengths.iter().sum());
@@ -183,9 +185,10 @@ mod tests {
     /// (segments). The length field is 512 if it sums the keys' bits, and 768 if it sums the segments' bits.
     #[test]
     fn each_key_begins_with_a_segment() {
-        let prf = Prf::Hmac(Hmac::new(Hash::Sha256, b"key"));
+        let prf = KeyedPrf::Hmac(Hmac::new(Hash::Sha256, b"key"));
         for (segments, bits) in [(false, [2, 0]), (true, [3, 0])] {
-            let fields = [Field::Counter(COUNTER), Field::Length { format: COUNTER, segments }];
+            let fields =
+                [PrfInputField::Counter(COUNTER), PrfInputField::Length { format: COUNTER, segments }];
             let derived = derive(&prf, &Mode::Counter, &fields, &[48, 16]).unwrap();
             let block = |counter| prf.run(&[&[0, counter], &bits[..]].concat()).unwrap();
             assert_eq!(derived[..48], [&block(1)[..], &block(2)[..16]].concat());
@@ -195,8 +198,8 @@ mod tests {
 
     #[test]
     fn counter_overflow_is_rejected() {
-        let prf = Prf::Cmac(&[1; 16]);
-        let fields = [Field::Counter(IntegerFormat { little_endian: false, bytes: 1 })];
+        let prf = KeyedPrf::Cmac(&[1; 16]);
+        let fields = [PrfInputField::Counter(IntegerFormat { little_endian: false, bytes: 1 })];
         assert!(derive(&prf, &Mode::Counter, &fields, &[255 * 16]).is_ok());
         assert_eq!(derive(&prf, &Mode::Counter, &fields, &[255 * 16 + 1]).err(), Some(Error::KeySizeRange));
     }

@@ -3,7 +3,7 @@
 //! Valid ones must pass, invalid ones must fail, acceptable ones may do either. Each test counts its vectors, so that
 //! it fails if it finds none.
 
-use super::der::{Reader, SEQUENCE};
+use super::der::{DerReader, SEQUENCE};
 use super::hash::{Hash, Hmac};
 use super::{Curve, RsaPublic, pkcs8};
 use crate::vector_names::{curve, hash};
@@ -20,8 +20,8 @@ fn assert_expected(passed: bool, expected: &TestResult, what: std::fmt::Argument
 
 /// Strictly converts a DER signature to fixed-length r || s.
 fn der_to_fixed_signature(curve: Curve, signature: &[u8]) -> Option<Vec<u8>> {
-    let (mut outer, length) = (Reader::new(signature), curve.field_length());
-    let mut pair = Reader::new(outer.take(SEQUENCE)?);
+    let (mut outer, length) = (DerReader::new(signature), curve.field_length());
+    let mut pair = DerReader::new(outer.take(SEQUENCE)?);
     let mut out = vec![0; 2 * length];
     for half in out.chunks_exact_mut(length) {
         let number = pair.unsigned()?;

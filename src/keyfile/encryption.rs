@@ -7,8 +7,8 @@ use rc2::Rc2;
 use rc2::cipher::BlockCipherDecrypt;
 use std::path::Path;
 use strongroom_base::failure::Failure;
-use strongroom_crypto::der::{INTEGER, OCTET_STRING, OID, Reader};
-use strongroom_crypto::hash::{Context, Hmac};
+use strongroom_crypto::der::{DerReader, INTEGER, OCTET_STRING, OID};
+use strongroom_crypto::hash::{HashContext, Hmac};
 use strongroom_crypto::triple_des::{self, BlockCipher, Schedule};
 use strongroom_crypto::{Direction, Hash, Mode, Secret, derive};
 
@@ -68,7 +68,7 @@ pub(crate) enum PbeScheme<'a> {
 impl<'a> PbeScheme<'a> {
     pub(crate) fn read(der: &'a [u8]) -> Result<PbeScheme<'a>, DecryptionError> {
         let parse_pkcs12 = || {
-            let mut scheme = Reader::new(der).sequence()?;
+            let mut scheme = DerReader::new(der).sequence()?;
             let &[cipher] = scheme.take_tlv(OID)?.strip_prefix(PKCS12_PBE_OID_PREFIX)? else { return None };
             let mut parameters = scheme.sequence()?;
             let salt = parameters.take(OCTET_STRING)?;
@@ -142,7 +142,7 @@ pub(crate) fn remove_padding(mut text: Secret, block: usize) -> Option<Secret> {
 }
 
 /// Reads an unsigned INTEGER. Returns `None` if it does not fit into a `u32`.
-fn read_u32(reader: &mut Reader<'_>) -> Option<u32> {
+fn read_u32(reader: &mut DerReader<'_>) -> Option<u32> {
     let digits = reader.unsigned()?;
     (digits.len() <= 4).then(|| digits.iter().fold(0, |bytes, digit| bytes << 8 | u32::from(*digit)))
 }
@@ -176,7 +176,7 @@ fn pkcs12_kdf(
     };
     let mut input =
         Secret::from([&repeat_to_block_size(salt)[..], &repeat_to_block_size(&password)].concat());
-    let (mut context, mut digest) = (Context::new(hash), Secret::zeroed(hash.length()));
+    let (mut context, mut digest) = (HashContext::new(hash), Secret::zeroed(hash.length()));
     let mut out = Secret::zeroed(length);
     for part in out.chunks_mut(hash.length()) {
         context.update(&vec![purpose as u8; block]);
@@ -201,7 +201,7 @@ fn pkcs12_kdf(
 
 /// Verifies the MAC of a PKCS#12 file. `mac` holds the fields of its MacData.
 pub(crate) fn verify_mac(
-    mut mac: Reader<'_>,
+    mut mac: DerReader<'_>,
     content: &[u8],
     password: &[u8],
 ) -> Result<(), DecryptionError> {
@@ -231,8 +231,11 @@ pub(crate) fn verify_mac(
 }
 
 /// Parses PBMAC1 parameters (RFC 9579 §4), and returns the HMAC's hash function and the derived key.
-fn derive_pbmac1_key(mut algorithm: Reader<'_>, password: &[u8]) -> Result<(Hash, Secret), DecryptionError> {
-    fn parse_hmac_hash(mut algorithm: Reader<'_>) -> Option<Hash> {
+fn derive_pbmac1_key(
+    mut algorithm: DerReader<'_>,
+    password: &[u8],
+) -> Result<(Hash, Secret), DecryptionError> {
+    fn parse_hmac_hash(mut algorithm: DerReader<'_>) -> Option<Hash> {
         let &[number] = algorithm.take_tlv(OID)?.strip_prefix(HMAC_OID_PREFIX)? else { return None };
         SUPPORTED_MAC_HASHES.get(usize::from(number).checked_sub(7)?).copied()
     }
@@ -277,12 +280,15 @@ mod tests {
         );
         let info = element(SEQUENCE, &[&algorithm, &element(OCTET_STRING, &[&expected.unwrap()])]);
         let mac = [info, element(OCTET_STRING, &[b"unused"]), integer(&[1])].concat();
-        assert_eq!(verify_mac(Reader::new(&mac), b"content", b"secret"), Ok(()));
+        assert_eq!(verify_mac(DerReader::new(&mac), b"content", b"secret"), Ok(()));
         for (content, password) in [(b"CONTENT", b"secret"), (b"content", b"SECRET")] {
-            assert_eq!(verify_mac(Reader::new(&mac), content, password), Err(DecryptionError::WrongPassword));
+            assert_eq!(
+                verify_mac(DerReader::new(&mac), content, password),
+                Err(DecryptionError::WrongPassword)
+            );
         }
         assert_eq!(
-            verify_mac(Reader::new(&mac[..9]), b"content", b"secret"),
+            verify_mac(DerReader::new(&mac[..9]), b"content", b"secret"),
             Err(DecryptionError::Unsupported)
         );
     }

@@ -18,7 +18,7 @@ const PRINTABLE_STRING: u8 = 0x13;
 /// A JSON Web Key, with the standard's member names. Secret members borrow from the file's text, so they are not
 /// copied.
 #[derive(Deserialize)]
-struct Key<'a> {
+struct JsonWebKey<'a> {
     kty: &'a str,
     #[serde(borrow)]
     kid: Option<Cow<'a, str>>,
@@ -40,10 +40,10 @@ struct Key<'a> {
 enum JwkFile<'a> {
     Set {
         #[serde(borrow)]
-        keys: Vec<Key<'a>>,
+        keys: Vec<JsonWebKey<'a>>,
     },
-    List(#[serde(borrow)] Vec<Key<'a>>),
-    One(#[serde(borrow)] Key<'a>),
+    List(#[serde(borrow)] Vec<JsonWebKey<'a>>),
+    One(#[serde(borrow)] JsonWebKey<'a>),
 }
 
 /// Parses the keys in `text`, with their `x5c` certificates. Returns `None` if the text is not a JSON Web Key.
@@ -52,7 +52,7 @@ pub(crate) fn parse_jwk_file(path: &Path, text: &str) -> Option<Result<Vec<KeyFi
         JwkFile::Set { keys } | JwkFile::List(keys) => keys,
         JwkFile::One(key) => vec![key],
     };
-    let read = |key: &Key<'_>| {
+    let read = |key: &JsonWebKey<'_>| {
         if !["RSA", "EC", "OKP", "oct"].contains(&key.kty) {
             let what = format!("it is a JSON Web Key of the type {:?}, which is not supported", key.kty);
             return Err(import_error(path, &what).hint(SUPPORTED_KEYS_ADVICE));
@@ -94,7 +94,7 @@ fn decode_unsigned_integer(text: &str) -> Option<Vec<u8>> {
     Some(decode_base64url(text)?.iter().copied().skip_while(|byte| *byte == 0).collect())
 }
 
-fn convert_jwk(key: &Key<'_>) -> Option<KeyFileContent> {
+fn convert_jwk(key: &JsonWebKey<'_>) -> Option<KeyFileContent> {
     let private = match key.d {
         Some(text) => Some(decode_base64url(text)?),
         None => None,

@@ -9,7 +9,7 @@ use cryptoki_sys::CKK_AES;
 use std::path::Path;
 use strongroom_base::failure::Failure;
 use strongroom_base::path::quoted;
-use strongroom_crypto::der::{INTEGER, OCTET_STRING, OID, Reader, SEQUENCE};
+use strongroom_crypto::der::{DerReader, INTEGER, OCTET_STRING, OID, SEQUENCE};
 use strongroom_crypto::{Secret, pkcs8};
 use strongroom_model::ber;
 use strongroom_model::x509::{Certificate, has_unreadable_dates};
@@ -38,7 +38,7 @@ const AES_OID_PREFIX: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x01];
 
 /// Whether the DER looks like a PKCS#12 file (PFX), with or without a MAC.
 pub(crate) fn is_pkcs12(der: &[u8]) -> bool {
-    let version = || Reader::new(der).sequence()?.take(INTEGER);
+    let version = || DerReader::new(der).sequence()?.take(INTEGER);
     version() == Some(&[3])
 }
 
@@ -79,28 +79,28 @@ fn conversion_advice(path: &Path) -> String {
 }
 
 /// Splits a PFX into the authenticated content and its MacData, if any.
-fn split_pfx<'a>(der: &'a [u8]) -> Option<(&'a [u8], Option<Reader<'a>>)> {
-    let mut file = Reader::new(der);
+fn split_pfx<'a>(der: &'a [u8]) -> Option<(&'a [u8], Option<DerReader<'a>>)> {
+    let mut file = DerReader::new(der);
     let mut pfx = file.sequence()?;
     pfx.take(INTEGER)?;
     let mut safes = pfx.sequence()?;
     (file.is_empty() && safes.take_tlv(OID)? == ID_DATA_OID).then_some(())?;
-    let content = Reader::new(safes.take(CONTENT_TAG)?).take(OCTET_STRING)?;
+    let content = DerReader::new(safes.take(CONTENT_TAG)?).take(OCTET_STRING)?;
     Some((content, if pfx.is_empty() { None } else { Some(pfx.sequence()?) }))
 }
 
 /// Returns whether a PKCS#12 file is protected by a signature instead of a MAC (RFC 7292 §3.1), or `None` if it is
 /// malformed.
 fn is_signed(der: &[u8]) -> Option<bool> {
-    let mut pfx = Reader::new(der).sequence()?;
+    let mut pfx = DerReader::new(der).sequence()?;
     pfx.take(INTEGER)?;
     Some(pfx.sequence()?.take(OID)? == const_oid::db::rfc5911::ID_SIGNED_DATA.as_bytes())
 }
 
 /// Parses the SafeBags (keys and certificates) in one ContentInfo of a PKCS#12 file, decrypting it if necessary.
-fn parse_safe_contents(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>, Pkcs12Error> {
+fn parse_safe_contents(mut info: DerReader<'_>, password: &[u8]) -> Result<Vec<Bag>, Pkcs12Error> {
     let kind = require_field(info.take_tlv(OID))?;
-    let mut content = Reader::new(require_field(info.take(CONTENT_TAG))?);
+    let mut content = DerReader::new(require_field(info.take(CONTENT_TAG))?);
     let bags = match kind {
         ID_DATA_OID => Secret::from(require_field(content.take(OCTET_STRING))?),
         ID_ENCRYPTED_DATA_OID => {
@@ -119,14 +119,14 @@ fn parse_safe_contents(mut info: Reader<'_>, password: &[u8]) -> Result<Vec<Bag>
         _ => return Err(DecryptionError::Unsupported.into()),
     };
     let bags = ber::to_der(&bags);
-    let (mut bags, mut parsed_bags) = (require_field(Reader::new(&bags).sequence())?, Vec::new());
+    let (mut bags, mut parsed_bags) = (require_field(DerReader::new(&bags).sequence())?, Vec::new());
     while !bags.is_empty() {
         parsed_bags.push(parse_bag(require_field(bags.sequence())?, password)?);
     }
     Ok(parsed_bags)
 }
 
-fn parse_bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Pkcs12Error> {
+fn parse_bag(mut bag: DerReader<'_>, password: &[u8]) -> Result<Bag, Pkcs12Error> {
     let kind = require_field(bag.take_tlv(OID))?.strip_prefix(BAG_TYPE_PREFIX).unwrap_or_default();
     let value = require_field(bag.take(CONTENT_TAG))?;
     let encrypted = |value| -> Result<_, Pkcs12Error> {
@@ -135,10 +135,10 @@ fn parse_bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Pkcs12Error> {
     };
     // In a CertBag or SecretBag, the value is an OID that gives its type, followed by an OCTET STRING with the data.
     let inner = |expected_type: Option<&[u8]>| {
-        let mut inner = Reader::new(value).sequence()?;
+        let mut inner = DerReader::new(value).sequence()?;
         let name = inner.take_tlv(OID)?;
         expected_type.is_none_or(|expected_type| expected_type == name).then_some(())?;
-        Reader::new(inner.take(CONTENT_TAG)?).take(OCTET_STRING)
+        DerReader::new(inner.take(CONTENT_TAG)?).take(OCTET_STRING)
     };
     let value = match kind {
         SHROUDED_KEY_BAG => encrypted(value)?,
@@ -147,11 +147,11 @@ fn parse_bag(mut bag: Reader<'_>, password: &[u8]) -> Result<Bag, Pkcs12Error> {
         _ => Secret::from(value),
     };
     let (mut name, mut key_id) = (None, None);
-    let mut attributes = Reader::new(if bag.is_empty() { &[] } else { require_field(bag.take(SET))? });
+    let mut attributes = DerReader::new(if bag.is_empty() { &[] } else { require_field(bag.take(SET))? });
     while !attributes.is_empty() {
         let mut attribute = require_field(attributes.sequence())?;
         let kind = require_field(attribute.take_tlv(OID))?;
-        let mut values = Reader::new(require_field(attribute.take(SET))?);
+        let mut values = DerReader::new(require_field(attribute.take(SET))?);
         match kind {
             FRIENDLY_NAME_OID => name = values.take(BMP_STRING).map(decode_bmp_string),
             LOCAL_KEY_ID_OID => key_id = values.take(OCTET_STRING).map(<[u8]>::to_vec),
@@ -189,7 +189,7 @@ fn verify_and_decrypt_bags(path: &Path, der: &[u8], password: &[u8]) -> Result<V
     let read = || -> Result<_, Pkcs12Error> {
         verify_mac(mac, content, password)?;
         let content = ber::to_der(content);
-        let (mut safes, mut found) = (require_field(Reader::new(&content).sequence())?, Vec::new());
+        let (mut safes, mut found) = (require_field(DerReader::new(&content).sequence())?, Vec::new());
         while !safes.is_empty() {
             found.extend(parse_safe_contents(require_field(safes.sequence())?, password)?);
         }
@@ -201,7 +201,7 @@ fn verify_and_decrypt_bags(path: &Path, der: &[u8], password: &[u8]) -> Result<V
 /// Parses a secret key, which Java stores as a PrivateKeyInfo.
 fn parse_secret_key(path: &Path, info: &[u8]) -> Result<KeyFileContent, Failure> {
     let read = || {
-        let mut info = Reader::new(info).sequence()?;
+        let mut info = DerReader::new(info).sequence()?;
         info.unsigned()?;
         let algorithm = info.sequence()?.take(OID)?;
         Some((algorithm, info.take(OCTET_STRING)?))

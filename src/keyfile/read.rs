@@ -12,7 +12,7 @@ use std::path::Path;
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::parse_hex;
 use strongroom_crypto::Secret;
-use strongroom_crypto::der::{OCTET_STRING, OID, Reader, SEQUENCE};
+use strongroom_crypto::der::{DerReader, OCTET_STRING, OID, SEQUENCE};
 use strongroom_crypto::pkcs8::{self, PrivateKey};
 use strongroom_model::ber;
 use strongroom_model::config;
@@ -294,7 +294,7 @@ fn parse_certificate(der: &[u8]) -> Option<KeyFileContent> {
 /// Parses a PrivateKeyInfo, which may restrict an RSA key to PSS signatures (RFC 4055 §1.2).
 pub fn parse_pkcs8_private_key(der: &[u8]) -> Option<KeyFileContent> {
     let parse_pss = || {
-        let mut info = Reader::new(der).sequence()?;
+        let mut info = DerReader::new(der).sequence()?;
         info.unsigned()?;
         let algorithm = info.sequence()?.take_tlv(OID)?;
         let key = info.take(OCTET_STRING)?;
@@ -426,7 +426,7 @@ fn parse_text(
 
 /// Splits an EncryptedPrivateKeyInfo (RFC 5958 §3) into its AlgorithmIdentifier and its ciphertext.
 pub(crate) fn split_encrypted_key_info(der: &[u8]) -> Option<(&[u8], &[u8])> {
-    let mut outer = Reader::new(der);
+    let mut outer = DerReader::new(der);
     let mut info = outer.sequence()?;
     let (scheme, ciphertext) = (info.take_tlv(SEQUENCE)?, info.take(OCTET_STRING)?);
     (info.is_empty() && outer.is_empty()).then_some((scheme, ciphertext))

@@ -6,7 +6,7 @@ use crate::names::{curve_name, ml_dsa_name, ml_kem_name, slh_dsa_name};
 use crate::read::PSS_OID;
 use cryptoki_sys::*;
 use strongroom_base::failure::Failure;
-use strongroom_crypto::der::{OCTET_STRING, OID, Reader, element};
+use strongroom_crypto::der::{DerReader, OCTET_STRING, OID, element};
 use strongroom_crypto::pkcs8::{self, PrivateKey, PublicKey};
 use strongroom_crypto::{Edwards, Hash, Montgomery, RsaPublic, ec, edwards, ml_dsa, ml_kem, slh_dsa};
 use strongroom_model::mechanism::{self, KeyMaterial, import};
@@ -46,7 +46,7 @@ fn bit_length(number: &[u8]) -> u64 {
 
 /// Parses the key in an RSA-PSS SubjectPublicKeyInfo (RFC 4055 §1.2), with or without parameters.
 pub fn parse_rsa_pss_public_key(info: &[u8]) -> Option<RsaPublic> {
-    let mut whole = Reader::new(info);
+    let mut whole = DerReader::new(info);
     let algorithm = whole.sequence()?.sequence()?.take_tlv(OID)?;
     pkcs8::decode_pkcs1_public(pkcs8::public_bits(info)?).filter(|_| algorithm == PSS_OID && whole.is_empty())
 }

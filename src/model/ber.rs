@@ -3,7 +3,7 @@
 //! signatures over them remain valid.
 
 use strongroom_crypto::Secret;
-use strongroom_crypto::der::{OCTET_STRING, Reader, SEQUENCE};
+use strongroom_crypto::der::{DerReader, OCTET_STRING, SEQUENCE};
 use zeroize::Zeroizing;
 
 const CONSTRUCTED_TAG_BIT: u8 = 0x20;
@@ -190,11 +190,11 @@ fn encode_header(tag: u8, length: usize) -> Vec<u8> {
 }
 
 /// Returns the contents of an OCTET STRING with the implicit tag `[0]`, joining the segments if it is constructed.
-pub fn read_implicit_octet_string(mut from: Reader<'_>) -> Option<Vec<u8>> {
+pub fn read_implicit_octet_string(mut from: DerReader<'_>) -> Option<Vec<u8>> {
     if let Some(whole) = from.take(0x80) {
         return Some(whole.to_vec());
     }
-    let (mut pieces, mut whole) = (Reader::new(from.take(0x80 | CONSTRUCTED_TAG_BIT)?), Vec::new());
+    let (mut pieces, mut whole) = (DerReader::new(from.take(0x80 | CONSTRUCTED_TAG_BIT)?), Vec::new());
     while !pieces.is_empty() {
         whole.extend_from_slice(pieces.take(OCTET_STRING)?);
     }

@@ -77,7 +77,7 @@ pub const APPLIANCE_NAME: &str = "appliance";
 
 /// A user's name and role, as the CLI can see them before a login.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct User {
+pub struct UserListing {
     pub name: String,
     pub role: Role,
 }

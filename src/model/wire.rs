@@ -6,12 +6,14 @@ use crate::mechanism::{Mechanism, Params, all};
 use crate::object::Value;
 use crate::rotation::{KeyVersionNames, NewVersionState, RotationMode, RotationOutcome, RotationReport};
 use crate::second_factor::SecondFactorStatus;
-use crate::token::{Enrolment, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User};
+use crate::token::{
+    Enrolment, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, UserListing,
+};
 use crate::{Id, Purpose};
 use strongroom_base::codec::{DecodeError, DecodeResult, Field, Fields, Reader, Writer};
 
 strongroom_base::records! {
-    User { name as "name", role as "role" }
+    UserListing { name as "name", role as "role" }
     SecondFactorStatus { user as "user", key as "key" }
     HostsInfo { name as "name", is_partitioned as "is_cut_off", keys as "keys", stale_reason as "stale_reason", names as "names" }
     Enrolment { valid_until as "valid_until", renewal_period as "renewal_period" }

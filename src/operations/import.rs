@@ -122,7 +122,7 @@ struct ImportPlanner<'a> {
     first_object: Option<(String, Vec<u8>)>,
     /// The object that the import's result row describes: the first new private or secret key. For a file without
     /// private or secret keys, it is the first new public key or certificate.
-    reported: Option<ReportedObject>,
+    reported: Option<ShownObject>,
     /// One plan per imported certificate: which stored certificates it replaces, and which key rotation it finishes.
     renewals: Vec<Renewal>,
     /// Labels of the certificates to store.
@@ -135,7 +135,7 @@ struct ImportPlanner<'a> {
 }
 
 /// The label, ID and dates of the one object that is shown in the result row for an imported source.
-struct ReportedObject {
+struct ShownObject {
     label: String,
     id: Vec<u8>,
     /// The start and end of the validity period, if the object is a certificate.
@@ -185,7 +185,7 @@ impl<'a> ImportPlanner<'a> {
 
     /// Makes this object the one that the import's result row describes, unless an earlier object was already chosen.
     fn report_if_first(&mut self, label: &str, id: &[u8], dates: Option<[String; 2]>) {
-        self.reported.get_or_insert_with(|| ReportedObject { label: label.into(), id: id.to_vec(), dates });
+        self.reported.get_or_insert_with(|| ShownObject { label: label.into(), id: id.to_vec(), dates });
     }
 
     /// Returns the label of an existing token object with these attributes. If there is none, returns `None` and

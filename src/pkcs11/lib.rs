@@ -187,7 +187,7 @@ macro_rules! c_function {
                         return code;
                     }
                 }
-                let arguments = [$($crate::remote::Word::argument($argument, stringify!($argument))),*];
+                let arguments = [$($crate::remote::WireWord::argument($argument, stringify!($argument))),*];
                 if let Some(code) = $crate::remote::forward_if_remote(strongroom_protocol::function::Function::$name, &arguments, &again) {
                     return code;
                 }

@@ -1,7 +1,7 @@
 //! The messages by which a host reports its availability, and declines requests (docs/protocol.md, "Notices and
 //! declining"). They occur only on connections that have agreed on the ALPN protocol `strongroom/2`.
 
-use crate::native::{Reader, Writer};
+use crate::native::{MessageReader, MessageWriter};
 use crate::notice::{Availability, HostNotice};
 
 /// The start of a batch header. It stands where a request has the length of its function's name.
@@ -32,7 +32,7 @@ impl BatchHeader {
 
     /// Decodes a message, or returns `None` if it is no batch header.
     pub fn decode(message: &[u8]) -> Option<BatchHeader> {
-        let mut reader = Reader(message.strip_prefix(&HEADER_PREFIX)?);
+        let mut reader = MessageReader(message.strip_prefix(&HEADER_PREFIX)?);
         let count = reader.count().ok()?;
         Some(BatchHeader { count, accepted: Availability::from_byte(reader.byte().ok()?) })
     }
@@ -47,7 +47,7 @@ pub struct HostMessage {
 }
 
 impl HostMessage {
-    pub fn write(self, to: &mut Writer) {
+    pub fn write(self, to: &mut MessageWriter) {
         to.begin();
         to.raw(if self.declines { &DECLINE_PREFIX } else { &NOTICE_PREFIX });
         to.raw(&self.notice.encode());
@@ -85,7 +85,7 @@ mod tests {
     fn host_message_encoding_is_stable() {
         let notice = HostNotice { availability: Availability::Draining, directory_digest: 7 };
         for (declines, first) in [(false, 0xfe), (true, 0xfd)] {
-            let (message, mut written) = (HostMessage { notice, declines }, Writer::default());
+            let (message, mut written) = (HostMessage { notice, declines }, MessageWriter::default());
             message.write(&mut written);
             let expected = [&[17, 0, 0, 0, first][..], &[0xff; 7], &[2, 7], &[0; 7]].concat();
             assert_eq!(written.written(), expected);

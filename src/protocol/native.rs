@@ -112,13 +112,13 @@ pub struct Request<'a> {
 
 /// A buffer of consecutive outgoing messages. Strongroom's global allocator zeroizes the buffer when it is freed.
 #[derive(Default)]
-pub struct Writer {
+pub struct MessageWriter {
     bytes: Vec<u8>,
     /// The offset in `bytes` at which the most recent message begins.
     last: usize,
 }
 
-impl Writer {
+impl MessageWriter {
     /// Reserves capacity for messages that carry `memory` bytes of data. Returns `HostMemory` if that fails.
     pub fn reserve(&mut self, memory: usize, check_allocation: AllocationCheck) -> Result<()> {
         /// The typical size of a request without its data: name, arguments and region headers.
@@ -139,9 +139,9 @@ impl Writer {
     #[cfg(unix)]
     pub fn set_first_argument(&mut self, first: u64) {
         let mut rest = &mut self.bytes[..];
-        while let Ok(length) = Reader(rest).count() {
+        while let Ok(length) = MessageReader(rest).count() {
             let (message, others) = rest.split_at_mut((PREFIX_LENGTH + length).min(rest.len()));
-            let name = Reader(&message[PREFIX_LENGTH..]).bytes().map_or(0, <[u8]>::len);
+            let name = MessageReader(&message[PREFIX_LENGTH..]).bytes().map_or(0, <[u8]>::len);
             // The first argument follows the message length, the name's length, the name and the argument count.
             if let Some(argument) =
                 message.get_mut(PREFIX_LENGTH + 4 + name + 4..).and_then(|rest| rest.first_chunk_mut::<8>())
@@ -234,9 +234,9 @@ const MAX_LIST_ITEMS: usize = 10_000;
 
 /// A cursor over the unread part of a message. Its methods return `DataInvalid` for truncated or malformed input.
 #[derive(Clone, Copy)]
-pub struct Reader<'a>(pub &'a [u8]);
+pub struct MessageReader<'a>(pub &'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> MessageReader<'a> {
     fn take(&mut self, length: usize) -> Result<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(length).ok_or(Error::DataInvalid)?;
         self.0 = rest;
@@ -317,7 +317,7 @@ impl<'a> Request<'a> {
     }
 
     /// Appends the request to `to` as one message.
-    pub fn write(&self, to: &mut Writer) {
+    pub fn write(&self, to: &mut MessageWriter) {
         to.begin();
         to.bytes(self.name.as_bytes());
         to.count(self.words.len());
@@ -346,10 +346,10 @@ impl<'a> Request<'a> {
     /// Parses a request. Output buffers are not allocated here; the server checks later whether there is memory for
     /// them.
     pub fn read(message: &'a [u8]) -> Result<Request<'a>> {
-        let mut reader = Reader(message);
+        let mut reader = MessageReader(message);
         let name = std::str::from_utf8(reader.bytes()?).map_err(|_| Error::DataInvalid)?;
-        let words = reader.list(8, Reader::word)?;
-        let mut memory = reader.list(13, Reader::memory_region)?;
+        let words = reader.list(8, MessageReader::word)?;
+        let mut memory = reader.list(13, MessageReader::memory_region)?;
         let last = memory
             .pop_if(|last| [IDEMPOTENCY_KEY_ADDRESS, RESENT_IDEMPOTENCY_KEY_ADDRESS].contains(&last.address));
         let was_sent_elsewhere = last.is_some_and(|last| last.address == RESENT_IDEMPOTENCY_KEY_ADDRESS);
@@ -413,7 +413,7 @@ mod tests {
     fn written() -> Vec<u8> {
         let read = MemoryRegion { address: 0x1000, length: 3, content: Some(&[1, 2, 3]) };
         let output = MemoryRegion { address: 0x2000, length: 64, content: None };
-        let mut call = Writer::default();
+        let mut call = MessageWriter::default();
         Request::new("C_Sign", vec![7, 0x1000], vec![read, output]).write(&mut call);
         call.written().to_vec()
     }
@@ -452,7 +452,7 @@ mod tests {
         let message = written();
         let request =
             Request { idempotency_key: Some([9; 16]), ..Request::read(&message[4..]).expect("a request") };
-        let mut calls = Writer::default();
+        let mut calls = MessageWriter::default();
         request.write(&mut calls);
         request.write(&mut calls);
         calls.set_first_argument(8);
@@ -468,7 +468,7 @@ mod tests {
 
     #[test]
     fn list_count_beyond_message_length_is_rejected() {
-        let mut call = Writer::default();
+        let mut call = MessageWriter::default();
         call.begin();
         call.bytes(b"C_Sign");
         call.count(u32::MAX as usize);
@@ -495,7 +495,7 @@ mod tests {
 
     #[test]
     fn consecutive_messages_are_read_in_order() {
-        let mut all = Writer::default();
+        let mut all = MessageWriter::default();
         all.raw(&written());
         all.begin();
         all.end();

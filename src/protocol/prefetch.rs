@@ -2,7 +2,7 @@
 //!
 //! The service encodes with this module, and the client validates with it. A host's response is untrusted input.
 
-use crate::native::{Reader, Writer};
+use crate::native::{MessageReader, MessageWriter};
 use cryptoki_sys::{CK_MECHANISM_INFO, CK_MECHANISM_TYPE};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::object::{AttributeType, Value};
@@ -33,7 +33,7 @@ pub enum PrefetchedAttribute<'a> {
 
 impl<'a> PrefetchedAttribute<'a> {
     /// Appends the attribute to an encoded object.
-    pub fn write(self, kind: AttributeType, to: &mut Writer) {
+    pub fn write(self, kind: AttributeType, to: &mut MessageWriter) {
         to.word(kind);
         match self {
             PrefetchedAttribute::Value(bytes) => {
@@ -45,7 +45,7 @@ impl<'a> PrefetchedAttribute<'a> {
         }
     }
 
-    fn read(from: &mut Reader<'a>) -> Result<(AttributeType, Self)> {
+    fn read(from: &mut MessageReader<'a>) -> Result<(AttributeType, Self)> {
         let kind = from.word()?;
         let attribute = match from.byte()? {
             STATE_VALUE => PrefetchedAttribute::Value(from.bytes()?),
@@ -62,7 +62,7 @@ pub struct ObjectAttributes(Box<[u8]>);
 
 impl ObjectAttributes {
     pub fn parse(encoded: &[u8]) -> Result<ObjectAttributes> {
-        let mut reader = Reader(encoded);
+        let mut reader = MessageReader(encoded);
         for _ in 0..MAX_ATTRIBUTES_PER_OBJECT {
             match PrefetchedAttribute::read(&mut reader)? {
                 (_, PrefetchedAttribute::Value(bytes)) if bytes.len() > MAX_VALUE_LENGTH => break,
@@ -82,7 +82,7 @@ impl ObjectAttributes {
     /// The result is never a [`Value::Template`]. Writing one would follow pointers in the caller's buffer, so a host
     /// must not be able to claim that an attribute is one.
     pub fn get(&self, kind: AttributeType) -> Option<Result<Value>> {
-        let mut reader = Reader(&self.0);
+        let mut reader = MessageReader(&self.0);
         let mut attributes = std::iter::from_fn(|| PrefetchedAttribute::read(&mut reader).ok());
         match attributes.find(|(other, _)| *other == kind).map(|(_, attribute)| attribute) {
             None => Some(Err(Error::AttributeTypeInvalid)),
@@ -107,7 +107,7 @@ pub fn encode_mechanisms(mechanisms: impl Iterator<Item = PrefetchedMechanism>) 
 }
 
 pub fn parse_mechanisms(encoded: &[u8]) -> Result<Vec<PrefetchedMechanism>> {
-    let (mut reader, mut mechanisms) = (Reader(encoded), Vec::new());
+    let (mut reader, mut mechanisms) = (MessageReader(encoded), Vec::new());
     while !reader.0.is_empty() {
         if mechanisms.len() == MAX_MECHANISMS {
             return Err(Error::DataInvalid);

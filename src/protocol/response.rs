@@ -4,7 +4,7 @@
 //! if the request asks for it, and older services never do.
 
 use crate::function::OperationSet;
-use crate::native::{Reader, Writer, is_closed_key_reason};
+use crate::native::{MessageReader, MessageWriter, is_closed_key_reason};
 use crate::prefetch;
 use cryptoki_sys::CK_RV;
 use strongroom_base::error::{Error, Result};
@@ -93,7 +93,7 @@ impl OperationStatus {
 impl<'a> Response<'a> {
     /// Parses a response. Returns `DataInvalid` if it is malformed.
     pub fn parse(message: &'a [u8]) -> Result<Response<'a>> {
-        let mut reader = Reader(message);
+        let mut reader = MessageReader(message);
         let code = reader.word()? as CK_RV;
         for _ in 0..reader.count()? {
             reader.word()?;
@@ -106,7 +106,7 @@ impl<'a> Response<'a> {
 
     /// Iterates over the output segments, each with its destination address in the client's memory.
     pub fn output(&self) -> impl Iterator<Item = (u64, &'a [u8])> + use<'a> {
-        let mut reader = Reader(self.body.get(8 + 4..).unwrap_or_default());
+        let mut reader = MessageReader(self.body.get(8 + 4..).unwrap_or_default());
         std::iter::from_fn(move || reader.word().ok().zip(reader.bytes().ok()))
     }
 
@@ -118,7 +118,7 @@ impl<'a> Response<'a> {
     /// Returns the 64-bit integer that the service wrote to the output buffer at `address` in the caller's memory, if
     /// any.
     pub fn word_at(&self, address: u64) -> Option<u64> {
-        Reader(self.output_at(address)?).word().ok()
+        MessageReader(self.output_at(address)?).word().ok()
     }
 
     /// Returns the reason for the error, if it is that a key is not open at this host.
@@ -146,10 +146,10 @@ impl<'a> Response<'a> {
 }
 
 impl<'a> Trailer<'a> {
-    fn parse(mut reader: Reader<'a>) -> Result<Trailer<'a>> {
+    fn parse(mut reader: MessageReader<'a>) -> Result<Trailer<'a>> {
         let mut trailer = Trailer::default();
         for _ in 0..reader.count()? {
-            let (tag, mut field) = (reader.count()?, Reader(reader.bytes()?));
+            let (tag, mut field) = (reader.count()?, MessageReader(reader.bytes()?));
             match tag {
                 TRAILER_TAG_STATUS => {
                     let mut sets = [0; 5];
@@ -184,8 +184,8 @@ impl<'a> Trailer<'a> {
 
     /// Encodes this trailer (response metadata) into `to`, which must already contain the response's return value and
     /// output.
-    pub fn write(&self, to: &mut Writer) {
-        let header = |to: &mut Writer, tag: usize, length: usize| {
+    pub fn write(&self, to: &mut MessageWriter) {
+        let header = |to: &mut MessageWriter, tag: usize, length: usize| {
             to.count(tag);
             to.count(length);
         };
@@ -236,8 +236,8 @@ mod tests {
     use super::*;
     use cryptoki_sys::{CKF_DIGEST, CKF_SIGN};
 
-    fn body(pieces: u64) -> Writer {
-        let mut body = Writer::default();
+    fn body(pieces: u64) -> MessageWriter {
+        let mut body = MessageWriter::default();
         body.word(0);
         body.count(pieces as usize);
         for number in 0..pieces {

@@ -10,6 +10,7 @@ use super::membership::Membership;
 use super::pages::{PAGE_SIZE, Paginator};
 use super::replica::Replica;
 use super::{block_on, status};
+use crate::error::ReplicationResult;
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
@@ -66,8 +67,6 @@ pub struct Comparison {
     pub compared: u64,
     pub findings: Vec<ComparisonFinding>,
 }
-
-type ReplicationResult<T> = std::result::Result<T, ReplicationError>;
 
 /// Compares all records with etcd. `progress` receives the number of records compared, and the total. Returns
 /// `ActionProhibited` if the token is not a member of a cluster.

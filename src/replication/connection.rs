@@ -72,7 +72,7 @@ impl TrafficCounters {
 
 /// How a connection reaches etcd.
 #[derive(Clone)]
-pub(crate) enum Route {
+pub(crate) enum EtcdRoute {
     /// To the host and port of the URI.
     Tcp(LookupMode),
     Unix(PathBuf),
@@ -91,16 +91,16 @@ pub(crate) struct EtcdStream {
 }
 
 impl EtcdStream {
-    async fn connect(uri: Uri, route: Route, traffic: Arc<TrafficCounters>) -> io::Result<EtcdStream> {
+    async fn connect(uri: Uri, route: EtcdRoute, traffic: Arc<TrafficCounters>) -> io::Result<EtcdStream> {
         let stream: Box<dyn Socket> = match route {
-            Route::Tcp(lookup_mode) => {
+            EtcdRoute::Tcp(lookup_mode) => {
                 let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
                 let addresses = resolve_host_name(host, uri.port_u16().unwrap_or(443), lookup_mode).await?;
                 let stream = connect_to_any(addresses).await?;
                 stream.set_nodelay(true)?;
                 Box::new(stream)
             }
-            Route::Unix(socket) => Box::new(connect_socket(&socket).await?),
+            EtcdRoute::Unix(socket) => Box::new(connect_socket(&socket).await?),
         };
         Ok(EtcdStream { _registration: DescriptorRegistration::register(&stream.as_fd())?, stream, traffic })
     }
@@ -170,7 +170,7 @@ impl AsyncWrite for EtcdStream {
 
 /// The connector that opens connections for tonic.
 pub(crate) struct EtcdConnector {
-    pub(crate) route: Route,
+    pub(crate) route: EtcdRoute,
     pub(crate) traffic: Arc<TrafficCounters>,
 }
 

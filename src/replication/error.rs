@@ -59,3 +59,5 @@ impl From<EtcdError> for ReplicationError {
         ReplicationError::Etcd(fault)
     }
 }
+
+pub(crate) type ReplicationResult<T> = std::result::Result<T, ReplicationError>;

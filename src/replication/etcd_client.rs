@@ -1,7 +1,7 @@
 //! The etcd client: gRPC with mutual TLS or on a Unix socket, authentication as the configured user, and the calls that
 //! replication needs. It deals in keys, values and revisions, not in records.
 
-use super::connection::{EtcdConnector, Route, TrafficCounters};
+use super::connection::{EtcdConnector, EtcdRoute, TrafficCounters};
 pub use super::etcd_admin::{EtcdAlarm, EtcdMember, KeyValueHash};
 pub use super::etcd_errors::EtcdError;
 use super::etcd_errors::{ErrorClass, error_class, to_etcd_error};
@@ -132,7 +132,7 @@ impl EtcdClient {
             ));
         let uri = Endpoint::from_shared(endpoint.to_owned()).and_then(|uri| uri.tls_config(tls));
         let uri = uri.map_err(|error| connection_error(endpoint, &error))?;
-        let mut client = Self::open(endpoint, uri, Route::Tcp(lookup_mode)).await?;
+        let mut client = Self::open(endpoint, uri, EtcdRoute::Tcp(lookup_mode)).await?;
         client.user.clone_from(&config.user);
         client.log_in().await?;
         client.check_quorum(prefix).await
@@ -142,10 +142,10 @@ impl EtcdClient {
     /// learner and without a quorum.
     pub async fn connect_socket(socket: &Path) -> Result<EtcdClient> {
         let uri = Endpoint::from_static("http://etcd");
-        Self::open(&socket.display().to_string(), uri, Route::Unix(socket.to_owned())).await
+        Self::open(&socket.display().to_string(), uri, EtcdRoute::Unix(socket.to_owned())).await
     }
 
-    async fn open(endpoint: &str, uri: Endpoint, route: Route) -> Result<EtcdClient> {
+    async fn open(endpoint: &str, uri: Endpoint, route: EtcdRoute) -> Result<EtcdClient> {
         // The timeout includes the TLS handshake: a server that accepts the connection and then stays silent would
         // block us forever.
         let silent = |_| {
@@ -337,12 +337,12 @@ impl EtcdClient {
         keys: Vec<Vec<u8>>,
         revision: i64,
     ) -> Result<Vec<KeyValue>> {
-        let read = |key| Request::Range(RangeRequest { key, revision, ..RangeRequest::default() });
+        let read = |key| TxnOperation::Range(RangeRequest { key, revision, ..RangeRequest::default() });
         let success = keys.into_iter().map(|key| RequestOp { request: Some(read(key)) }).collect();
         let response: TxnResponse =
             self.call("/etcdserverpb.KV/Txn", TxnRequest { success, ..TxnRequest::default() }).await?;
         let found = response.responses.into_iter().filter_map(|done| match done.response {
-            Some(Response::Range(found)) => found.kvs.into_iter().next(),
+            Some(TxnResult::Range(found)) => found.kvs.into_iter().next(),
             _ => None,
         });
         Ok(found.collect())
@@ -387,16 +387,16 @@ impl EtcdClient {
             compare: puts.iter().map(compare).collect(),
             success: puts
                 .into_iter()
-                .map(|ConditionalPut { key, value, .. }| step(Request::Put(PutRequest { key, value })))
+                .map(|ConditionalPut { key, value, .. }| step(TxnOperation::Put(PutRequest { key, value })))
                 .collect(),
-            failure: vec![step(Request::Range(RangeRequest { key: first, ..RangeRequest::default() }))],
+            failure: vec![step(TxnOperation::Range(RangeRequest { key: first, ..RangeRequest::default() }))],
         };
         let response: TxnResponse = self.call("/etcdserverpb.KV/Txn", request).await?;
         if response.succeeded {
             return Ok(Ok(response.header.unwrap_or_default().revision));
         }
         let current = response.responses.into_iter().find_map(|done| match done.response {
-            Some(Response::Range(found)) => found.kvs.into_iter().next(),
+            Some(TxnResult::Range(found)) => found.kvs.into_iter().next(),
             _ => None,
         });
         Ok(Err(current))

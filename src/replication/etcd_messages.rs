@@ -115,12 +115,12 @@ pub(crate) enum CompareWith {
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct RequestOp {
-    #[prost(oneof = "Request", tags = "1, 2")]
-    pub request: Option<Request>,
+    #[prost(oneof = "TxnOperation", tags = "1, 2")]
+    pub request: Option<TxnOperation>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-pub(crate) enum Request {
+pub(crate) enum TxnOperation {
     #[prost(message, tag = "1")]
     Range(RangeRequest),
     #[prost(message, tag = "2")]
@@ -139,12 +139,12 @@ pub(crate) struct TxnRequest {
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ResponseOp {
-    #[prost(oneof = "Response", tags = "1, 2")]
-    pub response: Option<Response>,
+    #[prost(oneof = "TxnResult", tags = "1, 2")]
+    pub response: Option<TxnResult>,
 }
 
 #[derive(Clone, PartialEq, Oneof)]
-pub(crate) enum Response {
+pub(crate) enum TxnResult {
     #[prost(message, tag = "1")]
     Range(RangeResponse),
     #[prost(message, tag = "2")]

@@ -22,13 +22,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The error is `None` if nothing listens on the socket.
-type Attempt = std::result::Result<EtcdClient, Option<EtcdError>>;
+type DialResult = std::result::Result<EtcdClient, Option<EtcdError>>;
 
 impl EtcdClient {
     /// Connects to whichever voter first proves that it has a quorum, with staggered attempts.
     pub(crate) async fn connect_managed(config: &ManagedEtcd, prefix: &str) -> Result<EtcdClient> {
         let (layout, deadline) = (EtcdLayout::of_token(&config.token), Instant::now() + STARTUP_TIMEOUT);
-        let mut attempts = Attempts::default();
+        let mut attempts = PendingDials::default();
         loop {
             for socket in layout.client_sockets() {
                 if attempts.start(socket, prefix)
@@ -92,13 +92,13 @@ async fn poll_until_leader_changes(socket: &Path, term: u64) -> Option<()> {
 /// The connection attempts that are in progress, at most one for each socket. An election fails those at the live
 /// voters, which must be tried again while the attempt at a frozen leader still waits.
 #[derive(Default)]
-struct Attempts {
-    tasks: JoinSet<(PathBuf, Attempt)>,
+struct PendingDials {
+    tasks: JoinSet<(PathBuf, DialResult)>,
     sockets: HashSet<PathBuf>,
     failure: Option<EtcdError>,
 }
 
-impl Attempts {
+impl PendingDials {
     /// Returns false if an attempt at this socket is already in progress.
     fn start(&mut self, socket: PathBuf, prefix: &str) -> bool {
         let is_new = self.sockets.insert(socket.clone());
@@ -132,7 +132,7 @@ impl Attempts {
     }
 }
 
-async fn connect_to_voter(socket: PathBuf, prefix: String) -> Attempt {
+async fn connect_to_voter(socket: PathBuf, prefix: String) -> DialResult {
     let client = EtcdClient::connect_socket(&socket).await.map_err(|_| None)?;
     let checked = async {
         let mut client = client.check_quorum(&prefix).await?;

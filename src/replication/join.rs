@@ -6,6 +6,7 @@ use super::etcd_client::{EtcdClient, EtcdError};
 use super::replica::Replica;
 use super::versions::FEATURE_LEVEL;
 use super::{block_on, recognition, wire};
+use crate::error::ReplicationResult;
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
 use strongroom_model::Id;
@@ -21,8 +22,6 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a new host waits for the members to sign a removed host's records again, while they make no progress. A
 /// record that no member has is never signed again.
 const RESIGNING_TIMEOUT: Duration = Duration::from_secs(10);
-
-type ReplicationResult<T> = std::result::Result<T, ReplicationError>;
 
 fn run_etcd_request<T>(
     future: impl Future<Output = std::result::Result<T, EtcdError>>,

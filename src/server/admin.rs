@@ -66,7 +66,7 @@ pub(crate) fn serve(
     application.run(|| {
         let library = Library::current().map_err(to_io_error)?;
         gate.set_library(library);
-        let mut connection = Connection {
+        let mut connection = ServedConnection {
             server,
             caller,
             library,
@@ -126,7 +126,7 @@ fn write_chunk(stream: &mut Stream, mut responses: Vec<u8>, chunk: &[u8]) -> io:
 }
 
 /// The state of one connection.
-struct Connection<'a> {
+struct ServedConnection<'a> {
     server: Option<&'static Server>,
     caller: &'a Caller,
     library: &'static Library,
@@ -142,7 +142,7 @@ struct Connection<'a> {
 }
 
 /// What became of a well-formed request.
-enum Reply {
+enum RequestOutcome {
     Executed(Result<Box<dyn Field>>),
     Declined,
     /// The client is of an older release, which does not know declining.
@@ -151,7 +151,7 @@ enum Reply {
     None,
 }
 
-impl Connection<'_> {
+impl ServedConnection<'_> {
     /// Executes an admin request and returns the frame of its response, which is empty if it has none. `message` is `Err`
     /// if the request was too long, which produces an error response. Fails only for a malformed request, after which
     /// the connection is closed.
@@ -165,8 +165,8 @@ impl Connection<'_> {
             None => response.fields(fields),
         };
         match reply {
-            Ok(Reply::Executed(Ok(value))) => write(&[("value", &*value)]),
-            Ok(Reply::Executed(Err(error))) => {
+            Ok(RequestOutcome::Executed(Ok(value))) => write(&[("value", &*value)]),
+            Ok(RequestOutcome::Executed(Err(error))) => {
                 let logged_in =
                     || matches!(self.session.as_ref().map(LocalSession::current_login), Some(Ok(Some(_))));
                 let reasons =
@@ -176,12 +176,12 @@ impl Connection<'_> {
                     false => write(&[("error", &error), ("reasons", &reasons)]),
                 }
             }
-            Ok(Reply::Declined) => write(&[("declined", &true)]),
-            Ok(Reply::SentAway) => {
+            Ok(RequestOutcome::Declined) => write(&[("declined", &true)]),
+            Ok(RequestOutcome::SentAway) => {
                 let error = Error::TokenNotPresent;
                 write(&[("error", &error), ("reasons", &vec![(error, self.gate.refusal())])]);
             }
-            Ok(Reply::None) => return Ok(Vec::new()),
+            Ok(RequestOutcome::None) => return Ok(Vec::new()),
             Err(DecodeError::Unknown(name)) => write(&[("unknown", &name)]),
             Err(DecodeError::TooLarge) => write(&[("error", &Error::HostMemory)]),
             Err(DecodeError::Malformed) => {
@@ -191,7 +191,7 @@ impl Connection<'_> {
         Ok(frame::end(response.finish()).ok_or(ErrorKind::OutOfMemory)?)
     }
 
-    fn handle_request(&mut self, message: Result<&[u8]>, chunks: ChunkWriter<'_>) -> Outcome<Reply> {
+    fn handle_request(&mut self, message: Result<&[u8]>, chunks: ChunkWriter<'_>) -> Outcome<RequestOutcome> {
         let limits = DecodeLimits::new(MAX_REQUEST_ITEMS, heap::check_allocation);
         let mut reader = Reader::new(message.map_err(|_| DecodeError::TooLarge)?, &limits);
         let mut arguments = Fields::read(&mut reader)?;
@@ -201,11 +201,11 @@ impl Connection<'_> {
         if name == RESUME_MESSAGE_NAME && gate.notice().is_some() {
             let accepted = arguments.take::<u64>("accepted").ok().and_then(|byte| byte.try_into().ok());
             self.accepted = Some(Availability::from_byte(accepted.ok_or(DecodeError::Malformed)?));
-            return Ok(Reply::None);
+            return Ok(RequestOutcome::None);
         }
         let Some(accepted) = self.accepted else {
             self.notice = gate.notice();
-            return Ok(Reply::Declined);
+            return Ok(RequestOutcome::Declined);
         };
         // A command that has opened its session may finish at a draining host. The notices make it leave afterwards.
         let kind = if self.session.is_none() { GatedRequest::Start } else { GatedRequest::Continuation };
@@ -219,14 +219,14 @@ impl Connection<'_> {
                     drop(running.take());
                     chunks(chunk)
                 };
-                self.administer(&name, &mut arguments, &mut chunks).map(Reply::Executed)
+                self.administer(&name, &mut arguments, &mut chunks).map(RequestOutcome::Executed)
             }
-            Verdict::Execute(_running) => self.execute(&name, &mut arguments).map(Reply::Executed),
+            Verdict::Execute(_running) => self.execute(&name, &mut arguments).map(RequestOutcome::Executed),
             Verdict::Decline => {
                 self.accepted = None;
-                Ok(Reply::Declined)
+                Ok(RequestOutcome::Declined)
             }
-            Verdict::SendAway => Ok(Reply::SentAway),
+            Verdict::SendAway => Ok(RequestOutcome::SentAway),
         }
     }
 

@@ -107,15 +107,15 @@ impl LoginFailure {
 
 /// A fixed number of counters.
 #[derive(Debug)]
-struct Counters<const N: usize>([AtomicU64; N]);
+struct CounterArray<const N: usize>([AtomicU64; N]);
 
-impl<const N: usize> Default for Counters<N> {
+impl<const N: usize> Default for CounterArray<N> {
     fn default() -> Self {
-        Counters([const { AtomicU64::new(0) }; N])
+        CounterArray([const { AtomicU64::new(0) }; N])
     }
 }
 
-impl<const N: usize> Counters<N> {
+impl<const N: usize> CounterArray<N> {
     fn increase(&self, index: usize, by: u64) {
         self.0[index].fetch_add(by, Relaxed);
     }
@@ -136,8 +136,8 @@ impl<const N: usize> Counters<N> {
 /// A latency histogram for each [`CallKind`].
 #[derive(Debug, Default)]
 struct Latencies {
-    buckets: [Counters<{ BUCKET_BOUNDS_MICROS.len() + 1 }>; CallKind::LABELS.len()],
-    total_nanos: Counters<{ CallKind::LABELS.len() }>,
+    buckets: [CounterArray<{ BUCKET_BOUNDS_MICROS.len() + 1 }>; CallKind::LABELS.len()],
+    total_nanos: CounterArray<{ CallKind::LABELS.len() }>,
 }
 
 impl EncodeMetric for Latencies {
@@ -163,8 +163,8 @@ impl EncodeMetric for Latencies {
 pub(crate) struct CallStatistics {
     latencies: Latencies,
     /// In the order of [`Error::ALL`].
-    errors: Counters<{ Error::ALL.len() }>,
-    failed_logins: Counters<{ LoginFailure::LABELS.len() }>,
+    errors: CounterArray<{ Error::ALL.len() }>,
+    failed_logins: CounterArray<{ LoginFailure::LABELS.len() }>,
 }
 
 impl CallStatistics {

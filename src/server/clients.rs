@@ -21,7 +21,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many connections a client or account that names an officer can always have, whatever the others hold.
 const RESERVED_CONNECTIONS: usize = 4;
 
-struct ConnectedClient {
+struct ClientEntry {
     caller: Arc<Caller>,
     is_privileged: bool,
     since: SystemTime,
@@ -34,7 +34,7 @@ struct ConnectedClient {
 #[derive(Default)]
 struct RegistryState {
     last_id: u64,
-    clients: BTreeMap<u64, ConnectedClient>,
+    clients: BTreeMap<u64, ClientEntry>,
     /// Usage totals per account and program. A connection's calls are added only when it closes.
     usage: BTreeMap<UsageGroup, UsageTotals>,
     /// The statistics of the connections that have closed.
@@ -147,7 +147,7 @@ impl ClientRegistry {
         let (group, usage) = state.usage(account, process);
         usage.accepted += 1;
         let activity = Arc::<ConnectionActivity>::default();
-        let client = ConnectedClient {
+        let client = ClientEntry {
             caller: Arc::clone(&caller),
             is_privileged,
             since: SystemTime::now(),
@@ -173,7 +173,7 @@ impl ClientRegistry {
     /// Returns one tab-separated line per client: connection time, account, pid, program, number of calls, and
     /// logged-in users.
     pub(crate) fn format_client_list(&self) -> String {
-        let line = |client: &ConnectedClient| {
+        let line = |client: &ClientEntry| {
             let (Caller { account, process, .. }, calls) = (&*client.caller, client.counts.calls());
             let program = process.program.replace(char::is_control, " ");
             let users = client.activity.library().map(Library::logged_in_users).unwrap_or_default().join(" ");

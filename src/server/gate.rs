@@ -62,10 +62,10 @@ pub(crate) enum Verdict<'a> {
 pub(crate) struct RequestGate {
     activity: Arc<ConnectionActivity>,
     /// `None` on the Unix socket.
-    remote: Option<RemoteClient>,
+    remote: Option<GatedClient>,
 }
 
-struct RemoteClient {
+struct GatedClient {
     host: &'static ServingState,
     reads_notices: bool,
     /// When the connection's first [`GatedRequest::RepeatableStart`] was executed, on the boot clock.
@@ -84,7 +84,7 @@ impl RequestGate {
     ) -> RequestGate {
         RequestGate {
             activity,
-            remote: Some(RemoteClient { host, reads_notices, first_start: Cell::new(None) }),
+            remote: Some(GatedClient { host, reads_notices, first_start: Cell::new(None) }),
         }
     }
 
@@ -139,7 +139,7 @@ impl RequestGate {
 
     /// Returns whether a drain should disconnect an older client now. That client then abandons all its sessions at this
     /// host, so none of them may be in the middle of an operation.
-    fn is_due_to_leave(&self, client: &RemoteClient, now: Duration) -> bool {
+    fn is_due_to_leave(&self, client: &GatedClient, now: Duration) -> bool {
         let Some(draining_since) = client.host.drain.since() else { return false };
         let has_had_its_turn = self.activity.connected_at() < draining_since
             || client.first_start.get().is_some_and(|first| now >= first + OLDER_CLIENT_GRACE_PERIOD);

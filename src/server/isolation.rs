@@ -80,9 +80,9 @@ impl SocketAccess {
             false if group == self.group => return Some(ExposedTo::WholeGroup),
             _ => {}
         }
-        let (writers, connects) = (Group::read(group, getent), Group::read(self.group, getent));
+        let (writers, connects) = (GroupEntry::read(group, getent), GroupEntry::read(self.group, getent));
         let names = if self.clients.is_empty() { connects.accounts(getent) } else { self.clients.clone() };
-        let accounts = names.iter().filter_map(|name| Account::parse(getent(&["passwd", name]).trim()));
+        let accounts = names.iter().filter_map(|name| PasswdEntry::parse(getent(&["passwd", name]).trim()));
         let commands: Vec<_> = accounts
             .filter(|account| ![0, owner].contains(&account.uid))
             .filter(|account| is_open || connects.has_member(account))
@@ -100,21 +100,25 @@ fn getent(args: &[&str]) -> String {
     String::from_utf8_lossy(&found.unwrap_or_default()).into_owned()
 }
 
-struct Account {
+struct PasswdEntry {
     name: String,
     uid: u32,
     primary_group: u32,
 }
 
-impl Account {
+impl PasswdEntry {
     /// Parses a line in `passwd` format.
-    fn parse(line: &str) -> Option<Account> {
+    fn parse(line: &str) -> Option<PasswdEntry> {
         let [name, _, number, group, ..] = line.split(':').collect::<Vec<_>>()[..] else { return None };
-        Some(Account { name: name.to_owned(), uid: number.parse().ok()?, primary_group: group.parse().ok()? })
+        Some(PasswdEntry {
+            name: name.to_owned(),
+            uid: number.parse().ok()?,
+            primary_group: group.parse().ok()?,
+        })
     }
 }
 
-struct Group {
+struct GroupEntry {
     gid: u32,
     name: String,
     /// The members listed in the group's `/etc/group` entry. Accounts that have this as their primary group may be
@@ -122,29 +126,29 @@ struct Group {
     listed_members: Vec<String>,
 }
 
-impl Group {
-    fn read(number: u32, getent: &Getent) -> Group {
+impl GroupEntry {
+    fn read(number: u32, getent: &Getent) -> GroupEntry {
         let line = getent(&["group", &number.to_string()]);
         let mut fields = line.trim().split(':');
         let name = fields.next().unwrap_or_default().to_owned();
         let listed = fields.nth(2).unwrap_or_default().split(',').filter(|name| !name.is_empty());
-        Group { gid: number, name, listed_members: listed.map(str::to_owned).collect() }
+        GroupEntry { gid: number, name, listed_members: listed.map(str::to_owned).collect() }
     }
 
-    fn has_member(&self, account: &Account) -> bool {
+    fn has_member(&self, account: &PasswdEntry) -> bool {
         account.primary_group == self.gid || self.listed_members.contains(&account.name)
     }
 
     /// Returns the names of all members, including accounts that have this as their primary group.
     fn accounts(&self, getent: &Getent) -> Vec<String> {
         let all = getent(&["passwd"]);
-        let primary = all.lines().filter_map(Account::parse).filter(|one| one.primary_group == self.gid);
+        let primary = all.lines().filter_map(PasswdEntry::parse).filter(|one| one.primary_group == self.gid);
         let unlisted = primary.map(|one| one.name).filter(|name| !self.listed_members.contains(name));
         self.listed_members.iter().cloned().chain(unlisted).collect()
     }
 
     /// Returns the shell commands that remove an account from this group, or none if it is not a member.
-    fn removal_commands(&self, account: &Account) -> Vec<String> {
+    fn removal_commands(&self, account: &PasswdEntry) -> Vec<String> {
         let name = &account.name;
         let listed =
             self.listed_members.contains(name).then(|| format!("`gpasswd --delete {name} {}`", self.name));

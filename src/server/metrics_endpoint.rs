@@ -84,13 +84,14 @@ pub fn serve(address: SocketAddr, source: impl MetricsSource) -> Result<(), Fail
 fn start(listener: TcpListener, source: impl MetricsSource) -> std::io::Result<()> {
     listener.set_nonblocking(true)?;
     let runtime = build_runtime()?;
-    let (scrapes, checks) = (Worker::spawn("metrics-scrape")?, Worker::spawn("metrics-ready")?);
-    let endpoint = Arc::new(Endpoint { source: Arc::new(source), scrapes, checks });
+    let (scrapes, checks) =
+        (BlockingWorker::spawn("metrics-scrape")?, BlockingWorker::spawn("metrics-ready")?);
+    let endpoint = Arc::new(EndpointState { source: Arc::new(source), scrapes, checks });
     let thread_main = move || runtime.block_on(listen(listener, endpoint));
     std::thread::Builder::new().name("metrics".into()).spawn(thread_main).map(drop)
 }
 
-async fn listen(listener: TcpListener, endpoint: Arc<Endpoint>) {
+async fn listen(listener: TcpListener, endpoint: Arc<EndpointState>) {
     let Ok(listener) = tokio::net::TcpListener::from_std(listener) else { return };
     // Scrapers never authenticate, so the limiter for unauthenticated connections applies to each connection until it
     // closes.
@@ -131,13 +132,13 @@ fn text_response(status: StatusCode, text: impl Into<String>) -> HttpResponse {
     response(status, PLAIN_CONTENT_TYPE, text.into())
 }
 
-struct Endpoint {
+struct EndpointState {
     source: Arc<dyn MetricsSource>,
-    scrapes: Worker,
-    checks: Worker,
+    scrapes: BlockingWorker,
+    checks: BlockingWorker,
 }
 
-impl Endpoint {
+impl EndpointState {
     async fn respond<B>(&self, request: Request<B>) -> HttpResponse {
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
         match request.uri().path() {
@@ -229,20 +230,20 @@ fn escape_labels(metrics: &str) -> String {
     escape_with(metrics, &['\n'], spell_out).into_owned()
 }
 
-type Job = Box<dyn FnOnce() + Send>;
+type BlockingJob = Box<dyn FnOnce() + Send>;
 
-struct Worker(mpsc::Sender<Job>);
+struct BlockingWorker(mpsc::Sender<BlockingJob>);
 
-impl Worker {
-    fn spawn(name: &str) -> std::io::Result<Worker> {
-        let (sender, mut jobs) = mpsc::channel::<Job>(1);
+impl BlockingWorker {
+    fn spawn(name: &str) -> std::io::Result<BlockingWorker> {
+        let (sender, mut jobs) = mpsc::channel::<BlockingJob>(1);
         std::thread::Builder::new().name(name.into()).spawn(move || {
             while let Some(job) = jobs.blocking_recv() {
                 // A panic fails only its own request. The panic hook has reported it.
                 let _ = catch_unwind(AssertUnwindSafe(job));
             }
         })?;
-        Ok(Worker(sender))
+        Ok(BlockingWorker(sender))
     }
 
     /// Returns the result of `work`, or `None` if it panicked. It is skipped if the caller stops waiting before its turn.

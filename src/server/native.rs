@@ -25,7 +25,7 @@ use strongroom_crypto::guarded::heap;
 use strongroom_crypto::random;
 use strongroom_protocol::batch::{BatchHeader, HostMessage};
 use strongroom_protocol::function::Function;
-use strongroom_protocol::native::{self, CHANGE_NOTICE, Request, VERSION, Writer};
+use strongroom_protocol::native::{self, CHANGE_NOTICE, MessageWriter, Request, VERSION};
 use strongroom_protocol::notice::{Availability, HostNotice};
 use strongroom_protocol::receive_buffer::{MAX_RETAINED_BUFFER_SIZE, ReceiveBuffer};
 use strongroom_session::application::{Application, ApplicationHost};
@@ -146,7 +146,8 @@ fn handle_requests(
     gate: &RequestGate,
     max_length: usize,
 ) -> io::Result<()> {
-    let (mut incoming, mut responses) = (ReceiveBuffer::new(heap::check_allocation), Writer::default());
+    let (mut incoming, mut responses) =
+        (ReceiveBuffer::new(heap::check_allocation), MessageWriter::default());
     let mut batches = Batches::new(gate);
     while let Some(message) = incoming.read_message(&mut *stream, max_length)? {
         if !message.is_ok_and(|message| batches.try_begin(message)) {
@@ -172,7 +173,7 @@ fn respond(
     request: Result<Request<'_>>,
     executor: &mut RequestExecutor<'_>,
     client: &AdmittedClient<'_>,
-    responses: &mut Writer,
+    responses: &mut MessageWriter,
 ) -> io::Result<()> {
     client.counts().begin_call();
     responses.begin();
@@ -203,7 +204,7 @@ enum BatchAdmission<'a> {
 }
 
 /// The position in a batch.
-enum Progress {
+enum BatchPosition {
     /// The next request is the first, and may be executed at this availability or a better one.
     First(Availability),
     Executing,
@@ -216,27 +217,27 @@ struct Batches<'a> {
     is_negotiated: bool,
     /// The number of requests that are left of the current batch.
     remaining: usize,
-    progress: Progress,
+    progress: BatchPosition,
     last_notice: Option<HostNotice>,
 }
 
 impl<'a> Batches<'a> {
     fn new(gate: &'a RequestGate) -> Batches<'a> {
         let is_negotiated = gate.notice().is_some();
-        Batches { gate, is_negotiated, remaining: 0, progress: Progress::Executing, last_notice: None }
+        Batches { gate, is_negotiated, remaining: 0, progress: BatchPosition::Executing, last_notice: None }
     }
 
     /// Begins a batch if the message is its header, and returns whether it is.
     fn try_begin(&mut self, message: &[u8]) -> bool {
         let is_expected = self.is_negotiated && self.remaining == 0;
         let Some(header) = is_expected.then(|| BatchHeader::decode(message)).flatten() else { return false };
-        (self.remaining, self.progress) = (header.count, Progress::First(header.accepted));
+        (self.remaining, self.progress) = (header.count, BatchPosition::First(header.accepted));
         true
     }
 
     /// Decides on the next request, which is `None` if it could not be read. Appends a notice or a decline if one is
     /// due.
-    fn admit(&mut self, request: Option<&Request<'_>>, responses: &mut Writer) -> BatchAdmission<'a> {
+    fn admit(&mut self, request: Option<&Request<'_>>, responses: &mut MessageWriter) -> BatchAdmission<'a> {
         if !self.is_negotiated {
             let kind = request.and_then(|request| {
                 Function::from_name(request.name).map(|function| GatedRequest::of(function, &request.words))
@@ -245,28 +246,28 @@ impl<'a> Batches<'a> {
         }
         // A request without a header is a batch of its own.
         if self.remaining == 0 {
-            (self.remaining, self.progress) = (1, Progress::First(Availability::Fresh));
+            (self.remaining, self.progress) = (1, BatchPosition::First(Availability::Fresh));
         }
         self.remaining -= 1;
         match self.progress {
-            Progress::First(accepted) => self.decide_batch(accepted, responses),
+            BatchPosition::First(accepted) => self.decide_batch(accepted, responses),
             // Ask the gate again, so that an endless batch cannot outlast `max_staleness`.
-            Progress::Executing => {
+            BatchPosition::Executing => {
                 self.execute_or_disconnect(GatedRequest::Continuation, Availability::Stale)
             }
-            Progress::Declined => BatchAdmission::Skip,
+            BatchPosition::Declined => BatchAdmission::Skip,
         }
     }
 
-    fn decide_batch(&mut self, accepted: Availability, responses: &mut Writer) -> BatchAdmission<'a> {
+    fn decide_batch(&mut self, accepted: Availability, responses: &mut MessageWriter) -> BatchAdmission<'a> {
         // The client knows which requests continue an operation, and says so by accepting `Draining`.
         let (verdict, notice) = self.gate.check(GatedRequest::Start, accepted);
         let (progress, admission) = match verdict {
-            Verdict::Execute(running) => (Progress::Executing, BatchAdmission::Execute(running)),
-            Verdict::Decline => (Progress::Declined, BatchAdmission::Skip),
+            Verdict::Execute(running) => (BatchPosition::Executing, BatchAdmission::Execute(running)),
+            Verdict::Decline => (BatchPosition::Declined, BatchAdmission::Skip),
             Verdict::SendAway => return BatchAdmission::Disconnect,
         };
-        let declines = matches!(progress, Progress::Declined);
+        let declines = matches!(progress, BatchPosition::Declined);
         if let Some(notice) = notice.filter(|_| declines || notice != self.last_notice) {
             HostMessage { notice, declines }.write(responses);
         }

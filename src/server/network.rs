@@ -19,7 +19,7 @@ use strongroom_client::transport::health::STATUS_REQUEST_BYTE;
 use strongroom_client::transport::stream::Stream;
 use strongroom_client::transport::tls;
 use strongroom_protocol::admin::{ADMIN_PROTOCOL_BYTE, frame};
-use strongroom_protocol::directory::{ALPN_PROTOCOL, PublicKey};
+use strongroom_protocol::directory::{ALPN_PROTOCOL, HostPublicKey};
 use strongroom_protocol::enrolment::{ENROLL_REQUEST_NAME, EnrolmentCode, IDENTIFY_REQUEST_NAME};
 use strongroom_protocol::notice::Availability;
 use strongroom_store::sync_time::boot_clock;
@@ -79,7 +79,7 @@ pub async fn serve_remote_clients(
         tokio::spawn(async move {
             let mut wire = ReadLimitedStream { stream: socket, remaining: Some(MAX_HANDSHAKE_BYTES) };
             match identify_client(server, &mut wire, &pending, from).await {
-                Ok(Some(Caller::Client(enrolled, tls))) => admission.spawn_client_thread({
+                Ok(Some(RemoteParty::Client(enrolled, tls))) => admission.spawn_client_thread({
                     let socket = wire.stream.into_std();
                     move || {
                         let mut stream = Stream::from_accepted_tls(socket?, *tls)?;
@@ -87,7 +87,7 @@ pub async fn serve_remote_clients(
                         server.serve_remote_client(stream, *enrolled, from)
                     }
                 }),
-                Ok(Some(Caller::Host(protocol, accepted))) => {
+                Ok(Some(RemoteParty::Host(protocol, accepted))) => {
                     let server_name = accepted.client_hello().server_name().map(str::to_owned);
                     let hello = StartHandshake::from_parts(*accepted, wire);
                     if let Some(hook) = hook {
@@ -113,7 +113,7 @@ async fn close_gracefully(wire: &mut LimitedTcpStream) -> io::Result<()> {
 }
 
 /// The other end of a connection that remains to be served.
-enum Caller {
+enum RemoteParty {
     Client(Box<EnrolledClient>, Box<ServerConnection>),
     /// Another host, which has not authenticated. Only its ClientHello has been read.
     Host(HostProtocol, Box<Accepted>),
@@ -121,8 +121,8 @@ enum Caller {
 
 /// The outcome of a handshake: a caller, an enrolment request or a health check.
 enum HandshakeOutcome<'a> {
-    Caller(Caller),
-    Enrolment(&'static Token, EnrolmentCode, PublicKey, Box<TlsStream<&'a mut LimitedTcpStream>>),
+    Caller(RemoteParty),
+    Enrolment(&'static Token, EnrolmentCode, HostPublicKey, Box<TlsStream<&'a mut LimitedTcpStream>>),
     /// The connection needs no further response, as after a health check.
     Finished,
 }
@@ -134,7 +134,7 @@ async fn identify_client(
     wire: &mut LimitedTcpStream,
     pending: &PendingConnection,
     from: IpAddr,
-) -> io::Result<Option<Caller>> {
+) -> io::Result<Option<RemoteParty>> {
     match pending.within(HANDSHAKE_TIMEOUT, handshake(server, wire, from)).await.transpose()? {
         Some(HandshakeOutcome::Caller(caller)) => Ok(Some(caller)),
         Some(HandshakeOutcome::Enrolment(token, code, key, mut tls)) => {
@@ -160,7 +160,7 @@ async fn handshake<'a>(
     wire.stream.set_nodelay(true)?;
     let hello = LazyConfigAcceptor::new(Acceptor::default(), wire).await?;
     if let Some(protocol) = HostProtocol::offered_in(&hello.client_hello()) {
-        return Ok(HandshakeOutcome::Caller(Caller::Host(protocol, Box::new(hello.accepted))));
+        return Ok(HandshakeOutcome::Caller(RemoteParty::Host(protocol, Box::new(hello.accepted))));
     }
     let slot = hello.client_hello().server_name().and_then(tls::slot_from_server_name);
     let token = server.tokens().iter().find(|token| slot.is_none_or(|slot| slot == token.config().id));
@@ -175,7 +175,7 @@ async fn handshake<'a>(
     let token = token.ok_or(ErrorKind::NotFound)?;
     if let Some(Ok(client)) = verifier.client.get() {
         let enrolled = EnrolledClient { slot: token.config().id, client: client.clone() };
-        return Ok(HandshakeOutcome::Caller(Caller::Client(
+        return Ok(HandshakeOutcome::Caller(RemoteParty::Client(
             Box::new(enrolled),
             Box::new(tls.into_inner().1),
         )));
@@ -199,7 +199,7 @@ fn is_disconnect(error: &io::Error) -> bool {
 
 /// The requests that are allowed without a client certificate.
 enum AnonymousRequest {
-    Enrol(EnrolmentCode, PublicKey),
+    Enrol(EnrolmentCode, HostPublicKey),
     /// Asks for the token's id, which is not secret.
     Identify,
 }
@@ -219,7 +219,7 @@ async fn read_anonymous_request(tls: &mut TlsStream<&mut LimitedTcpStream>) -> i
 }
 
 /// Enrols the client at address `from`, and returns the encoded response.
-fn enroll(token: &Token, code: &EnrolmentCode, key: &PublicKey, from: IpAddr) -> io::Result<Vec<u8>> {
+fn enroll(token: &Token, code: &EnrolmentCode, key: &HostPublicKey, from: IpAddr) -> io::Result<Vec<u8>> {
     let machine = AuditProcess { pid: 0, program: from.to_string(), account: None, client: None };
     let certify = |client: &Client| certificates::issue_client_certificate(token, client, key);
     let enrolled = AuditProcess::on_behalf_of(machine, || token.enroll_client(code, certify));

@@ -11,7 +11,7 @@ use strongroom_crypto::guarded::heap;
 use strongroom_pkcs11::enabled_mechanisms;
 use strongroom_pkcs11::remote::reply;
 use strongroom_protocol::function::Function;
-use strongroom_protocol::native::{Request, Writer};
+use strongroom_protocol::native::{MessageWriter, Request};
 use strongroom_protocol::prefetch::{MAX_BATCH_LENGTH, encode_mechanisms};
 use strongroom_protocol::response::{self, Trailer};
 use strongroom_session::Library;
@@ -58,7 +58,7 @@ impl<'a> RequestExecutor<'a> {
 
     /// Executes a request, writes its response, and returns the call's PKCS#11 return code. `Err(HostMemory)` means
     /// that the request was not executed and no response was written.
-    pub(crate) fn execute(&mut self, request: &Request<'_>, response: &mut Writer) -> Result<CK_RV> {
+    pub(crate) fn execute(&mut self, request: &Request<'_>, response: &mut MessageWriter) -> Result<CK_RV> {
         use Function::*;
         let pin_just_verified = std::mem::take(&mut self.pin_just_verified);
         let Some(function) = Function::from_name(request.name) else {
@@ -125,7 +125,7 @@ impl<'a> RequestExecutor<'a> {
         function: Function,
         request: &Request<'_>,
         pin_just_verified: bool,
-        response: &mut Writer,
+        response: &mut MessageWriter,
     ) -> CK_RV {
         let library = self.application.library();
         let word = |index: usize| request.words.get(index).copied().unwrap_or_default();
@@ -174,7 +174,7 @@ impl<'a> RequestExecutor<'a> {
 /// The prefetched data for the trailer of one response.
 #[derive(Default)]
 pub(crate) struct Prefetch {
-    objects: Vec<(u64, Writer)>,
+    objects: Vec<(u64, MessageWriter)>,
     mechanisms: Option<Vec<u8>>,
     signature_length: Option<u64>,
 }

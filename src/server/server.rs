@@ -61,7 +61,7 @@ pub struct Server {
 /// Adapts a client's application, quota and counters to the p11-kit protocol handler.
 struct P11KitApplication<'a>(&'a Application<'a>, &'a AdmittedClient<'a>, Cell<Option<RunningCall<'a>>>);
 
-impl p11_kit::Application for P11KitApplication<'_> {
+impl p11_kit::RpcApplication for P11KitApplication<'_> {
     fn initialize(&self) -> CK_RV {
         self.0.initialize().map_or_else(|error| error.code(), |()| CKR_OK)
     }

@@ -15,7 +15,7 @@ use strongroom_crypto::guarded::heap;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::Template;
-use strongroom_model::token::{Handle, HostsInfo, Role, SlotSettings, User};
+use strongroom_model::token::{Handle, HostsInfo, Role, SlotSettings, UserListing};
 use strongroom_store::create_file;
 use strongroom_token::replica::freshness::SyncVerdict;
 use strongroom_token::{Access, Login, Token, UserInfo};
@@ -77,15 +77,15 @@ impl LocalSession {
         if token.is_user_allowed(name) { token.user(name) } else { Ok(None) }
     }
 
-    fn user(&self, name: &str) -> Result<Option<User>> {
-        Ok(self.visible_user(name)?.map(|user| User { name: user.name, role: user.role }))
+    fn user(&self, name: &str) -> Result<Option<UserListing>> {
+        Ok(self.visible_user(name)?.map(|user| UserListing { name: user.name, role: user.role }))
     }
 
     /// Returns the users that this client may log in as, sorted by name.
-    fn permitted_users(&self) -> Result<Vec<User>> {
+    fn permitted_users(&self) -> Result<Vec<UserListing>> {
         let token = self.token()?;
         let users = token.users()?.into_iter().filter(|user| token.is_user_allowed(&user.name));
-        Ok(users.map(|user| User { name: user.name, role: user.role }).collect())
+        Ok(users.map(|user| UserListing { name: user.name, role: user.role }).collect())
     }
 
     fn default_user(&self, role: Role) -> Result<Option<String>> {

@@ -5,7 +5,7 @@
 //! the other, never both.
 
 use super::library::Library;
-use super::slot::Slot;
+use super::slot::LocalSlot;
 use std::sync::atomic::{AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Mutex, Rank};
@@ -31,7 +31,7 @@ pub struct Application<'a> {
     library: &'static Library,
     /// The slots that were removed from `library` because this client may not access them. They are put back before
     /// `library` is reused for another client.
-    hidden: Vec<&'static Slot>,
+    hidden: Vec<&'static LocalSlot>,
 }
 
 impl ApplicationHost {
@@ -96,7 +96,7 @@ impl ApplicationHost {
     fn library(&self, lifetime_id: u64) -> Result<&'static Library> {
         let tokens: Vec<_> = self.tokens.iter().map(Token::for_new_application).collect::<Result<_>>()?;
         let library: &'static Library = Box::leak(Box::new(Library::new_uninitialized(lifetime_id)));
-        let slot = |token: Token| &*Box::leak(Box::new(Slot::from_token(token)));
+        let slot = |token: Token| &*Box::leak(Box::new(LocalSlot::from_token(token)));
         *library.slots.write() = tokens.into_iter().map(slot).collect();
         self.all.lock().push(library);
         Ok(library)

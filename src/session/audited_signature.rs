@@ -9,7 +9,7 @@ use cryptoki_sys::CKO_PRIVATE_KEY;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
 use strongroom_crypto::Secret;
-use strongroom_crypto::hash::{Context, Hash};
+use strongroom_crypto::hash::{Hash, HashContext};
 use strongroom_crypto::resumable::Resumable;
 use strongroom_model::mechanism::{Key, Mechanism, Transform, prehashed};
 use strongroom_token::Token;
@@ -31,7 +31,7 @@ pub(super) struct AuditedSignature {
     mechanism: &'static Mechanism,
     token: &'static Token,
     audit_entry: PendingAuditEntry,
-    input_hash: Context,
+    input_hash: HashContext,
     /// A copy of the data to sign, for auditing a digest that the caller computed. It becomes `None` once the data is
     /// too long to be a digest.
     short_input: Option<Zeroizing<Vec<u8>>>,
@@ -46,7 +46,7 @@ impl AuditedSignature {
         token: &'static Token,
         audit_entry: PendingAuditEntry,
     ) -> Box<dyn Transform> {
-        let (input_hash, short_input) = (Context::new(Hash::Sha256), Some(Zeroizing::default()));
+        let (input_hash, short_input) = (HashContext::new(Hash::Sha256), Some(Zeroizing::default()));
         Box::new(AuditedSignature { signer, mechanism, token, audit_entry, input_hash, short_input })
     }
 

@@ -2,7 +2,7 @@
 
 use super::keys::{NewKeyRequest, build_new_key_audit_entry, complete_secret_key};
 use super::library::Library;
-use super::state::Session;
+use super::state::OpenSession;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -66,7 +66,7 @@ pub struct DerivedKeys {
 /// Derives the public key of a private key. Anyone who can see the private key may do this, regardless of its usage
 /// flags and validity dates.
 fn derive_public_key(
-    session: &Session,
+    session: &OpenSession,
     login: &Option<Arc<Login>>,
     mechanism: &'static Mechanism,
     base: Handle,

@@ -2,14 +2,14 @@
 //! connections to the token file or etcd, or background threads.
 
 use super::library::Library;
-use super::slot::{SessionCounts, Slot};
+use super::slot::{LocalSlot, SessionCounts};
 use super::table::FreeList;
 use std::any::Any;
 use std::cell::RefCell;
 use std::mem::ManuallyDrop;
 use std::sync::Arc;
 use strongroom_base::descriptors::{self, Descriptor};
-use strongroom_base::lock::ForkGuard;
+use strongroom_base::lock::LocksForkGuard;
 use strongroom_crypto::{argon2id, guarded};
 use strongroom_model::Id;
 use strongroom_store::{FORK_LOCK, library_claim, process_lock};
@@ -21,16 +21,16 @@ use strongroom_token::{ForkGuards, Login};
 struct ForkLocks {
     _memory: guarded::ForkGuard,
     _passwords: argon2id::ForkGuard,
-    _claims: library_claim::ForkGuard,
-    _locks: process_lock::ForkGuard,
+    _claims: library_claim::ClaimsForkGuard,
+    _locks: process_lock::FilesForkGuard,
     _client: Box<dyn Any>,
-    _gate: ForkGuard<'static, ()>,
+    _gate: LocksForkGuard<'static, ()>,
     _tokens: Vec<ForkGuards<'static>>,
-    _counts: Vec<ForkGuard<'static, SessionCounts>>,
-    _sessions: ForkGuard<'static, FreeList>,
-    _logins: Vec<ForkGuard<'static, Option<Arc<Login>>>>,
+    _counts: Vec<LocksForkGuard<'static, SessionCounts>>,
+    _sessions: LocksForkGuard<'static, FreeList>,
+    _logins: Vec<LocksForkGuard<'static, Option<Arc<Login>>>>,
     _threads: Box<dyn Any>,
-    _slots: ForkGuard<'static, Vec<&'static Slot>>,
+    _slots: LocksForkGuard<'static, Vec<&'static LocalSlot>>,
 }
 
 thread_local! {

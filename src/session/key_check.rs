@@ -10,8 +10,8 @@
 
 use super::Purpose;
 use super::library::Library;
-use super::running::{KeyRevalidationMode, Operation, OperationContext, OperationOrigin};
-use super::state::{Session, SessionState};
+use super::running::{ActiveOperation, KeyRevalidationMode, OperationContext, OperationOrigin};
+use super::state::{OpenSession, SessionState};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -49,7 +49,7 @@ pub(super) fn describe_key_use<'a>(origin: &OperationOrigin, params: &'a Params)
 /// Looks up an operation's key as the logged-in user, and passes it to `then`. Also stores the key cache generation (a
 /// counter of token changes) in `origin`, so that later changes can be detected.
 pub(super) fn look_up_key<T>(
-    session: &Session,
+    session: &OpenSession,
     origin: &mut OperationOrigin,
     params: &Params,
     then: impl FnOnce(&UsableKey<'_>) -> Result<T>,
@@ -93,7 +93,7 @@ enum Revalidation {
 /// Checks that an active operation may still use its key. If the key's use is audited, also writes an audit entry,
 /// unless `covered` says that another entry accounts for this step.
 fn revalidate_key(
-    session: &Session,
+    session: &OpenSession,
     origin: &mut OperationOrigin,
     last_entry: Option<Instant>,
     covered: bool,
@@ -115,7 +115,7 @@ fn revalidate_key(
     Ok(Revalidation::Usable { key, recorded })
 }
 
-impl Operation {
+impl ActiveOperation {
     /// Continues with the key that the operation's handle names now. Fails with `KeyHandleInvalid` if that is another key.
     fn refresh_key(&mut self, generation: u64, key: Arc<Key>, recorded: bool) -> Result<()> {
         let is_same = |own: &Arc<Key>| Arc::ptr_eq(own, &key) || own.object().is_same_key_as(key.object());

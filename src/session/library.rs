@@ -1,7 +1,7 @@
 //! The library's global state between C_Initialize and C_Finalize. It is never freed, so a late call on another thread
 //! finds it closed rather than deallocated.
 
-use super::slot::{SessionCounts, Slot};
+use super::slot::{LocalSlot, SessionCounts};
 use super::state::SessionState;
 use super::table::SessionTable;
 use super::{logger, tracer};
@@ -23,7 +23,7 @@ pub struct Library {
     forks_at_initialize: AtomicU64,
     /// The slots whose token files this process opens itself. C_Finalize empties the list. The exception is a forked
     /// child, which keeps the parent's slot configurations for its own C_Initialize.
-    pub(super) slots: RwLock<Vec<&'static Slot>>,
+    pub(super) slots: RwLock<Vec<&'static LocalSlot>>,
     pub(super) sessions: SessionTable<SessionState>,
     /// The slots whose tokens are reached through a service. The client crate handles their calls.
     remote: RwLock<Vec<RemoteSlot>>,
@@ -102,7 +102,7 @@ impl Library {
         } else {
             let config = config()?;
             *library.remote.write() = config.remote;
-            config.slots.into_iter().map(Slot::new).collect()
+            config.slots.into_iter().map(LocalSlot::new).collect()
         };
         for slot in fresh.iter().filter(|slot| threads && slot.token.config().syncs_in_background()) {
             slot.needs_replication_thread.store(true, Ordering::Relaxed);
@@ -127,7 +127,8 @@ impl Library {
         let slots = {
             let mut slots = library.slots.write();
             library.open.store(false, Ordering::Release);
-            let again = |slot: &&Slot| &*Box::leak(Box::new(Slot::new(slot.token.config().clone())));
+            let again =
+                |slot: &&LocalSlot| &*Box::leak(Box::new(LocalSlot::new(slot.token.config().clone())));
             let kept = if library.is_inherited_from_parent() {
                 slots.iter().map(again).collect()
             } else {
@@ -217,7 +218,7 @@ impl Library {
 
     /// Returns the slot with this ID. Returns `SlotIdInvalid` if there is none, or if another thread finalises the
     /// library during the call.
-    pub(super) fn slot(&self, id: u64) -> Result<&'static Slot> {
+    pub(super) fn slot(&self, id: u64) -> Result<&'static LocalSlot> {
         let slots = self.slots.read();
         let found = slots.iter().find(|slot| slot.id == id && self.open.load(Ordering::Acquire));
         found.copied().ok_or(Error::SlotIdInvalid)

@@ -1,8 +1,8 @@
 //! Login, logout and PIN changes. All of an application's sessions on a slot share one login state.
 
 use super::library::Library;
-use super::slot::Slot;
-use super::state::Session;
+use super::slot::LocalSlot;
+use super::state::OpenSession;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -69,7 +69,7 @@ impl Library {
     /// password hashing is slow. The slot's login and sessions are therefore checked again afterwards.
     fn authenticate_and_set_login(
         &self,
-        session: Session,
+        session: OpenSession,
         role: Role,
         authenticate: impl FnOnce() -> Result<Arc<Login>>,
     ) -> Result<()> {
@@ -123,7 +123,7 @@ impl Library {
 
     /// Returns the names of the logged-in users.
     pub fn logged_in_users(&self) -> Vec<String> {
-        let login = |slot: &&'static Slot| slot.login.read().clone().filter(|login| !login.has_ended());
+        let login = |slot: &&'static LocalSlot| slot.login.read().clone().filter(|login| !login.has_ended());
         self.slots.read().iter().filter_map(login).map(|login| login.name.clone()).collect()
     }
 
@@ -158,7 +158,7 @@ impl Library {
 
     /// Ends the slot's login if it matches the predicate, and also ends the operations that depend on that login.
     /// Returns whether a login was ended.
-    fn log_out_if(&self, session: Session, should_end: impl FnOnce(&Login) -> bool) -> bool {
+    fn log_out_if(&self, session: OpenSession, should_end: impl FnOnce(&Login) -> bool) -> bool {
         let ended = session.slot.log_out_if(|login, _| login.is_some_and(should_end));
         if ended {
             // Operations with private keys end with the login.
@@ -228,7 +228,7 @@ impl Library {
 
     /// C_Login(CKU_CONTEXT_SPECIFIC): re-authenticates the operation that is waiting for it. `PinLocked` also logs the
     /// user out, as PKCS#11 3.2 specifies for CKA_ALWAYS_AUTHENTICATE.
-    fn context_specific_login(&self, session: Session, pin: &[u8]) -> Result<()> {
+    fn context_specific_login(&self, session: OpenSession, pin: &[u8]) -> Result<()> {
         if !session.state()?.operations.awaits_login() {
             return Err(Error::OperationNotInitialized);
         }

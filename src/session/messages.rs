@@ -7,7 +7,7 @@ use super::audited_signature::{AuditedSignature, is_audited_signature};
 use super::key_check::describe_key_use;
 use super::library::Library;
 use super::running::{MessageOperation, MessageProgress, OperationContext, OperationOrigin, OperationOutput};
-use super::state::Session;
+use super::state::OpenSession;
 use std::sync::Arc;
 use std::time::Instant;
 use strongroom_base::error::{Error, Result};
@@ -17,7 +17,7 @@ use strongroom_token::Guardable;
 
 /// The session, key and parameters needed to start the next message of a PKCS#11 message-based operation.
 struct NewMessageContext {
-    session: Session,
+    session: OpenSession,
     origin: OperationOrigin,
     /// The mechanism parameter, which applies to every message that is signed or verified. Encryption and decryption
     /// take a parameter per message instead.

@@ -7,7 +7,7 @@ use strongroom_model::mechanism::import;
 use strongroom_model::object::template::{ObjectBuilder, Origin};
 use strongroom_model::object::{AttributeType, Object, Template, Value};
 use strongroom_model::token::Handle;
-use strongroom_protocol::native::Writer;
+use strongroom_protocol::native::MessageWriter;
 use strongroom_token::audit::{Event, PendingAuditEntry};
 use strongroom_token::policy::{self, attacks};
 use strongroom_token::{Access, SealedObject, Token};
@@ -78,14 +78,14 @@ impl Library {
 
     /// Returns the encoded attributes that a remote client may prefetch, for as many of these objects as one prefetch
     /// holds.
-    pub fn prefetch(&self, session: u64, objects: &[Handle]) -> Result<Vec<(Handle, Writer)>> {
+    pub fn prefetch(&self, session: u64, objects: &[Handle]) -> Result<Vec<(Handle, MessageWriter)>> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
         Ok(session.slot.token.prefetch(session.access(&login), objects))
     }
 
     /// Like [`Library::prefetch`], for the next result of the session's search.
-    pub fn prefetch_next_result(&self, session: u64) -> Result<Vec<(Handle, Writer)>> {
+    pub fn prefetch_next_result(&self, session: u64) -> Result<Vec<(Handle, MessageWriter)>> {
         let next =
             self.lock_session_state(session)?.search.as_ref().and_then(|search| search.last().copied());
         self.prefetch(session, next.as_slice())

@@ -6,7 +6,7 @@ use super::audited_signature::{AuditedSignature, is_audited_signature};
 use super::key_check::{describe_key_use, key_requirements, look_up_key};
 use super::library::Library;
 use super::running::{
-    KeyCacheLookup, KeyRevalidationMode, MessageOperation, NO_KEY_HANDLE, Operation, OperationContext,
+    ActiveOperation, KeyCacheLookup, KeyRevalidationMode, MessageOperation, NO_KEY_HANDLE, OperationContext,
     OperationOrigin, OperationOutput, SessionOperations, purpose_flag,
 };
 use super::{Purpose, parameter};
@@ -71,13 +71,17 @@ fn create_context(
     })
 }
 
-impl Operation {
+impl ActiveOperation {
     /// Creates an operation with a key obtained from [`strongroom_token::Token::key_for_use`].
-    pub(crate) fn with_key(origin: OperationOrigin, params: Params, key: Arc<Key>) -> Result<Operation> {
+    pub(crate) fn with_key(
+        origin: OperationOrigin,
+        params: Params,
+        key: Arc<Key>,
+    ) -> Result<ActiveOperation> {
         let (_, secret) = key_requirements(origin.purpose);
         let (awaits_login, private) = (secret && key.always_authenticate(), key.is_private());
         let (parameter, key_check) = (parameter::encode(&params), KeyRevalidationMode::of(&key));
-        let mut operation = Operation::new(
+        let mut operation = ActiveOperation::new(
             create_context(origin.purpose, origin.mechanism, params, Arc::clone(&key))?,
             origin,
         );
@@ -89,7 +93,7 @@ impl Operation {
 
     /// Ties a new operation to the opening of its closed key. A message-based operation does so for each message.
     #[cold]
-    pub(crate) fn guarded_by(self, guard: OpeningGuard) -> Operation {
+    pub(crate) fn guarded_by(self, guard: OpeningGuard) -> ActiveOperation {
         let mut operation = self;
         operation.context = match operation.context {
             OperationContext::Transform(transform) => {
@@ -108,7 +112,7 @@ impl Operation {
         mut self,
         token: &'static Token,
         audit_entry: PendingAuditEntry,
-    ) -> Result<Operation> {
+    ) -> Result<ActiveOperation> {
         let OperationContext::Transform(signer) = self.context else { return Err(Error::GeneralError) };
         self.context = OperationContext::Transform(AuditedSignature::wrap(
             signer,
@@ -121,11 +125,11 @@ impl Operation {
     }
 
     /// Creates a digest operation.
-    pub(crate) fn new_digest(origin: OperationOrigin, params: Params) -> Result<Operation> {
+    pub(crate) fn new_digest(origin: OperationOrigin, params: Params) -> Result<ActiveOperation> {
         let parameter = parameter::encode(&params);
         let work =
             OperationContext::Transform(origin.mechanism.digest.ok_or(Error::MechanismInvalid)?(params)?);
-        let mut operation = Operation::new(work, origin);
+        let mut operation = ActiveOperation::new(work, origin);
         operation.parameter = parameter;
         Ok(operation)
     }
@@ -255,7 +259,7 @@ impl Library {
             if state.operations.restart_idle_operation(&origin, params) {
                 return Ok(());
             }
-            return state.operations.begin(Operation::new_digest(origin, take(params))?);
+            return state.operations.begin(ActiveOperation::new_digest(origin, take(params))?);
         }
         origin.key = key.ok_or(Error::KeyHandleInvalid)?;
         let token = &session.slot.token;
@@ -308,7 +312,7 @@ impl Library {
                 }
             }
         };
-        let mut operation = Operation::with_key(origin, take(params), key)?;
+        let mut operation = ActiveOperation::with_key(origin, take(params), key)?;
         operation.last_audited = recorded;
         if let Some(guard) = opening_guard {
             operation = operation.guarded_by(*guard);
@@ -368,7 +372,7 @@ impl Library {
         session: u64,
         purpose: Purpose,
         ends: bool,
-        step_fn: impl FnOnce(&mut Operation) -> Result<Option<T>>,
+        step_fn: impl FnOnce(&mut ActiveOperation) -> Result<Option<T>>,
     ) -> Result<Option<T>> {
         self.lock_state_and_check_key(session, purpose)?.operations.step(purpose, ends, step_fn)
     }

@@ -164,7 +164,7 @@ impl KeyRevalidationMode {
     }
 }
 
-pub(super) struct Operation {
+pub(super) struct ActiveOperation {
     pub context: OperationContext,
     pub origin: OperationOrigin,
     /// The key that the operation began with, or `None` for a digest. Its handle may name another key by now.
@@ -194,9 +194,9 @@ pub(super) struct Operation {
     pub parameter: Option<Box<[u8]>>,
 }
 
-impl Operation {
-    pub(crate) fn new(context: OperationContext, origin: OperationOrigin) -> Operation {
-        Operation {
+impl ActiveOperation {
+    pub(crate) fn new(context: OperationContext, origin: OperationOrigin) -> ActiveOperation {
+        ActiveOperation {
             context,
             origin,
             key: None,
@@ -296,7 +296,7 @@ impl CachedKey {
 pub(super) struct SessionOperations {
     /// The session's operations, indexed by `Purpose` (encrypt, sign and so on). The vector stays empty until the first
     /// operation, which saves memory for idle sessions. Operations are updated in place, because moving one is slow.
-    by_purpose: Vec<Option<Operation>>,
+    by_purpose: Vec<Option<ActiveOperation>>,
     /// Counter that orders the operations waiting for a context-specific login.
     login_wait_counter: u64,
     /// The key that this session used most recently. Finished operations are kept for reuse only if they use this key
@@ -327,7 +327,7 @@ pub(super) fn purpose_flag(purpose: Purpose) -> OperationSet {
 const PURPOSE_COUNT: usize = Purpose::VerifySignature as usize + 1;
 
 impl SessionOperations {
-    fn operation_for(&mut self, purpose: Purpose) -> Option<&mut Operation> {
+    fn operation_for(&mut self, purpose: Purpose) -> Option<&mut ActiveOperation> {
         self.by_purpose.get_mut(purpose as usize)?.as_mut()
     }
 
@@ -343,7 +343,7 @@ impl SessionOperations {
     /// * It was rejected for lack of a context-specific login. The application may either start over, or log in and
     ///   continue.
     pub(crate) fn check_can_start(&mut self, purpose: Purpose) -> Result<()> {
-        let is_replaceable = |operation: &mut Operation| {
+        let is_replaceable = |operation: &mut ActiveOperation| {
             !operation.is_active() || operation.phase == OperationPhase::Replaceable
         };
         if self.operation_for(purpose).is_none_or(is_replaceable) {
@@ -354,7 +354,7 @@ impl SessionOperations {
     }
 
     /// Returns the active operation, or `UserNotLoggedIn` while it waits for a context-specific login.
-    pub(crate) fn active_operation(&mut self, purpose: Purpose) -> Result<&mut Operation> {
+    pub(crate) fn active_operation(&mut self, purpose: Purpose) -> Result<&mut ActiveOperation> {
         let operation = self.operation_for(purpose).filter(|operation| operation.is_active());
         let operation = operation.ok_or(Error::OperationNotInitialized)?;
         if operation.awaits_login > 0 { Err(Error::UserNotLoggedIn) } else { Ok(operation) }
@@ -377,7 +377,7 @@ impl SessionOperations {
     pub(crate) fn find_matching_active_operation(
         &mut self,
         origin: &OperationOrigin,
-    ) -> Option<&mut Operation> {
+    ) -> Option<&mut ActiveOperation> {
         let same =
             |now: &OperationOrigin| std::ptr::eq(now.mechanism, origin.mechanism) && now.key == origin.key;
         self.operation_for(origin.purpose)
@@ -386,13 +386,13 @@ impl SessionOperations {
 
     /// Adds a new operation to the session. Returns `OperationActive` if an operation of the same kind is active and
     /// may not be replaced.
-    pub(crate) fn begin(&mut self, operation: Operation) -> Result<()> {
+    pub(crate) fn begin(&mut self, operation: ActiveOperation) -> Result<()> {
         self.check_can_start(operation.origin.purpose)?;
         self.store_operation(operation);
         Ok(())
     }
 
-    fn store_operation(&mut self, mut operation: Operation) {
+    fn store_operation(&mut self, mut operation: ActiveOperation) {
         if operation.awaits_login > 0 {
             self.login_wait_counter += 1;
             operation.awaits_login = self.login_wait_counter;
@@ -405,7 +405,7 @@ impl SessionOperations {
     }
 
     /// Iterates over all active operations.
-    pub(crate) fn active_operations(&mut self) -> impl Iterator<Item = &mut Operation> {
+    pub(crate) fn active_operations(&mut self) -> impl Iterator<Item = &mut ActiveOperation> {
         self.by_purpose.iter_mut().flatten().filter(|operation| operation.is_active())
     }
 
@@ -423,7 +423,7 @@ impl SessionOperations {
         status
     }
 
-    pub(crate) fn end_operations_matching(&mut self, ends: impl Fn(&Operation) -> bool) {
+    pub(crate) fn end_operations_matching(&mut self, ends: impl Fn(&ActiveOperation) -> bool) {
         for entry in &mut self.by_purpose {
             if matches!(entry, Some(operation) if ends(operation)) {
                 *entry = None;
@@ -432,10 +432,10 @@ impl SessionOperations {
     }
 
     /// Replaces all of the session's operations with those that C_SetOperationState restored.
-    pub(crate) fn restore(&mut self, operations: Vec<Operation>) {
+    pub(crate) fn restore(&mut self, operations: Vec<ActiveOperation>) {
         self.by_purpose.clear();
         operations.into_iter().for_each(|operation| {
-            self.store_operation(Operation { phase: OperationPhase::Replaceable, ..operation })
+            self.store_operation(ActiveOperation { phase: OperationPhase::Replaceable, ..operation })
         });
     }
 
@@ -527,8 +527,9 @@ impl SessionOperations {
     /// Reuses a finished operation that has the same kind, mechanism and key as `origin`. Returns false if there is
     /// none, or if it cannot restart with `params`. The caller must already have checked the key, if any.
     pub(crate) fn restart_idle_operation(&mut self, origin: &OperationOrigin, params: &mut Params) -> bool {
-        let is_reusable =
-            |idle: &&mut Operation| idle.phase == OperationPhase::Idle && idle.origin.is_same_as(origin);
+        let is_reusable = |idle: &&mut ActiveOperation| {
+            idle.phase == OperationPhase::Idle && idle.origin.is_same_as(origin)
+        };
         let idle = self.operation_for(origin.purpose).filter(is_reusable);
         idle.is_some_and(|idle| {
             let starts = idle.context.restart(params);
@@ -546,7 +547,7 @@ impl SessionOperations {
         &mut self,
         purpose: Purpose,
         ends: bool,
-        step: impl FnOnce(&mut Operation) -> Result<Option<T>>,
+        step: impl FnOnce(&mut ActiveOperation) -> Result<Option<T>>,
     ) -> Result<Option<T>> {
         let operation = match self.active_operation(purpose) {
             Ok(operation) => operation,

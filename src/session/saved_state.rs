@@ -24,8 +24,8 @@ use super::Purpose;
 use super::key_check::describe_key_use;
 use super::library::Library;
 use super::parameter;
-use super::running::{NO_KEY_HANDLE, Operation, OperationOrigin, OperationOutput, SessionOperations};
-use super::state::Session;
+use super::running::{ActiveOperation, NO_KEY_HANDLE, OperationOrigin, OperationOutput, SessionOperations};
+use super::state::OpenSession;
 use once_cell::sync::OnceCell;
 use std::sync::Arc;
 use std::time::Instant;
@@ -117,7 +117,7 @@ impl Library {
             let wanted = describe_key_use(&origin, &params);
             let mut operation = if saved.key == NO_KEY_HANDLE {
                 session.check_fips_approval(&wanted.as_fips_service(None))?;
-                Operation::new_digest(origin, params)?
+                ActiveOperation::new_digest(origin, params)?
             } else {
                 let key = session.key_for_use(&login, saved.key, &wanted).map_err(|error| match error {
                     // The handle was valid when the state was saved, so report that the key has changed.
@@ -127,7 +127,8 @@ impl Library {
                 if fingerprint(&key) != saved.fingerprint {
                     return Err(Error::KeyChanged);
                 }
-                let mut operation = Operation::with_key(origin, params, Arc::clone(key.key_without_audit()))?;
+                let mut operation =
+                    ActiveOperation::with_key(origin, params, Arc::clone(key.key_without_audit()))?;
                 if let Some(guard) = key.opening_guard(mechanism)? {
                     operation = operation.guarded_by(*guard);
                 }
@@ -146,7 +147,7 @@ impl Library {
         Ok(())
     }
 
-    fn decrypt_state(&self, session: &Session, bytes: &[u8]) -> Result<Secret> {
+    fn decrypt_state(&self, session: &OpenSession, bytes: &[u8]) -> Result<Secret> {
         let invalid = Error::SavedStateInvalid;
         let (nonce, sealed) = bytes.split_at_checked(NONCE_LENGTH).ok_or(invalid)?;
         let mut body = Secret::zeroed(sealed.len().checked_sub(GCM_TAG_LENGTH).ok_or(invalid)?);
@@ -158,7 +159,7 @@ impl Library {
 
     /// Returns the associated data that binds a saved state to its slot and to this period between C_Initialize and
     /// C_Finalize.
-    fn state_associated_data(&self, session: &Session) -> [u8; 24] {
+    fn state_associated_data(&self, session: &OpenSession) -> [u8; 24] {
         let [initialized, finalized] = self.lifetime_id();
         let mut index = [0; 24];
         for (destination, number) in index.chunks_exact_mut(8).zip([initialized, finalized, session.slot.id])

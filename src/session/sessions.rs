@@ -1,7 +1,7 @@
 //! Session management functions: opening, closing and querying sessions.
 
 use super::library::Library;
-use super::state::{Session, SessionState};
+use super::state::{OpenSession, SessionState};
 use cryptoki_sys::*;
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
@@ -47,7 +47,7 @@ impl Library {
         count + busy.len()
     }
 
-    pub(super) fn session(&self, handle: u64) -> Result<Session> {
+    pub(super) fn session(&self, handle: u64) -> Result<OpenSession> {
         self.lock_session_state(handle)?.session()
     }
 
@@ -67,7 +67,7 @@ impl Library {
         }
         let table = &self.sessions;
         let handle = table.insert(slot.id, read_write, |handle| {
-            let session = Some(Session { handle, slot, write: read_write, table });
+            let session = Some(OpenSession { handle, slot, write: read_write, table });
             SessionState { session, ..SessionState::default() }
         })?;
         let mut counts = slot.counts.write();

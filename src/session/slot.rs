@@ -8,7 +8,7 @@ use strongroom_token::replica::sync::cluster_sync;
 use strongroom_token::{Login, Token};
 
 /// One slot: its token, and what all its sessions share.
-pub(super) struct Slot {
+pub(super) struct LocalSlot {
     pub id: u64,
     pub token: Token,
     pub login: RwLock<Option<Arc<Login>>>,
@@ -17,19 +17,19 @@ pub(super) struct Slot {
     pub needs_replication_thread: AtomicBool,
 }
 
-impl Slot {
-    pub(crate) fn new(config: SlotConfig) -> Slot {
-        Slot::from_token(Token::new(config).with_majority_writer(cluster_sync()))
+impl LocalSlot {
+    pub(crate) fn new(config: SlotConfig) -> LocalSlot {
+        LocalSlot::from_token(Token::new(config).with_majority_writer(cluster_sync()))
     }
 
     /// Returns a new slot with the same configuration but no login or sessions, for use in a forked child. See
     /// [`Token::for_forked_child`].
-    pub(crate) fn for_forked_child(&self) -> Slot {
-        Slot::from_token(self.token.for_forked_child())
+    pub(crate) fn for_forked_child(&self) -> LocalSlot {
+        LocalSlot::from_token(self.token.for_forked_child())
     }
 
-    pub(crate) fn from_token(token: Token) -> Slot {
-        Slot {
+    pub(crate) fn from_token(token: Token) -> LocalSlot {
+        LocalSlot {
             id: token.config().id,
             token,
             login: RwLock::new(Rank::Slot, None),

@@ -1,7 +1,7 @@
 //! An open session and its state.
 
 use super::running::SessionOperations;
-use super::slot::Slot;
+use super::slot::LocalSlot;
 use super::table::SessionTable;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -15,9 +15,9 @@ use strongroom_token::{Access, KeyUse, Login, UsableKey};
 
 /// An open session. It is small enough to be copied, so a call needs no reference counting.
 #[derive(Clone, Copy)]
-pub(super) struct Session {
+pub(super) struct OpenSession {
     pub handle: u64,
-    pub slot: &'static Slot,
+    pub slot: &'static LocalSlot,
     pub write: bool,
     /// The table that holds the session's state.
     pub table: &'static SessionTable<SessionState>,
@@ -27,16 +27,16 @@ pub(super) struct Session {
 #[derive(Default)]
 pub(super) struct SessionState {
     /// The session that this state belongs to, or `None` while this entry of the session table is unused.
-    pub session: Option<Session>,
+    pub session: Option<OpenSession>,
     pub operations: SessionOperations,
     /// Search results not yet returned, in reverse order.
     pub search: Option<Vec<Handle>>,
-    /// Whether the last operation was a FIPS 140-3 approved service. Maintained only if [`Session::tracks_fips_approval`].
+    /// Whether the last operation was a FIPS 140-3 approved service. Maintained only if [`OpenSession::tracks_fips_approval`].
     pub approved: bool,
 }
 
 impl SessionState {
-    pub(crate) fn session(&self) -> Result<Session> {
+    pub(crate) fn session(&self) -> Result<OpenSession> {
         self.session.ok_or(Error::SessionHandleInvalid)
     }
 
@@ -55,7 +55,7 @@ impl SessionState {
     }
 }
 
-impl Session {
+impl OpenSession {
     /// Locks and returns this session's mutable state. Returns `SessionHandleInvalid` if the session has been closed.
     pub(crate) fn state(&self) -> Result<MutexGuard<'static, SessionState>> {
         self.table.lock(self.handle)
@@ -116,7 +116,7 @@ impl Session {
         }
     }
 
-    /// Stores a single new object. See [`Session::insert`].
+    /// Stores a single new object. See [`OpenSession::insert`].
     pub(crate) fn insert_one(
         &self,
         initial_login: &Option<Arc<Login>>,

@@ -7,7 +7,7 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use strongroom_base::error::{Error, Result};
-use strongroom_base::lock::{ForkGuard, Mutex, MutexGuard, Rank, RwLock};
+use strongroom_base::lock::{LocksForkGuard, Mutex, MutexGuard, Rank, RwLock};
 use strongroom_crypto::guarded::heap;
 
 /// The number of low bits of a session handle that hold its index in the session table, plus one.
@@ -261,7 +261,7 @@ impl<T: Default> SessionTable<T> {
     }
 
     /// Locks the free list for the duration of a fork, so that the child inherits a consistent list.
-    pub(crate) fn fork_guard(&self) -> ForkGuard<'_, FreeList> {
+    pub(crate) fn fork_guard(&self) -> LocksForkGuard<'_, FreeList> {
         self.free.write_for_fork()
     }
 }

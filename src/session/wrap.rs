@@ -4,7 +4,7 @@ use super::keys::to_wrapping_key_error;
 use super::library::Library;
 use super::operation::generate_token_iv;
 use super::running::OperationOutput;
-use super::state::Session;
+use super::state::OpenSession;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -36,7 +36,7 @@ impl<'a> AuthorizedWrap<'a> {
     /// Checks that the caller may wrap this key with this wrapping key. `generates_nonce` is true if the token, rather
     /// than the caller, chooses the nonce.
     fn new(
-        session: Session,
+        session: OpenSession,
         login: &'a Option<Arc<Login>>,
         KeyToWrap { mechanism, wrapping_key, key }: KeyToWrap,
         params: &Params,

@@ -6,7 +6,7 @@ use super::connection::{
 use super::library_claim::LibraryClaim;
 use super::location::{self, FileId, file_id};
 use super::new_file::{create_directory, create_file};
-use super::reader::{self, Reader, TokenFilesSnapshot, write_access_error};
+use super::reader::{self, ReadConnection, TokenFilesSnapshot, write_access_error};
 use super::reserve::DiskReserve;
 use super::temp_file::check_no_leftover_wal;
 use super::{format, vfs};
@@ -50,7 +50,7 @@ pub(crate) struct Connector {
 impl Connector {
     /// Opens the token file and checks its format. Returns the connector and an open read connection, or
     /// `TokenNotRecognized` if the file is not a token file or has a newer format.
-    pub(crate) fn open(config: &SlotConfig) -> Result<(Connector, Reader)> {
+    pub(crate) fn open(config: &SlotConfig) -> Result<(Connector, ReadConnection)> {
         location::check_location_is_safe(config)?;
         let mut connector = Connector::for_path(&config.path);
         for _ in 0..MAX_OPEN_ATTEMPTS {
@@ -197,7 +197,7 @@ impl Connector {
 
     /// Opens a read connection to the token file, with write access if possible and read-only otherwise. It also works
     /// on a full or read-only disk.
-    pub(crate) fn reader(&self) -> Result<Reader> {
+    pub(crate) fn reader(&self) -> Result<ReadConnection> {
         let may_write = write_access_error(&self.resolved_path).is_none();
         let as_writer = if may_write { self.open_reader_with_write_access()? } else { None };
         self.is_reader_read_only.store(as_writer.is_none(), Ordering::Relaxed);
@@ -208,7 +208,7 @@ impl Connector {
 
     /// Opens a reader with write access. Returns `None` if SQLite lacks the space or permission to create the WAL
     /// index.
-    fn open_reader_with_write_access(&self) -> Result<Option<Reader>> {
+    fn open_reader_with_write_access(&self) -> Result<Option<ReadConnection>> {
         let connection = self.connect(&self.path, OpenFlags::SQLITE_OPEN_READ_WRITE, None)?;
         let probe = connection.pragma_query_value(None, "schema_version", |row| row.get::<_, i64>(0));
         if probe.is_err()
@@ -219,10 +219,11 @@ impl Connector {
         let refused = probe.is_err_and(|error| is_wal_unavailable(&error));
         let write_denied = connection.is_readonly("main").unwrap_or(true);
         self.write_denied.store(write_denied, Ordering::Relaxed);
-        Ok((!refused && !write_denied).then(|| Reader::with_write_access(&self.resolved_path, connection)))
+        Ok((!refused && !write_denied)
+            .then(|| ReadConnection::with_write_access(&self.resolved_path, connection)))
     }
 
-    fn open_read_only_reader(&self) -> Result<Reader> {
+    fn open_read_only_reader(&self) -> Result<ReadConnection> {
         for attempt in 0..MAX_OPEN_ATTEMPTS {
             if let Some(reader) = self.try_open_read_only_reader(attempt)? {
                 return Ok(reader);
@@ -234,7 +235,7 @@ impl Connector {
 
     /// Opens a read-only reader that uses other processes' WAL index, or no index if the files are idle. Returns `None`
     /// if neither is possible right now.
-    fn try_open_read_only_reader(&self, attempt: u32) -> Result<Option<Reader>> {
+    fn try_open_read_only_reader(&self, attempt: u32) -> Result<Option<ReadConnection>> {
         if let Some(unreadable) = reader::find_unreadable_wal_file(&self.resolved_path) {
             // Retry for a while before failing, because another process may have just created the WAL file and not yet
             // set its permissions.
@@ -248,7 +249,7 @@ impl Connector {
         let needs_index =
             files.has_wal_content() && files.has_wal_index() && attempt < MAX_WAL_INDEX_ATTEMPTS;
         if !needs_index && files.is_next_change_detectable() {
-            return Ok(Some(Reader::with_metadata_snapshot(
+            return Ok(Some(ReadConnection::with_metadata_snapshot(
                 &self.resolved_path,
                 self.connect_without_locks(files.has_wal_content())?,
                 files,
@@ -267,12 +268,12 @@ impl Connector {
 
     /// Opens a read-only reader that uses the existing WAL index. Returns `None` if SQLite cannot use that index right
     /// now.
-    fn open_reader_with_shared_index(&self) -> Result<Option<Reader>> {
+    fn open_reader_with_shared_index(&self) -> Result<Option<ReadConnection>> {
         // `readonly_shm=1` stops SQLite from creating a WAL index file, which other users' processes might lack
         // permission to write.
         let file = build_sqlite_uri(&self.resolved_path, "readonly_shm=1");
         let connection = self.connect(&file, OpenFlags::SQLITE_OPEN_READ_ONLY, None)?;
-        let reader = Reader::with_shared_index(&self.resolved_path, connection);
+        let reader = ReadConnection::with_shared_index(&self.resolved_path, connection);
         Ok(reader.read(|_| Ok(())).is_some().then_some(reader))
     }
 

@@ -20,7 +20,7 @@ use strongroom_base::lock::{MutexGuard, locked};
 const MAX_GROUP_SIZE: u32 = 64;
 
 /// The SQLite write connection, and the writes in its open transaction that are waiting for a shared commit.
-pub(crate) struct Writer {
+pub(crate) struct WriteConnection {
     pub connection: Connection,
     open_group: Option<CommitGroup>,
 }
@@ -50,7 +50,7 @@ struct AppliedWrite<T> {
 
 /// Guard for a write in progress. Dropping it rolls the write back, unless `succeeded` is set.
 struct RollbackGuard<'a> {
-    writer: &'a mut Writer,
+    writer: &'a mut WriteConnection,
     succeeded: bool,
 }
 
@@ -58,7 +58,7 @@ struct RollbackGuard<'a> {
 /// is waiting to add its own write and commit both.
 struct WriterGuard<'a> {
     store: &'a Store,
-    slot: MutexGuard<'a, Option<Writer>>,
+    slot: MutexGuard<'a, Option<WriteConnection>>,
 }
 
 impl CommitSignal {
@@ -78,7 +78,7 @@ impl CommitSignal {
     }
 }
 
-impl Writer {
+impl WriteConnection {
     fn execute_sql(&self, command: &str) -> rusqlite::Result<()> {
         self.connection.prepare_cached(command)?.execute([]).map(drop)
     }
@@ -132,7 +132,7 @@ impl Drop for RollbackGuard<'_> {
 }
 
 impl WriterGuard<'_> {
-    fn writer(&mut self) -> Result<&mut Writer> {
+    fn writer(&mut self) -> Result<&mut WriteConnection> {
         let revoked = self.slot.take_if(|writer| vfs::is_revoked(&writer.connection));
         if let Some(group) = revoked.and_then(|writer| writer.open_group) {
             group.signal.complete(Err(Error::DeviceError
@@ -147,7 +147,8 @@ impl WriterGuard<'_> {
                     Ordering::Relaxed,
                 );
             }
-            *self.slot = Some(Writer { connection: self.store.connector.writer()?, open_group: None });
+            *self.slot =
+                Some(WriteConnection { connection: self.store.connector.writer()?, open_group: None });
         }
         self.slot.as_mut().ok_or(Error::GeneralError)
     }

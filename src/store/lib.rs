@@ -69,7 +69,7 @@ use encryption::StoreKeys;
 pub use events::ReplicationWait;
 pub use export::{ExportVerifier, ExportedRow, RecordRow, TokenIdentity};
 pub use format::FORMAT_MARKER_ID;
-use group_commit::Writer;
+use group_commit::WriteConnection;
 pub use key_ring::{KeyRing, ReencryptCursor};
 pub use key_slot::{KeySlotKey, UnlockedKeySlot};
 pub use location::report_setup_error;
@@ -79,7 +79,7 @@ pub use provider::{
 };
 pub use read_records::ReadRecords;
 use read_records::RecordSource;
-use reader::Reader;
+use reader::ReadConnection;
 pub use record::{BodyKey, IndexTerm, Record, RecordHeader, RecordKind};
 use record::{HEADER_COLUMNS, read_header_from_row};
 pub use replica::{OutboxMark, ReplicationOutcome, ReplicationPosition};
@@ -161,8 +161,8 @@ fn next_connection_serial() -> u32 {
 /// An open token file.
 pub struct Store {
     keys: StoreKeys,
-    reader: Mutex<Option<Reader>>,
-    writer: Mutex<Option<Writer>>,
+    reader: Mutex<Option<ReadConnection>>,
+    writer: Mutex<Option<WriteConnection>>,
     /// Number of threads waiting to write.
     waiting_writers: AtomicU32,
     /// The token file's integrity hash (the state digest root) as of its last full check. The check is skipped while
@@ -206,7 +206,7 @@ impl Store {
 
     /// Runs `attempt` on the read connection. If `attempt` returns `None`, or the application has closed the
     /// connection's file descriptors, reopens the connection and retries.
-    fn with_reader<T>(&self, mut attempt: impl FnMut(&Reader) -> Option<Result<T>>) -> Result<T> {
+    fn with_reader<T>(&self, mut attempt: impl FnMut(&ReadConnection) -> Option<Result<T>>) -> Result<T> {
         let _gate = FORK_LOCK.read();
         let mut slot = self.reader.lock();
         for _ in 0..MAX_READ_ATTEMPTS {
@@ -306,9 +306,9 @@ impl Store {
     pub fn data_version(&self) -> Result<i64> {
         let unchanged = {
             let _gate = FORK_LOCK.read();
-            self.reader.lock().as_ref().and_then(Reader::unchanged_data_version)
+            self.reader.lock().as_ref().and_then(ReadConnection::unchanged_data_version)
         };
-        let version = unchanged.map_or_else(|| self.with_reader(Reader::data_version), Ok)?;
+        let version = unchanged.map_or_else(|| self.with_reader(ReadConnection::data_version), Ok)?;
         // SQLite's `data_version` counter restarts with each connection, so a value could repeat after a fork. The
         // connection's serial number in the upper 32 bits prevents that.
         Ok((i64::from(self.reader_serial.load(Ordering::Relaxed)) << 32) | version)
@@ -360,7 +360,7 @@ impl Store {
     /// must hold the write lock on [`FORK_LOCK`].
     pub fn close_for_fork(&self) {
         self.checkpoint_unlinked_wal_before_close();
-        connection::close_without_checkpoint(self.reader.lock().take().map(Reader::into_connection));
+        connection::close_without_checkpoint(self.reader.lock().take().map(ReadConnection::into_connection));
         connection::close_without_checkpoint(self.writer.lock().take().map(|writer| writer.connection));
     }
 }

@@ -183,10 +183,10 @@ fn release_claim(claim: Option<ClaimRef>, on_last_close: impl FnOnce(&Path)) {
 }
 
 /// Locks the list of claimed token files during `fork()`, so that the child inherits the list in a consistent state.
-pub struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<(String, Arc<Marker>)>>);
+pub struct ClaimsForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<(String, Arc<Marker>)>>);
 
-pub fn fork_guard() -> ForkGuard {
-    ForkGuard(locked(&HELD_CLAIM_MARKERS))
+pub fn fork_guard() -> ClaimsForkGuard {
+    ClaimsForkGuard(locked(&HELD_CLAIM_MARKERS))
 }
 
 fn build_already_claimed_error(path: &Path) -> Error {

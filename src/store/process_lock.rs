@@ -113,10 +113,10 @@ impl Drop for ProcessLock {
 
 /// Locks the list of this process's file locks during `fork()`, so that the child inherits the list in a consistent
 /// state.
-pub struct ForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<HeldLock>>);
+pub struct FilesForkGuard(#[allow(dead_code)] MutexGuard<'static, Vec<HeldLock>>);
 
-pub fn fork_guard() -> ForkGuard {
-    ForkGuard(locked(&HELD_FILE_LOCKS))
+pub fn fork_guard() -> FilesForkGuard {
+    FilesForkGuard(locked(&HELD_FILE_LOCKS))
 }
 
 /// In a forked child, closes the inherited descriptors of the parent's lock files. The parent keeps its locks.

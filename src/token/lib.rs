@@ -66,7 +66,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
-use strongroom_base::lock::{ForkGuard, Rank, RwLock, WriteGuard};
+use strongroom_base::lock::{LocksForkGuard, Rank, RwLock, WriteGuard};
 use strongroom_crypto::random;
 use strongroom_model::Id;
 use strongroom_model::approval::Fingerprint;
@@ -165,11 +165,11 @@ struct CachedTokenInfo {
 
 /// Guards for all of a token's locks, held across a fork.
 pub struct ForkGuards<'a> {
-    store: ForkGuard<'a, Option<Arc<Store>>>,
-    _verifiers: ForkGuard<'a, PasswordCache>,
-    _index: ForkGuard<'a, HandleTable>,
-    _pending_login_counts: ForkGuard<'a, PendingLoginCounts>,
-    _info: ForkGuard<'a, Option<CachedTokenInfo>>,
+    store: LocksForkGuard<'a, Option<Arc<Store>>>,
+    _verifiers: LocksForkGuard<'a, PasswordCache>,
+    _index: LocksForkGuard<'a, HandleTable>,
+    _pending_login_counts: LocksForkGuard<'a, PendingLoginCounts>,
+    _info: LocksForkGuard<'a, Option<CachedTokenInfo>>,
 }
 
 impl ForkGuards<'_> {

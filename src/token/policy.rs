@@ -101,33 +101,33 @@ pub(crate) enum PolicyTarget {
     Token,
 }
 
-type Verdict = std::result::Result<(), Error>;
+type RuleResult = std::result::Result<(), Error>;
 
 struct PolicyRow {
     operations: &'static [Operation],
     targets: &'static [PolicyTarget],
     /// One verdict per kind of caller, in the order of [`Principal`]. The table's heading calls `Anonymous` "nobody",
     /// `Grantee` "sharer" and `OtherUser` "stranger".
-    verdicts: [Verdict; PRINCIPAL_COUNT],
+    verdicts: [RuleResult; PRINCIPAL_COUNT],
 }
 
 const fn row(
     operations: &'static [Operation],
     targets: &'static [PolicyTarget],
-    verdicts: [Verdict; PRINCIPAL_COUNT],
+    verdicts: [RuleResult; PRINCIPAL_COUNT],
 ) -> PolicyRow {
     PolicyRow { operations, targets, verdicts }
 }
 
-const YES: Verdict = Ok(());
+const YES: RuleResult = Ok(());
 /// The object is invisible to this caller.
-const HIDDEN: Verdict = Err(Error::ObjectHandleInvalid);
-const LOGIN: Verdict = Err(Error::UserNotLoggedIn);
-const FORBIDDEN: Verdict = Err(Error::ActionProhibited);
-const NO_USE: Verdict = Err(Error::KeyFunctionNotPermitted);
-const NO_READ: Verdict = Err(Error::AttributeSensitive);
+const HIDDEN: RuleResult = Err(Error::ObjectHandleInvalid);
+const LOGIN: RuleResult = Err(Error::UserNotLoggedIn);
+const FORBIDDEN: RuleResult = Err(Error::ActionProhibited);
+const NO_USE: RuleResult = Err(Error::KeyFunctionNotPermitted);
+const NO_READ: RuleResult = Err(Error::AttributeSensitive);
 /// CKR_KEY_NOT_WRAPPABLE: the key is extractable, but not for this caller.
-const NO_WRAP: Verdict = Err(Error::KeyNotWrappable);
+const NO_WRAP: RuleResult = Err(Error::KeyNotWrappable);
 
 const PUBLIC: &[PolicyTarget] = &[SessionPublic, TokenPublic];
 const PRIVATE: &[PolicyTarget] = &[SessionPrivate, TokenPrivate];
@@ -232,7 +232,7 @@ impl PolicyTarget {
 
 /// [`POLICY_TABLE`], expanded at compile time into an array indexed by operation and target. Lookups must be fast,
 /// because every use of a key needs several.
-static VERDICTS: [[[Verdict; PRINCIPAL_COUNT]; Token as usize + 1]; ManageSeal as usize + 1] = {
+static VERDICTS: [[[RuleResult; PRINCIPAL_COUNT]; Token as usize + 1]; ManageSeal as usize + 1] = {
     let mut verdicts =
         [[[Err(Error::GeneralError); PRINCIPAL_COUNT]; Token as usize + 1]; ManageSeal as usize + 1];
     let mut rest = POLICY_TABLE;
@@ -251,7 +251,7 @@ static VERDICTS: [[[Verdict; PRINCIPAL_COUNT]; Token as usize + 1]; ManageSeal a
     verdicts
 };
 
-fn look_up_verdict(who: Principal, operation: Operation, target: PolicyTarget) -> Verdict {
+fn look_up_verdict(who: Principal, operation: Operation, target: PolicyTarget) -> RuleResult {
     VERDICTS[operation as usize][target as usize][who as usize]
 }
 

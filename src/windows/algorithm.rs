@@ -6,7 +6,7 @@ use strongroom_model::object::{Template, Value};
 use windows_sys::Win32::Foundation::{NTE_BAD_TYPE, NTE_NOT_SUPPORTED};
 use windows_sys::Win32::Security::Cryptography::*;
 
-pub(crate) struct Algorithm {
+pub(crate) struct CngAlgorithm {
     pub name: &'static str,
     pub group: &'static str,
     /// The curve's CNG name and its CKA_EC_PARAMS. Both are empty for RSA.
@@ -17,12 +17,17 @@ pub(crate) struct Algorithm {
     magic: u32,
 }
 
-const fn ecdsa(name: &'static str, curve: (&'static str, &'static [u8]), bits: u32, magic: u32) -> Algorithm {
-    Algorithm { name, group: "ECDSA", curve, lengths: [bits, bits, 0, bits], magic }
+const fn ecdsa(
+    name: &'static str,
+    curve: (&'static str, &'static [u8]),
+    bits: u32,
+    magic: u32,
+) -> CngAlgorithm {
+    CngAlgorithm { name, group: "ECDSA", curve, lengths: [bits, bits, 0, bits], magic }
 }
 
-pub(crate) static ALGORITHMS: [Algorithm; 4] = [
-    Algorithm {
+pub(crate) static ALGORITHMS: [CngAlgorithm; 4] = [
+    CngAlgorithm {
         name: "RSA",
         group: "RSA",
         curve: ("", &[]),
@@ -45,16 +50,16 @@ pub(crate) fn is_generic(name: &str) -> bool {
     name.eq_ignore_ascii_case("ECDSA")
 }
 
-impl Algorithm {
+impl CngAlgorithm {
     /// Looks up an algorithm by its CNG name. The generic `ECDSA` selects the default curve, P-256.
-    pub(crate) fn from_name(name: &str) -> Result<&'static Algorithm> {
+    pub(crate) fn from_name(name: &str) -> Result<&'static CngAlgorithm> {
         let name = if is_generic(name) { "ECDSA_P256" } else { name };
         ALGORITHMS.iter().find(|algorithm| algorithm.name.eq_ignore_ascii_case(name)).ok_or(NTE_NOT_SUPPORTED)
     }
 
     /// Returns the ECDSA algorithm for a curve. Windows has two names for each curve, such as `nistP256` and `secP256r1`.
-    pub(crate) fn with_curve(curve: &str) -> Result<&'static Algorithm> {
-        let has_curve = |algorithm: &&Algorithm| {
+    pub(crate) fn with_curve(curve: &str) -> Result<&'static CngAlgorithm> {
+        let has_curve = |algorithm: &&CngAlgorithm| {
             let names = [algorithm.curve.0, &format!("secP{}r1", algorithm.lengths[0])];
             !algorithm.is_rsa() && names.iter().any(|name| name.eq_ignore_ascii_case(curve))
         };
@@ -62,7 +67,7 @@ impl Algorithm {
     }
 
     /// Returns the algorithm for a CKA_KEY_TYPE and CKA_EC_PARAMS, or `None` if the provider does not support it.
-    pub(crate) fn from_key_type(key_type: u64, curve: &[u8]) -> Option<&'static Algorithm> {
+    pub(crate) fn from_key_type(key_type: u64, curve: &[u8]) -> Option<&'static CngAlgorithm> {
         ALGORITHMS.iter().find(|algorithm| algorithm.key_type() == key_type && algorithm.curve.1 == curve)
     }
 
@@ -88,20 +93,20 @@ impl Algorithm {
     }
 }
 
-pub(crate) struct PublicKey {
-    pub algorithm: &'static Algorithm,
+pub(crate) struct CngPublicKey {
+    pub algorithm: &'static CngAlgorithm,
     /// For RSA the public exponent and the modulus, for ECDSA the x and y coordinates. All are big-endian.
     parts: [Vec<u8>; 2],
 }
 
-impl PublicKey {
+impl CngPublicKey {
     /// Builds a public key from its components. An RSA key uses `exponent` and `modulus`. An EC key uses the point at
     /// the end of `info`, a DER SubjectPublicKeyInfo. Returns `None` if a component is missing.
     pub(crate) fn new(
-        algorithm: &'static Algorithm,
+        algorithm: &'static CngAlgorithm,
         (exponent, modulus): (&[u8], &[u8]),
         info: &[u8],
-    ) -> Option<PublicKey> {
+    ) -> Option<CngPublicKey> {
         let without_zeros = |number: &[u8]| number.iter().copied().skip_while(|byte| *byte == 0).collect();
         let parts: [Vec<u8>; 2] = if algorithm.is_rsa() {
             [exponent, modulus].map(without_zeros)
@@ -110,7 +115,7 @@ impl PublicKey {
             let (x, y) = info.get(info.len().checked_sub(2 * length)?..)?.split_at(length);
             [x.to_vec(), y.to_vec()]
         };
-        parts.iter().all(|part| !part.is_empty()).then_some(PublicKey { algorithm, parts })
+        parts.iter().all(|part| !part.is_empty()).then_some(CngPublicKey { algorithm, parts })
     }
 
     pub(crate) fn bits(&self) -> u32 {

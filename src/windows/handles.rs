@@ -4,18 +4,18 @@
 //! safely rejected. An open key stays valid after its provider handle is freed.
 
 use crate::Result;
-use crate::key::Key;
-use crate::token::Token;
+use crate::key::CngKey;
+use crate::token::SessionPool;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use strongroom_base::lock::locked;
 use windows_sys::Win32::Foundation::{NTE_INVALID_HANDLE, NTE_NO_MEMORY};
 
-pub(crate) struct HandleTable<T>(Mutex<BTreeMap<usize, Arc<T>>>);
+pub(crate) struct CngHandles<T>(Mutex<BTreeMap<usize, Arc<T>>>);
 
-pub(crate) static PROVIDERS: HandleTable<Provider> = HandleTable(Mutex::new(BTreeMap::new()));
-pub(crate) static KEYS: HandleTable<Key> = HandleTable(Mutex::new(BTreeMap::new()));
+pub(crate) static PROVIDERS: CngHandles<Provider> = CngHandles(Mutex::new(BTreeMap::new()));
+pub(crate) static KEYS: CngHandles<CngKey> = CngHandles(Mutex::new(BTreeMap::new()));
 
 #[derive(Default)]
 pub(crate) struct Provider {
@@ -24,13 +24,13 @@ pub(crate) struct Provider {
 }
 
 impl Provider {
-    pub(crate) fn token(&self) -> Result<Arc<Token>> {
+    pub(crate) fn token(&self) -> Result<Arc<SessionPool>> {
         let pin = locked(&self.pin).clone();
-        Token::from_config(pin)
+        SessionPool::from_config(pin)
     }
 }
 
-impl<T> HandleTable<T> {
+impl<T> CngHandles<T> {
     pub(crate) fn add(&self, value: T) -> Result<usize> {
         static NEXT_HANDLE: AtomicUsize = AtomicUsize::new(0x5352_0000);
         let handle =

@@ -1,9 +1,9 @@
 //! Open keys and their operations. A key is either a key pair on the token, found by its CKA_UNIQUE_ID or its label, or a
 //! new key that has not been finalised yet.
 
-use crate::algorithm::{Algorithm, PublicKey};
-use crate::padding::Operation;
-use crate::token::{RetryPolicy, Token};
+use crate::algorithm::{CngAlgorithm, CngPublicKey};
+use crate::padding::TokenOperation;
+use crate::token::{RetryPolicy, SessionPool};
 use crate::{Result, system};
 use cryptoki_sys::*;
 use std::sync::{Arc, Mutex};
@@ -17,18 +17,18 @@ use strongroom_protocol::admin::calls::Calls;
 use windows_sys::Win32::Foundation::*;
 use windows_sys::Win32::Security::Cryptography::*;
 
-pub(crate) struct Key {
+pub(crate) struct CngKey {
     /// The name that the application passed: a label or a CKA_UNIQUE_ID. Empty for an ephemeral key, which cannot be
     /// finalised.
     pub name: String,
     /// Whether the application passed `NCRYPT_MACHINE_KEY_FLAG`. The token has no separate machine keys, so this only
     /// affects the `Key Type` property.
     pub is_machine_key: bool,
-    pub state: Mutex<KeyState>,
+    pub state: Mutex<CngKeyState>,
 }
 
 #[derive(Clone)]
-pub(crate) enum KeyState {
+pub(crate) enum CngKeyState {
     Unfinalized(KeyBuilder),
     Finalized(Arc<KeyPair>),
 }
@@ -37,8 +37,8 @@ pub(crate) enum KeyState {
 #[derive(Clone)]
 pub(crate) struct KeyBuilder {
     /// The token on which the key will be generated, or `None` for an ephemeral (unnamed) key.
-    pub token: Option<Arc<Token>>,
-    pub algorithm: &'static Algorithm,
+    pub token: Option<Arc<SessionPool>>,
+    pub algorithm: &'static CngAlgorithm,
     /// Whether the application requested the generic CNG algorithm `ECDSA`, and has not chosen a curve yet.
     pub accepts_any_curve: bool,
     pub bits: u32,
@@ -49,11 +49,11 @@ pub(crate) struct KeyBuilder {
 }
 
 pub(crate) struct KeyPair {
-    token: Arc<Token>,
+    token: Arc<SessionPool>,
     /// The token's handle of the private key. If the application has not supplied a PIN, it is the handle of the public
     /// key.
     handle: u64,
-    pub public: PublicKey,
+    pub public: CngPublicKey,
     pub usage: u32,
     pub unique_name: String,
     always_authenticate: bool,
@@ -76,11 +76,11 @@ const KEY_ATTRIBUTES: [u64; 12] = [
 ];
 
 /// A key's attribute values, in the order of [`KEY_ATTRIBUTES`].
-struct KeyAttributes(AttributeResults);
+struct AttributeValues(AttributeResults);
 
-impl KeyAttributes {
-    fn read(session: &Connection, key: u64, count: usize) -> error::Result<KeyAttributes> {
-        session.attributes(key, KEY_ATTRIBUTES[..count].to_vec()).map(KeyAttributes)
+impl AttributeValues {
+    fn read(session: &Connection, key: u64, count: usize) -> error::Result<AttributeValues> {
+        session.attributes(key, KEY_ATTRIBUTES[..count].to_vec()).map(AttributeValues)
     }
 
     fn value(&self, attribute: u64) -> Option<&Value> {
@@ -99,15 +99,15 @@ impl KeyAttributes {
         matches!(self.value(attribute), Some(Value::Bool(true)))
     }
 
-    fn algorithm(&self) -> Option<&'static Algorithm> {
+    fn algorithm(&self) -> Option<&'static CngAlgorithm> {
         let Some(Value::Ulong(key_type)) = self.value(CKA_KEY_TYPE) else { return None };
-        Algorithm::from_key_type(*key_type, self.bytes(CKA_EC_PARAMS))
+        CngAlgorithm::from_key_type(*key_type, self.bytes(CKA_EC_PARAMS))
     }
 }
 
 /// Finds the token's keys, optionally only those with the attribute value in `term`. Searches private keys if a PIN is
 /// available, and public keys otherwise. The user's own keys come first.
-fn find(token: &Token, session: &Connection, term: Option<(u64, &[u8])>) -> error::Result<Vec<u64>> {
+fn find(token: &SessionPool, session: &Connection, term: Option<(u64, &[u8])>) -> error::Result<Vec<u64>> {
     find_in_class(session, if token.has_pin() { CKO_PRIVATE_KEY } else { CKO_PUBLIC_KEY }, term)
 }
 
@@ -119,7 +119,7 @@ fn find_in_class(session: &Connection, class: u64, term: Option<(u64, &[u8])>) -
 
 /// Finds a key by its CKA_UNIQUE_ID, or else by its label. Certificates refer to their keys by that ID. So the ID takes
 /// precedence, or an attacker could substitute a key by using the ID as its label.
-fn find_by_name(token: &Token, session: &Connection, name: &str) -> error::Result<Option<u64>> {
+fn find_by_name(token: &SessionPool, session: &Connection, name: &str) -> error::Result<Option<u64>> {
     let first =
         |attribute, value: &[u8]| Ok(find(token, session, Some((attribute, value)))?.first().copied());
     let is_uuid = name.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
@@ -142,7 +142,7 @@ fn find_by_name(token: &Token, session: &Connection, name: &str) -> error::Resul
 /// different IDs, so `id` may name the key that the search cannot find. This happens with applications such as .NET,
 /// which open a key before they set its PIN. The caller then searches by SubjectPublicKeyInfo.
 fn public_key_info_of_counterpart(
-    token: &Token,
+    token: &SessionPool,
     session: &Connection,
     id: &str,
 ) -> error::Result<Option<Vec<u8>>> {
@@ -154,17 +154,17 @@ fn public_key_info_of_counterpart(
     let public_keys = find_in_class(session, CKO_PUBLIC_KEY, Some((CKA_UNIQUE_ID, id.as_bytes())))?;
     let public = public_keys
         .first()
-        .map(|key| KeyAttributes::read(session, *key, KEY_ATTRIBUTES.len()))
+        .map(|key| AttributeValues::read(session, *key, KEY_ATTRIBUTES.len()))
         .transpose()?;
     Ok(public.map(|key| key.bytes(CKA_PUBLIC_KEY_INFO).to_vec()))
 }
 
 /// Lists the labels and algorithms of all supported keys, sorted and without duplicates.
-pub(crate) fn list(token: &Token) -> Result<Vec<(String, &'static Algorithm)>> {
+pub(crate) fn list(token: &SessionPool) -> Result<Vec<(String, &'static CngAlgorithm)>> {
     let mut all = token.run(RetryPolicy::Always, |session| {
         let mut all = Vec::new();
         for key in find(token, session, None)? {
-            match KeyAttributes::read(session, key, 3) {
+            match AttributeValues::read(session, key, 3) {
                 Ok(key) => all.extend(key.algorithm().map(|algorithm| (key.text(CKA_LABEL), algorithm))),
                 Err(Error::ObjectHandleInvalid) => {}
                 Err(error) => return Err(error),
@@ -179,18 +179,19 @@ pub(crate) fn list(token: &Token) -> Result<Vec<(String, &'static Algorithm)>> {
 }
 
 impl KeyPair {
-    pub(crate) fn open(token: Arc<Token>, name: &str) -> Result<KeyPair> {
+    pub(crate) fn open(token: Arc<SessionPool>, name: &str) -> Result<KeyPair> {
         let found = token.run(RetryPolicy::Always, |session| find_by_name(&token, session, name))?;
         KeyPair::read(token, found.ok_or(NTE_BAD_KEYSET)?)
     }
 
-    fn read(token: Arc<Token>, handle: u64) -> Result<KeyPair> {
-        let key = token
-            .run(RetryPolicy::Always, |session| KeyAttributes::read(session, handle, KEY_ATTRIBUTES.len()))?;
+    fn read(token: Arc<SessionPool>, handle: u64) -> Result<KeyPair> {
+        let key = token.run(RetryPolicy::Always, |session| {
+            AttributeValues::read(session, handle, KEY_ATTRIBUTES.len())
+        })?;
         let numbers = (key.bytes(CKA_PUBLIC_EXPONENT), key.bytes(CKA_MODULUS));
         let public = key
             .algorithm()
-            .and_then(|algorithm| PublicKey::new(algorithm, numbers, key.bytes(CKA_PUBLIC_KEY_INFO)));
+            .and_then(|algorithm| CngPublicKey::new(algorithm, numbers, key.bytes(CKA_PUBLIC_KEY_INFO)));
         // Without a PIN only the public key is visible, so infer signing from CKA_VERIFY and decryption from
         // CKA_ENCRYPT.
         let (signs, decrypts) =
@@ -207,7 +208,11 @@ impl KeyPair {
     }
 
     /// Signs or decrypts with the private key.
-    pub(crate) fn run_private_operation(&self, purpose: Purpose, operation: &Operation) -> Result<Vec<u8>> {
+    pub(crate) fn run_private_operation(
+        &self,
+        purpose: Purpose,
+        operation: &TokenOperation,
+    ) -> Result<Vec<u8>> {
         require_pin(&self.token)?;
         self.token.run(RetryPolicy::Always, |session| {
             start(session, purpose, operation, self.handle)?;
@@ -218,13 +223,13 @@ impl KeyPair {
         })
     }
 
-    pub(crate) fn encrypt(&self, operation: &Operation) -> Result<Vec<u8>> {
+    pub(crate) fn encrypt(&self, operation: &TokenOperation) -> Result<Vec<u8>> {
         self.run_public_operation(Purpose::Encrypt, operation, |session| {
             session.one_shot(Purpose::Encrypt, operation.data.clone())
         })
     }
 
-    pub(crate) fn verify(&self, operation: &Operation, signature: Vec<u8>) -> Result<()> {
+    pub(crate) fn verify(&self, operation: &TokenOperation, signature: Vec<u8>) -> Result<()> {
         self.run_public_operation(Purpose::Verify, operation, |session| {
             session.verify_whole(operation.data.clone(), signature.clone())
         })
@@ -234,7 +239,7 @@ impl KeyPair {
     fn run_public_operation<T>(
         &self,
         purpose: Purpose,
-        operation: &Operation,
+        operation: &TokenOperation,
         finish: impl Fn(&Connection) -> error::Result<T>,
     ) -> Result<T> {
         self.token.run(RetryPolicy::Always, |session| {
@@ -254,18 +259,18 @@ impl KeyPair {
     }
 }
 
-fn require_pin(token: &Token) -> Result<()> {
+fn require_pin(token: &SessionPool) -> Result<()> {
     // The provider has no user interface with which to prompt for a PIN.
     if token.has_pin() { Ok(()) } else { Err(NTE_SILENT_CONTEXT) }
 }
 
-fn start(session: &Connection, purpose: Purpose, operation: &Operation, key: u64) -> error::Result<()> {
+fn start(session: &Connection, purpose: Purpose, operation: &TokenOperation, key: u64) -> error::Result<()> {
     session
         .start(purpose, mechanism::find(operation.mechanism)?, operation.parameters.clone(), Some(key))
         .map(drop)
 }
 
-fn delete(token: &Token, key: u64) -> Result<()> {
+fn delete(token: &SessionPool, key: u64) -> Result<()> {
     token.run(RetryPolicy::Always, |session| {
         let mut all = session.affected_versions(key)?;
         for version in all.clone() {
@@ -275,11 +280,11 @@ fn delete(token: &Token, key: u64) -> Result<()> {
     })
 }
 
-impl KeyState {
-    pub(crate) fn token(&self) -> Option<&Token> {
+impl CngKeyState {
+    pub(crate) fn token(&self) -> Option<&SessionPool> {
         match self {
-            KeyState::Unfinalized(builder) => builder.token.as_deref(),
-            KeyState::Finalized(pair) => Some(&pair.token),
+            CngKeyState::Unfinalized(builder) => builder.token.as_deref(),
+            CngKeyState::Finalized(pair) => Some(&pair.token),
         }
     }
 }
@@ -287,7 +292,7 @@ impl KeyState {
 impl KeyBuilder {
     /// Returns the token on which the key will be generated. Fails with `NTE_NOT_SUPPORTED` for an unnamed key, because
     /// the provider does not generate ephemeral keys.
-    fn token(&self) -> Result<&Arc<Token>> {
+    fn token(&self) -> Result<&Arc<SessionPool>> {
         self.token.as_ref().ok_or(NTE_NOT_SUPPORTED)
     }
 
@@ -329,33 +334,33 @@ impl KeyBuilder {
     }
 }
 
-impl Key {
-    pub(crate) fn new(name: String, flags: u32, state: KeyState) -> Key {
-        Key { name, is_machine_key: flags & NCRYPT_MACHINE_KEY_FLAG != 0, state: Mutex::new(state) }
+impl CngKey {
+    pub(crate) fn new(name: String, flags: u32, state: CngKeyState) -> CngKey {
+        CngKey { name, is_machine_key: flags & NCRYPT_MACHINE_KEY_FLAG != 0, state: Mutex::new(state) }
     }
 
     /// Returns the key pair, or `NTE_BAD_KEY_STATE` if the key is not finalised.
     pub(crate) fn pair(&self) -> Result<Arc<KeyPair>> {
         match &*locked(&self.state) {
-            KeyState::Finalized(pair) => Ok(Arc::clone(pair)),
-            KeyState::Unfinalized(_) => Err(NTE_BAD_KEY_STATE),
+            CngKeyState::Finalized(pair) => Ok(Arc::clone(pair)),
+            CngKeyState::Unfinalized(_) => Err(NTE_BAD_KEY_STATE),
         }
     }
 
     pub(crate) fn finalize(&self) -> Result<()> {
         let mut state = locked(&self.state);
-        let KeyState::Unfinalized(builder) = &*state else { return Err(NTE_BAD_KEY_STATE) };
-        *state = KeyState::Finalized(Arc::new(builder.finalize(&self.name)?));
+        let CngKeyState::Unfinalized(builder) = &*state else { return Err(NTE_BAD_KEY_STATE) };
+        *state = CngKeyState::Finalized(Arc::new(builder.finalize(&self.name)?));
         Ok(())
     }
 
     /// Sets the PIN for later operations. A finalised key is reopened, so a wrong PIN is reported immediately.
     pub(crate) fn set_pin(&self, pin: Option<String>) -> Result<()> {
         match &mut *locked(&self.state) {
-            KeyState::Unfinalized(KeyBuilder { token: None, .. }) => {}
-            KeyState::Unfinalized(builder) => builder.token = Some(Token::from_config(pin)?),
-            KeyState::Finalized(pair) => {
-                *pair = Arc::new(KeyPair::open(Token::from_config(pin)?, &self.name)?)
+            CngKeyState::Unfinalized(KeyBuilder { token: None, .. }) => {}
+            CngKeyState::Unfinalized(builder) => builder.token = Some(SessionPool::from_config(pin)?),
+            CngKeyState::Finalized(pair) => {
+                *pair = Arc::new(KeyPair::open(SessionPool::from_config(pin)?, &self.name)?)
             }
         }
         Ok(())

@@ -2,7 +2,7 @@
 #![allow(unsafe_code)]
 
 use crate::Result;
-use crate::algorithm::Algorithm;
+use crate::algorithm::CngAlgorithm;
 use crate::padding::Padding;
 use std::collections::BTreeMap;
 use std::ffi::c_void;
@@ -163,7 +163,7 @@ struct Allocation {
     /// The returned structures, and the strings that they point to.
     memory: Vec<Vec<usize>>,
     /// For an `NCryptEnumKeys` enumeration: the names and algorithms of the keys not yet returned, in reverse order.
-    keys: Vec<(String, &'static Algorithm)>,
+    keys: Vec<(String, &'static CngAlgorithm)>,
 }
 
 /// The outstanding allocations, by the address that was returned to the application.
@@ -190,9 +190,9 @@ impl Allocation {
     }
 }
 
-pub(crate) fn allocate_algorithm_list(algorithms: &[&Algorithm]) -> *mut NCryptAlgorithmName {
+pub(crate) fn allocate_algorithm_list(algorithms: &[&CngAlgorithm]) -> *mut NCryptAlgorithmName {
     let mut allocation = Allocation::default();
-    let name = |algorithm: &&Algorithm| NCryptAlgorithmName {
+    let name = |algorithm: &&CngAlgorithm| NCryptAlgorithmName {
         pszName: allocation.store_string(algorithm.name),
         dwClass: if algorithm.is_rsa() {
             NCRYPT_ASYMMETRIC_ENCRYPTION_INTERFACE
@@ -207,7 +207,7 @@ pub(crate) fn allocate_algorithm_list(algorithms: &[&Algorithm]) -> *mut NCryptA
 }
 
 /// Allocates the state of a new enumeration of `keys`.
-pub(crate) fn allocate_enumeration(mut keys: Vec<(String, &'static Algorithm)>) -> *mut c_void {
+pub(crate) fn allocate_enumeration(mut keys: Vec<(String, &'static CngAlgorithm)>) -> *mut c_void {
     keys.reverse();
     Allocation { keys, ..Allocation::default() }.register::<u8>(&[]).cast()
 }

@@ -1,7 +1,7 @@
 //! Maps CNG padding schemes to PKCS#11 mechanisms and their parameters.
 
 use crate::Result;
-use crate::algorithm::Algorithm;
+use crate::algorithm::CngAlgorithm;
 use cryptoki_sys::{CKM_ECDSA, CKM_RSA_PKCS, CKM_RSA_PKCS_OAEP, CKM_RSA_PKCS_PSS, CKM_RSA_X_509};
 use strongroom_crypto::Hash;
 use strongroom_model::mechanism::Params;
@@ -47,51 +47,57 @@ fn hash_for_digest(name: &str, digest: &[u8]) -> Result<Hash> {
 }
 
 /// The mechanism, parameters and input of one cryptographic operation on the token.
-pub(crate) struct Operation {
+pub(crate) struct TokenOperation {
     pub mechanism: u64,
     pub parameters: Params,
     pub data: Vec<u8>,
 }
 
-impl Operation {
-    fn without_params(mechanism: u64, data: Vec<u8>) -> Result<Operation> {
-        Ok(Operation { mechanism, parameters: Params::None, data })
+impl TokenOperation {
+    fn without_params(mechanism: u64, data: Vec<u8>) -> Result<TokenOperation> {
+        Ok(TokenOperation { mechanism, parameters: Params::None, data })
     }
 }
 
 impl Padding {
     /// Returns the operation that signs `digest`, or verifies a signature over it.
-    pub(crate) fn signature_operation(self, algorithm: &Algorithm, digest: Vec<u8>) -> Result<Operation> {
+    pub(crate) fn signature_operation(
+        self,
+        algorithm: &CngAlgorithm,
+        digest: Vec<u8>,
+    ) -> Result<TokenOperation> {
         let with_digest_info = |hash: Hash| {
-            Operation::without_params(CKM_RSA_PKCS, [hash.digest_info_prefix(), &digest].concat())
+            TokenOperation::without_params(CKM_RSA_PKCS, [hash.digest_info_prefix(), &digest].concat())
         };
         match self {
             _ if digest.is_empty() => Err(NTE_INVALID_PARAMETER),
             Padding::Oaep { .. } => Err(NTE_BAD_FLAGS),
             Padding::Pss { .. } if !algorithm.is_rsa() => Err(NTE_BAD_FLAGS),
-            _ if !algorithm.is_rsa() => Operation::without_params(CKM_ECDSA, digest),
+            _ if !algorithm.is_rsa() => TokenOperation::without_params(CKM_ECDSA, digest),
             Padding::None | Padding::Raw => Err(NTE_BAD_FLAGS),
             Padding::Unspecified => with_digest_info(hash_by_length(digest.len())?),
             Padding::Pkcs1 { hash: Some(name) } => with_digest_info(hash_for_digest(&name, &digest)?),
-            Padding::Pkcs1 { hash: None } => Operation::without_params(CKM_RSA_PKCS, digest),
+            Padding::Pkcs1 { hash: None } => TokenOperation::without_params(CKM_RSA_PKCS, digest),
             Padding::Pss { hash, salt } => {
                 let hash = hash_for_digest(&hash, &digest)?;
                 let parameters = Params::Pss { hash, mgf: hash, salt_length: salt as usize };
-                Ok(Operation { mechanism: CKM_RSA_PKCS_PSS, parameters, data: digest })
+                Ok(TokenOperation { mechanism: CKM_RSA_PKCS_PSS, parameters, data: digest })
             }
         }
     }
 
     /// Returns the operation that encrypts or decrypts `data`.
-    pub(crate) fn cipher_operation(self, algorithm: &Algorithm, data: Vec<u8>) -> Result<Operation> {
+    pub(crate) fn cipher_operation(self, algorithm: &CngAlgorithm, data: Vec<u8>) -> Result<TokenOperation> {
         match self {
             _ if !algorithm.is_rsa() => Err(NTE_NOT_SUPPORTED),
-            Padding::Unspecified | Padding::Pkcs1 { .. } => Operation::without_params(CKM_RSA_PKCS, data),
-            Padding::Raw => Operation::without_params(CKM_RSA_X_509, data),
+            Padding::Unspecified | Padding::Pkcs1 { .. } => {
+                TokenOperation::without_params(CKM_RSA_PKCS, data)
+            }
+            Padding::Raw => TokenOperation::without_params(CKM_RSA_X_509, data),
             Padding::Oaep { hash, label } => {
                 let hash = hash_by_name(&hash)?;
                 let parameters = Params::Oaep { hash, mgf: hash, label };
-                Ok(Operation { mechanism: CKM_RSA_PKCS_OAEP, parameters, data })
+                Ok(TokenOperation { mechanism: CKM_RSA_PKCS_OAEP, parameters, data })
             }
             Padding::None | Padding::Pss { .. } => Err(NTE_BAD_FLAGS),
         }

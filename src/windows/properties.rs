@@ -1,9 +1,9 @@
 //! Gets and sets the CNG properties of the provider and its keys. Numbers are 32-bit little-endian, and strings are
 //! null-terminated UTF-16.
 
-use crate::algorithm::Algorithm;
+use crate::algorithm::CngAlgorithm;
 use crate::handles::Provider;
-use crate::key::{Key, KeyBuilder, KeyState};
+use crate::key::{CngKey, CngKeyState, KeyBuilder};
 use crate::memory::{MAX_NAME_LENGTH, to_wide};
 use crate::settings::decode_utf16;
 use crate::{Result, system};
@@ -70,11 +70,11 @@ pub(crate) fn set_provider_property(provider: &Provider, name: &str, value: &[u8
     Ok(())
 }
 
-pub(crate) fn get_key_property(key: &Key, name: &str, flags: u32) -> Result<Vec<u8>> {
+pub(crate) fn get_key_property(key: &CngKey, name: &str, flags: u32) -> Result<Vec<u8>> {
     let state = locked(&key.state).clone();
     let (algorithm, bits, usage) = match &state {
-        KeyState::Unfinalized(builder) => (builder.algorithm, builder.bits, builder.usage),
-        KeyState::Finalized(pair) => (pair.public.algorithm, pair.public.bits(), pair.usage),
+        CngKeyState::Unfinalized(builder) => (builder.algorithm, builder.bits, builder.usage),
+        CngKeyState::Finalized(pair) => (pair.public.algorithm, pair.public.bits(), pair.usage),
     };
     match name {
         _ if is_custom(flags) => Err(NTE_NOT_FOUND),
@@ -105,7 +105,7 @@ pub(crate) fn get_key_property(key: &Key, name: &str, flags: u32) -> Result<Vec<
     }
 }
 
-pub(crate) fn set_key_property(key: &Key, name: &str, value: &[u8], flags: u32) -> Result<()> {
+pub(crate) fn set_key_property(key: &CngKey, name: &str, value: &[u8], flags: u32) -> Result<()> {
     match name {
         // AD CS and IIS fail if they cannot set a key's security descriptor. The call therefore succeeds but has no
         // effect, because all keys share one security descriptor.
@@ -119,15 +119,15 @@ pub(crate) fn set_key_property(key: &Key, name: &str, value: &[u8], flags: u32) 
         _ if is_custom(flags) => Err(NTE_NOT_SUPPORTED),
         PIN_PROPERTY => key.set_pin(decode_pin(value)?),
         CURVE_PROPERTY | "Length" | "Key Usage" | "Export Policy" => match &mut *locked(&key.state) {
-            KeyState::Unfinalized(builder) => set_builder_property(builder, name, value),
-            KeyState::Finalized(_) => Err(NTE_BAD_KEY_STATE),
+            CngKeyState::Unfinalized(builder) => set_builder_property(builder, name, value),
+            CngKeyState::Finalized(_) => Err(NTE_BAD_KEY_STATE),
         },
         _ => Err(NTE_NOT_SUPPORTED),
     }
 }
 
 fn set_curve(builder: &mut KeyBuilder, curve: &str) -> Result<()> {
-    let algorithm = Algorithm::with_curve(curve)?;
+    let algorithm = CngAlgorithm::with_curve(curve)?;
     if !builder.accepts_any_curve && algorithm.name != builder.algorithm.name {
         return Err(NTE_NOT_SUPPORTED);
     }

@@ -13,7 +13,7 @@ const CREDENTIAL_TARGET: &str = "Strongroom";
 
 /// The subset of the configuration that the provider reads. `strongroom doctor` validates the whole file.
 #[derive(Deserialize)]
-struct ConfigFile {
+struct ProviderConfig {
     #[serde(default)]
     slot: Vec<SlotEntry>,
 }
@@ -67,7 +67,7 @@ fn read_pin_file(file: &Path) -> Option<String> {
 }
 
 fn parse_remote_slot(file: &Path, text: &str) -> std::result::Result<RemoteSlot, String> {
-    let config: ConfigFile = toml::from_str(text).map_err(|error| error.message().to_owned())?;
+    let config: ProviderConfig = toml::from_str(text).map_err(|error| error.message().to_owned())?;
     let remote_fields = |slot: SlotEntry| {
         Some((
             slot.service?,

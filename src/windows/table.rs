@@ -2,9 +2,9 @@
 //! corresponding `NCrypt` function. Panics are caught, and never unwind into the caller.
 #![allow(unsafe_code, non_snake_case)]
 
-use crate::algorithm::{self, Algorithm};
+use crate::algorithm::{self, CngAlgorithm};
 use crate::handles::{KEYS, PROVIDERS, Provider};
-use crate::key::{self, Key, KeyBuilder, KeyPair, KeyState};
+use crate::key::{self, CngKey, CngKeyState, KeyBuilder, KeyPair};
 use crate::memory::{self, OutPointer, OutputBuffer, read_bytes, read_name, read_padding};
 use crate::{Result, properties, system};
 use std::ffi::c_void;
@@ -61,47 +61,47 @@ macro_rules! table {
     };
 }
 
-type Handle = usize;
-type Parameters = *const BCryptBufferDesc;
+type CngHandle = usize;
+type BufferList = *const BCryptBufferDesc;
 
 table! {
-    fn OpenProvider(provider: *mut Handle, _: PCWSTR, flags: u32) {
+    fn OpenProvider(provider: *mut CngHandle, _: PCWSTR, flags: u32) {
         let provider = OutPointer::new(provider)?;
         check_flags(flags, NCRYPT_IGNORE_DEVICE_STATE_FLAG)?;
         PROVIDERS.add(Provider::default()).map(|handle| provider.write(handle))
     }
 
-    fn FreeProvider(provider: Handle) {
+    fn FreeProvider(provider: CngHandle) {
         PROVIDERS.free(provider)
     }
 
-    fn GetProviderProperty(provider: Handle, property: PCWSTR, output: *mut u8, capacity: u32, length: *mut u32, flags: u32) {
+    fn GetProviderProperty(provider: CngHandle, property: PCWSTR, output: *mut u8, capacity: u32, length: *mut u32, flags: u32) {
         PROVIDERS.find(provider).and(check_flags(flags, PROPERTY_FLAGS))?;
         OutputBuffer::new(output, capacity, length)?.write(&properties::get_provider_property(&read_name(property)?, flags)?)
     }
 
-    fn SetProviderProperty(provider: Handle, property: PCWSTR, value: *const u8, length: u32, flags: u32) {
+    fn SetProviderProperty(provider: CngHandle, property: PCWSTR, value: *const u8, length: u32, flags: u32) {
         let provider = PROVIDERS.find(provider)?;
         check_flags(flags, PROPERTY_FLAGS)?;
         properties::set_provider_property(&provider, &read_name(property)?, &read_bytes(value, length)?, flags)
     }
 
-    fn IsAlgSupported(provider: Handle, algorithm: PCWSTR, flags: u32) {
+    fn IsAlgSupported(provider: CngHandle, algorithm: PCWSTR, flags: u32) {
         PROVIDERS.find(provider).and(check_flags(flags, 0))?;
-        Algorithm::from_name(&read_name(algorithm)?).map(drop)
+        CngAlgorithm::from_name(&read_name(algorithm)?).map(drop)
     }
 
-    fn EnumAlgorithms(provider: Handle, operations: u32, count: *mut u32, list: *mut *mut NCryptAlgorithmName, flags: u32) {
+    fn EnumAlgorithms(provider: CngHandle, operations: u32, count: *mut u32, list: *mut *mut NCryptAlgorithmName, flags: u32) {
         PROVIDERS.find(provider).and(check_flags(flags, 0))?;
         let (count, list) = (OutPointer::new(count)?, OutPointer::new(list)?);
-        let is_wanted = |algorithm: &&Algorithm| operations == 0 || operations & algorithm.operations() != 0;
-        let wanted: Vec<&Algorithm> = algorithm::ALGORITHMS.iter().filter(is_wanted).collect();
+        let is_wanted = |algorithm: &&CngAlgorithm| operations == 0 || operations & algorithm.operations() != 0;
+        let wanted: Vec<&CngAlgorithm> = algorithm::ALGORITHMS.iter().filter(is_wanted).collect();
         count.write(wanted.len() as u32);
         list.write(memory::allocate_algorithm_list(&wanted));
         Ok(())
     }
 
-    fn EnumKeys(provider: Handle, _: PCWSTR, key: *mut *mut NCryptKeyName, state: *mut *mut c_void, flags: u32) {
+    fn EnumKeys(provider: CngHandle, _: PCWSTR, key: *mut *mut NCryptKeyName, state: *mut *mut c_void, flags: u32) {
         let provider = PROVIDERS.find(provider)?;
         check_flags(flags, NCRYPT_MACHINE_KEY_FLAG)?;
         let (key, state) = (OutPointer::new(key)?, OutPointer::new(state)?);
@@ -116,18 +116,18 @@ table! {
     }
 
     // The legacy key spec argument is ignored, because callers pass either 0 or AT_SIGNATURE for the same key.
-    fn OpenKey(provider: Handle, key: *mut Handle, key_name: PCWSTR, _: u32, flags: u32) {
+    fn OpenKey(provider: CngHandle, key: *mut CngHandle, key_name: PCWSTR, _: u32, flags: u32) {
         let (provider, key, key_name) = (PROVIDERS.find(provider)?, OutPointer::new(key)?, read_name(key_name)?);
         check_flags(flags, NCRYPT_MACHINE_KEY_FLAG | NCRYPT_AUTHORITY_KEY_FLAG)?;
         let pair = Arc::new(KeyPair::open(provider.token()?, &key_name)?);
-        KEYS.add(Key::new(key_name, flags, KeyState::Finalized(pair))).map(|handle| key.write(handle))
+        KEYS.add(CngKey::new(key_name, flags, CngKeyState::Finalized(pair))).map(|handle| key.write(handle))
     }
 
-    fn CreatePersistedKey(provider: Handle, key: *mut Handle, algorithm: PCWSTR, label: PCWSTR, spec: u32, flags: u32) {
+    fn CreatePersistedKey(provider: CngHandle, key: *mut CngHandle, algorithm: PCWSTR, label: PCWSTR, spec: u32, flags: u32) {
         let (provider, key) = (PROVIDERS.find(provider)?, OutPointer::new(key)?);
         check_flags(flags, NCRYPT_MACHINE_KEY_FLAG | NCRYPT_OVERWRITE_KEY_FLAG)?;
         let algorithm_name = read_name(algorithm)?;
-        let algorithm = Algorithm::from_name(&algorithm_name)?;
+        let algorithm = CngAlgorithm::from_name(&algorithm_name)?;
         // Applications create an unnamed key to read its `Lengths` property. That needs no token, and `FinalizeKey` rejects
         // such a key.
         let label = memory::read_string(label)?.unwrap_or_default();
@@ -142,10 +142,10 @@ table! {
         if !label.is_empty() {
             builder.conflicting_keys(&label)?;
         }
-        KEYS.add(Key::new(label, flags, KeyState::Unfinalized(builder))).map(|handle| key.write(handle))
+        KEYS.add(CngKey::new(label, flags, CngKeyState::Unfinalized(builder))).map(|handle| key.write(handle))
     }
 
-    fn FinalizeKey(_: Handle, key: Handle, flags: u32) {
+    fn FinalizeKey(_: CngHandle, key: CngHandle, flags: u32) {
         /// The value of the Windows flag `NCRYPT_NO_KEY_VALIDATION`.
         const NO_KEY_VALIDATION: u32 = 8;
         let key = KEYS.find(key)?;
@@ -153,20 +153,20 @@ table! {
         key.finalize()
     }
 
-    fn GetKeyProperty(_: Handle, key: Handle, property: PCWSTR, output: *mut u8, capacity: u32, length: *mut u32, flags: u32) {
+    fn GetKeyProperty(_: CngHandle, key: CngHandle, property: PCWSTR, output: *mut u8, capacity: u32, length: *mut u32, flags: u32) {
         let key = KEYS.find(key)?;
         check_flags(flags, PROPERTY_FLAGS)?;
         OutputBuffer::new(output, capacity, length)?.write(&properties::get_key_property(&key, &read_name(property)?, flags)?)
     }
 
-    fn SetKeyProperty(_: Handle, key: Handle, property: PCWSTR, value: *const u8, length: u32, flags: u32) {
+    fn SetKeyProperty(_: CngHandle, key: CngHandle, property: PCWSTR, value: *const u8, length: u32, flags: u32) {
         let key = KEYS.find(key)?;
         check_flags(flags, PROPERTY_FLAGS)?;
         properties::set_key_property(&key, &read_name(property)?, &read_bytes(value, length)?, flags)
     }
 
     fn ExportKey(
-        _: Handle, key: Handle, export_key: Handle, blob_type: PCWSTR, _: Parameters, output: *mut u8, capacity: u32,
+        _: CngHandle, key: CngHandle, export_key: CngHandle, blob_type: PCWSTR, _: BufferList, output: *mut u8, capacity: u32,
         length: *mut u32, flags: u32
     ) {
         let pair = KEYS.find(key)?.pair()?;
@@ -176,7 +176,7 @@ table! {
     }
 
     fn SignHash(
-        _: Handle, key: Handle, info: *const c_void, digest: *const u8, size: u32, output: *mut u8, capacity: u32, length: *mut u32,
+        _: CngHandle, key: CngHandle, info: *const c_void, digest: *const u8, size: u32, output: *mut u8, capacity: u32, length: *mut u32,
         flags: u32
     ) {
         let pair = KEYS.find(key)?.pair()?;
@@ -187,7 +187,7 @@ table! {
     }
 
     fn VerifySignature(
-        _: Handle, key: Handle, info: *const c_void, digest: *const u8, size: u32, signature: *const u8, length: u32, flags: u32
+        _: CngHandle, key: CngHandle, info: *const c_void, digest: *const u8, size: u32, signature: *const u8, length: u32, flags: u32
     ) {
         let pair = KEYS.find(key)?.pair()?;
         let operation = read_padding(info, flags)?.signature_operation(pair.public.algorithm, read_bytes(digest, size)?)?;
@@ -195,7 +195,7 @@ table! {
     }
 
     fn Encrypt(
-        _: Handle, key: Handle, data: *const u8, size: u32, info: *const c_void, output: *mut u8, capacity: u32, length: *mut u32,
+        _: CngHandle, key: CngHandle, data: *const u8, size: u32, info: *const c_void, output: *mut u8, capacity: u32, length: *mut u32,
         flags: u32
     ) {
         let pair = KEYS.find(key)?.pair()?;
@@ -205,7 +205,7 @@ table! {
     }
 
     fn Decrypt(
-        _: Handle, key: Handle, data: *const u8, size: u32, info: *const c_void, output: *mut u8, capacity: u32, length: *mut u32,
+        _: CngHandle, key: CngHandle, data: *const u8, size: u32, info: *const c_void, output: *mut u8, capacity: u32, length: *mut u32,
         flags: u32
     ) {
         let pair = KEYS.find(key)?.pair()?;
@@ -215,26 +215,26 @@ table! {
     }
 
     // Deleting a key also frees its handle.
-    fn DeleteKey(_: Handle, handle: Handle, flags: u32) {
+    fn DeleteKey(_: CngHandle, handle: CngHandle, flags: u32) {
         let key = KEYS.find(handle)?;
         check_flags(flags, 0)?;
         key.pair().map_or(Ok(()), |pair| pair.delete()).and_then(|()| KEYS.free(handle))
     }
 
-    fn FreeKey(_: Handle, key: Handle) {
+    fn FreeKey(_: CngHandle, key: CngHandle) {
         KEYS.free(key)
     }
 
     // Unsupported functions.
-    fn ImportKey(_: Handle, _: Handle, _: PCWSTR, _: Parameters, _: *mut Handle, _: *const u8, _: u32, _: u32) { Err(NTE_NOT_SUPPORTED) }
-    fn PromptUser(_: Handle, _: Handle, _: PCWSTR, _: u32) { Err(NTE_NOT_SUPPORTED) }
-    fn NotifyChangeKey(_: Handle, _: *mut HANDLE, _: u32) { Err(NTE_NOT_SUPPORTED) }
-    fn SecretAgreement(_: Handle, _: Handle, _: Handle, _: *mut Handle, _: u32) { Err(NTE_NOT_SUPPORTED) }
-    fn DeriveKey(_: Handle, _: Handle, _: PCWSTR, _: Parameters, _: *mut u8, _: u32, _: *mut u32, _: u32) { Err(NTE_NOT_SUPPORTED) }
-    fn FreeSecret(_: Handle, _: Handle) { Err(NTE_NOT_SUPPORTED) }
-    fn KeyDerivation(_: Handle, _: Handle, _: Parameters, _: *mut u8, _: u32, _: *mut u32, _: u32) { Err(NTE_NOT_SUPPORTED) }
-    fn CreateClaim(_: Handle, _: Handle, _: Handle, _: u32, _: Parameters, _: *mut u8, _: u32, _: *mut u32, _: u32) { Err(NTE_NOT_SUPPORTED) }
-    fn VerifyClaim(_: Handle, _: Handle, _: Handle, _: u32, _: Parameters, _: *const u8, _: u32, _: *mut BCryptBufferDesc, _: u32) {
+    fn ImportKey(_: CngHandle, _: CngHandle, _: PCWSTR, _: BufferList, _: *mut CngHandle, _: *const u8, _: u32, _: u32) { Err(NTE_NOT_SUPPORTED) }
+    fn PromptUser(_: CngHandle, _: CngHandle, _: PCWSTR, _: u32) { Err(NTE_NOT_SUPPORTED) }
+    fn NotifyChangeKey(_: CngHandle, _: *mut HANDLE, _: u32) { Err(NTE_NOT_SUPPORTED) }
+    fn SecretAgreement(_: CngHandle, _: CngHandle, _: CngHandle, _: *mut CngHandle, _: u32) { Err(NTE_NOT_SUPPORTED) }
+    fn DeriveKey(_: CngHandle, _: CngHandle, _: PCWSTR, _: BufferList, _: *mut u8, _: u32, _: *mut u32, _: u32) { Err(NTE_NOT_SUPPORTED) }
+    fn FreeSecret(_: CngHandle, _: CngHandle) { Err(NTE_NOT_SUPPORTED) }
+    fn KeyDerivation(_: CngHandle, _: CngHandle, _: BufferList, _: *mut u8, _: u32, _: *mut u32, _: u32) { Err(NTE_NOT_SUPPORTED) }
+    fn CreateClaim(_: CngHandle, _: CngHandle, _: CngHandle, _: u32, _: BufferList, _: *mut u8, _: u32, _: *mut u32, _: u32) { Err(NTE_NOT_SUPPORTED) }
+    fn VerifyClaim(_: CngHandle, _: CngHandle, _: CngHandle, _: u32, _: BufferList, _: *const u8, _: u32, _: *mut BCryptBufferDesc, _: u32) {
         Err(NTE_NOT_SUPPORTED)
     }
 }

@@ -27,7 +27,7 @@ const MAX_IDLE_SESSIONS: usize = 16;
 type Attempt<T> = std::result::Result<T, FailedAttempt<HRESULT>>;
 
 /// The session pool for one remote slot and one PIN.
-pub(crate) struct Token {
+pub(crate) struct SessionPool {
     slot: RemoteSlot,
     pin: Option<String>,
     selector: Arc<HostSelector>,
@@ -46,11 +46,11 @@ pub(crate) enum RetryPolicy {
     Never,
 }
 
-impl Token {
+impl SessionPool {
     /// Returns the session pool for the configured slot and `pin`. If `pin` is `None`, uses the stored PIN. Session
     /// pools are shared within the process, and outlive the application's CNG handles.
-    pub(crate) fn from_config(pin: Option<String>) -> Result<Arc<Token>> {
-        static POOLS: Mutex<Vec<Arc<Token>>> = Mutex::new(Vec::new());
+    pub(crate) fn from_config(pin: Option<String>) -> Result<Arc<SessionPool>> {
+        static POOLS: Mutex<Vec<Arc<SessionPool>>> = Mutex::new(Vec::new());
         let (slot, stored_pin) = settings::read()?;
         let (pin, mut pools) = (pin.or(stored_pin), locked(&POOLS));
         if let Some(known) = pools.iter().find(|token| token.slot == slot && token.pin == pin) {
@@ -58,7 +58,7 @@ impl Token {
         }
         let selector = Arc::new(HostSelector::new(slot.clone(), Affinity::ConfiguredOrder));
         let (host, idle, is_password_rejected) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let token = Arc::new(Token { slot, pin, selector, host, idle, is_password_rejected });
+        let token = Arc::new(SessionPool { slot, pin, selector, host, idle, is_password_rejected });
         pools.push(Arc::clone(&token));
         Ok(token)
     }

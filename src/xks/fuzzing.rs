@@ -5,7 +5,7 @@ use crate::access_log::AccessLogEntry;
 use crate::accounts::{LoginPasswordSource, XksAccount};
 use crate::api::XksError;
 use crate::credentials::SigV4Credentials;
-use crate::request::{Request, Route};
+use crate::request::{RequestPath, XksRequest};
 use crate::signature::derive_signing_key;
 use crate::store::XksKeyStore;
 use hyper::http::request::Parts;
@@ -130,8 +130,8 @@ impl KeyStoreFixture {
         if is_signed {
             self.sign(&mut head, body, &time);
         }
-        let route = Route::parse(head.uri.path());
-        let request = Request::new(&self.accounts, route, head, Ok(body.to_vec().into()));
+        let route = RequestPath::parse(head.uri.path());
+        let request = XksRequest::new(&self.accounts, route, head, Ok(body.to_vec().into()));
         let _ = request.blocks_on_disk();
         Some(request.handle(&self.accounts))
     }

@@ -6,7 +6,7 @@ use crate::accounts::XksAccount;
 use crate::api::{MAX_BODY_LENGTH, XksError, XksErrorKind};
 use crate::health;
 use crate::metrics::XksMetrics;
-use crate::request::{Request as BufferedRequest, Route};
+use crate::request::{RequestPath, XksRequest};
 use crate::tls::ReloadingTlsAcceptor;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Bytes, Incoming};
@@ -65,9 +65,9 @@ pub struct XksProxy {
     last_health_check: Mutex<Option<(Instant, bool)>>,
 }
 
-type HttpResponse = Response<Full<Bytes>>;
+type XksResponse = Response<Full<Bytes>>;
 
-fn answer(status: u16, body: Vec<u8>) -> HttpResponse {
+fn answer(status: u16, body: Vec<u8>) -> XksResponse {
     let mut answer = Response::new(Full::new(body.into()));
     *answer.status_mut() = StatusCode::from_u16(status).unwrap_or_default();
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -75,7 +75,7 @@ fn answer(status: u16, body: Vec<u8>) -> HttpResponse {
 }
 
 /// Builds the response for a connection that lacks a required client certificate.
-fn build_missing_certificate_response() -> (AccessLogEntry, HttpResponse) {
+fn build_missing_certificate_response() -> (AccessLogEntry, XksResponse) {
     let refusal = XksErrorKind::AuthenticationFailed
         .because("the connection has no client certificate, but client_ca requires one");
     let mut refused = answer(refusal.kind.status(), refusal.body());
@@ -205,7 +205,7 @@ impl XksProxy {
         request: Request<Incoming>,
         (client, is_known): (&str, bool),
         signed: &Notify,
-    ) -> HttpResponse {
+    ) -> XksResponse {
         let (head, body) = request.into_parts();
         let path = head.uri.path();
         if path == "/ping" && matches!(head.method, Method::GET | Method::HEAD) {
@@ -234,8 +234,8 @@ impl XksProxy {
         response
     }
 
-    async fn request(self: &Arc<Self>, head: Parts, body: Incoming) -> (AccessLogEntry, HttpResponse) {
-        let route = Route::parse(head.uri.path());
+    async fn request(self: &Arc<Self>, head: Parts, body: Incoming) -> (AccessLogEntry, XksResponse) {
+        let route = RequestPath::parse(head.uri.path());
         if route.is_some() && head.method != Method::POST {
             let mut refused = answer(405, Vec::new());
             refused.headers_mut().insert(ALLOW, HeaderValue::from_static("POST"));
@@ -244,7 +244,7 @@ impl XksProxy {
         let body = read_body(body).await;
         let closes = !matches!(body, Some(Ok(_)));
         let body = body.unwrap_or(Err(XksErrorKind::Validation.because("the request body was not received")));
-        let request = BufferedRequest::new(&self.accounts, route, head, body);
+        let request = XksRequest::new(&self.accounts, route, head, body);
         let (entry, result) = if request.blocks_on_disk() {
             let proxy = Arc::clone(self);
             match tokio::task::spawn_blocking(move || request.handle(&proxy.accounts)).await {

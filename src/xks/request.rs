@@ -26,18 +26,18 @@ const AMBIGUOUS_PATH_ERROR: XksError =
 
 /// A parsed URI path: the key store's prefix, the key ID and the operation.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Route {
+pub(crate) struct RequestPath {
     prefix: String,
     key_id: Option<String>,
     operation: XksOperation,
 }
 
-impl Route {
-    pub(crate) fn parse(path: &str) -> Option<Route> {
+impl RequestPath {
+    pub(crate) fn parse(path: &str) -> Option<RequestPath> {
         let at = path.rfind(API_PATH)?;
         let (prefix, rest) = (path[..at].trim_start_matches('/').to_owned(), &path[at + API_PATH.len()..]);
         if rest == "health" {
-            return Some(Route { prefix, key_id: None, operation: XksOperation::Health });
+            return Some(RequestPath { prefix, key_id: None, operation: XksOperation::Health });
         }
         let (key_id, operation) = rest.strip_prefix("keys/")?.split_once('/')?;
         let operation = match operation {
@@ -46,11 +46,11 @@ impl Route {
             "decrypt" => XksOperation::Decrypt,
             _ => return None,
         };
-        Some(Route { prefix, key_id: Some(key_id.to_owned()), operation })
+        Some(RequestPath { prefix, key_id: Some(key_id.to_owned()), operation })
     }
 }
 
-pub(crate) struct Request {
+pub(crate) struct XksRequest {
     head: Parts,
     body: Result<Zeroizing<Vec<u8>>, XksError>,
     target: Result<RequestTarget, XksError>,
@@ -61,7 +61,7 @@ struct RequestTarget {
     /// The index of the account that serves the key store.
     account: usize,
     store: Arc<ServedStore>,
-    route: Route,
+    route: RequestPath,
 }
 
 /// Finds the key store with this URI path prefix. Returns the index in `accounts` of the user that owns it, and the key
@@ -84,20 +84,20 @@ fn find_key_store(accounts: &[XksAccount], prefix: &str) -> Result<(usize, Arc<S
     found.ok_or(failure)
 }
 
-impl Request {
+impl XksRequest {
     /// Creates a request from its headers and its body, or the error from reading the body. `route` is the parsed path.
     pub(crate) fn new(
         accounts: &[XksAccount],
-        route: Option<Route>,
+        route: Option<RequestPath>,
         head: Parts,
         body: Result<Zeroizing<Vec<u8>>, XksError>,
-    ) -> Request {
+    ) -> XksRequest {
         let route = route.filter(|_| head.uri.query().is_none()).ok_or(UNKNOWN_PATH_ERROR);
         let target = route.and_then(|route| {
             let (account, store) = find_key_store(accounts, &route.prefix)?;
             Ok(RequestTarget { account, store, route })
         });
-        Request { head, body, target }
+        XksRequest { head, body, target }
     }
 
     /// Checks whether handling the request will block on a disk write, because every use of the key is audited.
@@ -150,7 +150,7 @@ fn authenticate(
 
 /// Performs the operation of an authenticated request.
 fn dispatch_operation(
-    route: &Route,
+    route: &RequestPath,
     account: &XksAccount,
     store: &ServedStore,
     head: &Parts,
@@ -200,11 +200,11 @@ mod tests {
     #[test]
     fn path_is_parsed_into_prefix_key_and_operation() {
         let key = |prefix: &str, key_id: Option<&str>, operation| {
-            Some(Route { prefix: prefix.to_owned(), key_id: key_id.map(str::to_owned), operation })
+            Some(RequestPath { prefix: prefix.to_owned(), key_id: key_id.map(str::to_owned), operation })
         };
-        assert_eq!(Route::parse("/kms/xks/v1/health"), key("", None, XksOperation::Health));
+        assert_eq!(RequestPath::parse("/kms/xks/v1/health"), key("", None, XksOperation::Health));
         assert_eq!(
-            Route::parse("/a/b/kms/xks/v1/keys/k.1/encrypt"),
+            RequestPath::parse("/a/b/kms/xks/v1/keys/k.1/encrypt"),
             key("a/b", Some("k.1"), XksOperation::Encrypt)
         );
         let wrong = [
@@ -214,6 +214,6 @@ mod tests {
             "/a/kms/xks/v1/keys/k",
             "/a/kms/xks/v1/keys/k/sign",
         ];
-        assert!(wrong.into_iter().all(|path| Route::parse(path).is_none()));
+        assert!(wrong.into_iter().all(|path| RequestPath::parse(path).is_none()));
     }
 }

@@ -11,7 +11,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use strongroom_base::error::Error;
 use strongroom_model::config::{Address, RemoteSlot};
 use strongroom_protocol::admin::ADMIN_PROTOCOL_BYTE;
-use strongroom_protocol::native::{CHANGE_NOTICE, MemoryRegion, Request, VERSION, Writer};
+use strongroom_protocol::native::{CHANGE_NOTICE, MemoryRegion, MessageWriter, Request, VERSION};
 use strongroom_protocol::response::{OperationStatus, Response, Trailer, TrailerObject};
 
 #[derive(Default)]
@@ -105,7 +105,7 @@ fn success(request: &Request<'_>) -> Vec<u8> {
         one.content.is_none() && (one.length == 8 || one.length > 1 && !is_input(one.address))
     };
     let outputs: Vec<_> = (0..).zip(request.memory.iter()).filter(|(_, region)| is_output(region)).collect();
-    let mut response = Writer::default();
+    let mut response = MessageWriter::default();
     response.word(CKR_OK);
     response.count(outputs.len());
     for (index, region) in outputs {
@@ -133,7 +133,7 @@ fn success(request: &Request<'_>) -> Vec<u8> {
 /// Translates the addresses in a scripted response. A malformed response stays as it is.
 fn relocate(message: &[u8], regions: &[MemoryRegion<'_>]) -> Vec<u8> {
     let Ok(response) = Response::parse(message) else { return message.to_vec() };
-    let mut relocated = Writer::default();
+    let mut relocated = MessageWriter::default();
     relocated.word(response.code);
     relocated.count(response.output().count());
     for (address, bytes) in response.output() {

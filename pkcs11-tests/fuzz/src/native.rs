@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use strongroom_base::format::from_hex;
 use strongroom_model::mechanism::{self, Mechanism, ParamShape};
-use strongroom_protocol::native::{MemoryRegion, Request, VERSION, Writer};
+use strongroom_protocol::native::{MemoryRegion, MessageWriter, Request, VERSION};
 use strongroom_protocol::response::Response;
 
 const CONVERSATION: &str = include_str!("../../conversations/0.1.0.txt");
@@ -87,7 +87,7 @@ fn output(address: u64, length: usize) -> MemoryRegion<'static> {
 }
 
 fn encode(request: &Request<'_>) -> Vec<u8> {
-    let mut writer = Writer::default();
+    let mut writer = MessageWriter::default();
     request.write(&mut writer);
     writer.written()[4..].to_vec()
 }

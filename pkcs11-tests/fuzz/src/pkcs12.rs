@@ -7,7 +7,7 @@ use crate::fixture::{PASSWORD, scratch_directory};
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::LazyLock;
-use strongroom_crypto::der::{OCTET_STRING, Reader, SEQUENCE, element, integer};
+use strongroom_crypto::der::{DerReader, OCTET_STRING, SEQUENCE, element, integer};
 use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{Hash, derive};
 use strongroom_keyfile::read::{self, PasswordSource};
@@ -48,11 +48,11 @@ fn with_mac(safes: &[u8]) -> Vec<u8> {
 }
 
 fn authenticated_safe(file: &[u8]) -> Option<&[u8]> {
-    let mut file = Reader::new(file).sequence()?;
+    let mut file = DerReader::new(file).sequence()?;
     file.unsigned()?;
     let mut content = file.sequence()?;
     content.take_tlv(DATA[0])?;
-    Reader::new(content.take(CONTENT)?).take(OCTET_STRING)
+    DerReader::new(content.take(CONTENT)?).take(OCTET_STRING)
 }
 
 /// Rewrites DER with indefinite lengths and constructed strings, as NSS writes it.

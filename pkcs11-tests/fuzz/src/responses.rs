@@ -16,7 +16,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_client::admin::Session;
 use strongroom_model::Id;
 use strongroom_model::object::Value;
-use strongroom_model::token::{ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, User};
+use strongroom_model::token::{ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails, UserListing};
 use strongroom_pkcs11::LIST_3_2;
 use strongroom_protocol::native::CHANGE_NOTICE;
 
@@ -193,7 +193,7 @@ fn admin_results() -> Vec<Box<dyn Field>> {
         Box::new(vec![1_u8, 2]),
         Box::new((1_u64, 2_u64)),
         Box::new(attributes.clone()),
-        Box::new(User { name: "bob".into(), role: Role::User }),
+        Box::new(UserListing { name: "bob".into(), role: Role::User }),
         Box::new(SlotSettings { max_failures: 5, token_ivs: true }),
         Box::new(RotatedKey { key: 1, public: Default::default(), version: 2 }),
         Box::new(TokenDetails { label, serial, flags: 1, min_pin_length: 4, max_pin_length: 64 }),

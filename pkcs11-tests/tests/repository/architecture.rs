@@ -402,6 +402,36 @@ fn mechanisms_are_listed_once() {
     }
 }
 
+/// `crypto` is exempt within itself, because its backends and algorithms deliberately have the same shape.
+#[test]
+fn types_do_not_share_a_name() {
+    const CONVENTIONAL: [&str; 1] = ["Result"];
+    const ONE_FOR_EACH_PLATFORM: [&str; 3] = ["LocalState", "ServeCommand", "SpinReader"];
+    let (files, mut homes, mut shared) = (read_source_files(), std::collections::HashMap::new(), Vec::new());
+    for (path, text) in &files {
+        if ["test", "fuzzing", "attacks/search", "differential"]
+            .iter()
+            .any(|part| path.to_string_lossy().contains(part))
+        {
+            continue;
+        }
+        let home = if path.starts_with("crypto") { Path::new("crypto") } else { path };
+        for line in without_tests(text).lines() {
+            let mut words = line.split(' ').skip_while(|word| word.starts_with("pub"));
+            let (Some("struct" | "enum" | "trait" | "type"), Some(name)) = (words.next(), words.next())
+            else {
+                continue;
+            };
+            let name = name.split(['<', '(', ':', ';']).next().expect("a name");
+            let first = *homes.entry(name).or_insert(home);
+            if first != home && !CONVENTIONAL.contains(&name) && !ONE_FOR_EACH_PLATFORM.contains(&name) {
+                shared.push(format!("{name}: {} and {}", first.display(), path.display()));
+            }
+        }
+    }
+    assert!(homes.len() > 1000 && shared.is_empty(), "{} types:\n{}", homes.len(), shared.join("\n"));
+}
+
 #[test]
 fn source_files_are_short_and_have_module_docs() {
     for (path, text) in read_source_files() {

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use strongroom_base::codec::{DecodeLimits, DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::seeded_rng::SeededRng;
 use strongroom_model::audit::{AuditEntry, AuditPrincipal, AuditProcess};
-use strongroom_model::token::{Role, User};
+use strongroom_model::token::{Role, UserListing};
 
 /// Sets the window title, clears the screen by a C1 control, overwrites the line, and reverses the text.
 const CONTROLS: &str = "a\x1b]0;title\x07b\u{9b}2Jc\rd\u{202e}e\x7f";
@@ -112,7 +112,7 @@ fn serve(mut client: UnixStream, script: Script<'_>, calls: &Mutex<Vec<String>>)
     let mut protocol = [0];
     client.read_exact(&mut protocol)?;
     client.write_all(&protocol)?;
-    let officer = User { name: "so".into(), role: Role::Officer };
+    let officer = UserListing { name: "so".into(), role: Role::Officer };
     loop {
         let mut length = [0; 4];
         client.read_exact(&mut length)?;

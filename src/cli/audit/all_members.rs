@@ -10,7 +10,7 @@ use strongroom_base::notices::queue_notice;
 use strongroom_protocol::admin::requests::AdminRequest;
 
 /// What the members have answered.
-pub(super) struct Survey<T> {
+pub(super) struct MemberAnswers<T> {
     answers: Vec<T>,
     failed: Vec<FailedMember>,
     /// The notices of the members that have answered.
@@ -21,13 +21,13 @@ pub(super) struct Survey<T> {
 struct FailedMember {
     /// The member's name, or an address if no member has answered.
     member: String,
-    state: State,
+    state: MemberOutcome,
     error: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum State {
+enum MemberOutcome {
     Unreachable,
     /// The member was reached, but the login or the request failed.
     Failed,
@@ -40,16 +40,16 @@ enum State {
 pub(super) fn ask_all_members<R: AdminRequest, T>(
     context: &mut Context,
     mut ask: impl FnMut(&mut Context, &str) -> Result<T, Failure>,
-) -> Result<Survey<T>, Failure> {
+) -> Result<MemberAnswers<T>, Failure> {
     check_slot_has_members(context)?;
     let (reached, silent): (Vec<_>, Vec<_>) =
         context.members()?.into_iter().partition(|host| host.key.is_some());
-    let mut survey = Survey { answers: Vec::new(), failed: Vec::new(), notices: Vec::new() };
+    let mut survey = MemberAnswers { answers: Vec::new(), failed: Vec::new(), notices: Vec::new() };
     let mut is_stopped = false;
     for (position, host) in reached.iter().enumerate() {
         let member = host.label();
         if is_stopped {
-            survey.add_failure(member, State::Skipped, "Not asked, because a login failed.".into());
+            survey.add_failure(member, MemberOutcome::Skipped, "Not asked, because a login failed.".into());
             continue;
         }
         let answer = context.at_member(host, |context| {
@@ -65,7 +65,7 @@ pub(super) fn ask_all_members<R: AdminRequest, T>(
             Err(failure) if is_stopped && position == 0 => return Err(failure),
             Err(failure) => {
                 is_stopped |= failure.pkcs11_error == Some(Error::PinIncorrect.name());
-                survey.add_failure(member, State::Failed, failure.to_single_line());
+                survey.add_failure(member, MemberOutcome::Failed, failure.to_single_line());
             }
         }
     }
@@ -95,8 +95,8 @@ fn check_slot_has_members(context: &mut Context) -> Result<(), Failure> {
     ))
 }
 
-impl<T> Survey<T> {
-    fn add_failure(&mut self, member: String, state: State, error: String) {
+impl<T> MemberAnswers<T> {
+    fn add_failure(&mut self, member: String, state: MemberOutcome, error: String) {
         self.failed.push(FailedMember { member, state, error });
     }
 
@@ -108,7 +108,9 @@ impl<T> Survey<T> {
             failure.map(|failure| failure.to_single_line()).unwrap_or_default()
         };
         let Some(first) = reached.first() else {
-            silent.iter().for_each(|host| self.add_failure(host.label(), State::Unreachable, describe(host)));
+            silent
+                .iter()
+                .for_each(|host| self.add_failure(host.label(), MemberOutcome::Unreachable, describe(host)));
             return;
         };
         let is_missing = |key| reached.iter().all(|host| host.key != Some(key));
@@ -118,7 +120,7 @@ impl<T> Survey<T> {
             let unnamed = silent.iter().filter(|host| own.is_empty() && host.name.is_none());
             let mut causes = vec!["It does not answer at any known address.".to_owned()];
             causes.extend(own.iter().copied().chain(unnamed).map(&mut describe));
-            self.add_failure(printable(name), State::Unreachable, causes.join(" "));
+            self.add_failure(printable(name), MemberOutcome::Unreachable, causes.join(" "));
         }
     }
 

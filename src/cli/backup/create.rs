@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use strongroom_model::backup::BackupHeader;
 
 #[derive(clap::Args)]
-pub(crate) struct Create {
+pub(crate) struct BackupCreate {
     #[command(flatten)]
     recipients: RecipientOptions,
     /// The file to create [default: a file in the destination directory, named after the token's label and the time].
@@ -25,7 +25,7 @@ pub(crate) struct Create {
     scheduled: bool,
 }
 
-impl Run for Create {
+impl Run for BackupCreate {
     fn run(&self, context: &mut Context) -> CommandResult {
         #[cfg(unix)]
         if self.scheduled {

@@ -26,7 +26,7 @@ const UNIT_NAME: &str = "strongroom-backup";
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct ScheduleArgs {
     #[command(subcommand)]
-    command: Option<Subcommand>,
+    command: Option<ScheduleCommand>,
     /// The interval between backups: 1h to 31days, in whole hours.
     #[arg(long, value_parser = hours, default_value = "24h")]
     every: u32,
@@ -45,7 +45,7 @@ pub(crate) struct ScheduleArgs {
 }
 
 #[derive(clap::Subcommand)]
-enum Subcommand {
+enum ScheduleCommand {
     /// Show the schedule. Needs no login.
     Show,
     /// Remove the backup schedule.
@@ -78,8 +78,8 @@ fn hours(text: &str) -> Result<u32, String> {
 impl Run for ScheduleArgs {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self.command {
-            Some(Subcommand::Show) => show_schedule(context),
-            Some(Subcommand::Off) => {
+            Some(ScheduleCommand::Show) => show_schedule(context),
+            Some(ScheduleCommand::Off) => {
                 let officer = context.log_in_officer(false)?;
                 let token = context.require_ready_token()?;
                 let had_none = matches!(token.backup_schedule(), Ok(None));

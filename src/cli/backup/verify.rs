@@ -13,14 +13,14 @@ use strongroom_model::backup::BackupFile;
 use strongroom_token::backup::{BackupContents, verify_backup_file};
 
 #[derive(clap::Args)]
-pub(crate) struct Verify {
+pub(crate) struct BackupVerify {
     /// The backup's file; on a host also its name in `backup list`.
     file: PathBuf,
     #[command(flatten)]
     secret: BackupSecretOptions,
 }
 
-impl Run for Verify {
+impl Run for BackupVerify {
     fn run(&self, context: &mut Context) -> CommandResult {
         let token = context.remote_slot()?.is_none().then(|| context.token()).transpose()?;
         let file = &token.map_or_else(|| self.file.clone(), |token| resolve_backup_path(token, &self.file));

@@ -11,7 +11,7 @@ use strongroom_files::output::{FileSensitivity, build_write_error};
 
 /// The output options for a certificate or a request.
 #[derive(clap::Args)]
-pub(crate) struct Destination {
+pub(crate) struct DocumentOutput {
     /// The file to write [default: standard output].
     #[arg(long = "out", alias = "path", value_name = "FILE")]
     path: Option<PathBuf>,
@@ -20,7 +20,7 @@ pub(crate) struct Destination {
     force: bool,
 }
 
-impl Destination {
+impl DocumentOutput {
     pub(crate) fn is_standard_output(&self) -> bool {
         self.path.is_none()
     }

@@ -2,7 +2,7 @@
 //! subject key.
 
 use super::Context;
-use crate::certificate::destination::Destination;
+use crate::certificate::destination::DocumentOutput;
 use crate::output::{CommandResult, Failure};
 use der::asn1::SetOfVec;
 use serde_json::json;
@@ -14,6 +14,7 @@ use strongroom_model::x509::may_be_ca;
 use strongroom_model::x509::names::{
     MAX_COMMON_NAME_LENGTH, build_host_subject, common_name, format_name, parse_subject, validate_host,
 };
+use strongroom_operations::certificate::file::DocumentKind;
 use strongroom_operations::certificate::lookup::{self, StoredCertificate};
 use strongroom_operations::certificate::request::list_alternative_names;
 use strongroom_operations::certificate::signer::{
@@ -44,19 +45,13 @@ pub(crate) struct SubjectOptions {
     #[arg(long, short, value_name = "NAME")]
     mechanism: Option<String>,
     #[command(flatten)]
-    out: Destination,
+    out: DocumentOutput,
 }
 
 /// The subject and the subjectAltName extension of a new CSR or certificate.
 struct SubjectNames {
     subject: Name,
     alternative_extension: Option<Extension>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum DocumentKind {
-    Request,
-    Certificate,
 }
 
 impl SubjectOptions {

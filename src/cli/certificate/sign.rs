@@ -1,7 +1,7 @@
 //! `certificate sign`: issues a certificate (RFC 5280) for a request (PKCS#10) with a CA key in the token.
 
 use super::show;
-use crate::certificate::destination::Destination;
+use crate::certificate::destination::DocumentOutput;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, failure, format_timestamp};
 use cryptoki_sys::*;
@@ -65,7 +65,7 @@ pub(crate) struct Sign {
     #[arg(long, short, value_name = "NAME")]
     mechanism: Option<String>,
     #[command(flatten)]
-    out: Destination,
+    out: DocumentOutput,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

@@ -23,11 +23,11 @@ use strongroom_protocol::admin::requests::cluster::{
     CheckCluster, InviteMember, ListMembers, MAX_INVITATION_LIFETIME, RecoverCluster, RemoveMember,
     RotateEpoch, ShowClusterStatus, VerifyCluster,
 };
-use strongroom_protocol::directory::PublicKey;
+use strongroom_protocol::directory::HostPublicKey;
 use strongroom_protocol::enrolment::join_line::JoinLine;
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum ClusterAdminCommand {
     Invite(Invite),
     /// Remove a host from the cluster. Needs an officer, on a client or on a member that stays.
     ///
@@ -51,7 +51,7 @@ pub(crate) enum Command {
     /// REVISION: the etcd revision up to which the member has all changes. LAG: how many revisions it is behind, and
     /// how long ago it was in sync. DIGEST: whether its records are the same as this host's. OUTBOX: records that etcd
     /// does not have yet. EPOCH increases when a host is removed. REFUSED: values in etcd that the member rejected.
-    Status(Status),
+    Status(ShowCluster),
     /// Compare this host's records with etcd's, one by one, and its digest with each member's. Needs no login on a host.
     Verify,
 }
@@ -99,38 +99,44 @@ pub(crate) struct Recover {
     force: bool,
 }
 
-impl Run for Command {
+impl Run for ClusterAdminCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         // On a host, a slot without a cluster is reported before the password prompt.
         #[cfg(unix)]
-        if matches!(self, Command::Remove { .. } | Command::Recover(_) | Command::Rotate)
-            && context.remote_slot()?.is_none()
+        if matches!(
+            self,
+            ClusterAdminCommand::Remove { .. }
+                | ClusterAdminCommand::Recover(_)
+                | ClusterAdminCommand::Rotate
+        ) && context.remote_slot()?.is_none()
         {
             crate::cluster::membership::etcd_config(context)?;
         }
         match self {
-            Command::Invite(Invite { name, lifetime, replace }) => {
+            ClusterAdminCommand::Invite(Invite { name, lifetime, replace }) => {
                 let request =
                     || InviteMember { name: name.clone(), seconds: lifetime.as_secs(), replace: *replace };
                 administer_elsewhere(context, replace.then(|| name.clone()).as_slice(), request)
             }
-            Command::Remove { member, no_drain } => {
+            ClusterAdminCommand::Remove { member, no_drain } => {
                 administer_elsewhere(context, std::slice::from_ref(member), || RemoveMember {
                     member: member.clone(),
                     drain: no_drain.then_some(false),
                 })
             }
-            Command::Recover(Recover { remove, force }) => {
+            ClusterAdminCommand::Recover(Recover { remove, force }) => {
                 check_remote_recovery(context, remove)?;
                 administer_elsewhere(context, remove, || RecoverCluster {
                     remove: remove.clone(),
                     force: *force,
                 })
             }
-            Command::Rotate => context.administer(RotateEpoch {}),
-            Command::List => context.administer(ListMembers {}),
-            Command::Status(status) => status.run(context),
-            Command::Verify => Progress::follow_host_request(context, VerifyCluster {}, "records"),
+            ClusterAdminCommand::Rotate => context.administer(RotateEpoch {}),
+            ClusterAdminCommand::List => context.administer(ListMembers {}),
+            ClusterAdminCommand::Status(status) => status.run(context),
+            ClusterAdminCommand::Verify => {
+                Progress::follow_host_request(context, VerifyCluster {}, "records")
+            }
         }
     }
 }
@@ -206,7 +212,7 @@ fn check_named_host(context: &mut Context, removed: &[String]) -> Result<(), Fai
     Ok(())
 }
 
-fn is_among(wanted: &[String], key: Option<&PublicKey>, address: &Address, names: &[String]) -> bool {
+fn is_among(wanted: &[String], key: Option<&HostPublicKey>, address: &Address, names: &[String]) -> bool {
     let id = key.map(|key| member_id_of_key(key).to_string());
     let host_name = address.host().and_then(|host| Some(host.rsplit_once(':')?.0));
     let mut known = names.iter().chain(&id).map(String::as_str).chain(host_name);
@@ -214,7 +220,7 @@ fn is_among(wanted: &[String], key: Option<&PublicKey>, address: &Address, names
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Status {
+pub(crate) struct ShowCluster {
     /// Repeat until interrupted [default: every 2 seconds]. With --json, print a line whenever something changes.
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2",
         value_parser = clap::value_parser!(u32).range(1..=86_400))]
@@ -226,7 +232,7 @@ pub(crate) struct Status {
     check: bool,
 }
 
-impl Run for Status {
+impl Run for ShowCluster {
     fn run(&self, context: &mut Context) -> CommandResult {
         if self.check {
             return run_monitoring_check(context);

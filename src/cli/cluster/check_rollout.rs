@@ -45,10 +45,10 @@ pub(crate) struct CheckRollout {
 }
 
 /// The names of the members that a ready host knows, or why the host is not ready.
-type Observation = Result<BTreeSet<String>, String>;
+type KnownMembers = Result<BTreeSet<String>, String>;
 
 #[derive(Debug, PartialEq, Eq)]
-enum Refusal {
+enum RolloutRefusal {
     DropsMembers(Vec<String>),
     TooFewMembers,
     Unstable,
@@ -71,7 +71,9 @@ impl Run for CheckRollout {
                     let message = "The hosts can restart one at a time, beginning with the last.";
                     return Ok(Output::message(message, json!({ "members": members })));
                 }
-                Ok(_) if now >= started_at + MAX_DURATION => return Err(self.explain(Refusal::Unstable)),
+                Ok(_) if now >= started_at + MAX_DURATION => {
+                    return Err(self.explain(RolloutRefusal::Unstable));
+                }
                 Err(refusal) if now >= started_at + RETRY_PERIOD => return Err(self.explain(refusal)),
                 _ => thread::sleep(POLL_INTERVAL),
             }
@@ -80,27 +82,27 @@ impl Run for CheckRollout {
 }
 
 impl CheckRollout {
-    fn observe_hosts(&self) -> Vec<(&str, Observation)> {
+    fn observe_hosts(&self) -> Vec<(&str, KnownMembers)> {
         self.hosts.iter().map(|host| (host.name.as_str(), observe(host))).collect()
     }
 
-    fn explain(&self, refusal: Refusal) -> Failure {
+    fn explain(&self, refusal: RolloutRefusal) -> Failure {
         let (failure, next) = match refusal {
-            Refusal::DropsMembers(names) => (
+            RolloutRefusal::DropsMembers(names) => (
                 failure!("This change would drop members of the cluster: {}.", names.join(", ")),
                 "keep these hosts, or first run `strongroom cluster remove NAME` for each.",
             ),
-            Refusal::TooFewMembers => (
+            RolloutRefusal::TooFewMembers => (
                 Failure::new(
                     "A restart would cost the quorum, because the cluster has fewer than three members.",
                 ),
                 "first add a host with `strongroom cluster invite NAME`.",
             ),
-            Refusal::Unstable => (
+            RolloutRefusal::Unstable => (
                 Failure::new("A restart could cost the quorum, because the hosts' states keep changing."),
                 "find the cause with `strongroom cluster status` on a member.",
             ),
-            Refusal::NotReady(reasons) => (
+            RolloutRefusal::NotReady(reasons) => (
                 Failure::new("A restart could cost the quorum, because not all members are ready.")
                     .because(reasons.join("\n")),
                 "wait for these hosts, or follow the advice of `strongroom cluster status` on a member.",
@@ -111,15 +113,15 @@ impl CheckRollout {
 }
 
 /// Returns the members if the rollout is safe. A listed host that is no member has no vote, so it need not be ready.
-fn decide(hosts: &[(&str, Observation)]) -> Result<BTreeSet<String>, Refusal> {
+fn decide(hosts: &[(&str, KnownMembers)]) -> Result<BTreeSet<String>, RolloutRefusal> {
     let members: BTreeSet<String> = hosts.iter().flat_map(|(_, seen)| seen).flatten().cloned().collect();
     let is_dropped = |member: &&String| hosts.iter().all(|(name, _)| name != member);
     let dropped: Vec<String> = members.iter().filter(is_dropped).cloned().collect();
     if !dropped.is_empty() {
-        return Err(Refusal::DropsMembers(dropped));
+        return Err(RolloutRefusal::DropsMembers(dropped));
     }
     if (1..MIN_MEMBERS).contains(&members.len()) {
-        return Err(Refusal::TooFewMembers);
+        return Err(RolloutRefusal::TooFewMembers);
     }
     // Without a ready host, any host may be a member.
     let mut required = Vec::from_iter(hosts);
@@ -130,10 +132,10 @@ fn decide(hosts: &[(&str, Observation)]) -> Result<BTreeSet<String>, Refusal> {
     let reasons =
         required.iter().filter_map(|(name, seen)| Some(format!("{name}: {}", seen.as_ref().err()?)));
     let reasons = Vec::from_iter(reasons);
-    if reasons.is_empty() { Ok(members) } else { Err(Refusal::NotReady(reasons)) }
+    if reasons.is_empty() { Ok(members) } else { Err(RolloutRefusal::NotReady(reasons)) }
 }
 
-fn observe(host: &NamedHost) -> Observation {
+fn observe(host: &NamedHost) -> KnownMembers {
     get(&host.address, "/ready?rollout")?;
     let metrics = get(&host.address, "/metrics")?;
     let labels =
@@ -176,7 +178,7 @@ mod tests {
     use super::*;
 
     /// The hosts are named a, b and so on. Each is given as the members that it knows, or as `-` if it is down.
-    fn find_refusal(hosts: &str) -> Option<Refusal> {
+    fn find_refusal(hosts: &str) -> Option<RolloutRefusal> {
         let observations = hosts.split(' ').map(|members| match members {
             "-" => Err("down".to_owned()),
             _ => Ok(members.chars().map(String::from).collect()),
@@ -187,9 +189,10 @@ mod tests {
     #[test]
     fn only_the_last_member_may_be_down_and_none_is_dropped() {
         let down = |names: &str| {
-            Some(Refusal::NotReady(names.chars().map(|name| format!("{name}: down")).collect()))
+            Some(RolloutRefusal::NotReady(names.chars().map(|name| format!("{name}: down")).collect()))
         };
-        let dropped = |names: &str| Some(Refusal::DropsMembers(names.chars().map(String::from).collect()));
+        let dropped =
+            |names: &str| Some(RolloutRefusal::DropsMembers(names.chars().map(String::from).collect()));
         for (hosts, expected) in [
             ("abc abc abc", None),
             ("abc abc -", None),
@@ -199,7 +202,7 @@ mod tests {
             ("abcde abcde abcde - -", down("d")),
             ("- - -", down("abc")),
             ("-", down("a")),
-            ("- bc bc", Some(Refusal::TooFewMembers)),
+            ("- bc bc", Some(RolloutRefusal::TooFewMembers)),
             ("abcde abcde abcde", dropped("de")),
             ("abc abcd abc", dropped("d")),
         ] {

@@ -13,7 +13,7 @@ use strongroom_model::config::ResetPolicy;
 use strongroom_token::Token;
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum ClusterCommand {
     /// Make a token with an officer and no user. Needs no login; works once.
     Activate {
         /// The token's label, which programs show; at most 32 bytes.
@@ -22,7 +22,7 @@ pub(crate) enum Command {
         /// What a password reset does to the user's keys. Cannot be changed later [default: `reset_policy` in the
         /// configuration, or `keeps`].
         #[arg(long, value_enum, value_name = "POLICY")]
-        reset_policy: Option<ResetPolicyName>,
+        reset_policy: Option<ResetPolicyOption>,
         /// With `quorum`: the number of officers needed to reset a password [default: 2].
         #[arg(long, value_name = "NUMBER", requires = "reset_policy", value_parser = build_threshold_parser())]
         reset_threshold: Option<u32>,
@@ -31,11 +31,11 @@ pub(crate) enum Command {
     Info,
     Clone(clone::Clone),
     #[command(flatten)]
-    Members(membership::Command),
+    Members(membership::MembershipCommand),
 }
 
 #[derive(Clone, Copy, clap::ValueEnum)]
-pub(crate) enum ResetPolicyName {
+pub(crate) enum ResetPolicyOption {
     /// Any officer can reset a password; the keys are kept.
     Keeps,
     /// Several officers reset a password together; the keys are kept.
@@ -52,18 +52,18 @@ pub(crate) fn build_threshold_parser() -> clap::builder::RangedI64ValueParser<u3
 /// Builds the password reset policy from `--reset-policy` and `--reset-threshold`. Returns `None` if neither was
 /// specified.
 pub(crate) fn build_reset_policy(
-    name: Option<ResetPolicyName>,
+    name: Option<ResetPolicyOption>,
     threshold: Option<u32>,
 ) -> Result<Option<ResetPolicy>, Failure> {
     match (name, threshold) {
-        (Some(ResetPolicyName::Quorum), number) => {
+        (Some(ResetPolicyOption::Quorum), number) => {
             let threshold = number.unwrap_or(*ResetPolicy::QUORUM_THRESHOLD_RANGE.start());
             Ok(Some(ResetPolicy::Quorum { threshold }))
         }
         (_, Some(_)) => Err(Failure::usage("--reset-threshold applies only to --reset-policy quorum.")
             .hint("omit --reset-threshold, or use --reset-policy quorum.")),
-        (Some(ResetPolicyName::Keeps), None) => Ok(Some(ResetPolicy::Keeps)),
-        (Some(ResetPolicyName::Destroys), None) => Ok(Some(ResetPolicy::Destroys)),
+        (Some(ResetPolicyOption::Keeps), None) => Ok(Some(ResetPolicy::Keeps)),
+        (Some(ResetPolicyOption::Destroys), None) => Ok(Some(ResetPolicy::Destroys)),
         (None, None) => Ok(None),
     }
 }
@@ -81,15 +81,15 @@ pub(crate) fn warn_about_colon(label: &str) {
     }
 }
 
-impl Run for Command {
+impl Run for ClusterCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Activate { label, reset_policy, reset_threshold } => {
+            ClusterCommand::Activate { label, reset_policy, reset_threshold } => {
                 activate(context, label, build_reset_policy(*reset_policy, *reset_threshold)?)
             }
-            Command::Info => show_local_status(context),
-            Command::Clone(command) => command.run(context),
-            Command::Members(command) => command.run(context),
+            ClusterCommand::Info => show_local_status(context),
+            ClusterCommand::Clone(command) => command.run(context),
+            ClusterCommand::Members(command) => command.run(context),
         }
     }
 }

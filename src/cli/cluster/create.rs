@@ -25,7 +25,7 @@ use strongroom_token::{Access, Member, Token};
 /// become those of the cluster. An interrupted command can be run again.
 #[derive(clap::Args)]
 #[group(skip)]
-pub(crate) struct Create {
+pub(crate) struct ClusterCreate {
     /// This host's name among the members [default: the host's].
     #[arg(long)]
     name: Option<String>,
@@ -45,7 +45,7 @@ pub(super) enum Founder {
     },
 }
 
-impl Run for Create {
+impl Run for ClusterCreate {
     fn run(&self, context: &mut Context) -> CommandResult {
         let mut host = new_host::prepare(context, &self.host.options())?;
         host.refuse_external_etcd()?;
@@ -89,7 +89,7 @@ impl Run for Create {
     }
 }
 
-impl Create {
+impl ClusterCreate {
     /// Returns this host's member if the token is in a cluster already. Fails unless this command may go on with it.
     fn find_own_member(&self, context: &mut Context, host: &HostSetup) -> Result<Option<Member>, Failure> {
         let token = context.require_ready_token()?;

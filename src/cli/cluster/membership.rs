@@ -22,8 +22,8 @@ use strongroom_replication::{ReplicationError, join};
 use strongroom_token::{ApprovedJoin, JoinRequest, Member, PendingJoin};
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
-    Create(crate::cluster::create::Create),
+pub(crate) enum MembershipCommand {
+    Create(crate::cluster::create::ClusterCreate),
     Start(crate::cluster::start::Start),
     CheckRollout(crate::cluster::check_rollout::CheckRollout),
     /// Make this token the first member of a cluster with an etcd of your own. Needs an officer.
@@ -51,27 +51,27 @@ pub(crate) enum Command {
     },
     Migrate(crate::cluster::migrate::Migrate),
     #[command(flatten)]
-    Admin(admin::Command),
+    Admin(admin::ClusterAdminCommand),
     /// Read all records from etcd again, and send the records that etcd lacks. Needs no login.
     Resync(crate::cluster::resync::Resync),
     Reconnect(crate::cluster::reconnect::Reconnect),
 }
 
-impl Run for Command {
+impl Run for MembershipCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Create(create) => create.run(context),
-            Command::Start(start) => start.run(context),
-            Command::CheckRollout(check) => check.run(context),
-            Command::Migrate(migrate) => migrate.run(context),
-            Command::Init { name } => init_cluster(context, name.clone()),
-            Command::Join(join) => join.run(context),
-            Command::Approve { fingerprint, as_clone, replace } => {
+            MembershipCommand::Create(create) => create.run(context),
+            MembershipCommand::Start(start) => start.run(context),
+            MembershipCommand::CheckRollout(check) => check.run(context),
+            MembershipCommand::Migrate(migrate) => migrate.run(context),
+            MembershipCommand::Init { name } => init_cluster(context, name.clone()),
+            MembershipCommand::Join(join) => join.run(context),
+            MembershipCommand::Approve { fingerprint, as_clone, replace } => {
                 approve_join_request(context, fingerprint, *as_clone, *replace)
             }
-            Command::Admin(command) => command.run(context),
-            Command::Resync(resync) => resync.run(context),
-            Command::Reconnect(reconnect) => reconnect.run(context),
+            MembershipCommand::Admin(command) => command.run(context),
+            MembershipCommand::Resync(resync) => resync.run(context),
+            MembershipCommand::Reconnect(reconnect) => reconnect.run(context),
         }
     }
 }

@@ -25,7 +25,7 @@ use strongroom_model::config::resolve_host_name;
 use strongroom_protocol::directory::MAX_MEMBERS;
 use strongroom_protocol::enrolment::join_line::JoinLine;
 use strongroom_token::Token;
-use waiting::{Outcome, WaitingHost};
+use waiting::{WaitOutcome, WaitingHost};
 
 /// How long the derived invitations are valid. All hosts are waiting for them, so this only has to cover restarts.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
@@ -145,7 +145,7 @@ impl Start {
         let line_file = self.line_file.as_deref().filter(|_| !token.file_exists());
         let followers = (own.name == first.name).then_some(others);
         let outcome = WaitingHost::new(host, own, &secret, line_file)?.wait(followers)?;
-        if let Outcome::Joined = outcome {
+        if let WaitOutcome::Joined = outcome {
             log_line(&format!("{} has joined the cluster", own.name));
             return Ok(());
         }

@@ -15,7 +15,7 @@ use strongroom_base::real_path::real_path;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_model::config::SlotConfig;
-use strongroom_model::token::{Role, User};
+use strongroom_model::token::{Role, UserListing};
 use strongroom_protocol::admin::envelope::Sink;
 use strongroom_protocol::admin::report::Report;
 use strongroom_protocol::admin::requests::{self, RequestKind};
@@ -206,7 +206,12 @@ impl Context {
     }
 
     /// Stops using the former password of a user who has changed it, and says so in `output`.
-    pub(crate) fn retire_stored_password(&mut self, user: &User, _new: &Secret, output: Output) -> Output {
+    pub(crate) fn retire_stored_password(
+        &mut self,
+        user: &UserListing,
+        _new: &Secret,
+        output: Output,
+    ) -> Output {
         self.changed_passwords.insert((self.slot_id(), user.name.clone()));
         // Interactive mode does not use the terminal's login, but the commands after it do.
         let cached = self.token_name().ok().and_then(|token| terminal::fetch_cached_login(&token));

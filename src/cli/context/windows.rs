@@ -6,7 +6,7 @@ use crate::output::{Failure, Output, failure};
 use std::rc::Rc;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
-use strongroom_model::token::{Role, User};
+use strongroom_model::token::{Role, UserListing};
 use strongroom_protocol::admin::envelope::Sink;
 use strongroom_protocol::admin::report::Report;
 use strongroom_protocol::admin::requests::RequestKind;
@@ -26,7 +26,12 @@ impl Context {
     pub(crate) fn end_terminal_login(&mut self) {}
 
     /// Stops using the former password of a user who has changed it. Notices say what became of the stored passwords.
-    pub(crate) fn retire_stored_password(&mut self, user: &User, new: &Secret, output: Output) -> Output {
+    pub(crate) fn retire_stored_password(
+        &mut self,
+        user: &UserListing,
+        new: &Secret,
+        output: Output,
+    ) -> Output {
         if user.role == Role::User {
             crate::windows::follow_password_change(self, &user.name, new);
         }

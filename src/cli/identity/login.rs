@@ -11,7 +11,7 @@ use cryptoki_sys::CKF_WRITE_PROTECTED;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
-use strongroom_model::token::{APPLIANCE_NAME, Role, User};
+use strongroom_model::token::{APPLIANCE_NAME, Role, UserListing};
 use strongroom_protocol::admin::requests::RequestKind;
 
 /// The user who runs the command.
@@ -171,7 +171,7 @@ pub(crate) fn log_in(
     if !context.interactive {
         context.password = password.clone();
     }
-    Ok(LoggedIn { session, user: User { name, role }, password })
+    Ok(LoggedIn { session, user: UserListing { name, role }, password })
 }
 
 /// Returns the acting officer's name and credential, without a login.
@@ -229,7 +229,7 @@ fn build_wrong_password_error(
 
 pub(super) struct UserLookup<'a> {
     session: &'a Session,
-    last_found: Option<User>,
+    last_found: Option<UserListing>,
 }
 
 impl UserLookup<'_> {
@@ -271,7 +271,7 @@ impl UserLookup<'_> {
             .or_else(|failure| self.default_name(Role::Auditor).map_err(|_| failure))
     }
 
-    pub(super) fn find(&mut self, name: &str) -> Result<Option<User>, Failure> {
+    pub(super) fn find(&mut self, name: &str) -> Result<Option<UserListing>, Failure> {
         if self.last_found.as_ref().is_none_or(|user| user.name != name) {
             self.last_found = self.session.user(name)?;
         }

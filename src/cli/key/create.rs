@@ -21,7 +21,7 @@ use strongroom_operations::key::names::argument;
 use strongroom_operations::parameters::{Bytes, hex};
 
 #[derive(clap::Args)]
-pub(crate) struct Create {
+pub(crate) struct KeyCreate {
     /// The key's label. Both keys of a pair get it.
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     label: String,
@@ -133,7 +133,7 @@ fn parse_key_type(text: &str) -> Result<KeyType, &'static str> {
     Ok(KeyType { name, kind })
 }
 
-impl Create {
+impl KeyCreate {
     /// Implements `--skip-existing`. Returns a "nothing created" output if a matching key exists, and `None` if no key
     /// has the label. Fails if the existing key differs, for example in type or owner.
     fn check_existing(&self, context: &mut Context) -> Result<Option<Output>, Failure> {
@@ -185,7 +185,7 @@ impl Create {
     }
 }
 
-impl Run for Create {
+impl Run for KeyCreate {
     fn run(&self, context: &mut Context) -> CommandResult {
         if !self.skip_existing {
             self.confirm_duplicate_label(context)?;

@@ -104,7 +104,7 @@ fn opening_to_json(opening: &OpeningView) -> serde_json::Value {
 }
 
 /// Builds a `pkcs11:` URI that identifies a key by token, label, id and class.
-fn build_pkcs11_uri(reader: &KeyAttributes<'_>) -> Result<String, Failure> {
+fn build_pkcs11_uri(reader: &DescribedKey<'_>) -> Result<String, Failure> {
     let escaped = |bytes: &[u8]| {
         bytes.iter().fold(String::new(), |text, byte| match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
@@ -160,16 +160,16 @@ const INFO_ATTRIBUTES: [AttributeType; 22] = [
 ];
 
 /// The attributes of one key for `key info`. Any that was not prefetched is read on demand.
-struct KeyAttributes<'a> {
+struct DescribedKey<'a> {
     reader: AttributeReader<'a>,
     prefetched: Vec<(AttributeType, Option<Value>)>,
 }
 
-impl KeyAttributes<'_> {
-    fn read(session: &Session, key: Handle) -> Result<KeyAttributes<'_>, Failure> {
+impl DescribedKey<'_> {
+    fn read(session: &Session, key: Handle) -> Result<DescribedKey<'_>, Failure> {
         let kinds: Vec<_> = INFO_ATTRIBUTES.into_iter().chain(KEY_USAGES.map(|(_, kind)| kind)).collect();
         let values = session.attributes(key, &*kinds)?.into_iter().map(Result::ok);
-        Ok(KeyAttributes {
+        Ok(DescribedKey {
             reader: AttributeReader { session, key },
             prefetched: kinds.into_iter().zip(values).collect(),
         })
@@ -229,7 +229,7 @@ impl KeyAttributes<'_> {
 }
 
 pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handle) -> CommandResult {
-    let reader = KeyAttributes::read(session, key)?;
+    let reader = DescribedKey::read(session, key)?;
     let row = KeyRow { kind: "", key_id: None, ..describe_key(session, key)? };
     let approvers = if row.needs.is_some() { NamedApprovers::of_key(session, key)? } else { None };
     let (mut closed, mut openings) = (None, None);

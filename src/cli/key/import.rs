@@ -13,7 +13,7 @@ pub(crate) mod wrapped;
 use super::method::{OaepHashes, WrapMethod};
 use crate::Run;
 use crate::context::Context;
-use crate::key::import::options::{Encoding, ImportOptions, KeyPassword};
+use crate::key::import::options::{EncodingOption, ImportOptions, KeyPassword};
 use crate::output::{CommandResult, Failure, FailureText, Output, failure, usage};
 use crate::progress::Progress;
 use cryptoki_sys::*;
@@ -49,11 +49,11 @@ pub(crate) struct Import {
     #[command(flatten)]
     placing: ImportOptions,
     #[command(subcommand)]
-    command: Option<Command>,
+    command: Option<ImportCommand>,
 }
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum ImportCommand {
     /// Import keys and certificates from PEM or DER files: PKCS#8 (encrypted or not), SEC1, PKCS#1, X.509.
     #[command(override_usage = "strongroom key import pem <FILE>... [OPTIONS]")]
     Pem {
@@ -94,7 +94,7 @@ pub(crate) enum Command {
         key_type: SecretType,
         /// How the key is encoded in its file [default: binary, unless it looks like text].
         #[arg(long, value_enum)]
-        encoding: Option<Encoding>,
+        encoding: Option<EncodingOption>,
         #[command(flatten)]
         placing: ImportOptions,
     },
@@ -133,7 +133,7 @@ const KEY_FILE_EXTENSIONS: [&str; 13] =
 
 #[derive(Default, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Outcome {
+enum RowOutcome {
     Imported,
     #[serde(rename = "would be imported")]
     WouldBeImported,
@@ -150,7 +150,7 @@ enum Outcome {
 #[derive(Default)]
 struct ImportRow {
     source: String,
-    outcome: Outcome,
+    outcome: RowOutcome,
     label: String,
     objects: Vec<String>,
     has_new_key: bool,
@@ -162,10 +162,10 @@ struct ImportRow {
 
 impl ImportRow {
     fn from_result(source: &str, import_result: ImportResult, is_dry_run: bool) -> ImportRow {
-        let imported = if is_dry_run { Outcome::WouldBeImported } else { Outcome::Imported };
+        let imported = if is_dry_run { RowOutcome::WouldBeImported } else { RowOutcome::Imported };
         ImportRow {
             source: source.into(),
-            outcome: if import_result.present { Outcome::Present } else { imported },
+            outcome: if import_result.present { RowOutcome::Present } else { imported },
             label: import_result.label,
             objects: import_result.created,
             has_new_key: import_result.has_new_key,
@@ -297,14 +297,14 @@ fn import_each<T>(
             ImportRow { source: name.clone(), outcome, ..ImportRow::default() }
         };
         rows.push(match stopped {
-            true => ImportRow { source: name.clone(), outcome: Outcome::NotTried, ..ImportRow::default() },
+            true => ImportRow { source: name.clone(), outcome: RowOutcome::NotTried, ..ImportRow::default() },
             false => match import(source, &session) {
                 Ok(import_result) => ImportRow::from_result(name, import_result, is_dry_run),
-                Err(ImportError::Source(failure)) => failed(Outcome::Failed, failure),
-                Err(ImportError::NotExtractable(failure)) => failed(Outcome::NotExtractable, failure),
+                Err(ImportError::Source(failure)) => failed(RowOutcome::Failed, failure),
+                Err(ImportError::NotExtractable(failure)) => failed(RowOutcome::NotExtractable, failure),
                 Err(ImportError::Token(error)) => {
                     stopped = is_fatal_to_all_imports(error);
-                    failed(Outcome::Failed, error.into())
+                    failed(RowOutcome::Failed, error.into())
                 }
             },
         });
@@ -330,7 +330,7 @@ fn output(noun: &str, rows: Vec<ImportRow>) -> Output {
 /// reported.
 fn warn_duplicate_labels(session: &Session, rows: &[ImportRow]) -> Result<(), Failure> {
     let labels: BTreeSet<_> =
-        rows.iter().filter(|row| row.outcome == Outcome::Imported).map(|row| &row.label).collect();
+        rows.iter().filter(|row| row.outcome == RowOutcome::Imported).map(|row| &row.label).collect();
     labels.into_iter().try_for_each(|label| find::warn_duplicate_label(session, label))
 }
 
@@ -343,8 +343,8 @@ fn summarize_imports(
 ) -> CommandResult {
     let all = rows.len();
     let fixable =
-        rows.iter().filter(|row| matches!(row.outcome, Outcome::Failed | Outcome::NotTried)).count();
-    let failed = fixable + rows.iter().filter(|row| row.outcome == Outcome::NotExtractable).count();
+        rows.iter().filter(|row| matches!(row.outcome, RowOutcome::Failed | RowOutcome::NotTried)).count();
+    let failed = fixable + rows.iter().filter(|row| row.outcome == RowOutcome::NotExtractable).count();
     let output = output(noun, rows);
     if failed == 0 {
         return Ok(output);
@@ -382,23 +382,23 @@ impl Run for Import {
     }
 }
 
-impl Run for Command {
+impl Run for ImportCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Pem { files: paths, password, placing } => {
+            ImportCommand::Pem { files: paths, password, placing } => {
                 let mut passwords = password.password_source();
                 let extensions = ["pem", "key", "der", "crt", "cer"];
                 files(context, paths, &extensions, placing, |path| read::keys(path, &mut passwords))
             }
-            Command::Pkcs12 { files: paths, password, placing } => {
+            ImportCommand::Pkcs12 { files: paths, password, placing } => {
                 let mut passwords = password.password_source();
                 files(context, paths, &["p12", "pfx"], placing, |path| {
                     read::read_pkcs12_file(path, &mut passwords)
                 })
             }
             #[cfg(unix)]
-            Command::Pkcs11(other) => other.run(context),
-            Command::Secret { files: paths, key_type, encoding, placing } => {
+            ImportCommand::Pkcs11(other) => other.run(context),
+            ImportCommand::Secret { files: paths, key_type, encoding, placing } => {
                 let number = match key_type {
                     SecretType::Aes => CKK_AES,
                     SecretType::GenericSecret => CKK_GENERIC_SECRET,
@@ -408,7 +408,7 @@ impl Run for Command {
                     Ok(vec![KeyFileItem { kind: KeyFileContent::Secret(number, value), name: None }])
                 })
             }
-            Command::Wrapped { file, transport, key_type_class, hashes, delete_transport, placing } => {
+            ImportCommand::Wrapped { file, transport, key_type_class, hashes, delete_transport, placing } => {
                 let blob = read::file(file)?;
                 let session = context.user_session()?;
                 let unwrapping = transport::find_unexpired_transport_key(&session, transport)?;

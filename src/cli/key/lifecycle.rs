@@ -27,7 +27,7 @@ use strongroom_operations::key::state::{
 };
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum LifecycleCommand {
     /// Create a new version of a key of yours.
     ///
     /// The new version, LABEL.next, is shared with the same users. It is pending: programs still use the old version.
@@ -107,20 +107,20 @@ fn date(text: &str) -> Result<Date, String> {
     date.map(|date| Date(Some(date))).ok_or_else(|| "expected a date as YYYY-MM-DD, or none".to_owned())
 }
 
-impl Command {
+impl LifecycleCommand {
     /// With `is_requesting`, nothing will be changed, so nothing needs confirmation.
     pub(crate) fn run(&self, session: &Session, is_requesting: bool) -> CommandResult {
         match self {
-            Command::Rotate(rotate) => rotate.run(session),
-            Command::Versions { key } => list_versions(session, key),
-            Command::Suspend { key, only } => set_suspended(session, key, true, *only),
-            Command::Resume { key, only } => set_suspended(session, key, false, *only),
-            Command::SetValidity { key, from, until, with_public, only } => {
+            LifecycleCommand::Rotate(rotate) => rotate.run(session),
+            LifecycleCommand::Versions { key } => list_versions(session, key),
+            LifecycleCommand::Suspend { key, only } => set_suspended(session, key, true, *only),
+            LifecycleCommand::Resume { key, only } => set_suspended(session, key, false, *only),
+            LifecycleCommand::SetValidity { key, from, until, with_public, only } => {
                 let dates = [(CKA_START_DATE, from), (CKA_END_DATE, until)];
                 let dates = dates.into_iter().filter_map(|(kind, date)| Some((kind, (*date)?)));
                 set_validity(session, key, &dates.collect::<Vec<_>>(), *with_public, *only)
             }
-            Command::Delete { key, class, with_public, yes, only } => {
+            LifecycleCommand::Delete { key, class, with_public, yes, only } => {
                 let found = match class {
                     Some(class) => find_unique_key(session, key, &[*class])?,
                     None => find_private_or_secret(session, key)?,

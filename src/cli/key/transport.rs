@@ -8,7 +8,7 @@ use super::result::write_wrapped_key;
 use super::{attributes, describe};
 use crate::Run;
 use crate::context::Context;
-use crate::key::import::options::{Encoding, KeyPassword};
+use crate::key::import::options::{EncodingOption, KeyPassword};
 use crate::output::{CommandResult, Failure, Output, failure};
 use cryptoki_sys::*;
 use serde_json::json;
@@ -25,7 +25,7 @@ use strongroom_operations::key::state::date_days_from_now;
 use strongroom_operations::key::template;
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum TransportCommand {
     /// Create a key pair that can only receive wrapped keys. It expires automatically.
     Create {
         /// The transport key's label.
@@ -59,7 +59,7 @@ pub(crate) struct WrapFor {
     secret: bool,
     /// How the secret key is encoded in its file [default: binary, unless it looks like text].
     #[arg(long, value_enum, requires = "secret")]
-    encoding: Option<Encoding>,
+    encoding: Option<EncodingOption>,
     #[command(flatten)]
     password: KeyPassword,
     #[command(flatten)]
@@ -69,11 +69,11 @@ pub(crate) struct WrapFor {
     path: Option<PathBuf>,
 }
 
-impl Run for Command {
+impl Run for TransportCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         let (label, bits, days) = match self {
-            Command::Create { label, modulus_size_bits, days } => (label, *modulus_size_bits, *days),
-            Command::Export { transport, path } => {
+            TransportCommand::Create { label, modulus_size_bits, days } => (label, *modulus_size_bits, *days),
+            TransportCommand::Export { transport, path } => {
                 return describe::export_public_key(context, transport, path.as_deref());
             }
         };

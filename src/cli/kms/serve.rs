@@ -20,7 +20,7 @@ use strongroom_xks::tls::ReloadingTlsAcceptor;
 /// Serves the key stores of the users in [[kms.user]] of the configuration, or of the user who runs the command. Writes
 /// a line of JSON for each request to standard output.
 #[derive(clap::Args)]
-pub(crate) struct Serve {
+pub(crate) struct KmsServe {
     #[command(flatten)]
     typed: RawOptions,
     /// Where KMS connects [default: as the configuration says, or 0.0.0.0:443].
@@ -45,7 +45,7 @@ pub(crate) struct Serve {
     print_unit: bool,
 }
 
-impl Serve {
+impl KmsServe {
     fn config(&self, context: &mut Context) -> Result<KmsConfig, Failure> {
         let config = context.config()?.kms.clone();
         let config = KmsConfig {

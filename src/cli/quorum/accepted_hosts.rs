@@ -25,7 +25,7 @@ use strongroom_model::object::closed::DealingSummary;
 use strongroom_model::object::version::{strip_pending_suffix, strip_version_suffix};
 use strongroom_model::token::{format_fingerprint, member_id_of_key};
 use strongroom_protocol::admin::requests::openings::ListOriginalHosts;
-use strongroom_protocol::directory::PublicKey;
+use strongroom_protocol::directory::HostPublicKey;
 
 const FILE_NAME: &str = "accepted-hosts";
 /// Stands for all keys in the line of a host that the approver has confirmed.
@@ -43,13 +43,13 @@ pub(super) fn parse_host(text: &str) -> Result<Id, &'static str> {
 }
 
 /// One line of the file: an approver's fingerprint, a key, and a host's id.
-type Line = (String, String, Id);
+type AcceptedHost = (String, String, Id);
 
 /// The contents of the file, and the lines to add to it.
 #[derive(Default)]
 struct Memory {
-    stored: BTreeSet<Line>,
-    added: BTreeSet<Line>,
+    stored: BTreeSet<AcceptedHost>,
+    added: BTreeSet<AcceptedHost>,
 }
 
 impl Memory {
@@ -131,14 +131,14 @@ impl Memory {
 }
 
 /// What an approver's command knows about the key of a request.
-pub(super) struct RequestedKey<'a> {
+pub(super) struct KeyToApprove<'a> {
     /// As the host names it in the statement.
     pub(super) named: Named,
     /// As the approver's share describes it, if the request takes shares.
     pub(super) summary: Option<&'a DealingSummary>,
 }
 
-impl RequestedKey<'_> {
+impl KeyToApprove<'_> {
     /// Returns the key's names in the file, the most reliable one first. One is the same for all its versions on `token`.
     fn names(&self, token: Option<Id>) -> Vec<String> {
         let label = self.summary.map_or(&self.named.name, |summary| &summary.label).as_bytes();
@@ -169,7 +169,7 @@ impl AcceptedHosts {
         context: &mut Context,
         hosts: &[HostRequests],
         approvers: &[Fingerprint],
-        key: &RequestedKey<'_>,
+        key: &KeyToApprove<'_>,
         named: &[Id],
     ) -> Result<AcceptedHosts, Failure> {
         // The identity file says which token this is. A host could say anything.
@@ -186,7 +186,7 @@ impl AcceptedHosts {
 
     /// Returns whether all approvers accept this host. With `may_ask`, they are asked about one that they do not know.
     /// Otherwise a notice says how to accept it.
-    pub(super) fn accept(&mut self, name: &str, host: &PublicKey, may_ask: bool) -> bool {
+    pub(super) fn accept(&mut self, name: &str, host: &HostPublicKey, may_ask: bool) -> bool {
         let (id, name, fingerprint) = (member_id_of_key(host), printable(name), format_fingerprint(host));
         let accepts = |(approver, of_key): &(String, BTreeSet<Id>)| {
             of_key.contains(&id) || self.memory.hosts(approver, ANY_KEY).contains(&id)
@@ -277,7 +277,7 @@ mod tests {
                 needs: 2,
                 approvers: Vec::new(),
             };
-            RequestedKey { named: Named::new("junk", junk), summary: Some(&summary) }.names(token)
+            KeyToApprove { named: Named::new("junk", junk), summary: Some(&summary) }.names(token)
         };
         let [hash, _, series] = &names("root", 1)[..] else { panic!("three names") };
         let text = format!(

@@ -2,7 +2,7 @@
 //!
 //! The statement is rendered here, from this build's table of acts, so a host cannot choose its words.
 
-use super::accepted_hosts::{AcceptedHosts, RequestedKey, parse_host};
+use super::accepted_hosts::{AcceptedHosts, KeyToApprove, parse_host};
 use super::hosts::{HeldRequest, HostRequests, find_request, requests_of_all_hosts};
 use super::shares::{self, ExpectedKey};
 use crate::approver::Signer;
@@ -144,7 +144,7 @@ fn choose_hosts(
         .and_then(Named::parse)
         .ok_or_else(|| Failure::new("The request names no key; nothing was signed."))?;
     let approvers: Vec<_> = signers.iter().map(|signer| signer.public().fingerprint()).collect();
-    let key = RequestedKey { named: key, summary };
+    let key = KeyToApprove { named: key, summary };
     let mut accepted = AcceptedHosts::load(context, hosts, &approvers, &key, &consent.options.accept_host)?;
     let (may_ask, mut rejected) = (!consent.is_given && prompt::is_interactive(), Vec::new());
     for (host, request) in holders {

@@ -9,7 +9,7 @@ use strongroom_protocol::admin::requests::approvals::{
 };
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum RegistryCommand {
     /// Register an approver's public key with the token. Needs an officer.
     ///
     /// An approver is not a user, and has no password. `quorum set` and `key create --approvers` give approvers their
@@ -37,17 +37,17 @@ pub(crate) struct NameAndKey {
     public_key: String,
 }
 
-impl Run for Command {
+impl Run for RegistryCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Add(NameAndKey { name, public_key }) => {
+            RegistryCommand::Add(NameAndKey { name, public_key }) => {
                 context.administer(AddApprover { name: name.clone(), key: read_public_key(public_key)? })
             }
-            Command::Replace(NameAndKey { name, public_key }) => {
+            RegistryCommand::Replace(NameAndKey { name, public_key }) => {
                 context.administer(ReplaceApprover { name: name.clone(), key: read_public_key(public_key)? })
             }
-            Command::Remove { name } => context.administer(RemoveApprover { name: name.clone() }),
-            Command::List => context.administer(ListApprovers {}),
+            RegistryCommand::Remove { name } => context.administer(RemoveApprover { name: name.clone() }),
+            RegistryCommand::List => context.administer(ListApprovers {}),
         }
     }
 }

@@ -7,7 +7,7 @@ use strongroom_base::notices::queue_notice;
 use strongroom_model::Id;
 use strongroom_protocol::admin::requests::approvals::{ListRequests, RequestList, RequestView};
 use strongroom_protocol::admin::wording::format_count;
-use strongroom_protocol::directory::PublicKey;
+use strongroom_protocol::directory::HostPublicKey;
 
 /// The number of characters of a request's ID that must be given.
 const MIN_ID_LENGTH: usize = 8;
@@ -17,7 +17,7 @@ pub(crate) struct HostRequests {
     pub(crate) target: TargetHost,
     pub(crate) list: RequestList,
     /// The key that the host proved on the connection over which it sent the list. `None` without TLS.
-    pub(crate) key: Option<PublicKey>,
+    pub(crate) key: Option<HostPublicKey>,
 }
 
 /// A request, and a host that holds it.

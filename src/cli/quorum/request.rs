@@ -21,7 +21,7 @@ const SELF_REQUESTING_COMMANDS: [&str; 2] = ["quorum set", "key open"];
 /// This checks the command, and changes nothing. Once the request is approved, the same person runs the command with the
 /// same arguments. For C_InitToken request `init --label LABEL`, and for C_InitPIN `user create` or `user set-password`.
 #[derive(clap::Args, Clone)]
-pub(crate) struct Request {
+pub(crate) struct AskApproval {
     /// How long the request is valid, up to 30d [default: 24h].
     #[arg(long = "for", value_name = "TIME", value_parser = parse_lifetime)]
     lifetime: Option<Duration>,
@@ -37,13 +37,13 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
 }
 
 /// Parsing replaces a request by the command that it names, so this runs only for a request within a request.
-impl Run for Request {
+impl Run for AskApproval {
     fn run(&self, _: &mut Context) -> CommandResult {
         Err(build_not_covered_error("quorum request"))
     }
 }
 
-impl Request {
+impl AskApproval {
     /// The command to request, without the program's name.
     pub(crate) fn words(&self) -> impl Iterator<Item = OsString> {
         self.words.iter().skip_while(|word| *word == "strongroom").cloned()

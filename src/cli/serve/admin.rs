@@ -16,7 +16,7 @@ use strongroom_protocol::admin::requests::service::{
 };
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum ServiceAdminCommand {
     /// Send clients to other hosts, and wait until running operations have ended. For root, the account that the service
     /// runs as, and officers. On a client of several hosts, name one with --member.
     Drain(Drain),
@@ -24,7 +24,7 @@ pub(crate) enum Command {
     /// as, and officers.
     Logout(Logout),
     /// Print the line that enrols another machine as a client of the token. It is valid for an hour, and works once.
-    Enroll(Enroll),
+    Enroll(ClientInvite),
     /// List the machines that are clients of the token, or invited to be.
     Clients,
     /// Extend a client's access. Its certificate and its programs' logins stay valid.
@@ -62,7 +62,7 @@ pub(crate) struct Logout {
 }
 
 #[derive(clap::Args)]
-pub(crate) struct Enroll {
+pub(crate) struct ClientInvite {
     /// The client's name, such as web1.
     name: String,
     /// The users that the client may log in as. A PIN without a user name applies to the first user [default: anybody].
@@ -100,24 +100,24 @@ fn parse_validity_period(text: &str) -> Result<Duration, String> {
     if time <= MAX_CLIENT_PERIOD { Ok(time) } else { Err("the maximum is 100 years".into()) }
 }
 
-impl Run for Command {
+impl Run for ServiceAdminCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Drain(drain) => drain.run(context),
-            Command::Logout(logout) => logout.run(context),
-            Command::Enroll(enroll) => enroll.run(context),
-            Command::Clients => context.administer(ListClients {}),
-            Command::Renew(renew) => context.administer(RenewClient {
+            ServiceAdminCommand::Drain(drain) => drain.run(context),
+            ServiceAdminCommand::Logout(logout) => logout.run(context),
+            ServiceAdminCommand::Enroll(enroll) => enroll.run(context),
+            ServiceAdminCommand::Clients => context.administer(ListClients {}),
+            ServiceAdminCommand::Renew(renew) => context.administer(RenewClient {
                 name: renew.name.clone(),
                 seconds: renew.valid.map(|period| period.as_secs()),
                 renews: (renew.renew || renew.no_renew).then_some(renew.renew),
             }),
-            Command::Revoke { name } => context.administer(RevokeClient { name: name.clone() }),
+            ServiceAdminCommand::Revoke { name } => context.administer(RevokeClient { name: name.clone() }),
         }
     }
 }
 
-impl Run for Enroll {
+impl Run for ClientInvite {
     fn run(&self, context: &mut Context) -> CommandResult {
         check_host_list(&self.hosts)?;
         // On a host, a missing address is reported before the password prompt.

@@ -33,26 +33,26 @@ pub(crate) struct Serve {
     #[command(flatten)]
     metrics: MetricsOptions,
     #[command(subcommand)]
-    command: Option<Subcommand>,
+    command: Option<ServeCommand>,
 }
 
 #[derive(clap::Subcommand)]
-enum Subcommand {
+enum ServeCommand {
     /// Show who is connected and logged in, and whether the host is in sync. For root, and the account that the service
     /// runs as. On a client: show which hosts respond, and their latency.
-    Status(crate::serve::status::Status),
+    Status(crate::serve::status::ShowService),
     #[command(flatten)]
-    Admin(admin::Command),
+    Admin(admin::ServiceAdminCommand),
     /// Print the command that makes clients trust this host's key. With --renew, generate a new key first.
-    HostKey(crate::serve::host_key::HostKey),
+    HostKey(crate::serve::host_key::ShowHostKey),
 }
 
 impl Run for Serve {
     fn run(&self, context: &mut Context) -> CommandResult {
         match &self.command {
-            Some(Subcommand::Status(status)) => return status.run(context),
-            Some(Subcommand::Admin(command)) => return command.run(context),
-            Some(Subcommand::HostKey(key)) => return key.run(context),
+            Some(ServeCommand::Status(status)) => return status.run(context),
+            Some(ServeCommand::Admin(command)) => return command.run(context),
+            Some(ServeCommand::HostKey(key)) => return key.run(context),
             None => {}
         }
         if let Some(unit) = self.print_unit {

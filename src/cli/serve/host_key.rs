@@ -7,14 +7,14 @@ use strongroom_admin::clients::hosts::{build_trust_line, format_trust_command};
 use strongroom_base::error::Error;
 
 #[derive(clap::Args)]
-pub(crate) struct HostKey {
+pub(crate) struct ShowHostKey {
     /// Generate a new key first, if the token's file and its seal key may have been stolen. Clients cannot connect
     /// until they have run the new line. Not for a member of a cluster.
     #[arg(long)]
     renew: bool,
 }
 
-impl HostKey {
+impl ShowHostKey {
     pub(crate) fn run(&self, context: &mut Context) -> CommandResult {
         let token = context.require_ready_token()?;
         if self.renew {

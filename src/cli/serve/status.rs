@@ -13,7 +13,7 @@ use strongroom_model::config::Address;
 use strongroom_server::control::{CONTROL_REQUEST_BYTE, ControlCommand, ServiceState, SlotState};
 
 #[derive(clap::Args)]
-pub(crate) struct Status {
+pub(crate) struct ShowService {
     /// The service's socket [default: as the configuration says].
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
@@ -36,7 +36,7 @@ pub(super) fn build_no_response_error(socket: &Path, error: std::io::Error) -> F
         .hint("start the service with `strongroom serve`, or specify another socket with --socket.")
 }
 
-impl Status {
+impl ShowService {
     pub(crate) fn run(&self, context: &mut Context) -> CommandResult {
         if let Some(slot) = context.remote_slot()?.filter(|slot| slot.uses_tls() && self.socket.is_none()) {
             return hosts::show_hosts_status(&slot);

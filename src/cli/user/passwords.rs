@@ -18,7 +18,7 @@ use strongroom_protocol::admin::requests::users::{
 
 /// The arguments of `user change-password`.
 #[derive(clap::Args)]
-pub(crate) struct Change {
+pub(crate) struct PasswordChange {
     /// The user who gets the new password [default: yourself].
     name: Option<String>,
     /// A file with the new password.
@@ -32,7 +32,7 @@ pub(crate) struct Change {
     end_logins: bool,
 }
 
-impl Change {
+impl PasswordChange {
     pub(super) fn run(&self, context: &mut Context) -> CommandResult {
         match &self.name {
             Some(name) if acting_user_name(context)?.as_ref() != Some(name) => {
@@ -43,7 +43,7 @@ impl Change {
     }
 
     fn set_as_officer(&self, context: &mut Context, name: &str) -> CommandResult {
-        let Change { destroy_objects, end_logins, .. } = *self;
+        let PasswordChange { destroy_objects, end_logins, .. } = *self;
         let file = self.new_password_file.as_deref();
         // On the token's file, the refusal to destroy objects comes before any password is read. A service answers only
         // after a login, which must not take the new password for the officer's.

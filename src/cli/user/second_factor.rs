@@ -11,7 +11,7 @@ use strongroom_model::second_factor::Credential;
 use strongroom_protocol::admin::requests::users::{DisableSecondFactor, EnableSecondFactor};
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum SecondFactorCommand {
     /// Make your logins need the key file in --approver-key as well as your password.
     ///
     /// `strongroom approver keygen` makes the file. This logs you out everywhere, and PKCS#11 programs can then no longer
@@ -21,11 +21,11 @@ pub(crate) enum Command {
     Disable,
 }
 
-impl Run for Command {
+impl Run for SecondFactorCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Enable => enable(context),
-            Command::Disable => {
+            SecondFactorCommand::Enable => enable(context),
+            SecondFactorCommand::Disable => {
                 let login = context.authorize::<DisableSecondFactor>(false)?;
                 let current = context.options.identity.reuse_or_read_credential(&login)?;
                 let output = context.administer(DisableSecondFactor { current });

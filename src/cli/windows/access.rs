@@ -2,7 +2,7 @@
 //!
 //! Accounts are compared by SID, because their names depend on the system's language.
 
-use super::win32::{self, Account, Permissions};
+use super::win32::{self, Permissions, Trustee};
 use super::{machine, os_failure};
 use crate::Run;
 use crate::context::Context;
@@ -71,7 +71,7 @@ impl Run for Grant {
                 "Warning: the permissions cannot be read, so inherited access was not checked.".into(),
             );
         }
-        let (Account { name, sid }, directory) = (account, directory.display().to_string());
+        let (Trustee { name, sid }, directory) = (account, directory.display().to_string());
         let message = match self.revoke {
             false => format!("{name} can read {directory}, and so use the keys."),
             true => format!(
@@ -89,7 +89,7 @@ impl Run for Grant {
 impl Grant {
     /// Looks up the Windows account named on the command line. Fails when granting access to a group of ordinary users,
     /// or when revoking the access of SYSTEM or Administrators.
-    fn resolve_account(&self) -> Result<Account, Failure> {
+    fn resolve_account(&self) -> Result<Trustee, Failure> {
         // icacls prefixes a SID with an asterisk.
         let account = win32::lookup_account(self.account.trim_start_matches('*')).map_err(|error| {
             failure!("Windows cannot find the account {}: {error}.", self.account)
@@ -111,7 +111,7 @@ impl Grant {
 }
 
 /// Checks whether this group includes ordinary users. The RID 513 is a domain's Domain Users group.
-fn includes_ordinary_users(Account { sid, .. }: &Account) -> bool {
+fn includes_ordinary_users(Trustee { sid, .. }: &Trustee) -> bool {
     ORDINARY_USER_GROUPS.contains(&&**sid) || sid.starts_with("S-1-5-21-") && sid.ends_with("-513")
 }
 
@@ -119,9 +119,9 @@ fn includes_ordinary_users(Account { sid, .. }: &Account) -> bool {
 /// include accounts that are in fact denied.
 pub(crate) struct EffectiveAccess {
     path: PathBuf,
-    readers: Vec<Account>,
+    readers: Vec<Trustee>,
     /// The accounts with write access. They include the owner, who can always change the ACL.
-    writers: Vec<Account>,
+    writers: Vec<Trustee>,
 }
 
 impl EffectiveAccess {
@@ -173,14 +173,14 @@ impl EffectiveAccess {
     }
 }
 
-fn unique_accounts<'a>(accounts: impl Iterator<Item = &'a Account>) -> Vec<Account> {
-    let mut accounts: Vec<Account> = accounts.cloned().collect();
+fn unique_accounts<'a>(accounts: impl Iterator<Item = &'a Trustee>) -> Vec<Trustee> {
+    let mut accounts: Vec<Trustee> = accounts.cloned().collect();
     accounts.sort_by(|one, other| one.sid.cmp(&other.sid));
     accounts.dedup_by(|one, other| one.sid == other.sid);
     accounts
 }
 
-fn join_names(accounts: &[Account]) -> String {
+fn join_names(accounts: &[Trustee]) -> String {
     let names: Vec<&str> = accounts.iter().map(|account| &*account.name).collect();
     if names.is_empty() { "nobody".to_owned() } else { names.join(", ") }
 }

@@ -26,7 +26,7 @@ use strongroom_operations::certificate::validity::preference;
 use strongroom_operations::key::find::find_unique_key;
 
 #[derive(clap::Args)]
-pub(crate) struct Link {
+pub(crate) struct LinkCertificate {
     /// The key's label or ID.
     key: String,
     /// A file with the key's certificate [default: the valid certificate in the token that expires last].
@@ -37,7 +37,7 @@ pub(crate) struct Link {
     machine: bool,
 }
 
-impl Run for Link {
+impl Run for LinkCertificate {
     fn run(&self, context: &mut Context) -> CommandResult {
         let session = context.user_session()?;
         let key = find_unique_key(&session, &self.key, &[CKO_PRIVATE_KEY])?;
@@ -95,7 +95,7 @@ fn warn_unless_machine_is_enrolled(context: &mut Context) -> Result<(), Failure>
     Ok(())
 }
 
-impl Link {
+impl LinkCertificate {
     fn no_certificate_error(&self) -> Failure {
         let key = &self.key;
         match &self.certificate {

@@ -27,13 +27,13 @@ const PROVIDER_DLL: &str = "strongroom-ksp.dll";
 const CREDENTIAL_TARGET: &str = "Strongroom";
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum WindowsCommand {
     /// Register the key storage provider with Windows. Requires administrator rights.
     Register,
     /// Unregister the key storage provider. Requires administrator rights.
     Unregister,
     /// Add a key's certificate to a Windows certificate store, and link it to the key.
-    Link(link::Link),
+    Link(link::LinkCertificate),
     /// Store a user's password for the provider: for this account, or with --machine for services.
     Password(password::Password),
     /// Grant a service account read access to the machine's configuration, client key and password. Requires administrator
@@ -43,23 +43,23 @@ pub(crate) enum Command {
     Grant(access::Grant),
 }
 
-impl Run for Command {
+impl Run for WindowsCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         let provider = json!({ "provider": PROVIDER });
         match self {
-            Command::Register => {
+            WindowsCommand::Register => {
                 win32::register(PROVIDER, PROVIDER_DLL).map_err(os_failure("register the provider"))?;
                 Ok(Output::message(format!("The {PROVIDER} is registered."), provider))
             }
-            Command::Unregister => {
+            WindowsCommand::Unregister => {
                 let was_registered =
                     win32::unregister(PROVIDER).map_err(os_failure("unregister the provider"))?;
                 let state = if was_registered { "is no longer" } else { "was not" };
                 Ok(Output::message(format!("The {PROVIDER} {state} registered."), provider))
             }
-            Command::Link(link) => link.run(context),
-            Command::Password(password) => password.run(context),
-            Command::Grant(grant) => grant.run(context),
+            WindowsCommand::Link(link) => link.run(context),
+            WindowsCommand::Password(password) => password.run(context),
+            WindowsCommand::Grant(grant) => grant.run(context),
         }
     }
 }

@@ -6,20 +6,20 @@ use crate::serve::admin;
 use crate::{Run, hosts};
 
 #[derive(clap::Subcommand)]
-pub(crate) enum Command {
+pub(crate) enum ServeCommand {
     /// Show which hosts are reachable, and their latency.
     Status,
     #[command(flatten)]
-    Admin(admin::Command),
+    Admin(admin::ServiceAdminCommand),
 }
 
-impl Run for Command {
+impl Run for ServeCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            Command::Status => {
+            ServeCommand::Status => {
                 hosts::show_hosts_status(&context.remote_slot()?.ok_or_else(|| context.not_enrolled())?)
             }
-            Command::Admin(command) => command.run(context),
+            ServeCommand::Admin(command) => command.run(context),
         }
     }
 }

@@ -184,7 +184,7 @@ pub(crate) fn credential_user(target: &str) -> Option<String> {
 
 /// An account or a group.
 #[derive(Clone)]
-pub(crate) struct Account {
+pub(crate) struct Trustee {
     /// The SID in string form, such as `S-1-5-18`.
     pub(crate) sid: String,
     /// The localised name, such as `NT AUTHORITY\SYSTEM`, or the SID if it no longer resolves to a name.
@@ -193,13 +193,13 @@ pub(crate) struct Account {
 
 /// The owner and the access control list (ACL) of a file or directory.
 pub(crate) struct Permissions {
-    pub(crate) owner: Option<Account>,
+    pub(crate) owner: Option<Trustee>,
     /// The entries that allow access, with their access masks. `None` if there is no ACL, which allows everything to everyone.
-    pub(crate) allowed: Option<Vec<(Account, u32)>>,
+    pub(crate) allowed: Option<Vec<(Trustee, u32)>>,
 }
 
 /// Looks up an account by name or SID.
-pub(crate) fn lookup_account(name: &str) -> Result<Account> {
+pub(crate) fn lookup_account(name: &str) -> Result<Trustee> {
     if let Ok(sid) = parse_sid(name) {
         // SAFETY: `parse_sid` returns a valid SID.
         return unsafe { account_from_sid(sid.0) };
@@ -252,7 +252,7 @@ pub(crate) fn read_permissions(path: &Path) -> Result<Permissions> {
 
 /// Grants an account read access to a directory and its files, or removes the account's explicit entries from the
 /// directory's ACL.
-pub(crate) fn set_read_access(directory: &Path, account: &Account, is_allowed: bool) -> Result<()> {
+pub(crate) fn set_read_access(directory: &Path, account: &Trustee, is_allowed: bool) -> Result<()> {
     let (security, sid, directory) =
         (SecurityDescriptor::read(directory)?, parse_sid(&account.sid)?, to_wide(directory));
     let entry = EXPLICIT_ACCESS_W {
@@ -366,7 +366,7 @@ fn parse_sid(text: &str) -> Result<LocalMemory> {
 
 /// # Safety
 /// `sid` points to a valid SID.
-unsafe fn account_from_sid(sid: PSID) -> Result<Account> {
+unsafe fn account_from_sid(sid: PSID) -> Result<Trustee> {
     let (mut name, mut domain, mut text) = ([0; MAX_NAME_LENGTH], [0; MAX_NAME_LENGTH], null_mut());
     let (mut name_size, mut domain_size, mut kind) = (MAX_NAME_LENGTH as u32, MAX_NAME_LENGTH as u32, 0);
     let (name, domain) = (name.as_mut_ptr(), domain.as_mut_ptr());
@@ -382,7 +382,7 @@ unsafe fn account_from_sid(sid: PSID) -> Result<Account> {
             (true, domain) if domain.is_empty() => from_wide(name),
             (true, domain) => format!(r"{domain}\{}", from_wide(name)),
         };
-        Ok(Account { sid, name })
+        Ok(Trustee { sid, name })
     }
 }
 

@@ -9,7 +9,7 @@ use strongroom_crypto::guarded::heap;
 use strongroom_model::Id;
 use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::{AttributeType, Template};
-use strongroom_model::token::{AttributeResults, Handle, User};
+use strongroom_model::token::{AttributeResults, Handle, UserListing};
 use strongroom_protocol::admin::attributes::read_display_name;
 use strongroom_protocol::admin::calls::{Calls, TypedCalls};
 
@@ -82,7 +82,7 @@ impl Session {
     }
 
     /// Like [`Calls::logged_in`], but needs no round trip before the first login.
-    pub fn current_user(&self) -> Result<Option<User>> {
+    pub fn current_user(&self) -> Result<Option<UserListing>> {
         match self.connection() {
             Some(connection) if !connection.has_login() => Ok(None),
             _ => self.logged_in(),

@@ -29,4 +29,4 @@ pub use outage::MAX_OUTAGE_WAIT;
 pub use selector::{HostSelector, SurveyReport, SurveyedHost};
 #[cfg(unix)]
 pub(crate) use selector::{RegistryGuard, RoutingView, lock};
-pub use table::{Affinity, Membership};
+pub use table::{Affinity, LearnedMembers};

@@ -13,7 +13,7 @@ mod tests;
 pub use surveying::{SurveyReport, SurveyedHost};
 
 use super::host_state::{Standing, generate_random_u64};
-use super::table::{Affinity, HostTable, Membership};
+use super::table::{Affinity, HostTable, LearnedMembers};
 use crate::cluster::{HostIndex, HostSet};
 use crate::transport::dns_cache;
 use crate::transport::identity::ClientIdentity;
@@ -318,7 +318,7 @@ impl HostSelector {
     }
 
     /// What the client knows about the cluster's members. `None` without an identity.
-    pub fn membership(&self) -> Option<Membership> {
+    pub fn membership(&self) -> Option<LearnedMembers> {
         self.with_table(|table| table.identity.is_some().then(|| table.membership()))
     }
 

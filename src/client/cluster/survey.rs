@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use strongroom_protocol::admin::frame;
 use strongroom_protocol::directory::{
-    DIRECTORY_REQUEST_BYTE, DirectoryResponse, MAX_DIRECTORY_LENGTH, PublicKey,
+    DIRECTORY_REQUEST_BYTE, DirectoryResponse, HostPublicKey, MAX_DIRECTORY_LENGTH,
 };
 
 /// The maximum number of IP addresses that a survey tries, beyond the first of each host.
@@ -34,7 +34,7 @@ pub(super) struct Survey<'a> {
     asks_every_address: bool,
     additional_addresses: usize,
     queued: Vec<QueuedAddress>,
-    running: Vec<Exchange>,
+    running: Vec<DirectoryQuery>,
     pub(super) answers: Vec<Answer>,
     pub(super) failures: Vec<SurveyError>,
 }
@@ -49,7 +49,7 @@ struct QueuedAddress {
 pub(super) struct Answer {
     pub(super) host: HostIndex,
     pub(super) address: SocketAddr,
-    pub(super) key: PublicKey,
+    pub(super) key: HostPublicKey,
     pub(super) response: Option<DirectoryResponse>,
     pub(super) round_trip_time: Duration,
     connection: (ConnectAttempt, ClientConnection),
@@ -58,7 +58,7 @@ pub(super) struct Answer {
 pub(super) struct SurveyError {
     pub(super) host: HostIndex,
     /// The host's key, if the failure came after the handshake.
-    pub(super) key: Option<PublicKey>,
+    pub(super) key: Option<HostPublicKey>,
     pub(super) error: io::Error,
 }
 
@@ -123,7 +123,7 @@ impl<'a> Survey<'a> {
     }
 
     /// The pending hosts that have already proved their keys.
-    pub(super) fn pending_keys(&self) -> impl Iterator<Item = (usize, PublicKey)> {
+    pub(super) fn pending_keys(&self) -> impl Iterator<Item = (usize, HostPublicKey)> {
         self.running.iter().filter_map(|one| Some((one.host, one.key?)))
     }
 
@@ -131,7 +131,7 @@ impl<'a> Survey<'a> {
     pub(super) fn advance(&mut self, until: Instant) {
         let now = Instant::now();
         for due in self.queued.extract_if(.., |one| one.start <= now).collect::<Vec<_>>() {
-            match Exchange::start(&due, self.identity, self.service_slot) {
+            match DirectoryQuery::start(&due, self.identity, self.service_slot) {
                 Ok(exchange) => self.running.push(exchange),
                 Err(error) => self.fail(SurveyError { host: due.host, key: None, error }),
             }
@@ -140,7 +140,7 @@ impl<'a> Survey<'a> {
         if self.running.is_empty() {
             return;
         }
-        let mut sockets: Vec<_> = self.running.iter().map(Exchange::poll_fd).collect();
+        let mut sockets: Vec<_> = self.running.iter().map(DirectoryQuery::poll_fd).collect();
         // If polling fails, no socket is ready, and the caller's deadline ends the survey.
         let _ = poll_until(&mut sockets, Some(until));
         let ready: Vec<bool> = sockets.iter().map(|socket| !socket.revents().is_empty()).collect();
@@ -181,12 +181,12 @@ impl<'a> Survey<'a> {
 }
 
 /// The TCP connection, the TLS handshake and the directory request for one IP address.
-struct Exchange {
+struct DirectoryQuery {
     host: HostIndex,
     attempt: ConnectAttempt,
     tls: ClientConnection,
     is_connected: bool,
-    key: Option<PublicKey>,
+    key: Option<HostPublicKey>,
     /// When the current round trip began.
     since: Instant,
     /// The shortest round trip so far. That of TCP does not count, because a proxy completes it for a distant host.
@@ -214,11 +214,15 @@ impl Write for Sender<'_> {
 }
 
 /// The host's key, and its directory unless it runs an older release.
-type ExchangeOutcome = (PublicKey, Option<DirectoryResponse>);
+type ExchangeOutcome = (HostPublicKey, Option<DirectoryResponse>);
 
-impl Exchange {
-    fn start(target: &QueuedAddress, identity: &ClientIdentity, service_slot: u64) -> io::Result<Exchange> {
-        Ok(Exchange {
+impl DirectoryQuery {
+    fn start(
+        target: &QueuedAddress,
+        identity: &ClientIdentity,
+        service_slot: u64,
+    ) -> io::Result<DirectoryQuery> {
+        Ok(DirectoryQuery {
             host: target.host,
             // The survey has its own deadlines, and ignores that of the attempt.
             attempt: ConnectAttempt::start(target.address, Duration::ZERO)?,
@@ -295,8 +299,8 @@ impl Exchange {
         self.since = Instant::now();
     }
 
-    fn into_answer(self, key: PublicKey, response: Option<DirectoryResponse>) -> Answer {
-        let Exchange { host, attempt, tls, round_trip_time, .. } = self;
+    fn into_answer(self, key: HostPublicKey, response: Option<DirectoryResponse>) -> Answer {
+        let DirectoryQuery { host, attempt, tls, round_trip_time, .. } = self;
         Answer { host, address: attempt.address, key, response, round_trip_time, connection: (attempt, tls) }
     }
 }

@@ -9,7 +9,7 @@ mod ranking;
 #[cfg(test)]
 mod tests;
 
-pub use membership::Membership;
+pub use membership::LearnedMembers;
 pub use ranking::Affinity;
 
 use super::host_state::{HostState, MIN_BACKOFF, Standing};
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_model::Id;
 use strongroom_model::config::{Address, RemoteSlot};
-use strongroom_protocol::directory::{MemberAddress, PublicKey};
+use strongroom_protocol::directory::{HostPublicKey, MemberAddress};
 use strongroom_protocol::notice::HostNotice;
 use strongroom_protocol::trust::TrustedHosts;
 
@@ -39,7 +39,7 @@ pub(super) struct HostEntry {
     pub(super) generation: u64,
     pub(super) state: HostState,
     /// The key of the host that this address led to last, or that published it.
-    pub(super) key: Option<PublicKey>,
+    pub(super) key: Option<HostPublicKey>,
     /// The IP address from which the last response came.
     pub(super) peer: Option<SocketAddr>,
     /// An IP address that should be left, because another address of the same name leads to a better host.
@@ -65,9 +65,9 @@ pub(crate) struct HostTable {
     pub(super) trusted: TrustedHosts,
     token: Option<Id>,
     /// The keys that the process trusted first. Any other member has joined since.
-    initial_keys: Vec<PublicKey>,
+    initial_keys: Vec<HostPublicKey>,
     /// The keys that a member list has dropped. They are never trusted again.
-    dropped_keys: Vec<PublicKey>,
+    dropped_keys: Vec<HostPublicKey>,
     /// The verified addresses of trusted hosts.
     member_addresses: Vec<MemberAddress>,
     pub(super) is_revoked: bool,
@@ -138,7 +138,7 @@ impl HostTable {
     }
 
     /// Gives an address an entry. Returns `None` if all are occupied.
-    fn occupy(&mut self, address: Address, key: Option<PublicKey>, state: HostState) -> Option<usize> {
+    fn occupy(&mut self, address: Address, key: Option<HostPublicKey>, state: HostState) -> Option<usize> {
         let longest_vacant = (!self.occupied)
             .iter()
             .min_by_key(|index| self.hosts.get(*index).and_then(|host| host.vacant_since))?;
@@ -168,7 +168,7 @@ impl HostTable {
         self.avoided = (hosts, now + AVOIDANCE_TIME);
     }
 
-    pub(super) fn is_trusted(&self, key: &PublicKey) -> bool {
+    pub(super) fn is_trusted(&self, key: &HostPublicKey) -> bool {
         self.trusted.keys.contains(key)
     }
 
@@ -177,7 +177,7 @@ impl HostTable {
         &self,
         host: HostIndex,
         generation: u64,
-        key: &PublicKey,
+        key: &HostPublicKey,
         peer: SocketAddr,
     ) -> bool {
         let is_current =

@@ -16,13 +16,13 @@ use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::Id;
 use strongroom_model::config::{Address, RemoteSlot};
 use strongroom_protocol::directory::{
-    ALPN_PROTOCOL, DIRECTORY_REQUEST_BYTE, Directory, DirectoryResponse, MemberAddress, MemberList,
-    PublicKey, SignedMemberList,
+    ALPN_PROTOCOL, DIRECTORY_REQUEST_BYTE, Directory, DirectoryResponse, HostPublicKey, MemberAddress,
+    MemberList, SignedMemberList,
 };
 use strongroom_protocol::notice::{Availability, HostNotice};
 use strongroom_protocol::trust::TrustedHosts;
 
-pub(super) fn key(host: u8) -> PublicKey {
+pub(super) fn key(host: u8) -> HostPublicKey {
     PrivateKey::new(&[host; 32]).unwrap().public()
 }
 

@@ -23,7 +23,7 @@ use strongroom_base::AllocationCheck;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_protocol::function::{Class, Function, Retry};
-use strongroom_protocol::native::Writer;
+use strongroom_protocol::native::MessageWriter;
 use strongroom_protocol::response::{OperationStatus, Response};
 
 /// The capacity for the deferred Init call that precedes most calls, in bytes.
@@ -152,7 +152,7 @@ impl Slot {
     ) -> AttemptResult<CK_RV> {
         let _busy = self.hosts.track_call(route.host);
         let mut exchange = RoundTrip::default();
-        let mut messages = Writer::default();
+        let mut messages = MessageWriter::default();
         messages.reserve(call.request.input_length() + DEFERRED_INIT_LENGTH, self.check_allocation)?;
         let (to, first_argument) = match call.session {
             Some(number) => self.prepare_session(call, number, route, &mut exchange, &mut messages)?,
@@ -234,7 +234,7 @@ impl Slot {
         number: u64,
         route: Route,
         exchange: &mut RoundTrip,
-        messages: &mut Writer,
+        messages: &mut MessageWriter,
     ) -> AttemptResult<(Destination, u64)> {
         let remote = self.prepare_host(number, route).map_err(|missed| match missed {
             // Only the requests that restore the session were interrupted. The program's call has not been sent, so

@@ -19,7 +19,7 @@ use strongroom_base::lock::locked;
 use strongroom_crypto::Direction;
 use strongroom_model::mechanism::{Params, gcm_output_length};
 use strongroom_protocol::function::{Class, Function, OperationStep};
-use strongroom_protocol::native::Writer;
+use strongroom_protocol::native::MessageWriter;
 use strongroom_protocol::response::Response;
 
 /// The return values of an operation's call that cast no doubt on any key.
@@ -194,7 +194,7 @@ impl Slot {
         if !is_certain || !operations.can_defer(call) {
             return Ok(false);
         }
-        let mut message = Writer::default();
+        let mut message = MessageWriter::default();
         message.reserve(call.request.input_length(), self.check_allocation)?;
         call.request.write(&mut message);
         operations.defer(call, accepted.map(|(status, _)| status), message.into_bytes());
@@ -204,7 +204,7 @@ impl Slot {
     fn try_answer_length_query(&self, call: &Call<'_>, deliver: OutputCallback<'_>) -> Result<bool> {
         let length = locked(&self.state).known_length(call);
         let Some((length, address)) = length.zip(call.request.words.last()) else { return Ok(false) };
-        let mut response = Writer::default();
+        let mut response = MessageWriter::default();
         response.word(CKR_OK);
         response.count(1);
         response.word(*address);

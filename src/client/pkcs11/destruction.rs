@@ -11,7 +11,7 @@ use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_protocol::function::{Class, Function};
-use strongroom_protocol::native::Writer;
+use strongroom_protocol::native::MessageWriter;
 use strongroom_protocol::response::Response;
 
 /// The maximum number of unconfirmed destructions. A further C_DestroyObject is sent at once, and carries them along.
@@ -41,7 +41,12 @@ impl Call<'_> {
 impl PendingDestructions {
     /// Writes the destructions that must precede a call in an application, and returns their handles. The caller fills
     /// in the session handle, and must pass the handles to [`PendingDestructions::finish`].
-    pub(crate) fn write_requests(&mut self, call: &Call<'_>, application: u64, to: &mut Writer) -> Vec<u64> {
+    pub(crate) fn write_requests(
+        &mut self,
+        call: &Call<'_>,
+        application: u64,
+        to: &mut MessageWriter,
+    ) -> Vec<u64> {
         let due = self.0.iter_mut().filter(|pending| {
             pending.application == application && (!pending.is_in_flight || call.may_notice(pending.handle))
         });

@@ -7,15 +7,15 @@ use std::sync::{MutexGuard, Weak};
 use strongroom_base::descriptors;
 use strongroom_base::lock::locked;
 
-pub struct ForkGuard {
+pub struct ClientForkGuard {
     _hosts: cluster::RegistryGuard,
     _descriptors: MutexGuard<'static, Vec<descriptors::Descriptor>>,
     _names: MutexGuard<'static, Vec<dns_cache::DnsCacheEntry>>,
     _addresses: MutexGuard<'static, Vec<Weak<liveness::Liveness>>>,
 }
 
-pub fn guard() -> ForkGuard {
-    ForkGuard {
+pub fn guard() -> ClientForkGuard {
+    ClientForkGuard {
         _hosts: cluster::lock(),
         _descriptors: descriptors::lock(),
         _names: dns_cache::lock(),

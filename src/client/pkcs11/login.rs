@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_protocol::function::Function;
-use strongroom_protocol::native::{Request, Writer};
+use strongroom_protocol::native::{MessageWriter, Request};
 use strongroom_protocol::response::Response;
 
 /// The program's current login, which all its sessions share.
@@ -349,7 +349,7 @@ impl Slot {
         };
         let connected = applications.into_iter().flatten().find(is_usable);
         if let Some(application) = connected {
-            let (host, mut message) = (host_index_of_application(application.id), Writer::default());
+            let (host, mut message) = (host_index_of_application(application.id), MessageWriter::default());
             build_session_info_request(application.anchor_session).write(&mut message);
             let accepted =
                 self.hosts.accepted_availability(self.hosts.selector.view(host), Tolerance::RunningWork);

@@ -16,7 +16,7 @@ use strongroom_base::error::Error;
 use strongroom_base::lock::locked;
 use strongroom_model::mechanism::build_zero_iv_error;
 use strongroom_protocol::function::{Class, Function};
-use strongroom_protocol::native::{Request, Writer};
+use strongroom_protocol::native::{MessageWriter, Request};
 use strongroom_protocol::response::{Response, TrailerObject};
 
 /// The number of session objects that are restored on a host in one round trip. All their responses must fit into the
@@ -75,7 +75,7 @@ impl ReportedObject {
         object: &TrailerObject<'_>,
         check_allocation: AllocationCheck,
     ) -> ReportedObject {
-        let mut message = Writer::default();
+        let mut message = MessageWriter::default();
         // Reserve twice the size, because the message is copied once more.
         let can_restore =
             !object.sealed.is_empty() && message.reserve(2 * object.sealed.len(), check_allocation).is_ok();
@@ -332,7 +332,7 @@ impl Slot {
     /// The host may refuse an object, such as the copy of a key that was since destroyed. The client keeps a refused
     /// object, because the cause may just be that the host runs an older release.
     fn restore_batch(&self, application: u64, session: u64, batch: &[(u64, Arc<[u8]>)]) -> AttemptResult<()> {
-        let mut messages = Writer::default();
+        let mut messages = MessageWriter::default();
         messages.reserve(batch.iter().map(|(_, message)| message.len()).sum(), self.check_allocation)?;
         batch.iter().for_each(|(_, message)| messages.raw(message));
         messages.set_first_argument(session);

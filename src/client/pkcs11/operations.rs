@@ -16,7 +16,7 @@ use cryptoki_sys::*;
 use strongroom_protocol::function::{
     Class, Function, MESSAGE_BASED_OPERATION_FLAGS, OperationSet, OperationStep, VERIFY_SIGNATURE,
 };
-use strongroom_protocol::native::{Request, Writer};
+use strongroom_protocol::native::{MessageWriter, Request};
 use strongroom_protocol::response::{OperationStatus, Response};
 
 const CIPHER_OPERATIONS: OperationSet = CKF_ENCRYPT | CKF_DECRYPT;
@@ -230,7 +230,7 @@ impl ClientSessionOperations {
 
     /// Writes the operations' earlier requests that the host has not executed yet, and that must precede this call.
     /// Returns the responses to expect for them.
-    pub(crate) fn write_replay(&mut self, call: &Call<'_>, to: &mut Writer) -> OperationReplay {
+    pub(crate) fn write_replay(&mut self, call: &Call<'_>, to: &mut MessageWriter) -> OperationReplay {
         let status = self.status;
         // A context-specific login applies to whichever operation most recently asked for a PIN. So replay all
         // operations that await a PIN together, to preserve their order. One that had its PIN asks for it
@@ -396,7 +396,7 @@ impl ClientSessionOperations {
                     )
                 }
             };
-            let mut message = Writer::default();
+            let mut message = MessageWriter::default();
             update.write(&mut message);
             let is_silent = step == OperationStep::Absorb && outcome.code == CKR_OK;
             self.journal.record(kind, message.written(), (!is_silent).then_some(outcome.body));

@@ -16,7 +16,7 @@ use std::time::Instant;
 use strongroom_base::error::Result;
 use strongroom_base::lock::locked;
 use strongroom_protocol::function::Function;
-use strongroom_protocol::native::{MemoryRegion, Request, Writer};
+use strongroom_protocol::native::{MemoryRegion, MessageWriter, Request};
 use strongroom_protocol::response::Response;
 
 /// A placeholder buffer address for requests that the client generates itself. The wire protocol identifies each buffer
@@ -130,7 +130,7 @@ impl Slot {
         requests: &[Request<'_>],
         mut read: impl FnMut(&Response<'_>),
     ) -> AttemptResult<u64> {
-        let mut messages = Writer::default();
+        let mut messages = MessageWriter::default();
         requests.iter().for_each(|request| request.write(&mut messages));
         let read = |message: Result<&[u8]>| Response::parse(message?).map(|response| read(&response));
         Ok(self.hosts.call(to, options, messages.written(), requests.len(), read)?.application)

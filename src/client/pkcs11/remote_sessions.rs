@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_protocol::function::Function;
-use strongroom_protocol::native::{Request, Writer};
+use strongroom_protocol::native::{MessageWriter, Request};
 use strongroom_protocol::response::Response;
 
 /// The maximum number of spare server-side sessions that are kept per host.
@@ -247,7 +247,7 @@ impl Slot {
     /// sessions (see [`crate::pkcs11::recovery::RecoveryLocks`]).
     pub(crate) fn close_all_remote_sessions(&self) {
         let close = build_request(Function::C_CloseAllSessions, vec![self.config.service_slot], 0);
-        let mut message = Writer::default();
+        let mut message = MessageWriter::default();
         close.write(&mut message);
         for service in &self.hosts.pools {
             if let Some(application) = service.current_application()

@@ -27,7 +27,7 @@ use strongroom_base::lock::locked;
 use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::Template;
 use strongroom_protocol::function::{Class, Function, OperationStep, Retry};
-use strongroom_protocol::native::{Request, Writer};
+use strongroom_protocol::native::{MessageWriter, Request};
 use strongroom_protocol::notice::Availability;
 use strongroom_protocol::response::Response;
 
@@ -239,7 +239,7 @@ impl Slot {
     /// Closes this client's sessions and logins on all hosts, without waiting for responses, and clears the local
     /// state.
     pub fn disconnect(&self) {
-        let mut last = Writer::default();
+        let mut last = MessageWriter::default();
         build_request(Function::C_CloseAllSessions, vec![self.config.service_slot], 0).write(&mut last);
         self.hosts.pools.iter().for_each(|service| service.end_application(last.written()));
         self.wipe();

@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use strongroom_model::Id;
 use strongroom_model::config::{Address, RemoteSlot};
-use strongroom_protocol::directory::{MemberAddress, PublicKey};
+use strongroom_protocol::directory::{HostPublicKey, MemberAddress};
 use strongroom_protocol::trust::TrustedHosts;
 
 const TOKEN_FIELD: &str = "Token";
@@ -110,7 +110,7 @@ impl ClientIdentity {
     }
 
     /// An identity that knows only its hosts' keys.
-    pub(crate) fn new(key: Vec<u8>, certificate: Vec<u8>, keys: Vec<PublicKey>) -> ClientIdentity {
+    pub(crate) fn new(key: Vec<u8>, certificate: Vec<u8>, keys: Vec<HostPublicKey>) -> ClientIdentity {
         let hosts = TrustedHosts { number: 0, keys };
         ClientIdentity {
             key,
@@ -206,7 +206,7 @@ fn format_pem_section(tag: &str, der: &[u8]) -> String {
 
 /// Generates an Ed25519 key pair. Returns the private key as PKCS#8 in the form that OpenSSL reads (RFC 8410 §7), and
 /// the public key.
-pub(crate) fn generate_key_pair() -> Result<(Vec<u8>, PublicKey)> {
+pub(crate) fn generate_key_pair() -> Result<(Vec<u8>, HostPublicKey)> {
     const PKCS8_PREFIX: [u8; 16] =
         [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
     let mut key = [&PKCS8_PREFIX[..], &[0; 32]].concat();

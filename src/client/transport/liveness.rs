@@ -18,11 +18,11 @@ pub(crate) struct Liveness {
     origin: Instant,
     /// When data or the response to a check last arrived, in microseconds after `origin`.
     last_response: AtomicU64,
-    checks: Mutex<Checks>,
+    checks: Mutex<RunningChecks>,
 }
 
 #[derive(Default)]
-struct Checks {
+struct RunningChecks {
     /// The timeouts of the running checks. A call that can fail over does not wait for a more patient one.
     running: Vec<Duration>,
     /// The end and the timeout of the last check that failed.

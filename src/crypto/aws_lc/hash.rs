@@ -46,7 +46,7 @@ fn done(code: std::os::raw::c_int) {
 
 enum DigestState {
     Module(Digesting, *const aws::EVP_MD),
-    Blake2b(running::Context),
+    Blake2b(running::HashContext),
 }
 
 // SAFETY: the raw pointer refers to a static digest description, which never changes.
@@ -55,12 +55,12 @@ unsafe impl Send for DigestState {}
 unsafe impl Sync for DigestState {}
 
 /// A running digest.
-pub struct Context {
+pub struct HashContext {
     hash: Hash,
     state: DigestState,
 }
 
-impl Clone for Context {
+impl Clone for HashContext {
     fn clone(&self) -> Self {
         let state = match &self.state {
             DigestState::Blake2b(state) => DigestState::Blake2b(state.clone()),
@@ -74,14 +74,14 @@ impl Clone for Context {
                 DigestState::Module(copy, *kind)
             }
         };
-        Context { hash: self.hash, state }
+        HashContext { hash: self.hash, state }
     }
 }
 
-impl Context {
+impl HashContext {
     pub fn new(hash: Hash) -> Self {
         let state = match kind(hash) {
-            None => DigestState::Blake2b(running::Context::new(hash)),
+            None => DigestState::Blake2b(running::HashContext::new(hash)),
             // SAFETY: the context is newly allocated, and the digest description is static.
             Some(kind) => unsafe {
                 let context = Digesting(made(aws::EVP_MD_CTX_new()));
@@ -89,7 +89,7 @@ impl Context {
                 DigestState::Module(context, kind)
             },
         };
-        Context { hash, state }
+        HashContext { hash, state }
     }
 
     pub fn length(&self) -> usize {
@@ -106,7 +106,7 @@ impl Context {
         }
     }
 
-    /// Writes the digest into `out`, exactly [`Context::length`] bytes, and resets the state.
+    /// Writes the digest into `out`, exactly [`HashContext::length`] bytes, and resets the state.
     pub fn finish(&mut self, out: &mut [u8]) {
         assert_eq!(out.len(), self.hash.length(), "a digest's length");
         match &mut self.state {

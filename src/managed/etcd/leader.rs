@@ -1,7 +1,7 @@
 //! Carries out the plan on the host whose etcd leads.
 
 use super::maintenance::{Maintenance, choose_turn};
-use super::plan::{Hosts, Situation, Step};
+use super::plan::{Hosts, LeaderView, Step};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use strongroom_model::Id;
@@ -74,14 +74,14 @@ impl Leader {
         Ok(true)
     }
 
-    fn assess<'a>(&mut self, cluster: &ClusterFacts<'a>, members: &'a [EtcdMember]) -> Situation<'a> {
+    fn assess<'a>(&mut self, cluster: &ClusterFacts<'a>, members: &'a [EtcdMember]) -> LeaderView<'a> {
         let (earlier, now) = (std::mem::take(&mut self.suspect_since), Instant::now());
         let mut suspect_for = |member: &EtcdMember, suspicion| {
             let key = (member.id, suspicion);
             now - *self.suspect_since.entry(key).or_insert(earlier.get(&key).copied().unwrap_or(now))
         };
         let mut situation =
-            Situation { hosts: cluster.hosts, members, departed: <_>::default(), is_learner_stalled: false };
+            LeaderView { hosts: cluster.hosts, members, departed: <_>::default(), is_learner_stalled: false };
         for member in members {
             let is_unknown = member.host().is_none_or(|host| !cluster.hosts.contains_key(&host));
             let has_departed = is_unknown

@@ -4,7 +4,7 @@ use super::healing::ConditionTimer;
 use super::plan::{Hosts, OwnStep, own_step};
 use super::process::{Bootstrap, EtcdProcess, Launcher};
 use super::program::Program;
-use super::state::{self, Backlog, State};
+use super::state::{self, Backlog, StateFile};
 use super::{EtcdVersion, Result, cluster_version};
 use crate::layout::EtcdLayout;
 use crate::report::{EtcdState, Generation, HostReport};
@@ -36,7 +36,7 @@ const MAX_ETCD_MEMBERS: usize = 16;
 pub(super) struct LocalMember {
     config: ManagedEtcd,
     launcher: Launcher,
-    state: State,
+    state: StateFile,
     /// The program that runs, or that would be started.
     program: Option<Program>,
     running: Option<Running>,
@@ -85,7 +85,7 @@ impl LocalMember {
     pub(super) fn load(config: &ManagedEtcd, own: Id) -> Result<LocalMember> {
         let layout = EtcdLayout::of_token(&config.token);
         Ok(LocalMember {
-            state: State::load(&layout, own)?,
+            state: StateFile::load(&layout, own)?,
             launcher: Launcher { layout, own, confine: config.confine, log_limit: <_>::default() },
             config: config.clone(),
             program: None,
@@ -114,17 +114,17 @@ impl LocalMember {
     pub(super) async fn found(&mut self, newest: Option<Generation>) -> Result<()> {
         let program = self.inspect_program().await?;
         program.version.check_supported()?;
-        self.reset(State::founding(self.launcher.own, newest.max(self.state.generation))?)?;
+        self.reset(StateFile::founding(self.launcher.own, newest.max(self.state.generation))?)?;
         self.program = Some(program);
         Ok(())
     }
 
     /// Moves to a greater generation, in which this host has no member yet.
     pub(super) fn adopt(&mut self, generation: Generation) -> Result<()> {
-        let state = State::without_member(self.launcher.own, Some(generation));
+        let state = StateFile::without_member(self.launcher.own, Some(generation));
         if self.state.generation.is_none() {
             // If the state file was lost, the data stays until etcd has removed its member.
-            return self.save(State { backlog: self.backlog().clone(), ..state });
+            return self.save(StateFile { backlog: self.backlog().clone(), ..state });
         }
         log::warn!(
             "cluster: another host has started etcd generation {}, which this host joins",
@@ -135,7 +135,7 @@ impl LocalMember {
 
     /// Stops etcd and deletes its data.
     pub(super) fn discard(&mut self) -> Result<()> {
-        self.reset(State::without_member(self.launcher.own, self.state.generation))
+        self.reset(StateFile::without_member(self.launcher.own, self.state.generation))
     }
 
     /// Stops etcd for good. Its data stays until a majority has removed the member, or a new generation begins.
@@ -166,14 +166,14 @@ impl LocalMember {
         self.save(state)
     }
 
-    fn reset(&mut self, state: State) -> Result<()> {
+    fn reset(&mut self, state: StateFile) -> Result<()> {
         self.replacements += u32::from(self.keeps_failing());
         (self.running, self.failures, self.missing_member) = (None, Failures::default(), None);
         state::delete_data(self.layout())?;
-        self.save(State { backlog: self.backlog().clone(), ..state })
+        self.save(StateFile { backlog: self.backlog().clone(), ..state })
     }
 
-    fn save(&mut self, state: State) -> Result<()> {
+    fn save(&mut self, state: StateFile) -> Result<()> {
         if state != self.state {
             state.save(self.layout())?;
             self.state = state;
@@ -299,7 +299,7 @@ impl LocalMember {
         if running.process.started.elapsed() > HEALED_UPTIME {
             self.replacements = 0;
         }
-        self.save(State {
+        self.save(StateFile {
             is_founding: false,
             etcd_member: self.state.etcd_member.or(Some(status.member_id())),
             etcd_version: self.program.as_ref().map(|program| program.version.to_string()),
@@ -338,8 +338,8 @@ impl LocalMember {
         // The leader removes a member that belongs to no host.
         let Some(hosts) = hosts.filter(|hosts| hosts.len() <= MAX_ETCD_MEMBERS) else { return Ok(()) };
         if self.state.etcd_member != Some(member) {
-            let empty = State::without_member(self.launcher.own, self.state.generation);
-            self.reset(State { etcd_member: Some(member), ..empty })?;
+            let empty = StateFile::without_member(self.launcher.own, self.state.generation);
+            self.reset(StateFile { etcd_member: Some(member), ..empty })?;
         }
         self.start(&Bootstrap::Join(hosts))
     }

@@ -3,7 +3,7 @@
 //! A member serves no requests while it defragments. So each voter reports whether it wants to, and the leader's report
 //! names the one whose turn it is.
 
-use super::plan::Situation;
+use super::plan::LeaderView;
 use super::state::check_free_space;
 use crate::layout::EtcdLayout;
 use std::time::{Duration, Instant};
@@ -53,7 +53,7 @@ impl Maintenance {
     pub(super) async fn disarm(
         &mut self,
         client: &mut EtcdClient,
-        situation: &Situation<'_>,
+        situation: &LeaderView<'_>,
     ) -> etcd_client::Result<()> {
         if !self.may_disarm || situation.voters().any(|voter| is_waiting(situation, voter)) {
             return Ok(());
@@ -73,7 +73,7 @@ impl Maintenance {
 
 /// Returns the voter whose turn it is. `current` keeps the turn until it is done, and the leader is last.
 pub(super) fn choose_turn(
-    situation: &Situation<'_>,
+    situation: &LeaderView<'_>,
     current: Option<u64>,
     leader: &StatusResponse,
 ) -> Option<u64> {
@@ -83,7 +83,7 @@ pub(super) fn choose_turn(
     waiting.map(|voter| voter.id).min_by_key(|id| (Some(*id) != current, *id == leader.member_id()))
 }
 
-fn is_waiting(situation: &Situation<'_>, voter: &EtcdMember) -> bool {
+fn is_waiting(situation: &LeaderView<'_>, voter: &EtcdMember) -> bool {
     situation.is_alive(voter) && situation.report_of(voter).is_some_and(|report| report.wants_defragmentation)
 }
 

@@ -3,7 +3,7 @@
 //! Reports may be outdated. So a voter is never removed for being silent: only because its host has left the cluster, or
 //! because its host has named that very member as lost.
 
-use super::state::State;
+use super::state::StateFile;
 use crate::report::{EtcdState, HostReport};
 use std::collections::{BTreeMap, BTreeSet};
 use strongroom_model::Id;
@@ -25,7 +25,7 @@ pub(super) fn is_responding(state: EtcdState) -> bool {
 pub(super) type Hosts = BTreeMap<Id, Option<HostReport>>;
 
 /// What the leader knows.
-pub(super) struct Situation<'a> {
+pub(super) struct LeaderView<'a> {
     pub(super) hosts: &'a Hosts,
     pub(super) members: &'a [EtcdMember],
     /// The etcd members whose hosts are known not to be members of the cluster.
@@ -41,7 +41,7 @@ pub(super) enum Step {
     Remove(u64),
 }
 
-impl Situation<'_> {
+impl LeaderView<'_> {
     pub(super) fn next_step(&self) -> Option<Step> {
         let is_obsolete = |member: &&EtcdMember| {
             self.departed.contains(&member.id)
@@ -113,7 +113,12 @@ pub(super) enum OwnStep {
 }
 
 /// Compares a host's state with etcd's members, which a majority must have confirmed.
-pub(super) fn own_step(own: Id, state: &State, has_data: bool, members: &[EtcdMember]) -> Option<OwnStep> {
+pub(super) fn own_step(
+    own: Id,
+    state: &StateFile,
+    has_data: bool,
+    members: &[EtcdMember],
+) -> Option<OwnStep> {
     if state.etcd_member.is_some_and(|id| members.iter().all(|member| member.id != id)) {
         return Some(OwnStep::Discard);
     }

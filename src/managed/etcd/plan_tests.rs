@@ -1,8 +1,8 @@
 //! A seeded model of a cluster, which runs the real plan. Hosts join, die, return, lose their files and are removed in
 //! any order, and the leader often acts on outdated reports.
 
-use super::plan::{Hosts, OwnStep, Situation, Step, own_step, voter_target};
-use super::state::State;
+use super::plan::{Hosts, LeaderView, OwnStep, Step, own_step, voter_target};
+use super::state::StateFile;
 use crate::layout::{etcd_name, peer_url};
 use crate::report::{EtcdState, HostReport};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ const QUIET_ROUNDS: usize = 3;
 #[derive(Default)]
 struct Host {
     is_up: bool,
-    state: State,
+    state: StateFile,
     /// The etcd member that has written the data on the disk.
     data: Option<u64>,
     lost_member: Option<u64>,
@@ -134,7 +134,7 @@ impl Model {
                     self.members.iter().all(|member| Some(member.id) != host.data),
                     "a member's data is deleted"
                 );
-                (host.state, host.data) = (State::default(), None);
+                (host.state, host.data) = (StateFile::default(), None);
             }
             Some(OwnStep::Join(member)) => {
                 assert!(!self.started.contains(&member), "a member starts again without its data");
@@ -151,7 +151,7 @@ impl Model {
         let has_left = |member: &&EtcdMember| !self.hosts.contains_key(&self.host_of[&member.id]);
         let departed = self.members.iter().filter(has_left).map(|member| member.id).collect();
         let mut situation =
-            Situation { hosts: &self.reports, members: &self.members, departed, is_learner_stalled: false };
+            LeaderView { hosts: &self.reports, members: &self.members, departed, is_learner_stalled: false };
         let is_failing = |member| situation.report_of(member).is_none_or(|report| report.problem.is_some());
         situation.is_learner_stalled =
             !is_patient && self.members.iter().any(|it| it.is_learner && is_failing(it));
@@ -207,7 +207,7 @@ impl Model {
             4 | 5 => self.host(id).is_up = false,
             6..10 => self.host(id).is_up = true,
             10 => self.host(id).data = None,
-            11 => self.host(id).state = State::default(),
+            11 => self.host(id).state = StateFile::default(),
             12..18 => drop(self.reports.insert(id, self.report(id))),
             18..24 => self.run_host(id),
             24..30 => self.run_leader(rng.next_below(2) == 0),

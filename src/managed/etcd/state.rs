@@ -18,7 +18,7 @@ use strongroom_model::Id;
 /// The contents of `state.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct State {
+pub(super) struct StateFile {
     /// The member ID of the host. A state that an earlier token has left behind is ignored.
     pub(super) host: String,
     pub(super) generation: Option<Generation>,
@@ -44,14 +44,14 @@ pub(super) struct Backlog {
     pub(super) is_reverted: bool,
 }
 
-impl State {
+impl StateFile {
     /// Returns the state of a host that has no etcd member.
-    pub(super) fn without_member(host: Id, generation: Option<Generation>) -> State {
-        State { host: host.to_string(), generation, ..State::default() }
+    pub(super) fn without_member(host: Id, generation: Option<Generation>) -> StateFile {
+        StateFile { host: host.to_string(), generation, ..StateFile::default() }
     }
 
     /// Returns the state of a host that founds a generation after `previous`.
-    pub(super) fn founding(host: Id, previous: Option<Generation>) -> Result<State> {
+    pub(super) fn founding(host: Id, previous: Option<Generation>) -> Result<StateFile> {
         let number = previous.map_or(0, |generation| generation.number).checked_add(1).ok_or_else(|| {
             Failure::new("A member has reported the last possible generation of etcd.").hint(
                 "Remove that member. Then stop the service on all hosts, delete the directory that ends in .etcd \
@@ -61,15 +61,15 @@ impl State {
         let mut nonce = [0; 4];
         strongroom_crypto::random::fill(&mut nonce)?;
         let generation = Generation { number, nonce: u32::from_be_bytes(nonce) };
-        Ok(State { is_founding: true, ..State::without_member(host, Some(generation)) })
+        Ok(StateFile { is_founding: true, ..StateFile::without_member(host, Some(generation)) })
     }
 
     /// Reads the file. A missing or malformed file means that the host has no etcd member; an unreadable one is an error.
-    pub(super) fn load(layout: &EtcdLayout, host: Id) -> Result<State> {
+    pub(super) fn load(layout: &EtcdLayout, host: Id) -> Result<StateFile> {
         let path = layout.state_file();
-        let stored = json_file::load::<State>(&path).map_err(|error| file_problem(&path, &error))?;
+        let stored = json_file::load::<StateFile>(&path).map_err(|error| file_problem(&path, &error))?;
         let own = stored.filter(|state| state.host == host.to_string());
-        Ok(own.unwrap_or_else(|| State::without_member(host, None)))
+        Ok(own.unwrap_or_else(|| StateFile::without_member(host, None)))
     }
 
     /// Replaces the file atomically and durably.
@@ -83,7 +83,7 @@ impl State {
 /// Makes the next service of the member `host` start an empty etcd with itself as the only member. Deletes etcd's
 /// data. No service may be running.
 pub fn found_offline(layout: &EtcdLayout, host: Id) -> Result<Generation> {
-    let state = State::founding(host, read_generation(layout, host)?)?;
+    let state = StateFile::founding(host, read_generation(layout, host)?)?;
     delete_data(layout)?;
     state.save(layout)?;
     state.generation.ok_or_else(|| Failure::new("No generation was founded."))
@@ -91,7 +91,7 @@ pub fn found_offline(layout: &EtcdLayout, host: Id) -> Result<Generation> {
 
 /// Returns the generation that the member `host` has founded or adopted.
 pub fn read_generation(layout: &EtcdLayout, host: Id) -> Result<Option<Generation>> {
-    Ok(State::load(layout, host)?.generation)
+    Ok(StateFile::load(layout, host)?.generation)
 }
 
 /// Returns whether etcd has a write-ahead log, which is how etcd itself decides whether it is a new member.
@@ -164,8 +164,8 @@ mod tests {
         let second = found_offline(&layout, host).unwrap();
         assert!(second > first && !has_data(&layout).unwrap());
         assert_eq!(read_generation(&layout, host).unwrap(), Some(second));
-        assert_eq!(State::load(&layout, other).unwrap(), State::without_member(other, None));
+        assert_eq!(StateFile::load(&layout, other).unwrap(), StateFile::without_member(other, None));
         std::fs::write(layout.state_file(), "{").unwrap();
-        assert_eq!(State::load(&layout, host).unwrap(), State::without_member(host, None));
+        assert_eq!(StateFile::load(&layout, host).unwrap(), StateFile::without_member(host, None));
     }
 }

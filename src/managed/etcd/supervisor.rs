@@ -11,7 +11,7 @@ use super::plan::Hosts;
 use crate::peer::Peers;
 use crate::report::{EtcdState, Generation, HostReport};
 use parking_lot::Mutex;
-use replacement::Checks;
+use replacement::GenerationChecks;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_base::failure::Failure;
@@ -32,7 +32,7 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(25);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-enum Command {
+enum SupervisorCommand {
     Found(oneshot::Sender<Result<Generation>>),
     Stop,
 }
@@ -40,7 +40,7 @@ enum Command {
 /// Controls a running [`Supervisor`] from any thread.
 #[derive(Clone)]
 pub struct SupervisorHandle {
-    commands: mpsc::UnboundedSender<Command>,
+    commands: mpsc::UnboundedSender<SupervisorCommand>,
     members: watch::Receiver<Vec<EtcdMember>>,
 }
 
@@ -48,13 +48,13 @@ impl SupervisorHandle {
     /// Deletes etcd's data, and starts a new generation with this host as the only member. Returns when that etcd leads.
     pub async fn found(&self) -> Result<Generation> {
         let (reply, response) = oneshot::channel();
-        let _ = self.commands.send(Command::Found(reply));
+        let _ = self.commands.send(SupervisorCommand::Found(reply));
         response.await.unwrap_or_else(|_| Err(Failure::new("The service is stopping.")))
     }
 
     /// Makes [`Supervisor::run`] stop etcd and return.
     pub fn stop(&self) {
-        let _ = self.commands.send(Command::Stop);
+        let _ = self.commands.send(SupervisorCommand::Stop);
     }
 
     /// Returns etcd's members as this host last saw them. The list is empty if it has seen none in this generation.
@@ -70,7 +70,7 @@ pub struct Supervisor {
     own: Id,
     report: watch::Sender<HostReport>,
     members: watch::Sender<Vec<EtcdMember>>,
-    commands: mpsc::UnboundedReceiver<Command>,
+    commands: mpsc::UnboundedReceiver<SupervisorCommand>,
 }
 
 impl Supervisor {
@@ -103,7 +103,7 @@ impl Supervisor {
             voter: None,
             replication,
             previous_etcd: None,
-            checks: Checks::default(),
+            checks: GenerationChecks::default(),
             membership_problem: None,
             started_at: Instant::now(),
             changed_at: Instant::now(),
@@ -113,7 +113,7 @@ impl Supervisor {
                 command = commands.recv() => command,
                 () = rounds.run_forever() => None,
             };
-            let Some(Command::Found(reply)) = command else { return rounds.stop().await };
+            let Some(SupervisorCommand::Found(reply)) = command else { return rounds.stop().await };
             let _ = reply.send(rounds.found().await);
         }
     }
@@ -127,8 +127,8 @@ impl Supervisor {
             };
             publish(&self.report, HostReport { problem: Some(problem.to_line()), ..HostReport::default() });
             match timeout(IDLE_INTERVAL, self.commands.recv()).await {
-                Ok(Some(Command::Found(reply))) => drop(reply.send(Err(problem))),
-                Ok(Some(Command::Stop) | None) => return None,
+                Ok(Some(SupervisorCommand::Found(reply))) => drop(reply.send(Err(problem))),
+                Ok(Some(SupervisorCommand::Stop) | None) => return None,
                 Err(_) => {}
             }
         }
@@ -154,7 +154,7 @@ struct Rounds {
     replication: Arc<Mutex<ReplicationMetrics>>,
     /// The cluster ID of the previous generation's etcd, which replication may still report for a moment.
     previous_etcd: Option<u64>,
-    checks: Checks,
+    checks: GenerationChecks,
 }
 
 impl Rounds {

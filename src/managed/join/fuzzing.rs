@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::dial_back::{MAX_DIALED_ADDRESSES, Target};
-use super::messages::{JoinRefusal, JoinStep, Request, Response, parse_server_name, server_name};
+use super::messages::{JoinMessage, JoinRefusal, JoinReply, JoinStep, parse_server_name, server_name};
 use crate::etcd::EtcdVersion;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -17,8 +17,8 @@ const SENDER: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
 /// Decodes a message as a request, a response and a server name. What is accepted must survive a round trip.
 pub fn check_message(message: &[u8]) {
-    round_trip::<Request>(message).inspect(check_request);
-    round_trip::<Response>(message);
+    round_trip::<JoinMessage>(message).inspect(check_request);
+    round_trip::<JoinReply>(message);
     if let Some(invitation) = str::from_utf8(message).ok().and_then(parse_server_name) {
         assert!(server_name(&invitation).as_bytes().eq_ignore_ascii_case(message));
     }
@@ -31,7 +31,7 @@ fn round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(message: &[u8
 }
 
 /// Parses the fields as the inviter does.
-fn check_request(request: &Request) {
+fn check_request(request: &JoinMessage) {
     if let Some(joining) = from_hex(&request.member).as_deref().and_then(JoinRequest::decode) {
         assert!(hex(&joining.encode()).eq_ignore_ascii_case(&request.member));
     }
@@ -48,7 +48,7 @@ fn check_request(request: &Request) {
 
 /// Returns a server name, and requests and responses of each kind.
 pub fn sample_messages(joining: &JoinRequest) -> Vec<Vec<u8>> {
-    let request = |(step, address): (JoinStep, &str)| Request {
+    let request = |(step, address): (JoinStep, &str)| JoinMessage {
         step,
         member: hex(&joining.encode()),
         address: address.into(),
@@ -62,10 +62,10 @@ pub fn sample_messages(joining: &JoinRequest) -> Vec<Vec<u8>> {
         (JoinStep::Join, "[2001:db8::1]:7"),
     ];
     let responses = [
-        Response::Accepted { prefix: "strongroom/".into(), approval: "00ff".into() },
-        Response::Refused(JoinRefusal::Invitation(InvitationRefusal::Used)),
-        Response::Refused(JoinRefusal::NoQuorum("a reason".into())),
-        Response::Refused(JoinRefusal::Unreachable),
+        JoinReply::Accepted { prefix: "strongroom/".into(), approval: "00ff".into() },
+        JoinReply::Refused(JoinRefusal::Invitation(InvitationRefusal::Used)),
+        JoinReply::Refused(JoinRefusal::NoQuorum("a reason".into())),
+        JoinReply::Refused(JoinRefusal::Unreachable),
     ];
     let mut messages = vec![server_name(&[7; 16]).into_bytes()];
     messages.extend(requests.map(|one| serde_json::to_vec(&request(one)).unwrap()));

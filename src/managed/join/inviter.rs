@@ -1,7 +1,9 @@
 //! The service's side of the join protocol.
 
 use super::dial_back::Target;
-use super::messages::{self, JoinRefusal, JoinStep, MAX_REQUEST_BYTES, Proof, Proofs, Request, Response};
+use super::messages::{
+    self, JoinMessage, JoinRefusal, JoinReply, JoinStep, MAX_REQUEST_BYTES, Proof, Proofs,
+};
 use crate::control::ControlClient;
 use crate::etcd::{self, EtcdVersion};
 use crate::peer::tls::{self, ServerStream};
@@ -32,7 +34,7 @@ struct Applicant {
     token: &'static Token,
     invitation: InvitationId,
     from: IpAddr,
-    request: Request,
+    request: JoinMessage,
     dial_back_proof: Proof,
 }
 
@@ -56,7 +58,7 @@ pub async fn accept(tokens: Vec<&'static Token>, connection: HostConnection) {
     drop(pending);
     let response = applicant.process().await.unwrap_or_else(|refusal| {
         log::warn!("a request to join from {from} was refused: {refusal:?}");
-        Response::Refused(refusal)
+        JoinReply::Refused(refusal)
     });
     // If the response is lost, the host asks again.
     let _ = tokio::time::timeout(HANDSHAKE_TIMEOUT, messages::write_message(&mut stream, &response)).await;
@@ -91,7 +93,7 @@ async fn authenticate(
 
 impl Applicant {
     /// Makes all checks for either step, because nothing shows that a host has asked for a check before it joins.
-    async fn process(self) -> Result<Response, JoinRefusal> {
+    async fn process(self) -> Result<JoinReply, JoinRefusal> {
         let Applicant { token, invitation, from, request, dial_back_proof } = self;
         let malformed = || JoinRefusal::Failed("the request is malformed".into());
         let joining =
@@ -143,7 +145,7 @@ fn admit(
     invitation: &InvitationId,
     joining: &JoinRequest,
     step: JoinStep,
-) -> Result<Response, JoinRefusal> {
+) -> Result<JoinReply, JoinRefusal> {
     let config = token.config().cluster.as_ref().ok_or(Error::ActionProhibited)?;
     let approval = change_members(token, config, ETCD_TIMEOUT, || match step {
         JoinStep::Check => Ok(token.check_invitation(invitation, joining)?.map(|()| Vec::new())),
@@ -157,7 +159,7 @@ fn admit(
     if step == JoinStep::Join {
         log::info!("{} has joined the cluster with an invitation", joining.member.name);
     }
-    Ok(Response::Accepted { prefix: config.prefix.clone(), approval: hex(&approval) })
+    Ok(JoinReply::Accepted { prefix: config.prefix.clone(), approval: hex(&approval) })
 }
 
 impl From<Error> for JoinRefusal {

@@ -1,7 +1,9 @@
 //! The new host's side of the join protocol.
 
 use super::dial_back::{self, MAX_DIALED_ADDRESSES};
-use super::messages::{self, JoinRefusal, JoinStep, MAX_RESPONSE_BYTES, Proof, Proofs, Request, Response};
+use super::messages::{
+    self, JoinMessage, JoinRefusal, JoinReply, JoinStep, MAX_RESPONSE_BYTES, Proof, Proofs,
+};
 use crate::etcd::EtcdVersion;
 use crate::peer::tls;
 use std::io;
@@ -89,7 +91,7 @@ impl Joiner<'_> {
     ) -> Result<Acceptance, JoinError> {
         let address = self.address.to_string();
         let resolved = address.to_socket_addrs().into_iter().flatten().map(|address| address.ip());
-        let request = Request {
+        let request = JoinMessage {
             step,
             member: hex(&self.request.encode()),
             resolved: resolved.take(MAX_DIALED_ADDRESSES).collect(),
@@ -114,7 +116,7 @@ impl Joiner<'_> {
 
     async fn exchange(
         &self,
-        request: &Request,
+        request: &JoinMessage,
         listener: &tokio::net::TcpListener,
     ) -> Result<Acceptance, JoinError> {
         let (mut stream, proofs) =
@@ -128,11 +130,11 @@ impl Joiner<'_> {
             never = dial_back::answer(listener, proofs.dial_back) => match never {},
         };
         match response {
-            Response::Accepted { prefix, approval } => {
+            JoinReply::Accepted { prefix, approval } => {
                 let approval = from_hex(&approval).ok_or(io::Error::from(io::ErrorKind::InvalidData))?;
                 Ok(Acceptance { prefix, approval })
             }
-            Response::Refused(refusal) => Err(JoinError::Refused(refusal)),
+            JoinReply::Refused(refusal) => Err(JoinError::Refused(refusal)),
         }
     }
 

@@ -55,7 +55,7 @@ pub(super) enum JoinStep {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Request {
+pub(super) struct JoinMessage {
     pub step: JoinStep,
     /// The encoded [`strongroom_token::JoinRequest`], in hex.
     pub member: String,
@@ -70,7 +70,7 @@ pub(super) struct Request {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Response {
+pub(super) enum JoinReply {
     Accepted {
         /// The prefix of the cluster's keys in etcd.
         prefix: String,
@@ -123,11 +123,11 @@ mod tests {
         let request = json!({
             "step": "check", "member": "01", "address": "b:1", "resolved": ["::1"], "etcd_version": "3.5.16", "later": 1,
         });
-        assert_eq!(serde_json::from_value::<Request>(request).unwrap().step, JoinStep::Check);
-        let accepted = Response::Accepted { prefix: "p/".into(), approval: "00".into() };
-        let used = Response::Refused(JoinRefusal::Invitation(InvitationRefusal::Used));
+        assert_eq!(serde_json::from_value::<JoinMessage>(request).unwrap().step, JoinStep::Check);
+        let accepted = JoinReply::Accepted { prefix: "p/".into(), approval: "00".into() };
+        let used = JoinReply::Refused(JoinRefusal::Invitation(InvitationRefusal::Used));
         assert_eq!(
-            json!([accepted, used, Response::Refused(JoinRefusal::Unreachable)]),
+            json!([accepted, used, JoinReply::Refused(JoinRefusal::Unreachable)]),
             json!([
                 { "accepted": { "prefix": "p/", "approval": "00" } },
                 { "refused": { "invitation": "used" } },

@@ -8,8 +8,8 @@
 //! | unknown | only that it is unknown | an introduction that the signed member lists prove |
 
 use super::Quarantine;
-use super::copies::Connection;
-use super::link::Link;
+use super::copies::UpdateConnection;
+use super::link::PeerLink;
 use super::message::{self, Introduction, MAX_MESSAGE_LENGTH, MAX_UPDATE_ENTRIES, PeerStanding, Update};
 use super::relay::Relay;
 use super::roster::Roster;
@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_protocol::directory::{Directory, MAX_MEMBERS, PublicKey, SignedMemberList};
+use strongroom_protocol::directory::{Directory, HostPublicKey, MAX_MEMBERS, SignedMemberList};
 use strongroom_protocol::trust::TrustedHosts;
 use strongroom_replication::member_records;
 use strongroom_token::Token;
@@ -36,14 +36,14 @@ const MAX_INTRODUCTION_LENGTH: usize = MAX_MESSAGE_LENGTH * 3 / 4;
 pub(super) struct Conversation {
     relay: Arc<Relay>,
     /// The key that the other host has proved to hold.
-    key: PublicKey,
+    key: HostPublicKey,
     pub id: Id,
     /// The other host's last update.
     pub last: Option<Update>,
     has_leaving_signature: bool,
     remote: IpAddr,
     /// This connection's entry in the member's link, from the member's first report on.
-    entry: Option<(Arc<Link>, Connection)>,
+    entry: Option<(Arc<PeerLink>, UpdateConnection)>,
 }
 
 impl Drop for Conversation {
@@ -55,7 +55,7 @@ impl Drop for Conversation {
 }
 
 impl Conversation {
-    pub(super) fn new(relay: &Arc<Relay>, key: PublicKey, remote: IpAddr) -> Conversation {
+    pub(super) fn new(relay: &Arc<Relay>, key: HostPublicKey, remote: IpAddr) -> Conversation {
         let id = HostIdentity::from_public_key(key).id;
         Conversation {
             relay: Arc::clone(relay),
@@ -190,7 +190,7 @@ impl Conversation {
         let Some(link) = self.relay.link(self.id) else { return };
         if self.entry.is_none() && update.report.is_some() {
             let (is_inbound, opened_at) = (requested_at.is_none(), Instant::now());
-            let connection = Connection { remote: self.remote, is_inbound, run: update.run, opened_at };
+            let connection = UpdateConnection { remote: self.remote, is_inbound, run: update.run, opened_at };
             link.state.lock().connections.add(connection);
             self.entry = Some((Arc::clone(&link), connection));
         }

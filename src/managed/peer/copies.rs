@@ -12,7 +12,7 @@ const CONFIRMATION_PERIOD: Duration = Duration::from_secs(8);
 
 /// A connection on which a member exchanges updates with this host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Connection {
+pub(super) struct UpdateConnection {
     pub remote: IpAddr,
     pub is_inbound: bool,
     /// The random number of the member's process. Release 0.4.0 sends none.
@@ -22,14 +22,14 @@ pub(super) struct Connection {
 
 /// One member's open connections, oldest first.
 #[derive(Default)]
-pub(super) struct Connections(Vec<Connection>);
+pub(super) struct Connections(Vec<UpdateConnection>);
 
 impl Connections {
-    pub(super) fn add(&mut self, connection: Connection) {
+    pub(super) fn add(&mut self, connection: UpdateConnection) {
         self.0.push(connection);
     }
 
-    pub(super) fn remove(&mut self, connection: &Connection) {
+    pub(super) fn remove(&mut self, connection: &UpdateConnection) {
         self.0.retain(|other| other != connection);
     }
 
@@ -37,9 +37,9 @@ impl Connections {
         self.0.is_empty()
     }
 
-    pub(super) fn is_of_copy(&self, connection: &Connection, now: Instant) -> bool {
+    pub(super) fn is_of_copy(&self, connection: &UpdateConnection, now: Instant) -> bool {
         // A clone of a machine's memory has the same number, but one process keeps only one connection to this host.
-        let is_same_run = |older: &Connection| older.is_inbound && older.run == connection.run;
+        let is_same_run = |older: &UpdateConnection| older.is_inbound && older.run == connection.run;
         self.0.first().is_some_and(|oldest| oldest.run != connection.run)
             || connection.is_inbound
                 && connection.has_lasted(now)
@@ -58,7 +58,7 @@ impl Connections {
     }
 }
 
-impl Connection {
+impl UpdateConnection {
     fn has_lasted(&self, now: Instant) -> bool {
         now >= self.opened_at + CONFIRMATION_PERIOD
     }
@@ -72,7 +72,7 @@ mod tests {
     fn younger_process_is_a_copy_while_the_older_is_connected() {
         let opened_at = Instant::now();
         let later = opened_at + CONFIRMATION_PERIOD;
-        let open = |host, is_inbound, run| Connection {
+        let open = |host, is_inbound, run| UpdateConnection {
             remote: [127, 0, 0, host].into(),
             is_inbound,
             run,

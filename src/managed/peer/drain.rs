@@ -2,7 +2,7 @@
 //!
 //! The records arrive by ordinary replication. Nothing in a response is stored, and it can only end the wait.
 
-use super::link::Link;
+use super::link::PeerLink;
 use super::message::{self, PeerRequest};
 use super::relay::Relay;
 use super::tls::{ServerStream, within};
@@ -44,14 +44,14 @@ impl Peers {
 }
 
 /// A host of release 0.4.0 closes the connection.
-async fn request(relay: &Relay, link: &Link) -> io::Result<DrainResponse> {
+async fn request(relay: &Relay, link: &PeerLink) -> io::Result<DrainResponse> {
     let mut stream = outbound::connect_for_request(relay, link).await?;
     message::send(&mut stream, &PeerRequest::Drain).await?;
     message::receive(&mut stream).await
 }
 
 /// Serves a member's request to drain this host.
-pub(super) async fn serve(relay: &Relay, link: &Link, mut stream: ServerStream) -> io::Result<()> {
+pub(super) async fn serve(relay: &Relay, link: &PeerLink, mut stream: ServerStream) -> io::Result<()> {
     // A copy's records say nothing about those of the member, and a reverted host has forgotten some of its own.
     if relay.quarantine().is_some() {
         return Err(ErrorKind::PermissionDenied.into());

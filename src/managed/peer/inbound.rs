@@ -4,7 +4,7 @@
 //! sent a request. So nobody else can delay etcd's traffic with handshakes, or escape the service's limits.
 
 use super::conversation::{Conversation, MAX_UNTRUSTED_ROUNDS};
-use super::link::Link;
+use super::link::PeerLink;
 use super::message::{self, MAX_MESSAGE_LENGTH, PeerRequest, TunnelResponse, Update};
 use super::relay::Relay;
 use super::tls::{self, ServerStream, within};
@@ -121,7 +121,7 @@ async fn serve_member(
 /// Answers a member's updates. Sets `is_counted` when it counts the connection as a sign that the member responds.
 async fn answer_updates(
     relay: &Relay,
-    link: &Link,
+    link: &PeerLink,
     mut stream: ServerStream,
     mut conversation: Conversation,
     mut update: Update,

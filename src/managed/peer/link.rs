@@ -21,7 +21,7 @@ const MAX_INBOUND_EXCHANGES: usize = 8;
 /// How long dialling must have failed before it is reported. After a start or a join, the first attempts often do.
 const DIAL_GRACE_PERIOD: Duration = Duration::from_secs(4);
 
-pub(super) struct Link {
+pub(super) struct PeerLink {
     pub member: Member,
     pub state: Mutex<LinkState>,
     /// Makes this host send its next update, or dial again, without waiting.
@@ -93,9 +93,9 @@ impl TunnelGroup {
     }
 }
 
-impl Link {
-    pub(super) fn new(member: Member) -> Link {
-        Link {
+impl PeerLink {
+    pub(super) fn new(member: Member) -> PeerLink {
+        PeerLink {
             member,
             state: Mutex::default(),
             wake: Notify::new(),

@@ -4,7 +4,7 @@
 //! member, and opens none until it works again. So after a partition, nothing waits for TCP's retransmissions.
 
 use super::conversation::{Conversation, MAX_UNTRUSTED_ROUNDS};
-use super::link::Link;
+use super::link::PeerLink;
 use super::message::{self, PeerRequest, PeerStanding, Update};
 use super::relay::Relay;
 use super::tls::{self, ClientStream, within};
@@ -25,7 +25,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 const REMOVAL_NOTICE_PERIOD: Duration = Duration::from_secs(60);
 
 /// Dials a member again and again, until one of the two hosts has left the cluster.
-pub(super) async fn keep_in_contact(relay: Arc<Relay>, link: Arc<Link>) {
+pub(super) async fn keep_in_contact(relay: Arc<Relay>, link: Arc<PeerLink>) {
     let (mut backoff, mut resolved) = (MIN_BACKOFF, Vec::new());
     while relay.roster().identity.is_some() && !is_finished(&link) {
         let error = match dial(&relay, &link, &mut resolved).await {
@@ -40,13 +40,13 @@ pub(super) async fn keep_in_contact(relay: Arc<Relay>, link: Arc<Link>) {
     relay.forget_link(link.member.id);
 }
 
-fn is_finished(link: &Link) -> bool {
+fn is_finished(link: &PeerLink) -> bool {
     let state = link.state.lock();
     state.removed_at.is_some_and(|at| state.has_left || at.elapsed() > REMOVAL_NOTICE_PERIOD)
 }
 
 /// Connects to the member's address. `resolved` keeps the result of the last name lookup, in case the next one fails.
-async fn dial(relay: &Relay, link: &Link, resolved: &mut Vec<SocketAddr>) -> io::Result<ClientStream> {
+async fn dial(relay: &Relay, link: &PeerLink, resolved: &mut Vec<SocketAddr>) -> io::Result<ClientStream> {
     let address = link.state.lock().address.as_ref().map(|signed| signed.address.clone());
     let address =
         address.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "its address is not known yet"))?;
@@ -60,7 +60,7 @@ async fn dial(relay: &Relay, link: &Link, resolved: &mut Vec<SocketAddr>) -> io:
 
 /// Opens a further connection to a member that answers this host's updates, for a tunnel or a drain. A quarantined host
 /// gets none, because it cannot speak for the member whose key it has.
-pub(super) async fn connect_for_request(relay: &Relay, link: &Link) -> io::Result<ClientStream> {
+pub(super) async fn connect_for_request(relay: &Relay, link: &PeerLink) -> io::Result<ClientStream> {
     if relay.quarantine().is_some() {
         return Err(ErrorKind::PermissionDenied.into());
     }
@@ -83,7 +83,7 @@ async fn connect(relay: &Relay, member: Id, addresses: &[SocketAddr]) -> io::Res
 /// Exchanges updates until the connection fails. Returns `Ok` if the member has moved to another address.
 ///
 /// Another host may answer at the address, such as the member's successor. It can then introduce itself.
-async fn exchange_updates(relay: &Arc<Relay>, link: &Link, mut stream: ClientStream) -> io::Result<()> {
+async fn exchange_updates(relay: &Arc<Relay>, link: &PeerLink, mut stream: ClientStream) -> io::Result<()> {
     let (socket_address, address) = (stream.get_ref().0.peer_addr()?, link.state.lock().address.clone());
     let mut conversation = begin_conversation(relay, &stream)?;
     let (mut own_report, mut untrusted_rounds) = (relay.own_report.clone(), 0);
@@ -164,7 +164,7 @@ fn describe_distrust(member: Id, conversation: &Conversation) -> &'static str {
     }
 }
 
-fn mark_connected(relay: &Relay, link: &Link, address: SocketAddr) {
+fn mark_connected(relay: &Relay, link: &PeerLink, address: SocketAddr) {
     let mut state = link.state.lock();
     if state.connected_to.replace(address).is_none() {
         (state.problem, state.failing_since) = (None, None);
@@ -175,7 +175,7 @@ fn mark_connected(relay: &Relay, link: &Link, address: SocketAddr) {
 }
 
 /// Returns whether the member was connected before.
-fn mark_disconnected(relay: &Relay, link: &Link, error: Option<io::Error>) -> bool {
+fn mark_disconnected(relay: &Relay, link: &PeerLink, error: Option<io::Error>) -> bool {
     let problem = error.map(|error| match error.kind() {
         ErrorKind::UnexpectedEof => "it closed the connection".to_owned(),
         _ => error.to_string(),

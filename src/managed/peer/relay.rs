@@ -1,7 +1,7 @@
 //! The state that all connections of one token share, and the task that keeps it in sync with the token.
 
 use super::counters::Counters;
-use super::link::Link;
+use super::link::PeerLink;
 use super::message::MAX_UPDATE_ENTRIES;
 use super::roster::Roster;
 use super::{Quarantine, outbound};
@@ -40,7 +40,7 @@ pub(super) struct Relay {
     pub counters: Mutex<Counters>,
     roster: Mutex<Arc<Roster>>,
     /// The other members, and removed ones that may not know of their removal yet.
-    links: Mutex<BTreeMap<Id, Arc<Link>>>,
+    links: Mutex<BTreeMap<Id, Arc<PeerLink>>>,
     /// The newest member list that an introduction has proved.
     pub proved_list: Mutex<Option<TrustedHosts>>,
     /// Whether a member has stored the last signature of this host, which is leaving.
@@ -83,11 +83,11 @@ impl Relay {
         Arc::clone(&self.roster.lock())
     }
 
-    pub(super) fn link(&self, member: Id) -> Option<Arc<Link>> {
+    pub(super) fn link(&self, member: Id) -> Option<Arc<PeerLink>> {
         self.links.lock().get(&member).cloned()
     }
 
-    pub(super) fn links(&self) -> Vec<Arc<Link>> {
+    pub(super) fn links(&self) -> Vec<Arc<PeerLink>> {
         self.links.lock().values().cloned().collect()
     }
 
@@ -113,7 +113,7 @@ impl Relay {
         HostReport { silent: Some(silent), list_number: self.roster().list.number, ..report }
     }
 
-    pub(super) fn member_links(&self) -> impl Iterator<Item = Arc<Link>> {
+    pub(super) fn member_links(&self) -> impl Iterator<Item = Arc<PeerLink>> {
         self.links().into_iter().filter(|link| link.state.lock().removed_at.is_none())
     }
 
@@ -214,7 +214,7 @@ impl Relay {
         let others = roster.members.values().filter(|member| member.id != roster.own);
         for member in others.filter(|_| roster.identity.is_some()) {
             links.entry(member.id).or_insert_with(|| {
-                let link = Arc::new(Link::new(member.clone()));
+                let link = Arc::new(PeerLink::new(member.clone()));
                 self.runtime.spawn(outbound::keep_in_contact(Arc::clone(self), Arc::clone(&link)));
                 link
             });

@@ -1,7 +1,7 @@
 //! The Unix sockets at which tunnels begin: one for etcd to each other member, and one for etcd's clients to each voter
 //! that is reachable.
 
-use super::link::Link;
+use super::link::PeerLink;
 use super::message::EtcdSocket;
 use super::relay::Relay;
 use super::tunnel;
@@ -95,7 +95,12 @@ fn update_entrances(
     result
 }
 
-async fn accept_connections(relay: Arc<Relay>, link: Arc<Link>, socket: EtcdSocket, listener: UnixListener) {
+async fn accept_connections(
+    relay: Arc<Relay>,
+    link: Arc<PeerLink>,
+    socket: EtcdSocket,
+    listener: UnixListener,
+) {
     loop {
         let Ok((local, _)) = listener.accept().await else {
             sleep(ACCEPT_RETRY_INTERVAL).await;

@@ -1,7 +1,7 @@
 //! Tunnels, each of which carries one connection from a Unix socket on this host to a socket of another member's etcd.
 //! They connect only members that have the same generation of etcd.
 
-use super::link::{Link, LinkState, TunnelGroup};
+use super::link::{LinkState, PeerLink, TunnelGroup};
 use super::message::{self, EtcdSocket, PeerRequest, TunnelResponse};
 use super::relay::Relay;
 use super::tls::{ClientStream, ServerStream, within};
@@ -22,7 +22,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Carries a local connection to a socket of the member's etcd. Closes it at once if the member is unreachable.
 pub(super) async fn open(
     relay: &Relay,
-    link: &Link,
+    link: &PeerLink,
     socket: EtcdSocket,
     local: UnixStream,
 ) -> io::Result<()> {
@@ -49,7 +49,7 @@ pub(super) async fn open(
 
 async fn request(
     relay: &Relay,
-    link: &Link,
+    link: &PeerLink,
     socket: EtcdSocket,
     generation: Generation,
 ) -> io::Result<ClientStream> {
@@ -67,7 +67,7 @@ async fn request(
 /// Serves a member's request for a tunnel to this host's etcd.
 pub(super) async fn serve(
     relay: &Relay,
-    link: &Link,
+    link: &PeerLink,
     mut remote: ServerStream,
     socket: EtcdSocket,
     generation: Generation,
@@ -102,7 +102,7 @@ async fn respond(remote: &mut ServerStream, error: Option<String>) -> io::Result
 /// are members, nor while this host is quarantined.
 async fn run_while_allowed(
     relay: &Relay,
-    link: &Link,
+    link: &PeerLink,
     group: &TunnelGroup,
     generation: Generation,
     tunnel: impl Future<Output = io::Result<()>>,

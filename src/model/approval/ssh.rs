@@ -30,11 +30,11 @@ pub(super) struct SshKey {
     /// The wire encoding (RFC 4253 §6.6). A key has only one.
     blob: Vec<u8>,
     algorithm: &'static str,
-    material: Material,
+    material: SshMaterial,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Material {
+enum SshMaterial {
     Ed25519(Vec<u8>),
     Ecdsa(Curve, Hash, Vec<u8>),
     Rsa(RsaPublic),
@@ -45,7 +45,7 @@ impl SshKey {
         let (algorithm, material) = match split_strings(blob).ok_or(DAMAGED)?[..] {
             [b"ssh-ed25519", point] => {
                 ed25519::PublicKey::new(point).map_err(|_| DAMAGED)?;
-                ("ssh-ed25519", Material::Ed25519(point.to_vec()))
+                ("ssh-ed25519", SshMaterial::Ed25519(point.to_vec()))
             }
             [b"ssh-rsa", exponent, modulus] => ("ssh-rsa", parse_rsa(exponent, modulus)?),
             [name, curve, point] => parse_ecdsa(name, curve, point)?,
@@ -85,8 +85,8 @@ impl SshKey {
     /// The part of the key that determines who can sign: the point, or the modulus.
     pub(super) fn identity(&self) -> &[u8] {
         match &self.material {
-            Material::Ed25519(point) | Material::Ecdsa(_, _, point) => point,
-            Material::Rsa(key) => &key.modulus,
+            SshMaterial::Ed25519(point) | SshMaterial::Ecdsa(_, _, point) => point,
+            SshMaterial::Rsa(key) => &key.modulus,
         }
     }
 
@@ -97,11 +97,11 @@ impl SshKey {
             signed.extend(string);
         }
         match &self.material {
-            Material::Ed25519(point) => ed25519::PublicKey::new(point)?.verify(&signed, signature),
-            Material::Ecdsa(curve, hash, point) => {
+            SshMaterial::Ed25519(point) => ed25519::PublicKey::new(point)?.verify(&signed, signature),
+            SshMaterial::Ecdsa(curve, hash, point) => {
                 ec::PublicKey::new(*curve, point)?.verify(&hash.digest(&signed), signature)
             }
-            Material::Rsa(key) => {
+            SshMaterial::Rsa(key) => {
                 let digest_info = [Hash::Sha512.digest_info_prefix(), &Hash::Sha512.digest(&signed)].concat();
                 rsa::PublicKey::new(key)?.verify_pkcs1(&digest_info, signature)
             }
@@ -150,7 +150,7 @@ fn split_strings(mut rest: &[u8]) -> Option<Vec<&[u8]>> {
     rest.is_empty().then_some(strings)
 }
 
-fn parse_ecdsa(name: &[u8], curve_name: &[u8], point: &[u8]) -> Parsed<(&'static str, Material)> {
+fn parse_ecdsa(name: &[u8], curve_name: &[u8], point: &[u8]) -> Parsed<(&'static str, SshMaterial)> {
     let (algorithm, curve, hash) = ECDSA.into_iter().find(|row| row.0.as_bytes() == name).ok_or(DAMAGED)?;
     let is_canonical = name.strip_prefix(b"ecdsa-sha2-") == Some(curve_name)
         && point.len() == 1 + 2 * curve.field_length()
@@ -158,10 +158,10 @@ fn parse_ecdsa(name: &[u8], curve_name: &[u8], point: &[u8]) -> Parsed<(&'static
     if !is_canonical || ec::PublicKey::new(curve, point).is_err() {
         return Err(DAMAGED);
     }
-    Ok((algorithm, Material::Ecdsa(curve, hash, point.to_vec())))
+    Ok((algorithm, SshMaterial::Ecdsa(curve, hash, point.to_vec())))
 }
 
-fn parse_rsa(exponent: &[u8], modulus: &[u8]) -> Parsed<Material> {
+fn parse_rsa(exponent: &[u8], modulus: &[u8]) -> Parsed<SshMaterial> {
     let magnitude = |mpint: &[u8]| match mpint {
         [0, 0x80..=0xff, ..] => Ok(mpint[1..].to_vec()),
         [1..0x80, ..] => Ok(mpint.to_vec()),
@@ -173,5 +173,5 @@ fn parse_rsa(exponent: &[u8], modulus: &[u8]) -> Parsed<Material> {
     } else if key.public_exponent.len() > MAX_RSA_EXPONENT_LENGTH || rsa::PublicKey::new(&key).is_err() {
         return Err("the RSA key is invalid, or has more than 8192 bits");
     }
-    Ok(Material::Rsa(key))
+    Ok(SshMaterial::Rsa(key))
 }

@@ -17,7 +17,7 @@ use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::path::file_error;
 use strongroom_crypto::Hash;
-use strongroom_crypto::hash::Context;
+use strongroom_crypto::hash::HashContext;
 
 const BACKUP_FILE_MAGIC: &[u8] = b"strongroom backup ";
 /// The length of the format version, with the newline after it.
@@ -114,7 +114,7 @@ pub struct EncryptedStream {
     /// The file, positioned at the first chunk.
     pub file: File,
     /// The hash of everything before the first chunk.
-    pub hash: Context,
+    pub hash: HashContext,
     /// The length of the chunks in bytes. The checksum follows them.
     pub length: u64,
 }
@@ -166,7 +166,7 @@ impl BackupFile {
         if header.recipients.len() > MAX_RECIPIENTS {
             return Err(build_damaged_file_error(path, "the backup's header lists too many recipients"));
         }
-        let mut hash = Context::new(Hash::Sha256);
+        let mut hash = HashContext::new(Hash::Sha256);
         hash.update(&start);
         hash.update(&json);
         let stream = EncryptedStream { file, hash, length: rest - CHECKSUM_LENGTH };

@@ -2,7 +2,7 @@
 
 use super::blocks::{BlockMode, BufferedBlockCipher};
 use super::gcm::{gcm, start_gcm_for_data};
-use super::operation::{BufferedTransform, MacVerifier, Stream, run_transform};
+use super::operation::{BufferedTransform, MacVerifier, StreamMode, run_transform};
 use super::{
     Key, Mechanism, MessageParamsType, ParamShape, Params, Transform, cmac::start_cmac, row, secret,
 };
@@ -45,7 +45,7 @@ fn start_ctr(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<
     let Params::Ctr { counter_bits, block } = params else { return Err(Error::MechanismParamInvalid) };
     let mode = Mode::Ctr { counter_bits };
     let mut cipher = BlockCipher::new(mode, direction, key.value(), &block)?;
-    Ok(Box::new(Stream(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))
+    Ok(Box::new(StreamMode(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))
 }
 
 /// Starts AES key wrap as a cipher: RFC 5649 if `padded`, otherwise RFC 3394. Only the default initial value is

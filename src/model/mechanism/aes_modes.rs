@@ -1,7 +1,7 @@
 //! Less common modes of AES (PKCS#11 3.2 §6.10, §6.13): CFB, OFB, CCM, GMAC.
 
 use super::gcm::check_gcm_params;
-use super::operation::{BufferedTransform, MacVerifier, Stream, run_transform};
+use super::operation::{BufferedTransform, MacVerifier, StreamMode, run_transform};
 use super::{Key, Mechanism, MessageParamsType, ParamShape, Params, Transform, row};
 use crate::config::AllowSwitch;
 use cryptoki_sys::*;
@@ -16,7 +16,7 @@ const KEY_SIZE_RANGE: (u64, u64) = (16, 32);
 fn stream(key: &Key, params: Params, mode: Mode, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
     let mut cipher = BlockCipher::new(mode, direction, key.value(), &iv)?;
-    Ok(Box::new(Stream(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))
+    Ok(Box::new(StreamMode(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))
 }
 
 /// Starts AES-CCM. It needs the data length up front, so input is buffered and must match the length in the parameter.

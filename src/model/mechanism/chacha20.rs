@@ -1,6 +1,6 @@
 //! ChaCha20 and ChaCha20-Poly1305 (PKCS#11 3.2 §6.58, §6.61; RFC 8439): keys of 32 bytes.
 
-use super::operation::{BufferedTransform, Stream};
+use super::operation::{BufferedTransform, StreamMode};
 use super::{Key, Mechanism, MessageParamsType, ParamShape, Params, Transform, row, secret};
 use cryptoki_sys::*;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ fn key_bytes(key: &Key) -> Result<&[u8; KEY_LENGTH]> {
 /// Starts unauthenticated ChaCha20, in which encryption and decryption are the same operation.
 fn start_chacha20(key: &Key, params: &Params) -> Result<Box<dyn Transform>> {
     let Params::ChaCha20 { block, nonce } = params else { return Err(Error::MechanismParamInvalid) };
-    let mut cipher = chacha20::Stream::new(key.value(), nonce, *block)?;
-    Ok(Box::new(Stream(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))
+    let mut cipher = chacha20::ChaChaStream::new(key.value(), nonce, *block)?;
+    Ok(Box::new(StreamMode(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))
 }
 
 /// Starts ChaCha20-Poly1305. Decryption releases no plaintext until the tag is verified.

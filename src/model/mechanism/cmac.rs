@@ -13,14 +13,14 @@ use strongroom_crypto::{Direction, Mode};
 use zeroize::Zeroizing;
 
 const BLOCK_SIZE: usize = 16;
-type Block = Zeroizing<[u8; BLOCK_SIZE]>;
+type MacBlock = Zeroizing<[u8; BLOCK_SIZE]>;
 
 struct ResumableCmac {
     key: Arc<Key>,
     state: Cmac,
     length: usize,
     /// The last block of input so far, which may be partial.
-    last: Block,
+    last: MacBlock,
     last_length: usize,
     /// Whether any input blocks preceded `last`.
     has_earlier_blocks: bool,
@@ -38,15 +38,15 @@ impl ResumableCmac {
             (last_length, self.has_earlier_blocks || all > last_length);
     }
 
-    fn process_ecb_block(&self, direction: Direction, block: &mut Block) -> Result<()> {
+    fn process_ecb_block(&self, direction: Direction, block: &mut MacBlock) -> Result<()> {
         let input = block.clone();
         BlockCipher::new(Mode::Ecb, direction, self.key.value(), &[])?.update(&input[..], &mut block[..])
     }
 
     /// Computes one block that gives the same CMAC chaining value as all input before the last block. This finalizes
     /// `self.state`.
-    fn equivalent_prefix_block(&mut self) -> Result<Block> {
-        let mut subkey = Block::default();
+    fn equivalent_prefix_block(&mut self) -> Result<MacBlock> {
+        let mut subkey = MacBlock::default();
         self.process_ecb_block(Direction::Encrypt, &mut subkey)?;
         let mut last = self.last.clone();
         last[self.last_length..].fill(0);
@@ -63,7 +63,7 @@ impl ResumableCmac {
 }
 
 /// Doubles a block in GF(2^128), as CMAC subkey generation requires (SP 800-38B §6.1).
-fn double_in_field(block: &Block) -> Block {
+fn double_in_field(block: &MacBlock) -> MacBlock {
     let number = u128::from_be_bytes(**block);
     Zeroizing::new(((number << 1) ^ (0x87 * (number >> 127))).to_be_bytes())
 }
@@ -116,7 +116,7 @@ pub(super) fn start_cmac(key: Arc<Key>, params: Params, truncate: bool) -> Resul
         Params::MacLength(length) if truncate && (1..=BLOCK_SIZE).contains(&length) => length,
         _ => return Err(Error::MechanismParamInvalid),
     };
-    let (state, last) = (Cmac::new(key.value())?, Block::default());
+    let (state, last) = (Cmac::new(key.value())?, MacBlock::default());
     Ok(Box::new(ResumableCmac { key, state, length, last, last_length: 0, has_earlier_blocks: false }))
 }
 

@@ -2,12 +2,12 @@
 
 use super::{Mechanism, ParamShape, Params, Transform, row};
 use strongroom_base::error::Result;
-use strongroom_crypto::hash::{Context, Hash};
+use strongroom_crypto::hash::{Hash, HashContext};
 use strongroom_crypto::resumable::Resumable;
 
 struct Digest {
     hash: Hash,
-    context: Context,
+    context: HashContext,
 }
 
 impl Transform for Digest {
@@ -24,7 +24,7 @@ impl Transform for Digest {
         Ok(length)
     }
     fn clear(&mut self) -> bool {
-        self.context = Context::new(self.hash);
+        self.context = HashContext::new(self.hash);
         true
     }
     fn restart(&mut self, _: &mut Params) -> bool {
@@ -37,7 +37,7 @@ impl Transform for Digest {
 
 macro_rules! digest {
     ($id:ident, $hash:ident, $approved:expr) => {
-        row!($id, ParamShape::None, &[], (0, 0), $approved, digest: |_| Ok(Box::new(Digest { hash: Hash::$hash, context: Context::new(Hash::$hash) })))
+        row!($id, ParamShape::None, &[], (0, 0), $approved, digest: |_| Ok(Box::new(Digest { hash: Hash::$hash, context: HashContext::new(Hash::$hash) })))
     };
 }
 

@@ -7,7 +7,7 @@ use super::{Key, Mechanism, ParamShape, Params, montgomery, row};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::der::{self, OCTET_STRING, Reader};
+use strongroom_crypto::der::{self, DerReader, OCTET_STRING};
 use strongroom_crypto::{Secret, aes, ec};
 
 const ECDH_KEY_TYPES: &[u64] = &[CKK_EC, CKK_EC_MONTGOMERY];
@@ -72,7 +72,7 @@ fn unwrap(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> {
 }
 
 fn unwrap_with_der_point(key: &Arc<Key>, params: Params, wrapped: &[u8]) -> Result<Secret> {
-    let mut reader = Reader::new(wrapped);
+    let mut reader = DerReader::new(wrapped);
     let point = reader.take(OCTET_STRING).ok_or(Error::EncryptedDataInvalid)?;
     unwrap_with_ephemeral_point(key, params, point, reader.rest())
 }

@@ -11,26 +11,26 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_crypto::hash::Hmac;
-use strongroom_crypto::sp800_108::{Field, IntegerFormat, Mode, Prf as Keyed, derive};
+use strongroom_crypto::sp800_108::{IntegerFormat, KeyedPrf, Mode, PrfInputField, derive};
 use strongroom_crypto::xcbc::BLOCK;
 
 /// Converts a key of any length to the 16 bytes that AES-CMAC and AES-XCBC need, by running the PRF over it with an
 /// all-zero key (RFC 4434 §2, RFC 4615 §3).
-fn normalize_aes_key(key: &[u8], zero_key_prf: &Keyed) -> Result<Secret> {
+fn normalize_aes_key(key: &[u8], zero_key_prf: &KeyedPrf) -> Result<Secret> {
     if key.len() == BLOCK { Ok(key.into()) } else { zero_key_prf.run(key) }
 }
 
 /// Calls `f` with the PRF initialised with `key`.
-fn with_prf<T>(prf: Prf, key: &[u8], f: impl FnOnce(&Keyed) -> Result<T>) -> Result<T> {
+fn with_prf<T>(prf: Prf, key: &[u8], f: impl FnOnce(&KeyedPrf) -> Result<T>) -> Result<T> {
     match prf {
-        Prf::Hmac(hash) => f(&Keyed::Hmac(Hmac::new(hash, key))),
-        Prf::AesCmac => f(&Keyed::Cmac(&normalize_aes_key(key, &Keyed::Cmac(&[0; BLOCK]))?)),
+        Prf::Hmac(hash) => f(&KeyedPrf::Hmac(Hmac::new(hash, key))),
+        Prf::AesCmac => f(&KeyedPrf::Cmac(&normalize_aes_key(key, &KeyedPrf::Cmac(&[0; BLOCK]))?)),
         Prf::AesXcbc if key.len() < BLOCK => {
             let mut filled = Secret::zeroed(BLOCK);
             filled[..key.len()].copy_from_slice(key);
-            f(&Keyed::Xcbc(&filled))
+            f(&KeyedPrf::Xcbc(&filled))
         }
-        Prf::AesXcbc => f(&Keyed::Xcbc(&normalize_aes_key(key, &Keyed::Xcbc(&[0; BLOCK]))?)),
+        Prf::AesXcbc => f(&KeyedPrf::Xcbc(&normalize_aes_key(key, &KeyedPrf::Xcbc(&[0; BLOCK]))?)),
     }
 }
 
@@ -67,7 +67,7 @@ fn derive_prf_plus(key: &Arc<Key>, params: Params, length: Option<usize>) -> Res
     let (ike, seed) = parse_params_and_prf_input(params)?;
     let length = length.ok_or(Error::TemplateIncomplete)?;
     let counter = IntegerFormat { little_endian: false, bytes: 1 };
-    let fields = [Field::Chain, Field::Data(&seed), Field::Counter(counter)];
+    let fields = [PrfInputField::Chain, PrfInputField::Data(&seed), PrfInputField::Counter(counter)];
     with_prf(ike.prf, key.value(), |prf| derive(prf, &Mode::Feedback(&[]), &fields, &[length]))
 }
 
@@ -84,7 +84,12 @@ fn derive_ike1_extended(key: &Arc<Key>, params: Params, length: Option<usize>) -
             Some(beginning) if seed.is_empty() && length <= prf.length() => Ok(beginning.into()),
             _ => {
                 let initial: &[u8] = if seed.is_empty() { &[0] } else { &[] };
-                derive(prf, &Mode::Feedback(initial), &[Field::Chain, Field::Data(&seed)], &[length])
+                derive(
+                    prf,
+                    &Mode::Feedback(initial),
+                    &[PrfInputField::Chain, PrfInputField::Data(&seed)],
+                    &[length],
+                )
             }
         }
     })

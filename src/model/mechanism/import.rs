@@ -7,7 +7,7 @@ use super::{KeyMaterial, Params, dh, edwards, hss, ml_dsa, ml_kem, montgomery, s
 use crate::object::{AttributeType, Object, Value, rules};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::der::{self, OCTET_STRING, OID, Reader, SEQUENCE};
+use strongroom_crypto::der::{self, DerReader, OCTET_STRING, OID, SEQUENCE};
 use strongroom_crypto::pkcs8::{self, PrivateKey};
 use strongroom_crypto::{
     self as crypto, Curve, RsaParts, RsaPublic, Secret, ec, power, rsa, triple_des, types,
@@ -143,7 +143,7 @@ fn check_point_matches(material: &KeyMaterial, point: &[u8]) -> Result<()> {
 /// bytes are not such padding, they are kept and make the key invalid.
 pub fn strip_zero_padding(class: u64, mut bytes: Secret, declared_length: Option<usize>) -> Secret {
     let length = match class {
-        CKO_PRIVATE_KEY => Reader::new(&bytes).take_tlv(SEQUENCE).map(<[u8]>::len),
+        CKO_PRIVATE_KEY => DerReader::new(&bytes).take_tlv(SEQUENCE).map(<[u8]>::len),
         _ => declared_length,
     };
     let fill = length.and_then(|length| bytes.get(length..));
@@ -327,7 +327,7 @@ pub(super) fn split_key_pair_attributes(
 /// `DomainParamsInvalid`.
 pub(super) fn unknown_curve_error(params: &[u8]) -> Error {
     let named = [OID, PRINTABLE_STRING].iter().any(|tag| {
-        let mut reader = Reader::new(params);
+        let mut reader = DerReader::new(params);
         reader.take(*tag).is_some() && reader.is_empty()
     });
     if named {
@@ -349,7 +349,7 @@ pub(super) fn extract_fixed_length_point(length: usize, bytes: &[u8]) -> Result<
 pub(super) fn extract_ec_point_bytes(curve: Curve, bytes: &[u8]) -> Result<&[u8]> {
     let length = curve.field_length();
     let plausible = |point: &&[u8]| point.len() == 1 + 2 * length || point.len() == 1 + length;
-    let mut reader = Reader::new(bytes);
+    let mut reader = DerReader::new(bytes);
     let inner = reader.take(OCTET_STRING).filter(|_| reader.is_empty());
     inner.filter(plausible).or(Some(bytes).filter(plausible)).ok_or(Error::AttributeValueInvalid)
 }

@@ -9,7 +9,7 @@ use crate::object::rules::HMAC_KEY_TYPES;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::sp800_108::{self, Field, Mode};
+use strongroom_crypto::sp800_108::{self, Mode, PrfInputField};
 use strongroom_crypto::{Secret, cancellation, derive};
 
 pub(super) const KEY_SIZE_RANGE: (u64, u64) = (1, MAX_SECRET_LENGTH);
@@ -52,14 +52,16 @@ fn derive_hkdf(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<
 
 /// Converts the caller's CK_PRF_DATA_PARAM entries into the PRF input fields of an SP 800-108 KDF. The iteration
 /// variable must occur exactly once. The counter and the output length may each occur at most once.
-fn fields<'a>(kdf: &'a Kdf, counter_mode: bool) -> Result<Vec<Field<'a>>> {
+fn fields<'a>(kdf: &'a Kdf, counter_mode: bool) -> Result<Vec<PrfInputField<'a>>> {
     let one = |field: &'a KdfField| {
         Ok(match field {
-            KdfField::Iteration(Some(format)) if counter_mode => Field::Counter(*format),
-            KdfField::Iteration(None) if !counter_mode => Field::Chain,
-            KdfField::Counter(format) if !counter_mode => Field::Counter(*format),
-            KdfField::Length { format, segments } => Field::Length { format: *format, segments: *segments },
-            KdfField::Data(input) => Field::Data(input.bytes()?),
+            KdfField::Iteration(Some(format)) if counter_mode => PrfInputField::Counter(*format),
+            KdfField::Iteration(None) if !counter_mode => PrfInputField::Chain,
+            KdfField::Counter(format) if !counter_mode => PrfInputField::Counter(*format),
+            KdfField::Length { format, segments } => {
+                PrfInputField::Length { format: *format, segments: *segments }
+            }
+            KdfField::Data(input) => PrfInputField::Data(input.bytes()?),
             _ => return Err(Error::MechanismParamInvalid),
         })
     };
@@ -98,8 +100,8 @@ pub(super) fn derive_sp800_108_with_any_key_type(
 ) -> Result<Secret> {
     let Params::Kdf(kdf) = params else { return Err(Error::MechanismParamInvalid) };
     let prf = match kdf.prf {
-        Prf::Hmac(hash) => sp800_108::Prf::Hmac(key.hmac(hash)),
-        Prf::AesCmac if key.key_type() == Some(CKK_AES) => sp800_108::Prf::Cmac(key.value()),
+        Prf::Hmac(hash) => sp800_108::KeyedPrf::Hmac(key.hmac(hash)),
+        Prf::AesCmac if key.key_type() == Some(CKK_AES) => sp800_108::KeyedPrf::Cmac(key.value()),
         _ => return Err(Error::KeyTypeInconsistent),
     };
     let mode = mode(&kdf);

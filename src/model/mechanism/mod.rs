@@ -84,9 +84,9 @@ pub(crate) type StartRecover = fn(Arc<Key>, Params) -> Result<Box<dyn Transform>
 pub(crate) type GenerateKeyFn = fn(Params, &Object) -> Result<Secret>;
 /// A function that generates (public, private) key material from the validated public and private templates.
 pub(crate) type GenerateKeyPairFn = fn(Params, &Object, &Object) -> Result<(KeyMaterial, KeyMaterial)>;
-pub type Wrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
-pub type Unwrap = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
-/// Like [`Unwrap`], but with implicit rejection: invalid padding yields a deterministic pseudorandom key instead of an
+pub type WrapFn = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
+pub type UnwrapFn = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
+/// Like [`UnwrapFn`], but with implicit rejection: invalid padding yields a deterministic pseudorandom key instead of an
 /// error. The `&[usize]` argument lists the lengths that this substitute key may have; if it is empty, any length is
 /// allowed.
 pub(crate) type UnwrapImplicitReject = fn(&Arc<Key>, &[u8], &[usize]) -> Result<Secret>;
@@ -130,8 +130,8 @@ pub struct Mechanism {
     pub recover: Option<StartRecover>,
     pub generate: Option<GenerateKeyFn>,
     pub generate_pair: Option<GenerateKeyPairFn>,
-    pub wrap: Option<Wrap>,
-    pub unwrap: Option<Unwrap>,
+    pub wrap: Option<WrapFn>,
+    pub unwrap: Option<UnwrapFn>,
     pub unwrap_implicit_reject: Option<UnwrapImplicitReject>,
     pub derive: Option<Derive>,
     /// Derives a data object rather than a secret key.

@@ -7,7 +7,7 @@
 use super::{GcmEncryption, Params};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
-use strongroom_crypto::hash::{Context, Hash};
+use strongroom_crypto::hash::{Hash, HashContext};
 use strongroom_crypto::resumable::Resumable;
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
@@ -89,9 +89,9 @@ pub trait Verifier: Send {
 }
 
 /// A stream cipher such as CTR, whose output is immediate and as long as its input.
-pub struct Stream<F>(pub F);
+pub struct StreamMode<F>(pub F);
 
-impl<F: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> Transform for Stream<F> {
+impl<F: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> Transform for StreamMode<F> {
     fn update_length(&self, input: usize) -> usize {
         input
     }
@@ -194,20 +194,20 @@ impl<W: FnMut(&[u8], &[u8]) -> Result<()> + Send> Verifier for BufferedVerifier<
 
 /// A hash-then-sign operation: hashes the input, then passes the digest to `f`.
 pub(crate) struct HashThenSign<W> {
-    context: Context,
+    context: HashContext,
     length: usize,
     f: W,
 }
 
 impl<W: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> HashThenSign<W> {
     pub(crate) fn new(hash: Hash, length: usize, f: W) -> Self {
-        Self { context: Context::new(hash), length, f }
+        Self { context: HashContext::new(hash), length, f }
     }
 }
 
 /// Returns the digest of all data so far, and its length. The digest fits a stack array, because no hash outputs more
 /// than 64 bytes.
-fn digest(context: &mut Context) -> ([u8; 64], usize) {
+fn digest(context: &mut HashContext) -> ([u8; 64], usize) {
     let (mut digest, length) = ([0; 64], context.length());
     context.finish(&mut digest[..length]);
     (digest, length)
@@ -233,13 +233,13 @@ impl<W: FnMut(&[u8], &mut [u8]) -> Result<()> + Send> Transform for HashThenSign
 
 /// A hash-then-verify operation: hashes the input, then passes the digest and the signature to `f`.
 pub(crate) struct HashThenVerify<W> {
-    context: Context,
+    context: HashContext,
     f: W,
 }
 
 impl<W: FnMut(&[u8], &[u8]) -> Result<()> + Send> HashThenVerify<W> {
     pub(crate) fn new(hash: Hash, f: W) -> Self {
-        Self { context: Context::new(hash), f }
+        Self { context: HashContext::new(hash), f }
     }
 }
 

@@ -5,7 +5,7 @@ use super::{Key, Mechanism, ParamShape, row};
 use crate::object::{AttributeType, Template, Value};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::der::Reader;
+use strongroom_crypto::der::DerReader;
 use strongroom_crypto::pkcs8;
 
 const KEY_TYPES: &[u64] =
@@ -35,7 +35,7 @@ fn public_key_templates(key: &Key) -> Result<(Template, Template)> {
     let material = match key.key_type().ok_or(Error::KeyTypeInconsistent)? {
         CKK_RSA => vec![bytes(CKA_MODULUS), bytes(CKA_PUBLIC_EXPONENT)],
         CKK_DH => {
-            let value = Reader::new(own).unsigned().ok_or(Error::GeneralError)?;
+            let value = DerReader::new(own).unsigned().ok_or(Error::GeneralError)?;
             vec![bytes(CKA_PRIME), bytes(CKA_BASE), (CKA_VALUE, Value::Bytes(value.to_vec()))]
         }
         CKK_EC | CKK_EC_EDWARDS | CKK_EC_MONTGOMERY => vec![bytes(CKA_EC_PARAMS), bytes(CKA_EC_POINT)],

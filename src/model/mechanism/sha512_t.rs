@@ -9,7 +9,7 @@ use super::{Key, Mechanism, ParamShape, Params, Transform, row};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
-use strongroom_crypto::sha512_t::{Context, Hmac, IncrementalHash};
+use strongroom_crypto::sha512_t::{HashContext, Hmac, IncrementalHash};
 
 fn bits(params: &Params) -> Result<usize> {
     let Params::MacLength(bits) = params else { return Err(Error::MechanismParamInvalid) };
@@ -41,10 +41,10 @@ impl<S: Send> Transform for Sha512TOperation<S> {
 }
 
 fn digest(params: &Params) -> Result<Box<dyn Transform>> {
-    let state = Context::new(bits(params)?)?;
+    let state = HashContext::new(bits(params)?)?;
     let length = state.length();
-    let finish = |mut state: Context, out: &mut [u8]| state.finish(out);
-    Ok(Box::new(Sha512TOperation { state: Some(state), length, update: Context::update, finish }))
+    let finish = |mut state: HashContext, out: &mut [u8]| state.finish(out);
+    Ok(Box::new(Sha512TOperation { state: Some(state), length, update: HashContext::update, finish }))
 }
 
 fn hmac(key: &Key, params: &Params) -> Result<Box<dyn Transform>> {
@@ -55,7 +55,7 @@ fn hmac(key: &Key, params: &Params) -> Result<Box<dyn Transform>> {
 
 /// Derives a key by hashing the base key's value with SHA-512/t.
 fn derive(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
-    let mut state = Context::new(bits(params)?)?;
+    let mut state = HashContext::new(bits(params)?)?;
     let mut whole = Secret::zeroed(state.length());
     state.update(key.value());
     state.finish(&mut whole);

@@ -5,7 +5,7 @@ use super::rules::AttributeRules;
 use super::{AttributeType, Object, Template, Value};
 use cryptoki_sys::*;
 use std::borrow::Cow;
-use strongroom_crypto::der::{self, OCTET_STRING, Reader};
+use strongroom_crypto::der::{self, DerReader, OCTET_STRING};
 use strongroom_crypto::{Curve, Edwards, Montgomery};
 
 /// An indexed attribute's type and value. The token's database stores a keyed hash of each term, and looks objects up
@@ -32,7 +32,7 @@ const INDEXED_ATTRIBUTES: &[AttributeType] = &[
 /// Converts an EC point to the form in which keys store it: a DER OCTET STRING. A search template may contain the raw
 /// point instead.
 fn canonical_point(bytes: &[u8]) -> Cow<'_, [u8]> {
-    let mut reader = Reader::new(bytes);
+    let mut reader = DerReader::new(bytes);
     let inner = reader.take(OCTET_STRING).filter(|_| reader.is_empty());
     // A leading tag is not enough to recognise DER: a raw uncompressed point also begins with 4, the OCTET STRING tag,
     // and its second byte may look like a length. So the point length is checked too.

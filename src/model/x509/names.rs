@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 use strongroom_base::format::hex;
 use strongroom_base::text::needs_escape;
-use strongroom_crypto::der::{OID, Reader};
+use strongroom_crypto::der::{DerReader, OID};
 use x509_cert::attr::AttributeTypeAndValue;
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::name::{Name, RdnSequence, RelativeDistinguishedName};
@@ -55,9 +55,9 @@ const ATTRIBUTE_TYPES: &[(&str, &str)] = &[
 pub fn format_rfc4514(der: &[u8]) -> String {
     let minimal = with_minimal_lengths(der);
     let text = || {
-        let (mut sequence, mut rdns) = (Reader::new(&minimal).sequence()?, Vec::new());
+        let (mut sequence, mut rdns) = (DerReader::new(&minimal).sequence()?, Vec::new());
         while !sequence.is_empty() {
-            let (mut set, mut attributes) = (Reader::new(sequence.take(SET)?), Vec::new());
+            let (mut set, mut attributes) = (DerReader::new(sequence.take(SET)?), Vec::new());
             while !set.is_empty() {
                 let mut attribute = set.sequence()?;
                 let oid = ObjectIdentifier::from_bytes(attribute.take(OID)?).ok()?;

@@ -15,7 +15,7 @@ use strongroom_client::admin::{Connection, FailedAttempt, Placement, Session, re
 use strongroom_client::cluster::{HostIndex, HostSelector, HostSet, Standing};
 use strongroom_crypto::Secret;
 use strongroom_model::object::Value;
-use strongroom_model::token::User;
+use strongroom_model::token::UserListing;
 use strongroom_protocol::admin::report::{Failure, failure};
 use strongroom_protocol::notice::Availability;
 
@@ -37,7 +37,7 @@ pub struct BatchHosts {
     selector: Option<Arc<HostSelector>>,
     /// The host of the command's own session.
     first: HostIndex,
-    login: Option<(User, Secret)>,
+    login: Option<(UserListing, Secret)>,
     /// The hosts that have or had a worker.
     started: Mutex<HostSet>,
 }
@@ -50,7 +50,7 @@ pub(super) fn fail_in_session(session: &Session, error: Error) -> HostFailure {
 }
 
 impl BatchHosts {
-    pub fn new(connection: &Connection, login: Option<(User, Secret)>) -> BatchHosts {
+    pub fn new(connection: &Connection, login: Option<(UserListing, Secret)>) -> BatchHosts {
         BatchHosts {
             selector: Some(connection.selector()),
             first: connection.host(),

@@ -20,7 +20,7 @@ pub type JobOutcome = Result<Vec<u8>, Failure>;
 pub(super) type NumberedJob = (usize, Job);
 
 pub struct Queue {
-    state: Mutex<State>,
+    state: Mutex<QueueState>,
     has_room: Condvar,
     has_jobs: Condvar,
     has_results: Condvar,
@@ -35,7 +35,7 @@ struct Entry {
 }
 
 #[derive(Default)]
-struct State {
+struct QueueState {
     /// The inputs that have not been reported. The first has the position `reported`.
     entries: VecDeque<Entry>,
     reported: usize,
@@ -75,7 +75,7 @@ fn max_signature_length(key_type: u64) -> usize {
     }
 }
 
-fn wait<'a>(condition: &Condvar, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
+fn wait<'a>(condition: &Condvar, state: MutexGuard<'a, QueueState>) -> MutexGuard<'a, QueueState> {
     condition.wait(state).unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -83,7 +83,7 @@ impl Default for Queue {
     /// Creates a queue with one candidate host.
     fn default() -> Queue {
         Queue {
-            state: Mutex::new(State { candidate_hosts: 1, ..State::default() }),
+            state: Mutex::new(QueueState { candidate_hosts: 1, ..QueueState::default() }),
             has_room: Condvar::new(),
             has_jobs: Condvar::new(),
             has_results: Condvar::new(),
@@ -261,7 +261,7 @@ impl Queue {
     }
 }
 
-impl State {
+impl QueueState {
     fn is_over(&self) -> bool {
         self.is_closed || self.stop_cause.is_some()
     }

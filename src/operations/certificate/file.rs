@@ -4,7 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use der::{Decode, Header, Reader as _, SliceReader};
 use std::path::Path;
-use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
+use strongroom_crypto::der::{DerReader, INTEGER, SEQUENCE};
 use strongroom_keyfile::pem;
 use strongroom_model::config;
 use strongroom_model::x509::{CertificateHead, has_unreadable_dates};
@@ -36,7 +36,7 @@ impl DocumentKind {
         if CertificateHead::parse(der).is_some() {
             return Some(DocumentKind::Certificate);
         }
-        let mut info = Reader::new(der).sequence()?.sequence()?;
+        let mut info = DerReader::new(der).sequence()?.sequence()?;
         info.take(INTEGER).and(info.take(SEQUENCE)).and(info.take(SEQUENCE)).map(|_| DocumentKind::Request)
     }
 }

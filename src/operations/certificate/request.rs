@@ -9,7 +9,7 @@ use der::{Decode, Encode};
 use std::path::Path;
 use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
-use strongroom_crypto::der::{INTEGER, Reader, SEQUENCE};
+use strongroom_crypto::der::{DerReader, INTEGER, SEQUENCE};
 use strongroom_keyfile::x509::SignedStructure;
 use strongroom_model::x509::names::format_alternative_name;
 use strongroom_protocol::admin::report::Failure;
@@ -40,15 +40,15 @@ impl CertificateRequest {
 
     pub fn parse(der: &[u8]) -> Option<CertificateRequest> {
         const ATTRIBUTES: u8 = 0xa0;
-        let signed = SignedStructure::from_der(Reader::new(der).take_tlv(SEQUENCE)?).ok()?;
-        let mut info = Reader::new(signed.to_be_signed.value());
+        let signed = SignedStructure::from_der(DerReader::new(der).take_tlv(SEQUENCE)?).ok()?;
+        let mut info = DerReader::new(signed.to_be_signed.value());
         // Ignore the version number. PKCS#10 has only one version, but old certbot releases wrote the version number of
         // X.509 v3 here.
         info.take(INTEGER)?;
         let subject = Name::from_der(info.take_tlv(SEQUENCE)?).ok()?;
         let public_key = SubjectPublicKeyInfoOwned::from_der(info.take_tlv(SEQUENCE)?).ok()?;
         // Some tools omit the CSR's `attributes` field if it is empty.
-        let mut attributes = Reader::new(info.take(ATTRIBUTES).unwrap_or_default());
+        let mut attributes = DerReader::new(info.take(ATTRIBUTES).unwrap_or_default());
         let mut extensions = Vec::new();
         while !attributes.is_empty() {
             let attribute = Attribute::from_der(attributes.take_tlv(SEQUENCE)?).ok()?;

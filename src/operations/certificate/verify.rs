@@ -24,7 +24,7 @@ use strongroom_protocol::admin::report::{Failure, failure};
 use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
 
 #[derive(Clone, Copy)]
-enum Algorithm {
+enum VerifyingAlgorithm {
     Pkcs1(Hash),
     Pss {
         hash: Hash,
@@ -39,25 +39,25 @@ enum Algorithm {
 
 /// The signature algorithms that are fully identified by their OID (RFC 4055 §5, RFC 5758 §3.2, RFC 8017 §A.2.4, RFC
 /// 9688 §3).
-const SIGNATURE_ALGORITHMS_BY_OID: &[(&str, Algorithm)] = &[
-    ("1.2.840.113549.1.1.11", Algorithm::Pkcs1(Hash::Sha256)),
-    ("1.2.840.113549.1.1.12", Algorithm::Pkcs1(Hash::Sha384)),
-    ("1.2.840.113549.1.1.13", Algorithm::Pkcs1(Hash::Sha512)),
-    ("1.2.840.113549.1.1.14", Algorithm::Pkcs1(Hash::Sha224)),
-    ("1.2.840.113549.1.1.15", Algorithm::Pkcs1(Hash::Sha512_224)),
-    ("1.2.840.113549.1.1.16", Algorithm::Pkcs1(Hash::Sha512_256)),
-    ("2.16.840.1.101.3.4.3.13", Algorithm::Pkcs1(Hash::Sha3_224)),
-    ("2.16.840.1.101.3.4.3.14", Algorithm::Pkcs1(Hash::Sha3_256)),
-    ("2.16.840.1.101.3.4.3.15", Algorithm::Pkcs1(Hash::Sha3_384)),
-    ("2.16.840.1.101.3.4.3.16", Algorithm::Pkcs1(Hash::Sha3_512)),
-    ("1.2.840.10045.4.3.1", Algorithm::Ecdsa(Hash::Sha224)),
-    ("1.2.840.10045.4.3.2", Algorithm::Ecdsa(Hash::Sha256)),
-    ("1.2.840.10045.4.3.3", Algorithm::Ecdsa(Hash::Sha384)),
-    ("1.2.840.10045.4.3.4", Algorithm::Ecdsa(Hash::Sha512)),
-    ("2.16.840.1.101.3.4.3.9", Algorithm::Ecdsa(Hash::Sha3_224)),
-    ("2.16.840.1.101.3.4.3.10", Algorithm::Ecdsa(Hash::Sha3_256)),
-    ("2.16.840.1.101.3.4.3.11", Algorithm::Ecdsa(Hash::Sha3_384)),
-    ("2.16.840.1.101.3.4.3.12", Algorithm::Ecdsa(Hash::Sha3_512)),
+const SIGNATURE_ALGORITHMS_BY_OID: &[(&str, VerifyingAlgorithm)] = &[
+    ("1.2.840.113549.1.1.11", VerifyingAlgorithm::Pkcs1(Hash::Sha256)),
+    ("1.2.840.113549.1.1.12", VerifyingAlgorithm::Pkcs1(Hash::Sha384)),
+    ("1.2.840.113549.1.1.13", VerifyingAlgorithm::Pkcs1(Hash::Sha512)),
+    ("1.2.840.113549.1.1.14", VerifyingAlgorithm::Pkcs1(Hash::Sha224)),
+    ("1.2.840.113549.1.1.15", VerifyingAlgorithm::Pkcs1(Hash::Sha512_224)),
+    ("1.2.840.113549.1.1.16", VerifyingAlgorithm::Pkcs1(Hash::Sha512_256)),
+    ("2.16.840.1.101.3.4.3.13", VerifyingAlgorithm::Pkcs1(Hash::Sha3_224)),
+    ("2.16.840.1.101.3.4.3.14", VerifyingAlgorithm::Pkcs1(Hash::Sha3_256)),
+    ("2.16.840.1.101.3.4.3.15", VerifyingAlgorithm::Pkcs1(Hash::Sha3_384)),
+    ("2.16.840.1.101.3.4.3.16", VerifyingAlgorithm::Pkcs1(Hash::Sha3_512)),
+    ("1.2.840.10045.4.3.1", VerifyingAlgorithm::Ecdsa(Hash::Sha224)),
+    ("1.2.840.10045.4.3.2", VerifyingAlgorithm::Ecdsa(Hash::Sha256)),
+    ("1.2.840.10045.4.3.3", VerifyingAlgorithm::Ecdsa(Hash::Sha384)),
+    ("1.2.840.10045.4.3.4", VerifyingAlgorithm::Ecdsa(Hash::Sha512)),
+    ("2.16.840.1.101.3.4.3.9", VerifyingAlgorithm::Ecdsa(Hash::Sha3_224)),
+    ("2.16.840.1.101.3.4.3.10", VerifyingAlgorithm::Ecdsa(Hash::Sha3_256)),
+    ("2.16.840.1.101.3.4.3.11", VerifyingAlgorithm::Ecdsa(Hash::Sha3_384)),
+    ("2.16.840.1.101.3.4.3.12", VerifyingAlgorithm::Ecdsa(Hash::Sha3_512)),
 ];
 
 /// The signature algorithms that are rejected because their hash is insecure.
@@ -73,7 +73,7 @@ const INSECURE_ALGORITHMS: &[(&str, &str)] = &[
 /// RSASSA-PSS-params (RFC 4055 §3.1). The defaults for absent fields are: hash SHA-1, MGF1 with SHA-1, a 20-byte salt,
 /// and trailer field 1.
 #[derive(Default, Sequence)]
-struct PssParameters {
+struct ParsedPssParameters {
     #[asn1(context_specific = "0", optional = "true")]
     hash: Option<AlgorithmIdentifierOwned>,
     #[asn1(context_specific = "1", optional = "true")]
@@ -107,10 +107,10 @@ fn parse_hash(identifier: Option<AlgorithmIdentifierOwned>) -> Result<Hash, Fail
     nist.or((oid == ID_SHA_1).then_some(Hash::Sha1)).ok_or_else(|| build_unsupported_algorithm_error(&oid))
 }
 
-fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<Algorithm, Failure> {
+fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<VerifyingAlgorithm, Failure> {
     let malformed =
         || Failure::new("The signature's RSASSA-PSS parameters are malformed.").hint(USE_SHA_2_ADVICE);
-    let parameters = identifier.parameters.as_ref().map(|any| any.decode_as::<PssParameters>());
+    let parameters = identifier.parameters.as_ref().map(|any| any.decode_as::<ParsedPssParameters>());
     let parameters = parameters.transpose().map_err(|_| malformed())?.unwrap_or_default();
     let mgf = match parameters.mask {
         Some(mask) if mask.oid != ID_MGF_1 => return Err(build_unsupported_algorithm_error(&mask.oid)),
@@ -122,7 +122,7 @@ fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<Algorithm, Failure
         Hash::Sha1 => Err(build_insecure_hash_error("SHA-1")),
         _ if parameters.trailer.is_some_and(|trailer| trailer != 1) => Err(malformed()),
         // MGF1 does not need collision resistance, so SHA-1 is acceptable there.
-        hash => Ok(Algorithm::Pss { hash, mgf: parse_hash(mgf)?, salt_length }),
+        hash => Ok(VerifyingAlgorithm::Pss { hash, mgf: parse_hash(mgf)?, salt_length }),
     }
 }
 
@@ -131,7 +131,7 @@ fn parse_pss(identifier: &AlgorithmIdentifierOwned) -> Result<Algorithm, Failure
 fn parse_signature_algorithm(
     identifier: &AlgorithmIdentifierOwned,
     key: &ObjectIdentifier,
-) -> Result<Algorithm, Failure> {
+) -> Result<VerifyingAlgorithm, Failure> {
     let oid = identifier.oid.to_string();
     if let Some((_, hash)) = INSECURE_ALGORITHMS.iter().find(|(known, _)| *known == oid) {
         return Err(build_insecure_hash_error(hash));
@@ -139,21 +139,21 @@ fn parse_signature_algorithm(
     match SIGNATURE_ALGORITHMS_BY_OID.iter().find(|(known, _)| *known == oid) {
         Some((_, algorithm)) => Ok(*algorithm),
         None if identifier.oid == ID_RSASSA_PSS => parse_pss(identifier),
-        None if identifier.oid == *key => Ok(Algorithm::Pure),
+        None if identifier.oid == *key => Ok(VerifyingAlgorithm::Pure),
         None => Err(build_unsupported_algorithm_error(&identifier.oid)),
     }
 }
 
-impl Algorithm {
+impl VerifyingAlgorithm {
     /// Returns the PKCS#11 mechanism that verifies this algorithm's signatures with a key of this type.
     fn usage(self, key_type: u64) -> Option<MechanismChoice> {
         let hash = match (self, key_type) {
-            (Algorithm::Pkcs1(hash) | Algorithm::Pss { hash, .. }, CKK_RSA)
-            | (Algorithm::Ecdsa(hash), CKK_EC) => Some(hash),
-            (Algorithm::Pure, CKK_EC_EDWARDS | CKK_ML_DSA | CKK_SLH_DSA) => None,
+            (VerifyingAlgorithm::Pkcs1(hash) | VerifyingAlgorithm::Pss { hash, .. }, CKK_RSA)
+            | (VerifyingAlgorithm::Ecdsa(hash), CKK_EC) => Some(hash),
+            (VerifyingAlgorithm::Pure, CKK_EC_EDWARDS | CKK_ML_DSA | CKK_SLH_DSA) => None,
             _ => return None,
         };
-        let is_pss = matches!(self, Algorithm::Pss { .. });
+        let is_pss = matches!(self, VerifyingAlgorithm::Pss { .. });
         let is_same_scheme = |row: &&Mechanism| {
             row.sign.is_some()
                 && row.keys.contains(&key_type)
@@ -212,7 +212,7 @@ pub(crate) fn is_signed_by(
         .usage(key.key_type)
         .ok_or_else(|| build_unsupported_algorithm_error(&document.algorithm.oid))?;
     let params = match algorithm {
-        Algorithm::Pss { hash, mgf, salt_length } => Params::Pss { hash, mgf, salt_length },
+        VerifyingAlgorithm::Pss { hash, mgf, salt_length } => Params::Pss { hash, mgf, salt_length },
         _ => Params::None,
     };
     let mut data = document.to_be_signed.to_der().map_err(map_encoding_error)?;

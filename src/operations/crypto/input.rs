@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
 use strongroom_crypto::Hash;
-use strongroom_crypto::hash::Context;
+use strongroom_crypto::hash::HashContext;
 use strongroom_files::system::{self, FileExt, TEMP_DIR_VARIABLE};
 use strongroom_protocol::admin::report::{Failure, failure};
 
@@ -104,7 +104,7 @@ impl InputSource {
 
     /// Hashes the input in this process.
     pub fn digest(&mut self, hash: Hash) -> Result<Vec<u8>, Failure> {
-        let mut context = Context::new(hash);
+        let mut context = HashContext::new(hash);
         self.for_each_chunk(1 << 20, u64::MAX, |part| {
             context.update(part);
             Ok::<_, Failure>(())

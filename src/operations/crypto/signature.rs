@@ -1,7 +1,7 @@
 //! The two encodings of an ECDSA signature: raw `r || s` (PKCS#11), and DER (almost everything else).
 
 use cryptoki_sys::{CKK_EC, CKM_ECDSA};
-use strongroom_crypto::der::{Reader, SEQUENCE, element, integer};
+use strongroom_crypto::der::{DerReader, SEQUENCE, element, integer};
 use strongroom_crypto::{Curve, Hash};
 use strongroom_model::mechanism::Mechanism;
 use strongroom_protocol::admin::report::{Failure, usage};
@@ -80,7 +80,7 @@ pub fn to_der(raw: &[u8]) -> Vec<u8> {
 /// Converts a DER signature to raw `r || s`. Returns `None` if the input is not a SEQUENCE of two integers, or if an
 /// integer is too long for the curve.
 pub fn from_der(der: &[u8], curve: Curve) -> Option<Vec<u8>> {
-    let mut outer = Reader::new(der);
+    let mut outer = DerReader::new(der);
     let mut inner = outer.sequence()?;
     let numbers = [inner.unsigned()?, inner.unsigned()?];
     if !(inner.is_empty() && outer.is_empty()) {

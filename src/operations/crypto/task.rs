@@ -50,7 +50,7 @@ impl From<OperationError> for Failure {
 }
 
 /// A callback that receives the output in chunks.
-pub(crate) type OutputCallback<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
+pub(crate) type ChunkCallback<'a> = &'a mut dyn FnMut(&[u8]) -> Result<(), Failure>;
 
 /// Builds the failure for an operation that could not start, with advice if the key's state is the cause.
 pub fn build_start_error(session: &Session, key: u64, error: Error) -> Failure {
@@ -106,7 +106,7 @@ pub fn run(
     session: &Session,
     purpose: Purpose,
     source: &mut InputSource,
-    emit: OutputCallback<'_>,
+    emit: ChunkCallback<'_>,
 ) -> Result<(), OperationError> {
     let chunk_size = session.max_part_length();
     if let Some(data) = source.read_all(chunk_size)? {
@@ -138,7 +138,7 @@ pub(crate) fn run_verification(
 fn decrypt_in_two_passes(
     session: &Session,
     source: &mut InputSource,
-    emit: OutputCallback<'_>,
+    emit: ChunkCallback<'_>,
 ) -> Result<(), OperationError> {
     let (chunk_size, length) = (session.max_part_length(), source.length().unwrap_or_default());
     let body = length.checked_sub(GCM_TAG_LENGTH as u64).ok_or(Error::EncryptedDataLenRange)?;
@@ -177,7 +177,7 @@ impl CryptoTask {
     }
 
     /// Runs the signing or encryption operation, and passes its output to `emit`.
-    pub fn run(mut self, user: &mut dyn KeyUser, emit: OutputCallback<'_>) -> Result<(), Failure> {
+    pub fn run(mut self, user: &mut dyn KeyUser, emit: ChunkCallback<'_>) -> Result<(), Failure> {
         if self.purpose == Purpose::Sign
             && !self.profile.always_authenticate
             && let Some(data) = self.source.read_all(self.session.max_part_length())?
@@ -194,7 +194,7 @@ impl CryptoTask {
     }
 
     /// Runs a decryption that has been started.
-    fn decrypt(&mut self, emit: OutputCallback<'_>) -> Result<(), OperationError> {
+    fn decrypt(&mut self, emit: ChunkCallback<'_>) -> Result<(), OperationError> {
         let (session, source) = (&self.session, &mut self.source);
         if self.mechanism.params == ParamShape::Gcm
             && source.length() > Some(session.max_part_length() as u64)
@@ -214,7 +214,7 @@ impl CryptoTask {
     pub fn decrypt_with_any_version(
         mut self,
         user: &mut dyn KeyUser,
-        emit: OutputCallback<'_>,
+        emit: ChunkCallback<'_>,
     ) -> Result<Option<String>, Failure> {
         let detects_wrong_key = versions::detects_wrong_key(self.mechanism);
         if detects_wrong_key {

@@ -11,7 +11,7 @@ use strongroom_model::mechanism::params::{BytesOrKey, Kdf, KdfField};
 /// CloudHSM's version of the CK_SP800_108_KDF_PARAMS structure.
 #[repr(C)]
 #[derive(Clone, Copy)]
-pub(crate) struct KdfParams {
+pub(crate) struct CloudHsmKdfParams {
     prftype: CK_MECHANISM_TYPE,
     ulNumberOfDataParams: CK_ULONG,
     pDataParams: *const CK_PRF_DATA_PARAM,
@@ -37,7 +37,7 @@ const PRF_LABEL: CK_ULONG = 5;
 const PRF_CONTEXT: CK_ULONG = 6;
 const DKM_FORMAT: CK_ULONG = 7;
 
-pub(crate) unsafe fn read_kdf_params(input: KdfParams) -> Result<Params> {
+pub(crate) unsafe fn read_kdf_params(input: CloudHsmKdfParams) -> Result<Params> {
     // SAFETY: the caller guarantees that the pointers in the parameter are valid.
     unsafe {
         let listed = read_list(input.pDataParams, input.ulNumberOfDataParams)?;

@@ -1,7 +1,7 @@
 //! Dispatches a remote client's request to the PKCS#11 function of that name. Each argument arrives as a 64-bit integer
 //! (a "word").
 
-use super::Word;
+use super::WireWord;
 use crate::tables::{LIST_3_2, with_2_40, with_3_0, with_3_2};
 use cryptoki_sys::CK_RV;
 use strongroom_protocol::function::{Class, Function};
@@ -18,7 +18,7 @@ trait Callable {
 
 macro_rules! callable {
     ($($($argument:ident)*;)*) => {$(
-        impl<$($argument: Word),*> Callable for unsafe extern "C" fn($($argument),*) -> CK_RV {
+        impl<$($argument: WireWord),*> Callable for unsafe extern "C" fn($($argument),*) -> CK_RV {
             #[allow(non_snake_case)]
             unsafe fn call(self, words: &[u64]) -> Option<CK_RV> {
                 let [$($argument),*] = words else { return None };

@@ -9,7 +9,7 @@ use std::mem::ManuallyDrop;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::guarded::heap;
 use strongroom_protocol::function::Function;
-use strongroom_protocol::native::{MemoryRegion, Request, Writer};
+use strongroom_protocol::native::{MemoryRegion, MessageWriter, Request};
 
 /// A region of the client's memory at `address`. Its copy starts at offset `start` in the shared buffer.
 struct CopiedRegion {
@@ -105,7 +105,7 @@ pub(crate) fn is_serving_client() -> bool {
 
 /// Executes a client's call on copies of its memory, writes the response, and returns the call's return value. Returns
 /// `HostMemory`, without running the function, if there is no memory for the copies or the response.
-pub fn reply(function: Function, request: &Request<'_>, reply: &mut Writer) -> Result<CK_RV> {
+pub fn reply(function: Function, request: &Request<'_>, reply: &mut MessageWriter) -> Result<CK_RV> {
     let space = ClientMemory::new(&request.memory)?;
     let results = request.memory.iter().filter(|one| one.content.is_none());
     reply.reserve(results.map(|one| one.length).sum(), heap::check_allocation)?;

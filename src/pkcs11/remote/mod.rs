@@ -124,12 +124,12 @@ impl Argument {
 
 /// Converts the argument types of PKCS#11 functions to and from the 64-bit integers ("words") in which a remote call
 /// carries them.
-pub(crate) trait Word: Copy {
+pub(crate) trait WireWord: Copy {
     fn argument(self, name: &'static str) -> Argument;
     fn from_word(word: u64) -> Self;
 }
 
-impl Word for CK_ULONG {
+impl WireWord for CK_ULONG {
     fn argument(self, name: &'static str) -> Argument {
         Argument { name, word: self, pointee_size: 0 }
     }
@@ -138,7 +138,7 @@ impl Word for CK_ULONG {
     }
 }
 
-impl Word for CK_BYTE {
+impl WireWord for CK_BYTE {
     fn argument(self, name: &'static str) -> Argument {
         Argument { name, word: self.into(), pointee_size: 0 }
     }
@@ -147,7 +147,7 @@ impl Word for CK_BYTE {
     }
 }
 
-impl<T: 'static> Word for *mut T {
+impl<T: 'static> WireWord for *mut T {
     fn argument(self, name: &'static str) -> Argument {
         let is_typed = std::any::TypeId::of::<T>() != std::any::TypeId::of::<c_void>();
         Argument { name, word: self as u64, pointee_size: if is_typed { size_of::<T>() } else { 0 } }
@@ -160,7 +160,7 @@ impl<T: 'static> Word for *mut T {
 }
 
 /// A service cannot call back into the client, so the callback is always NULL.
-impl Word for CK_NOTIFY {
+impl WireWord for CK_NOTIFY {
     fn argument(self, name: &'static str) -> Argument {
         Argument { name, word: 0, pointee_size: 0 }
     }

@@ -75,11 +75,11 @@ fn is_output_count_valid(response: &Response<'_>, address: u64, items: OutputLis
 #[cfg(test)]
 mod tests {
     use super::*;
-    use strongroom_protocol::native::Writer;
+    use strongroom_protocol::native::MessageWriter;
 
     /// Builds a response that writes these bytes to this address.
     fn encode_response(address: u64, bytes: &[u8]) -> Vec<u8> {
-        let mut response = Writer::default();
+        let mut response = MessageWriter::default();
         response.word(0);
         response.count(1);
         response.word(address);

@@ -18,7 +18,7 @@ use strongroom_model::rotation::{RotationMode, RotationOutcome};
 use strongroom_model::second_factor::SecondFactorStatus;
 use strongroom_model::token::{
     AttributeResults, Enrolment, Handle, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails,
-    User,
+    UserListing,
 };
 use strongroom_model::{Id, Purpose};
 
@@ -150,7 +150,7 @@ macro_rules! calls {
 }
 
 /// Implements [`Calls::default_user_record`] with the other calls of `token`.
-pub fn read_default_user_record(token: &dyn Calls, role: Role) -> Result<Option<User>> {
+pub fn read_default_user_record(token: &dyn Calls, role: Role) -> Result<Option<UserListing>> {
     token.default_user(role)?.map_or(Ok(None), |name| token.user(name))
 }
 
@@ -186,20 +186,20 @@ calls! {
     Reads fn enrolment as "enrolment"(certificate as "certificate": Vec<u8>) -> Option<Enrolment>, else unknown_enrolment;
 
     /// Looks up a user by name. Also returns `None` if this client is not allowed to log in as that user.
-    Reads fn user as "user"(name as "name": String) -> Option<User>;
+    Reads fn user as "user"(name as "name": String) -> Option<UserListing>;
 
     /// Returns the user to log in as when the command names none. That is the slot's configured default for `role`, or
     /// else the only user with that role. Returns `None` if this client may not log in as any user with that role.
     Reads fn default_user as "usual_user"(role as "role": Role) -> Option<String>;
 
     /// Combines `default_user` and `user`, which saves a round trip before most logins.
-    Reads fn default_user_record as "default_user_record"(role as "role": Role) -> Option<User>, else read_default_user_record;
+    Reads fn default_user_record as "default_user_record"(role as "role": Role) -> Option<UserListing>, else read_default_user_record;
 
     /// Whether this client may log in as a user with this role other than `name`.
     Reads fn has_other_users as "has_others"(name as "name": String, role as "role": Role) -> bool;
 
     /// The user who is logged in, if any.
-    ReadsHost fn logged_in as "logged_in"() -> Option<User>;
+    ReadsHost fn logged_in as "logged_in"() -> Option<UserListing>;
 
     /// Tells whether a user's logins need a second factor, and which. Returns `None` whenever `user` does.
     Reads fn second_factor as "second_factor"(name as "name": String) -> Option<SecondFactorStatus>, else no_second_factor;

@@ -4,7 +4,7 @@
 use super::checksum::{self, ChecksumVerdict};
 use super::join_line::JoinLine;
 use super::trust_line::TrustLine;
-use crate::directory::PublicKey;
+use crate::directory::HostPublicKey;
 use crate::enrolment::Invitation;
 use crate::trust::TrustedHosts;
 use base64::Engine;
@@ -206,7 +206,11 @@ pub fn parse_trust_line(text: &str) -> Result<TrustLine, Failure> {
 
 /// Completes a trust line from the text in `range`, which precedes its keys. Returns `None` if the line's first part is
 /// damaged. That part is recognised by its start or its end, because one typo cannot destroy both.
-fn parse_trust_prefix(words: &JoinedWords, range: Range<usize>, keys: Vec<PublicKey>) -> Option<TrustLine> {
+fn parse_trust_prefix(
+    words: &JoinedWords,
+    range: Range<usize>,
+    keys: Vec<HostPublicKey>,
+) -> Option<TrustLine> {
     let text = &words.joined[range.clone()];
     let start = text.rmatch_indices("token:").find_map(|(start, label)| {
         let (token, rest) = text[start + label.len()..].split_once('/')?;
@@ -235,7 +239,10 @@ fn parse_trust_prefix(words: &JoinedWords, range: Range<usize>, keys: Vec<Public
 }
 
 /// Parses the host keys that follow the `keys:` prefix. Returns `None` if the text there is not a key list.
-fn parse_host_keys_at(words: &JoinedWords, mut position: usize) -> Result<Option<Vec<PublicKey>>, Failure> {
+fn parse_host_keys_at(
+    words: &JoinedWords,
+    mut position: usize,
+) -> Result<Option<Vec<HostPublicKey>>, Failure> {
     let checksum = words.joined[position..].split_once(':').map(|(checksum, _)| checksum);
     let checksum = checksum.filter(|checksum| checksum.len() < KEY_BASE64_LENGTH);
     position += checksum.map_or(0, |checksum| checksum.len() + 1);
@@ -244,7 +251,7 @@ fn parse_host_keys_at(words: &JoinedWords, mut position: usize) -> Result<Option
         let decoded = words
             .digits_at(position, KEY_BASE64_LENGTH, is_base64)
             .and_then(|key| BASE64_URL_SAFE_NO_PAD.decode(key).ok());
-        let Some(key) = decoded.and_then(|key| PublicKey::try_from(key).ok()) else { break };
+        let Some(key) = decoded.and_then(|key| HostPublicKey::try_from(key).ok()) else { break };
         keys.push(key);
         position += KEY_BASE64_LENGTH;
         let rest = &words.joined[position..];

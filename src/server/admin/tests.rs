@@ -17,7 +17,7 @@ use strongroom_crypto::{Hash, Secret};
 use strongroom_model::config::{Address, RemoteSlot, SlotConfig};
 use strongroom_model::mechanism::{Mechanism, Params, all};
 use strongroom_model::object::{Template, Value};
-use strongroom_model::token::{Role, SlotSettings, User};
+use strongroom_model::token::{Role, SlotSettings, UserListing};
 use strongroom_model::{Id, Purpose};
 use strongroom_session::Library;
 use strongroom_session::application::ApplicationHost;
@@ -47,7 +47,7 @@ fn assert_round_trips<T: Field + PartialEq + std::fmt::Debug>(value: T) {
 fn values_round_trip() {
     assert_round_trips((true, vec![Some("text".to_owned()), None]));
     assert_round_trips((u64::MAX, (Secret::from(PASSWORD), Id([7; 16]))));
-    assert_round_trips(User { name: "alice".into(), role: Role::Officer });
+    assert_round_trips(UserListing { name: "alice".into(), role: Role::Officer });
     assert_round_trips(SlotSettings { max_failures: 5, token_ivs: true });
     assert_round_trips(vec![
         Purpose::Encrypt,
@@ -224,7 +224,7 @@ fn unauthenticated_client_sees_only_public_data() {
                     || session.attributes(handle, [CKA_PRIVATE]) == Ok(vec![Ok(Value::Bool(false))])
             );
         }
-        let user = User { name: "user".into(), role: Role::User };
+        let user = UserListing { name: "user".into(), role: Role::User };
         assert_eq!(
             (session.user("user"), session.user("bob"), session.user("so")),
             (Ok(Some(user)), Ok(None), Ok(None))

@@ -87,14 +87,14 @@ macro_rules! run {
         run!(@ $x $name $given $told ($($more)*) $results _value = $x.request.data()?; (null_mut(), 0) ())
     };
     ($x:ident $name:ident $given:tt $told:tt (M $($more:tt)*) $results:tt) => {
-        run!(@ $x $name $given $told ($($more)*) $results value = Mechanism::read($x)?; (value.pointer()) (value))
+        run!(@ $x $name $given $told ($($more)*) $results value = RpcMechanism::read($x)?; (value.pointer()) (value))
     };
     ($x:ident $name:ident $given:tt $told:tt (aA $($more:tt)*) $results:tt) => {
-        run!(@ $x $name $given $told ($($more)*) $results value = Template::read($x)?;
+        run!(@ $x $name $given $told ($($more)*) $results value = RpcTemplate::read($x)?;
             (value.pointer(), value.count()) ())
     };
     ($x:ident $name:ident $given:tt $told:tt (fA $($more:tt)*) $results:tt) => {
-        run!(@ $x $name $given $told ($($more)*) $results value = Template::read_output_buffers($x)?;
+        run!(@ $x $name $given $told ($($more)*) $results value = RpcTemplate::read_output_buffers($x)?;
             (value.pointer(), value.count()) (value))
     };
     ($x:ident $name:ident $given:tt $told:tt (fy $($more:tt)*) $results:tt) => {

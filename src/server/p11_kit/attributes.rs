@@ -97,46 +97,46 @@ fn wire_format(kind: CK_ATTRIBUTE_TYPE, version: u8) -> WireFormat {
 enum AttributeStorage {
     Nothing,
     Bytes(Zeroizing<Vec<u8>>),
-    Template(Template),
+    Template(RpcTemplate),
 }
 
 /// A `CK_ATTRIBUTE` array, with the memory that its entries point to.
-pub(crate) struct Template {
+pub(crate) struct RpcTemplate {
     entries: Vec<CK_ATTRIBUTE>,
     memory: Vec<AttributeStorage>,
 }
 
-impl Template {
+impl RpcTemplate {
     /// Reads a template, using `read_attribute` to decode each entry as a value or as an output buffer.
     fn read_with(
         exchange: &mut Exchange<'_, '_, '_>,
         depth: usize,
         read_attribute: impl Fn(&mut Exchange<'_, '_, '_>, usize) -> Result<(CK_ATTRIBUTE, AttributeStorage)>,
-    ) -> Result<Template> {
+    ) -> Result<RpcTemplate> {
         let count = exchange.request.uint32()? as usize;
         if count > MAX_ATTRIBUTES || depth > MAX_TEMPLATE_DEPTH {
             return Err(Error::ArgumentsBad.into());
         }
         let read = (0..count).map(|_| read_attribute(exchange, depth)).collect::<Result<Vec<_>>>()?;
         let (entries, memory) = read.into_iter().unzip();
-        Ok(Template { entries, memory })
+        Ok(RpcTemplate { entries, memory })
     }
 
     /// Reads a template whose attributes have values.
-    pub(crate) fn read(exchange: &mut Exchange<'_, '_, '_>) -> Result<Template> {
-        Template::read_with(exchange, 0, read_attribute_with_value)
+    pub(crate) fn read(exchange: &mut Exchange<'_, '_, '_>) -> Result<RpcTemplate> {
+        RpcTemplate::read_with(exchange, 0, read_attribute_with_value)
     }
 
     /// Reads the template of a C_GetAttributeValue request, which describes output buffers. p11-kit versions encode
     /// nested templates in three ways, so each is tried. The right one consumes the whole request, because the template
     /// is the last argument.
-    pub(crate) fn read_output_buffers(exchange: &mut Exchange<'_, '_, '_>) -> Result<Template> {
+    pub(crate) fn read_output_buffers(exchange: &mut Exchange<'_, '_, '_>) -> Result<RpcTemplate> {
         let (request, left) = (exchange.request, exchange.memory_budget);
         let mut variants = [NestedListEncoding::NonNull, NestedListEncoding::All, NestedListEncoding::None]
             .into_iter()
             .map(|lists| {
                 (exchange.request, exchange.memory_budget) = (request, left);
-                let template = Template::read_with(exchange, 0, |exchange, depth| {
+                let template = RpcTemplate::read_with(exchange, 0, |exchange, depth| {
                     read_output_buffer(exchange, depth, lists)
                 })?;
                 if exchange.request.is_empty() { Ok(template) } else { Err(RequestError::Malformed) }
@@ -197,9 +197,11 @@ fn read_attribute_with_value(
             let bytes = numbers.iter().flat_map(|number| number.to_ne_bytes()).collect::<Vec<u8>>();
             cut(&bytes).ok_or(RequestError::Malformed)?
         }
-        WireFormat::Template => {
-            AttributeStorage::Template(Template::read_with(exchange, depth + 1, read_attribute_with_value)?)
-        }
+        WireFormat::Template => AttributeStorage::Template(RpcTemplate::read_with(
+            exchange,
+            depth + 1,
+            read_attribute_with_value,
+        )?),
         WireFormat::Bytes => {
             let bytes = request.array()?;
             if bytes.is_some_and(|bytes| bytes.len() != length) {
@@ -244,7 +246,7 @@ fn read_output_buffer(
     let has_list = wire_format(kind, exchange.version) == WireFormat::Template
         && (lists == NestedListEncoding::All || (lists == NestedListEncoding::NonNull && length > 0));
     let memory = if has_list {
-        let inner = Template::read_with(exchange, depth + 1, |exchange, depth| {
+        let inner = RpcTemplate::read_with(exchange, depth + 1, |exchange, depth| {
             read_output_buffer(exchange, depth, lists)
         })?;
         if inner.entries.is_empty() { AttributeStorage::Nothing } else { AttributeStorage::Template(inner) }
@@ -265,7 +267,7 @@ fn read_output_buffer(
 
 /// For per-attribute errors such as CKR_ATTRIBUTE_SENSITIVE, the response still carries the template, followed by the
 /// return code.
-impl CallResult for Template {
+impl CallResult for RpcTemplate {
     fn is_sent_with_error(&self, code: CK_RV) -> bool {
         matches!(code, CKR_ATTRIBUTE_SENSITIVE | CKR_ATTRIBUTE_TYPE_INVALID | CKR_BUFFER_TOO_SMALL)
     }
@@ -277,7 +279,7 @@ impl CallResult for Template {
     }
 }
 
-impl Template {
+impl RpcTemplate {
     fn write_attributes(&self, count: usize, exchange: &mut Exchange<'_, '_, '_>) -> Result<()> {
         exchange.response.uint32(count);
         self.entries.iter().zip(&self.memory).take(count).try_for_each(|(entry, memory)| {

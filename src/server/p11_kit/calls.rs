@@ -2,19 +2,19 @@
 //! `arguments` expand into its handler.
 #![allow(unsafe_code)]
 
-use super::Client;
+use super::RpcClient;
 use super::arguments::{run, signature};
-use super::attributes::Template;
+use super::attributes::RpcTemplate;
 use super::exchange::{Exchange, begin_response};
-use super::mechanisms::Mechanism;
+use super::mechanisms::RpcMechanism;
 use super::results::{DerivedKeyResult, OutputStructure};
-use super::wire::{Reader, RequestError, Result, Writer};
+use super::wire::{RequestError, Result, RpcReader, RpcWriter};
 use cryptoki_sys::*;
 use std::ptr::null_mut;
 use strongroom_base::error::Error;
 use strongroom_pkcs11::LIST_3_2;
 
-pub(crate) struct Call {
+pub(crate) struct RpcCall {
     pub number: u32,
     pub name: &'static str,
     /// The p11-kit type signature of the call's arguments, such as `uay`.
@@ -27,7 +27,7 @@ pub(crate) struct Call {
 macro_rules! calls {
     ($($number:literal $name:ident($($argument:tt)*) -> ($($result:tt)*);)*) => {
         /// All calls in the order of their numbers, which begin with 1.
-        pub(crate) const CALLS: &[Call] = &[$(Call {
+        pub(crate) const CALLS: &[RpcCall] = &[$(RpcCall {
             number: $number,
             name: stringify!($name),
             request: concat!($(signature!($argument)),*),
@@ -130,7 +130,7 @@ calls! {
 }
 
 /// Replaces the response written so far with an error.
-pub(crate) fn write_error(response: &mut Writer, code: CK_RV) {
+pub(crate) fn write_error(response: &mut RpcWriter, code: CK_RV) {
     begin_response(response, 0, "u");
     response.number(code);
 }
@@ -138,12 +138,12 @@ pub(crate) fn write_error(response: &mut Writer, code: CK_RV) {
 /// Decodes and executes a request, and writes its response. Fails only if the request violates the protocol.
 pub(crate) fn answer(
     request: &[u8],
-    answer: &mut Writer,
-    client: &mut Client<'_>,
+    answer: &mut RpcWriter,
+    client: &mut RpcClient<'_>,
     version: u8,
     max_length: usize,
 ) -> Result<()> {
-    let mut request = Reader::new(request);
+    let mut request = RpcReader::new(request);
     let number = request.uint32()?;
     let call = (number as usize).checked_sub(1).and_then(|index| CALLS.get(index)).ok_or_else(|| {
         log::warn!("p11-kit: unknown call {number}; closing the connection");

@@ -1,11 +1,11 @@
 //! The state of one p11-kit call: its arguments, its output buffers and its response.
 #![allow(unsafe_code)]
 
-use super::Client;
-use super::calls::Call;
+use super::RpcClient;
+use super::calls::RpcCall;
 use super::results::CallResult;
 use super::transport::MESSAGE_OFFSET;
-use super::wire::{Reader, RequestError, Result, Writer};
+use super::wire::{RequestError, Result, RpcReader, RpcWriter};
 use cryptoki_sys::*;
 use std::ptr::null_mut;
 use strongroom_base::error::Error;
@@ -17,8 +17,8 @@ use zeroize::Zeroizing;
 const EMPTY_BUFFER_LENGTH: u32 = u32::MAX;
 
 pub(crate) struct Exchange<'a, 'b, 'c> {
-    pub request: Reader<'a>,
-    pub response: &'b mut Writer,
+    pub request: RpcReader<'a>,
+    pub response: &'b mut RpcWriter,
     /// The negotiated protocol version.
     pub version: u8,
     /// How many more bytes of output buffers the client may request in this call.
@@ -26,10 +26,10 @@ pub(crate) struct Exchange<'a, 'b, 'c> {
     /// Whether the mechanism in the request had a parameter, which the response to C_DeriveKey must echo. `None` if the
     /// request carried no such flag, as for a mechanism that never takes a parameter.
     pub(crate) has_parameter: Option<bool>,
-    pub call: &'static Call,
+    pub call: &'static RpcCall,
     /// The request's first argument. In every call that takes a mechanism, this is the session handle.
     pub session: CK_SESSION_HANDLE,
-    pub client: &'b mut Client<'c>,
+    pub client: &'b mut RpcClient<'c>,
 }
 
 impl Exchange<'_, '_, '_> {
@@ -63,11 +63,11 @@ impl Exchange<'_, '_, '_> {
 
     /// Reads the size of the client's output buffer, and allocates a buffer of that size. The size is capped at this
     /// call's remaining memory budget, which no result exceeds.
-    pub(crate) fn output_buffer(&mut self) -> Result<OutputBuffer> {
+    pub(crate) fn output_buffer(&mut self) -> Result<RpcBuffer> {
         let requested = self.request.uint32()?;
         let length =
             if requested == EMPTY_BUFFER_LENGTH { 0 } else { (requested as usize).min(self.memory_budget) };
-        Ok(OutputBuffer {
+        Ok(RpcBuffer {
             bytes: self.allocate(length)?,
             is_present: requested != 0,
             length: length as CK_ULONG,
@@ -76,7 +76,7 @@ impl Exchange<'_, '_, '_> {
 
     /// Allocates an output buffer of exactly the requested size, as C_GenerateRandom needs. Fails with `HostMemory` if
     /// it exceeds the memory budget, because the client would not notice a shorter result.
-    pub(crate) fn exact_output_buffer(&mut self) -> Result<OutputBuffer> {
+    pub(crate) fn exact_output_buffer(&mut self) -> Result<RpcBuffer> {
         let mut requested = self.request;
         let (requested, output_buffer) = (requested.uint32()?, self.output_buffer()?);
         if output_buffer.length < requested as CK_ULONG && requested != EMPTY_BUFFER_LENGTH {
@@ -127,21 +127,21 @@ impl Exchange<'_, '_, '_> {
 }
 
 /// Starts a response, discarding anything written so far.
-pub(crate) fn begin_response(response: &mut Writer, number: u32, signature: &str) {
+pub(crate) fn begin_response(response: &mut RpcWriter, number: u32, signature: &str) {
     response.truncate(MESSAGE_OFFSET);
     response.uint32(number as usize);
     response.array(Some(signature.as_bytes()));
 }
 
 /// The server's copy of a client's output buffer for bytes.
-pub(crate) struct OutputBuffer {
+pub(crate) struct RpcBuffer {
     pub bytes: Zeroizing<Vec<u8>>,
     /// False if the client passed NULL to query the length.
     pub(crate) is_present: bool,
     pub length: CK_ULONG,
 }
 
-impl OutputBuffer {
+impl RpcBuffer {
     pub(crate) fn pointer(&mut self) -> *mut CK_BYTE {
         if self.is_present { self.bytes.as_mut_ptr() } else { null_mut() }
     }
@@ -149,7 +149,7 @@ impl OutputBuffer {
 
 /// An output buffer that is present only in the last call of a multi-part operation.
 pub(crate) struct FinalOutputBuffer {
-    pub(crate) output_buffer: OutputBuffer,
+    pub(crate) output_buffer: RpcBuffer,
     is_last: bool,
 }
 

@@ -27,7 +27,7 @@ enum Parameter {
     Gcm(CK_GCM_PARAMS),
 }
 
-pub(crate) struct Mechanism {
+pub(crate) struct RpcMechanism {
     raw: Option<CK_MECHANISM>,
     parameter: Parameter,
     /// The AES-GCM IV. If it is all zeros, the token may overwrite it with a generated one.
@@ -47,11 +47,11 @@ fn is_all_zeros(iv: &[u8]) -> bool {
     iv.iter().all(|byte| *byte == 0)
 }
 
-impl Mechanism {
-    pub(crate) fn read(exchange: &mut Exchange<'_, '_, '_>) -> Result<Mechanism> {
+impl RpcMechanism {
+    pub(crate) fn read(exchange: &mut Exchange<'_, '_, '_>) -> Result<RpcMechanism> {
         let id = exchange.request.uint32()?;
         let mut mechanism =
-            Mechanism { raw: None, parameter: Parameter::None, iv: Vec::new(), has_blank_iv: false };
+            RpcMechanism { raw: None, parameter: Parameter::None, iv: Vec::new(), has_blank_iv: false };
         if id == NULL_MECHANISM {
             return Ok(mechanism);
         }
@@ -161,7 +161,7 @@ impl Mechanism {
 
 /// Writes no result, but fails the call if the token generated a GCM IV. The p11-kit protocol cannot return that IV to
 /// the client, which could then never decrypt the ciphertext.
-impl CallResult for Mechanism {
+impl CallResult for RpcMechanism {
     fn write_result(&self, _code: CK_RV, exchange: &mut Exchange<'_, '_, '_>) -> Result<()> {
         if !self.has_blank_iv || is_all_zeros(&self.iv) {
             return Ok(());

@@ -23,13 +23,13 @@ use cryptoki_sys::{CK_RV, CKR_CRYPTOKI_NOT_INITIALIZED, CKR_HOST_MEMORY, CKR_OK}
 use std::io::{self, ErrorKind, Write};
 use strongroom_client::transport::stream::Socket;
 use transport::RequestReader;
-use wire::Writer;
+use wire::RpcWriter;
 
 /// The highest supported protocol version.
 const MAX_PROTOCOL_VERSION: u8 = 2;
 
 /// The server-side PKCS#11 state of one p11-kit client, from its C_Initialize to its C_Finalize.
-pub trait Application {
+pub trait RpcApplication {
     fn initialize(&self) -> CK_RV;
     fn finalize(&self) -> CK_RV;
     /// Waits until the client's quota allows another call. The call counts as running until the returned guard is
@@ -41,14 +41,14 @@ pub trait Application {
 
 /// Serves one client until it disconnects. `max_length` limits the size of a request and of its output buffers, in
 /// bytes.
-pub fn serve(stream: &Socket, application: &dyn Application, max_length: usize) -> io::Result<()> {
+pub fn serve(stream: &Socket, application: &dyn RpcApplication, max_length: usize) -> io::Result<()> {
     let max_length = max_length.min(wire::ARRAY_LENGTH_LIMIT - 1);
     let mut requests = RequestReader::new(stream, max_length);
     let Some(client_version) = requests.read_version()? else { return Ok(()) };
     let version = client_version.min(MAX_PROTOCOL_VERSION);
     (&*stream).write_all(&[version])?;
-    let mut client = Client { application, is_initialized: false };
-    let mut response = Writer::default();
+    let mut client = RpcClient { application, is_initialized: false };
+    let mut response = RpcWriter::default();
     while let Some(frame) = requests.read_frame()? {
         transport::begin_response_frame(&mut response);
         match frame.request {
@@ -66,12 +66,12 @@ pub fn serve(stream: &Socket, application: &dyn Application, max_length: usize) 
 
 /// The state of one p11-kit connection. Dropping it finalises the client's PKCS#11 state, even if the client never
 /// called C_Finalize.
-struct Client<'a> {
-    application: &'a dyn Application,
+struct RpcClient<'a> {
+    application: &'a dyn RpcApplication,
     is_initialized: bool,
 }
 
-impl Client<'_> {
+impl RpcClient<'_> {
     fn initialize(&mut self) -> CK_RV {
         let code = self.application.initialize();
         self.is_initialized |= code == CKR_OK;
@@ -88,7 +88,7 @@ impl Client<'_> {
     }
 }
 
-impl Drop for Client<'_> {
+impl Drop for RpcClient<'_> {
     fn drop(&mut self) {
         if self.is_initialized {
             self.application.finalize();

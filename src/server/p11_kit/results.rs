@@ -1,8 +1,8 @@
 //! Encoding of call results in the p11-kit protocol.
 #![allow(unsafe_code)]
 
-use super::exchange::{Exchange, FinalOutputBuffer, OutputBuffer, UlongBuffer};
-use super::wire::{Result, Writer};
+use super::exchange::{Exchange, FinalOutputBuffer, RpcBuffer, UlongBuffer};
+use super::wire::{Result, RpcWriter};
 use cryptoki_sys::*;
 use strongroom_base::error::Error;
 
@@ -24,7 +24,7 @@ impl CallResult for CK_ULONG {
 }
 
 /// Sends the output bytes. For a length query or `CKR_BUFFER_TOO_SMALL`, sends only the required length.
-impl CallResult for OutputBuffer {
+impl CallResult for RpcBuffer {
     fn is_sent_with_error(&self, code: CK_RV) -> bool {
         code == CKR_BUFFER_TOO_SMALL
     }
@@ -94,25 +94,25 @@ pub(crate) trait OutputStructure: CallResult {
 }
 
 /// A field of a structure that a call fills in.
-trait Field {
-    fn write(&self, response: &mut Writer);
+trait ResultField {
+    fn write(&self, response: &mut RpcWriter);
 }
 
-impl Field for CK_ULONG {
-    fn write(&self, response: &mut Writer) {
+impl ResultField for CK_ULONG {
+    fn write(&self, response: &mut RpcWriter) {
         response.number(*self);
     }
 }
 
-impl Field for CK_VERSION {
-    fn write(&self, response: &mut Writer) {
+impl ResultField for CK_VERSION {
+    fn write(&self, response: &mut RpcWriter) {
         response.raw(&[self.major, self.minor]);
     }
 }
 
 /// Encodes a fixed-length text field that is padded with blanks.
-impl<const N: usize> Field for [CK_UTF8CHAR; N] {
-    fn write(&self, response: &mut Writer) {
+impl<const N: usize> ResultField for [CK_UTF8CHAR; N] {
+    fn write(&self, response: &mut RpcWriter) {
         response.array(Some(self));
     }
 }

@@ -1,8 +1,8 @@
 //! Byte-level tests of the p11-kit protocol. The PKCS#11 functions themselves are tested elsewhere.
 
 use super::calls::CALLS;
-use super::wire::{Reader, RequestError, Writer};
-use super::{Application, Client, calls, serve, transport};
+use super::wire::{RequestError, RpcReader, RpcWriter};
+use super::{RpcApplication, RpcClient, calls, serve, transport};
 use crate::quota::CallPermit;
 use cryptoki_sys::*;
 use proptest::prelude::*;
@@ -24,7 +24,7 @@ struct CountingApplication {
     failed: Cell<u32>,
 }
 
-impl Application for CountingApplication {
+impl RpcApplication for CountingApplication {
     fn initialize(&self) -> CK_RV {
         self.initialized.set(self.initialized.get() + 1);
         CKR_OK
@@ -47,7 +47,7 @@ impl Application for CountingApplication {
 
 /// Builds a request from the call's number, its signature and the encoded arguments.
 fn request(number: u32, arguments: &[u8]) -> Vec<u8> {
-    let mut request = Writer::default();
+    let mut request = RpcWriter::default();
     request.uint32(number as usize);
     request.array(Some(CALLS[number as usize - 1].request.as_bytes()));
     request.raw(arguments);
@@ -55,7 +55,7 @@ fn request(number: u32, arguments: &[u8]) -> Vec<u8> {
 }
 
 fn initialize() -> Vec<u8> {
-    let mut arguments = Writer::default();
+    let mut arguments = RpcWriter::default();
     arguments.byte(1);
     arguments.array(Some(HANDSHAKE));
     arguments.raw(&[0, 1, 0, 0, 0, 1, 0]);
@@ -87,8 +87,8 @@ fn exchange_bytes(
 /// Runs one request of an initialised client.
 fn run_request(request: &[u8], version: u8) -> Result<Vec<u8>, RequestError> {
     let counter = CountingApplication::default();
-    let mut client = Client { application: &counter, is_initialized: true };
-    let mut response = Writer::default();
+    let mut client = RpcClient { application: &counter, is_initialized: true };
+    let mut response = RpcWriter::default();
     transport::begin_response_frame(&mut response);
     calls::answer(request, &mut response, &mut client, version, 1 << 16)?;
     Ok(response.bytes()[transport::MESSAGE_OFFSET..].to_vec())
@@ -245,7 +245,7 @@ fn excessive_counts_and_lengths_are_rejected() {
     assert_eq!(run_request(&many, 1).unwrap().last(), Some(&(CKR_ARGUMENTS_BAD as u8)));
     let random = request(64, &[&[0; 8][..], b"\x7f\xff\xff\xff"].concat());
     assert_eq!(run_request(&random, 1).unwrap().last(), Some(&(CKR_HOST_MEMORY as u8)));
-    assert_eq!(Reader::new(b"abc").numbers(u32::MAX), Err(RequestError::Malformed));
+    assert_eq!(RpcReader::new(b"abc").numbers(u32::MAX), Err(RequestError::Malformed));
     // Templates that are nested too deeply must be rejected.
     let deep = b"\0\0\0\x01\x40\0\x02\x11\x01\0\0\0\x18".repeat(1000);
     assert_eq!(

@@ -1,7 +1,7 @@
 //! Framing of p11-kit messages. A frame holds a serial number that the response echoes, the length of the options, the
 //! length of the message, and then both. The options are ignored; current clients put nothing meaningful there.
 
-use super::wire::{Reader, Writer};
+use super::wire::{RpcReader, RpcWriter};
 use std::io::{Error, ErrorKind, Result, Write};
 use strongroom_client::transport::stream::Socket;
 use strongroom_crypto::guarded::heap;
@@ -50,13 +50,13 @@ impl<'a> RequestReader<'a> {
 }
 
 fn parse_header(bytes: &[u8]) -> Result<(u32, usize, usize)> {
-    let mut fields = Reader::new(bytes);
+    let mut fields = RpcReader::new(bytes);
     let mut field = || fields.uint32().map_err(|_| Error::from(ErrorKind::InvalidData));
     Ok((field()?, field()? as usize, field()? as usize))
 }
 
 /// Starts a response, reserving space for its header.
-pub(crate) fn begin_response_frame(response: &mut Writer) {
+pub(crate) fn begin_response_frame(response: &mut RpcWriter) {
     response.raw(&[0; HEADER_LENGTH]);
 }
 
@@ -65,7 +65,7 @@ pub(crate) const MESSAGE_OFFSET: usize = HEADER_LENGTH;
 
 /// Sends a response with a single system call, and wipes it. A disconnected client causes an error rather than SIGPIPE,
 /// because the standard library sends with MSG_NOSIGNAL.
-pub(crate) fn send_response_frame(mut stream: &Socket, number: u32, response: &mut Writer) -> Result<()> {
+pub(crate) fn send_response_frame(mut stream: &Socket, number: u32, response: &mut RpcWriter) -> Result<()> {
     let length = (response.bytes().len() - HEADER_LENGTH) as u32;
     response.bytes_mut()[..4].copy_from_slice(&number.to_be_bytes());
     response.bytes_mut()[8..HEADER_LENGTH].copy_from_slice(&length.to_be_bytes());

@@ -29,7 +29,7 @@ pub(crate) const ARRAY_LENGTH_LIMIT: usize = 0x7fff_ffff;
 
 /// A cursor over the unread part of a request.
 #[derive(Clone, Copy)]
-pub(crate) struct Reader<'a>(&'a [u8]);
+pub(crate) struct RpcReader<'a>(&'a [u8]);
 
 /// A pointer-and-length argument. `bytes` is `None` if the pointer was NULL.
 pub(crate) struct ByteArgument<'a> {
@@ -44,9 +44,9 @@ impl ByteArgument<'_> {
     }
 }
 
-impl<'a> Reader<'a> {
-    pub(crate) fn new(request: &'a [u8]) -> Reader<'a> {
-        Reader(request)
+impl<'a> RpcReader<'a> {
+    pub(crate) fn new(request: &'a [u8]) -> RpcReader<'a> {
+        RpcReader(request)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -84,7 +84,7 @@ impl<'a> Reader<'a> {
         const ULONG_WIRE_SIZE: usize = size_of::<u64>();
         let bytes =
             self.take((count as usize).checked_mul(ULONG_WIRE_SIZE).ok_or(RequestError::Malformed)?)?;
-        let mut numbers = Reader(bytes);
+        let mut numbers = RpcReader(bytes);
         (0..count).map(|_| numbers.number()).collect()
     }
 
@@ -109,9 +109,9 @@ impl<'a> Reader<'a> {
 
 /// A response being built. When the buffer grows, the old one is wiped.
 #[derive(Default)]
-pub(crate) struct Writer(Zeroizing<Vec<u8>>);
+pub(crate) struct RpcWriter(Zeroizing<Vec<u8>>);
 
-impl Writer {
+impl RpcWriter {
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.0
     }

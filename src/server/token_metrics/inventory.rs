@@ -146,17 +146,17 @@ impl EndTimes {
 }
 
 /// A truncated hash, which stands for a public key or a subject to save memory.
-type Fingerprint = [u8; 16];
+type ShortHash = [u8; 16];
 
 const LAST_ID: Id = Id([0xff; 16]);
 
-fn fingerprint(bytes: &[u8]) -> Fingerprint {
+fn fingerprint(bytes: &[u8]) -> ShortHash {
     Hash::Sha256.digest(bytes).first_chunk().copied().unwrap_or_default()
 }
 
-struct Certificate {
+struct TrackedCertificate {
     /// The fingerprints of the public key and the subject, which a renewal keeps.
-    identity: (Fingerprint, Fingerprint),
+    identity: (ShortHash, ShortHash),
     start: u64,
     end: u64,
     /// The DER of a CA's certificate. Any renewal replaces another certificate, so for those it is empty.
@@ -165,11 +165,11 @@ struct Certificate {
 
 #[derive(Default)]
 pub(super) struct Certificates {
-    by_id: BTreeMap<Id, Certificate>,
+    by_id: BTreeMap<Id, TrackedCertificate>,
     by_end: BTreeSet<(u64, Id)>,
-    by_identity: BTreeSet<((Fingerprint, Fingerprint), u64, Id)>,
-    retired_keys_by_id: BTreeMap<Id, Fingerprint>,
-    retired_keys: BTreeSet<(Fingerprint, Id)>,
+    by_identity: BTreeSet<((ShortHash, ShortHash), u64, Id)>,
+    retired_keys_by_id: BTreeMap<Id, ShortHash>,
+    retired_keys: BTreeSet<(ShortHash, Id)>,
 }
 
 impl Certificates {
@@ -182,7 +182,7 @@ impl Certificates {
         let identity =
             (fingerprint(&head.public_key_info()), fingerprint(format_rfc4514(head.subject).as_bytes()));
         let ca_der = if may_be_ca(der) { der.into() } else { Box::default() };
-        self.by_id.insert(id, Certificate { identity, start, end, ca_der });
+        self.by_id.insert(id, TrackedCertificate { identity, start, end, ca_der });
         self.by_end.insert((end, id));
         self.by_identity.insert((identity, end, id));
     }
@@ -197,7 +197,7 @@ impl Certificates {
 
     /// Forgets the certificate or retired key with this id, if there is one.
     pub(super) fn remove(&mut self, id: Id) {
-        if let Some(Certificate { identity, end, .. }) = self.by_id.remove(&id) {
+        if let Some(TrackedCertificate { identity, end, .. }) = self.by_id.remove(&id) {
             self.by_end.remove(&(end, id));
             self.by_identity.remove(&(identity, end, id));
         }
@@ -214,7 +214,7 @@ impl Certificates {
             .map(|certificate| certificate.end)
     }
 
-    fn is_replaced(&self, old: &Certificate, now: u64) -> bool {
+    fn is_replaced(&self, old: &TrackedCertificate, now: u64) -> bool {
         let identity @ (key, _) = old.identity;
         let later = (identity, now.max(old.end + 1), Id::NONE)..=(identity, u64::MAX, LAST_ID);
         let mut renewals = self.by_identity.range(later).filter_map(|(.., id)| self.by_id.get(id));

@@ -12,7 +12,7 @@ use strongroom_model::rotation::{RotationMode, RotationOutcome};
 use strongroom_model::second_factor::SecondFactorStatus;
 use strongroom_model::token::{
     AttributeResults, Enrolment, Handle, HostsInfo, ObjectPage, Role, RotatedKey, SlotSettings, TokenDetails,
-    User,
+    UserListing,
 };
 use strongroom_model::{Id, Purpose};
 use strongroom_protocol::admin::calls::{Calls, read_default_user_record};
@@ -44,7 +44,7 @@ impl Calls for LocalSession {
         self.token()?.enrolment_of_caller(&certificate).map(Some)
     }
 
-    fn user(&self, name: String) -> Result<Option<User>> {
+    fn user(&self, name: String) -> Result<Option<UserListing>> {
         LocalSession::user(self, &name)
     }
 
@@ -52,7 +52,7 @@ impl Calls for LocalSession {
         LocalSession::default_user(self, role)
     }
 
-    fn default_user_record(&self, role: Role) -> Result<Option<User>> {
+    fn default_user_record(&self, role: Role) -> Result<Option<UserListing>> {
         read_default_user_record(self, role)
     }
 
@@ -60,8 +60,8 @@ impl Calls for LocalSession {
         Ok(self.permitted_users()?.iter().any(|user| user.role == role && user.name != name))
     }
 
-    fn logged_in(&self) -> Result<Option<User>> {
-        Ok(self.current_login()?.map(|login| User { name: login.name.clone(), role: login.role }))
+    fn logged_in(&self) -> Result<Option<UserListing>> {
+        Ok(self.current_login()?.map(|login| UserListing { name: login.name.clone(), role: login.role }))
     }
 
     fn second_factor(&self, name: String) -> Result<Option<SecondFactorStatus>> {

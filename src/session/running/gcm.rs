@@ -4,7 +4,7 @@
 //! and passes through a dozen functions. The two functions here make the same checks, and are inlined into
 //! C_EncryptInit and C_Encrypt. They decline every unusual call, and leave it to the general path.
 
-use super::{Operation, OperationContext, OperationOutput, OperationPhase, Purpose, SessionOperations};
+use super::{ActiveOperation, OperationContext, OperationOutput, OperationPhase, Purpose, SessionOperations};
 use cryptoki_sys::CKM_AES_GCM;
 use strongroom_base::error::Result;
 use strongroom_model::mechanism::{GcmEncryption, GcmParams, Transform};
@@ -57,7 +57,8 @@ impl SessionOperations {
         output: &mut OperationOutput<'_>,
     ) -> Option<Result<()>> {
         let entry = self.by_purpose.get_mut(Purpose::Encrypt as usize)?;
-        let Some(Operation { context, origin, phase, is_multi_part: false, awaits_login: 0, .. }) = entry
+        let Some(ActiveOperation { context, origin, phase, is_multi_part: false, awaits_login: 0, .. }) =
+            entry
         else {
             return None;
         };

@@ -20,7 +20,7 @@ fn a_panic_ends_the_operation() {
     let context = OperationContext::Verifier(Box::new(PanickingVerifier));
     let mechanism = strongroom_model::mechanism::find(cryptoki_sys::CKM_SHA256).unwrap();
     let origin = OperationOrigin { purpose: Purpose::Verify, mechanism, key: NO_KEY_HANDLE, generation: 0 };
-    operations.begin(Operation::new(context, origin)).unwrap();
+    operations.begin(ActiveOperation::new(context, origin)).unwrap();
     let mut update = |data: &[u8]| {
         operations.step(Purpose::Verify, false, |operation| operation.verifier()?.update(data).map(Some))
     };

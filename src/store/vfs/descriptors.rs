@@ -77,7 +77,7 @@ impl CheckScope {
 
 /// What descriptors are checked for. Only reading may rely on an earlier check in the same call.
 #[derive(Clone, Copy)]
-enum Purpose {
+enum CheckedAccess {
     ReadingWalIndex,
     Reading,
     Writing,
@@ -208,27 +208,27 @@ pub(crate) fn is_not_revoked(fd: RawFd) -> bool {
 /// Returns whether the descriptors of a token's database, WAL and WAL index are all still open, and so still hold their
 /// locks. `fd` is any one of them. If the application has closed one, all of SQLite's descriptors are invalidated.
 pub(crate) fn are_token_descriptors_valid(fd: RawFd) -> bool {
-    check_token_descriptors(fd, Purpose::Writing)
+    check_token_descriptors(fd, CheckedAccess::Writing)
 }
 
-fn check_token_descriptors(fd: RawFd, purpose: Purpose) -> bool {
+fn check_token_descriptors(fd: RawFd, purpose: CheckedAccess) -> bool {
     let table = read_descriptor_table();
     let Some(&TrackedDescriptor { offset, token, .. }) = table.find(fd) else { return true };
     if offset.is_none() {
         return false;
     }
-    let (scope, includes_wal) = (SCOPE.get(), !matches!(purpose, Purpose::ReadingWalIndex));
+    let (scope, includes_wal) = (SCOPE.get(), !matches!(purpose, CheckedAccess::ReadingWalIndex));
     let was_checked = scope.has_checked(token, includes_wal);
-    if was_checked && !matches!(purpose, Purpose::Writing) {
+    if was_checked && !matches!(purpose, CheckedAccess::Writing) {
         return true;
     }
     let lost = table.open.iter().any(|other| {
         other.token == token
             && other.offset.is_some()
             && match purpose {
-                Purpose::ReadingWalIndex => !other.is_wal,
-                Purpose::Reading => !scope.has_checked(token, other.is_wal),
-                Purpose::Writing => true,
+                CheckedAccess::ReadingWalIndex => !other.is_wal,
+                CheckedAccess::Reading => !scope.has_checked(token, other.is_wal),
+                CheckedAccess::Writing => true,
             }
             && !other.still_refers_to_sqlite_file()
     });
@@ -245,15 +245,15 @@ fn check_token_descriptors(fd: RawFd, purpose: Purpose) -> bool {
 /// Returns whether a SQLite connection's file descriptors are invalid, for example because the application closed one.
 /// Such a connection can only be closed, which then touches no file.
 pub(crate) fn is_revoked(connection: &Connection) -> bool {
-    !check_connection(connection, Purpose::Reading)
+    !check_connection(connection, CheckedAccess::Reading)
 }
 
 /// Returns whether the process still holds a connection's locks on the database and the WAL index.
 pub(crate) fn holds_locks(connection: &Connection) -> bool {
-    check_connection(connection, Purpose::ReadingWalIndex)
+    check_connection(connection, CheckedAccess::ReadingWalIndex)
 }
 
-fn check_connection(connection: &Connection, purpose: Purpose) -> bool {
+fn check_connection(connection: &Connection, purpose: CheckedAccess) -> bool {
     let Some(file) = super::database_file(connection) else { return true };
     // SAFETY: the "unix" VFS has opened the file.
     let fd = unsafe { wal_hooks::raw_descriptor_of(file) };

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::path::file_error;
 use strongroom_crypto::aes::GcmKey;
-use strongroom_crypto::hash::Context;
+use strongroom_crypto::hash::HashContext;
 use strongroom_crypto::{Hash, Secret, derive};
 use strongroom_model::backup::EncryptedStream;
 use strongroom_store::free_disk_space;
@@ -38,7 +38,7 @@ fn derive_stream_key(backup_key: &Secret, header: &[u8]) -> Result<GcmKey> {
 pub(crate) struct HashingFile {
     file: File,
     path: PathBuf,
-    hash: Context,
+    hash: HashContext,
     unsynced: usize,
     /// The number of bytes that must stay free on the file system of `path`.
     free_space_margin: Option<u64>,
@@ -51,7 +51,7 @@ impl HashingFile {
         HashingFile {
             file,
             path: path.to_owned(),
-            hash: Context::new(Hash::Sha256),
+            hash: HashContext::new(Hash::Sha256),
             unsynced: 0,
             free_space_margin: None,
             written: 0,
@@ -166,7 +166,7 @@ pub(crate) struct StreamDecryptor {
     /// Bytes of ciphertext not yet read, out of `total`.
     remaining: u64,
     pub total: u64,
-    hash: Context,
+    hash: HashContext,
     chunk: Secret,
     /// The decrypted range of `chunk` that has not been consumed yet.
     ready: std::ops::Range<usize>,

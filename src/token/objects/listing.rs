@@ -1,7 +1,7 @@
 //! Bulk reads for listings and searches. Records are loaded in batches, and each user name is looked up only once.
 
 use crate::objects::find::matches_readable_attributes;
-use crate::objects::sharing::{self, UserLookup};
+use crate::objects::sharing::{self, AccessLookup};
 use crate::objects::trusted;
 use crate::records::login::open_data_key;
 use crate::records::object::DecryptedObject;
@@ -94,7 +94,7 @@ impl Token {
                 return Ok(());
             };
             let grantees = |_| Ok(row.keys.iter().map(|(grantee, _)| *grantee).collect());
-            let user_lookup = UserLookup { grantees: &grantees, name: &name };
+            let user_lookup = AccessLookup { grantees: &grantees, name: &name };
             let read = |kind| {
                 self.read_attribute_with_lookup(access, Some(&opened), &opened.key, kind, &user_lookup)
             };

@@ -47,12 +47,12 @@ const MAX_COMMAND_NAME_LENGTH: usize = 4096;
 #[derive(Default)]
 pub(crate) struct Openings {
     open: Vec<Arc<Opening>>,
-    requested: Vec<Arc<RequestedOpening>>,
+    requested: Vec<Arc<PendingOpening>>,
     recipients: Vec<ShareRecipient>,
 }
 
 /// An opening that waits for its approvers. It lasts as long as its request's [`ShareRecipient`].
-struct RequestedOpening {
+struct PendingOpening {
     statement: Statement,
     terms: OpeningTerms,
     /// The key in its stored form. The last approver has no login with which to read it.
@@ -119,7 +119,7 @@ impl Token {
         let (statement, closed_key) = (request.statement.clone(), record.key);
         let mut openings = self.openings.write();
         openings.requested.retain(|other| other.statement.nonce != id);
-        openings.requested.push(Arc::new(RequestedOpening { statement, terms, closed_key, revision }));
+        openings.requested.push(Arc::new(PendingOpening { statement, terms, closed_key, revision }));
         Ok(request)
     }
 
@@ -188,7 +188,7 @@ impl Token {
         opening.check_open().map(|()| Some(opening.until))
     }
 
-    fn requested_opening(&self, id: Id) -> Option<Arc<RequestedOpening>> {
+    fn requested_opening(&self, id: Id) -> Option<Arc<PendingOpening>> {
         self.openings.read().requested.iter().find(|requested| requested.statement.nonce == id).cloned()
     }
 

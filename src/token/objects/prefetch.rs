@@ -12,13 +12,13 @@ use strongroom_model::object::attribute::{
 };
 use strongroom_model::object::{AttributeType, Object, Value, rules};
 use strongroom_model::token::Handle;
-use strongroom_protocol::native::Writer;
+use strongroom_protocol::native::MessageWriter;
 use strongroom_protocol::prefetch::{MAX_BATCH_LENGTH, MAX_OBJECTS, MAX_VALUE_LENGTH, PrefetchedAttribute};
 
 impl Token {
     /// Returns the encoded attributes of the first of these objects, as many as the limits of a prefetch allow. Session
     /// objects are left out, and so are objects that the caller cannot read.
-    pub fn prefetch(&self, access: Access<'_>, handles: &[Handle]) -> Vec<(Handle, Writer)> {
+    pub fn prefetch(&self, access: Access<'_>, handles: &[Handle]) -> Vec<(Handle, MessageWriter)> {
         let (mut objects, mut encoded_length, mut decrypted_length) = (Vec::new(), 0, 0);
         for &handle in handles.iter().take(MAX_OBJECTS) {
             let Ok((found, key)) = self.resolve_handle(access, handle) else { continue };
@@ -46,8 +46,8 @@ impl Token {
         access: Access<'_>,
         found: Option<&DecryptedObject>,
         key: &Key,
-    ) -> Writer {
-        let (object, mut encoded) = (key.object(), Writer::default());
+    ) -> MessageWriter {
+        let (object, mut encoded) = (key.object(), MessageWriter::default());
         for &(kind, _, shape) in KNOWN_ATTRIBUTES {
             let result = match is_withheld(object, kind, shape) {
                 true => rules::check_readable(object, kind).map(|()| None),

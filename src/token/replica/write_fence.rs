@@ -9,7 +9,7 @@ use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::time::since_epoch;
 use strongroom_crypto::Hash;
-use strongroom_crypto::hash::Context;
+use strongroom_crypto::hash::HashContext;
 use strongroom_model::Id;
 use strongroom_store::sync_time::{boot_clock, boot_id};
 use strongroom_store::{ReadRecords, RecordKind, Store, WriteTransaction};
@@ -19,7 +19,7 @@ pub const FENCE_DURATION: Duration = Duration::from_secs(20);
 const ROW_NAME: &str = "write-fence";
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-struct Moment {
+struct ClockReading {
     boot_id: Option<[u8; 16]>,
     uptime: Duration,
     system_time: Duration,
@@ -28,17 +28,17 @@ struct Moment {
 #[derive(Serialize, Deserialize)]
 struct WriteFence {
     requester: [u8; 16],
-    since: Moment,
+    since: ClockReading,
 }
 
-impl Moment {
-    fn now() -> Moment {
+impl ClockReading {
+    fn now() -> ClockReading {
         let system_time = since_epoch();
-        Moment { boot_id: boot_id().ok(), uptime: boot_clock(), system_time }
+        ClockReading { boot_id: boot_id().ok(), uptime: boot_clock(), system_time }
     }
 
     /// Uses the system time, which can be set, only after a reboot or where a sandbox hides the boot id.
-    fn distance(self, other: Moment) -> Duration {
+    fn distance(self, other: ClockReading) -> Duration {
         match self.boot_id.is_some() && self.boot_id == other.boot_id {
             true => self.uptime.abs_diff(other.uptime),
             false => self.system_time.abs_diff(other.system_time),
@@ -50,7 +50,7 @@ impl Token {
     /// Makes this host refuse changes for [`FENCE_DURATION`], or until the member `requester` is removed.
     pub fn fence_writes(&self, requester: Id) -> Result<()> {
         self.store()?.write(|change| {
-            let row = serde_json::to_vec(&WriteFence { requester: requester.0, since: Moment::now() });
+            let row = serde_json::to_vec(&WriteFence { requester: requester.0, since: ClockReading::now() });
             change.set_local_value(ROW_NAME, &row.map_err(|error| Error::GeneralError.because(error))?)
         })
     }
@@ -64,7 +64,7 @@ impl Token {
             versions.extend(authored.map(|header| (header.id, header.version, header.flags)));
         }
         versions.sort_unstable();
-        let (mut hash, mut digest) = (Context::new(Hash::Sha256), [0; 32]);
+        let (mut hash, mut digest) = (HashContext::new(Hash::Sha256), [0; 32]);
         for (id, version, flags) in versions {
             hash.update(&id.0);
             hash.update(&version.to_le_bytes());
@@ -102,7 +102,7 @@ pub(crate) fn check_not_fenced(change: &WriteTransaction<'_>) -> Result<()> {
 /// Returns the member that has fenced this host, while the fence holds.
 fn find_requester(records: &impl ReadRecords) -> Result<Option<Id>> {
     match records.local_value(ROW_NAME)?.and_then(|row| serde_json::from_slice(&row).ok()) {
-        Some(WriteFence { requester, since }) if since.distance(Moment::now()) < FENCE_DURATION => {
+        Some(WriteFence { requester, since }) if since.distance(ClockReading::now()) < FENCE_DURATION => {
             Ok(records.load(RecordKind::Member, Id(requester))?.map(|_| Id(requester)))
         }
         _ => Ok(None),

@@ -31,14 +31,14 @@ pub(super) struct WaitingHost<'a> {
     last_refusal: Option<(JoinLine, String, Instant)>,
 }
 
-pub(super) enum Outcome {
+pub(super) enum WaitOutcome {
     Joined,
     /// All other hosts have proved that they have no token.
     MayFound,
 }
 
 /// Ends the wait, or says why it goes on.
-type Attempt = ControlFlow<Outcome, String>;
+type WaitStep = ControlFlow<WaitOutcome, String>;
 
 impl<'a> WaitingHost<'a> {
     pub(super) fn new(
@@ -64,7 +64,7 @@ impl<'a> WaitingHost<'a> {
     }
 
     /// Waits until this host has joined, or may create the cluster. `followers` are the other hosts, if this is the first.
-    pub(super) fn wait(&mut self, followers: Option<&[NamedHost]>) -> Result<Outcome, Failure> {
+    pub(super) fn wait(&mut self, followers: Option<&[NamedHost]>) -> Result<WaitOutcome, Failure> {
         loop {
             let attempt = match (self.read_line(), followers) {
                 (Ok(Some(line)), _) => self.try_to_join(line)?,
@@ -79,11 +79,11 @@ impl<'a> WaitingHost<'a> {
         }
     }
 
-    fn call_roll(&self, followers: &[NamedHost]) -> Result<Attempt, Failure> {
+    fn call_roll(&self, followers: &[NamedHost]) -> Result<WaitStep, Failure> {
         let unconfirmed = self.roll_call().ask(followers).map_err(build_port_failure)?;
         let reasons: Vec<_> = unconfirmed.iter().map(|(host, reason)| describe(host, reason)).collect();
         Ok(if unconfirmed.is_empty() {
-            Break(Outcome::MayFound)
+            Break(WaitOutcome::MayFound)
         } else if unconfirmed.iter().any(|(_, reason)| matches!(reason, Unconfirmed::Serving)) {
             Continue(self.ask_for_invitation(&reasons.join("; ")))
         } else {
@@ -94,7 +94,7 @@ impl<'a> WaitingHost<'a> {
         })
     }
 
-    fn try_to_join(&mut self, line: JoinLine) -> Result<Attempt, Failure> {
+    fn try_to_join(&mut self, line: JoinLine) -> Result<WaitStep, Failure> {
         // The inviter logs each refusal.
         if let Some((refused, message, at)) = &self.last_refusal
             && *refused == line
@@ -103,7 +103,7 @@ impl<'a> WaitingHost<'a> {
             return Ok(Continue(message.clone()));
         }
         let (error, what) = match redeem(self.host, &line, &self.own.address, &self.listener) {
-            Ok(()) => return Ok(Break(Outcome::Joined)),
+            Ok(()) => return Ok(Break(WaitOutcome::Joined)),
             Err(RedeemError::Local(failure)) => return Err(failure),
             Err(RedeemError::Remote(request)) => (request.error, request.what),
         };

@@ -88,7 +88,7 @@ struct JsonSignature {
     subject: Subject,
 }
 
-pub(super) struct Reader {
+pub(super) struct InputReader {
     inputs: Inputs,
     /// The open list and its name, unless the files are arguments.
     list: Option<(File, String)>,
@@ -105,9 +105,9 @@ impl Inputs {
         }
     }
 
-    pub(super) fn open(&self) -> Result<Reader, Failure> {
+    pub(super) fn open(&self) -> Result<InputReader, Failure> {
         let (name, file) = match self {
-            Inputs::Files(_) => return Ok(Reader { inputs: self.clone(), list: None }),
+            Inputs::Files(_) => return Ok(InputReader { inputs: self.clone(), list: None }),
             Inputs::FileList(path, _) | Inputs::Digests(path, _) if path == Path::new("-") => {
                 if io::stdin().is_terminal() {
                     print_stderr(format!(
@@ -121,11 +121,11 @@ impl Inputs {
             }
         };
         let file = file.map_err(|error| build_input_read_error(&name, &error))?;
-        Ok(Reader { inputs: self.clone(), list: Some((file, name)) })
+        Ok(InputReader { inputs: self.clone(), list: Some((file, name)) })
     }
 }
 
-impl Reader {
+impl InputReader {
     /// Adds all inputs to the queue, until they end or the batch stops.
     pub(super) fn feed(self, batch: &Batch) {
         let mut failure = None;
@@ -279,14 +279,14 @@ fn check_listed_digest(
 pub(super) const MAX_LINE_LENGTH: usize = 128 << 10;
 
 #[derive(Clone, Copy)]
-enum Encoding {
+enum TextEncoding {
     Utf8,
     Utf16(fn([u8; 2]) -> u16),
 }
 
 pub(super) struct Lines<R> {
     bytes: Bytes<R>,
-    encoding: Encoding,
+    encoding: TextEncoding,
     follows_carriage_return: bool,
 }
 
@@ -294,9 +294,9 @@ impl<R: BufRead> Lines<R> {
     /// Waits for the first bytes, which determine the encoding.
     pub(super) fn new(mut reader: R) -> io::Result<Lines<R>> {
         let encoding = match reader.fill_buf()? {
-            [0xff, ..] | [(1..), 0, (1..), 0, ..] => Encoding::Utf16(u16::from_le_bytes),
-            [0xfe, ..] | [0, (1..), 0, (1..), ..] => Encoding::Utf16(u16::from_be_bytes),
-            _ => Encoding::Utf8,
+            [0xff, ..] | [(1..), 0, (1..), 0, ..] => TextEncoding::Utf16(u16::from_le_bytes),
+            [0xfe, ..] | [0, (1..), 0, (1..), ..] => TextEncoding::Utf16(u16::from_be_bytes),
+            _ => TextEncoding::Utf8,
         };
         Ok(Lines { bytes: reader.bytes(), encoding, follows_carriage_return: false })
     }
@@ -304,8 +304,8 @@ impl<R: BufRead> Lines<R> {
     fn read_unit(&mut self) -> io::Result<Option<u16>> {
         let Some(first) = self.bytes.next().transpose()? else { return Ok(None) };
         match self.encoding {
-            Encoding::Utf8 => Ok(Some(first.into())),
-            Encoding::Utf16(decode) => {
+            TextEncoding::Utf8 => Ok(Some(first.into())),
+            TextEncoding::Utf16(decode) => {
                 let second = self.bytes.next().transpose()?.ok_or(io::ErrorKind::UnexpectedEof)?;
                 Ok(Some(decode([first, second])))
             }
@@ -331,10 +331,10 @@ impl<R: BufRead> Lines<R> {
             return Ok(Some(Line::TooLong));
         }
         let text = match self.encoding {
-            Encoding::Utf8 => {
+            TextEncoding::Utf8 => {
                 String::from_utf8_lossy(&Vec::from_iter(units.iter().map(|unit| *unit as u8))).into_owned()
             }
-            Encoding::Utf16(_) => String::from_utf16_lossy(&units),
+            TextEncoding::Utf16(_) => String::from_utf16_lossy(&units),
         };
         // Any line may begin with a byte-order mark, because lists are often concatenated.
         Ok(Some(Line::Text(text.trim_start_matches('\u{feff}').to_owned())))

@@ -10,18 +10,18 @@ use strongroom_operations::import::ImportSettings;
 use strongroom_operations::parameters::{Bytes, hex};
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Encoding {
+pub(crate) enum EncodingOption {
     Binary,
     Hex,
     Base64,
 }
 
-impl From<Encoding> for read::Encoding {
-    fn from(encoding: Encoding) -> read::Encoding {
+impl From<EncodingOption> for read::Encoding {
+    fn from(encoding: EncodingOption) -> read::Encoding {
         match encoding {
-            Encoding::Binary => read::Encoding::Binary,
-            Encoding::Hex => read::Encoding::Hex,
-            Encoding::Base64 => read::Encoding::Base64,
+            EncodingOption::Binary => read::Encoding::Binary,
+            EncodingOption::Hex => read::Encoding::Hex,
+            EncodingOption::Base64 => read::Encoding::Base64,
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::identity::{prompt_password, secret_from_env};
 use crate::key::import::options::ImportOptions;
 use crate::output::{CommandResult, Failure, failure, quoted};
 use cryptoki_sys::*;
-use module::{Module, ModuleError, Session};
+use module::{Module, ModuleError, SourceSession};
 use std::path::{Path, PathBuf};
 use strongroom_base::format::hex;
 use strongroom_client::admin::Session as OwnSession;
@@ -83,7 +83,10 @@ fn token(module: &Module, label: Option<&str>) -> Result<(CK_SLOT_ID, String), F
     }
 }
 
-fn log_in<'a>(module: &'a Module, (slot, label): &(CK_SLOT_ID, String)) -> Result<Session<'a>, Failure> {
+fn log_in<'a>(
+    module: &'a Module,
+    (slot, label): &(CK_SLOT_ID, String),
+) -> Result<SourceSession<'a>, Failure> {
     let pin = secret_from_env(SOURCE_PIN_VARIABLE)
         .map_or_else(|| prompt_password(&format!("PIN of the token {label}"), SOURCE_PIN_VARIABLE), Ok)?;
     module.log_in(*slot, &pin).map_err(|module_error| match module_error.code {
@@ -101,7 +104,7 @@ fn log_in<'a>(module: &'a Module, (slot, label): &(CK_SLOT_ID, String)) -> Resul
 
 /// Lists the source token's keys and certificates, each with a display name. Keys come first, so that the import can
 /// match certificates to them.
-fn list_source_objects(session: &Session<'_>) -> Result<Vec<(String, SourceObject)>, Failure> {
+fn list_source_objects(session: &SourceSession<'_>) -> Result<Vec<(String, SourceObject)>, Failure> {
     let mut originals = Vec::new();
     for (class, _) in IMPORTABLE_CLASSES {
         for handle in session.find(class)? {
@@ -127,7 +130,7 @@ impl SourceObject {
 
     /// Builds the error for a key that the source token will not export. If the key was imported into that token, the
     /// error advises importing the key's original file instead.
-    fn build_not_extractable_error(&self, session: &Session<'_>, reason: &str) -> ImportError {
+    fn build_not_extractable_error(&self, session: &SourceSession<'_>, reason: &str) -> ImportError {
         let value = |kind| session.attribute(self.handle, kind).ok().flatten();
         if value(CKA_LOCAL).is_none_or(|local| local[..] != [CK_FALSE]) {
             return ImportError::NotExtractable(
@@ -151,7 +154,7 @@ impl SourceObject {
 
     /// Returns a public attribute that identifies this private key: its RSA modulus, or the EC point of the public key
     /// with the same `CKA_ID`, if there is exactly one.
-    fn find_identifying_attribute(&self, session: &Session<'_>) -> Option<(CK_ATTRIBUTE_TYPE, Value)> {
+    fn find_identifying_attribute(&self, session: &SourceSession<'_>) -> Option<(CK_ATTRIBUTE_TYPE, Value)> {
         let value = |object, kind| session.attribute(object, kind).ok().flatten().map(|value| value.to_vec());
         if let Some(modulus) = value(self.handle, CKA_MODULUS).filter(|modulus| !modulus.is_empty()) {
             return Some((CKA_MODULUS, Value::Bytes(modulus)));
@@ -166,7 +169,7 @@ impl SourceObject {
 
     /// Checks whether Strongroom's token already has this non-extractable private key, imported from its original file.
     /// If so, returns an "already present" result; otherwise `None`.
-    fn find_existing_import(&self, session: &Session<'_>, own: &OwnSession) -> Option<ImportResult> {
+    fn find_existing_import(&self, session: &SourceSession<'_>, own: &OwnSession) -> Option<ImportResult> {
         if self.class != CKO_PRIVATE_KEY {
             return None;
         }
@@ -178,7 +181,7 @@ impl SourceObject {
 
     /// Exports a key whose value cannot be read. The source token wraps the key under a temporary AES key, and this
     /// process unwraps it.
-    fn export_by_wrapping(&self, session: &Session<'_>) -> Result<Secret, ImportError> {
+    fn export_by_wrapping(&self, session: &SourceSession<'_>) -> Result<Secret, ImportError> {
         let extractable = session.attribute(self.handle, CKA_EXTRACTABLE)?;
         if extractable.is_some_and(|value| value[..] == [CK_FALSE]) {
             return Err(self.build_not_extractable_error(
@@ -200,7 +203,7 @@ impl SourceObject {
         })?)
     }
 
-    fn kind(&self, session: &Session<'_>) -> Result<KeyFileContent, ImportError> {
+    fn kind(&self, session: &SourceSession<'_>) -> Result<KeyFileContent, ImportError> {
         let value = |kind| session.attribute(self.handle, kind);
         Ok(match self.class {
             CKO_CERTIFICATE => KeyFileContent::Certificate(value(CKA_VALUE)?.unwrap_or_default().to_vec()),

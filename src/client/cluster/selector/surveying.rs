@@ -15,7 +15,7 @@ use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 use strongroom_base::lock::locked;
 use strongroom_model::config::Address;
-use strongroom_protocol::directory::{MAX_LISTS_PER_RESPONSE, PublicKey};
+use strongroom_protocol::directory::{HostPublicKey, MAX_LISTS_PER_RESPONSE};
 use strongroom_protocol::trust::TrustedHosts;
 
 /// How long a survey waits for a majority of the hosts.
@@ -47,7 +47,7 @@ pub struct SurveyedHost {
     pub host: HostIndex,
     pub address: Address,
     /// The key that the host has proved to hold, even if it is not trusted.
-    pub key: Option<PublicKey>,
+    pub key: Option<HostPublicKey>,
     pub outcome: io::Result<Standing>,
     pub round_trip_time: Option<Duration>,
 }
@@ -397,7 +397,12 @@ impl HostSelector {
 }
 
 impl SurveyedHost {
-    fn failed(host: HostIndex, address: Address, key: Option<PublicKey>, error: io::Error) -> SurveyedHost {
+    fn failed(
+        host: HostIndex,
+        address: Address,
+        key: Option<HostPublicKey>,
+        error: io::Error,
+    ) -> SurveyedHost {
         SurveyedHost { host, address, key, outcome: Err(error), round_trip_time: None }
     }
 }
@@ -430,7 +435,7 @@ fn record_answers(table: &mut HostTable, survey: &Survey<'_>, now: Instant) {
 
 /// Whether more than half of the trusted hosts have answered. One of them has then signed any newer list.
 fn has_majority(table: &HostTable, survey: &Survey<'_>) -> bool {
-    let has_answered = |key: &&PublicKey| survey.answers.iter().any(|answer| answer.key == **key);
+    let has_answered = |key: &&HostPublicKey| survey.answers.iter().any(|answer| answer.key == **key);
     2 * table.trusted.keys.iter().filter(has_answered).count() > table.trusted.keys.len()
 }
 

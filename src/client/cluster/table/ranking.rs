@@ -6,7 +6,7 @@ use crate::cluster::{HostIndex, HostSet};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::time::{Duration, Instant};
 use strongroom_model::config::Address;
-use strongroom_protocol::directory::PublicKey;
+use strongroom_protocol::directory::HostPublicKey;
 
 /// Round-trip times that differ by no more than this count as equal. It covers the jitter of a busy machine.
 const NEAR_MARGIN: Duration = Duration::from_millis(8);
@@ -49,7 +49,7 @@ impl HostTable {
     /// Whether the address has failed and cannot lead to a missing member, because all of them respond elsewhere. The
     /// configured address of a replaced host thus costs no time.
     pub(super) fn is_obsolete(&self, host: HostIndex) -> bool {
-        let responds = |key: &PublicKey| {
+        let responds = |key: &HostPublicKey| {
             let mut hosts = self.occupied.iter().map(|other| &self.hosts[other]);
             hosts.any(|other| other.key.as_ref() == Some(key) && other.state.is_responding())
         };

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
     use Availability::*;
     use std::os::unix::net::UnixStream;
-    use strongroom_protocol::native::Writer;
+    use strongroom_protocol::native::MessageWriter;
 
     /// What a host sends.
     #[derive(Clone, Copy)]
@@ -171,7 +171,7 @@ mod tests {
         has_abandoned_response: bool,
         sent: &[Sent],
     ) -> std::result::Result<Option<Availability>, io::ErrorKind> {
-        let ((client, mut host), mut messages) = (UnixStream::pair().unwrap(), Writer::default());
+        let ((client, mut host), mut messages) = (UnixStream::pair().unwrap(), MessageWriter::default());
         for one in sent {
             match *one {
                 Response => messages.bytes(&[0; 12]),

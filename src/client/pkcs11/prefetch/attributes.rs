@@ -156,11 +156,11 @@ impl AttributeBatch {
 mod tests {
     use super::*;
     use cryptoki_sys::CKA_LABEL;
-    use strongroom_protocol::native::Writer;
+    use strongroom_protocol::native::MessageWriter;
     use strongroom_protocol::prefetch::{MAX_VALUE_LENGTH, PrefetchedAttribute};
 
     fn batch(handles: &[u64], label_length: usize) -> AttributeBatch {
-        let mut encoded = Writer::default();
+        let mut encoded = MessageWriter::default();
         PrefetchedAttribute::Value(&vec![b'a'; label_length]).write(CKA_LABEL, &mut encoded);
         let objects: Vec<_> = handles.iter().map(|handle| (*handle, encoded.written())).collect();
         AttributeBatch::parse(&objects, handles.len()).expect("a valid batch")

@@ -147,7 +147,7 @@ pub(crate) fn sha(rng: &mut InputGenerator) {
     digest::<sha2::Sha512_224>(Hash::Sha512_224, rng);
     digest::<sha2::Sha512_256>(Hash::Sha512_256, rng);
     let (data, mut out) = (rng.bytes_up_to(600), [0; 32]);
-    let mut of_any_length = sha512_t::Context::new(256).unwrap();
+    let mut of_any_length = sha512_t::HashContext::new(256).unwrap();
     of_any_length.update(&data);
     of_any_length.finish(&mut out);
     assert_eq!(out[..], Hash::Sha512_256.digest(&data)[..]);
@@ -155,7 +155,7 @@ pub(crate) fn sha(rng: &mut InputGenerator) {
 
 fn digest<D: Digest + BlockSizeUser>(hash: Hash, rng: &mut InputGenerator) {
     let key = rng.bytes_up_to(200);
-    let (mut ours, mut theirs) = (hash::Context::new(hash), D::new());
+    let (mut ours, mut theirs) = (hash::HashContext::new(hash), D::new());
     let mut our_mac = hash::Hmac::new(hash, &key);
     let mut their_mac = <SimpleHmac<D> as KeyInit>::new_from_slice(&key).unwrap();
     for _ in 0..rng.next_below(4) {

@@ -25,7 +25,7 @@ const SALVAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The checks of one generation that span several rounds.
 #[derive(Default)]
-pub(super) struct Checks {
+pub(super) struct GenerationChecks {
     hashes: HashCheck,
     outnumbered: ConditionTimer,
     two_leaders: ConditionTimer,
@@ -34,7 +34,7 @@ pub(super) struct Checks {
     sending: BTreeMap<Id, ConditionTimer>,
 }
 
-impl Checks {
+impl GenerationChecks {
     /// Restarts the checks that only a working voter makes.
     pub(super) fn forget_divergence(&mut self) {
         (self.hashes, self.outnumbered) = <_>::default();

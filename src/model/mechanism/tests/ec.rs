@@ -12,7 +12,7 @@ fn build_ecdh_params(kdf: Option<Hash>, shared: &[u8], public: &[u8]) -> Params 
 
 /// The octets inside a public key's CKA_EC_POINT.
 fn public_point_bytes(key: &Key) -> Vec<u8> {
-    der::Reader::new(key.object().bytes(CKA_EC_POINT)).take(OCTET_STRING).unwrap().to_vec()
+    der::DerReader::new(key.object().bytes(CKA_EC_POINT)).take(OCTET_STRING).unwrap().to_vec()
 }
 
 fn derive_shared_secret(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {

@@ -6,7 +6,7 @@ use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::format::hex;
-use strongroom_crypto::hash::{Context, Hash};
+use strongroom_crypto::hash::{Hash, HashContext};
 use strongroom_crypto::resumable::Resumable;
 use strongroom_model::mechanism::prehashed::{self, SignedInput};
 use strongroom_model::mechanism::{Mechanism, Transform, Verifier};
@@ -21,7 +21,7 @@ enum DigestCheck {
     /// The caller has hashed the message. Holds the input, up to one byte more than a digest's encoding can have.
     Prehashed(&'static Mechanism, Vec<u8>),
     /// The mechanism signs a whole message.
-    Message(Box<Context>),
+    Message(Box<HashContext>),
 }
 
 impl DigestCheck {
@@ -31,7 +31,7 @@ impl DigestCheck {
             Some(SignedInput::Digest) => Ok(DigestCheck::Prehashed(mechanism, Vec::new())),
             Some(SignedInput::Message) => {
                 let hash = hash_of_digest(digest).ok_or(Error::GeneralError)?;
-                Ok(DigestCheck::Message(Box::new(Context::new(hash))))
+                Ok(DigestCheck::Message(Box::new(HashContext::new(hash))))
             }
             None => Err(Error::MechanismInvalid.because(format_args!(
                 "the key is open for one digest, which {} cannot sign",

@@ -1,7 +1,7 @@
 //! The entry point of the fuzz target for the lists of a batch. It never opens a file that a list names.
 #![allow(clippy::unwrap_used)]
 
-use super::{DigestFormat, Inputs, Line, Lines, Reader};
+use super::{DigestFormat, InputReader, Inputs, Line, Lines};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
@@ -18,7 +18,7 @@ pub(crate) fn check_list(list: &[u8]) -> Vec<String> {
     let format = |is_base64| DigestFormat { hash: Hash::Sha256, is_base64 };
     let digests = |is_base64| Inputs::Digests(PathBuf::new(), format(is_base64));
     let readers = [Inputs::FileList(PathBuf::new(), format(false)), digests(false), digests(true)]
-        .map(|inputs| Reader { inputs, list: None });
+        .map(|inputs| InputReader { inputs, list: None });
     let mut signed = Vec::new();
     for line in read_lines(list).iter().filter(|line| !line.trim().is_empty()) {
         assert!(!line.contains(['\r', '\n']));
@@ -40,7 +40,7 @@ fn read_lines(list: &[u8]) -> Vec<String> {
     std::iter::from_fn(|| lines.read_line().ok().flatten()).filter_map(text).collect()
 }
 
-fn parse(reader: &Reader, purpose: Purpose, line: &str) -> Option<(Subject, Option<String>)> {
+fn parse(reader: &InputReader, purpose: Purpose, line: &str) -> Option<(Subject, Option<String>)> {
     let (mut subject, signature) = reader.parse_line(purpose, line).ok()?;
     if let Inputs::Digests(_, format) = reader.inputs {
         assert_eq!(format.decode(subject.digest.as_mut()?).ok()?.len(), format.hash.length());
@@ -57,7 +57,7 @@ fn check_signature(base64: &str) {
 }
 
 /// Checks that verifying a signed line finds the digest and the name that were signed.
-fn check_signed_lines(reader: &Reader, subject: &Subject) -> [String; 2] {
+fn check_signed_lines(reader: &InputReader, subject: &Subject) -> [String; 2] {
     let signature = STANDARD.encode(signature::to_der(&[0x80; 64]));
     let mut data = json!(subject);
     data["signature"] = json!(signature);
