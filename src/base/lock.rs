@@ -134,19 +134,7 @@ impl<T> RwLock<T> {
     pub fn write_for_fork(&self) -> LocksForkGuard<'_, T> {
         self.inner.write().unwrap_or_else(PoisonError::into_inner)
     }
-}
 
-/// A reader-writer lock with a rank.
-#[derive(Debug)]
-pub struct RwLock<T> {
-    rank: Rank,
-    inner: std::sync::RwLock<T>,
-}
-
-pub(crate) type ReadGuard<'a, T> = Guard<std::sync::RwLockReadGuard<'a, T>>;
-pub type WriteGuard<'a, T> = Guard<std::sync::RwLockWriteGuard<'a, T>>;
-
-impl<T> RwLock<T> {
     pub const fn new(rank: Rank, value: T) -> Self {
         Self { rank, inner: std::sync::RwLock::new(value) }
     }
@@ -161,6 +149,16 @@ impl<T> RwLock<T> {
         Guard { guard: self.inner.write().unwrap_or_else(PoisonError::into_inner), _held: held }
     }
 }
+
+/// A reader-writer lock with a rank.
+#[derive(Debug)]
+pub struct RwLock<T> {
+    rank: Rank,
+    inner: std::sync::RwLock<T>,
+}
+
+pub(crate) type ReadGuard<'a, T> = Guard<std::sync::RwLockReadGuard<'a, T>>;
+pub type WriteGuard<'a, T> = Guard<std::sync::RwLockWriteGuard<'a, T>>;
 
 #[cfg(test)]
 mod tests {

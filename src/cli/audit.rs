@@ -2,20 +2,32 @@
 //! log. Exports are written and verified here, and are never sent to the host.
 
 mod all_members;
-mod export;
 mod lines;
 mod list;
-mod verify;
 
 use crate::Run;
+use crate::audit::all_members::{ask_all_members, export_path};
+use crate::audit::lines::receive_lines;
 use crate::context::Context;
-use crate::output::{CommandResult, Failure, Output, usage};
+use crate::output::{CommandResult, Failure, Output, failure, usage};
+use crate::wording::format_count;
 use clap::builder::PossibleValue;
-use std::path::PathBuf;
+use serde::Serialize;
+use std::fmt::Display;
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, IsTerminal, Write};
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
+use strongroom_base::error::Error;
+use strongroom_base::text::printable_lines;
+use strongroom_files::output::{FileSensitivity, NewFile};
 use strongroom_keyfile::pem;
-use strongroom_model::audit::{Event, format_audit_timestamp};
-use strongroom_protocol::admin::requests::audit::{AuditSelection, FollowAuditLog, ListAuditEntries};
+use strongroom_model::audit::chain::{AuditChainReport, verify_exported_audit_log};
+use strongroom_model::audit::{Event, ExportProof, format_audit_timestamp};
+use strongroom_protocol::admin::requests::audit::{
+    AuditLogInfo, AuditSelection, AuditVerdict, DescribeAuditLog, ExportAuditLog, ExportedEntries,
+    FollowAuditLog, ListAuditEntries, PruneAuditLog, VerifyAuditLog,
+};
 
 fn list_event_values() -> Vec<PossibleValue> {
     Event::ALL.iter().map(|event| PossibleValue::new(event.name()).help(event.description())).collect()
@@ -126,23 +138,19 @@ impl Run for AuditCommand {
                 list::print_entries(context, FollowAuditLog { selection: wanted.to_selection()? })
             }
             AuditCommand::Export { output: Some(directory), all_members: true, .. } => {
-                export::export_members(context, directory)
+                export_members(context, directory)
             }
-            AuditCommand::Export { output, from, .. } => {
-                export::export_log(context, *from, output.as_deref())
-            }
+            AuditCommand::Export { output, from, .. } => export_log(context, *from, output.as_deref()),
             AuditCommand::Verify { export: Some(path), key, .. } => {
-                verify::verify_file(context, path, key.as_deref())
+                verify_file(context, path, key.as_deref())
             }
             AuditCommand::Verify { against, all_members: true, .. } => {
-                verify::verify_members(context, against.as_deref())
+                verify_members(context, against.as_deref())
             }
-            AuditCommand::Verify { against, .. } => verify::verify_log(context, against.as_deref()),
-            AuditCommand::Prune { before, exported } => {
-                export::prune_log(context, parse_time(before)?, exported)
-            }
+            AuditCommand::Verify { against, .. } => verify_log(context, against.as_deref()),
+            AuditCommand::Prune { before, exported } => prune_log(context, parse_time(before)?, exported),
             AuditCommand::Key => {
-                Ok(Output::text(pem::encode_ed25519_public_key(&verify::describe_log(context)?.key)))
+                Ok(Output::text(pem::encode_ed25519_public_key(&describe_log(context)?.key)))
             }
         }
     }
@@ -191,6 +199,211 @@ fn split_utc_offset(text: &str) -> Option<(&str, i64)> {
     let sign = if zone.starts_with('-') { -1 } else { 1 };
     (matches!(digits.len(), 2 | 4) && hours < 24 && minutes < 60 && !local.contains(['+', 'Z']))
         .then(|| (local.trim_end(), sign * (hours * 60 + minutes) * 60))
+}
+
+const WRITE_BUFFER_LENGTH: usize = 64 << 10;
+
+fn export_log(context: &mut Context, from: u64, output: Option<&Path>) -> CommandResult {
+    context.authorize::<ExportAuditLog>(false)?;
+    context.name_answering_host()?;
+    match output {
+        Some(path) => export_to_file(context, from, path)?,
+        None => {
+            write_export(context, from, &mut io::stdout(), &"standard output", io::stdout().is_terminal())?
+        }
+    };
+    Ok(Output::silent())
+}
+
+#[derive(Serialize)]
+struct ExportRow {
+    member: String,
+    file: String,
+    entries: u64,
+    first: u64,
+    last: u64,
+}
+
+fn export_members(context: &mut Context, directory: &Path) -> CommandResult {
+    let survey = ask_all_members::<ExportAuditLog, _>(context, |context, member| {
+        std::fs::create_dir_all(directory).map_err(|error| {
+            failure!("The directory {} cannot be created: {error}.", directory.display())
+                .hint("specify another directory with --out.")
+        })?;
+        let path = export_path(directory, member);
+        let ExportedEntries { entries, first, last } = export_to_file(context, 1, &path)?;
+        Ok(ExportRow { member: member.to_owned(), file: path.display().to_string(), entries, first, last })
+    })?;
+    survey.conclude()
+}
+
+fn export_to_file(context: &mut Context, from: u64, path: &Path) -> Result<ExportedEntries, Failure> {
+    let mut file = NewFile::create(path, FileSensitivity::Secret)?;
+    let exported = write_export(context, from, &mut file, &path.display(), false)?;
+    file.commit().map(|()| exported)
+}
+
+/// Writes the lines as they are stored, except that a terminal gets no control characters.
+fn write_export(
+    context: &mut Context,
+    from: u64,
+    out: &mut dyn Write,
+    name: &dyn Display,
+    is_terminal: bool,
+) -> Result<ExportedEntries, Failure> {
+    let mut out = BufWriter::with_capacity(WRITE_BUFFER_LENGTH, out);
+    let incomplete = |error| failure!("{name}: {error}; the export is not complete.");
+    let exported = receive_lines(context, ExportAuditLog { from }, |line| {
+        let written = match is_terminal {
+            true => out.write_all(printable_lines(&String::from_utf8_lossy(line)).as_bytes()),
+            false => out.write_all(line),
+        };
+        written.map_err(incomplete)
+    })?;
+    out.flush().map(|()| exported).map_err(incomplete)
+}
+
+fn prune_log(context: &mut Context, before: String, exported: &Path) -> CommandResult {
+    let export = open_export(exported)?;
+    context.authorize::<PruneAuditLog>(false)?;
+    context.name_answering_host()?;
+    let log = describe_log(context)?;
+    let ExportProof { first, tip, digest } =
+        ExportProof::from_export(export, log.key, log.first).map_err(|error| match error {
+            Error::ActionProhibited => Failure::new("The audit log was not pruned.")
+                .hint("export the entries first with `strongroom audit export --out FILE`."),
+            other => other.into(),
+        })?;
+    context.administer(PruneAuditLog { before, first, tip: (tip.sequence, tip.hash), digest })
+}
+
+/// The result of `audit verify`.
+#[derive(Serialize)]
+struct VerifyReport {
+    /// Set with `--all-members`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    member: Option<String>,
+    entries: u64,
+    first: u64,
+    last: u64,
+    checkpoints: u64,
+    /// The sequence number of the last audit entry that a signature covers, or 0 if no entry is signed.
+    signed: u64,
+    /// The number of approved acts whose approvers' signatures are valid, if there are any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    approved_acts: Option<u64>,
+    faults: Vec<String>,
+}
+
+impl From<AuditVerdict> for VerifyReport {
+    fn from(verdict: AuditVerdict) -> VerifyReport {
+        let AuditVerdict { entries, first, last, checkpoints, signed, approved_acts, faults, .. } = verdict;
+        VerifyReport { member: None, entries, first, last, checkpoints, signed, approved_acts, faults }
+    }
+}
+
+impl VerifyReport {
+    fn summary(&self) -> String {
+        let approved = self
+            .approved_acts
+            .map(|count| format!("{} with valid signatures; ", format_count(count, "approved act")));
+        format!(
+            "{}, {} to {}; {}, signed up to {}; {}{}",
+            format_count(self.entries, "entry"),
+            self.first,
+            self.last,
+            format_count(self.checkpoints, "checkpoint"),
+            self.signed,
+            approved.unwrap_or_default(),
+            format_count(self.faults.len(), "fault")
+        )
+    }
+
+    /// Fails if the verification found a fault.
+    fn check(self) -> Result<VerifyReport, Failure> {
+        if self.faults.is_empty() {
+            return Ok(self);
+        }
+        let failure = failure!("The audit log failed verification: {}.", self.summary())
+            .hint("compare the audit log with an earlier export or with the system log.");
+        Err(self.faults.iter().fold(failure, |failure, fault| failure.because(format!("FAULT  {fault}"))))
+    }
+
+    fn into_output(self) -> CommandResult {
+        self.check().map(|report| Output::message(report.summary(), report))
+    }
+}
+
+fn verify_file(context: &mut Context, path: &Path, key: Option<&Path>) -> CommandResult {
+    let key = match key {
+        Some(path) => pem::read_ed25519_public_key(path)?,
+        None => describe_log(context)?.key,
+    };
+    VerifyReport::from(AuditVerdict::from(verify_export(path, key)?)).into_output()
+}
+
+fn verify_log(context: &mut Context, against: Option<&Path>) -> CommandResult {
+    let verified = ask_host_to_verify(context, against)?;
+    context.name_answering_host()?;
+    verified.into_output()
+}
+
+/// `against` is a directory that `audit export --all-members` has written.
+fn verify_members(context: &mut Context, against: Option<&Path>) -> CommandResult {
+    let survey = ask_all_members::<VerifyAuditLog, _>(context, |context, member| {
+        let export = against.map(|directory| export_path(directory, member));
+        let verified = ask_host_to_verify(context, export.as_deref())?.check()?;
+        Ok(VerifyReport { member: Some(member.to_owned()), ..verified })
+    })?;
+    survey.conclude()
+}
+
+fn describe_log(context: &mut Context) -> Result<AuditLogInfo, Failure> {
+    context.administer_damaged(DescribeAuditLog {}, &mut |_| Ok(()))
+}
+
+fn open_export(path: &Path) -> Result<BufReader<File>, Failure> {
+    File::open(path).map(BufReader::new).map_err(|error| build_read_error(path, &error))
+}
+
+fn build_read_error(path: &Path, error: &io::Error) -> Failure {
+    failure!("{}: {error}.", path.display())
+}
+
+fn ask_host_to_verify(context: &mut Context, against: Option<&Path>) -> Result<VerifyReport, Failure> {
+    let earlier = against.map(|path| verify_export(path, describe_log(context)?.key)).transpose()?;
+    let against = earlier.as_ref().map(|export| (export.tip.sequence, export.tip.hash));
+    let mut verdict = context.administer_damaged(VerifyAuditLog { against }, &mut |_| Ok(()))?;
+    if let Some(earlier) = earlier {
+        verdict.faults.extend(earlier.faults.iter().map(|fault| format!("the earlier export: {fault}")));
+        if verdict.continues != Some(true) {
+            verdict.faults.push(format!(
+                "the earlier export ends with entry {}, which is missing from this log: the log was truncated, \
+                 forked or restored from an older copy",
+                earlier.tip.sequence
+            ));
+        }
+    }
+    Ok(verdict.into())
+}
+
+/// Verifies an exported audit log with `key`, the Ed25519 public key of the token's audit log.
+fn verify_export(path: &Path, key: [u8; 32]) -> Result<AuditChainReport, Failure> {
+    let found = verify_exported_audit_log(open_export(path)?, key);
+    let mut found = found.map_err(|error| build_read_error(path, &error))?;
+    if found.entries == 0 {
+        return Err(failure!("{} holds no entries.", path.display()));
+    }
+    // A valid export ends with a checkpoint (a signed entry). Report any later entries, because anybody could have
+    // written them.
+    if found.signed + 1 < found.tip.sequence || found.checkpoints == 0 {
+        found.faults.push(format!(
+            "entries {} to {} are not signed: the end of the export is missing, or they were forged",
+            found.first.max(found.signed + 1),
+            found.tip.sequence
+        ));
+    }
+    Ok(found)
 }
 
 #[cfg(test)]

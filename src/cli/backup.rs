@@ -7,7 +7,6 @@ mod create;
 mod download;
 #[cfg(unix)]
 pub(crate) mod last;
-mod list;
 #[cfg(unix)]
 mod local;
 #[cfg(unix)]
@@ -23,14 +22,20 @@ pub(crate) use verify::build_unusable_backup_error;
 
 use crate::Run;
 use crate::context::Context;
-use crate::output::CommandResult;
+use crate::output::{CommandResult, Failure, FailureText};
+use crate::progress::Progress;
+use std::path::{Path, PathBuf};
+use strongroom_base::notices::queue_notice;
+use strongroom_model::backup::{BackupOrigin, BackupSource, assign_origins, collect_sources};
+use strongroom_protocol::admin::backup_listing::{describe_backups, read_backup_directory};
+use strongroom_protocol::admin::requests::backup::{ClassifyBackups, ListBackups};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum BackupCommand {
     /// Create a backup on this machine. Programs can keep using the token. Needs an officer.
     Create(create::BackupCreate),
     /// List the backups in a folder. Needs no login on a host, and an officer or an auditor on a client.
-    List(list::List),
+    List(List),
     /// Read a whole backup, check it and count what is in it. Needs its passphrase or recovery key, and no login.
     #[cfg(unix)]
     Verify(verify::BackupVerify),
@@ -64,4 +69,73 @@ impl Run for BackupCommand {
             BackupCommand::RecoveryKey(keys) => keys.run(context),
         }
     }
+}
+
+/// The number of backups that one request asks about, so that it fits in a message.
+const BACKUPS_PER_REQUEST: usize = 2000;
+
+#[derive(clap::Args)]
+pub(crate) struct List {
+    /// A folder of this machine [default: the host's, which is the schedule's, or `backups` beside the token's file].
+    #[arg(long)]
+    folder: Option<PathBuf>,
+    /// The same as --folder.
+    #[arg(hide = true, conflicts_with = "folder")]
+    place: Option<PathBuf>,
+}
+
+impl Run for List {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        if let Some(folder) = self.folder.as_deref().or(self.place.as_deref()) {
+            return list_own_directory(context, folder);
+        }
+        #[cfg(unix)]
+        if is_token_missing(context)? {
+            let folder = context.token()?.backup_directory();
+            return match folder.is_dir() {
+                true => list_own_directory(context, &folder),
+                false => Ok(strongroom_protocol::admin::backup_listing::describe_missing_directory(&folder)),
+            };
+        }
+        Progress::follow_host_request(context, ListBackups {}, "backups")
+    }
+}
+
+/// Returns whether the slot is local and has no token yet, as on a new host before a restore.
+#[cfg(unix)]
+fn is_token_missing(context: &mut Context) -> Result<bool, Failure> {
+    Ok(context.remote_slot()?.is_none() && !context.token()?.file_exists())
+}
+
+fn list_own_directory(context: &mut Context, directory: &Path) -> CommandResult {
+    let mut progress = Progress::new("backups");
+    let backups = read_backup_directory(directory, &mut |done, all| progress.update(done, all));
+    progress.finish();
+    let mut backups = backups?;
+    let origins = find_origins(context, &collect_sources(&backups))?;
+    assign_origins(&mut backups, origins);
+    Ok(describe_backups(backups))
+}
+
+/// Asks the token whose the backups are. Returns no origins if no host answers: that is when backups are needed.
+fn find_origins(context: &mut Context, sources: &[BackupSource]) -> Result<Vec<BackupOrigin>, Failure> {
+    #[cfg(unix)]
+    if is_token_missing(context)? {
+        return Ok(vec![BackupOrigin::OtherToken; sources.len()]);
+    }
+    let mut origins = Vec::new();
+    for sources in sources.chunks(BACKUPS_PER_REQUEST) {
+        if context.remote_slot()?.is_some()
+            && let Err(failure) = context.session()
+        {
+            let (reason, _) = failure.message_and_advice();
+            queue_notice(format!("{reason}. So it is unknown whether the intact backups are of this token."));
+            break;
+        }
+        origins.extend(
+            context
+                .administer_damaged(ClassifyBackups { sources: sources.to_vec() }, &mut |_: &[u8]| Ok(()))?,
+        );
+    }
+    Ok(origins)
 }

@@ -2,7 +2,6 @@
 
 pub(crate) mod files;
 mod service_list;
-mod trust;
 mod update;
 
 use crate::Run;
@@ -103,7 +102,7 @@ impl Enroll {
         if !self.trust.is_empty() {
             check_host_list(&self.hosts)?;
             let line = line_parser::parse_trust_line(&read_pasted_text(&self.trust)?)?;
-            return trust::trust(context, line, &self.hosts, self.force);
+            return crate::enroll::update::trust(context, line, &self.hosts, self.force);
         }
         if self.all && context.options.slot.is_some() {
             return Err(

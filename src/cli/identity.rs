@@ -16,7 +16,6 @@
 //! Otherwise the password comes from `strongroom login` or a prompt. The user's name determines the role.
 
 mod login;
-mod second_factor;
 
 #[cfg(unix)]
 use crate::context::LocalLogin;
@@ -36,10 +35,10 @@ use strongroom_model::token::Role;
 #[cfg(unix)]
 use strongroom_token::MAX_PIN_LENGTH;
 
+pub(crate) use crate::identity::login::{derive_factor, second_factor_of_login};
 pub(crate) use login::log_in;
 #[cfg(unix)]
 pub(crate) use login::read_officer_credential;
-pub(crate) use second_factor::{derive_factor, second_factor_of_login};
 pub(crate) use strongroom_protocol::admin::wording::role_description;
 
 #[derive(clap::Args, Clone, Default)]

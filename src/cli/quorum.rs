@@ -5,7 +5,6 @@ pub(crate) mod approve;
 pub(crate) mod approvers;
 pub(crate) mod hosts;
 pub(crate) mod request;
-pub(crate) mod shares;
 
 use crate::Run;
 use crate::context::Context;

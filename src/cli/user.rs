@@ -1,18 +1,23 @@
 //! `strongroom user`: manages the token's accounts.
 
-mod passwords;
-mod second_factor;
-
-use crate::Run;
-use crate::context::Context;
-use crate::identity::RoleName;
-use crate::output::CommandResult;
+use crate::approver::Signer;
+use crate::context::{Context, LoggedIn};
+use crate::identity::{RoleName, derive_factor, password_from_file, prompt_password};
+use crate::output::{CommandResult, Failure, Output, failure};
 #[cfg(unix)]
 use crate::replicate;
+use crate::{Run, ignored, prompt};
 use std::io::IsTerminal;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use strongroom_base::error::Error;
+use strongroom_crypto::Secret;
+use strongroom_model::approval::acts::NO_APPROVAL_NEEDED;
+use strongroom_model::second_factor::Credential;
+use strongroom_model::token::Role;
 use strongroom_protocol::admin::requests::users::{
-    DeleteUser, ListUsers, LockUser, RenameUser, SetLockByApprovers, UnlockUser,
+    ChangePassword, CreateUser, DeleteUser, DisableSecondFactor, EnableSecondFactor, ListUsers, LockUser,
+    PasswordChangePreview, PreviewChangePassword, PreviewSetPassword, RenameUser, SetLockByApprovers,
+    SetPassword, UnlockUser, UseFormerPassword,
 };
 
 #[derive(clap::Subcommand)]
@@ -84,10 +89,10 @@ pub(crate) enum UserCommand {
     },
     /// Change your own password, or as an officer set another user's password, which also unlocks that user.
     #[command(visible_alias = "set-password")]
-    ChangePassword(passwords::PasswordChange),
+    ChangePassword(PasswordChange),
     /// Make your own logins need a key file as well as the password, or undo that.
     #[command(subcommand)]
-    SecondFactor(second_factor::SecondFactorCommand),
+    SecondFactor(SecondFactorCommand),
 }
 
 /// The arguments of `user lock` and `user unlock`.
@@ -109,7 +114,7 @@ impl Run for UserCommand {
                 context.administer(ListUsers { explains })
             }
             UserCommand::Create { name, role, new_password_file } => {
-                passwords::create_user(context, name, (*role).into(), new_password_file.as_deref())
+                create_user(context, name, (*role).into(), new_password_file.as_deref())
             }
             UserCommand::Delete { name, destroy_objects } => {
                 context.administer(DeleteUser { user: name.clone(), destroy_objects: *destroy_objects })
@@ -125,7 +130,7 @@ impl Run for UserCommand {
             UserCommand::Lock(Lock { name, .. }) => context.administer(LockUser { user: name.clone() }),
             UserCommand::Unlock(Lock { name, .. }) => context.administer(UnlockUser { user: name.clone() }),
             UserCommand::FormerPassword { former_password_file } => {
-                passwords::use_former_password(context, former_password_file.as_deref())
+                use_former_password(context, former_password_file.as_deref())
             }
             #[cfg(unix)]
             UserCommand::Replicate { name, to } => replicate::replicate_user(context, name, to),
@@ -133,4 +138,208 @@ impl Run for UserCommand {
             UserCommand::SecondFactor(command) => command.run(context),
         }
     }
+}
+
+/// The arguments of `user change-password`.
+#[derive(clap::Args)]
+pub(crate) struct PasswordChange {
+    /// The user who gets the new password [default: yourself].
+    name: Option<String>,
+    /// A file with the new password.
+    #[arg(long, value_name = "FILE")]
+    new_password_file: Option<PathBuf>,
+    /// With reset policy `destroys`: confirm that setting the password destroys the user's private objects.
+    #[arg(long)]
+    destroy_objects: bool,
+    /// Log the user out of all programs, on all hosts: for a password that somebody else may know.
+    #[arg(long)]
+    end_logins: bool,
+}
+
+impl PasswordChange {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        match &self.name {
+            Some(name) if acting_user_name(context)?.as_ref() != Some(name) => {
+                self.set_as_officer(context, name)
+            }
+            _ => self.change_own(context),
+        }
+    }
+
+    fn set_as_officer(&self, context: &mut Context, name: &str) -> CommandResult {
+        let PasswordChange { destroy_objects, end_logins, .. } = *self;
+        let file = self.new_password_file.as_deref();
+        // On the token's file, the refusal to destroy objects comes before any password is read. A service answers only
+        // after a login, which must not take the new password for the officer's.
+        if context.remote_slot()?.is_some() {
+            context.authorize::<SetPassword>(file.is_none())?;
+        }
+        ignored::warn_unless_used(
+            context.administer(PreviewSetPassword { user: name.to_owned(), destroy_objects })?,
+            "--destroy-objects",
+            "only the reset policy \"destroys\" removes a crypto user's objects",
+        );
+        let officer = context.authorize::<SetPassword>(file.is_none())?;
+        let password = read_new_password(context, &officer, file, name, false)?;
+        context.administer(SetPassword { user: name.to_owned(), password, destroy_objects, end_logins })
+    }
+
+    /// Changes the user's own password, as C_SetPIN does. This needs the current password, but no officer.
+    fn change_own(&self, context: &mut Context) -> CommandResult {
+        if context.is_requesting {
+            return Err(Error::ActionProhibited.because(NO_APPROVAL_NEEDED).into());
+        }
+        let login = context.authorize::<ChangePassword>(false)?;
+        let (name, end_logins) = (&login.user.name, self.end_logins);
+        ignored::warn_unless_used(
+            false,
+            "--destroy-objects",
+            "changing your own password keeps your objects",
+        );
+        let current = context.options.identity.reuse_or_read_credential(&login)?;
+        if !end_logins && prompt::is_interactive() {
+            confirm_logout(name, context.administer(PreviewChangePassword {})?)?;
+        }
+        let password = read_new_password(context, &login, self.new_password_file.as_deref(), name, true)?;
+        let output = context.administer(ChangePassword { current, password: password.clone(), end_logins });
+        // Even a failure may leave the password changed, so the session must not repeat its login at another host.
+        if let Some(connection) = login.session.connection() {
+            connection.forget_password();
+        }
+        Ok(context.retire_stored_password(&login.user, &password, output?))
+    }
+}
+
+fn create_user(context: &mut Context, name: &str, role: Role, file: Option<&Path>) -> CommandResult {
+    let officer = context.authorize::<CreateUser>(file.is_none())?;
+    let password = read_new_password(context, &officer, file, name, false)?;
+    context.administer(CreateUser { name: name.to_owned(), role, password })
+}
+
+fn use_former_password(context: &mut Context, file: Option<&Path>) -> CommandResult {
+    let login = context.authorize::<UseFormerPassword>(false)?;
+    let name = &login.user.name;
+    let former = match file {
+        Some(file) => password_from_file(file)?,
+        None => prompt_password(&format!("Former password of {name}"), "--former-password-file")?,
+    };
+    let factor = derive_former_factor(context, &login)?;
+    let factor = factor.as_ref().and_then(|factor| factor.first_chunk());
+    context.administer(UseFormerPassword { former: Credential { password: &former, factor }.encode() })
+}
+
+/// Derives the second factor that a former password may have had, from the last `--approver-key`.
+fn derive_former_factor(context: &Context, login: &LoggedIn) -> Result<Option<Secret>, Failure> {
+    let identity = &context.options.identity;
+    if identity.approver_key_files().is_empty() {
+        return Ok(None);
+    }
+    let key_file =
+        Signer::load_all(identity)?.pop().filter(|signer| signer.public().encryption_key().is_some());
+    let status = login.session.second_factor(&*login.user.name)?;
+    key_file.zip(status).map(|(signer, status)| derive_factor(&signer, status.user)).transpose()
+}
+
+/// Returns the name of the user who runs the command, unless that is the default user.
+fn acting_user_name(context: &mut Context) -> Result<Option<String>, Failure> {
+    let logged_in = context.logged_in_user()?.map(|login| login.name);
+    let acting = logged_in.or_else(|| context.options.identity.explicit_user_name());
+    // If an option or environment variable supplies a password, ignore the login stored by `strongroom login`. That
+    // login needs no password, so the supplied password must be for a different user.
+    let is_given = context.options.identity.has_password(None, false);
+    let held = if is_given { None } else { context.terminal() };
+    Ok(acting.or_else(|| Some(held?.name.clone())))
+}
+
+fn read_new_password(
+    context: &Context,
+    login: &LoggedIn,
+    file: Option<&Path>,
+    name: &str,
+    own: bool,
+) -> Result<Secret, Failure> {
+    if context.is_requesting {
+        // The password is no part of a request, and the token stores nothing.
+        return Ok(Secret::random(login.session.info()?.max_pin_length)?);
+    }
+    let lengths = || Ok(login.session.info().map(|info| info.min_pin_length..=info.max_pin_length)?);
+    context.options.identity.new_password(lengths, file, name, own)
+}
+
+/// Asks the user to confirm a change that ends their other logins, unless the host says that no program uses the token.
+fn confirm_logout(name: &str, preview: PasswordChangePreview) -> Result<(), Failure> {
+    let programs = match preview.programs {
+        _ if !preview.ends_logins => return Ok(()),
+        Some(programs) if programs.is_empty() => return Ok(()),
+        Some(programs) => format!("These use the token now: {}.\n", programs.join(", ")),
+        None => String::new(),
+    };
+    let agrees = prompt::confirm(format_args!(
+        "An officer set the current password of {name}, so changing it also replaces the user's account keys. It \
+         logs {name} out of all running programs, which have to be restarted.\n{programs}Change the password? \
+         [yes/no] "
+    ));
+    match agrees {
+        true => Ok(()),
+        false => Err(failure!("The password of {name} is the same as before; nothing was changed.")),
+    }
+}
+
+#[derive(clap::Subcommand)]
+pub(crate) enum SecondFactorCommand {
+    /// Make your logins need the key file in --approver-key as well as your password.
+    ///
+    /// `strongroom approver keygen` makes the file. This logs you out everywhere, and PKCS#11 programs can then no longer
+    /// log in as you. To replace the file, pass the present one first and the new one last.
+    Enable,
+    /// Log in with your password alone again. Needs the password and --approver-key once more.
+    Disable,
+}
+
+impl Run for SecondFactorCommand {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        match self {
+            SecondFactorCommand::Enable => enable(context),
+            SecondFactorCommand::Disable => {
+                let login = context.authorize::<DisableSecondFactor>(false)?;
+                let current = context.options.identity.reuse_or_read_credential(&login)?;
+                let output = context.administer(DisableSecondFactor { current });
+                end_former_login(context, &login, output)
+            }
+        }
+    }
+}
+
+fn enable(context: &mut Context) -> CommandResult {
+    let signer = Signer::load_all(&context.options.identity)?.pop().ok_or(Error::GeneralError)?;
+    let key = signer.public().fingerprint();
+    let login = context.authorize::<EnableSecondFactor>(false)?;
+    let current = context.options.identity.reuse_or_read_credential(&login)?;
+    let status = login.session.second_factor(&*login.user.name)?.ok_or_else(|| {
+        Failure::new("The service is too old for a second factor.").hint("upgrade it, and restart it.")
+    })?;
+    let secret = match Credential::parse(&current).factor {
+        // The login has opened this file already, so do not ask for its passphrase again.
+        Some(factor) if status.key == Some(key) => Secret::from(&factor[..]),
+        _ => derive_factor(&signer, status.user)?,
+    };
+    let output = context.administer(EnableSecondFactor { current, key, secret });
+    end_former_login(context, &login, output)
+}
+
+/// Discards the copies of the former credential that the connection and this terminal keep.
+fn end_former_login(
+    context: &mut Context,
+    login: &LoggedIn,
+    output: Result<Output, Failure>,
+) -> CommandResult {
+    // Even a failure may leave the credential changed, so the session must not repeat its login at another host.
+    if let Some(connection) = login.session.connection() {
+        connection.forget_password();
+    }
+    // Windows has no terminal login, and stores only the password, which has not changed.
+    if cfg!(windows) {
+        return output;
+    }
+    Ok(context.retire_stored_password(&login.user, &Secret::default(), output?))
 }

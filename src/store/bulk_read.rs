@@ -88,26 +88,7 @@ impl Store {
         })?;
         Ok(rows)
     }
-}
 
-/// Maps a tampered record (`DeviceError`) to `None`, so that listings skip it. Other errors are passed on.
-pub fn skip_if_tampered<T>(row: Result<Option<T>>) -> Result<Option<T>> {
-    match row {
-        Err(Error::DeviceError) => Ok(None),
-        other => other,
-    }
-}
-
-/// The keyed hash under which a search term is stored for one user.
-pub type IndexEntry = [u8; 16];
-
-/// The parts of an object's record that are not encrypted.
-pub struct ObjectOutline {
-    pub header: RecordHeader,
-    pub index_entries: Vec<IndexEntry>,
-}
-
-impl Store {
     /// Returns the hash under which `term` is stored in the index of the user `scope`.
     pub fn index_entry(&self, scope: Id, term: &IndexTerm) -> IndexEntry {
         self.keys.index_entry(scope, term)
@@ -135,4 +116,21 @@ impl Store {
             ids.iter().map(outline).collect()
         })
     }
+}
+
+/// Maps a tampered record (`DeviceError`) to `None`, so that listings skip it. Other errors are passed on.
+pub fn skip_if_tampered<T>(row: Result<Option<T>>) -> Result<Option<T>> {
+    match row {
+        Err(Error::DeviceError) => Ok(None),
+        other => other,
+    }
+}
+
+/// The keyed hash under which a search term is stored for one user.
+pub type IndexEntry = [u8; 16];
+
+/// The parts of an object's record that are not encrypted.
+pub struct ObjectOutline {
+    pub header: RecordHeader,
+    pub index_entries: Vec<IndexEntry>,
 }

@@ -73,6 +73,12 @@ impl UnlockedKeySlot {
     pub fn number(&self) -> u32 {
         self.row.number
     }
+
+    /// Returns whether this key slot is still in the file, and the configured key or passphrase has not changed since
+    /// the slot was unlocked.
+    pub(crate) fn is_still_current(&self, rows: &[KeySlotRow], config: &SealConfig) -> bool {
+        rows.contains(&self.row) && provider::load_key_material(config).is_ok_and(|now| now == self.material)
+    }
 }
 
 impl KeySlotKey {
@@ -209,14 +215,6 @@ impl KeySlotRow {
     /// Removes the row from the file.
     pub fn delete(&self, connection: &Connection) -> Result<()> {
         connection.execute("DELETE FROM meta WHERE name = ?", [&self.name]).map(drop).map_err(sql_error)
-    }
-}
-
-impl UnlockedKeySlot {
-    /// Returns whether this key slot is still in the file, and the configured key or passphrase has not changed since
-    /// the slot was unlocked.
-    pub(crate) fn is_still_current(&self, rows: &[KeySlotRow], config: &SealConfig) -> bool {
-        rows.contains(&self.row) && provider::load_key_material(config).is_ok_and(|now| now == self.material)
     }
 }
 

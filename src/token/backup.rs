@@ -11,7 +11,6 @@
 //! * `survivors` lists what a restore must not undo, and `notices` reports the result.
 
 mod active_versions;
-mod clients;
 mod compare;
 mod contents;
 mod create;

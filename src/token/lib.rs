@@ -466,9 +466,7 @@ impl Token {
             _info: self.info.write_for_fork(),
         }
     }
-}
 
-impl Token {
     /// Checks that the caller may perform an officer operation, and returns the login. Fails with the errors of
     /// `policy::may_manage` if the caller is not a logged-in officer, and with `SessionReadOnly` in a read-only
     /// session.

@@ -61,6 +61,10 @@ impl XksErrorKind {
             XksErrorKind::UnsupportedOperation => "UnsupportedOperationException",
         }
     }
+
+    pub(crate) const fn because(self, reason: &'static str) -> XksError {
+        XksError { kind: self, reason }
+    }
 }
 
 /// An XKS API error response. AWS KMS writes `reason` to the customer's log, so it must not contain any data from the
@@ -69,12 +73,6 @@ impl XksErrorKind {
 pub(crate) struct XksError {
     pub kind: XksErrorKind,
     pub reason: &'static str,
-}
-
-impl XksErrorKind {
-    pub(crate) const fn because(self, reason: &'static str) -> XksError {
-        XksError { kind: self, reason }
-    }
 }
 
 /// The proxy is not logged in to the token, because its user's password changed or the user was deleted.

@@ -13,7 +13,6 @@ pub mod credentials;
 pub mod fuzzing;
 mod health;
 pub mod http;
-mod metrics;
 pub mod operations;
 mod replay_cache;
 mod request;

@@ -3,8 +3,7 @@
 use crate::Run;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, Output, failure};
-use crate::quorum::approve::{Consent, ShareOptions, sign_request};
-use crate::quorum::shares::ExpectedKey;
+use crate::quorum::approve::{Consent, ExpectedKey, ShareOptions, sign_request};
 use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID};
 use serde_json::json;
 use strongroom_base::error::Error;

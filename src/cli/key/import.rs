@@ -3,16 +3,19 @@
 //! Each file, or each object from another token, is imported in its own transaction. Once a file is reported as
 //! imported, all its contents are stored, even if a later file fails. `CKA_LOCAL`, `CKA_ALWAYS_SENSITIVE` and
 //! `CKA_NEVER_EXTRACTABLE` are always false for imported keys.
+//!
+//! Validates the transport key of `key import wrapped`, and deletes it after use. A transport key is an expiring RSA
+//! key pair that only receives wrapped keys (BYOK).
 
 pub(crate) mod options;
 #[cfg(unix)]
 mod pkcs11;
-mod transport;
 pub(crate) mod wrapped;
 
 use super::method::{OaepHashes, WrapMethod};
 use crate::Run;
 use crate::context::Context;
+use crate::key::attributes;
 use crate::key::import::options::{EncodingOption, ImportOptions, KeyPassword};
 use crate::output::{CommandResult, Failure, FailureText, Output, failure, usage};
 use crate::progress::Progress;
@@ -25,8 +28,11 @@ use strongroom_base::format::hex;
 use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_keyfile::read::{self, KeyFileContent, KeyFileItem};
+use strongroom_model::object::Value;
+use strongroom_model::token::Handle;
 use strongroom_operations::import::{ImportError, ImportResult};
-use strongroom_operations::key::find;
+use strongroom_operations::key::find::{self, find_unique_key};
+use strongroom_operations::key::state::date_days_from_now;
 use wrapped::{KeyTypeClass, WrappedKeyImport};
 
 /// Import keys that were generated elsewhere. `key import FILE` detects the file's format.
@@ -411,9 +417,9 @@ impl Run for ImportCommand {
             ImportCommand::Wrapped { file, transport, key_type_class, hashes, delete_transport, placing } => {
                 let blob = read::file(file)?;
                 let session = context.user_session()?;
-                let unwrapping = transport::find_unexpired_transport_key(&session, transport)?;
+                let unwrapping = find_unexpired_transport_key(&session, transport)?;
                 if *delete_transport {
-                    transport::require_transport_key(&session, unwrapping, transport)?;
+                    require_transport_key(&session, unwrapping, transport)?;
                 }
                 let (method, kind) = (WrapMethod::RsaAes, *key_type_class);
                 let name = transport;
@@ -421,10 +427,54 @@ impl Run for ImportCommand {
                     WrappedKeyImport { method, kind, hashes, unwrapping, name, blob: &blob, placing };
                 let output = wrapped.import(&session, &read::default_label_from_path(file))?;
                 if *delete_transport {
-                    transport::delete_transport_pair(&session, unwrapping)?;
+                    delete_transport_pair(&session, unwrapping)?;
                 }
                 Ok(output)
             }
         }
     }
+}
+
+/// Finds the private transport key. Fails if it has expired.
+pub(crate) fn find_unexpired_transport_key(session: &Session, name: &str) -> Result<Handle, Failure> {
+    let key = find_unique_key(session, name, &[CKO_PRIVATE_KEY])?;
+    let values = session.attributes(key, [CKA_END_DATE])?;
+    match values.first() {
+        Some(Ok(Value::Date(Some(last)))) if *last < date_days_from_now(0) => {
+            let last = attributes::format_value(&Value::Date(Some(*last)));
+            Err(failure!("{name} expired after {last}; nothing was imported.").hint(
+                "create a new transport key with `strongroom key transport create`, and ask the sender to wrap \
+                 the key again.",
+            ))
+        }
+        _ => Ok(key),
+    }
+}
+
+/// Fails unless `key` looks like a key from `key transport create`: it can only unwrap, and has an end date. This stops
+/// `--delete-transport` from deleting any other key.
+pub(crate) fn require_transport_key(session: &Session, key: Handle, name: &str) -> Result<(), Failure> {
+    let kinds = [CKA_UNWRAP, CKA_END_DATE, CKA_DECRYPT, CKA_SIGN, CKA_SIGN_RECOVER, CKA_DERIVE];
+    let values = session.attributes(key, kinds)?;
+    let has = |at: usize| values.get(at) == Some(&Ok(Value::Bool(true)));
+    let ends = matches!(values.get(1), Some(Ok(Value::Date(Some(_)))));
+    match has(0) && ends && !(2..kinds.len()).any(has) {
+        true => Ok(()),
+        false => Err(failure!(
+            "{name} is not a transport key: it allows more than unwrapping, or has no end date; nothing was \
+             imported."
+        )
+        .hint("leave out --delete-transport; `strongroom key delete` deletes other keys.")),
+    }
+}
+
+/// Deletes the transport key pair after use.
+pub(crate) fn delete_transport_pair(session: &Session, private: Handle) -> Result<(), Failure> {
+    let mut keys = session.public_keys_of(private)?;
+    keys.push(private);
+    session.destroy(keys).map_err(|error| {
+        Failure::from(error).hint(
+            "the key is imported; delete its transport key yourself: `strongroom key delete NAME --with-public`.",
+        )
+    })
 }

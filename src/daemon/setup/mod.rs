@@ -7,16 +7,15 @@ mod account;
 mod address;
 mod configuration;
 mod packaged_unit;
-mod process;
 mod service;
 
 pub use address::parse_advertised_address;
 pub use service::{Started, WaitReason};
 
+use crate::setup::service::{BackgroundService, Listener};
 use account::ServiceAccount;
 use configuration::ConfigFile;
 use packaged_unit::PackagedUnit;
-use process::{BackgroundService, Listener};
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 use std::cell::RefCell;
@@ -181,12 +180,14 @@ impl HostSetup {
             )
         };
         let (token, socket) = (&self.slot.path, &self.service.socket);
-        [token.clone(), process::log_path(token), process::pid_path(token)].iter().try_for_each(|path| {
-            check_writable(path).map_err(|error| {
-                refused("write", path, error)
-                    .hint("give that account the token's directory, or set another `path` in the slot.")
-            })
-        })?;
+        [token.clone(), crate::setup::service::log_path(token), crate::setup::service::pid_path(token)]
+            .iter()
+            .try_for_each(|path| {
+                check_writable(path).map_err(|error| {
+                    refused("write", path, error)
+                        .hint("give that account the token's directory, or set another `path` in the slot.")
+                })
+            })?;
         if let SealConfig::Passphrase(PassphraseSource::File(path)) = &self.slot.seal {
             access(path, Access::READ_OK).map_err(|error| {
                 refused("read", path, error.into())
@@ -228,7 +229,7 @@ impl HostSetup {
         if self.unit.as_ref().is_some_and(|unit| unit.is_active) {
             return Ok(());
         }
-        self.listener = process::find_listener(socket, daemon, &self.file.path);
+        self.listener = crate::setup::service::find_listener(socket, daemon, &self.file.path);
         let needs_restart = !self.is_service_current();
         let next = match self.listener {
             _ if self.options.no_start => return Ok(()),
@@ -392,7 +393,7 @@ impl HostSetup {
             && let Some(pid) =
                 sync_lock::agent_pid(&self.slot.path).filter(|pid| self.listener != Listener::Service(*pid))
         {
-            process::stop(pid, "agent")?;
+            crate::setup::service::stop(pid, "agent")?;
             queue_notice(format!(
                 "Stopped the agent (process {pid}). If a unit or a script starts it, disable that."
             ));

@@ -153,6 +153,16 @@ impl RpcTemplate {
     pub(crate) fn count(&self) -> CK_ULONG {
         self.entries.len() as CK_ULONG
     }
+
+    fn write_attributes(&self, count: usize, exchange: &mut Exchange<'_, '_, '_>) -> Result<()> {
+        exchange.response.uint32(count);
+        self.entries.iter().zip(&self.memory).take(count).try_for_each(|(entry, memory)| {
+            exchange.response.uint32(entry.type_ as usize);
+            let is_valid = entry.ulValueLen != CK_UNAVAILABLE_INFORMATION;
+            exchange.response.byte(is_valid.into());
+            if is_valid { write_attribute_value(entry, memory, exchange) } else { Ok(()) }
+        })
+    }
 }
 
 /// Builds an attribute that points into `memory`.
@@ -276,18 +286,6 @@ impl CallResult for RpcTemplate {
         self.write_attributes(self.entries.len(), exchange)?;
         exchange.response.number(code);
         Ok(())
-    }
-}
-
-impl RpcTemplate {
-    fn write_attributes(&self, count: usize, exchange: &mut Exchange<'_, '_, '_>) -> Result<()> {
-        exchange.response.uint32(count);
-        self.entries.iter().zip(&self.memory).take(count).try_for_each(|(entry, memory)| {
-            exchange.response.uint32(entry.type_ as usize);
-            let is_valid = entry.ulValueLen != CK_UNAVAILABLE_INFORMATION;
-            exchange.response.byte(is_valid.into());
-            if is_valid { write_attribute_value(entry, memory, exchange) } else { Ok(()) }
-        })
     }
 }
 

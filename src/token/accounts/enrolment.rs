@@ -49,6 +49,30 @@ impl Client {
     pub(super) fn build_audit_entry(&self, event: Event) -> PendingAuditEntry {
         PendingAuditEntry::of(event).object(self.id).detail("client", &self.name)
     }
+
+    pub fn enrolment(&self) -> Enrolment {
+        Enrolment { valid_until: self.valid_until, renewal_period: self.period.filter(|_| self.renews) }
+    }
+
+    /// Returns whether the client renews itself, and a third of its period has passed by this host's clock.
+    pub fn is_renewal_due(&self) -> bool {
+        self.renewed_date(unix_now(), 0).is_some()
+    }
+
+    /// Returns the date that an automatic renewal sets at the time `now`, or `None` if none has been due for `delay`
+    /// seconds.
+    fn renewed_date(&self, now: u64, delay: u64) -> Option<u64> {
+        let (until, period) = (self.valid_until?, self.enrolment().renewal_period?);
+        let renewed = now.saturating_add(period);
+        (renewed > until.saturating_add(period / 3 + delay.min(period / 6))).then_some(renewed)
+    }
+
+    fn build_renewal_audit_entry(&self) -> PendingAuditEntry {
+        let until = from_unix_seconds(self.valid_until.unwrap_or_default());
+        self.build_audit_entry(Event::ClientRenewed)
+            .detail("until", format_audit_timestamp(until))
+            .detail("renews", self.renews)
+    }
 }
 
 /// Returns the digest of an invitation code. It includes this host's public key, so only this host accepts the code.
@@ -234,54 +258,7 @@ impl Token {
         };
         client.users.iter().map(name).collect()
     }
-}
 
-fn build_enrolment_act(client: &Client, allowed: &[User]) -> Act {
-    let users = allowed.iter().map(|user| format!("{}, {}", user.name_and_id(), user.role_name()));
-    let period = client.period.map_or_else(|| "until it is revoked".to_owned(), acts::format_seconds);
-    Act::new(&acts::CLIENT_ENROLL)
-        .with("client", &client.name)
-        .with_each("may log in as", users.chain(allowed.is_empty().then(|| "any user".to_owned())))
-        .with("valid for", period)
-        .with("renews itself", acts::yes_or_no(client.renews))
-}
-
-/// Returns all clients with this name. There can be several if partitioned hosts each invited one.
-pub(super) fn find_clients_by_name(change: &WriteTransaction<'_>, name: &str) -> Result<Vec<Client>> {
-    Ok(Client::all(change)?.into_iter().filter(|client| client.name == name).collect())
-}
-
-/// The delay between the renewals by successive members, in seconds. It keeps the hosts that a client is connected to
-/// from all writing the same record at once.
-const RENEWAL_STAGGER_SECONDS: u64 = 2;
-
-impl Client {
-    pub fn enrolment(&self) -> Enrolment {
-        Enrolment { valid_until: self.valid_until, renewal_period: self.period.filter(|_| self.renews) }
-    }
-
-    /// Returns whether the client renews itself, and a third of its period has passed by this host's clock.
-    pub fn is_renewal_due(&self) -> bool {
-        self.renewed_date(unix_now(), 0).is_some()
-    }
-
-    /// Returns the date that an automatic renewal sets at the time `now`, or `None` if none has been due for `delay`
-    /// seconds.
-    fn renewed_date(&self, now: u64, delay: u64) -> Option<u64> {
-        let (until, period) = (self.valid_until?, self.enrolment().renewal_period?);
-        let renewed = now.saturating_add(period);
-        (renewed > until.saturating_add(period / 3 + delay.min(period / 6))).then_some(renewed)
-    }
-
-    fn build_renewal_audit_entry(&self) -> PendingAuditEntry {
-        let until = from_unix_seconds(self.valid_until.unwrap_or_default());
-        self.build_audit_entry(Event::ClientRenewed)
-            .detail("until", format_audit_timestamp(until))
-            .detail("renews", self.renews)
-    }
-}
-
-impl Token {
     /// Lets an enrolled client's access end `period` from now, even if it has expired. `renews` switches the automatic
     /// renewal on or off. Where an argument is `None`, the client's present setting stays. Returns the client.
     ///
@@ -359,3 +336,22 @@ impl Token {
         own.map(|client| client.enrolment()).ok_or(Error::ArgumentsBad)
     }
 }
+
+fn build_enrolment_act(client: &Client, allowed: &[User]) -> Act {
+    let users = allowed.iter().map(|user| format!("{}, {}", user.name_and_id(), user.role_name()));
+    let period = client.period.map_or_else(|| "until it is revoked".to_owned(), acts::format_seconds);
+    Act::new(&acts::CLIENT_ENROLL)
+        .with("client", &client.name)
+        .with_each("may log in as", users.chain(allowed.is_empty().then(|| "any user".to_owned())))
+        .with("valid for", period)
+        .with("renews itself", acts::yes_or_no(client.renews))
+}
+
+/// Returns all clients with this name. There can be several if partitioned hosts each invited one.
+pub(super) fn find_clients_by_name(change: &WriteTransaction<'_>, name: &str) -> Result<Vec<Client>> {
+    Ok(Client::all(change)?.into_iter().filter(|client| client.name == name).collect())
+}
+
+/// The delay between the renewals by successive members, in seconds. It keeps the hosts that a client is connected to
+/// from all writing the same record at once.
+const RENEWAL_STAGGER_SECONDS: u64 = 2;

@@ -48,9 +48,7 @@ impl Token {
             change.audit(access.login, audit_entry.detail("replaces", old.fingerprint()))
         })
     }
-}
 
-impl Token {
     /// Generates a host identity if the token file has none. Strongroom 0.1.0 did not generate one when it restored a
     /// backup.
     pub(crate) fn ensure_host_identity(&self, store: &Store) -> Result<()> {

@@ -142,9 +142,7 @@ impl Token {
         }
         self.reject_login(&store, &officer, Error::PinIncorrect)
     }
-}
 
-impl Token {
     /// Ends all logins of a user, in every process and on every host. The account is not locked, so the user can log in
     /// again.
     pub fn log_out_everywhere(&self, user: Id) -> Result<()> {

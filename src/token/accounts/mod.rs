@@ -7,7 +7,6 @@ pub(crate) mod clients;
 pub(super) mod enrolment;
 mod failures;
 mod host_key;
-pub(crate) mod key_renewal;
 pub(super) mod locks;
 pub(crate) mod officers;
 mod password_cache;

@@ -1,6 +1,6 @@
 //! Officer operations: initialising the token, creating and renaming users, and resetting their passwords.
 
-use crate::accounts::{key_renewal, second_factor};
+use crate::accounts::{reconciliation, second_factor};
 use crate::approvals::{Approved, Authority};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
@@ -13,8 +13,8 @@ use crate::records::token::{ReadTokenRecord, WriteTokenRecord, build_token_field
 use crate::records::user::{AUDIT_KEY_FIELD, ReadUsers, User, build_no_such_user_error};
 use crate::records::user_keys::{KdfParams, UserKeys};
 use crate::records::{client, host};
+use crate::resets::approvals;
 use crate::resets::reset_key::{self, ResetKey, load_reset_key};
-use crate::resets::{approvals, shareholders};
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, MAX_PIN_LENGTH, Token};
 use std::sync::Arc;
@@ -131,7 +131,7 @@ impl NewPassword {
         let audit_entry = PendingAuditEntry::of(Event::PasswordReset).user(user.audit_principal());
         let logouts = client::logout_count(change, former.user)?;
         let next = Arc::new(Login::new(change.token_id(), user, keys).with_logout_count(logouts));
-        Ok(key_renewal::reencrypt_objects(change, former, &next, skip_unreadable)?
+        Ok(reconciliation::reencrypt_objects(change, former, &next, skip_unreadable)?
             .add_to_audit_entry(audit_entry))
     }
 
@@ -144,7 +144,7 @@ impl NewPassword {
         else {
             return Ok(user);
         };
-        shareholders::withdraw_officer(change, officer, threshold)?;
+        approvals::withdraw_officer(change, officer, threshold)?;
         change.user(officer.header.id)
     }
 

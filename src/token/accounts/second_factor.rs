@@ -3,7 +3,7 @@
 //! The factor is an input of the password's key (`records/user_keys.rs`). An officer cannot derive it, so a password reset
 //! removes it.
 
-use crate::accounts::key_renewal::has_temporary_password;
+use crate::accounts::reconciliation::has_temporary_password;
 use crate::accounts::users::CredentialChange;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;

@@ -1,7 +1,7 @@
 //! Password changes by users themselves, and the listing and deletion of users. A deletion includes the user's objects,
 //! and every process ends that user's logins.
 
-use crate::accounts::key_renewal;
+use crate::accounts::reconciliation;
 use crate::approvals::Authority;
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
@@ -125,7 +125,7 @@ impl Token {
             // replicated to this host before the keys are, and cannot be decrypted yet.
             let skip_unreadable = change.member_id().is_some() || !user.earlier_keys.unlinked.is_empty();
             let renewed =
-                key_renewal::renew_keys_on_password_change(change, policy, &mut user, login, end_logins)?;
+                reconciliation::renew_keys_on_password_change(change, policy, &mut user, login, end_logins)?;
             user.set_password(kdf_params, &kek, renewed.as_ref().unwrap_or(&login.keys))?;
             if renewed.is_some() {
                 client::increment_logout_counter(change, login.user)?;
@@ -136,7 +136,7 @@ impl Token {
             let renewed = renewed
                 .map(|keys| Arc::new(Login::new(change.token_id(), user, keys).with_logout_count(logouts)));
             if let Some(renewed_login) = &renewed {
-                note = key_renewal::reencrypt_objects(change, login, renewed_login, skip_unreadable)?
+                note = reconciliation::reencrypt_objects(change, login, renewed_login, skip_unreadable)?
                     .add_to_audit_entry(note);
             }
             change.audit(Some(login), note)?;
@@ -177,15 +177,13 @@ impl Token {
             id: user.header.id,
             locked: user.failures >= self.config.max_failures,
             failures: if user.is_locked_by_officer() { self.config.max_failures } else { user.failures },
-            has_temporary_password: key_renewal::has_temporary_password(policy, &user),
+            has_temporary_password: reconciliation::has_temporary_password(policy, &user),
             second_factor: user.kdf_params.second_factor.map(|verifier| verifier.key),
             name: user.name,
             role: user.role,
         }
     }
-}
 
-impl Token {
     /// Deletes a user, and returns the number of private objects destroyed with them. Requires an officer.
     ///
     /// Without `destroy`, fails with `ActionProhibited` if the user owns private objects, because nobody else could

@@ -3,11 +3,12 @@
 //! The [`Registry`] of approvers is one replicated record. Requests are local to the host that will carry them out, so
 //! they never conflict, and none can be spent twice. [`Token::require_approval`](super::Token::require_approval) is the
 //! check that every covered act makes in its own transaction.
+//!
+//! An act that lacks approval, or is only being requested, has no effect.
 
 mod authority;
 mod catch_up;
 mod check;
-mod preflight;
 mod registry;
 pub(crate) mod removals;
 pub(crate) mod request;
@@ -20,3 +21,49 @@ pub(crate) use removals::{find_indispensable, record_earlier_removal};
 pub(crate) use request::remove_request;
 pub use request::{ApprovalProgress, GivenApproval, PendingRequest};
 pub(crate) use requesting::ApprovalState;
+
+use crate::transaction::WriteDurability;
+use crate::{Login, Token};
+use std::sync::Arc;
+use strongroom_base::error::{Error, Result};
+use strongroom_model::approval::Act;
+use strongroom_model::approval::acts::NO_APPROVAL_NEEDED;
+use strongroom_store::WriteTransaction;
+
+impl Token {
+    /// Fails as [`Token::require_approval`] would, but spends nothing. It is for an act that has effects outside the token
+    /// file before its transaction, which must check again. It always fails while an act is being requested.
+    /// The host must have caught up before `authority` was read.
+    pub(crate) fn check_approval(
+        &self,
+        requester: Option<&Arc<Login>>,
+        authority: &Authority,
+        act: &Act,
+    ) -> Result<Option<Approved>> {
+        if authority.is_empty() {
+            return self.refuse_while_requesting().map(|()| None);
+        }
+        let mut approved = None;
+        let rolled_back = self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
+            approved = self.require_approval(change, requester, authority, act)?;
+            Err(Error::FunctionCanceled)
+        });
+        approved.map_or(rolled_back, |approved| Ok(Some(approved)))
+    }
+
+    /// Like [`Token::check_approval`], for an act of the officers.
+    pub(crate) fn check_officers_approval(&self, requester: Option<&Arc<Login>>, act: &Act) -> Result<()> {
+        self.catch_up_for_act()?;
+        self.check_approval(requester, &Authority::officers(&*self.store()?)?, act).map(drop)
+    }
+
+    /// Fails if an act is being requested. Call it where an act turns out to need no approval.
+    pub(crate) fn refuse_while_requesting(&self) -> Result<()> {
+        if self.is_requesting() { Err(Error::ActionProhibited.because(NO_APPROVAL_NEEDED)) } else { Ok(()) }
+    }
+
+    /// Rolls back every act while one is being requested, whether it is covered or not. Logins are still recorded.
+    pub(crate) fn check_may_commit(&self, change: &WriteTransaction<'_>) -> Result<()> {
+        if change.has_act { self.refuse_while_requesting() } else { Ok(()) }
+    }
+}

@@ -207,21 +207,7 @@ impl Token {
     pub fn pending_requests(&self) -> Result<Vec<PendingRequest>> {
         load_usable_requests(&*self.store()?)
     }
-}
 
-strongroom_base::records! {
-    PendingRequest {
-        statement as "statement", approvals as "approvals", authority as "authority", source as "source"
-    }
-}
-
-strongroom_base::records! {
-    GivenApproval {
-        key as "key", signature as "signature", attachment as "attachment"
-    }
-}
-
-impl Token {
     /// Stores and audits a request. The caller has checked that the requester may carry out the act.
     ///
     /// Fails with `ArgumentsBad` for an invalid lifetime or an `id` that is in use, and with `ActionProhibited` if the
@@ -267,5 +253,17 @@ impl Token {
         let entry = request.audit_entry(Event::ApprovalRequested);
         change.audit(requester, entry.detail("expires", request.statement.format_expiry()))?;
         Ok(request)
+    }
+}
+
+strongroom_base::records! {
+    PendingRequest {
+        statement as "statement", approvals as "approvals", authority as "authority", source as "source"
+    }
+}
+
+strongroom_base::records! {
+    GivenApproval {
+        key as "key", signature as "signature", attachment as "attachment"
     }
 }

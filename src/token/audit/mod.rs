@@ -74,30 +74,7 @@ impl PendingAuditEntry {
         self.details.insert(name.to_owned(), value.to_string());
         self
     }
-}
 
-thread_local! {
-    /// The details that [`with_audit_details`] adds to this thread's audit entries. The variable has no destructor, because
-    /// other libraries may still call into this library during thread exit.
-    static EXTRA_AUDIT_DETAILS: RefCell<ManuallyDrop<AuditDetails>> = const { RefCell::new(ManuallyDrop::new(Vec::new())) };
-}
-
-/// Name and value pairs for an audit entry's details.
-pub(crate) type AuditDetails = Vec<(&'static str, String)>;
-
-/// Runs `f`, and adds `details` to every audit entry that this thread writes during `f`. The details are copied only if
-/// an entry is written.
-pub fn with_audit_details<T>(details: &mut AuditDetails, f: impl FnOnce() -> T) -> T {
-    let swap = |details: &mut AuditDetails| {
-        EXTRA_AUDIT_DETAILS.with_borrow_mut(|current| std::mem::swap(&mut **current, details))
-    };
-    swap(details);
-    let result = f();
-    swap(details);
-    result
-}
-
-impl PendingAuditEntry {
     /// Creates a signed checkpoint that covers the log up to `tip`.
     pub fn checkpoint(seed: &[u8], token: &str, tip: &AuditTip) -> Result<PendingAuditEntry> {
         let details = chain::sign_checkpoint(seed, token, tip)?;
@@ -122,6 +99,27 @@ impl PendingAuditEntry {
             previous: hex(&after.hash),
         }
     }
+}
+
+thread_local! {
+    /// The details that [`with_audit_details`] adds to this thread's audit entries. The variable has no destructor, because
+    /// other libraries may still call into this library during thread exit.
+    static EXTRA_AUDIT_DETAILS: RefCell<ManuallyDrop<AuditDetails>> = const { RefCell::new(ManuallyDrop::new(Vec::new())) };
+}
+
+/// Name and value pairs for an audit entry's details.
+pub(crate) type AuditDetails = Vec<(&'static str, String)>;
+
+/// Runs `f`, and adds `details` to every audit entry that this thread writes during `f`. The details are copied only if
+/// an entry is written.
+pub fn with_audit_details<T>(details: &mut AuditDetails, f: impl FnOnce() -> T) -> T {
+    let swap = |details: &mut AuditDetails| {
+        EXTRA_AUDIT_DETAILS.with_borrow_mut(|current| std::mem::swap(&mut **current, details))
+    };
+    swap(details);
+    let result = f();
+    swap(details);
+    result
 }
 
 #[cfg(test)]

@@ -236,9 +236,7 @@ impl Token {
         self.throttle_audit_entry(subject, audit_entry)?
             .map_or(Ok(()), |audit_entry| self.try_write_audit_entry(store, audit_entry).map(drop))
     }
-}
 
-impl Token {
     /// Writes a rate-limited entry. The refusal stands even if the entry cannot be written.
     pub(crate) fn record_refusal(
         &self,

@@ -1,7 +1,6 @@
 //! Partial restores: one user into the current token, or all or part of a backup onto a host that has no token.
 
 use super::active_versions::ActiveVersions;
-use super::clients::{keep_clients, read_clients_to_keep};
 use super::contents::{self, BackupContents};
 use super::restore::{
     RestoreOptions, RestoreOutcome, RestoreScope, build_audit_key_mismatch_error, build_restore_act,
@@ -14,6 +13,7 @@ use super::{notices, two_person};
 use crate::approvals::is_registry_record;
 use crate::audit_log::WriteAuditLog;
 use crate::backup::restore::BackupInput;
+use crate::backup::survivors::{keep_clients, read_clients_to_keep};
 use crate::cluster::clone;
 use crate::objects::sharing::{remove_user_objects, shared_object_term};
 use crate::objects::{closed, restrictions};

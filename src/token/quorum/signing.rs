@@ -145,9 +145,7 @@ impl Token {
             change.audit(access.login, request.audit_entry(Event::ApprovalCanceled))
         })
     }
-}
 
-impl Token {
     /// Ends the mode, and stores a request for the first act that needed approval, if any did. If the requester has
     /// requested the same before, that request is returned with its approvals.
     pub fn finish_requesting(&self, lifetime: Duration) -> Result<Option<PendingRequest>> {

@@ -89,9 +89,7 @@ impl Token {
     pub fn member_id(&self) -> Result<Option<Id>> {
         self.store()?.member_id()
     }
-}
 
-impl Token {
     /// Whether this host was removed from the cluster it was in.
     pub fn was_removed_from_cluster(&self) -> Result<bool> {
         let store = self.store()?;

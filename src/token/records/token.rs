@@ -111,9 +111,7 @@ impl Token {
     pub fn reset_policy(&self) -> Result<ResetPolicy> {
         self.store()?.reset_policy()
     }
-}
 
-impl Token {
     /// Returns the token id, which is the same on all members and clones.
     pub fn id(&self) -> Result<Id> {
         Ok(self.store()?.token_id())

@@ -3,4 +3,3 @@
 
 pub(crate) mod approvals;
 pub(crate) mod reset_key;
-pub(crate) mod shareholders;

@@ -14,7 +14,7 @@ use crate::records::resets::{RESET_PUBLIC_KEY_FIELD, ResetKeyId};
 use crate::records::token::{ReadTokenRecord, WriteTokenRecord};
 use crate::records::user::{ReadUsers, User};
 use crate::records::user_keys::{self, UserKeys};
-use crate::resets::shareholders;
+use crate::resets::approvals;
 use strongroom_base::error::{Error, Result, succeeds_without_logging};
 use strongroom_crypto::Secret;
 use strongroom_model::config::ResetPolicy;
@@ -198,9 +198,7 @@ pub(crate) fn prepare_officer_deletion(
     policy: ResetPolicy,
 ) -> Result<()> {
     match policy {
-        ResetPolicy::Quorum { threshold } => {
-            shareholders::withdraw_officer(change, deleted_officer, threshold)
-        }
+        ResetPolicy::Quorum { threshold } => approvals::withdraw_officer(change, deleted_officer, threshold),
         ResetPolicy::Destroys => Ok(()),
         ResetPolicy::Keeps => {
             let old = load_reset_key(change, acting)?;

@@ -4,9 +4,9 @@
 //! that application, and are opened in parallel.
 
 use super::pooled::PooledConnection;
-use super::state::{ConnectionLease, PoolState};
 use super::{CallError, CallOptions, ConnectionPool, RequestBatch, SHORT_WAIT_TIMEOUT};
 use crate::cluster::{MAX_HOSTS, MAX_OUTAGE_WAIT};
+use crate::pkcs11::connection::{ConnectionLease, PoolState};
 use crate::transport::dial::{self, AddressChoice, ConnectionTimeouts};
 use crate::transport::dns_cache::LookupUrgency;
 use crate::transport::health;
