@@ -1,8 +1,7 @@
 //! `strongroom agent`: the daemon that replicates this host's token to and from the other cluster members.
 
-use crate::Run;
 use crate::cluster::membership::etcd_config;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::metrics_options::MetricsOptions;
 use crate::output::{CommandResult, Failure, Output};
 use crate::unit_command::{RawOptions, UnitCommand};

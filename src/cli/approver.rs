@@ -6,8 +6,7 @@ mod signer;
 pub(crate) use key_source::read_public_key;
 pub(crate) use signer::Signer;
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::identity::{IdentityOptions, password_from_file, prompt_new_password, secret_from_env};
 use crate::output::{CommandResult, Failure, Output, failure};
 use clap::builder::RangedU64ValueParser;
@@ -21,6 +20,9 @@ use strongroom_crypto::Secret;
 use strongroom_files::output::{FileSensitivity, replace_atomically, write_new};
 use strongroom_model::approval::{ApproverKey, ApproverKeyFile, ApproverSecret, PassphraseCost};
 use strongroom_model::backup::MIN_PASSPHRASE_LENGTH;
+use strongroom_protocol::admin::requests::approvals::{
+    AddApprover, ListApprovers, RemoveApprover, ReplaceApprover,
+};
 
 const NEW_PASSPHRASE_VARIABLE: &str = "STRONGROOM_APPROVER_NEW_PASSPHRASE";
 
@@ -48,7 +50,7 @@ pub(crate) enum ApproverCommand {
         new_passphrase_file: Option<PathBuf>,
     },
     #[command(flatten)]
-    Registry(crate::quorum::approvers::RegistryCommand),
+    Registry(RegistryCommand),
 }
 
 #[derive(clap::Args)]
@@ -168,4 +170,48 @@ fn describe_key(file: &Path, key: &ApproverKey) -> Output {
         "fingerprint": fingerprint,
     });
     Output::message(format!("{key}\nFingerprint: {fingerprint}"), data)
+}
+
+#[derive(clap::Subcommand)]
+pub(crate) enum RegistryCommand {
+    /// Register an approver's public key with the token. Needs an officer.
+    ///
+    /// An approver is not a user, and has no password. `quorum set` and `key create --approvers` give approvers their
+    /// tasks.
+    Add(NameAndKey),
+    /// Give an approver another key, for example after they have lost theirs. Needs an officer.
+    ///
+    /// If the approver belongs to the officers' quorum, the request also needs a signature by the new key.
+    Replace(NameAndKey),
+    /// Remove an approver and revoke their key for good, unless the quorum would have too few. Needs an officer.
+    Remove {
+        /// The approver's name.
+        name: String,
+    },
+    /// List the token's approvers. Needs no login.
+    List,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct NameAndKey {
+    /// The approver's name: 1 to 64 letters, digits and . _ - @
+    name: String,
+    /// The line that `approver keygen` has printed, a public key of OpenSSH, or a file with either.
+    #[arg(long, value_name = "LINE|FILE")]
+    public_key: String,
+}
+
+impl Run for RegistryCommand {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        match self {
+            RegistryCommand::Add(NameAndKey { name, public_key }) => {
+                context.administer(AddApprover { name: name.clone(), key: read_public_key(public_key)? })
+            }
+            RegistryCommand::Replace(NameAndKey { name, public_key }) => {
+                context.administer(ReplaceApprover { name: name.clone(), key: read_public_key(public_key)? })
+            }
+            RegistryCommand::Remove { name } => context.administer(RemoveApprover { name: name.clone() }),
+            RegistryCommand::List => context.administer(ListApprovers {}),
+        }
+    }
 }

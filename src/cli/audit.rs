@@ -5,10 +5,9 @@ mod all_members;
 mod lines;
 mod list;
 
-use crate::Run;
 use crate::audit::all_members::{ask_all_members, export_path};
 use crate::audit::lines::receive_lines;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure, usage};
 use crate::wording::format_count;
 use clap::builder::PossibleValue;

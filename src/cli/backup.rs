@@ -20,8 +20,7 @@ mod verify;
 #[cfg(unix)]
 pub(crate) use verify::build_unusable_backup_error;
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, FailureText};
 use crate::progress::Progress;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,6 @@
 //! `strongroom bench`: measures the token's throughput on this machine. `ci/bench` compares it with other tokens.
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output};
 use cryptoki_sys::*;
 use serde::Serialize;

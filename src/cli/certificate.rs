@@ -6,11 +6,11 @@ mod self_signed;
 mod show;
 pub(crate) mod sign;
 
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::key::import;
 use crate::key::import::options::{ImportOptions, KeyPassword};
 use crate::output::{CommandResult, Failure, Output};
-use crate::{Run, prompt};
+use crate::prompt;
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;

@@ -8,8 +8,6 @@ pub(crate) mod clone;
 #[cfg(unix)]
 pub(crate) mod command;
 #[cfg(unix)]
-mod confirmation_code;
-#[cfg(unix)]
 mod create;
 #[cfg(unix)]
 mod join;
@@ -21,9 +19,5 @@ pub(crate) mod membership;
 mod migrate;
 #[cfg(unix)]
 mod new_host;
-#[cfg(unix)]
-mod reconnect;
-#[cfg(unix)]
-mod resync;
 #[cfg(unix)]
 mod start;

@@ -3,8 +3,7 @@
 
 mod batch;
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{self, CommandResult, Failure, Output, failure, reasons, usage};
 use crate::parameters::Parameters;
 use crate::protected_files::open_output;

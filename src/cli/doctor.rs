@@ -2,13 +2,9 @@
 //! To add a check, write a function that returns [`Finding`]s and call it from `findings`.
 
 #[cfg(unix)]
-mod certificates;
-#[cfg(unix)]
 mod clients;
 #[cfg(unix)]
 mod cluster;
-#[cfg(unix)]
-mod enrolled;
 #[cfg(unix)]
 mod files;
 #[cfg(unix)]
@@ -19,8 +15,7 @@ mod services;
 #[cfg(unix)]
 mod two_person;
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 #[cfg(windows)]
 use crate::output::FailureText;
 use crate::output::{self, CommandResult, Failure, Output, failure};

@@ -1,10 +1,10 @@
 //! `strongroom emergency`: regains control of a token without approval. It opens the token's file itself, and there is
 //! no administrative request for it.
 
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::identity::read_officer_credential;
 use crate::output::{CommandResult, Failure, failure, usage};
-use crate::{Run, prompt};
+use crate::prompt;
 use serde_json::json;
 use strongroom_base::error::{Error, printable};
 use strongroom_base::warning::print_stderr;

@@ -4,8 +4,7 @@ pub(crate) mod files;
 mod service_list;
 mod update;
 
-use crate::Run;
-use crate::context::{Context, Options};
+use crate::context::{Context, Options, Run};
 use crate::output::{CommandResult, Failure, Output, failure, quoted, usage};
 use files::EnrolmentPlan;
 use serde::Serialize;

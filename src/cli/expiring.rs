@@ -1,8 +1,7 @@
 //! `strongroom expiring`: lists the certificates, keys and enrolments that expire within a given time. The exit code
 //! shows whether any need renewal, for use in scheduled jobs.
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, FailureText, Output, failure, format_timestamp};
 use cryptoki_sys::*;
 use serde::Serialize;
@@ -12,8 +11,7 @@ use std::time::{Duration, SystemTime};
 use strongroom_base::notices::queue_notice;
 use strongroom_base::time::unix_seconds;
 use strongroom_client::admin::Session;
-use strongroom_model::object::Value;
-use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
+use strongroom_model::object::attribute::{CKA_STRONGROOM_RETIRED, Value};
 use strongroom_operations::certificate::expiry::{
     self, ExpiringItem, ExpiringKind, Lifetime, attribute_bytes_at,
 };

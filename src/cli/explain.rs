@@ -1,7 +1,6 @@
 //! `strongroom explain`: describes PKCS#11 error codes and their remedies.
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Output, failure};
 use serde::Serialize;
 use strongroom_base::error::Error;

@@ -1,10 +1,9 @@
 //! `strongroom completions` and `strongroom man`: generates shell completions and manual pages from the clap
 //! definitions.
 
-use crate::completion;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Output, failure};
-use crate::{Arguments, Run};
+use crate::{Arguments, completion};
 use clap::CommandFactory;
 use clap_complete::Shell;
 use serde_json::json;

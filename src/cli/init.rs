@@ -4,11 +4,11 @@ use crate::cluster::command::{
     ResetPolicyOption, activate_without_user, build_reset_policy, build_threshold_parser, initialize_token,
     parse_token_label,
 };
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::identity::{IdentityOptions, password_length_range, secret_from_env};
 use crate::output::{CommandResult, Failure, Output, failure};
+use crate::prompt;
 use crate::wording::{self, build_password_length_error};
-use crate::{Run, prompt};
 use clap::ValueEnum;
 use cryptoki_sys::CKU_SO;
 use serde_json::json;

@@ -1,9 +1,9 @@
 //! `strongroom install-library`: installs the PKCS#11 library. Cargo installs only executables, so a binary from `cargo
 //! install` embeds the library. Any other binary copies the file that was installed with it.
 
-use crate::context::Context;
+use crate::BUILD_INFO;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
-use crate::{BUILD_INFO, Run};
 use rustix::process::geteuid;
 use serde_json::json;
 use std::fs::Permissions;

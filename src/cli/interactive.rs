@@ -1,9 +1,9 @@
 //! `strongroom interactive`: runs the CLI's commands at a prompt, with history and completion. A login lasts until
 //! logout. No command takes a password as an argument, so the history never contains passwords.
 
-use crate::context::{Context, Options};
+use crate::context::{Context, Options, Run};
 use crate::output::{self, CommandResult, Failure, Output, failure};
-use crate::{Arguments, Run, prompt};
+use crate::{Arguments, prompt};
 use clap::CommandFactory;
 use rustyline::completion::{Completer, Pair};
 use rustyline::error::ReadlineError;

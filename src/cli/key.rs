@@ -23,8 +23,7 @@ mod wrap;
 
 pub(crate) use result::write_public_data;
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use list::list_keys;
 use refusal::explain_key_change_error;

@@ -6,8 +6,7 @@
 
 mod serve;
 
-use crate::Run;
-use crate::context::{Context, LocalLogin};
+use crate::context::{Context, LocalLogin, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use cryptoki_sys::*;
 use serde::Serialize;

@@ -73,6 +73,7 @@ mod verify;
 mod windows;
 mod wording;
 
+use crate::context::Run;
 use clap::{CommandFactory, FromArgMatches, Parser};
 use context::{Context, Options};
 use ignored::CommandLine;
@@ -179,11 +180,6 @@ impl Arguments {
         outcome
             .map(|output| cluster::admin::outdated::warn_after_command(&self.line.command, context, output))
     }
-}
-
-/// The interface that every command implements.
-trait Run {
-    fn run(&self, context: &mut Context) -> CommandResult;
 }
 
 macro_rules! commands {

@@ -2,8 +2,7 @@
 
 pub(crate) mod terminal;
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::identity::{RoleName, TerminalLogin};
 use crate::output::{CommandResult, Failure, Output, failure};
 use serde_json::json;

@@ -1,7 +1,6 @@
 //! `strongroom mechanism`: lists and describes the supported PKCS#11 mechanisms.
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Output};
 use cryptoki_sys::*;
 use serde::Serialize;

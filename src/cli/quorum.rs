@@ -2,12 +2,10 @@
 
 mod accepted_hosts;
 pub(crate) mod approve;
-pub(crate) mod approvers;
 pub(crate) mod hosts;
 pub(crate) mod request;
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output};
 use hosts::{HeldRequest, find_request, requests_of_all_hosts};
 use serde_json::json;

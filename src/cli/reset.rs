@@ -1,8 +1,7 @@
 //! `strongroom reset`: lets a quorum of officers approve a user's password reset, or admit a new officer to that
 //! quorum. It applies only to tokens with the password reset policy `quorum`.
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::CommandResult;
 use strongroom_protocol::admin::requests::users::{ApproveReset, CancelReset, ListResets, RequestReset};
 

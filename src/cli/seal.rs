@@ -1,8 +1,7 @@
 //! `strongroom seal`: manages the seals, which are the key files, credentials and passphrases that unlock the token
 //! file.
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::identity::password_from_file;
 use crate::output::{CommandResult, Failure, Output, format_timestamp, usage};
 use crate::wording::{describe_seal as described, map_user_change_error};

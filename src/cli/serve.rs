@@ -7,5 +7,3 @@ pub(crate) mod command;
 pub(crate) mod control;
 #[cfg(unix)]
 mod host_key;
-#[cfg(unix)]
-pub(crate) mod status;

@@ -5,8 +5,7 @@ mod local;
 #[cfg(unix)]
 pub(crate) mod share;
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Output};
 use serde::Serialize;
 use strongroom_model::config::{Address, RemoteSlot};

@@ -3,8 +3,7 @@
 #[cfg(unix)]
 pub(crate) mod local;
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Output};
 use serde::Serialize;
 use strongroom_model::config::RemoteSlot;

@@ -1,12 +1,12 @@
 //! `strongroom user`: manages the token's accounts.
 
 use crate::approver::Signer;
-use crate::context::{Context, LoggedIn};
+use crate::context::{Context, LoggedIn, Run};
 use crate::identity::{RoleName, derive_factor, password_from_file, prompt_password};
 use crate::output::{CommandResult, Failure, Output, failure};
 #[cfg(unix)]
 use crate::replicate;
-use crate::{Run, ignored, prompt};
+use crate::{ignored, prompt};
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;

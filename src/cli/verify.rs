@@ -1,7 +1,6 @@
 //! `strongroom verify`: checks the token file of this machine, or of one host.
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::CommandResult;
 use crate::progress::Progress;
 use strongroom_protocol::admin::requests::backup::VerifyToken;

@@ -1,7 +1,6 @@
 //! Derives a key's state from its attributes: in use, suspended, retired, or outside its validity period.
 
-use crate::object::Value;
-use crate::object::attribute::{AttributeType, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED};
+use crate::object::attribute::{AttributeType, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED, Value};
 use cryptoki_sys::{CKA_END_DATE, CKA_START_DATE};
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::Error;

@@ -5,8 +5,8 @@
 
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
-use strongroom_model::mechanism::params::BytesOrKey;
-use strongroom_model::mechanism::{self, Params};
+use strongroom_model::mechanism;
+use strongroom_model::mechanism::params::{BytesOrKey, Params};
 use strongroom_model::object::{Template, Value, attribute};
 
 /// The attributes whose bytes are identifiers and not secret. They are shown as text or in hexadecimal.

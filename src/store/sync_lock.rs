@@ -11,7 +11,7 @@ use super::connection::io_error;
 use super::new_file::create_file;
 use super::process_lock::ProcessLock;
 use super::temp_file::temp_path_for;
-use crate::Draft;
+use crate::temp_file::Draft;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use std::fs::OpenOptions;

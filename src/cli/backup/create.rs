@@ -2,8 +2,7 @@
 
 use super::download::download_backup;
 use super::secrets::RecipientOptions;
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Output};
 use serde_json::json;
 use std::path::{Path, PathBuf};

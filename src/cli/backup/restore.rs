@@ -3,9 +3,8 @@
 use super::build_unusable_backup_error;
 use super::local::{ANONYMOUS_ACCESS, resolve_backup_path};
 use super::secrets::BackupSecretOptions;
-use crate::Run;
 use crate::backup::restore;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure, format_timestamp, quoted, usage};
 use crate::progress::Progress;
 use crate::wording::format_count;

@@ -2,8 +2,7 @@
 
 use super::local::{backup_directory, format_pruned_message};
 use super::secrets::parse_recovery_keys;
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use crate::unit_command::UnitCommand;
 use serde_json::json;

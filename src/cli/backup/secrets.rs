@@ -1,8 +1,7 @@
 //! Reads backup credentials from files, the environment or the terminal: the passphrases and recovery public keys that
 //! a backup is encrypted for, and the secret that decrypts it.
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 #[cfg(unix)]
 use crate::identity::prompt_password;
 use crate::identity::{password_from_file, prompt_new_password, secret_from_env};

@@ -2,8 +2,7 @@
 
 use super::local::resolve_backup_path;
 use super::secrets::BackupSecretOptions;
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use crate::progress::Progress;
 use serde_json::json;

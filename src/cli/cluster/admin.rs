@@ -7,8 +7,7 @@
 
 pub(crate) mod outdated;
 
-use crate::Run;
-use crate::context::{Context, MemberHost};
+use crate::context::{Context, MemberHost, Run};
 use crate::output::{self, CommandResult, Failure, FailureText, Output, failure};
 use crate::progress::Progress;
 use crate::quorum::request::lacks_approval;

@@ -3,8 +3,7 @@
 //! It reads the hosts' monitoring endpoints, which have no authentication. So it prevents accidents, not attacks.
 
 use super::start::parse_host;
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use serde_json::json;
 use std::collections::BTreeSet;

@@ -1,10 +1,9 @@
 //! `strongroom cluster clone`: creates an independent cluster with the same keys, but separate members and etcd.
 
-use crate::Run;
 use crate::backup::build_unusable_backup_error;
 use crate::backup::secrets::BackupSecretOptions;
 use crate::cluster::membership::{await_approval, external_etcd_config, require_unused_prefix};
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use crate::progress::Progress;
 use serde_json::json;

@@ -1,15 +1,23 @@
 //! `strongroom cluster`: activates and describes the token, and dispatches the cloning and membership commands.
 
-use crate::cluster::{clone, membership};
-use crate::context::Context;
+use crate::cluster::clone;
+use crate::cluster::membership::{self, etcd_config};
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output};
+use crate::progress::Progress;
 use crate::status::local::show_local_status;
-use crate::{Run, wording};
+use crate::wording;
 use serde_json::json;
+use strongroom_admin::cluster::managed_etcd::build_control_error;
+use strongroom_admin::cluster::{build_replication_error, map_not_a_member_error};
 use strongroom_base::error::Error;
 use strongroom_base::notices::queue_notice;
 use strongroom_crypto::Secret;
-use strongroom_model::config::ResetPolicy;
+use strongroom_daemon::setup::parse_advertised_address;
+use strongroom_managed::control::{ControlClient, ControlError};
+use strongroom_model::config::{Address, ResetPolicy};
+use strongroom_replication::ReplicationError;
+use strongroom_replication::compare::{ResyncError, resync};
 use strongroom_token::Token;
 
 #[derive(clap::Subcommand)]
@@ -146,4 +154,103 @@ pub(crate) fn activate_without_user(
         "label": label, "officer": officer, "serial": token.info()?.serial, "reset_policy": wording::describe_reset_policy(policy)
     });
     Ok(Output::message(sentence, data))
+}
+
+/// Read all records from etcd again, and send the records that etcd lacks.
+#[derive(clap::Args)]
+pub(crate) struct Resync {}
+
+impl Run for Resync {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        let etcd = etcd_config(context)?;
+        let token = context.require_ready_token()?;
+        let mut progress = Progress::new("records");
+        let done = resync(token, &etcd, &mut |done, all| progress.update(done, all));
+        progress.finish();
+        let done = done.map_err(|unread| match unread {
+            ResyncError::Stop(ReplicationError::Local(error @ Error::ActionProhibited)) => {
+                map_not_a_member_error(error)
+            }
+            ResyncError::Stop(stop) => build_replication_error("The resync did not read all records.", stop),
+            ResyncError::Postponed(why) => {
+                Failure::new("This host will resync when etcd is reachable again.").because(why).hint(
+                    "no action is needed; `strongroom cluster status` shows when etcd is reachable again.",
+                )
+            }
+        })?;
+        let by = if done.by_agent { "this host's replication process" } else { "this command" };
+        let mut sentence = format!("All records were read again by {by}.");
+        if let (Some(taken), Some(sent)) = (done.received, done.sent) {
+            sentence += &format!(" Taken: {taken} records. Sent: {sent}.");
+        }
+        let data = json!({
+            "by_agent": done.by_agent, "taken": done.received, "sent": done.sent, "pending": done.pending
+        });
+        if done.pending > 0 {
+            sentence += &format!(" etcd still lacks {} records.", done.pending);
+            return Err(Failure::new(sentence)
+                .hint("run `strongroom cluster status`, and read this host's last error.")
+                .with_output(Output::bytes(Vec::new(), data)));
+        }
+        Ok(Output::message(sentence, data))
+    }
+}
+
+/// Reunite hosts that have all moved to new addresses. Needs no login.
+///
+/// First give each host its new address with `cluster create --advertise`. Then run this on one of them. The hosts prove
+/// their keys and sign their own addresses, so a wrong address changes nothing.
+#[derive(clap::Args)]
+pub(crate) struct Reconnect {
+    /// Where the other hosts are now. One address is enough for hosts that already reach each other.
+    #[arg(required = true, value_name = "HOST:PORT", value_parser = parse_advertised_address)]
+    addresses: Vec<Address>,
+}
+
+impl Run for Reconnect {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        let etcd = etcd_config(context)?;
+        let managed = etcd.managed().ok_or_else(|| {
+            Failure::new("This cluster has an external etcd, so its hosts do not connect to each other.")
+                .hint("if etcd has moved, correct `endpoints` in [slot.cluster], and restart the agent.")
+        })?;
+        let control = ControlClient::of_token(&managed.token);
+        let (mut lines, mut connected, mut errors) = (Vec::new(), Vec::new(), Vec::new());
+        for address in &self.addresses {
+            match control.reconnect(&address.to_string()) {
+                Ok(host) if host.responds && host.error.is_none() => {
+                    lines.push(format!("Connected to {} at {address}.", host.name));
+                    connected.push(host.name);
+                }
+                Ok(host) => errors.push(format!(
+                    "{} answers at {address}, but not at the address that it publishes, {}.",
+                    host.name,
+                    host.address.as_deref().unwrap_or("which is not known")
+                )),
+                Err(ControlError::Failed(reason)) => {
+                    errors.push(format!("No member was found at {address}: {reason}."))
+                }
+                Err(error) => return Err(build_control_error(error)),
+            }
+        }
+        let peers = control.view().map_err(build_control_error)?.peers.into_iter();
+        let silent: Vec<String> = peers.filter(|peer| !peer.responds).map(|peer| peer.name).collect();
+        if !silent.is_empty() {
+            lines.push(format!(
+                "No response yet from {}. Name the address of each host that has moved.",
+                silent.join(", ")
+            ));
+        }
+        let output =
+            Output::message(lines.join("\n"), json!({ "connected": connected, "not_responding": silent }));
+        if errors.is_empty() {
+            return Ok(output);
+        }
+        Err(Failure::new(errors.join(" "))
+            .hint(
+                "check the address, and that the service runs there. On that host, `strongroom cluster create \
+                 --advertise ADDRESS` changes the address that it publishes.",
+            )
+            .with_output(output))
+    }
 }

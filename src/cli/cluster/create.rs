@@ -4,10 +4,10 @@
 //! Each is skipped if it is done, so the command can be interrupted and run again.
 
 use super::new_host::{self, HostArguments};
-use crate::context::{Context, LocalLogin};
+use crate::context::{Context, LocalLogin, Run};
 use crate::init::{self, NewToken, TokenOptions};
 use crate::output::{CommandResult, Failure, Output, failure};
-use crate::{Run, ignored, wording};
+use crate::{ignored, wording};
 use serde_json::json;
 use strongroom_admin::cluster::name_or_hostname;
 use strongroom_base::error::Error;

@@ -3,8 +3,7 @@
 
 use super::join_refusals::{describe_join_error, explain_join_error};
 use super::new_host::{self, HostArguments};
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::enroll::read_pasted_text;
 use crate::output::{CommandResult, Failure, FailureText, Output, failure};
 use serde_json::json;

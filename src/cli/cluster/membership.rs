@@ -1,12 +1,14 @@
 //! The subcommands of `strongroom cluster` that set up a host, and therefore run on it. `init`, `approve`, and `join` with an
 //! external etcd are here, and the others beside this file.
+//!
+//! The confirmation code, which proves to a joining host that the response came from the officer's host.
 
-use crate::Run;
 use crate::cluster::admin;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, FailureText, Output, failure};
 use crate::progress::Progress;
 use serde_json::json;
+use std::io::IsTerminal;
 use std::time::Duration;
 use strongroom_admin::cluster::{
     build_replication_error, map_not_a_member_error, name_or_hostname, namesakes, removal,
@@ -53,8 +55,8 @@ pub(crate) enum MembershipCommand {
     #[command(flatten)]
     Admin(admin::ClusterAdminCommand),
     /// Read all records from etcd again, and send the records that etcd lacks. Needs no login.
-    Resync(crate::cluster::resync::Resync),
-    Reconnect(crate::cluster::reconnect::Reconnect),
+    Resync(crate::cluster::command::Resync),
+    Reconnect(crate::cluster::command::Reconnect),
 }
 
 impl Run for MembershipCommand {
@@ -258,7 +260,7 @@ pub(crate) fn await_approval<'a>(
     })?;
     let cleanup =
         if joined.is_member() { describe_cleanup(joining.request.member.id) } else { String::new() };
-    crate::cluster::confirmation_code::check_code(&joined.confirmation_code(), &cleanup)?;
+    check_code(&joined.confirmation_code(), &cleanup)?;
     Ok(joined)
 }
 
@@ -346,4 +348,44 @@ fn approve_join_request(
     let data =
         json!({ "name": request.member.name, "code": welcome.confirmation_code, "replaced": replaced });
     Ok(Output::message(sentence, data))
+}
+
+/// How often the code may be entered. It has 32 bits, so further attempts do not help a forger.
+const MAX_ATTEMPTS: usize = 3;
+/// How long a further attempt may take without a terminal. A script that keeps its pipe open must not wait forever.
+const PIPE_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn read_line() -> Option<String> {
+    std::io::stdin().lines().next()?.ok()
+}
+
+fn read_line_again() -> Option<String> {
+    if std::io::stdin().is_terminal() {
+        return read_line();
+    }
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(read_line()));
+    receiver.recv_timeout(PIPE_RETRY_TIMEOUT).ok()?
+}
+
+/// Prompts for the code that `cluster approve` showed to the officer, until it matches `expected`. `cleanup` is advice
+/// on what the approval has left behind.
+pub(super) fn check_code(expected: &str, cleanup: &str) -> Result<(), Failure> {
+    print_stderr("Approved. Enter the code that `cluster approve` showed: ");
+    let first = read_line().ok_or_else(|| {
+        Failure::new("No code was entered; nothing was created.")
+            .hint(format!("{cleanup}ask the officer for the confirmation code, and join again."))
+    })?;
+    let further = std::iter::from_fn(|| {
+        print_stderr("That is not the expected code. Enter it again: ");
+        read_line_again()
+    });
+    if std::iter::once(first).chain(further).take(MAX_ATTEMPTS).any(|code| hex_digits_match(&code, expected))
+    {
+        return Ok(());
+    }
+    Err(Failure::new("The code does not match the response; nothing was created.").hint(format!(
+        "{cleanup}join again. If you entered the code correctly, first find out who wrote to etcd: somebody tried to \
+         make this host join a token that they control."
+    )))
 }

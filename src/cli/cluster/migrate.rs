@@ -4,8 +4,7 @@
 //! lacks, so the new etcd has every record once the last host has moved.
 
 use super::new_host::{self, HostArguments};
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use crate::progress::Progress;
 use serde_json::json;

@@ -6,9 +6,8 @@
 
 use super::create::{found_cluster, found_first_generation, read_credentials};
 use super::new_host;
-use crate::Run;
 use crate::cluster::join::{RedeemError, read_line_file, redeem, remove_salt};
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::init::TokenOptions;
 use crate::output::{CommandResult, Failure, FailureText, Output, failure, usage};
 use std::net::TcpListener;

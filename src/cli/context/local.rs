@@ -4,7 +4,6 @@
 use super::{Context, LoggedIn};
 use crate::identity::TerminalLogin;
 use crate::login::terminal;
-use crate::output::{Failure, Output, failure};
 use crate::permission_denied;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use strongroom_crypto::Secret;
 use strongroom_model::config::SlotConfig;
 use strongroom_model::token::{Role, UserListing};
 use strongroom_protocol::admin::envelope::Sink;
-use strongroom_protocol::admin::report::Report;
+use strongroom_protocol::admin::report::{Failure, Output, Report, failure};
 use strongroom_protocol::admin::requests::{self, RequestKind};
 use strongroom_session::Library;
 use strongroom_token::{Access, Login, Token};

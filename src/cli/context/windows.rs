@@ -2,13 +2,12 @@
 
 use super::Context;
 use crate::identity::TerminalLogin;
-use crate::output::{Failure, Output, failure};
 use std::rc::Rc;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_model::token::{Role, UserListing};
 use strongroom_protocol::admin::envelope::Sink;
-use strongroom_protocol::admin::report::Report;
+use strongroom_protocol::admin::report::{Failure, Output, Report, failure};
 use strongroom_protocol::admin::requests::RequestKind;
 
 #[derive(Default)]

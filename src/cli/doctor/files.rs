@@ -1,6 +1,6 @@
 //! Checks the PKCS#11 module and, for each slot, its settings, token file and seal key.
 
-use super::{Finding, certificates, probe_write, records};
+use super::{Finding, probe_write, records};
 use crate::context::Context;
 use crate::install_library::{MODULE_FILE_NAME, find_installed_library};
 use crate::output::Failure;
@@ -71,16 +71,12 @@ pub(crate) fn check_slots(
             findings.extend(super::cluster::check_replication(name("cluster"), token));
             findings.extend(super::cluster::check_etcd_space(name("etcd"), token));
             findings.extend(records::check_keys_hidden_from_java(name("Java"), token));
-            findings.extend(certificates::check_certificates(name("certificates"), token, SystemTime::now()));
+            findings.extend(records::check_certificates(name("certificates"), token, SystemTime::now()));
             findings.extend(check_near_lockout(name("passwords"), token, slot.max_failures));
-            findings.extend(super::enrolled::unrestricted(name("clients"), token));
-            findings.extend(super::enrolled::administering(name("officers' clients"), token));
-            findings.extend(super::enrolled::invited_hosts(name("invitations"), token));
-            findings.extend(certificates::check_client_expiry(
-                name("client expiry"),
-                token,
-                SystemTime::now(),
-            ));
+            findings.extend(crate::doctor::records::unrestricted(name("clients"), token));
+            findings.extend(crate::doctor::records::administering(name("officers' clients"), token));
+            findings.extend(crate::doctor::records::invited_hosts(name("invitations"), token));
+            findings.extend(records::check_client_expiry(name("client expiry"), token, SystemTime::now()));
             findings.push(records::check_backups(name("backups"), token, SystemTime::now()));
         }
     }

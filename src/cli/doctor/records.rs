@@ -1,13 +1,16 @@
-//! Checks the token's contents: record integrity, key hygiene, and whether there is a recent, undamaged backup.
+//! Checks the token's contents: record integrity, key hygiene, certificates, clients, invitations, and whether there is
+//! a recent, undamaged backup.
 
 use super::Finding;
-use super::certificates::abridge_names;
 use crate::backup::last::describe_later_client_backup;
 use crate::progress::Progress;
 use cryptoki_sys::*;
+pub(crate) use expiry::abridge_names;
 use std::time::{Duration, SystemTime};
 use strongroom_base::error::Error;
+use strongroom_model::Id;
 use strongroom_model::object::Value;
+use strongroom_operations::certificate::expiry;
 use strongroom_token::audit::format_audit_timestamp;
 use strongroom_token::{Access, Token};
 
@@ -168,4 +171,81 @@ const WRONG_CLOCK_ADVICE: &str = "The system clock was wrong when the backup was
 fn report_unreadable_directory(check: String, folder: &str, error: Error) -> Finding {
     let next = "Run this as the user who creates the backups.";
     Finding::warning(check, format!("{folder} cannot be read ({})", error.name()), next)
+}
+
+/// Checks for certificates that have expired, will expire soon, or do not match their key.
+pub(crate) fn check_certificates(
+    check: String,
+    token: &Token,
+    now: SystemTime,
+) -> impl Iterator<Item = Finding> {
+    let mismatched = check_mismatched_certificates(format!("{check} and keys"), token);
+    check_expiry(check, token, now).into_iter().chain(mismatched)
+}
+
+fn check_mismatched_certificates(check: String, token: &Token) -> Option<Finding> {
+    let names = token.mismatched_certificates().ok()?.into_iter().map(|certificate| {
+        let shared = if certificate.shared_attribute == CKA_ID { "CKA_ID" } else { "label" };
+        format!("{} ({}, by {shared})", certificate.label, certificate.id)
+    });
+    let names = abridge_names(names.collect());
+    let found = format!("these certificates do not match the key that programs will pair them with: {names}");
+    let next = "Import the certificate that matches the key, or on a clone replicate the key again. Delete the wrong \
+     certificate with `strongroom certificate delete ID`.";
+    (!names.is_empty()).then(|| Finding::warning(check, found, next))
+}
+
+fn check_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
+    let anonymous = Access { login: None, write: false, session: 0 };
+    let template = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
+    let found = token
+        .list_objects(anonymous, &template, &expiry::CERTIFICATE_ATTRIBUTES, Id::NONE, usize::MAX)
+        .ok()?;
+    let found = expiry::format_expiry_warning(&expiry::build_certificate_items(&found.rows, &[], now), now)?;
+    Some(Finding::warning(check, found, expiry::RENEW_CERTIFICATE_ADVICE))
+}
+
+/// Warns about enrolled clients whose access has ended or will end soon. Pending invitations to enrol
+/// are skipped, because they are valid for only an hour.
+pub(crate) fn check_client_expiry(check: String, token: &Token, now: SystemTime) -> Option<Finding> {
+    let mut clients = crate::expiring::list_expiring_clients(token, now).ok()?;
+    clients.retain(|client| client.kind == expiry::ExpiringKind::Client);
+    Some(Finding::warning(check, expiry::format_expiry_warning(&clients, now)?, expiry::RENEW_CLIENT_ADVICE))
+}
+
+/// Warns about clients that were enrolled without `--users`, and can therefore attempt to log in as any user.
+pub(crate) fn unrestricted(check: String, token: &Token) -> Option<Finding> {
+    let clients = token.clients().unwrap_or_default().into_iter();
+    let unrestricted = clients.filter(|client| client.users.is_empty() && !client.has_expired());
+    let mut names: Vec<_> = unrestricted.map(|client| client.name).collect();
+    names.sort();
+    let found = format!(
+        "these clients may try the password of any user, and so lock any crypto user: {}",
+        names.join(", ")
+    );
+    let next = "Revoke each client (`strongroom serve revoke NAME`), and enrol it again with --users.";
+    (!names.is_empty()).then(|| Finding::warning(check, found, next))
+}
+
+/// Names the clients at which an officer can administer the token.
+pub(crate) fn administering(check: String, token: &Token) -> Option<Finding> {
+    let mut names = Vec::new();
+    for client in token.clients().ok()?.iter().filter(|client| !client.has_expired()) {
+        let users = token.allowed_user_names(client).ok()?;
+        if token.has_officer_among(&users) && !token.is_invitation_cancelled(client).ok()? {
+            let state = if client.invited_until.is_some() { "invited; " } else { "" };
+            names.push(format!("{} ({state}{})", client.name, users.join(", ")));
+        }
+    }
+    names.sort();
+    (!names.is_empty())
+        .then(|| Finding::ok(check, format!("these can administer the token: {}", names.join(", "))))
+}
+
+pub(crate) fn invited_hosts(check: String, token: &Token) -> Option<Finding> {
+    let invitations = token.open_invitations().ok()?;
+    let names: Vec<_> = invitations.iter().map(|one| format!("{} (by {})", one.name, one.officer)).collect();
+    let found = format!("these hosts can join, and then receive the whole token: {}", names.join(", "));
+    let next = "If one is unexpected, lock its officer, or run `strongroom serve logout` for them.";
+    (!names.is_empty()).then(|| Finding::warning(check, found, next))
 }

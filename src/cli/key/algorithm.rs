@@ -4,8 +4,7 @@ use cryptoki_sys::*;
 use strongroom_crypto::{Curve, Edwards, Montgomery, ml_dsa, ml_kem, slh_dsa};
 use strongroom_keyfile::names::{curve_name, ml_dsa_name, ml_kem_name, slh_dsa_name};
 use strongroom_model::mechanism;
-use strongroom_model::object::Value;
-use strongroom_model::object::attribute::AttributeType;
+use strongroom_model::object::attribute::{AttributeType, Value};
 
 /// The length in bytes of the key that `key create --type HMAC` generates.
 pub(crate) const HMAC_KEY_BYTES: u64 = 32;

@@ -1,7 +1,6 @@
 //! The approvers of closed keys: the options that choose them, how they are shown, and `key set-approvers`.
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use crate::quorum::approve::{Consent, ExpectedKey, ShareOptions, sign_request};
 use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID};

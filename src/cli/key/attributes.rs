@@ -3,8 +3,7 @@
 pub(crate) use strongroom_model::object::AttributeEntry;
 
 use super::versions::VersionScope;
-use crate::Run;
-use crate::context::{Context, LoggedIn};
+use crate::context::{Context, LoggedIn, Run};
 use crate::mechanism::parse_key_type_name;
 use crate::output::{CommandResult, Failure, Output, failure, usage};
 use cryptoki_sys::*;

@@ -6,9 +6,9 @@ use super::generate::{
     CurveName, KeyPairCommand, KeyPairOptions, MlDsaSet, MlKemSet, SecretKeyOptions, SymmetricKeyCommand,
 };
 use super::list::describe_key;
-use crate::context::{Context, LoggedIn};
+use crate::context::{Context, LoggedIn, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
-use crate::{Run, prompt};
+use crate::prompt;
 use clap::ValueEnum;
 use cryptoki_sys::{CKO_PRIVATE_KEY, CKO_SECRET_KEY};
 use serde_json::json;

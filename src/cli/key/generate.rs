@@ -3,8 +3,7 @@
 
 use super::approvers::ApproverOptions;
 use super::attributes::{AttributeEntry, assignment};
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use cryptoki_sys::*;

@@ -13,8 +13,7 @@ mod pkcs11;
 pub(crate) mod wrapped;
 
 use super::method::{OaepHashes, WrapMethod};
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::key::attributes;
 use crate::key::import::options::{EncodingOption, ImportOptions, KeyPassword};
 use crate::output::{CommandResult, Failure, FailureText, Output, failure, usage};

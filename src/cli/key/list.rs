@@ -10,10 +10,9 @@ use strongroom_base::error::Error;
 use strongroom_base::format::hex;
 use strongroom_client::admin::Session;
 use strongroom_model::Id;
-use strongroom_model::object::Value;
 use strongroom_model::object::attribute::{
     AttributeType, CKA_STRONGROOM_APPROVALS_NEEDED, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER,
-    CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_VERSION,
+    CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_SHARED_WITH, CKA_STRONGROOM_VERSION, Value,
 };
 use strongroom_model::object::closed::MAX_APPROVERS;
 use strongroom_model::object::family::{KeyFamily, KeyVersion};

@@ -6,10 +6,10 @@ mod program;
 
 use super::approvers::identify_key;
 use super::openings::find_key_hosts;
-use crate::context::{Context, TargetHost};
+use crate::context::{Context, Run, TargetHost};
 use crate::output::{self, CommandResult, Failure, Output, failure};
+use crate::prompt;
 use crate::quorum::approve::{Consent, ShareOptions, SignedRequest, sign_request};
-use crate::{Run, prompt};
 use serde_json::json;
 use std::ffi::OsString;
 use std::process::Command;

@@ -3,8 +3,7 @@
 use super::import::wrapped::{KeyTypeClass, WrappedKeyImport};
 use super::method::{OaepHashes, WrapMethod, build_not_allowed_error};
 use super::result::write_wrapped_key;
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::key::import::options::ImportOptions;
 use crate::output::{CommandResult, failure};
 use cryptoki_sys::*;
@@ -12,8 +11,7 @@ use serde_json::json;
 use std::path::PathBuf;
 use strongroom_base::format::hex;
 use strongroom_keyfile::read;
-use strongroom_model::object::Value;
-use strongroom_model::object::attribute::CKA_STRONGROOM_SUSPENDED;
+use strongroom_model::object::attribute::{CKA_STRONGROOM_SUSPENDED, Value};
 use strongroom_operations::key::find::find_unique_key;
 use strongroom_operations::key::state::read_attribute;
 

@@ -3,9 +3,9 @@
 //! The ordinary command runs while the token is in a mode in which it turns the act into a request. So no command describes
 //! its act a second time.
 
-use crate::context::Context;
+use crate::Arguments;
+use crate::context::{Context, Run};
 use crate::output::{self, CommandResult, Failure, failure, quoted, usage};
-use crate::{Arguments, Run};
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;

@@ -1,7 +1,6 @@
 //! The subcommands of `strongroom serve` that an officer can also run on a client.
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::enroll::parse_host_address;
 use crate::output::{CommandResult, Failure, usage};
 #[cfg(unix)]

@@ -1,7 +1,6 @@
 //! `strongroom serve`: the service that isolates keys from the programs that use them.
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::metrics_options::MetricsOptions;
 use crate::output::{CommandResult, Failure, Output};
 use crate::serve::admin;
@@ -40,7 +39,7 @@ pub(crate) struct Serve {
 enum ServeCommand {
     /// Show who is connected and logged in, and whether the host is in sync. For root, and the account that the service
     /// runs as. On a client: show which hosts respond, and their latency.
-    Status(crate::serve::status::ShowService),
+    Status(crate::serve::control::ShowService),
     #[command(flatten)]
     Admin(admin::ServiceAdminCommand),
     /// Print the command that makes clients trust this host's key. With --renew, generate a new key first.

@@ -4,8 +4,7 @@
 
 use super::win32::{self, Permissions, Trustee};
 use super::{machine, os_failure};
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use serde_json::json;
 use std::io;

@@ -4,10 +4,9 @@
 //! does not match the certificate.
 
 use super::{machine, os_failure, win32};
-use crate::Run;
 use crate::certificate::expiry_date;
 use crate::certificate::sign::load_candidate_certificates;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID, CKO_PRIVATE_KEY};
 use serde_json::json;

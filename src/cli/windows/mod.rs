@@ -13,8 +13,7 @@ pub(crate) mod win32;
 pub(crate) use doctor::findings;
 pub(crate) use password::follow_password_change;
 
-use crate::Run;
-use crate::context::Context;
+use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use serde_json::json;
 use std::io::{self, ErrorKind};

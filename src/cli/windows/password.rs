@@ -4,9 +4,9 @@
 
 use super::access::EffectiveAccess;
 use super::{CREDENTIAL_TARGET, machine, os_failure, win32};
-use crate::context::{Context, Options};
+use crate::context::{Context, Options, Run};
+use crate::ignored;
 use crate::output::{CommandResult, Failure, Output, failure, usage};
-use crate::{Run, ignored};
 use serde_json::json;
 use std::io::{ErrorKind, Write};
 use strongroom_base::error::without_error_logging;

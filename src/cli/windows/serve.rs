@@ -1,9 +1,9 @@
 //! `strongroom serve` on Windows. It cannot run a service, but can show and administer remote hosts.
 
-use crate::context::Context;
+use crate::context::{Context, Run};
+use crate::hosts;
 use crate::output::CommandResult;
 use crate::serve::admin;
-use crate::{Run, hosts};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum ServeCommand {

@@ -33,7 +33,6 @@ pub mod prefetch;
 mod read_your_writes;
 mod recovery;
 mod remote_sessions;
-mod replay;
 mod retry;
 mod routing;
 mod search;

@@ -8,9 +8,9 @@
 //! The requests that `deferral` has answered in advance wait in the journal too.
 
 use crate::pkcs11::accepted_calls::InitArguments;
+use crate::pkcs11::attempt::OperationReplay;
 use crate::pkcs11::operation_journal::OperationJournal;
 use crate::pkcs11::recovery::{PLACEHOLDER_BUFFER_ADDRESS, build_request_with_input};
-use crate::pkcs11::replay::OperationReplay;
 use crate::pkcs11::slot::Call;
 use cryptoki_sys::*;
 use strongroom_protocol::function::{

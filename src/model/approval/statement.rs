@@ -1,8 +1,8 @@
 //! The statement that approvers sign, and its canonical text.
 
 use super::act::is_escaped;
-use super::{Act, Named};
 use crate::Id;
+use crate::approval::act::{Act, Named};
 use std::time::{Duration, SystemTime};
 use strongroom_base::codec::{DecodeError, DecodeResult, Field, Reader, Writer};
 use strongroom_base::error::{Error, Result};

@@ -16,8 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::path::file_error;
-use strongroom_crypto::Hash;
-use strongroom_crypto::hash::HashContext;
+use strongroom_crypto::hash::{Hash, HashContext};
 
 const BACKUP_FILE_MAGIC: &[u8] = b"strongroom backup ";
 /// The length of the format version, with the newline after it.

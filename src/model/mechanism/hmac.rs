@@ -8,8 +8,7 @@ use super::{Key, Mechanism, ParamShape, Params, Transform, row};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::Hash;
-use strongroom_crypto::hash::Hmac;
+use strongroom_crypto::hash::{Hash, Hmac};
 use strongroom_crypto::resumable::Resumable;
 
 struct HmacOperation {

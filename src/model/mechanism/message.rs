@@ -1,8 +1,8 @@
 //! Per-message parameters of message-based encryption (PKCS#11 3.2 §5.9): a nonce, which the token generates unless the
 //! caller supplies one, and a detached tag.
 
-use super::Params;
 use super::params::Iv;
+use crate::mechanism::params::Params;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::random;
 

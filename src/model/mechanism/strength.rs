@@ -1,8 +1,8 @@
 //! How strong a key is, in bits of security (SP 800-57 part 1, tables 2 and 3; FIPS 203 and 204 for their
 //! parameter sets).
 
-use super::Key;
 use super::key::size;
+use crate::mechanism::key::Key;
 use crate::object::Object;
 use cryptoki_sys::*;
 

@@ -16,8 +16,7 @@ use strongroom_keyfile::x509::can_replace_certificate;
 use strongroom_model::config::RemoteSlot;
 #[cfg(unix)]
 use strongroom_model::config::SlotConfig;
-use strongroom_model::object::Value;
-use strongroom_model::object::attribute::AttributeType;
+use strongroom_model::object::attribute::{AttributeType, Value};
 use strongroom_model::object::validity::end_of_day;
 use strongroom_model::x509::names::format_rfc4514;
 use strongroom_model::x509::{Certificate, CertificateHead};

@@ -3,8 +3,7 @@
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
-use strongroom_crypto::Hash;
-use strongroom_crypto::hash::HashContext;
+use strongroom_crypto::hash::{Hash, HashContext};
 use strongroom_files::system::{self, FileExt, TEMP_DIR_VARIABLE};
 use strongroom_protocol::admin::report::{Failure, failure};
 

@@ -4,8 +4,7 @@ use crate::key::state::{read_attribute, read_text_attribute};
 use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID};
 use strongroom_client::admin::Session;
 use strongroom_model::mechanism::{Mechanism, ParamShape};
-use strongroom_model::object::Value;
-use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
+use strongroom_model::object::attribute::{CKA_STRONGROOM_RETIRED, Value};
 use strongroom_model::token::Handle;
 use strongroom_protocol::admin::report::Failure;
 

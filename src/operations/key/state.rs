@@ -5,8 +5,7 @@ pub use strongroom_model::key_state::{KeyState, STATE_ATTRIBUTES, compute_key_st
 use super::names::argument;
 use strongroom_base::error::Error;
 use strongroom_client::admin::Session;
-use strongroom_model::object::Value;
-use strongroom_model::object::attribute::AttributeType;
+use strongroom_model::object::attribute::{AttributeType, Value};
 use strongroom_model::token::Handle;
 use strongroom_protocol::admin::report::Failure;
 

@@ -5,8 +5,7 @@ use super::kdf::{is_sum_of_segments, parse_integer_format, read_list};
 use super::{copy_bytes, prf_from_mechanism, read_struct};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_model::mechanism::Params;
-use strongroom_model::mechanism::params::{BytesOrKey, Kdf, KdfField};
+use strongroom_model::mechanism::params::{BytesOrKey, Kdf, KdfField, Params};
 
 /// CloudHSM's version of the CK_SP800_108_KDF_PARAMS structure.
 #[repr(C)]

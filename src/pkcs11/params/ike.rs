@@ -3,8 +3,8 @@
 use super::{copy_bytes, prf_from_mechanism, read_struct};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_model::mechanism::params::{BytesOrKey, Ike, Prf};
-use strongroom_model::mechanism::{self, ParamShape, Params};
+use strongroom_model::mechanism;
+use strongroom_model::mechanism::params::{BytesOrKey, Ike, ParamShape, Params, Prf};
 use strongroom_model::object::{Template, Value};
 
 fn ike_prf_from_mechanism(id: CK_MECHANISM_TYPE) -> Result<Prf> {

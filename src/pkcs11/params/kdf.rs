@@ -10,8 +10,7 @@ use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::sp800_108::IntegerFormat;
 use strongroom_crypto::{Hash, Secret};
-use strongroom_model::mechanism::params::{BytesOrKey, Kdf, KdfField};
-use strongroom_model::mechanism::{ParamShape, Params};
+use strongroom_model::mechanism::params::{BytesOrKey, Kdf, KdfField, ParamShape, Params};
 
 /// The maximum number of data fields, and of additional derived keys, in one call.
 const MAX_LIST_ITEMS: CK_ULONG = 64;

@@ -6,8 +6,7 @@ use crate::remote::{declare_in_out, declare_output};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
-use strongroom_model::mechanism::params::{TlsKeys, TlsSecretParams};
-use strongroom_model::mechanism::{ParamShape, Params};
+use strongroom_model::mechanism::params::{ParamShape, Params, TlsKeys, TlsSecretParams};
 use strongroom_session::DerivedKeys;
 
 const TLS_RANDOM_LENGTH: CK_ULONG = 32;

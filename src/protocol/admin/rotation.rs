@@ -12,9 +12,8 @@ use crate::admin::calls::Calls;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::key_state::date_days_from_now;
-use strongroom_model::object::Value;
 use strongroom_model::object::attribute::{
-    CKA_STRONGROOM_APPROVERS, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED,
+    CKA_STRONGROOM_APPROVERS, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SUSPENDED, Value,
 };
 use strongroom_model::rotation::{
     KeyVersionNames, NewVersionState, RotationMode, RotationOutcome, RotationReport,

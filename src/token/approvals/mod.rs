@@ -9,15 +9,14 @@
 mod authority;
 mod catch_up;
 mod check;
-mod registry;
-pub(crate) mod removals;
+pub(crate) mod registry;
 pub(crate) mod request;
 pub(crate) mod requesting;
 
+pub(crate) use crate::approvals::registry::{find_indispensable, record_earlier_removal};
 pub(crate) use authority::{ApproverGroup, Authority};
 pub use check::Approved;
 pub use registry::{OfficerQuorum, Registry, is_registry_record};
-pub(crate) use removals::{find_indispensable, record_earlier_removal};
 pub(crate) use request::remove_request;
 pub use request::{ApprovalProgress, GivenApproval, PendingRequest};
 pub(crate) use requesting::ApprovalState;

@@ -4,7 +4,7 @@
 //! therefore do not both change the registry, and a change that loses a conflict fails.
 
 use crate::accounts::officers::validate_user_name;
-use crate::approvals::removals::EARLIEST_REMOVAL;
+use crate::approvals::registry::EARLIEST_REMOVAL;
 use crate::approvals::request::load_usable_requests;
 use crate::approvals::{Authority, OfficerQuorum, PendingRequest, Registry};
 use crate::audit::{Event, PendingAuditEntry};

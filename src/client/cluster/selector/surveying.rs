@@ -1,8 +1,8 @@
 //! When the selector surveys its hosts, how long it waits for them, and what it takes from their answers.
 
 use super::HostSelector;
-use super::connecting::SurveyResults;
 use crate::cluster::host_state::{MIN_BACKOFF, Standing};
+use crate::cluster::selector::SurveyResults;
 use crate::cluster::survey::{Answer, Survey, SurveyError};
 use crate::cluster::table::{FirstSurvey, HostTable};
 use crate::cluster::{HostIndex, HostSet};
