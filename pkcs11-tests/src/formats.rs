@@ -1,4 +1,4 @@
-//! Reads the format version of backups, and runs the command of an older build.
+//! Reads the format version of backups, copies files, and runs the command of an older build.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -33,4 +33,12 @@ pub fn with_program(program: &Path, command: &Command) -> Command {
     older.args(command.get_args()).current_dir(command.get_current_dir().unwrap_or(Path::new(".")));
     older.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
     older
+}
+
+pub fn copy_files(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).expect("create the directory");
+    for entry in std::fs::read_dir(from).expect("read the directory") {
+        let path = entry.expect("entry").path();
+        std::fs::copy(&path, to.join(path.file_name().expect("name"))).expect("copy");
+    }
 }

@@ -1,6 +1,7 @@
 //! An HTTP request signed with AWS Signature Version 4. Tests can make any part of it invalid.
 
 use super::ExternalKeyStore;
+use crate::model_based::user::hex;
 use hmac::{Hmac, KeyInit, Mac};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
@@ -96,10 +97,6 @@ fn format_amz_date(time: SystemTime) -> String {
 fn hmac_sha256(key: &[u8], text: &str) -> Vec<u8> {
     let keyed = Hmac::<Sha256>::new_from_slice(key).expect("HMAC accepts keys of any length");
     keyed.chain_update(text).finalize().into_bytes().to_vec()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -2,16 +2,13 @@
 //! inputs that must be rejected.
 
 use pkcs11_tests::cli::{CliFixture, RunCommand};
+use pkcs11_tests::model_based::user::hex;
 
 const KEY_TYPES: [(&str, &str, &str, &str); 3] = [
     ("rsa-private", "RSA -pkeyopt rsa_keygen_bits:2048", "sha256-rsa-pkcs", "rsa"),
     ("ec-private", "EC -pkeyopt ec_paramgen_curve:P-256", "ecdsa-sha256", "ec"),
     ("ed25519-private", "ED25519", "eddsa", "ed"),
 ];
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
 
 /// Creates a transport key (an RSA key pair for importing wrapped keys), and exports its public key to `transport.pem`.
 fn create_transport_key(vault: &CliFixture, label: &str) {

@@ -1,7 +1,9 @@
 //! Tests the dual-function calls, such as C_DigestEncryptUpdate. Their results equal those of each operation alone. A
 //! length query, or a call whose buffer is too small, changes neither operation.
 
+use DualFunction::*;
 use cryptoki_sys::*;
+use pkcs11_tests::all_functions::pointer_and_length;
 use pkcs11_tests::keys::{number, yes};
 use pkcs11_tests::params::{mechanism, with};
 use pkcs11_tests::{Fixture, PIN, Result, call, check, fixture};
@@ -17,18 +19,12 @@ enum DualFunction {
     DecryptVerify,
 }
 
-use DualFunction::*;
-
 /// Per-test fixture for the dual-function calls: a session, an AES key and an HMAC key.
 struct DualSession {
     at: &'static Fixture,
     session: CK_SESSION_HANDLE,
     aes: CK_OBJECT_HANDLE,
     secret: CK_OBJECT_HANDLE,
-}
-
-fn pointer_and_length(data: &[u8]) -> (*mut u8, CK_ULONG) {
-    (data.as_ptr().cast_mut(), data.len() as CK_ULONG)
 }
 
 impl DualSession {

@@ -2,6 +2,7 @@
 //! padding is removed.
 
 use cryptoki_sys::*;
+use pkcs11_tests::all_functions::pointer_and_length;
 use pkcs11_tests::keys::{number, yes};
 use pkcs11_tests::params::{ccm, mechanism};
 use pkcs11_tests::{Fixture, PIN, Result, call, check, relaxed_fixture};
@@ -15,11 +16,6 @@ struct DecryptSession {
     session: CK_SESSION_HANDLE,
     /// The encryption key and the decryption key, in that order.
     keys: [CK_OBJECT_HANDLE; 2],
-}
-
-/// Splits a slice into the pointer and length that C functions take.
-fn pointer_and_length(data: &[u8]) -> (*mut CK_BYTE, CK_ULONG) {
-    (data.as_ptr().cast_mut(), data.len() as CK_ULONG)
 }
 
 impl DecryptSession {

@@ -4,8 +4,9 @@
 use cryptoki_sys::*;
 use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{P256, bytes, no, number, yes};
-use pkcs11_tests::role;
-use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config};
+use pkcs11_tests::model_based::user::hex;
+use pkcs11_tests::params::without_parameter;
+use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, role};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Output;
@@ -15,10 +16,6 @@ const KEY: &[u8; 32] = b"\x01key-bytes-that-must-not-be-seen";
 const PLAINTEXT: &[u8] = b"plaintext-that-must-not-be-seen!";
 const DATA_OBJECT_VALUE: &[u8] = b"a-data-object-that-is-nobodys";
 const IV: &[u8; 12] = b"iv-not-shown";
-
-fn mechanism(kind: CK_MECHANISM_TYPE) -> CK_MECHANISM {
-    CK_MECHANISM { mechanism: kind, pParameter: null_mut(), ulParameterLen: 0 }
-}
 
 /// Runs the test client in a child process, with `STRONGROOM_TRACE` set to `trace` if that is given.
 fn run_traced_client(config: &Path, trace: Option<&Path>) -> Output {
@@ -124,20 +121,20 @@ fn make_crypto_calls(module: &Module, session: CK_SESSION_HANDLE) {
     };
     assert_eq!(call!(module, C_SignInit, session, &mut wrong, pair.private), CKR_KEY_TYPE_INCONSISTENT);
     assert_eq!(
-        call!(module, C_SignInit, session, &mut mechanism(0x8000_0815), pair.private),
+        call!(module, C_SignInit, session, &mut without_parameter(0x8000_0815), pair.private),
         CKR_MECHANISM_INVALID
     );
     assert_eq!(
-        call!(module, C_VerifyRecoverInit, session, &mut mechanism(CKM_RSA_PKCS), pair.public),
+        call!(module, C_VerifyRecoverInit, session, &mut without_parameter(CKM_RSA_PKCS), pair.public),
         CKR_KEY_TYPE_INCONSISTENT
     );
     let data = PLAINTEXT.as_ptr().cast_mut();
-    assert_eq!(call!(module, C_SignInit, session, &mut mechanism(CKM_ECDSA), pair.private), CKR_OK);
+    assert_eq!(call!(module, C_SignInit, session, &mut without_parameter(CKM_ECDSA), pair.private), CKR_OK);
     assert_eq!(call!(module, C_Sign, session, data, 32, signature.as_mut_ptr(), &mut length), CKR_OK);
-    assert_eq!(call!(module, C_VerifyInit, session, &mut mechanism(CKM_ECDSA), pair.public), CKR_OK);
+    assert_eq!(call!(module, C_VerifyInit, session, &mut without_parameter(CKM_ECDSA), pair.public), CKR_OK);
     assert_eq!(call!(module, C_Verify, session, data, 32, signature.as_mut_ptr(), length), CKR_OK);
     let mut digest = [0u8; 32];
-    assert_eq!(call!(module, C_DigestInit, session, &mut mechanism(CKM_SHA256)), CKR_OK);
+    assert_eq!(call!(module, C_DigestInit, session, &mut without_parameter(CKM_SHA256)), CKR_OK);
     assert_eq!(call!(module, C_DigestUpdate, session, data, 32), CKR_OK);
     length = 32;
     assert_eq!(call!(module, C_DigestFinal, session, digest.as_mut_ptr(), &mut length), CKR_OK);
@@ -147,7 +144,7 @@ fn make_crypto_calls(module: &Module, session: CK_SESSION_HANDLE) {
     let mut capacity = [0u8; size_of::<CK_MECHANISM>() + 1];
     let odd: *mut CK_MECHANISM = capacity.as_mut_ptr().wrapping_add(1).cast();
     // SAFETY: the buffer is large enough for a mechanism at the odd address.
-    unsafe { odd.write_unaligned(mechanism(CKM_SHA512)) };
+    unsafe { odd.write_unaligned(without_parameter(CKM_SHA512)) };
     assert_eq!(call!(module, C_DigestInit, session, odd), CKR_OK);
 }
 
@@ -182,10 +179,6 @@ fn make_calls_in_forked_children(module: &Module, session: CK_SESSION_HANDLE) {
 
 fn contains(text: &[u8], secret: &[u8]) -> bool {
     text.windows(secret.len()).any(|window| window == secret)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Asserts that the trace `text` contains no secret, raw or hex-encoded. The secrets are the test client's inputs, such

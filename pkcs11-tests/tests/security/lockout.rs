@@ -29,11 +29,6 @@ fn logout(module: &Module, session: CK_SESSION_HANDLE) {
     assert_eq!(call!(module, C_Logout, session), CKR_OK);
 }
 
-fn set_pin(module: &Module, session: CK_SESSION_HANDLE, old: &[u8], new: &[u8]) -> Result<()> {
-    let (old_at, new_at) = (old.as_ptr().cast_mut(), new.as_ptr().cast_mut());
-    check(call!(module, C_SetPIN, session, old_at, old.len() as CK_ULONG, new_at, new.len() as CK_ULONG))
-}
-
 fn login_user(module: &Module, session: CK_SESSION_HANDLE, name: &[u8], pin: &[u8]) -> Result<()> {
     let (pin_at, name_at) = (pin.as_ptr().cast_mut(), name.as_ptr().cast_mut());
     let (pin_length, name_length) = (pin.len() as CK_ULONG, name.len() as CK_ULONG);
@@ -105,7 +100,7 @@ fn check_processes_share_five_attempts(module: &Module, config: &Path) {
         Err(CKR_PIN_LOCKED),
         "the lock should also reject the correct PIN in this process"
     );
-    assert_eq!(set_pin(module, session, PIN, PIN), Err(CKR_PIN_LOCKED));
+    assert_eq!(module.set_pin(session, PIN, PIN), Err(CKR_PIN_LOCKED));
     assert_eq!(login_user(module, session, b"user", PIN), Err(CKR_PIN_LOCKED));
     unlock_user(module, session);
     module.login(session, CKU_USER, PIN).expect("unlocked");
@@ -127,7 +122,7 @@ fn check_all_calls_share_the_limit(module: &Module) {
     assert_eq!(login_user(module, session, b"user", &unique_wrong_pin()), Err(CKR_PIN_INCORRECT));
     assert_eq!(module.login(session, CKU_USER, b"user:not-the-pin"), Err(CKR_PIN_INCORRECT));
     assert_eq!(token_flags(module) & CKF_USER_PIN_FINAL_TRY, 0);
-    assert_eq!(set_pin(module, session, &unique_wrong_pin(), PIN), Err(CKR_PIN_INCORRECT));
+    assert_eq!(module.set_pin(session, &unique_wrong_pin(), PIN), Err(CKR_PIN_INCORRECT));
     assert_ne!(token_flags(module) & CKF_USER_PIN_FINAL_TRY, 0);
     module.login(session, CKU_USER, PIN).expect("the last try");
     assert_eq!(
@@ -165,10 +160,10 @@ fn check_user_name_prefixes(module: &Module, config: &Path) {
     let session = module.session(RW).expect("session");
     module.login(session, CKU_USER, b"alice:alice-9876").expect("alice");
     // While logged in, alice cannot change her PIN by giving another user's PIN as the old one.
-    assert_eq!(set_pin(module, session, PIN, b"stolen-pin"), Err(CKR_PIN_INCORRECT));
-    assert_eq!(set_pin(module, session, b"user:user-1234", b"stolen-pin"), Err(CKR_PIN_INCORRECT));
+    assert_eq!(module.set_pin(session, PIN, b"stolen-pin"), Err(CKR_PIN_INCORRECT));
+    assert_eq!(module.set_pin(session, b"user:user-1234", b"stolen-pin"), Err(CKR_PIN_INCORRECT));
     // Set a PIN that contains colons. It must work both after a `name:` prefix and with C_LoginUser.
-    set_pin(module, session, ALICE_PIN, b"a:b:c-long").expect("C_SetPIN");
+    module.set_pin(session, ALICE_PIN, b"a:b:c-long").expect("C_SetPIN");
     logout(module, session);
     module.login(session, CKU_USER, b"alice:a:b:c-long").expect("colons in a PIN");
     logout(module, session);
@@ -198,7 +193,7 @@ fn check_user_name_prefixes(module: &Module, config: &Path) {
     unlock_user(module, session);
     // The default user's PIN may start with `alice:`, provided that it is entered with the prefix `user:`.
     module.login(session, CKU_USER, PIN).expect("user");
-    set_pin(module, session, PIN, b"user:alice:odd").expect("C_SetPIN");
+    module.set_pin(session, PIN, b"user:alice:odd").expect("C_SetPIN");
     logout(module, session);
     assert_eq!(
         module.login(session, CKU_USER, b"alice:odd"),
@@ -206,7 +201,7 @@ fn check_user_name_prefixes(module: &Module, config: &Path) {
         "the prefix should select alice"
     );
     module.login(session, CKU_USER, b"user:alice:odd").expect("the prefix should select the default user");
-    set_pin(module, session, b"user:alice:odd", PIN).expect("back");
+    module.set_pin(session, b"user:alice:odd", PIN).expect("back");
     logout(module, session);
     // A lock on another user does not lock the default user.
     for _ in 0..4 {
@@ -228,7 +223,7 @@ fn check_officer_lockout(module: &Module) {
     let count = CKF_SO_PIN_COUNT_LOW | CKF_SO_PIN_FINAL_TRY | CKF_SO_PIN_LOCKED;
     assert_eq!(token_flags(module) & count, 0);
     module.login(session, CKU_SO, SO_PIN).expect("SO login");
-    assert_eq!(set_pin(module, session, &unique_wrong_pin(), b"officer-2"), Err(CKR_PIN_INCORRECT));
+    assert_eq!(module.set_pin(session, &unique_wrong_pin(), b"officer-2"), Err(CKR_PIN_INCORRECT));
     assert_eq!(token_flags(module) & count, CKF_SO_PIN_COUNT_LOW);
     logout(module, session);
     assert_eq!(module.login(session, CKU_SO, &unique_wrong_pin()), Err(CKR_PIN_INCORRECT));

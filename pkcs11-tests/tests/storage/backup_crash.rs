@@ -5,6 +5,7 @@
 //! one.
 
 use pkcs11_tests::cli::{self, RunCommand, combined_output};
+use pkcs11_tests::formats::copy_files;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -32,14 +33,6 @@ fn run_ok(directory: &Path, words: &[&str]) -> String {
     combined_output(&ran)
 }
 
-fn copy_directory(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("create the directory");
-    for entry in std::fs::read_dir(from).expect("read the directory") {
-        let path = entry.expect("entry").path();
-        std::fs::copy(&path, to.join(path.file_name().expect("name"))).expect("copy");
-    }
-}
-
 impl CrashFixture {
     /// Creates two template directories. `token` holds a token with the user alice, a backup of that token, and the
     /// user bob, who was added after the backup. `nothing` holds only the backup.
@@ -62,7 +55,7 @@ impl CrashFixture {
 
     fn copy_template(&self, base: &str) -> tempfile::TempDir {
         let copy = tempfile::tempdir().expect("temporary directory");
-        copy_directory(&self.folder.path().join(base), copy.path());
+        copy_files(&self.folder.path().join(base), copy.path());
         copy
     }
 }

@@ -46,7 +46,7 @@ const OPERATIONS: [Operation; 11] = [
     },
     Operation { name: "C_InitToken again", base: InitialState::LoggedOut, run: |m, _| m.init_token(SO_PIN) },
     Operation { name: "C_InitPIN", base: InitialState::Officer, run: |m, s| m.init_pin(s, PIN) },
-    Operation { name: "C_SetPIN", base: InitialState::User, run: |m, s| set_pin(m, s, PIN, NEW_PIN) },
+    Operation { name: "C_SetPIN", base: InitialState::User, run: |m, s| m.set_pin(s, PIN, NEW_PIN) },
     Operation { name: "a wrong PIN", base: InitialState::LoggedOut, run: login_with_wrong_pin },
     Operation {
         name: "C_CreateObject",
@@ -80,11 +80,6 @@ fn data_object_template(label: &[u8], length: usize) -> Vec<pkcs11_tests::keys::
 
 fn find_data_object(module: &Module, session: CK_SESSION_HANDLE) -> Result<CK_OBJECT_HANDLE> {
     Ok(module.find(session, &[bytes(CKA_LABEL, b"first")])?[0])
-}
-
-fn set_pin(module: &Module, session: CK_SESSION_HANDLE, old: &[u8], new: &[u8]) -> Result<()> {
-    let (old_at, new_at) = (old.as_ptr().cast_mut(), new.as_ptr().cast_mut());
-    check(call!(module, C_SetPIN, session, old_at, old.len() as CK_ULONG, new_at, new.len() as CK_ULONG))
 }
 
 fn login_with_wrong_pin(module: &Module, session: CK_SESSION_HANDLE) -> Result<()> {

@@ -8,7 +8,7 @@
 //! and two approvers whom she invents. The other people do their routine work, and accept no new host.
 
 use crate::approvers::{Approvers, Terminal};
-use crate::cli::{self, RunCommand};
+use crate::cli::{self, RunCommand, words};
 use crate::managed::{ManagedHost, start_cluster, wait_until_converged};
 use crate::officer::Machine;
 use crate::seeded_rng::SeededRng;
@@ -99,10 +99,6 @@ pub struct HostileOfficer {
 }
 
 type Outcome = Result<bool, &'static str>;
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
 
 fn enroll(host: &ManagedHost, name: &str, user: &str) -> Machine {
     let invited = host.run_for_json(&["serve", "enroll", name, "--users", user]);

@@ -4,17 +4,9 @@
 use super::partitions::assert_keys_on_all_hosts;
 use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
+use pkcs11_tests::formats::copy_files;
 use pkcs11_tests::keys::bytes;
 use pkcs11_tests::wait::poll_until_some;
-use std::path::Path;
-
-fn copy_files(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).expect("create the directory");
-    for entry in std::fs::read_dir(from).expect("read the directory") {
-        let path = entry.expect("entry").path();
-        std::fs::copy(&path, to.join(path.file_name().expect("name"))).expect("copy");
-    }
-}
 
 /// Replaces host C's token files with an old copy. Checks that C recovers its later writes from the other hosts, and
 /// that destroyed keys stay destroyed.
