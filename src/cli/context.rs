@@ -12,8 +12,8 @@ mod requesting;
 mod windows;
 
 use crate::identity::{self, IdentityOptions};
+use crate::ignored;
 use crate::output::CommandResult;
-use crate::{ignored, run};
 #[cfg(unix)]
 pub(crate) use local::{LocalLogin, build_unusable_token_error};
 pub(crate) use members::{MemberHost, TargetHost};

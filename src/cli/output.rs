@@ -65,13 +65,13 @@ impl FailureText for Failure {
 }
 
 fn render_line(failure: &Failure, reasons: &[String]) -> String {
-    let causes: Vec<_> = failure.causes.iter().chain(reasons).map(render_cause).collect();
+    let causes: Vec<_> = failure.causes.iter().map(render_cause).chain(reasons.iter().cloned()).collect();
     format_line(&failure.message, &causes, failure.hint.clone().map(render_hint))
 }
 
 pub(crate) fn render_failure(failure: &Failure, reasons: &[String]) -> String {
     let mut text = format!("strongroom: {}\n", escape_typed_words(failure.message.clone()));
-    for cause in failure.causes.iter().chain(reasons).map(render_cause) {
+    for cause in failure.causes.iter().map(render_cause).chain(reasons.iter().cloned()) {
         text += &format!("  {}\n", escape_typed_words(cause).trim_end().replace('\n', "\n  "));
     }
     if let Some(hint) = failure.hint.clone().map(render_hint) {

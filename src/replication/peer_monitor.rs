@@ -176,16 +176,16 @@ impl PeerMonitor {
         &mut self,
         peer: &ObservedPeer<'_>,
         newest: i64,
-        Moment { now, time }: Moment,
+        moment: Moment,
     ) -> Option<(bool, String)> {
-        let state =
-            self.peers.entry(peer.id).or_insert_with(|| PeerState::new(peer.id, Moment { now, time }));
+        let Moment { now, time } = moment;
+        let state = self.peers.entry(peer.id).or_insert_with(|| PeerState::new(peer.id, moment));
         let was_in_sync = state.public.in_step;
         let standing = peer.status.as_ref().map_or(MemberSyncState::Unheard, |(revision, status)| {
             if *revision != state.revision {
-                state.accept_status(*revision, status, Moment { now, time });
+                state.accept_status(*revision, status, moment);
             }
-            state.classify(status, &self.history, newest, Moment { now, time })
+            state.classify(status, &self.history, newest, moment)
         });
         state.last_observed = Some(now);
         if standing != state.public.standing {

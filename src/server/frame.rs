@@ -10,11 +10,11 @@ pub async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io
     stream.flush().await
 }
 
-/// Reads one message, and fails if it is longer than `max_length` bytes.
+/// Reads one message, and fails with `FileTooLarge` if it is longer than `max_length` bytes.
 pub async fn read(stream: &mut (impl AsyncRead + Unpin), max_length: usize) -> io::Result<Vec<u8>> {
     let length = stream.read_u32_le().await? as usize;
     if length > max_length {
-        return Err(io::Error::new(ErrorKind::InvalidData, "the peer sent a message that is too long"));
+        return Err(io::Error::new(ErrorKind::FileTooLarge, "the peer sent a message that is too long"));
     }
     let mut message = vec![0; length];
     stream.read_exact(&mut message).await?;

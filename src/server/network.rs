@@ -7,7 +7,7 @@ use crate::host_connections::{HostConnection, HostConnectionHook, HostProtocol};
 use crate::listeners::{self, ConnectionAdmission, HANDSHAKE_TIMEOUT};
 use crate::pending_connections::{PendingConnection, ReadLimitedStream};
 use crate::supervision::classify_bind_failure;
-use crate::{EnrolledClient, Server, certificates};
+use crate::{EnrolledClient, Server, certificates, frame};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::{Arc, OnceLock};
@@ -18,7 +18,7 @@ use strongroom_base::failure::{Failure, failure};
 use strongroom_client::transport::health::STATUS_REQUEST_BYTE;
 use strongroom_client::transport::stream::Stream;
 use strongroom_client::transport::tls;
-use strongroom_protocol::admin::{ADMIN_PROTOCOL_BYTE, frame};
+use strongroom_protocol::admin::ADMIN_PROTOCOL_BYTE;
 use strongroom_protocol::directory::{ALPN_PROTOCOL, HostPublicKey};
 use strongroom_protocol::enrolment::{ENROLL_REQUEST_NAME, EnrolmentCode, IDENTIFY_REQUEST_NAME};
 use strongroom_protocol::notice::Availability;
@@ -140,8 +140,8 @@ async fn identify_client(
         Some(HandshakeOutcome::Enrolment(token, code, key, mut tls)) => {
             // Enrol on a blocking thread, because enrolment waits for the disk and etcd. No timeout or eviction applies
             // to this step, because cancelling it could waste the client's one-time code.
-            let response = tokio::task::spawn_blocking(move || enroll(token, &code, &key, from)).await??;
-            let sent = async { tls.write_all(&response).await.and(tls.flush().await) };
+            let response = tokio::task::spawn_blocking(move || enroll(token, &code, &key, from)).await?;
+            let sent = frame::write(&mut tls, &response);
             pending.within(HANDSHAKE_TIMEOUT, sent).await.transpose().map(|_| None)
         }
         Some(HandshakeOutcome::Finished) | None => Ok(None),
@@ -185,10 +185,9 @@ async fn handshake<'a>(
             Ok(HandshakeOutcome::Enrolment(token, code, key, Box::new(tls)))
         }
         AnonymousRequest::Identify => {
-            let mut response = Writer::with_prefix(frame::begin());
+            let mut response = Writer::with_prefix(Vec::new());
             response.fields(&[("value", &token.id().map_err(|error| io::Error::other(error.name()))?)]);
-            tls.write_all(&frame::end(response.finish()).ok_or(ErrorKind::OutOfMemory)?).await?;
-            tls.flush().await.map(|()| HandshakeOutcome::Finished)
+            frame::write(&mut tls, &response.finish()).await.map(|()| HandshakeOutcome::Finished)
         }
     }
 }
@@ -212,14 +211,14 @@ async fn read_anonymous_request(tls: &mut TlsStream<&mut LimitedTcpStream>) -> i
     tls.flush().await?;
     let not_an_enrolment =
         || io::Error::other("the client presented no certificate, and did not request enrolment");
-    let request = crate::frame::read(tls, MAX_ENROLMENT_REQUEST_LENGTH).await;
+    let request = frame::read(tls, MAX_ENROLMENT_REQUEST_LENGTH).await;
     let request =
-        request.map_err(|e| if e.kind() == ErrorKind::InvalidData { not_an_enrolment() } else { e })?;
+        request.map_err(|e| if e.kind() == ErrorKind::FileTooLarge { not_an_enrolment() } else { e })?;
     parse_anonymous_request(&request).ok_or_else(not_an_enrolment)
 }
 
 /// Enrols the client at address `from`, and returns the encoded response.
-fn enroll(token: &Token, code: &EnrolmentCode, key: &HostPublicKey, from: IpAddr) -> io::Result<Vec<u8>> {
+fn enroll(token: &Token, code: &EnrolmentCode, key: &HostPublicKey, from: IpAddr) -> Vec<u8> {
     let machine = AuditProcess { pid: 0, program: from.to_string(), account: None, client: None };
     let certify = |client: &Client| certificates::issue_client_certificate(token, client, key);
     let enrolled = AuditProcess::on_behalf_of(machine, || token.enroll_client(code, certify));
@@ -231,7 +230,7 @@ fn enroll(token: &Token, code: &EnrolmentCode, key: &HostPublicKey, from: IpAddr
         keys.sort_by_key(|key| Some(*key) != own);
         Ok(((certificate, keys), list.token, list.number, addresses))
     });
-    let mut response = Writer::with_prefix(frame::begin());
+    let mut response = Writer::with_prefix(Vec::new());
     match enrolled {
         Ok((value, token, number, addresses)) => {
             response.fields(&[
@@ -243,7 +242,7 @@ fn enroll(token: &Token, code: &EnrolmentCode, key: &HostPublicKey, from: IpAddr
         }
         Err(error) => response.fields(&[("error", &error)]),
     }
-    Ok(frame::end(response.finish()).ok_or(ErrorKind::OutOfMemory)?)
+    response.finish()
 }
 
 fn parse_anonymous_request(request: &[u8]) -> Option<AnonymousRequest> {

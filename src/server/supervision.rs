@@ -19,9 +19,7 @@ pub fn is_supervised() -> bool {
 /// failures, such as a port in use, keep their exit code, so that systemd restarts the service.
 pub fn classify_bind_failure(problem: Failure, error: &std::io::Error) -> Failure {
     match error.raw_os_error() {
-        Some(libc::EAFNOSUPPORT | libc::EACCES) if is_supervised() => {
-            Failure { exit_code: EXIT_NO_RESTART, ..problem }
-        }
+        Some(libc::EAFNOSUPPORT | libc::EACCES) if is_supervised() => problem.code(EXIT_NO_RESTART),
         _ => problem,
     }
 }

@@ -183,7 +183,7 @@ impl XksProxy {
         let signed = Arc::new(Notify::new());
         let service = service_fn(|request| {
             let (proxy, client, signed) = (Arc::clone(&self), Arc::clone(&client), Arc::clone(&signed));
-            async move { Ok::<_, Infallible>(proxy.answer(request, (&client, is_known), &signed).await) }
+            async move { Ok::<_, Infallible>(proxy.answer(request, &client, is_known, &signed).await) }
         });
         let mut http = hyper::server::conn::http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(MAX_HEADER_SIZE);
@@ -206,7 +206,8 @@ impl XksProxy {
     async fn answer(
         self: &Arc<Self>,
         request: Request<Incoming>,
-        (client, is_known): (&str, bool),
+        client: &str,
+        is_known: bool,
         signed: &Notify,
     ) -> XksResponse {
         let (head, body) = request.into_parts();

@@ -135,7 +135,7 @@ pub(crate) fn run_command(arguments: &Arguments, context: &mut Context) -> Comma
 }
 
 fn explain_missing_approval(arguments: &Arguments, refusal: &Failure) -> Failure {
-    let (command, problem) = (&*arguments.line.command, &refusal);
+    let command = &*arguments.line.command;
     let failure = if acts::is_requestable(command) {
         let line: Vec<_> = arguments.words.iter().map(|word| quoted(Path::new(word))).collect();
         let command = name_as_typed(arguments);
@@ -147,10 +147,10 @@ fn explain_missing_approval(arguments: &Arguments, refusal: &Failure) -> Failure
     } else {
         // The act is only one step of this command, so earlier steps may have taken effect.
         failure!("`{command}` stopped at a step that needs approval.")
-            .because(&problem.message)
+            .because(&refusal.message)
             .hint("carry out that step by itself, with the command that the reason names.")
     };
-    problem
+    refusal
         .causes
         .iter()
         .filter(|cause| Cause::ApprovalNeeded.is_stated_by(cause))

@@ -201,3 +201,17 @@ fn lock_outlives_restores_at_a_host_whose_marks_differ_from_the_backups() {
         assert_eq!(locked_by(if is_locked_at_first_host { &early } else { &late }), ["alice"]);
     }
 }
+
+#[test]
+fn migration_before_a_pruning_fails_on_a_damaged_record() {
+    let fixture = BackupFixture::new();
+    let owner = KeyOwner::of(&fixture);
+    owner.token.rotate(read_write_access(&owner.login), owner.create_key("k")).unwrap();
+    let store = owner.token.store().unwrap();
+    let id = restrictions::load_restrictions_rows(&*store).unwrap().remove(0).record.header.id;
+    let file = rusqlite::Connection::open(owner.token.path()).unwrap();
+    assert_eq!(file.execute("UPDATE records SET body = zeroblob(64) WHERE id = ?", [id.0]), Ok(1));
+    let token = fixture.token_fixture.open_token();
+    assert_eq!(token.migrate_audit_log(), Ok(()));
+    assert!(token.migrate_entries(crate::log_migration::Migration::Complete).is_err());
+}
