@@ -1,6 +1,7 @@
 //! Checks that a token file's location is safe to use, and that the file has not been moved or replaced.
 
 use super::file_system::{is_mounted_separately, network_file_system_of};
+use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -28,8 +29,14 @@ pub(crate) fn check_not_moved(path: &Path, opened: Option<FileId>) -> Result<()>
     Err(Error::DeviceRemoved.because(format_args!("{}: {reason}", path.display())))
 }
 
+/// Asks for no timestamps: since Linux 6.13, reading them makes the next write to the file update its inode, which
+/// slows down every commit.
 pub(crate) fn file_id(path: &Path) -> std::io::Result<FileId> {
-    fs::metadata(path).map(|file| (file.dev(), file.ino()))
+    match statx(CWD, path, AtFlags::empty(), StatxFlags::INO) {
+        Ok(file) => Ok((makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino)),
+        // A seccomp filter may deny `statx`.
+        Err(_) => fs::metadata(path).map(|file| (file.dev(), file.ino())),
+    }
 }
 
 /// Returns `TokenNotRecognized`, with the reason and a remedy, if a token file could lose data at the configured path.

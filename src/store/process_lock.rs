@@ -8,6 +8,7 @@
 
 use super::connection::io_error;
 use super::new_file::create_file;
+use crate::location;
 use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 use rustix::process::{Flock, FlockType, Pid, fcntl_getlk};
@@ -56,10 +57,6 @@ pub(crate) struct ProcessLock {
     serial: u64,
 }
 
-fn device_and_inode(path: &Path) -> Option<(u64, u64)> {
-    std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()))
-}
-
 fn held_locks() -> MutexGuard<'static, Vec<HeldLock>> {
     let mut held_locks = locked(&HELD_FILE_LOCKS);
     held_locks.retain(|lock| lock.process == std::process::id() && lock.is_open());
@@ -71,7 +68,7 @@ impl ProcessLock {
     /// process or another.
     pub(crate) fn try_acquire(path: &Path, token: &Path) -> Result<Option<ProcessLock>> {
         let mut held = held_locks();
-        if device_and_inode(path).is_some_and(|file_id| held.iter().any(|lock| lock.file_id == file_id)) {
+        if location::file_id(path).is_ok_and(|file_id| held.iter().any(|lock| lock.file_id == file_id)) {
             return Ok(None);
         }
         // Ignore the error if the file already exists. It is opened below in either case.
@@ -92,7 +89,7 @@ impl ProcessLock {
     /// Returns the PID of the lock holder. `Some(0)` means a process in another PID namespace, such as a container.
     pub(crate) fn holder_pid(path: &Path) -> Option<u32> {
         let held = held_locks();
-        let file_id = device_and_inode(path)?;
+        let file_id = location::file_id(path).ok()?;
         if held.iter().any(|lock| lock.file_id == file_id) {
             return Some(std::process::id());
         }
