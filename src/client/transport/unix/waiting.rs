@@ -9,8 +9,9 @@ use std::io::Result;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-/// How long a thread busy-polls a socket before it blocks. This is roughly the cost of sleeping and waking up.
-const SPIN_DURATION: Duration = Duration::from_micros(40);
+/// How long a thread busy-polls a socket before it blocks. This covers the round trip of a P-256 signature on a
+/// slow virtual machine, where sleeping and waking up at both ends costs about as much.
+const SPIN_DURATION: Duration = Duration::from_micros(70);
 /// The maximum exponent of the busy-polling backoff. At this maximum, a thread busy-polls on only one read in 2^10.
 const MAX_SPIN_BACKOFF_EXPONENT: u32 = 10;
 
