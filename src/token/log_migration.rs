@@ -86,12 +86,15 @@ impl Rotations {
     }
 
     /// Returns the versions that the records lack, with the id of their key's first version.
-    fn find_unlisted(self, store: &Store, is_strict: bool) -> Result<Vec<(Id, BTreeSet<ListedVersion>)>> {
+    fn find_unlisted(
+        self,
+        store: &Store,
+        migration: Migration,
+    ) -> Result<Vec<(Id, BTreeSet<ListedVersion>)>> {
         if self.keys.is_empty() {
             return Ok(Vec::new());
         }
-        let records = restrictions::load_all(store).map(Some);
-        let Some(records) = if is_strict { records } else { skip_if_tampered(records) }? else {
+        let Some(records) = migration.tolerate(restrictions::load_all(store).map(Some))? else {
             return Ok(Vec::new());
         };
         let mut series_of = BTreeMap::new();
@@ -105,12 +108,11 @@ impl Rotations {
             let mut series = ids()
                 .find_map(|id| series_of.get(&id).copied())
                 .or(versions.first().filter(|version| version.number == 2).map(|_| earliest));
-            let mut rows = ids().filter_map(|id| store.full_record(id).transpose());
+            let mut rows = ids().filter_map(|id| migration.tolerate(store.full_record(id)).transpose());
             if series.is_none()
-                && let Some(row) = rows.find(|row| is_strict || row.is_ok())
+                && let Some(row) = rows.next()
             {
-                let found = find_first_version_id(store, &row?);
-                series = if is_strict { found? } else { found.unwrap_or(None) };
+                series = migration.tolerate(find_first_version_id(store, &row?))?;
             }
             let Some(series) = series else { continue };
             versions.retain(|version| records.get(&series).is_none_or(|record| record.lacks(*version)));
@@ -123,11 +125,18 @@ impl Rotations {
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Migration {
     /// Passes over rotations if a record is damaged, which must not prevent a restore or the removal of an approver.
+    /// A damaged key affects only itself, but a damaged restrictions record affects all keys.
     Usual,
     /// Fails instead, because the entries are about to be deleted.
     Complete,
     /// For a log that came from a backup, whose marks a restore does not take.
     AdoptedLog,
+}
+
+impl Migration {
+    fn tolerate<T>(self, read: Result<Option<T>>) -> Result<Option<T>> {
+        if self == Migration::Complete { read } else { skip_if_tampered(read) }
+    }
 }
 
 impl Token {
@@ -152,7 +161,7 @@ impl Token {
             Ok(true)
         })?;
         withdrawals.retain(|withdrawal, entry| !matches!(withdrawal.proof(entry).read(&*store), Ok(1..)));
-        let unlisted = rotations.find_unlisted(&store, migration == Migration::Complete)?;
+        let unlisted = rotations.find_unlisted(&store, migration)?;
         if withdrawals.is_empty() && unlisted.is_empty() {
             return Ok(());
         }

@@ -213,5 +213,8 @@ fn migration_before_a_pruning_fails_on_a_damaged_record() {
     assert_eq!(file.execute("UPDATE records SET body = zeroblob(64) WHERE id = ?", [id.0]), Ok(1));
     let token = fixture.token_fixture.open_token();
     assert_eq!(token.migrate_audit_log(), Ok(()));
-    assert!(token.migrate_entries(crate::log_migration::Migration::Complete).is_err());
+    let (officer, tip) = (log_in_officer(&token), crate::audit::AuditTip { sequence: 1, hash: [0; 32] });
+    let pruned =
+        token.remove_exported_entries(read_write_access(&officer), &token.store().unwrap(), "", tip, tip);
+    assert_eq!(pruned, Err(Error::DeviceError));
 }
