@@ -1,4 +1,4 @@
-# Prometheus alert rules for Strongroom. See docs/monitoring.md.
+# Prometheus alert rules for Strongroom. See docs/how-to/monitoring.md.
 #
 # Give each cluster or standalone host a job of its own, with "strongroom" in its name. Rules about replicated data
 # aggregate over the job, so that one cause raises one alert rather than one for each host.
@@ -64,7 +64,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} refuses remote clients, because it has been stale for longer than max_staleness."
-          action: Run `strongroom serve status` on the host, and remove the cause that it names.
+          action: Run `strongroom host status` on the host, and remove the cause that it names.
 
       - alert: StrongroomHostLeftDraining
         expr: last_over_time(strongroom_service_availability{state="draining"}[5m]) == 1
@@ -72,7 +72,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has been sending its clients away for an hour."
-          action: Finish the maintenance and restart the service, or run `strongroom serve drain --undo`.
+          action: Finish the maintenance and restart the service, or run `strongroom host drain --undo`.
 
   - name: strongroom-cluster
     rules:
@@ -236,7 +236,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "More than 20 logins at {{ $labels.job }} have failed within ten minutes."
-          action: Find the caller in the audit log, and correct its password or run `strongroom serve revoke CLIENT`.
+          action: Find the caller in the audit log, and correct its password or run `strongroom client revoke CLIENT`.
 
       # Only the codes that mean a fault of the host. Programs cause the others, often on purpose.
       - alert: StrongroomCallsFailing
@@ -267,7 +267,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A tenth of the {{ $labels.operation }} calls at {{ $labels.instance }} take over 250 ms."
-          action: Find the busy program with `strongroom serve status`, and add processors or hosts if the load is legitimate.
+          action: Find the busy program with `strongroom host status`, and add processors or hosts if the load is legitimate.
 
       - alert: StrongroomKmsRequestsFailing
         expr: sum by (job, instance) (rate(strongroom_kms_requests_total{error="InternalException"}[2m])) > 0

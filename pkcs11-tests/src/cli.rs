@@ -115,3 +115,13 @@ impl Drop for KillOnDrop {
         let _ = self.0.wait();
     }
 }
+
+/// Returns the commands that a help text lists under any heading, or mentions as specialised.
+pub fn list_subcommands(help: &str) -> Vec<&str> {
+    let lists =
+        help.split_once("\nUsage:").expect("a help text").1.split("\nOptions:").next().unwrap_or_default();
+    let rows = lists.lines().filter_map(|row| row.strip_prefix("  ")?.split(' ').next());
+    let specialised = help.lines().filter_map(|line| line.strip_prefix("For scripts and special set-ups: "));
+    let names = rows.chain(specialised.flat_map(|names| names.split(", ")));
+    names.filter(|name| name.starts_with(char::is_lowercase) && *name != "help").collect()
+}

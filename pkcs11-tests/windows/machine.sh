@@ -10,7 +10,7 @@ run_doctor() { exe doctor >doctor.report 2>&1; cat doctor.report; }
 
 # Enrolment
 
-fails "password --machine needs the machine's enrolment" "enroll --machine" exe windows password --machine user
+fails "password --machine needs the machine's enrolment" "client join --machine" exe windows password --machine user
 cp -r "$own_folder" own.before
 line=$("$strongroom" serve enroll machine --hosts "$host" | grep -o "$host/[^ ']*")
 step "enroll --machine writes the machine's configuration" saying 'ProgramData.Strongroom.config.toml' exe enroll --machine "$line"

@@ -1,4 +1,4 @@
-//! The requests of `strongroom approver` and `strongroom quorum`.
+//! The requests of `strongroom approver` and `strongroom approval`.
 
 use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;

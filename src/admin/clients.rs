@@ -1,4 +1,4 @@
-//! `strongroom serve enroll`, `clients`, `renew` and `revoke`: the machines that may use the token over the network.
+//! `strongroom client invite`, `list`, `renew` and `revoke`: the machines that may use the token over the network.
 
 pub mod hosts;
 

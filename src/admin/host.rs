@@ -35,7 +35,8 @@ impl<'a> Host<'a> {
     /// Prepares a request in a process that has opened the token itself. `session` is the one that has logged in, if any.
     pub fn local(
         kind: &'static RequestKind,
-        (library, slot): (&'static Library, u64),
+        library: &'static Library,
+        slot: u64,
         config: &'a Config,
         session: Option<u64>,
         sink: Sink<'a>,

@@ -1,4 +1,4 @@
-//! The requests of `strongroom reset`.
+//! The requests of `strongroom user reset`.
 
 use crate::{CommandResult, Execute, Host, Output};
 use serde::Serialize;

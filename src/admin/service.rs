@@ -1,4 +1,4 @@
-//! `strongroom serve logout` and `serve drain`, which act on a running service. Root and the service's account send them
+//! `strongroom user logout` and `host drain`, which act on a running service. Root and the service's account send them
 //! to its socket without a login, and the command then uses this module's text.
 
 pub mod drain;

@@ -126,7 +126,7 @@ impl Execute<UnlockUser> for Host<'_> {
 
 /// Returns the names of the configuration settings that mention this user name, and whether the slot's `default_user`
 /// or `default_officer` is among them.
-fn references(config: &Config, slot: u64, name: &str) -> (Vec<String>, bool) {
+fn find_references(config: &Config, slot: u64, name: &str) -> (Vec<String>, bool) {
     let mut references = Vec::new();
     for slot in config.slots.iter().filter(|one| one.id == slot) {
         for (option, default) in
@@ -153,7 +153,7 @@ fn references(config: &Config, slot: u64, name: &str) -> (Vec<String>, bool) {
 /// is empty if there are no such settings.
 fn find_stale_references(host: &Host<'_>, former: Option<UserInfo>) -> (Vec<String>, String) {
     let name = former.map_or_else(String::new, |user| user.name);
-    let (references, is_default) = references(host.config, host.token.config().id, &name);
+    let (references, is_default) = find_references(host.config, host.token.config().id, &name);
     let until_then =
         if is_default { " Until then, logins with a PIN that has no user name fail." } else { "" };
     let sentence = match references[..] {
@@ -237,7 +237,7 @@ fn list_users(host: &Host<'_>, explains: bool) -> CommandResult {
     let mut rows: Vec<_> = users.chain(appliance).collect();
     rows.sort_by(|a, b| a.username.cmp(&b.username));
     if explains && all.iter().any(|user| user.has_temporary_password) {
-        host.notice("\"given\": an officer or `strongroom init` set the password. `strongroom user change-password` makes it the user's own.".into());
+        host.notice("An officer or `strongroom init` has given some users a temporary password. `strongroom user change-password` makes it the user's own.".into());
     }
     Ok(Output::rows("users", rows))
 }

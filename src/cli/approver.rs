@@ -176,7 +176,7 @@ fn describe_key(file: &Path, key: &ApproverKey) -> Output {
 pub(crate) enum RegistryCommand {
     /// Register an approver's public key with the token. Needs an officer.
     ///
-    /// An approver is not a user, and has no password. `quorum set` and `key create --approvers` give approvers their
+    /// An approver is not a user, and has no password. `approval set-policy` and `key create --approvers` give approvers their
     /// tasks.
     Add(NameAndKey),
     /// Give an approver another key, for example after they have lost theirs. Needs an officer.

@@ -6,9 +6,9 @@
 
 use crate::context::{Context, Options};
 use crate::output::{Failure, failure};
-use crate::{Arguments, identity};
+use crate::{command_tree, identity};
 use clap::builder::ValueParser;
-use clap::{Arg, Command, CommandFactory};
+use clap::{Arg, Command};
 use clap_complete::Shell;
 use clap_complete::engine::{ArgValueCandidates, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
@@ -27,7 +27,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Prints completions and exits, if the shell requested them.
 pub(crate) fn complete_if_requested() {
-    CompleteEnv::with_factory(|| add_name_completion(Arguments::command(), ""))
+    CompleteEnv::with_factory(|| add_name_completion(command_tree::with_current_names(), ""))
         .var(COMPLETION_VARIABLE)
         .complete();
 }

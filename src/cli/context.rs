@@ -66,7 +66,7 @@ pub(crate) struct Context {
     pub(crate) interactive: bool,
     /// The name of the running command, such as `user delete`.
     pub(crate) command: String,
-    /// Whether the command runs under `quorum request`. It must then write no file, and ask for no new secret.
+    /// Whether the command runs under `approval request`. It must then write no file, and ask for no new secret.
     pub(crate) is_requesting: bool,
     /// The remote sessions whose hosts know of that.
     requesting_sessions: Vec<Rc<Session>>,

@@ -162,16 +162,16 @@ struct TableRow {
     found: String,
 }
 
-/// Renders the findings table with errors (`wrong`) in red and warnings (`look`) in yellow. The colours are added after
+/// Renders the findings table with errors in red and warnings in yellow. The colours are added after
 /// rendering, because the table renderer would escape their control characters.
 fn render_coloured_table(table_lines: &[TableRow]) -> Vec<u8> {
-    let table = Output::rows("findings", table_lines.iter().collect()).render_text();
+    let table = crate::output::render_for_terminal(&Output::rows("findings", table_lines.iter().collect()));
     let mut rows: Vec<String> =
         String::from_utf8_lossy(&table).lines().map(|row| format!("{row}\n")).collect();
     for (row, line) in rows.iter_mut().skip(1).zip(table_lines) {
         let (word, colour) = match line.state {
-            Some(Severity::Wrong) => ("wrong", "1;31"),
-            Some(Severity::Look) => ("look", "1;33"),
+            Some(Severity::Wrong) => ("error", "1;31"),
+            Some(Severity::Look) => ("warning", "1;33"),
             _ => continue,
         };
         if let Some((check, rest)) = row.split_at_checked(printable(&line.check).len()) {

@@ -1,4 +1,5 @@
-//! `strongroom enroll`: makes this machine a client of a token on other hosts.
+//! `strongroom client join`, `update` and `trust`: make and keep this machine a client of a token on other hosts. All three
+//! are forms of `enroll`, which the lines for other machines still name.
 
 pub(crate) mod files;
 mod service_list;
@@ -35,38 +36,104 @@ use strongroom_protocol::enrolment::line_parser::{self, EnrolmentLine};
 /// ~/.config/strongroom/config.toml for other users. If a slot is already a client of this token, it gets the new key and
 /// the line's hosts. For a second identity, name another --slot or --config.
 #[derive(clap::Args)]
-#[group(skip)]
-#[command(group = clap::ArgGroup::new("what").required(true).args(["line", "update", "trust"]))]
-pub(crate) struct Enroll {
-    /// The line that `strongroom serve enroll` printed, or - to read it from standard input. It may be
+pub(crate) struct JoinAsClient {
+    /// The line that `strongroom client invite` printed, or - to read it from standard input. It may be
     /// wrapped, quoted, or surrounded by other text.
+    #[arg(required = true)]
     line: Vec<String>,
-    /// Reach the hosts at these addresses instead of those in the line, such as behind NAT.
-    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse_host_address, conflicts_with = "update")]
-    hosts: Vec<Address>,
-    /// Instead of enrolling, save the cluster's current members and their addresses in the identity file.
+    #[command(flatten)]
+    addresses: AddressesOption,
+    #[command(flatten)]
+    scope: MachineOption,
+}
+
+/// On a client, save the cluster's current members and their addresses in the identity file.
+#[derive(clap::Args)]
+pub(crate) struct UpdateHosts {
+    /// For a timer: update every enrolled slot, accept only signed member lists, and print only changes.
     #[arg(long)]
-    update: bool,
-    /// With --update, for a timer: update every enrolled slot, accept only signed member lists, and print only changes.
-    #[arg(long, conflicts_with_all = ["line", "trust"])]
     all: bool,
-    /// Instead of enrolling, replace the trusted hosts and their addresses with those in this line, which `strongroom serve
-    /// host-key` prints. Use it after a restore, or after a host's key was renewed. Pass - to read the line from standard
-    /// input.
-    #[arg(long, value_name = "LINE", num_args = 1..)]
-    trust: Vec<String>,
-    /// With --trust: accept the line even if none of its hosts currently responds.
-    #[arg(long, conflicts_with_all = ["line", "update"])]
+    #[command(flatten)]
+    scope: MachineOption,
+}
+
+/// On a client, replace the trusted hosts and their addresses, after a restore or the renewal of a host's key.
+#[derive(clap::Args)]
+pub(crate) struct TrustHosts {
+    /// The line that `strongroom host key` printed, or - to read it from standard input.
+    #[arg(required = true)]
+    line: Vec<String>,
+    /// Accept the line even if none of its hosts currently responds.
+    #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    addresses: AddressesOption,
+    #[command(flatten)]
+    scope: MachineOption,
+}
+
+#[derive(clap::Args, Clone, Default)]
+struct AddressesOption {
+    /// Reach the hosts at these addresses instead of those in the line, such as behind NAT.
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse_host_address)]
+    hosts: Vec<Address>,
+}
+
+#[derive(clap::Args, Clone, Copy, Default)]
+struct MachineOption {
     /// Use the machine's configuration, which services read, even if this account has its own: /etc/strongroom/config.toml, or
     /// on Windows %ProgramData%\Strongroom\config.toml.
     #[arg(long)]
     machine: bool,
 }
 
+#[derive(clap::Args, Default)]
+#[group(skip)]
+#[command(group = clap::ArgGroup::new("what").required(true).args(["line", "update", "trust"]))]
+pub(crate) struct Enroll {
+    /// The same as `client join LINE`.
+    line: Vec<String>,
+    #[command(flatten)]
+    addresses: AddressesOption,
+    /// The same as `client update`.
+    #[arg(long, conflicts_with = "hosts")]
+    update: bool,
+    /// The same as `client update --all`.
+    #[arg(long, conflicts_with_all = ["line", "trust"])]
+    all: bool,
+    /// The same as `client trust LINE`.
+    #[arg(long, value_name = "LINE", num_args = 1..)]
+    trust: Vec<String>,
+    /// The same as `client trust LINE --force`.
+    #[arg(long, conflicts_with_all = ["line", "update"])]
+    force: bool,
+    #[command(flatten)]
+    scope: MachineOption,
+}
+
+impl Run for JoinAsClient {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        let (line, addresses) = (self.line.clone(), self.addresses.clone());
+        Enroll { line, addresses, scope: self.scope, ..Enroll::default() }.run(context)
+    }
+}
+
+impl Run for UpdateHosts {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        Enroll { update: true, all: self.all, scope: self.scope, ..Enroll::default() }.run(context)
+    }
+}
+
+impl Run for TrustHosts {
+    fn run(&self, context: &mut Context) -> CommandResult {
+        let (trust, addresses) = (self.line.clone(), self.addresses.clone());
+        Enroll { trust, addresses, force: self.force, scope: self.scope, ..Enroll::default() }.run(context)
+    }
+}
+
 impl Run for Enroll {
     fn run(&self, context: &mut Context) -> CommandResult {
-        if !self.machine {
+        if !self.scope.machine {
             return self.run_in_context(context);
         }
         if context.options.config.is_some() {
@@ -99,9 +166,9 @@ const HOST_LIST_ADVICE: &str = "copy the whole enrolment line again, or specify 
 impl Enroll {
     fn run_in_context(&self, context: &mut Context) -> CommandResult {
         if !self.trust.is_empty() {
-            check_host_list(&self.hosts)?;
+            check_host_list(&self.addresses.hosts)?;
             let line = line_parser::parse_trust_line(&read_pasted_text(&self.trust)?)?;
-            return crate::enroll::update::trust(context, line, &self.hosts, self.force);
+            return crate::enroll::update::trust(context, line, &self.addresses.hosts, self.force);
         }
         if self.all && context.options.slot.is_some() {
             return Err(
@@ -116,10 +183,10 @@ impl Enroll {
             };
         }
         let mut line = line_parser::parse_enrolment_line(&read_pasted_text(&self.line)?)?;
-        let unconfirmed = match self.hosts.is_empty() {
+        let unconfirmed = match self.addresses.hosts.is_empty() {
             true => count_unconfirmed_hosts(&line)?,
             false => {
-                line.invitation.hosts.clone_from(&self.hosts);
+                line.invitation.hosts.clone_from(&self.addresses.hosts);
                 0
             }
         };
@@ -143,10 +210,10 @@ impl Enroll {
     fn build_success_output(&self, context: &Context, file: &Path, written: &files::WrittenFiles) -> Output {
         let slot = &written.slot;
         let (id, config, key) = (slot.id, file.display().to_string(), written.key.display().to_string());
-        // Build the `--config` and `--slot` options for the suggested `strongroom serve status` command. Omit options
+        // Build the `--config` and `--slot` options for the suggested `strongroom client status` command. Omit options
         // that the user typed, because the output code adds those to suggested commands automatically.
         let mut options = String::new();
-        if self.machine && Config::default_path().as_deref() != Some(file) {
+        if self.scope.machine && Config::default_path().as_deref() != Some(file) {
             options += &format!(" --config {}", quoted(file));
         }
         if id != 0 && context.options.slot.is_none() {
@@ -154,7 +221,7 @@ impl Enroll {
         }
         let sentence = format!(
             "This machine is a client of the token at {}: slot {id} in {config}.\nIts key is in {key}. Programs must be able \
-             to read that file when they start.\nNext: `strongroom serve status{options}` shows the hosts.",
+             to read that file when they start.\nNext: `strongroom client status{options}` shows the hosts.",
             slot.display_addresses()
         );
         let hosts: Vec<String> = slot.service.iter().map(ToString::to_string).collect();
@@ -200,7 +267,7 @@ fn count_unconfirmed_hosts(line: &EnrolmentLine) -> Result<usize, Failure> {
 
 /// Redeems the single-use invitation at one of the hosts, and returns this client's new TLS identity.
 fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientIdentity, Failure> {
-    let another = "get a new enrolment line: ask an officer to run `serve enroll`.";
+    let another = "get a new enrolment line: ask an officer to run `client invite`.";
     let or_typo = if line.verdict == ChecksumVerdict::Unchecked {
         " The enrolment line may also have a typo."
     } else {

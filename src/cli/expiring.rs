@@ -95,7 +95,7 @@ impl Run for Expiring {
         Err(failure!("{count} within {within}{or_unreadable}.")
             .hint(
                 "renew a certificate with `strongroom certificate request KEY`, extend a key with `strongroom key \
-                 set-validity`, extend a client with `serve renew`, and replace an expiring file for etcd.",
+                 set-validity`, extend a client with `client renew`, and replace an expiring file for etcd.",
             )
             .code(EXIT_EXPIRING)
             .with_output(output))

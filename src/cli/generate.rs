@@ -3,8 +3,7 @@
 
 use crate::context::{Context, Run};
 use crate::output::{CommandResult, Output, failure};
-use crate::{Arguments, completion};
-use clap::CommandFactory;
+use crate::{command_tree, completion};
 use clap_complete::Shell;
 use serde_json::json;
 use std::path::PathBuf;
@@ -33,12 +32,12 @@ impl Run for Man {
     fn run(&self, _: &mut Context) -> CommandResult {
         let Some(folder) = &self.out else {
             let mut page = Vec::new();
-            let rendered = clap_mangen::Man::new(Arguments::command()).render(&mut page);
+            let rendered = clap_mangen::Man::new(command_tree::with_current_names()).render(&mut page);
             rendered.map_err(|e| failure!("The manual page cannot be generated: {e}."))?;
             return Ok(Output::text(String::from_utf8_lossy(&page)));
         };
         let made = std::fs::create_dir_all(folder)
-            .and_then(|()| clap_mangen::generate_to(Arguments::command(), folder));
+            .and_then(|()| clap_mangen::generate_to(command_tree::with_current_names(), folder));
         made.map_err(|e| failure!("{}: {e}.", folder.display()).hint("specify a writable directory."))?;
         let folder = folder.display().to_string();
         Ok(Output::message(format!("The manual pages are in {folder}."), json!({ "folder": folder })))

@@ -14,15 +14,14 @@ use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_model::config::{Address, RemoteSlot};
 use strongroom_model::token::HostsInfo;
 use strongroom_operations::connection::build_connection_error;
-use strongroom_protocol::directory::HostPublicKey;
+use strongroom_protocol::directory::IdentityKey;
 use strongroom_protocol::notice::Availability;
 
 /// The number of round trips measured for each host. The shortest time is reported.
 const LATENCY_SAMPLES: usize = 5;
 
 /// What to do when no chain of signed member lists leads from the client's hosts to the present ones.
-pub(crate) const TRUST_ADVICE: &str =
-    "run `serve host-key` (on a host), and run the command that it prints here.";
+pub(crate) const TRUST_ADVICE: &str = "run `host key` (on a host), and run the command that it prints here.";
 
 /// The status of a host that responded.
 pub(crate) struct HostHealth {
@@ -49,7 +48,7 @@ pub(crate) struct HostsReport {
     pub(crate) membership: Option<LearnedMembers>,
 }
 
-pub(crate) fn key_set<'a>(keys: impl IntoIterator<Item = &'a HostPublicKey>) -> BTreeSet<HostPublicKey> {
+pub(crate) fn key_set<'a>(keys: impl IntoIterator<Item = &'a IdentityKey>) -> BTreeSet<IdentityKey> {
     keys.into_iter().copied().collect()
 }
 
@@ -92,7 +91,7 @@ impl HostHealth {
     }
 
     /// The host's own key.
-    pub(crate) fn key(&self) -> Option<&HostPublicKey> {
+    pub(crate) fn key(&self) -> Option<&IdentityKey> {
         self.hosts.keys.first()
     }
 
@@ -102,7 +101,7 @@ impl HostHealth {
 }
 
 impl HostDescription {
-    /// Names the host's condition in more detail than the field `state` of `serve status`.
+    /// Names the host's condition in more detail than the field `state` of `client status`.
     pub(crate) fn condition(&self) -> &'static str {
         match &self.health {
             Ok(host) if host.is_stale() => "stale",
@@ -190,7 +189,7 @@ impl HostsReport {
     pub(crate) fn member_list_warning(&self) -> Option<Failure> {
         let (trusted, path) = (&self.membership.as_ref()?.trusted, self.slot.identity.as_deref()?);
         if self.lacks_signed_list() {
-            let advice = if trusted.number == 0 { "run `strongroom enroll --update`." } else { TRUST_ADVICE };
+            let advice = if trusted.number == 0 { "run `strongroom client update`." } else { TRUST_ADVICE };
             let found = "The cluster's members have changed, but too few of the hosts that this client trusts have signed \
                          the new member list.";
             return Some(Failure::new(found).hint(advice));
@@ -201,7 +200,7 @@ impl HostsReport {
                 "{} has an old member list. Programs follow the cluster from there, but each starts by trusting those hosts.",
                 path.display()
             )
-            .hint("run `strongroom enroll --update`, or enable strongroom-enroll-update.timer.")
+            .hint("run `strongroom client update`, or enable strongroom-enroll-update.timer.")
         })
     }
 }
@@ -247,7 +246,7 @@ impl HostRow {
     }
 }
 
-/// Implements `serve status` on a client. Fails if a configured member is unreachable or stale.
+/// Implements `client status` on a client. Fails if a configured member is unreachable or stale.
 pub(crate) fn show_hosts_status(slot: &RemoteSlot) -> CommandResult {
     let report = HostsReport::probe(slot);
     // A learned address may be unreachable by design, as behind NAT, so it does not affect the exit code.

@@ -5,6 +5,7 @@
 //! command calls [`warn_unless_used`]. An unused global option causes no warning if it is harmless, such as
 //! `--password-file` on a command that needs no login.
 
+use crate::command_tree::released_name;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Command};
 use std::collections::BTreeMap;
@@ -17,7 +18,7 @@ use strongroom_base::warning::print_stderr;
 /// included.
 #[derive(Clone, Default)]
 pub(crate) struct CommandLine {
-    /// The full name of the subcommand, with aliases resolved, such as `key suspend`.
+    /// The command's full released name, such as `key suspend`, however it was typed.
     pub(crate) command: String,
     /// The values of each argument. The key is an option's long name (`--label`) or a positional argument's clap ID.
     arguments: BTreeMap<String, Vec<OsString>>,
@@ -63,7 +64,7 @@ impl CommandLine {
                 line.misplaced.extend(format_option_arguments(long, &values));
             }
         }
-        CommandLine { command: names.join(" "), ..line }
+        CommandLine { command: released_name(&names.join(" ")), ..line }
     }
 
     /// Returns the global options that were given, formatted as `--name=value`.
@@ -153,7 +154,7 @@ const IGNORED_OPTION_RULES: &[IgnoredOptionRule] = &[
         commands: &["logout"],
         options: &["--user"],
         applies: |_| true,
-        reason: "this ends the terminal's own login; `strongroom serve logout NAME` ends a user's logins in programs",
+        reason: "this ends the terminal's own login; `strongroom user logout NAME` ends a user's logins in programs",
     },
     IgnoredOptionRule {
         commands: &["slot info"],

@@ -76,7 +76,8 @@ fn list_completion_candidates(root: &clap::Command, before: &str, prefix: &str) 
             options().filter_map(|argument| Some(format!("--{}", argument.get_long()?))).collect()
         }
         None => {
-            let names = command.get_subcommands().map(|command| command.get_name().to_owned());
+            let current = command.get_subcommands().filter(|command| !command.is_hide_set());
+            let names = current.map(|command| command.get_name().to_owned());
             names.chain(command.get_positionals().flat_map(values)).collect()
         }
     };
@@ -152,7 +153,7 @@ impl Run for Interactive {
 
 /// Builds the clap command tree, for completion.
 fn build_command_tree() -> clap::Command {
-    let mut command = Arguments::command();
+    let mut command = crate::command_tree::with_current_names();
     command.build();
     command
 }

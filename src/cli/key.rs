@@ -72,7 +72,7 @@ pub(crate) enum KeyCommand {
     SetAttribute(attributes::SetAttribute),
     SetApprovers(approvers::SetApprovers),
     /// Write the public key of a key pair as PEM.
-    #[command(visible_alias = "export")]
+    #[command(name = "export", alias = "generate-file")]
     GenerateFile {
         /// The key's label or its id.
         key: String,

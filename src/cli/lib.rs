@@ -1,7 +1,8 @@
 //! The arguments, prompts and output of the `strongroom` command. Each command group has one file, and uses the session
 //! and token layers directly, never the C interface.
 //!
-//! To add a group, write a file with its commands and `impl Run`, and add a `mod` line and a row in `commands!` below.
+//! To add a group, write a file with its commands and `impl Run`, and add a `mod` line and a row in `commands!` below,
+//! and its name to a heading in `command_tree.rs`.
 //! A command returns an `output::Output`, which is shown as a table or as JSON, or an `output::Failure`, which says
 //! what to do next. It gets the token and the acting user from its `Context`, and prints nothing itself.
 //!
@@ -10,13 +11,16 @@
 
 #[cfg(unix)]
 mod agent;
+mod approval;
 mod approver;
 mod audit;
 mod backup;
 #[cfg(unix)]
 mod bench;
 mod certificate;
+mod client;
 mod cluster;
+mod command_tree;
 #[cfg(unix)]
 mod completion;
 mod context;
@@ -31,6 +35,7 @@ mod explain;
 pub mod fuzzing;
 #[cfg(unix)]
 mod generate;
+mod host;
 mod hosts;
 mod identity;
 mod ignored;
@@ -55,7 +60,6 @@ mod permission_denied;
 mod progress;
 mod prompt;
 pub(crate) mod protected_files;
-mod quorum;
 #[cfg(unix)]
 mod replicate;
 mod reset;
@@ -122,9 +126,9 @@ struct Arguments {
     /// The arguments as they were typed, without the program's name.
     #[arg(skip)]
     words: Vec<OsString>,
-    /// Set if `command` is not to be carried out, because it was typed after `quorum request`.
+    /// Set if `command` is not to be carried out, because it was typed after `approval request`.
     #[arg(skip)]
-    request: Option<quorum::request::AskApproval>,
+    request: Option<crate::approval::request::AskApproval>,
 }
 
 impl Arguments {
@@ -134,7 +138,7 @@ impl Arguments {
         args: impl IntoIterator<Item = impl Into<OsString>>,
     ) -> Result<Arguments, clap::Error> {
         let parsed = Arguments::parse_words(description, args.into_iter().map(Into::into).collect())?;
-        let Command::Quorum(quorum::QuorumCommand::Request(request)) = &parsed.command else {
+        let Command::Approval(crate::approval::ApprovalCommand::Request(request)) = &parsed.command else {
             return Ok(parsed);
         };
         let mut args = vec![description.get_name().into()];
@@ -158,19 +162,27 @@ impl Arguments {
             }
             Ok(Arguments { line, words, ..Arguments::from_arg_matches_mut(&mut matches)? })
         });
-        parsed.map_err(|error| error.format(description))
+        // Help and errors come from the tree that people see, which takes too long to build for every command.
+        parsed.map_err(|error| {
+            command_tree::for_help()
+                .try_get_matches_from(&args)
+                .err()
+                .unwrap_or_else(|| error.format(description))
+        })
     }
 
     /// Runs the command, then warns about options that had no effect and about outdated cluster members.
     fn execute(&self, context: &mut Context) -> CommandResult {
         ignored::begin_command(&self.line);
         output::set_typed_words(&self.words);
+        output::standard_words::begin_command(&self.line.command);
         context.check_member_option()?;
         context.command.clone_from(&self.line.command);
         let outcome = match &self.request {
             Some(request) => request.record(self, context),
-            None => quorum::request::run_command(self, context),
+            None => crate::approval::request::run_command(self, context),
         };
+        let outcome = outcome.map_err(|failure| command_tree::rename_in(failure, &self.line.command));
         output::set_slot_is_remote(context.has_loaded_remote_slot());
         context.end_command();
         ignored::print_pending_warnings();
@@ -212,12 +224,18 @@ commands! {
     Cluster(cluster::admin::ClusterAdminCommand) if windows,
     /// Synchronise this host's token with the cluster's other members.
     Agent(agent::Agent) if unix,
-    /// Run the service that isolates keys from programs, which connect over a socket or from other machines.
+    /// Run the service, which keeps keys out of the programs that use them.
     Serve(serve::command::Serve) if unix,
-    /// Show and administer the token's hosts and clients.
+    /// The former names of `client` and `host`.
     #[command(subcommand)]
-    Serve(windows::serve::ServeCommand) if windows,
-    /// Make this machine a client of a token on other hosts.
+    Serve(serve::ServeCommand) if windows,
+    /// Invite, join, list and revoke the machines that use the token over the network.
+    #[command(subcommand)]
+    Client(client::ClientCommand),
+    /// Show or drain a running service, and print its host's key.
+    #[command(subcommand)]
+    Host(host::HostCommand),
+    /// The name that every release knows for `client join`, `update` and `trust`.
     Enroll(enroll::Enroll),
     /// Let AWS KMS use keys of the token.
     #[command(subcommand)]
@@ -231,16 +249,16 @@ commands! {
     /// Request, sign, import and show certificates.
     #[command(subcommand)]
     Certificate(certificate::CertificateCommand),
-    /// Create approvers' keys, and register the people whose approval an act or a key can need.
+    /// Create approvers' keys, and register them with the token.
     #[command(subcommand)]
     Approver(approver::ApproverCommand),
     /// Reset a user's password with the approval of several officers (reset policy `quorum`).
     #[command(subcommand)]
     Reset(reset::ResetCommand),
-    /// Request and approve acts that need several people, and set the officers' quorum.
-    #[command(subcommand)]
-    Quorum(quorum::QuorumCommand),
-    /// Regain control without approval, after key files were lost or an officer turned hostile. Runs only on a host.
+    /// Request and approve acts that need several people.
+    #[command(subcommand, alias = "quorum")]
+    Approval(crate::approval::ApprovalCommand),
+    /// On a host, regain control after key files were lost or an officer turned hostile.
     Emergency(emergency::Emergency) if unix,
     /// Manage the key files, credentials and passphrases that unlock the token's file.
     #[command(subcommand)]

@@ -3,6 +3,7 @@
 //! failure, and 2 for a usage error.
 
 mod hints;
+pub(crate) mod standard_words;
 
 pub(crate) use hints::{set_slot_is_remote, set_token_options};
 pub(crate) use strongroom_base::path::quoted;
@@ -83,7 +84,8 @@ pub(crate) fn render_failure(failure: &Failure, reasons: &[String]) -> String {
 
 /// Renders an output as text, with its suggested commands adapted to this invocation.
 pub(crate) fn render_for_terminal(output: &Output) -> Vec<u8> {
-    output.render_text_with(|message| render_hint(Hint::parse(&escape_typed_words(message))))
+    let text = output.render_text_with(|message| render_hint(Hint::parse(&escape_typed_words(message))));
+    standard_words::translate(text)
 }
 
 /// Shows the outcome of a command, and returns the exit code.

@@ -1,4 +1,4 @@
-//! `strongroom reset`: lets a quorum of officers approve a user's password reset, or admit a new officer to that
+//! `strongroom user reset`: lets a quorum of officers approve a user's password reset, or admit a new officer to that
 //! quorum. It applies only to tokens with the password reset policy `quorum`.
 
 use crate::context::{Context, Run};

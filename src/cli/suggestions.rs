@@ -1,6 +1,7 @@
 //! Suggests the right command for words that users guess or know from other tools.
 
 use crate::Arguments;
+use crate::command_tree::{current_name, released_name};
 use clap::CommandFactory;
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 
@@ -9,21 +10,24 @@ use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 const SUGGESTIONS: &[(&str, &str)] = &[
     ("activate", "init"),
     ("add", "key create"),
-    ("approve", "cluster approve"),
+    ("approve", "approval sign"),
     ("ca", "certificate self-sign"),
     ("change-password", "user change-password"),
     ("change-pin", "user change-password"),
+    ("clients", "client list"),
     ("create", "key create"),
     ("csr", "certificate request"),
     ("decrypt", "crypto decrypt"),
     ("destroy", "key delete"),
     ("digest", "crypto hash"),
     ("delete", "key delete"),
+    ("drain", "host drain"),
     ("encrypt", "crypto encrypt"),
     ("export", "key export"),
     ("generate", "key create"),
     ("genkey", "key create"),
     ("hash", "crypto hash"),
+    ("hosts", "client status"),
     ("import", "key import"),
     ("info", "status"),
     ("initialize", "init"),
@@ -43,6 +47,7 @@ const SUGGESTIONS: &[(&str, &str)] = &[
     ("replicate", "key replicate"),
     ("request", "certificate request"),
     ("restore", "backup restore"),
+    ("revoke", "client revoke"),
     ("rm", "key delete"),
     ("rotate", "key rotate"),
     ("self-sign", "certificate self-sign"),
@@ -66,6 +71,18 @@ const SUGGESTIONS: &[(&str, &str)] = &[
     ("certificate renew", "certificate request"),
     ("certificate info", "certificate show"),
     ("certificate issue", "certificate sign"),
+    ("client add", "client invite"),
+    ("client create", "client invite"),
+    ("client delete", "client revoke"),
+    ("client enroll", "client join"),
+    ("client remove", "client revoke"),
+    ("cluster add", "cluster invite"),
+    ("cluster drain", "host drain"),
+    ("host add", "cluster invite"),
+    ("host host-key", "host key"),
+    ("host invite", "cluster invite"),
+    ("host list", "cluster list"),
+    ("host remove", "cluster remove"),
     ("key add", "key create"),
     ("key decrypt", "crypto decrypt"),
     ("key encrypt", "crypto encrypt"),
@@ -75,6 +92,8 @@ const SUGGESTIONS: &[(&str, &str)] = &[
     ("key show", "key info"),
     ("key sign", "crypto sign"),
     ("key verify", "crypto verify"),
+    ("serve invite", "client invite"),
+    ("serve list", "client list"),
     ("user add", "user create"),
     ("user new", "user create"),
     ("user passwd", "user change-password"),
@@ -93,12 +112,14 @@ pub(crate) fn add_suggestion(error: &mut Error, line: &[String]) {
     let (typed, command) = match error.get(ContextKind::InvalidSubcommand) {
         Some(ContextValue::String(typed)) => {
             let whole = group.map_or_else(|| typed.clone(), |group| format!("{group} {typed}"));
-            let Some((_, command)) = SUGGESTIONS.iter().find(|(word, _)| *word == whole) else { return };
-            (typed.clone(), *command)
+            let known =
+                SUGGESTIONS.iter().find(|(word, _)| *word == whole).map(|(_, command)| command.to_string());
+            let Some(command) = known.or_else(|| rename_similar_command(error, group)) else { return };
+            (typed.clone(), command)
         }
         // `strongroom verify` checks the token file and takes no arguments, so `crypto verify` was probably intended.
         _ if error.kind() == ErrorKind::UnknownArgument && group == Some("verify") => {
-            ("verify".to_owned(), "crypto verify")
+            ("verify".to_owned(), "crypto verify".into())
         }
         _ => return,
     };
@@ -112,13 +133,27 @@ pub(crate) fn add_suggestion(error: &mut Error, line: &[String]) {
         return;
     }
     let at = line.iter().position(|word| *word == typed).unwrap_or(line.len());
-    let before = line[..at].iter().map(String::as_str).filter(|word| Some(*word) != group);
+    let before = line[..at]
+        .iter()
+        .map(String::as_str)
+        .filter(|word| Some(released_name(word)) != group.map(released_name));
     let after = line.iter().skip(at + 1).map(String::as_str);
     let words = before.chain(command.split(' ')).chain(after);
     let Ok(whole) = shlex::try_join(words) else { return };
     error.remove(ContextKind::SuggestedSubcommand);
+    // Two options of `enroll` have become commands.
+    let whole =
+        whole.replace("client join --update", "client update").replace("client join --trust", "client trust");
     let tip = format!("perhaps `strongroom {whole}`");
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+}
+
+/// Returns the current name of the command that clap finds most similar, if that is a former name.
+fn rename_similar_command(error: &Error, group: Option<&str>) -> Option<String> {
+    let ContextValue::Strings(similar) = error.get(ContextKind::SuggestedSubcommand)? else { return None };
+    let group = group.map(|group| released_name(group) + " ").unwrap_or_default();
+    let former = format!("{group}{}", similar.last()?);
+    Some(current_name(&former)).filter(|current| *current != former)
 }
 
 #[cfg(test)]
@@ -151,6 +186,11 @@ mod tests {
         for (typed, suggested) in [
             ("sign web contract.pdf", "crypto sign web contract.pdf"),
             ("--slot 1 key sign web --out s", "--slot 1 crypto sign web --out s"),
+            ("serve revok web1", "client revoke web1"),
+            ("quorom list", "approval list"),
+            ("approval aprove 1", "approval sign 1"),
+            ("enrol --update", "client update"),
+            ("enrol LINE", "client join LINE"),
             ("verify web contract.pdf s", "crypto verify web contract.pdf s"),
         ] {
             let message = render_error_for_command_line(typed);

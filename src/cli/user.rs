@@ -2,10 +2,12 @@
 
 use crate::approver::Signer;
 use crate::context::{Context, LoggedIn, Run};
+use crate::host::Logout;
 use crate::identity::{RoleName, derive_factor, password_from_file, prompt_password};
 use crate::output::{CommandResult, Failure, Output, failure};
 #[cfg(unix)]
 use crate::replicate;
+use crate::reset::ResetCommand;
 use crate::{ignored, prompt};
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -26,7 +28,8 @@ pub(crate) enum UserCommand {
     ///
     /// On the token's file this needs no login. Through a service it needs an officer or auditor.
     ///
-    /// PASSWORD is `given` if an officer or `strongroom init` set it, and `own` once the user has changed it.
+    /// PASSWORD is `temporary` (for scripts `given`) if an officer or `strongroom init` set it, and `own` once the
+    /// user has changed it.
     List,
     /// Create a crypto user, an officer or an auditor. Needs an officer.
     ///
@@ -93,6 +96,12 @@ pub(crate) enum UserCommand {
     /// Make your own logins need a key file as well as the password, or undo that.
     #[command(subcommand)]
     SecondFactor(SecondFactorCommand),
+    Logout(Logout),
+    /// Request and approve password resets that need several officers (reset policy `quorum`).
+    ///
+    /// With the other policies, one officer resets a password with `user set-password`.
+    #[command(subcommand)]
+    Reset(ResetCommand),
 }
 
 /// The arguments of `user lock` and `user unlock`.
@@ -109,6 +118,8 @@ pub(crate) struct Lock {
 impl Run for UserCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
+            UserCommand::Logout(logout) => logout.run(context),
+            UserCommand::Reset(reset) => reset.run(context),
             UserCommand::List => {
                 let explains = !context.options.json && std::io::stdout().is_terminal();
                 context.administer(ListUsers { explains })
@@ -299,7 +310,7 @@ pub(crate) enum SecondFactorCommand {
 impl Run for SecondFactorCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
-            SecondFactorCommand::Enable => enable(context),
+            SecondFactorCommand::Enable => enable_second_factor(context),
             SecondFactorCommand::Disable => {
                 let login = context.authorize::<DisableSecondFactor>(false)?;
                 let current = context.options.identity.reuse_or_read_credential(&login)?;
@@ -310,7 +321,7 @@ impl Run for SecondFactorCommand {
     }
 }
 
-fn enable(context: &mut Context) -> CommandResult {
+fn enable_second_factor(context: &mut Context) -> CommandResult {
     let signer = Signer::load_all(&context.options.identity)?.pop().ok_or(Error::GeneralError)?;
     let key = signer.public().fingerprint();
     let login = context.authorize::<EnableSecondFactor>(false)?;

@@ -7,7 +7,7 @@ use super::{Secret, aes::Cmac};
 use strongroom_base::error::{Error, Result};
 
 /// A pseudo-random function with its key.
-#[allow(clippy::large_enum_variant)] // Only one `Prf` exists per derivation, so the large variant wastes little memory.
+#[allow(clippy::large_enum_variant)] // Only one `KeyedPrf` exists per derivation, so the large variant wastes little memory.
 pub enum KeyedPrf<'a> {
     Hmac(Hmac),
     /// AES-CMAC under this key of 16, 24 or 32 bytes.

@@ -72,7 +72,7 @@ fn log_in_accounts(
     undumpable::spawn_deleted_wal_watcher(host.tokens());
     let mut accounts = Vec::new();
     for (user, password) in proxy_users {
-        let account = XksAccount::new(host, slot.id, (user, password), allowed.to_vec())?;
+        let account = XksAccount::new(host, slot.id, user, password, allowed.to_vec())?;
         let password = account.password()?;
         account.log_in(&password).map_err(|error| {
             let failure = failure!("{} cannot log in: {}.", account.user, error.cause());

@@ -8,7 +8,7 @@ use strongroom_model::config::RemoteSlot;
 use strongroom_protocol::admin::report::{Failure, failure};
 
 const ENROL_AGAIN_ADVICE: &str =
-    "enrol this client again: ask an officer to run `serve enroll`, on their own client or on a host.";
+    "enrol this client again: ask an officer to run `client invite`, on their own client or on a host.";
 
 /// Builds the CLI error for a failed connection to the `strongroom serve` process of a remote slot.
 pub fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failure {
@@ -29,11 +29,11 @@ pub fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failur
             let next = match (TlsAuthError::from_io_error(error), error.kind()) {
                 (Some(TlsAuthError::UnknownHost), _) => {
                     "if the token was restored, or its hosts or their keys were replaced, get that host's line with \
-                     `serve host-key`, and run it here; if the host is new in a cluster of an older release, run \
-                     `strongroom enroll --update`; otherwise check which machine has this address."
+                     `host key`, and run it here; if the host is new in a cluster of an older release, run \
+                     `strongroom client update`; otherwise check which machine has this address."
                 }
                 (Some(TlsAuthError::NoToken), _) => "correct `service` and `service_slot` in the configuration.",
-                (Some(TlsAuthError::Expired), _) => "ask an officer to run `serve renew NAME --for TIME`, on their own client or on a host.",
+                (Some(TlsAuthError::Expired), _) => "ask an officer to run `client renew NAME --for TIME`, on their own client or on a host.",
                 (Some(_), _) => ENROL_AGAIN_ADVICE,
                 (None, ErrorKind::InvalidInput) => "give this account read access to the client identity file, or enrol this machine again.",
                 (None, _) => "check the network connection, and that the host runs `serve` with `listen` in [service].",

@@ -32,20 +32,20 @@ pub struct MemberList {
     pub number: u64,
     pub token: Id,
     /// The members' keys, in ascending order.
-    pub hosts: Vec<HostPublicKey>,
+    pub hosts: Vec<IdentityKey>,
 }
 
 /// A member list with the signatures that are known for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SignedMemberList {
     pub list: MemberList,
-    pub signatures: Vec<(HostPublicKey, Signature)>,
+    pub signatures: Vec<(IdentityKey, Signature)>,
 }
 
 /// The address at which a member accepts clients, signed by that member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberAddress {
-    pub host: HostPublicKey,
+    pub host: IdentityKey,
     /// Grows with each change of the address.
     pub version: u64,
     /// `HOST:PORT`.
@@ -71,7 +71,7 @@ pub struct DirectoryResponse {
     pub directory: Directory,
 }
 
-fn is_signed_by(host: &HostPublicKey, message: &[u8], signature: &Signature) -> bool {
+fn is_signed_by(host: &IdentityKey, message: &[u8], signature: &Signature) -> bool {
     ed25519::PublicKey::new(host).and_then(|key| key.verify(message, signature)).is_ok()
 }
 
@@ -82,7 +82,7 @@ impl MemberList {
         [&label[..], &self.token.0, &number, self.hosts.as_flattened()].concat()
     }
 
-    pub fn is_signed_by(&self, host: &HostPublicKey, signature: &Signature) -> bool {
+    pub fn is_signed_by(&self, host: &IdentityKey, signature: &Signature) -> bool {
         is_signed_by(host, &self.signed_bytes(), signature)
     }
 
@@ -201,7 +201,7 @@ strongroom_base::records! {
 }
 
 /// An Ed25519 public key.
-pub type HostPublicKey = [u8; 32];
+pub type IdentityKey = [u8; 32];
 
 /// The ALPN protocol name (RFC 7301) by which a client and a host agree to use the messages of this module. Older
 /// clients do not offer it, and older hosts do not select it.

@@ -9,7 +9,7 @@ pub mod join_line;
 pub mod line_parser;
 pub mod trust_line;
 
-use crate::directory::HostPublicKey;
+use crate::directory::IdentityKey;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use std::fmt;
@@ -33,7 +33,7 @@ pub struct Invitation {
     pub slot: u64,
     pub code: EnrolmentCode,
     /// The TLS public key of the host that issued this invitation. Only that host accepts the invitation's code.
-    pub host: HostPublicKey,
+    pub host: IdentityKey,
 }
 
 impl fmt::Display for Invitation {

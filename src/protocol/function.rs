@@ -1,5 +1,5 @@
 //! Lists every request of the remote PKCS#11 protocol, with a table of how the client routes and retries each
-//! (docs/protocol.md).
+//! (docs/internals/protocol.md).
 
 use cryptoki_sys::*;
 
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn retry_table_matches_the_manual() {
-        let page = include_str!("../../docs/protocol.md");
+        let page = include_str!("../../docs/internals/protocol.md");
         for retry in [Retry::WithSameKey, Retry::UnlessGone, Retry::OnceElsewhere, Retry::Never] {
             let start = format!("| `{retry:?}` |");
             let row = page.lines().find_map(|line| line.strip_prefix(&start)).expect("a row");

@@ -2,7 +2,7 @@
 //! that it trusts now must have signed that list. So one stolen host of three can neither add a host nor drop one.
 
 use super::directory::{Directory, MemberList, Signature};
-use crate::directory::HostPublicKey;
+use crate::directory::IdentityKey;
 use std::collections::BTreeMap;
 
 /// The member list that a client has accepted.
@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 pub struct TrustedHosts {
     /// The list's number, or 0 if only its keys are known, as in an identity file of an older release.
     pub number: u64,
-    pub keys: Vec<HostPublicKey>,
+    pub keys: Vec<IdentityKey>,
 }
 
 /// Member lists in ascending order, each with the unverified signatures that all directories together have for it.
-type Candidates<'a> = BTreeMap<&'a MemberList, Vec<&'a (HostPublicKey, Signature)>>;
+type Candidates<'a> = BTreeMap<&'a MemberList, Vec<&'a (IdentityKey, Signature)>>;
 
 impl TrustedHosts {
     /// Returns the newest member list that these directories prove, or this one if they prove none.
@@ -40,10 +40,7 @@ impl TrustedHosts {
         by_number().fold(trusted, |trusted, lists| trusted.accept_one_of(lists).unwrap_or(trusted))
     }
 
-    fn accept_one_of(
-        &self,
-        lists: &[(&MemberList, Vec<&(HostPublicKey, Signature)>)],
-    ) -> Option<TrustedHosts> {
+    fn accept_one_of(&self, lists: &[(&MemberList, Vec<&(IdentityKey, Signature)>)]) -> Option<TrustedHosts> {
         let mut valid = lists.iter().filter(|(list, signatures)| self.accepts(list, signatures));
         match (valid.next()?, valid.next()) {
             ((list, _), None) => Some(TrustedHosts { number: list.number, keys: list.hosts.clone() }),
@@ -54,8 +51,8 @@ impl TrustedHosts {
         }
     }
 
-    fn accepts(&self, list: &MemberList, signatures: &[&(HostPublicKey, Signature)]) -> bool {
-        let has_signed = |key: &&HostPublicKey| {
+    fn accepts(&self, list: &MemberList, signatures: &[&(IdentityKey, Signature)]) -> bool {
+        let has_signed = |key: &&IdentityKey| {
             signatures.iter().any(|(signer, signature)| signer == *key && list.is_signed_by(key, signature))
         };
         list.number > self.number && self.keys.iter().filter(has_signed).nth(self.keys.len() / 2).is_some()

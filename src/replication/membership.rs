@@ -44,7 +44,7 @@ impl<'a> Membership<'a> {
     /// Runs a write transaction for replication. Such a transaction stores records received from other members, or
     /// tracks which records they already have.
     pub(crate) fn write<T>(&self, f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>) -> Result<T> {
-        self.token.write_replicated_changes((&self.store, self.signer.id), f)
+        self.token.write_replicated_changes(&self.store, self.signer.id, f)
     }
 
     /// Verifies and decrypts the record that a member wrote under this etcd key.

@@ -10,7 +10,7 @@ use strongroom_client::transport::tls;
 use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_keyfile::x509::{CertificateFields, SignedStructure};
 use strongroom_model::x509::Certificate;
-use strongroom_protocol::directory::HostPublicKey;
+use strongroom_protocol::directory::IdentityKey;
 use strongroom_token::records::host;
 use strongroom_token::{Client, Token};
 use tokio_rustls::rustls::sign::{CertifiedKey, Signer, SigningKey};
@@ -40,7 +40,7 @@ impl HostKey {
     }
 
     /// Issues a certificate for `key`. `until` is the expiry in seconds since the Unix epoch, or `None` for no expiry.
-    fn issue_certificate(&self, name: &str, key: &HostPublicKey, until: Option<u64>) -> Result<Vec<u8>> {
+    fn issue_certificate(&self, name: &str, key: &IdentityKey, until: Option<u64>) -> Result<Vec<u8>> {
         let encoding_error = |error: der::Error| Error::GeneralError.because(error);
         let content = || {
             let named = |name| Name::from_str(&format!("CN={name}"));
@@ -69,11 +69,7 @@ pub fn load_certified_host_key(token: &Token) -> Result<CertifiedKey> {
     Ok(CertifiedKey::new(vec![certificate.into()], Arc::new(key)))
 }
 
-pub(crate) fn issue_client_certificate(
-    token: &Token,
-    client: &Client,
-    key: &HostPublicKey,
-) -> Result<Vec<u8>> {
+pub(crate) fn issue_client_certificate(token: &Token, client: &Client, key: &IdentityKey) -> Result<Vec<u8>> {
     // The certificate is never replaced, so it has no end date if the date in the record keeps moving.
     HostKey::load(token)?.issue_certificate(&client.name, key, client.valid_until.filter(|_| !client.renews))
 }

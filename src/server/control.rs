@@ -1,5 +1,5 @@
-//! The control request on the Unix socket, by which `strongroom serve status` reads the service's state, and
-//! `strongroom serve drain` changes it. Only root and the service's account may send it.
+//! The control request on the Unix socket, by which `strongroom host status` reads the service's state, and
+//! `strongroom host drain` changes it. Only root and the service's account may send it.
 //!
 //! The request is [`CONTROL_REQUEST_BYTE`] and a [`ControlCommand`]. The response is a [`ServiceState`] as JSON.
 //! An orderly stop drains by the same rules.

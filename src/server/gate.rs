@@ -1,5 +1,5 @@
 //! Decides whether a request is executed, given the host's state. The native and the administration protocol both ask
-//! here (docs/protocol.md).
+//! here (docs/internals/protocol.md).
 //!
 //! | host | client that reads notices | older client |
 //! |---|---|---|

@@ -132,7 +132,7 @@ fn classify(
     }
 }
 
-/// The name of a state in `serve status` and in metrics.
+/// The name of a state in `host status` and in metrics.
 pub(crate) fn availability_name(availability: Availability) -> &'static str {
     match availability {
         Availability::Fresh => "fresh",

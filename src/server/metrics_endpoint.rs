@@ -1,4 +1,4 @@
-//! The HTTP endpoint for monitoring: `/metrics`, `/health` and `/ready` (docs/monitoring.md).
+//! The HTTP endpoint for monitoring: `/metrics`, `/health` and `/ready` (docs/reference/metrics.md).
 //!
 //! It runs on a dedicated thread that never blocks, so it responds even while all other threads are waiting for etcd or
 //! the disk. Scrapes and readiness checks read the token, so each kind has a worker thread, and neither waits for the

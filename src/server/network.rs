@@ -19,7 +19,7 @@ use strongroom_client::transport::health::STATUS_REQUEST_BYTE;
 use strongroom_client::transport::stream::Stream;
 use strongroom_client::transport::tls;
 use strongroom_protocol::admin::ADMIN_PROTOCOL_BYTE;
-use strongroom_protocol::directory::{ALPN_PROTOCOL, HostPublicKey};
+use strongroom_protocol::directory::{ALPN_PROTOCOL, IdentityKey};
 use strongroom_protocol::enrolment::{ENROLL_REQUEST_NAME, EnrolmentCode, IDENTIFY_REQUEST_NAME};
 use strongroom_protocol::notice::Availability;
 use strongroom_store::sync_time::boot_clock;
@@ -54,7 +54,7 @@ pub fn listen(address: SocketAddr, is_dual_stack: bool) -> std::result::Result<T
     crate::tcp::bind(address, is_dual_stack).map_err(|error| {
         let is_sandboxed = error.raw_os_error() == Some(libc::EAFNOSUPPORT);
         let failure = failure!("The service cannot listen on {address}: {error}.").hint(match is_sandboxed {
-            true => "give the service's systemd unit network access, as examples/hosts/README.md shows.",
+            true => "give the service's systemd unit network access, as docs/how-to/listen.md shows.",
             false => "choose another address with `listen` in [service], or with --listen.",
         });
         classify_bind_failure(failure, &error)
@@ -122,7 +122,7 @@ enum RemoteParty {
 /// The outcome of a handshake: a caller, an enrolment request or a health check.
 enum HandshakeOutcome<'a> {
     Caller(RemoteParty),
-    Enrolment(&'static Token, EnrolmentCode, HostPublicKey, Box<TlsStream<&'a mut LimitedTcpStream>>),
+    Enrolment(&'static Token, EnrolmentCode, IdentityKey, Box<TlsStream<&'a mut LimitedTcpStream>>),
     /// The connection needs no further response, as after a health check.
     Finished,
 }
@@ -198,7 +198,7 @@ fn is_disconnect(error: &io::Error) -> bool {
 
 /// The requests that are allowed without a client certificate.
 enum AnonymousRequest {
-    Enrol(EnrolmentCode, HostPublicKey),
+    Enrol(EnrolmentCode, IdentityKey),
     /// Asks for the token's id, which is not secret.
     Identify,
 }
@@ -218,7 +218,7 @@ async fn read_anonymous_request(tls: &mut TlsStream<&mut LimitedTcpStream>) -> i
 }
 
 /// Enrols the client at address `from`, and returns the encoded response.
-fn enroll(token: &Token, code: &EnrolmentCode, key: &HostPublicKey, from: IpAddr) -> Vec<u8> {
+fn enroll(token: &Token, code: &EnrolmentCode, key: &IdentityKey, from: IpAddr) -> Vec<u8> {
     let machine = AuditProcess { pid: 0, program: from.to_string(), account: None, client: None };
     let certify = |client: &Client| certificates::issue_client_certificate(token, client, key);
     let enrolled = AuditProcess::on_behalf_of(machine, || token.enroll_client(code, certify));

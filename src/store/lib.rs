@@ -8,7 +8,7 @@
 //!   and is never returned.
 //! * Many processes may have the same file open.
 //!
-//! docs/file-format.md describes the format, and `format.rs` defines its version.
+//! docs/internals/file-format.md describes the format, and `format.rs` defines its version.
 
 mod account_generation;
 mod audit_table;

@@ -1,4 +1,5 @@
-//! Ensures that only one copy of this library in a process has a given token file open.
+//! Ensures that only one copy of this library in a process has a given token file open, and ends that claim with a
+//! final checkpoint.
 //!
 //! POSIX locks are per process. Two copies of SQLite in one process (the module loaded under two names, or with
 //! `dlmopen`) do not exclude each other, and when one closes the file, the other loses its locks. Both then write to

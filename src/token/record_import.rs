@@ -194,7 +194,7 @@ impl<'a> RecordImporter<'a> {
             change.add_terms(id, grantee, &[restored_marker_term()])?;
         }
         if closed::is_closed(change, row) {
-            closed::record_restored_key(change, id)?;
+            closed::record_restored_hosts(change, id)?;
         }
         if Mark::Distrust(id).is_on(change)? {
             trusted::withdraw_trust(change, id, owner)?;

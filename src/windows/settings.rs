@@ -33,8 +33,9 @@ pub(crate) fn read() -> Result<(RemoteSlot, Option<String>)> {
         system::debug_log(reason);
         NTE_DEVICE_NOT_FOUND
     };
-    let file = windows_config::find()
-        .ok_or_else(|| missing("there is no configuration: run `strongroom enroll` to create one".into()))?;
+    let file = windows_config::find().ok_or_else(|| {
+        missing("there is no configuration: run `strongroom client join` to create one".into())
+    })?;
     let unusable = |reason: String| missing(format!("{}: {reason}", file.display()));
     let text = windows_config::read_text(&file).map_err(|error| {
         if windows_config::is_access_denied(&error) {

@@ -81,7 +81,8 @@ impl XksAccount {
     pub fn new(
         host: &'static ApplicationHost,
         slot: u64,
-        (user, password): (String, Box<dyn LoginPasswordSource>),
+        user: String,
+        password: Box<dyn LoginPasswordSource>,
         allowed: Vec<KmsAccessRule>,
     ) -> Result<XksAccount> {
         let application = host.create_application()?;

@@ -53,7 +53,7 @@ impl KeyStoreFixture {
     pub fn new(slot: SlotConfig, password: &[u8], label: &str) -> KeyStoreFixture {
         let login = (slot.default_user.clone(), Box::new(FixedPassword(password.into())) as Box<_>);
         let host = Box::leak(Box::new(ApplicationHost::new(vec![slot]).unwrap()));
-        let account = XksAccount::new(host, 0, login, Vec::new()).unwrap();
+        let account = XksAccount::new(host, 0, login.0, login.1, Vec::new()).unwrap();
         let created = account.with_user_view(|view| {
             let (prefix, region) = ("fuzz".into(), REGION.into());
             let settings =

@@ -36,7 +36,7 @@ call :replace "%~dp0x86\strongroom-ksp.dll" "%narrow%"
 if errorlevel 1 goto failed
 "%programs%\strongroom.exe" windows register
 if errorlevel 1 goto failed
-echo Next, for services: "%programs%\strongroom.exe" enroll --machine LINE
+echo Next, for services: "%programs%\strongroom.exe" client join --machine LINE
 echo For one person's programs, leave --machine out and use their ordinary prompt.
 exit /b 0
 

@@ -40,26 +40,26 @@ make_cluster() {
     for n in 2 3; do step "${members[n]} joins" as_officer join_as $n "${members[n]}"; done
 }
 
-played_on() { # played_on N SECTION: the commands of the page. A unit stays in the host's folder, and no systemd starts it
+played_on() { # played_on N PAGE [SECTION]: the commands of the page. A unit stays in the host's folder, and no systemd starts it
     {
         echo "sudo() { [ \$1 = systemctl ] || tee '$work/host-$1/unit'; }"
-        commands_of hosts "$2"
+        commands_of "${@:2}"
     } >commands
     XDG_CONFIG_HOME=$work/host-$1/config XDG_DATA_HOME=$work/host-$1/data play "$work/commands"
 }
 listen() { # listen N
-    awk '/^```/ { code = $0 == "```toml"; next } code' "$root/examples/hosts/README.md" |
+    awk '/^```/ { code = $0 == "```toml"; next } code' "$root/docs/how-to/listen.md" |
         if [ "$kind" = loopback ]; then sed "s/\[::\]:9466/$(address "$1"):$service_port/"; else cat; fi
     echo "socket = \"$work/host-$1/socket\""
 }
-invited() { pin=from-the-officer played_on 1 "A client"; }
+invited() { pin=from-the-officer played_on 1 docs/how-to/add-client.md "Invite it"; }
 own_password() {
     STRONGROOM_PASSWORD=from-the-officer STRONGROOM_NEW_PASSWORD=$pin on 1 user change-password --user web
 }
-# The page's sample has other names for files, and other times.
+# The page's sample has other names for files, other times, and the words of a terminal.
 as_in_sample() { # as_in_sample FILE
-    local alike='s|/[^ ]*/strongroom/|/|g; s/ [0-9]*\.[0-9]* / /; s/  */ /g'
-    diff <(awk '/^```/ { code = $0 == "```console"; next } code && !/^#/' "$root/examples/hosts/README.md" | sed "$alike") \
+    local alike='s|/[^ ]*/strongroom/|/|g; s/ [0-9]*\.[0-9]* / /; s/  */ /g; s/ answers / reachable /'
+    diff <(awk '/^```/ { code = $0 == "```console"; next } code && !/^#/' "$root/docs/how-to/add-client.md" | sed "$alike") \
         <(sed "$alike" "$1")
 }
 
@@ -67,11 +67,11 @@ play_page() {
     local n
     for n in 1 2 3; do
         listen $n >>host-$n/config/strongroom/config.toml
-        step "examples/hosts: ${members[n]} has a unit with a network" saying "AF_INET" played_on $n "A single host, or your own etcd"
+        step "the manual: ${members[n]} has a unit with a network" saying "AF_INET" played_on $n docs/how-to/listen.md
         start_service $n
     done
     for n in 1 2 3; do step "${members[n]} serves" until_true 30 on $n serve status; done
-    step "examples/hosts: a user, and an invitation" invited
+    step "the manual: a user, and an invitation" invited
     grep "^strongroom enroll " output >line
     # Without this file, root's configuration is the machine's.
     mkdir "$XDG_CONFIG_HOME/strongroom"
@@ -81,10 +81,10 @@ play_page() {
     step "the user takes a password of their own" own_password
     for n in 2 3; do STRONGROOM_PASSWORD=$pin step "${members[n]} knows it" until_true 30 on $n --user web key list; done
     step "all hosts answer" all_well
-    "$strongroom" serve status >>shown 2>&1
-    [ "$kind" = loopback ] || step "examples/hosts: its sample is what the commands print" as_in_sample shown
-    commands_of hosts "The web server" >commands
-    step "examples/hosts: a key and a request, on the client" play "$work/commands"
+    "$strongroom" client status >>shown 2>&1
+    [ "$kind" = loopback ] || step "the manual: its sample is what the commands print" as_in_sample shown
+    commands_of docs/how-to/add-client.md "Use a key there" >commands
+    step "the manual: a key and a request, on the client" play "$work/commands"
     step "the request verifies" openssl req -in site.csr -verify -noout
 }
 

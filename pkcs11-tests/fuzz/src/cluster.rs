@@ -245,7 +245,7 @@ fn copy_records(from: &Token, to: &Token) {
         known.is_none_or(|known| known.record.header.version < row.record.header.version)
     });
     let member = to.member_id().unwrap().unwrap();
-    to.write_replicated_changes((&store, member), |change| {
+    to.write_replicated_changes(&store, member, |change| {
         rows.iter().try_for_each(|row| change.apply_remote(row))
     })
     .unwrap();

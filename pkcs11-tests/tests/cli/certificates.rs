@@ -173,7 +173,7 @@ fn mechanism_option_selects_signature_algorithm() {
 #[test]
 fn documented_key_export_commands_work() {
     let vault = CliFixture::new();
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/certificates.md");
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/how-to/export-key.md");
     let page = std::fs::read_to_string(page).expect("the page");
     let part = page
         .split("\n## ")

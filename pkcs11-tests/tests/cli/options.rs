@@ -39,6 +39,21 @@ fn assert_no_failures(failures: &[String]) {
 }
 
 #[test]
+fn the_reference_lists_every_command() {
+    let mut page = String::from(
+        "# Commands\n\nThis page lists the commands of `strongroom` on Linux. `strongroom COMMAND --help` and the manual pages have \
+         their\noptions. Other pages have [exit codes and passwords](scripting.md), and\n\
+         [former names](../how-to/upgrade.md#former-names-of-commands).\n\n| Command | Purpose |\n|---|---|\n",
+    );
+    for command in tree::tree().runnable.keys() {
+        let purpose = tree::tree().help[command].lines().next().expect("a summary");
+        page += &format!("| `{command}` | {}. |\n", purpose.trim_end_matches('.'));
+    }
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/commands.md");
+    snapbox::Assert::new().action_env("SNAPSHOTS").eq(page, snapbox::Data::read_from(&path, None).raw());
+}
+
+#[test]
 fn every_command_and_option_has_a_case() {
     let (tree, cases) = (tree::tree(), cases::load_cases());
     assert_eq!(tree.global_options, GLOBAL_OPTIONS.map(String::from).into());

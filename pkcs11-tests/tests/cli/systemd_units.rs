@@ -71,13 +71,15 @@ fn generated_unit_preserves_or_rejects_every_option() {
     let absolute = vault.path(SPECIAL_FILE_NAME).display().to_string();
     let option = Regex::new(r"(?m)^ +(--[a-z-]+)(?: <([^>]+)>)?").expect("a pattern");
     for (command, print) in PRINT_UNIT_COMMANDS {
-        let help = vault.checked_output(&split_args(&format!("{command} --help")));
+        let help = vault.checked_output(&split_args(&format!("{command} --help")))
+            + &vault.checked_output(&["--help"]);
         let options: Vec<_> = option.captures_iter(&help).collect();
         assert!(options.len() > 10, "{help}");
         for option in options {
             let name = &option[1];
             let (input, kept) = match (name, option.get(2).map(|kind| kind.as_str())) {
-                ("--print-unit" | "--json" | "--help", _) => continue,
+                // `--role` cannot follow a subcommand.
+                ("--print-unit" | "--json" | "--help" | "--role", _) => continue,
                 (_, None) => (None, None),
                 (_, Some("FILE" | "PATH")) => (Some(SPECIAL_FILE_NAME), Some(&*absolute)),
                 (_, Some("ADDRESS")) => (Some("localhost:9"), Some("localhost:9")),

@@ -1,4 +1,4 @@
-//! Runs the CLI transcripts in `docs/reference/transcripts/` as snapshot tests, which keeps that documentation
+//! Runs the CLI transcripts in `pkcs11-tests/transcripts/` as snapshot tests, which keeps that documentation
 //! accurate.
 //!
 //! Each page gets its own directory, home and token. Bash runs each `$ …` line of its `console` blocks; an `export`
@@ -155,7 +155,7 @@ fn transcript_pages(directory: &Path) -> Vec<PathBuf> {
 }
 
 fn current_pages() -> Vec<PathBuf> {
-    transcript_pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/transcripts"))
+    transcript_pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("transcripts"))
 }
 
 /// Returns the redactions that replace values which vary between runs, such as ids and times, with placeholders.

@@ -267,14 +267,9 @@ fn update_drops_the_dead_one_of_two_hosts_but_the_timer_does_not() {
     cluster.hosts.kill_agent(B);
     cluster.hosts.strongroom(A, &["cluster", "remove", "b"], "");
     wait_until("the client notices", || {
-        status(&client)["member_list_warning"]
-            .as_str()
-            .is_some_and(|warning| warning.contains("serve host-key"))
+        status(&client)["member_list_warning"].as_str().is_some_and(|warning| warning.contains("host key"))
     });
-    assert_contains(
-        &strongroom(&client, &["enroll", "--update", "--all"]).expect_failure(),
-        "serve host-key",
-    );
+    assert_contains(&strongroom(&client, &["enroll", "--update", "--all"]).expect_failure(), "host key");
     assert_eq!(run_for_json(&client, &["enroll", "--update"])["removed"], 1);
     assert_eq!(status(&client)["member_list_warning"], Value::Null);
 }

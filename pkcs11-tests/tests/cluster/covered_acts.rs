@@ -39,7 +39,7 @@ fn managed_cluster_changes_only_with_approval() {
 
     approvers.assert_covered(&desk, "member-invite", &words("cluster invite new"));
     let replace = format!("cluster invite {} --replace", hosts[C].name);
-    assert_contains(&desk.run_expecting_failure(&words(&replace)), "quorum request cluster remove");
+    assert_contains(&desk.run_expecting_failure(&words(&replace)), "approval request cluster remove");
     let remove = format!("cluster remove {}", hosts[A].name);
     assert_contains(&desk.run_expecting_failure(&words(&remove)), "needs approval");
     approve_at(C, &remove);

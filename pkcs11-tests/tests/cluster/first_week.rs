@@ -1,4 +1,4 @@
-//! Plays docs/remote-administration.md: a managed cluster's first week, administered from the officers' own machines.
+//! Plays docs/tutorials/cluster.md: a managed cluster's first week, administered from the officers' own machines.
 
 use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output};
 use pkcs11_tests::managed::{ManagedHost, start_cluster, wait_until_converged};
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::process::Command;
 
-const MANUAL: &str = include_str!("../../../docs/remote-administration.md");
+const MANUAL: &str = include_str!("../../../docs/tutorials/cluster.md");
 
 /// The password that officers give to new accounts.
 const TEMPORARY_PASSWORD: &[u8] = PIN;
@@ -91,7 +91,7 @@ impl Week {
         assert_eq!(ran.status.code(), Some(step.fails.into()), "{}: {words:?}: {output}", step.machine);
         let mut printed = stdout.split_whitespace().map(str::to_owned);
         match words[..] {
-            ["serve", "enroll", ..] | ["cluster", "invite", ..] => {
+            ["client" | "cluster", "invite", ..] => {
                 self.placeholders.insert("LINE", printed.next_back().expect("a line"));
             }
             ["backup", "recovery-key", ..] => {
@@ -101,9 +101,7 @@ impl Week {
             _ => {}
         }
         // A person types more slowly than changes are replicated.
-        if matches!(words[..], ["enroll" | "user", ..] | ["cluster", "join", ..])
-            && words != ["enroll", "--update"]
-        {
+        if matches!(words[..], ["user", ..] | ["client" | "cluster", "join", ..]) {
             self.wait_until_converged();
         }
         output
@@ -172,7 +170,7 @@ fn nobody_logs_in_to_a_host_after_its_first_day() {
 
     let people = week.play_next_day();
     for name in ["desk", "laptop", "web1", "review"] {
-        assert_contains(people.output_of("serve clients"), name);
+        assert_contains(people.output_of("client list"), name);
     }
 
     let lock = week.play_next_day();

@@ -148,7 +148,7 @@ fn caller_survives_broken_connection() {
 /// agent can then send its changes.
 ///
 /// The daemon runs without the module's background thread, which would race with the closing of descriptors: see
-/// docs/token-files.md.
+/// docs/reference/token-files.md.
 #[test]
 fn a_program_that_reuses_all_descriptors_keeps_its_files() {
     let hosts = &mut *cluster_without_agent_on_b();

@@ -94,7 +94,7 @@ fn bad_lines_are_refused_and_a_wrapped_line_is_repaired() {
     refused("hsm-a", "not a line from", "copy the whole line again");
 
     let enrolment = a.run_for_json(&["serve", "enroll", "web1"]);
-    refused(enrolment["line"].as_str().unwrap(), "enrols a client", " enroll");
+    refused(enrolment["line"].as_str().unwrap(), "enrols a client", "client join");
     for arguments in [&["enroll", &line][..], &["enroll", "--trust", &line]] {
         assert_refused(&b, &mut b.command(arguments), "adds a host to a cluster", "cluster join");
     }

@@ -67,6 +67,27 @@ fn markdown_links_resolve() {
     assert!(links > 100, "only {links} links found: the scan is broken");
 }
 
+#[test]
+fn the_index_links_to_every_page() {
+    let manual = repository_root().join("docs");
+    let index = fs::read_to_string(manual.join("README.md")).expect("the index");
+    let pages = read_project_files(".md");
+    let pages = pages.iter().filter_map(|(page, _)| page.strip_prefix(&manual).ok()?.to_str());
+    assert_eq!(Vec::from_iter(pages.filter(|page| !index.contains(&format!("]({page})")))), ["README.md"]);
+}
+
+#[test]
+fn only_the_page_on_upgrades_has_former_commands() {
+    let former = r"(`|strongroom )(serve (enroll|clients|renew|revoke|drain|host-key|logout|status)|(quorum|reset) (request|approve|set|show|list|cancel)|key generate-file)\b";
+    let former = regex::Regex::new(former).expect("a pattern");
+    let mut pages = read_project_files(".md");
+    pages.retain(|(page, text)| page.starts_with(repository_root().join("docs")) && former.is_match(text));
+    assert_eq!(
+        Vec::from_iter(pages.into_iter().map(|(page, _)| page)),
+        [repository_root().join("docs/how-to/upgrade.md")]
+    );
+}
+
 /// Checks that the pages and headings cited in comments and messages exist. Citations have the form `docs/page.md`, or
 /// `docs/page.md, "Heading"`.
 #[test]
@@ -144,7 +165,7 @@ const UNTESTABLE_THREATS: [(&str, &str); 7] = [
 /// A test declares the row that it covers with a comment: `/// Threat model, "Section": the row's first cell`.
 #[test]
 fn each_row_of_the_threat_model_has_a_test() {
-    let page = fs::read_to_string(repository_root().join("docs/threat-model.md")).expect("the page");
+    let page = fs::read_to_string(repository_root().join("docs/security/threat-model.md")).expect("the page");
     let (mut section, mut rows) = (String::new(), Vec::new());
     for line in page.lines() {
         if let Some(heading) = line.strip_prefix("## ") {
@@ -153,10 +174,11 @@ fn each_row_of_the_threat_model_has_a_test() {
             rows.push((section.clone(), cell.to_owned()));
         }
     }
-    // Skip each table's header row, and the section that only explains the key hierarchy.
+    // Skip each table's header row, the summary, and the section that only explains the key hierarchy.
     let titles = ["the attacker", "policy", "rule"];
     rows.retain(|(section, cell)| {
-        section != "The key hierarchy" && !titles.iter().any(|title| cell.starts_with(title))
+        !["Summary", "The key hierarchy"].contains(&&**section)
+            && !titles.iter().any(|title| cell.starts_with(title))
     });
     let (mut covered, mark) = (Vec::new(), "Threat model, \"");
     for (file, text) in [".rs", ".sh"].iter().flat_map(|ending| read_project_files(ending)) {
@@ -177,11 +199,11 @@ fn each_row_of_the_threat_model_has_a_test() {
     assert!(rows.len() > 40, "only {} rows found: the scan is broken", rows.len());
 }
 
-/// Checks the table in `docs/assumptions.md`: the last cell of each row must name existing tests or scripts, or explain
+/// Checks the table in `docs/internals/assumptions.md`: the last cell of each row must name existing tests or scripts, or explain
 /// why there are none.
 #[test]
 fn each_documented_assumption_has_a_test() {
-    let page = fs::read_to_string(repository_root().join("docs/assumptions.md")).expect("the page");
+    let page = fs::read_to_string(repository_root().join("docs/internals/assumptions.md")).expect("the page");
     let sources: String = read_project_files(".rs").into_iter().map(|(_, text)| text).collect();
     let rows = page.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| assumption"));
     let mut named = 0;

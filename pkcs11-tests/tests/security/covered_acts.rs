@@ -131,7 +131,7 @@ impl Walk {
     }
 }
 
-/// Threat model, "Two-person control": An officer's act needs the quorum, and an approval is used once.
+/// Threat model, "Two-person control": An officer's act needs approval, and an approval is used once.
 /// Threat model, "Two-person control": an officer's client and password, and M−1 approvers' keys
 #[test]
 fn every_act_needs_two_approvers() {
@@ -204,7 +204,7 @@ fn one_officer_cannot_delete_a_user_with_an_indestructible_key() {
     let approvers = Approvers::with_two_of_three_quorum(&local);
 
     let delete = "user delete ca --destroy-objects";
-    assert_contains(&fail(&local, delete), &format!("quorum request {delete}"));
+    assert_contains(&fail(&local, delete), &format!("approval request {delete}"));
     let id = request(&local, &words(delete));
     let approved = approvers.approve(&local, &id, &["alice"]);
     assert_contains(approved["description"].as_str().expect("a text"), "objects destroyed 1");

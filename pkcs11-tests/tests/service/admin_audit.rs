@@ -238,7 +238,7 @@ fn all_members_needs_a_client_but_no_cluster() {
     for machine in [&token.local, &token.socket_client()] {
         let refused = machine.command(&["audit", "list", "--all-members"]).run();
         assert_eq!(refused.status.code(), Some(2));
-        assert_contains(&String::from_utf8_lossy(&refused.stderr), "serve enroll NAME --users OFFICER");
+        assert_contains(&String::from_utf8_lossy(&refused.stderr), "client invite NAME --users OFFICER");
     }
     let verified = token.desk.run_for_json(&["audit", "verify", "--all-members"]);
     assert_contains(verified["members"][0]["member"].as_str().expect("an address"), &token.relay.address);

@@ -101,7 +101,7 @@ fn quorum_takes_effect_only_when_each_new_approver_has_signed() {
     local.run(&words(set));
     let quorum = local.run_for_json(&["quorum", "show"]);
     assert_eq!(quorum, json!({ "enabled": true, "needs": 2, "approvers": ["alice", "bob", "carol"] }));
-    assert_refused(&local, "user create after", "quorum request");
+    assert_refused(&local, "user create after", "approval request");
 
     let off = local.run_for_json(&words("quorum set off"));
     people.approve(&local, off["id"].as_str().expect("an ID"), &["bob"]);
@@ -251,7 +251,7 @@ fn lost_key_is_replaced_and_a_needed_approver_stays() {
 
     // Carol has lost her key, and Dave's file is her new one.
     let replace = format!("approver replace carol --public-key {}", people.public_key("dave"));
-    assert_refused(desk, &replace, "quorum request");
+    assert_refused(desk, &replace, "approval request");
     let id = request(desk, &words(&replace));
     people.approve(desk, &id, &["alice", "dave"]);
     assert_refused(desk, &replace, "waits for 1 of bob, carol");

@@ -98,7 +98,7 @@ fn officer_renews_a_connected_client() {
     let mut host = start_host(&config);
     let client = enroll(&[&host], "web", &["--for", "2d"]);
     let again = run_expecting_failure(&config, &["serve", "enroll", "web", "--hosts", &host.address]);
-    assert_contains(&again, "serve renew web");
+    assert_contains(&again, "client renew web");
     enroll(&[&host], "lasting", &[]);
     let program = Signer::log_in(&client);
     let expiry =

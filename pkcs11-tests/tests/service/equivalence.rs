@@ -1,7 +1,7 @@
 //! A differential test: a program must get from a service exactly what it gets from a slot in its own process.
 //!
 //! The same seeded random calls go to a local slot, a slot at a Unix socket and a slot at two TLS hosts, with other
-//! threads, forks and restarts in between. Only the differences in `docs/differences.md`, "Through a service", are
+//! threads, forks and restarts in between. Only the differences in `docs/reference/pkcs11.md`, "Through a service", are
 //! tolerated. A failing sequence is shrunk and printed.
 //!
 //! | variable | effect |

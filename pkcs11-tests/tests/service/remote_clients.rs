@@ -116,7 +116,7 @@ fn enrolment_keeps_the_existing_local_token() {
     );
 }
 
-/// Threat model, "Remote clients": the enrolment line that `serve enroll` printed
+/// Threat model, "Remote clients": the enrolment line that `client invite` printed
 #[test]
 fn invitation_is_single_use_and_expires_after_an_hour() {
     let mut site = Deployment::new(1);

@@ -34,7 +34,7 @@ const COMMANDS: &str = "
     key info twin
     key info rsa --class public
     key info nothing
-    key generate-file ed --out ed.pub
+    key export ed --out ed.pub
     key generate-file ed --out ed.pub
     key set-attribute open --name label --value opened
     key set-attribute rsa --name trusted --value true
@@ -177,11 +177,7 @@ fn normalize_output(ran: &Output) -> String {
 fn list_subcommands(group: &str) -> Vec<String> {
     let help = cli::program().args([group, "-h"]).run().stdout;
     let help = String::from_utf8(help).expect("text");
-    let listed =
-        help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
-    let names = listed.filter(|line| line.starts_with("  ") && !line.starts_with("   "));
-    let names = names.filter_map(|line| line.split_whitespace().next()).filter(|name| *name != "help");
-    names.map(|name| format!("{group} {name}")).collect()
+    cli::list_subcommands(&help).iter().map(|name| format!("{group} {name}")).collect()
 }
 
 /// Expands the placeholders in an argument: `MODULE` is the library's path, and `ID:KEY` is the ID of that key in this

@@ -104,7 +104,7 @@ fn closed_key_raises_the_formats_and_no_restore_weakens_it() {
     let scopes = ["--force", "--only-user user --force", &by_id];
     for line in scopes.map(|scope| restore("first", scope)).into_iter().chain([restore("before", scopes[1])])
     {
-        assert_contains(&host.command(&line).expect_failure(), "quorum request backup restore");
+        assert_contains(&host.command(&line).expect_failure(), "approval request backup restore");
     }
 
     // Not even they get the former approvers back.
@@ -135,7 +135,7 @@ fn closed_key_raises_the_formats_and_no_restore_weakens_it() {
     assert_contains(&host.command(&sign).expect_failure(), "key open");
 }
 
-/// Threat model, "Two-person control": A restore lifts no quorum or second factor, and brings back no approver.
+/// Threat model, "Two-person control": A restore lifts no approval policy or second factor, and brings back no approver.
 /// Threat model, "Two-person control": a backup and its passphrase or recovery key
 #[test]
 fn restores_keep_the_quorum_and_bring_back_no_approver() {

@@ -1,4 +1,4 @@
-//! The hosts' addresses and keys, as they appear in the lines for `strongroom enroll`.
+//! The hosts' addresses and keys, as they appear in the lines for `strongroom client join`.
 
 use crate::cluster::name_or_hostname;
 use crate::{Failure, failure};

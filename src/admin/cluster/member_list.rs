@@ -50,7 +50,7 @@ fn find_clients_of_other_chains(
 }
 
 /// After a removal, waits until the hosts that respond have signed the new member list. If clients cannot follow it,
-/// returns the lines that say what to do, and the argument for `enroll --trust`.
+/// returns the lines that say what to do, and the argument for `client trust`.
 pub(super) fn describe_steps_for_clients(token: &Token, view: &ClusterView) -> (String, Value) {
     // The service is running, so this host's address is the one that it has published.
     let (start, service) = (Instant::now(), &ServiceConfig::default());

@@ -1,4 +1,4 @@
-//! `strongroom serve drain`: sends the service's clients to other hosts, and waits for their running operations.
+//! `strongroom host drain`: sends the service's clients to other hosts, and waits for their running operations.
 
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;

@@ -166,7 +166,7 @@ fn may_hold_login(process: u32) -> bool {
     has("kms") || !(has("serve") || has("agent") || has("cluster"))
 }
 
-/// Returns whether the caller can read the token's file, or could list the clients with `serve clients`.
+/// Returns whether the caller can read the token's file, or could list the clients with `client list`.
 fn may_know_programs(host: &Host<'_>) -> bool {
     host.caller().is_none_or(|caller| {
         let administers = host.login.as_ref().filter(|login| login.role != Role::User);

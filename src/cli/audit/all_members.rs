@@ -91,7 +91,7 @@ fn check_slot_has_members(context: &mut Context) -> Result<(), Failure> {
     }
     Err(Failure::usage("--all-members needs a client of the cluster, but this slot is one host's own token.").hint(
         "omit --all-members to use this host's log, or run the command on a client whose --users names you. \
-         `strongroom serve enroll NAME --users OFFICER` invites a machine, which may also be this one.",
+         `strongroom client invite NAME --users OFFICER` invites a machine, which may also be this one.",
     ))
 }
 
@@ -132,7 +132,7 @@ impl<T> MemberAnswers<T> {
         }
         let names: Vec<_> = self.failed.iter().map(|failed| &*failed.member).collect();
         let failure = failure!("The command failed for these members: {}.", names.join(", "))
-            .hint("`strongroom serve status` shows which hosts answer. --member repeats the command for one of them.")
+            .hint("`strongroom client status` shows which hosts answer. --member repeats the command for one of them.")
             .with_output(shown(output).with("failed", json!(self.failed)));
         let add_cause = |failure: Failure, failed: &FailedMember| {
             failure.because(format_args!("{}: {}", failed.member, failed.error))

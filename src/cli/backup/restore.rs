@@ -343,7 +343,7 @@ impl RestoredClient {
     fn describe(&self) -> String {
         let users = if self.users.is_empty() { "anybody".into() } else { self.users.join(" ") };
         let end = match &self.until {
-            Some(until) if self.expired => format!("; expired at {until}, until `serve renew` extends it"),
+            Some(until) if self.expired => format!("; expired at {until}, until `client renew` extends it"),
             Some(until) => format!("; until {until}"),
             None => String::new(),
         };
@@ -367,7 +367,7 @@ pub(super) fn add_restored_clients(
         none if none.is_empty() => "The backup has no enrolled clients.".to_owned(),
         list => format!(
             "These clients are enrolled, as of {made}:\n{list}\nIf one was revoked after that time, revoke it again \
-             before you start the service: `strongroom serve revoke NAME`.\nThen run this line, which is not secret, \
+             before you start the service: `strongroom client revoke NAME`.\nThen run this line, which is not secret, \
              on each client. Its programs must log in again.\n{command}"
         ),
     };

@@ -7,11 +7,11 @@
 
 pub(crate) mod outdated;
 
+use crate::approval::request::lacks_approval;
 use crate::context::{Context, MemberHost, Run};
+use crate::host::require_named_host;
 use crate::output::{self, CommandResult, Failure, FailureText, Output, failure};
 use crate::progress::Progress;
-use crate::quorum::request::lacks_approval;
-use crate::serve::admin::require_named_host;
 use serde_json::Value;
 use std::io::IsTerminal;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use strongroom_protocol::admin::requests::cluster::{
     CheckCluster, InviteMember, ListMembers, MAX_INVITATION_LIFETIME, RecoverCluster, RemoveMember,
     RotateEpoch, ShowClusterStatus, VerifyCluster,
 };
-use strongroom_protocol::directory::HostPublicKey;
+use strongroom_protocol::directory::IdentityKey;
 use strongroom_protocol::enrolment::join_line::JoinLine;
 
 #[derive(clap::Subcommand)]
@@ -50,6 +50,7 @@ pub(crate) enum ClusterAdminCommand {
     /// REVISION: the etcd revision up to which the member has all changes. LAG: how many revisions it is behind, and
     /// how long ago it was in sync. DIGEST: whether its records are the same as this host's. OUTBOX: records that etcd
     /// does not have yet. EPOCH increases when a host is removed. REFUSED: values in etcd that the member rejected.
+    #[command(display_order = 0)]
     Status(ShowCluster),
     /// Compare this host's records with etcd's, one by one, and its digest with each member's. Needs no login on a host.
     Verify,
@@ -162,7 +163,7 @@ fn administer_elsewhere<R: AdminRequest<Reply = Output>>(
             "This client knows no host other than {}, and a host cannot remove itself; nothing was changed.",
             removed.join(", ")
         )
-        .hint("`strongroom serve status` lists the hosts. If one gives false names, select another with --member ADDRESS."));
+        .hint("`strongroom client status` lists the hosts. If one gives false names, select another with --member ADDRESS."));
     };
     // Interactive mode has logged in at the host of its own session.
     let user = context.open_session().and_then(|session| session.current_user().ok()?);
@@ -211,7 +212,7 @@ fn check_named_host(context: &mut Context, removed: &[String]) -> Result<(), Fai
     Ok(())
 }
 
-fn is_among(wanted: &[String], key: Option<&HostPublicKey>, address: &Address, names: &[String]) -> bool {
+fn is_among(wanted: &[String], key: Option<&IdentityKey>, address: &Address, names: &[String]) -> bool {
     let id = key.map(|key| member_id_of_key(key).to_string());
     let host_name = address.host().and_then(|host| Some(host.rsplit_once(':')?.0));
     let mut known = names.iter().chain(&id).map(String::as_str).chain(host_name);

@@ -177,6 +177,6 @@ fn list_next_commands(token: &Token) -> Result<[(&'static str, &'static str); 3]
     Ok([
         first,
         ("strongroom cluster invite NAME", "adds a host; three hosts tolerate one failure"),
-        ("strongroom serve enroll NAME", "adds a client"),
+        ("strongroom client invite NAME", "adds a client"),
     ])
 }

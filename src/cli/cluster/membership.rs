@@ -1,7 +1,7 @@
 //! The subcommands of `strongroom cluster` that set up a host, and therefore run on it. `init`, `approve`, and `join` with an
 //! external etcd are here, and the others beside this file.
 //!
-//! The confirmation code, which proves to a joining host that the response came from the officer's host.
+//! The confirmation code proves to a joining host that the response came from the officer's host.
 
 use crate::cluster::admin;
 use crate::context::{Context, Run};
@@ -351,7 +351,7 @@ fn approve_join_request(
 }
 
 /// How often the code may be entered. It has 32 bits, so further attempts do not help a forger.
-const MAX_ATTEMPTS: usize = 3;
+const MAX_CODE_ATTEMPTS: usize = 3;
 /// How long a further attempt may take without a terminal. A script that keeps its pipe open must not wait forever.
 const PIPE_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -380,7 +380,10 @@ pub(super) fn check_code(expected: &str, cleanup: &str) -> Result<(), Failure> {
         print_stderr("That is not the expected code. Enter it again: ");
         read_line_again()
     });
-    if std::iter::once(first).chain(further).take(MAX_ATTEMPTS).any(|code| hex_digits_match(&code, expected))
+    if std::iter::once(first)
+        .chain(further)
+        .take(MAX_CODE_ATTEMPTS)
+        .any(|code| hex_digits_match(&code, expected))
     {
         return Ok(());
     }

@@ -189,9 +189,10 @@ impl Context {
         sink: Sink<'_>,
     ) -> Result<Report<T>, Failure> {
         let path = self.require_existing_token()?.path();
-        let (slot, session) = ((self.library()?, self.slot_id()), session.map(Session::handle).transpose()?);
-        let report =
-            Host::local(kind, slot, self.config()?, session, &mut |chunk| sink(chunk))?.run(arguments);
+        let (library, slot) = (self.library()?, self.slot_id());
+        let session = session.map(Session::handle).transpose()?;
+        let report = Host::local(kind, library, slot, self.config()?, session, &mut |chunk| sink(chunk))?
+            .run(arguments);
         let report = report.and_then(|report| requests::decode(&report, usize::MAX));
         let mut report: Report<T> =
             report.map_err(|fault| Error::GeneralError.because(format_args!("{}: {fault:?}", kind.name)))?;

@@ -11,7 +11,7 @@ use strongroom_client::admin::{ConnectError, Connection, Placement, Session, ret
 use strongroom_client::cluster::{Affinity, HostSelector};
 use strongroom_model::config::{Address, RemoteSlot, is_same_host, resolve_host_name};
 use strongroom_operations::connection::build_connection_error;
-use strongroom_protocol::directory::HostPublicKey;
+use strongroom_protocol::directory::IdentityKey;
 use strongroom_protocol::notice::Availability;
 
 /// One host of a remote slot.
@@ -20,12 +20,12 @@ pub(crate) struct MemberHost {
     pub(crate) name: Option<String>,
     pub(crate) address: Address,
     /// `None` if it has not answered.
-    pub(crate) key: Option<HostPublicKey>,
+    pub(crate) key: Option<IdentityKey>,
     /// Every name that some host gives to this one's key. They differ only if a host lies.
     pub(crate) claimed_names: Vec<String>,
     pub(crate) availability: Availability,
     /// The keys and names of all members, according to the hosts that have answered.
-    pub(crate) known_members: BTreeMap<HostPublicKey, String>,
+    pub(crate) known_members: BTreeMap<IdentityKey, String>,
     /// A session that stays at this host, whatever its state.
     pub(super) session: Result<Rc<Session>, ConnectError>,
 }
@@ -207,7 +207,7 @@ fn try_all_hosts(selector: &Arc<HostSelector>) -> Vec<MemberHost> {
     });
     // The hosts that answer know the names of those that do not.
     let described = connected.iter().filter_map(|(_, described)| Some(&described.as_ref().ok()?.0));
-    let mut names: BTreeMap<HostPublicKey, Vec<String>> = BTreeMap::new();
+    let mut names: BTreeMap<IdentityKey, Vec<String>> = BTreeMap::new();
     for (key, name) in described.flat_map(|info| info.keys.iter().zip(info.names.iter().flatten())) {
         names.entry(*key).or_default().push(name.clone());
     }

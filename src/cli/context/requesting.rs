@@ -1,8 +1,8 @@
-//! Puts a command's sessions into the mode of `quorum request`, and finds the host that holds a request for a command.
+//! Puts a command's sessions into the mode of `approval request`, and finds the host that holds a request for a command.
 
 use super::{Context, MemberHost, accept_report};
+use crate::approval::request::lacks_approval;
 use crate::output::{self, Failure};
-use crate::quorum::request::lacks_approval;
 use std::rc::Rc;
 use std::time::Duration;
 use strongroom_base::error::without_error_logging;

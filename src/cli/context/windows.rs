@@ -55,7 +55,7 @@ impl Context {
     pub(crate) fn not_enrolled(&mut self) -> Failure {
         if self.config().is_ok_and(|config| config.remote.is_empty()) {
             return Failure::new("This machine is not enrolled as a client of any token yet.").hint(
-                "ask an officer to run `serve enroll`; it prints the `strongroom enroll` command to run \
+                "ask an officer to run `client invite`; it prints the command to run \
                  here.",
             );
         }

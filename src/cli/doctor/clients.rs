@@ -63,7 +63,7 @@ fn check_p11_kit() -> Finding {
     check_module_reference(
         "p11-kit",
         files,
-        "add a file strongroom.module to ~/.config/pkcs11/modules; see docs/installation.md",
+        "add a file strongroom.module to ~/.config/pkcs11/modules; see docs/reference/packages.md",
     )
 }
 

@@ -54,7 +54,7 @@ fn check_tolerance(check: String, token: &Token) -> Option<Finding> {
     let view = ControlClient::of_token(token.path()).view().ok()?;
     let critical = list_critical_problems(&view);
     if !critical.is_empty() {
-        return Some(Finding::error(check, critical.join("; "), "See docs/virtual-machines.md."));
+        return Some(Finding::error(check, critical.join("; "), "See docs/how-to/virtual-machines.md."));
     }
     let problems = list_etcd_problems(&view);
     Some(match problems.is_empty() {
@@ -107,7 +107,7 @@ fn check_cluster_connection(check: String, token: &Token) -> Option<Finding> {
         SyncVerdict::Partitioned { reason, .. } => Finding::warning(
             check,
             format!("cut off: {reason}"),
-            "See docs/cluster-troubles.md, \"Why a host is cut off\".",
+            "See docs/how-to/troubleshooting.md, \"Why a host is partitioned\".",
         ),
         SyncVerdict::Reading { .. } => Finding::warning(check, "catching up with the cluster", status),
         SyncVerdict::Connecting => Finding::warning(check, "connecting to the cluster", status),
@@ -128,6 +128,6 @@ fn check_cluster_connection(check: String, token: &Token) -> Option<Finding> {
 /// Returns a warning if the replication process has recorded that etcd is running out of space.
 pub(crate) fn check_etcd_space(check: String, token: &Token) -> Option<Finding> {
     let warnings = sync_lock::read_status(token.path())?.etcd_warnings;
-    let next = "docs/cluster-troubles.md, \"etcd is full, or soon will be\", has the steps.";
+    let next = "docs/how-to/troubleshooting.md, \"etcd is full, or soon will be\", has the steps.";
     (!warnings.is_empty()).then(|| Finding::warning(check, warnings.join("; "), next))
 }

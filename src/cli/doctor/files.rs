@@ -147,7 +147,7 @@ fn directory(check: String, path: &Path) -> Finding {
             {
                 true => format!(
                     "Have its owner run chmod go-w {}. For a volume of the Helm chart, see \"From the chart of 0.4.0\" \
-                     in the chart's README.",
+                     in docs/how-to/upgrade.md.",
                     directory.display()
                 ),
                 false => format!("chmod go-w {}", directory.display()),

@@ -223,7 +223,7 @@ pub(crate) fn unrestricted(check: String, token: &Token) -> Option<Finding> {
         "these clients may try the password of any user, and so lock any crypto user: {}",
         names.join(", ")
     );
-    let next = "Revoke each client (`strongroom serve revoke NAME`), and enrol it again with --users.";
+    let next = "Revoke each client (`strongroom client revoke NAME`), and enrol it again with --users.";
     (!names.is_empty()).then(|| Finding::warning(check, found, next))
 }
 
@@ -246,6 +246,6 @@ pub(crate) fn invited_hosts(check: String, token: &Token) -> Option<Finding> {
     let invitations = token.open_invitations().ok()?;
     let names: Vec<_> = invitations.iter().map(|one| format!("{} (by {})", one.name, one.officer)).collect();
     let found = format!("these hosts can join, and then receive the whole token: {}", names.join(", "));
-    let next = "If one is unexpected, lock its officer, or run `strongroom serve logout` for them.";
+    let next = "If one is unexpected, lock its officer, or run `strongroom user logout` for them.";
     (!names.is_empty()).then(|| Finding::warning(check, found, next))
 }

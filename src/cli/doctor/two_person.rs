@@ -36,7 +36,7 @@ fn check_quorum(check: String, token: &Token) -> Option<Finding> {
         false => Finding::warning(
             check,
             format!("{found}: no spare approver, so one lost key file blocks every officer's act"),
-            "Add an approver to it, with `strongroom quorum set`.",
+            "Add an approver to it, with `strongroom approval set-policy`.",
         ),
     })
 }
@@ -89,7 +89,7 @@ pub(crate) fn describe_reset_policy(check: String, token: &Token) -> Option<Find
         return Some(Finding::warning(
             check,
             found + "; but one officer can invite a host, which receives the PINs of all active users",
-            "To keep one officer from users' keys, set an officers' quorum: `strongroom quorum set`.",
+            "To keep one officer from users' keys, set an officers' quorum: `strongroom approval set-policy`.",
         ));
     }
     let approval = needs.map(|needs| format!("; {needs} approvers must sign the reset first"));

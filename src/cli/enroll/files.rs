@@ -147,7 +147,7 @@ pub(super) fn lock_configuration(context: &Context) -> Option<File> {
     lock_directory(parent_directory(&super::config_path(context)))
 }
 
-/// Locks the configuration directory, so that concurrent `strongroom enroll` commands choose different slot numbers.
+/// Locks the configuration directory, so that concurrent `strongroom client join` commands choose different slot numbers.
 /// Returns `None` if locking is unsupported.
 fn lock_directory(folder: &Path) -> Option<File> {
     let file = match cfg!(windows) {

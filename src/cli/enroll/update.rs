@@ -1,7 +1,7 @@
-//! `strongroom enroll --update`: saves the cluster's current members and their addresses in the identity file, so that
+//! `strongroom client update`: saves the cluster's current members and their addresses in the identity file, so that
 //! new programs start from them.
 //!
-//! `strongroom enroll --trust`: replaces the trusted hosts with those of a line that an operator supplies out of band.
+//! `strongroom client trust`: replaces the trusted hosts with those of a line that an operator supplies out of band.
 //!
 //! This is needed where no signed member list leads to the new hosts: after a restore, or after a host's key was renewed.
 //! The hosts themselves cannot be asked then, because a thief of the old keys could impersonate them.

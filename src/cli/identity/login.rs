@@ -252,7 +252,7 @@ impl UserLookup<'_> {
         }
         self.session.default_user(role)?.ok_or_else(|| {
             let (who, list) = match self.session.connection().is_some_and(|host| host.host_key().is_some()) {
-                true => ("client", "the option --users of `serve enroll`"),
+                true => ("client", "the option --users of `client invite`"),
                 false => ("account", "the service's [[service.client]] entry"),
             };
             failure!("The service does not let this {who} log in as {}.", role_description(role))

@@ -1,8 +1,8 @@
 //! The approvers of closed keys: the options that choose them, how they are shown, and `key set-approvers`.
 
+use crate::approval::approve::{Consent, ExpectedKey, ShareOptions, sign_request};
 use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
-use crate::quorum::approve::{Consent, ExpectedKey, ShareOptions, sign_request};
 use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID};
 use serde_json::json;
 use strongroom_base::error::Error;
@@ -44,7 +44,7 @@ pub(super) fn identify_key(session: &Session, key: Handle) -> Result<ExpectedKey
 
 /// Change who opens a closed key of yours. Its present approvers must approve.
 ///
-/// Through a service, request this with `strongroom quorum request`. On a local token, the approvers must be present: pass
+/// Through a service, request this with `strongroom approval request`. On a local token, the approvers must be present: pass
 /// each one's key with --approver-key. The command changes one version of the key.
 #[derive(clap::Args)]
 pub(crate) struct SetApprovers {

@@ -1,4 +1,4 @@
-//! `key info` and `key generate-file`: show a key's attributes, and export its public key.
+//! `key info` and `key export`: show a key's attributes, and export its public key.
 
 use super::attributes;
 use super::list::{KeyRow, describe_key};

@@ -4,7 +4,7 @@
 //! imported, all its contents are stored, even if a later file fails. `CKA_LOCAL`, `CKA_ALWAYS_SENSITIVE` and
 //! `CKA_NEVER_EXTRACTABLE` are always false for imported keys.
 //!
-//! Validates the transport key of `key import wrapped`, and deletes it after use. A transport key is an expiring RSA
+//! `key import wrapped` validates its transport key, and deletes it after use. A transport key is an expiring RSA
 //! key pair that only receives wrapped keys (BYOK).
 
 pub(crate) mod options;

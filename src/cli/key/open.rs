@@ -6,10 +6,10 @@ mod program;
 
 use super::approvers::identify_key;
 use super::openings::find_key_hosts;
+use crate::approval::approve::{Consent, ShareOptions, SignedRequest, sign_request};
 use crate::context::{Context, Run, TargetHost};
 use crate::output::{self, CommandResult, Failure, Output, failure};
 use crate::prompt;
-use crate::quorum::approve::{Consent, ShareOptions, SignedRequest, sign_request};
 use serde_json::json;
 use std::ffi::OsString;
 use std::process::Command;
@@ -30,7 +30,7 @@ use strongroom_protocol::admin::wording::format_count;
 
 /// Ask the approvers of a closed key to open it, for one client and a limited time.
 ///
-/// Each approver then runs `quorum approve`, and the last one opens the key. Programs use it like any other key, until
+/// Each approver then runs `approval sign`, and the last one opens the key. Programs use it like any other key, until
 /// the time or the uses run out, `key close`, any change to the key, or a restart of the service. The key is opened at all
 /// hosts that the approvers accept; with --uses or --digest at one.
 ///

@@ -1,8 +1,8 @@
 //! `key replicate`: copies a key to a clone of the token (a separate cluster created with `cluster clone`).
 
+use crate::approval::request::is_refusal_for_approval;
 use crate::context::{Context, LocalLogin};
 use crate::output::{CommandResult, Failure, Output, failure};
-use crate::quorum::request::is_refusal_for_approval;
 use crate::replicate::{ReplicationDestination, map_replication_error, write_access};
 use cryptoki_sys::{CKA_LABEL, CKA_UNIQUE_ID, CKO_CERTIFICATE};
 use serde_json::json;

@@ -160,7 +160,7 @@ fn describe_new_version(report: &RotationReport, is_closed: impl Fn() -> bool) -
     let pending = format!("Version {version}, {label}, is pending: programs still use {old}.");
     match report.state {
         NewVersionState::Pending { .. } if report.is_key_pair && is_closed() => format!(
-            "{pending}\nIts activation needs approval too: `strongroom quorum request key rotate {} --finish`.",
+            "{pending}\nIts activation needs approval too: `strongroom approval request key rotate {} --finish`.",
             argument(old)
         ),
         NewVersionState::Pending { has_certificate: true } => format!(

@@ -1,5 +1,6 @@
 //! Adapts the commands that a message suggests to the place where it is printed.
 
+use crate::command_tree::{current_name, strip_command};
 use crate::context::Options;
 use std::path::Path;
 use std::sync::Mutex;
@@ -33,11 +34,11 @@ const HOST_COMMANDS: &[&str] = &[
     "cluster reconnect",
     "cluster resync",
     "emergency",
+    "host key",
     "init",
     "key replicate",
     "kms",
     "seal",
-    "serve host-key",
     "slot info",
     "slot rename",
     "slot share",
@@ -69,13 +70,17 @@ pub(super) fn render_cause(cause: impl AsRef<str>) -> String {
     adapt(Hint::parse(cause.as_ref()), IS_SLOT_REMOTE.load(Ordering::Relaxed), &[]).to_string()
 }
 
-/// Marks the commands that must be typed on a host, and gives `options` to the others.
+/// Gives commands their current names, marks those that must be typed on a host, and gives `options` to the others.
 fn adapt(mut hint: Hint, is_remote: bool, options: &[(&str, String)]) -> Hint {
     for part in &mut hint.0 {
         let HintPart::Command { arguments, form, is_on_host } = part else { continue };
         let is_short = *form == CommandForm::Short;
         // A single word may be an option of the configuration.
-        *is_on_host |= is_remote && (!is_short || arguments.contains(' ')) && needs_token_file(arguments);
+        let is_command = !is_short || arguments.contains(' ');
+        if is_command && !is_for_another_machine(arguments, *form) {
+            *arguments = current_name(arguments);
+        }
+        *is_on_host |= is_remote && is_command && needs_token_file(arguments);
         if is_short || *is_on_host || OTHER_TOKEN_COMMANDS.iter().any(|other| arguments.starts_with(other)) {
             continue;
         }
@@ -88,10 +93,14 @@ fn adapt(mut hint: Hint, is_remote: bool, options: &[(&str, String)]) -> Hint {
     hint
 }
 
+/// Such a line keeps its released name, because that machine may be older.
+fn is_for_another_machine(arguments: &str, form: CommandForm) -> bool {
+    form != CommandForm::Short
+        && ["enroll", "quorum approve"].iter().any(|name| strip_command(arguments, name).is_some())
+}
+
 fn needs_token_file(arguments: &str) -> bool {
-    let begins_with = |command: &str| {
-        arguments.strip_prefix(command).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
-    };
+    let begins_with = |command: &str| strip_command(arguments, command).is_some();
     // `serve` without a subcommand starts the service.
     arguments == "serve" || arguments.starts_with("serve -") || HOST_COMMANDS.iter().copied().any(begins_with)
 }
@@ -106,7 +115,9 @@ mod tests {
         for (text, expected) in [
             ("run `strongroom seal rotate`.", "run `strongroom seal rotate` (on a host)."),
             ("`user list`, then `cluster resync`", "`user list`, then `cluster resync` (on a host)"),
-            ("`strongroom serve` or `serve clients`", "`strongroom serve` (on a host) or `serve clients`"),
+            ("`strongroom serve` or `serve clients`", "`strongroom serve` (on a host) or `client list`"),
+            ("`quorum request serve enroll …`, `quorum`", "`approval request client invite …`, `quorum`"),
+            ("`strongroom quorum approve 1`", "`strongroom quorum approve 1`"),
             ("Next:\n  strongroom init\n", "Next:\n  strongroom init  # on a host\n"),
             ("`seal add` (on a host). Or `seal add`.", "`seal add` (on a host). Or `seal add` (on a host)."),
             ("`backup create FILE`, `seal`, `seal add", "`backup create FILE`, `seal`, `seal add"),

@@ -1,9 +1,9 @@
 //! `strongroom serve`: the service that isolates keys from the programs that use them.
 
+use super::ServeCommand;
 use crate::context::{Context, Run};
 use crate::metrics_options::MetricsOptions;
 use crate::output::{CommandResult, Failure, Output};
-use crate::serve::admin;
 use crate::unit_command::{RawOptions, UnitCommand};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -35,24 +35,10 @@ pub(crate) struct Serve {
     command: Option<ServeCommand>,
 }
 
-#[derive(clap::Subcommand)]
-enum ServeCommand {
-    /// Show who is connected and logged in, and whether the host is in sync. For root, and the account that the service
-    /// runs as. On a client: show which hosts respond, and their latency.
-    Status(crate::serve::control::ShowService),
-    #[command(flatten)]
-    Admin(admin::ServiceAdminCommand),
-    /// Print the command that makes clients trust this host's key. With --renew, generate a new key first.
-    HostKey(crate::serve::host_key::ShowHostKey),
-}
-
 impl Run for Serve {
     fn run(&self, context: &mut Context) -> CommandResult {
-        match &self.command {
-            Some(ServeCommand::Status(status)) => return status.run(context),
-            Some(ServeCommand::Admin(command)) => return command.run(context),
-            Some(ServeCommand::HostKey(key)) => return key.run(context),
-            None => {}
+        if let Some(command) = &self.command {
+            return command.run(context);
         }
         if let Some(unit) = self.print_unit {
             let command = UnitCommand::from_current_command(context, &["serve"], &self.typed)?;

@@ -103,7 +103,7 @@ impl Grant {
         }
         if self.revoke && [SYSTEM, ADMINISTRATORS].contains(&&*account.sid) {
             return Err(failure!("{} must keep its access: TLS and these commands need it.", account.name)
-                .hint("to revoke the whole machine's access, ask an officer to run `serve revoke`."));
+                .hint("to revoke the whole machine's access, ask an officer to run `client revoke`."));
         }
         Ok(account)
     }

@@ -48,7 +48,7 @@ fn check_machine(file: &Path) -> Vec<Finding> {
     match File::open(file) {
         Ok(_) => {}
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            let found = "none: services and TLS need `strongroom enroll --machine LINE`";
+            let found = "none: services and TLS need `strongroom client join --machine LINE`";
             return vec![Finding::none(CONFIGURATION_CHECK, found)];
         }
         // Being denied access to the machine-wide configuration is normal for a user who has a per-user configuration.
@@ -60,7 +60,7 @@ fn check_machine(file: &Path) -> Vec<Finding> {
         }
         Err(error) => {
             let next = "Run this as an administrator. `strongroom windows grant ACCOUNT` grants access to a service account, \
-             and `strongroom enroll LINE` creates a personal configuration for a user.";
+             and `strongroom client join LINE` creates a personal configuration for a user.";
             return vec![Finding::warning(
                 CONFIGURATION_CHECK,
                 format!("{path} cannot be read: {error}"),
@@ -85,7 +85,7 @@ fn check_machine(file: &Path) -> Vec<Finding> {
         }
         None => {
             let problem = if config.is_some() { "names no hosts" } else { "cannot be used" };
-            let next = "Correct it, or run `strongroom enroll --machine LINE`.";
+            let next = "Correct it, or run `strongroom client join --machine LINE`.";
             vec![Finding::warning(CONFIGURATION_CHECK, format!("{path} {problem}"), next)]
         }
     };

@@ -87,7 +87,7 @@ fn warn_unless_machine_is_enrolled(context: &mut Context) -> Result<(), Failure>
     let config = file.is_file().then(|| Config::read(&file).ok()).flatten();
     if !config.as_ref().and_then(machine::provider_slot).is_some_and(shares_a_host) {
         queue_notice(format!(
-            "Services and TLS read {}, which does not name these hosts. They need `strongroom enroll --machine LINE`.",
+            "Services and TLS read {}, which does not name these hosts. They need `strongroom client join --machine LINE`.",
             file.display()
         ));
     }

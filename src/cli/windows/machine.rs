@@ -41,7 +41,7 @@ pub(crate) fn existing_config_path() -> Result<PathBuf, Failure> {
 
 pub(crate) fn not_enrolled() -> Failure {
     Failure::new("No hosts are configured in the machine-wide configuration yet.")
-        .hint("run `strongroom enroll --machine LINE` as an administrator.")
+        .hint("run `strongroom client join --machine LINE` as an administrator.")
 }
 
 /// Returns the slot that the key storage provider uses: the first remote slot that is reached over TLS.

@@ -7,7 +7,6 @@ mod doctor;
 mod link;
 pub(crate) mod machine;
 mod password;
-pub(crate) mod serve;
 pub(crate) mod win32;
 
 pub(crate) use doctor::findings;

@@ -51,7 +51,7 @@ impl Connection {
     }
 
     /// The key that the host has proved in the TLS handshake. `None` at a Unix socket.
-    pub fn host_key(&self) -> Option<strongroom_protocol::directory::HostPublicKey> {
+    pub fn host_key(&self) -> Option<strongroom_protocol::directory::IdentityKey> {
         self.0.borrow().host.link.stream.host_key().copied()
     }
 

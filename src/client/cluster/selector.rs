@@ -312,7 +312,7 @@ impl HostSelector {
             Err(error) => Some(format!("this program cannot read the client's key for slot {slot}: {error}")),
             Ok(_) => lock()[self.index].table.is_revoked.then(|| {
                 format!(
-                    "the client of slot {slot} was revoked: enrol this machine again with `strongroom enroll`"
+                    "the client of slot {slot} was revoked: enrol this machine again with `strongroom client join`"
                 )
             }),
         }

@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use strongroom_protocol::admin::frame;
 use strongroom_protocol::directory::{
-    DIRECTORY_REQUEST_BYTE, DirectoryResponse, HostPublicKey, MAX_DIRECTORY_LENGTH,
+    DIRECTORY_REQUEST_BYTE, DirectoryResponse, IdentityKey, MAX_DIRECTORY_LENGTH,
 };
 
 /// The maximum number of IP addresses that a survey tries, beyond the first of each host.
@@ -49,7 +49,7 @@ struct QueuedAddress {
 pub(super) struct Answer {
     pub(super) host: HostIndex,
     pub(super) address: SocketAddr,
-    pub(super) key: HostPublicKey,
+    pub(super) key: IdentityKey,
     pub(super) response: Option<DirectoryResponse>,
     pub(super) round_trip_time: Duration,
     connection: (ConnectAttempt, ClientConnection),
@@ -58,7 +58,7 @@ pub(super) struct Answer {
 pub(super) struct SurveyError {
     pub(super) host: HostIndex,
     /// The host's key, if the failure came after the handshake.
-    pub(super) key: Option<HostPublicKey>,
+    pub(super) key: Option<IdentityKey>,
     pub(super) error: io::Error,
 }
 
@@ -123,7 +123,7 @@ impl<'a> Survey<'a> {
     }
 
     /// The pending hosts that have already proved their keys.
-    pub(super) fn pending_keys(&self) -> impl Iterator<Item = (usize, HostPublicKey)> {
+    pub(super) fn pending_keys(&self) -> impl Iterator<Item = (usize, IdentityKey)> {
         self.running.iter().filter_map(|one| Some((one.host, one.key?)))
     }
 
@@ -186,7 +186,7 @@ struct DirectoryQuery {
     attempt: ConnectAttempt,
     tls: ClientConnection,
     is_connected: bool,
-    key: Option<HostPublicKey>,
+    key: Option<IdentityKey>,
     /// When the current round trip began.
     since: Instant,
     /// The shortest round trip so far. That of TCP does not count, because a proxy completes it for a distant host.
@@ -214,7 +214,7 @@ impl Write for Sender<'_> {
 }
 
 /// The host's key, and its directory unless it runs an older release.
-type ExchangeOutcome = (HostPublicKey, Option<DirectoryResponse>);
+type ExchangeOutcome = (IdentityKey, Option<DirectoryResponse>);
 
 impl DirectoryQuery {
     fn start(
@@ -299,7 +299,7 @@ impl DirectoryQuery {
         self.since = Instant::now();
     }
 
-    fn into_answer(self, key: HostPublicKey, response: Option<DirectoryResponse>) -> Answer {
+    fn into_answer(self, key: IdentityKey, response: Option<DirectoryResponse>) -> Answer {
         let DirectoryQuery { host, attempt, tls, round_trip_time, .. } = self;
         Answer { host, address: attempt.address, key, response, round_trip_time, connection: (attempt, tls) }
     }

@@ -4,7 +4,7 @@
 //! entries for good. A learned address gives up its entry with its member, and the entry that has been vacant longest is
 //! used next. Its generation then changes, which invalidates the connections of the last occupant.
 //!
-//! The order in which a client uses its hosts: by standing, then near before far, then by load, and then by affinity.
+//! A client ranks its hosts by standing, then near before far, then by load, and then by affinity.
 
 mod membership;
 #[cfg(test)]
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_model::Id;
 use strongroom_model::config::{Address, RemoteSlot};
-use strongroom_protocol::directory::{HostPublicKey, MemberAddress};
+use strongroom_protocol::directory::{IdentityKey, MemberAddress};
 use strongroom_protocol::notice::HostNotice;
 use strongroom_protocol::trust::TrustedHosts;
 
@@ -40,7 +40,7 @@ pub(super) struct HostEntry {
     pub(super) generation: u64,
     pub(super) state: HostState,
     /// The key of the host that this address led to last, or that published it.
-    pub(super) key: Option<HostPublicKey>,
+    pub(super) key: Option<IdentityKey>,
     /// The IP address from which the last response came.
     pub(super) peer: Option<SocketAddr>,
     /// An IP address that should be left, because another address of the same name leads to a better host.
@@ -66,9 +66,9 @@ pub(crate) struct HostTable {
     pub(super) trusted: TrustedHosts,
     token: Option<Id>,
     /// The keys that the process trusted first. Any other member has joined since.
-    initial_keys: Vec<HostPublicKey>,
+    initial_keys: Vec<IdentityKey>,
     /// The keys that a member list has dropped. They are never trusted again.
-    dropped_keys: Vec<HostPublicKey>,
+    dropped_keys: Vec<IdentityKey>,
     /// The verified addresses of trusted hosts.
     member_addresses: Vec<MemberAddress>,
     pub(super) is_revoked: bool,
@@ -139,7 +139,7 @@ impl HostTable {
     }
 
     /// Gives an address an entry. Returns `None` if all are occupied.
-    fn occupy(&mut self, address: Address, key: Option<HostPublicKey>, state: HostState) -> Option<usize> {
+    fn occupy(&mut self, address: Address, key: Option<IdentityKey>, state: HostState) -> Option<usize> {
         let longest_vacant = (!self.occupied)
             .iter()
             .min_by_key(|index| self.hosts.get(*index).and_then(|host| host.vacant_since))?;
@@ -169,7 +169,7 @@ impl HostTable {
         self.avoided = (hosts, now + AVOIDANCE_TIME);
     }
 
-    pub(super) fn is_trusted(&self, key: &HostPublicKey) -> bool {
+    pub(super) fn is_trusted(&self, key: &IdentityKey) -> bool {
         self.trusted.keys.contains(key)
     }
 
@@ -178,7 +178,7 @@ impl HostTable {
         &self,
         host: HostIndex,
         generation: u64,
-        key: &HostPublicKey,
+        key: &IdentityKey,
         peer: SocketAddr,
     ) -> bool {
         let is_current =
@@ -285,7 +285,7 @@ impl HostTable {
     /// Whether the address has failed and cannot lead to a missing member, because all of them respond elsewhere. The
     /// configured address of a replaced host thus costs no time.
     fn is_obsolete(&self, host: HostIndex) -> bool {
-        let responds = |key: &HostPublicKey| {
+        let responds = |key: &IdentityKey| {
             let mut hosts = self.occupied.iter().map(|other| &self.hosts[other]);
             hosts.any(|other| other.key.as_ref() == Some(key) && other.state.is_responding())
         };

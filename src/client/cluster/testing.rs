@@ -16,13 +16,13 @@ use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::Id;
 use strongroom_model::config::{Address, RemoteSlot};
 use strongroom_protocol::directory::{
-    ALPN_PROTOCOL, DIRECTORY_REQUEST_BYTE, Directory, DirectoryResponse, HostPublicKey, MemberAddress,
+    ALPN_PROTOCOL, DIRECTORY_REQUEST_BYTE, Directory, DirectoryResponse, IdentityKey, MemberAddress,
     MemberList, SignedMemberList,
 };
 use strongroom_protocol::notice::{Availability, HostNotice};
 use strongroom_protocol::trust::TrustedHosts;
 
-pub(super) fn key(host: u8) -> HostPublicKey {
+pub(super) fn key(host: u8) -> IdentityKey {
     PrivateKey::new(&[host; 32]).unwrap().public()
 }
 

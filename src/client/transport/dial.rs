@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_model::config::{Address, RemoteSlot};
-use strongroom_protocol::directory::HostPublicKey;
+use strongroom_protocol::directory::IdentityKey;
 
 /// The client's timeouts for one service.
 #[derive(Clone, Copy, Debug)]
@@ -75,7 +75,7 @@ pub(crate) enum AddressChoice {
 pub(crate) struct Dialer {
     slot: RemoteSlot,
     /// The keys of the trusted hosts.
-    hosts: Vec<HostPublicKey>,
+    hosts: Vec<IdentityKey>,
     /// `None` for a Unix socket, and during enrolment.
     identity: Option<Arc<ClientIdentity>>,
 }
@@ -83,13 +83,13 @@ pub(crate) struct Dialer {
 impl Dialer {
     pub(crate) fn new(
         slot: RemoteSlot,
-        hosts: Vec<HostPublicKey>,
+        hosts: Vec<IdentityKey>,
         identity: Option<Arc<ClientIdentity>>,
     ) -> Dialer {
         Dialer { slot, hosts, identity }
     }
 
-    pub(crate) fn for_enrolment(slot: RemoteSlot, host: HostPublicKey) -> Dialer {
+    pub(crate) fn for_enrolment(slot: RemoteSlot, host: IdentityKey) -> Dialer {
         Dialer::new(slot, vec![host], None)
     }
 

@@ -2,7 +2,7 @@
 //! client's private key, its certificate, and the pinned TLS public keys of the token's hosts.
 //!
 //! What the client knows about its cluster is in lines between the PEM sections, which older releases skip.
-//! docs/file-format.md specifies them.
+//! docs/internals/file-format.md specifies them.
 
 use crate::transport::{dns_cache, tls};
 use base64::Engine;
@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use strongroom_model::Id;
 use strongroom_model::config::{Address, RemoteSlot};
-use strongroom_protocol::directory::{HostPublicKey, MemberAddress};
+use strongroom_protocol::directory::{IdentityKey, MemberAddress};
 use strongroom_protocol::trust::TrustedHosts;
 
 const TOKEN_FIELD: &str = "Token";
@@ -80,8 +80,9 @@ impl ClientIdentity {
     /// Reads an identity file. Errors have the kind `InvalidInput`, and name the file.
     pub fn read(path: &Path) -> Result<ClientIdentity> {
         let read = std::fs::read(path).and_then(|text| {
-            ClientIdentity::parse(&text)
-                .ok_or_else(|| Error::other("the file is not in the format that `strongroom enroll` writes"))
+            ClientIdentity::parse(&text).ok_or_else(|| {
+                Error::other("the file is not in the format that `strongroom client join` writes")
+            })
         });
         read.map_err(|error| Error::new(ErrorKind::InvalidInput, format!("{}: {error}", path.display())))
     }
@@ -110,7 +111,7 @@ impl ClientIdentity {
     }
 
     /// An identity that knows only its hosts' keys.
-    pub(crate) fn new(key: Vec<u8>, certificate: Vec<u8>, keys: Vec<HostPublicKey>) -> ClientIdentity {
+    pub(crate) fn new(key: Vec<u8>, certificate: Vec<u8>, keys: Vec<IdentityKey>) -> ClientIdentity {
         let hosts = TrustedHosts { number: 0, keys };
         ClientIdentity {
             key,
@@ -206,7 +207,7 @@ fn format_pem_section(tag: &str, der: &[u8]) -> String {
 
 /// Generates an Ed25519 key pair. Returns the private key as PKCS#8 in the form that OpenSSL reads (RFC 8410 §7), and
 /// the public key.
-pub(crate) fn generate_key_pair() -> Result<(Vec<u8>, HostPublicKey)> {
+pub(crate) fn generate_key_pair() -> Result<(Vec<u8>, IdentityKey)> {
     const PKCS8_PREFIX: [u8; 16] =
         [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20];
     let mut key = [&PKCS8_PREFIX[..], &[0; 32]].concat();

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 #[cfg(unix)]
 use strongroom_base::descriptors::DescriptorRegistration;
-use strongroom_protocol::directory::HostPublicKey;
+use strongroom_protocol::directory::IdentityKey;
 
 /// The idle time before TCP keepalives, which keep firewalls from dropping the connection.
 const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(15);
@@ -31,7 +31,7 @@ pub struct Stream {
     wire: TimedSocket,
     tls: Option<Box<Connection>>,
     /// The host's key, on a client's TLS connection.
-    host_key: Option<HostPublicKey>,
+    host_key: Option<IdentityKey>,
     /// Which occupant of its entry the host selector opened this connection for.
     pub(crate) host_generation: u64,
 }
@@ -169,7 +169,7 @@ impl Stream {
     }
 
     /// The host's key, on a client's TLS connection.
-    pub(crate) fn host_key(&self) -> Option<&HostPublicKey> {
+    pub(crate) fn host_key(&self) -> Option<&IdentityKey> {
         self.host_key.as_ref()
     }
 

@@ -16,16 +16,16 @@ use rustls::{
 };
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
-use strongroom_protocol::directory::{ALPN_PROTOCOL, HostPublicKey};
+use strongroom_protocol::directory::{ALPN_PROTOCOL, IdentityKey};
 
 /// The DER bytes that precede an Ed25519 key in its SubjectPublicKeyInfo (RFC 8410 §4).
 const SPKI_PREFIX: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 
-pub fn encode_spki(key: &HostPublicKey) -> Vec<u8> {
+pub fn encode_spki(key: &IdentityKey) -> Vec<u8> {
     [&SPKI_PREFIX[..], key].concat()
 }
 
-pub(crate) fn decode_spki(info: &[u8]) -> Option<HostPublicKey> {
+pub(crate) fn decode_spki(info: &[u8]) -> Option<IdentityKey> {
     info.strip_prefix(&SPKI_PREFIX)?.try_into().ok()
 }
 
@@ -59,7 +59,7 @@ pub fn verify_handshake_signature(
 /// The host keys that a handshake accepts.
 #[derive(Debug)]
 pub enum AcceptedKeys {
-    Pinned(Vec<HostPublicKey>),
+    Pinned(Vec<IdentityKey>),
     /// The host only has to prove that it holds its key. The caller must send nothing but a directory request until it
     /// has checked [`peer_key`].
     Any,
@@ -87,12 +87,12 @@ pub(crate) fn create_client_connection(
     ClientConnection::new(Arc::new(config), name).map_err(io::Error::other)
 }
 
-fn key_of_certificate(certificate: &CertificateDer<'_>) -> Option<HostPublicKey> {
+fn key_of_certificate(certificate: &CertificateDer<'_>) -> Option<IdentityKey> {
     decode_spki(&ParsedCertificate::try_from(certificate).ok()?.subject_public_key_info())
 }
 
 /// The key that the peer has proved to hold. `None` until the handshake is complete.
-pub fn peer_key(tls: &CommonState) -> Option<HostPublicKey> {
+pub fn peer_key(tls: &CommonState) -> Option<IdentityKey> {
     key_of_certificate(tls.peer_certificates().filter(|_| !tls.is_handshaking())?.first()?)
 }
 

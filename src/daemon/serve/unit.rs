@@ -21,7 +21,7 @@ KillMode=mixed
 pub fn render_socket_unit(source: &UnitSource, service: &ServiceConfig) -> Result<String, Failure> {
     let path = format_listen_stream(&service.socket)?;
     let owner = format_user_line(&source.slot.path)?;
-    // Make the service's account the owner of the socket, so that this account can run `serve status`.
+    // Make the service's account the owner of the socket, so that this account can run `host status`.
     let owner = if owner.is_empty() { owner } else { format!("Socket{owner}") };
     Ok(format!(
         "[Unit]\nDescription=Strongroom: programs that use its keys connect here\n\n[Socket]\n\

@@ -1,5 +1,5 @@
 //! Runs this host's etcd as a confined child process, and keeps etcd's members in line with the cluster's.
-//! docs/cluster-design.md explains the rules.
+//! docs/internals/cluster-design.md explains the rules.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_protocol::directory::{Directory, HostPublicKey, MAX_MEMBERS, SignedMemberList};
+use strongroom_protocol::directory::{Directory, IdentityKey, MAX_MEMBERS, SignedMemberList};
 use strongroom_protocol::trust::TrustedHosts;
 use strongroom_replication::member_records;
 use strongroom_token::Token;
@@ -36,7 +36,7 @@ const MAX_INTRODUCTION_LENGTH: usize = MAX_MESSAGE_LENGTH * 3 / 4;
 pub(super) struct Conversation {
     relay: Arc<Relay>,
     /// The key that the other host has proved to hold.
-    key: HostPublicKey,
+    key: IdentityKey,
     pub id: Id,
     /// The other host's last update.
     pub last: Option<Update>,
@@ -55,7 +55,7 @@ impl Drop for Conversation {
 }
 
 impl Conversation {
-    pub(super) fn new(relay: &Arc<Relay>, key: HostPublicKey, remote: IpAddr) -> Conversation {
+    pub(super) fn new(relay: &Arc<Relay>, key: IdentityKey, remote: IpAddr) -> Conversation {
         let id = HostIdentity::from_public_key(key).id;
         Conversation {
             relay: Arc::clone(relay),

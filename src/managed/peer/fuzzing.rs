@@ -10,7 +10,7 @@ use crate::report::{EtcdState, Generation, HostReport};
 use std::fmt::Debug;
 use strongroom_base::codec::Field;
 use strongroom_base::text::needs_escape;
-use strongroom_protocol::directory::HostPublicKey;
+use strongroom_protocol::directory::IdentityKey;
 use strongroom_token::Token;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
@@ -37,7 +37,7 @@ fn round_trip<T: Field + PartialEq + Debug>(message: &[u8]) -> Option<T> {
 }
 
 /// Answers the requests of one connection from the host with this key, until one fails.
-pub fn answer(token: &'static Token, sender: HostPublicKey, requests: &[&[u8]]) {
+pub fn answer(token: &'static Token, sender: IdentityKey, requests: &[&[u8]]) {
     let mut listener = None;
     for request in requests.iter().take(MAX_UNTRUSTED_ROUNDS) {
         let Ok(PeerRequest::Exchange(update)) = decode(request) else { return };
@@ -82,7 +82,7 @@ struct Endpoint {
 }
 
 impl Endpoint {
-    fn new(token: &'static Token, other: HostPublicKey) -> Endpoint {
+    fn new(token: &'static Token, other: IdentityKey) -> Endpoint {
         let [runtime, idle] = [(); 2].map(|()| Builder::new_current_thread().build().unwrap());
         let report = HostReport {
             generation: Some(GENERATION),

@@ -161,7 +161,7 @@ impl Host {
             let known = store.full_record(row.record.header.id).unwrap();
             known.is_none_or(|known| known.record.header.version < row.record.header.version)
         });
-        let written = self.token.write_replicated_changes((&store, self.id), |change| {
+        let written = self.token.write_replicated_changes(&store, self.id, |change| {
             rows.iter().try_for_each(|row| change.apply_remote(row))
         });
         written.unwrap();

@@ -47,7 +47,7 @@ events! {
     /// A user was locked out, after too many wrong passwords or by an officer. With `only=caller`, the lockout applies
     /// only to the remote client or operating system account that sent the passwords.
     Locked = "locked",
-    /// A logout (CN_LOGOUT, CN_APP_FINALIZE, CN_CLOSE_SESSION). With `logins=all`, `serve logout` ended all of the
+    /// A logout (CN_LOGOUT, CN_APP_FINALIZE, CN_CLOSE_SESSION). With `logins=all`, `user logout` ended all of the
     /// user's logins.
     Logout = "logout",
     /// A summary of how often a user logged in and out again in one process. These repeats get no entries of their own.

@@ -255,7 +255,7 @@ impl RawSlotConfig {
                 return Err("service_identity applies only to TLS hosts, not to a Unix socket".into());
             }
             (_, None, _) => {
-                return Err("a slot with TLS hosts requires service_identity, the file that `strongroom enroll` writes".into());
+                return Err("a slot with TLS hosts requires service_identity, the file that `strongroom client join` writes".into());
             }
             _ => return Err("service_account applies only to a Unix socket, not to TLS hosts".into()),
         }

@@ -66,7 +66,7 @@ pub struct RemoteSlot {
     /// `service_account`: the Unix account, by name or UID, that the server behind the Unix socket must run as. If
     /// absent, any account is accepted.
     pub account: Option<String>,
-    /// `service_identity`: the identity file that `strongroom enroll` wrote. It is required for TLS, and absent for a
+    /// `service_identity`: the identity file that `strongroom client join` wrote. It is required for TLS, and absent for a
     /// Unix socket.
     pub identity: Option<PathBuf>,
     /// `service_slot`: the slot's ID on the server. Default 0.

@@ -130,7 +130,7 @@ fn nss_initialization_parameters_are_ignored() {
 /// The example in the manual is valid, and names every option.
 #[test]
 fn manual_shows_every_option() {
-    let page = include_str!("../../../docs/configuration.md");
+    let page = include_str!("../../../docs/reference/configuration.md");
     let blocks: String =
         page.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
     assert!(parse(&blocks).unwrap().slots[0].cluster.is_some());

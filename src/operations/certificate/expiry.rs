@@ -36,7 +36,7 @@ const MAX_NAMES_IN_WARNING: usize = 10;
 pub const RENEW_CERTIFICATE_ADVICE: &str = "Renew the certificates that are in use (`strongroom certificate request KEY`), and delete expired ones \
  (`strongroom certificate delete`), because programs may select an expired certificate instead of its \
  replacement.";
-pub const RENEW_CLIENT_ADVICE: &str = "An officer can extend the client's access with `serve renew NAME --for TIME`. With --renew, it then renews itself \
+pub const RENEW_CLIENT_ADVICE: &str = "An officer can extend the client's access with `client renew NAME --for TIME`. With --renew, it then renews itself \
  while it is in use.";
 
 /// A validity period in Unix seconds. `start` is 0 if it is unknown.

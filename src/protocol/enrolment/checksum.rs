@@ -13,7 +13,7 @@
 //! Older hosts generate a fully random code, which matches neither checksum. If one part of a new invitation is
 //! damaged, the other checksum still matches, so a damaged invitation can be distinguished from an old one.
 
-use crate::directory::HostPublicKey;
+use crate::directory::IdentityKey;
 use crate::enrolment::Invitation;
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -97,16 +97,16 @@ fn has_typo_in_both_parts(invitation: &Invitation) -> bool {
 
 /// Formats the hosts' TLS public keys as the last part of a trust line: `keys:CHECKSUM:KEY,KEY`. The checksum comes
 /// first, so that it survives if the text is truncated.
-pub(super) fn format_keys(keys: &[HostPublicKey]) -> String {
+pub(super) fn format_keys(keys: &[IdentityKey]) -> String {
     let encoded: Vec<String> = keys.iter().map(|key| BASE64_URL_SAFE_NO_PAD.encode(key)).collect();
     format!("keys:{}:{}", keys_checksum(keys), encoded.join(","))
 }
 
-pub(super) fn keys_checksum(keys: &[HostPublicKey]) -> String {
+pub(super) fn keys_checksum(keys: &[IdentityKey]) -> String {
     hex(&compute_truncated_hash(&[b"keys ", &keys.concat()]))
 }
 
 /// The checksum of the first part of a trust line. It also covers the keys, so parts of two lines do not fit together.
-pub(super) fn trust_prefix_checksum(prefix: &str, keys: &[HostPublicKey]) -> String {
+pub(super) fn trust_prefix_checksum(prefix: &str, keys: &[IdentityKey]) -> String {
     hex(&compute_truncated_hash(&[prefix.as_bytes(), keys.as_flattened()]))
 }

@@ -89,11 +89,11 @@ fn explain_missing_line(text: &str, words: &JoinedWords) -> Failure {
     let invite = "to add this host to the cluster, run `strongroom cluster invite NAME` on a member.";
     if parse_enrolment_line(text).is_ok() {
         return Failure::usage("This line enrols a client, and cannot add a host; nothing was changed.")
-            .hint(format!("pass it to `strongroom enroll` on the client. Or, {invite}"));
+            .hint(format!("pass it to `strongroom client join` on the client. Or, {invite}"));
     }
     if parse_trust_line(text).is_ok() {
         return Failure::usage("This line is a list of host keys for a client; nothing was changed.")
-            .hint(format!("pass it to `strongroom enroll --trust` on the client. Or, {invite}"));
+            .hint(format!("pass it to `strongroom client trust` on the client. Or, {invite}"));
     }
     let problem = match words.joined.contains(PREFIX) {
         true => "This join line has a typo, or it was truncated: its checksum is wrong.",

@@ -4,7 +4,7 @@
 use super::checksum::{self, ChecksumVerdict};
 use super::join_line::JoinLine;
 use super::trust_line::TrustLine;
-use crate::directory::HostPublicKey;
+use crate::directory::IdentityKey;
 use crate::enrolment::Invitation;
 use crate::trust::TrustedHosts;
 use base64::Engine;
@@ -141,11 +141,13 @@ pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Failure> {
         .collect();
     let Some(last) = lines.pop() else {
         if parse_trust_line(text).is_ok() {
-            return Err(Failure::usage("This line is a list of host keys from `strongroom serve host-key`, not an enrolment invitation.")
-                .hint("pass this line to --trust."));
+            return Err(Failure::usage(
+                "This line is a list of host keys from `strongroom host key`, not an enrolment invitation.",
+            )
+            .hint("pass this line to `strongroom client trust`."));
         }
         refuse_join_line(&words)?;
-        return Err(Failure::usage("This line is not from `strongroom serve enroll`, or it was truncated.")
+        return Err(Failure::usage("This line is not from `strongroom client invite`, or it was truncated.")
             .hint("copy the whole line again from the output of the command that printed it."));
     };
     // Text with several different invitations is ambiguous, unless it ends with one. In that case use the last
@@ -156,7 +158,7 @@ pub fn parse_enrolment_line(text: &str) -> Result<EnrolmentLine, Failure> {
             .hint("pass only the enrolment line for this machine."));
     }
     if last.verdict == ChecksumVerdict::Mistyped {
-        return Err(build_checksum_error("serve enroll"));
+        return Err(build_checksum_error("client invite"));
     }
     Ok(last)
 }
@@ -168,7 +170,7 @@ fn refuse_join_line(words: &JoinedWords) -> Result<(), Failure> {
     }
     Err(Failure::usage("This line adds a host to a cluster, and is not for a client. Nothing was sent or changed.")
         .hint(
-            "pass it to `strongroom cluster join` on the new host. For a client, run `strongroom serve enroll NAME` on \
+            "pass it to `strongroom cluster join` on the new host. For a client, run `strongroom client invite NAME` on \
              one of the hosts.",
         ))
 }
@@ -182,14 +184,13 @@ fn build_checksum_error(command: &str) -> Failure {
 pub fn parse_trust_line(text: &str) -> Result<TrustLine, Failure> {
     let words = split_into_words(text);
     let (mut found, mut previous_line) = (Vec::new(), 0);
-    let mut failure =
-        Failure::usage("This line is not from `strongroom serve host-key`, or it was truncated.")
-            .hint("copy the whole line again from the output of the command that printed it.");
+    let mut failure = Failure::usage("This line is not from `strongroom host key`, or it was truncated.")
+        .hint("copy the whole line again from the output of the command that printed it.");
     for (start, prefix) in words.joined.match_indices("keys:") {
         match parse_host_keys_at(&words, start + prefix.len()) {
             Ok(Some(keys)) => {
                 let line = parse_trust_prefix(&words, previous_line..start, keys);
-                found.push(line.ok_or_else(|| build_checksum_error("serve host-key"))?);
+                found.push(line.ok_or_else(|| build_checksum_error("host key"))?);
                 previous_line = start;
             }
             Ok(None) => {}
@@ -206,11 +207,7 @@ pub fn parse_trust_line(text: &str) -> Result<TrustLine, Failure> {
 
 /// Completes a trust line from the text in `range`, which precedes its keys. Returns `None` if the line's first part is
 /// damaged. That part is recognised by its start or its end, because one typo cannot destroy both.
-fn parse_trust_prefix(
-    words: &JoinedWords,
-    range: Range<usize>,
-    keys: Vec<HostPublicKey>,
-) -> Option<TrustLine> {
+fn parse_trust_prefix(words: &JoinedWords, range: Range<usize>, keys: Vec<IdentityKey>) -> Option<TrustLine> {
     let text = &words.joined[range.clone()];
     let start = text.rmatch_indices("token:").find_map(|(start, label)| {
         let (token, rest) = text[start + label.len()..].split_once('/')?;
@@ -239,10 +236,7 @@ fn parse_trust_prefix(
 }
 
 /// Parses the host keys that follow the `keys:` prefix. Returns `None` if the text there is not a key list.
-fn parse_host_keys_at(
-    words: &JoinedWords,
-    mut position: usize,
-) -> Result<Option<Vec<HostPublicKey>>, Failure> {
+fn parse_host_keys_at(words: &JoinedWords, mut position: usize) -> Result<Option<Vec<IdentityKey>>, Failure> {
     let checksum = words.joined[position..].split_once(':').map(|(checksum, _)| checksum);
     let checksum = checksum.filter(|checksum| checksum.len() < KEY_BASE64_LENGTH);
     position += checksum.map_or(0, |checksum| checksum.len() + 1);
@@ -251,7 +245,7 @@ fn parse_host_keys_at(
         let decoded = words
             .digits_at(position, KEY_BASE64_LENGTH, is_base64)
             .and_then(|key| BASE64_URL_SAFE_NO_PAD.decode(key).ok());
-        let Some(key) = decoded.and_then(|key| HostPublicKey::try_from(key).ok()) else { break };
+        let Some(key) = decoded.and_then(|key| IdentityKey::try_from(key).ok()) else { break };
         keys.push(key);
         position += KEY_BASE64_LENGTH;
         let rest = &words.joined[position..];
@@ -262,11 +256,7 @@ fn parse_host_keys_at(
             _ => position += usize::from(rest.starts_with(',')),
         }
     }
-    if checksum.is_some() && !keys.is_empty() {
-        Err(build_checksum_error("serve host-key"))
-    } else {
-        Ok(None)
-    }
+    if checksum.is_some() && !keys.is_empty() { Err(build_checksum_error("host key")) } else { Ok(None) }
 }
 
 /// Returns whether the word at `start` is exactly one base64-encoded public key.

@@ -15,7 +15,7 @@ use strongroom_model::mechanism::{self, ParamShape};
 /// The mechanism type that encodes a NULL mechanism pointer, with which a client cancels an operation.
 const NULL_MECHANISM: u32 = u32::MAX;
 
-/// A mechanism parameter in its C form. Its pointers refer to the request, or to fields of the enclosing `Mechanism`.
+/// A mechanism parameter in its C form. Its pointers refer to the request, or to fields of the enclosing `RpcMechanism`.
 enum Parameter {
     None,
     Bytes(Vec<u8>),

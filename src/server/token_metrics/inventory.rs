@@ -1,6 +1,6 @@
 //! Running totals of a token's objects and users, kept from its [`InventoryFeed`].
 //!
-//! Finds the next expiry among a token's public certificates. As in `strongroom expiring`, a certificate does not count
+//! They include the next expiry among a token's public certificates. As in `strongroom expiring`, a certificate does not count
 //! once it has been renewed, or its key has been retired.
 
 use cryptoki_sys::*;

@@ -1,7 +1,7 @@
 //! Per-client login allowlists. A service checks the allowlist before it verifies a password, so that a client cannot
 //! lock out other clients' users by guessing.
 //!
-//! A service's cache of its enrolled clients. It follows the token's change log, so that an unchanged client costs no read.
+//! A service caches its enrolled clients. It follows the token's change log, so that an unchanged client costs no read.
 
 use crate::audit::AuditProcess;
 use crate::audit::failure_source::FailureSource;

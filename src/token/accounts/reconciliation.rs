@@ -1,4 +1,6 @@
-//! Reconciliation after a network partition, so that conflicting writes never lose a key.
+//! Moves a user's objects to other user keys: after a conflict, and when a temporary password is replaced.
+//!
+//! # Reconciliation after a network partition, so that conflicting writes never lose a key.
 //!
 //! When two versions of a user record conflict, one is discarded (`store::merge`). The discarded version may be the
 //! only one that has some of the user's keys, or has them escrowed under a new reset key. So every host that resolves

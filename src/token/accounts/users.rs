@@ -37,7 +37,7 @@ pub(super) struct CredentialChange<'a> {
 
 impl Token {
     /// C_SetPIN: changes the password of the logged-in user, or of the default user in a public session. Both PINs may
-    /// start with the user's `name:`. If the change renews the user's keys (`key_renewal.rs`), earlier logins end and
+    /// start with the user's `name:`. If the change renews the user's keys (`reconciliation.rs`), earlier logins end and
     /// the replacement login is returned.
     pub fn set_pin(&self, access: Access<'_>, old: &[u8], new: &[u8]) -> Result<Option<Arc<Login>>> {
         self.change_password(access, old, new, false)

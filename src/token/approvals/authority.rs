@@ -15,7 +15,7 @@ pub(crate) struct ApproverGroup {
     pub title: String,
     pub needs: usize,
     pub keys: Vec<ApproverKey>,
-    /// Those of `keys` that were removed from the registry, but that a closed key cannot spare (`removals.rs`).
+    /// Those of `keys` that were removed from the registry, but that a closed key cannot spare (`registry.rs`).
     pub indispensable: Vec<ApproverKey>,
     /// What else the approvals depend on, such as the id of a closed key's dealing.
     pub binding: Vec<u8>,

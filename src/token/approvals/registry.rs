@@ -3,7 +3,7 @@
 //! Both are in one record, so a conflict between hosts selects one whole state and never mixes two. The record's strictness
 //! counts the approved changes, so no number of changes that an officer makes alone outranks one of them.
 //!
-//! The keys of approvers who were removed. A removal is final, and no closed key can prevent it.
+//! Marks hold the keys of removed approvers. A removal is final, and no closed key can prevent it.
 //!
 //! A closed key that has too few registered approvers accepts the keys that were removed last, as many as it needs.
 //! Otherwise one officer could destroy it by removing its approvers. Removing more never brings back an earlier one.

@@ -46,7 +46,7 @@ impl PendingAuditEntry {
         match self.event {
             // A lockout after wrong passwords, as opposed to `user lock`.
             Event::Locked => self.actor.is_none(),
-            // The deferred entry of an ordinary logout, as opposed to `serve logout`.
+            // The deferred entry of an ordinary logout, as opposed to `user logout`.
             Event::Logout => self.user.is_none(),
             // Password checks, and the maintenance that follows them.
             Event::Login | Event::LoginFailed | Event::LoginsRepeated | Event::AccessRefused => true,

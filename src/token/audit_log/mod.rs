@@ -7,7 +7,7 @@
 //! Logouts, and logins with a cached password, are only counted in memory, because a durable write would cost more than
 //! the login itself. The counts are added with the next write, or when the library is finalised.
 //!
-//! Audits two kinds of configuration change: which key-protection rules this host relaxes, and whether FIPS 140-3
+//! Two settings are audited too: which key-protection rules this host relaxes, and whether FIPS 140-3
 //! approved-only mode is on. A change is recorded at the first login after it, because nothing else reveals when the
 //! configuration file was edited.
 

@@ -1,7 +1,7 @@
 //! Reading and verifying the audit log. Only officers and auditors may read entries, but anyone who can open the token file may
 //! verify it.
 //!
-//! Finds out from the audit log whether an administrative request was executed, after a service has lost its memory of it.
+//! The log also tells whether an administrative request was executed, after a service has lost its memory of it.
 
 use crate::audit::chain::{AuditChainReport, ChainVerifier};
 use crate::audit::request::REQUEST_ID_DETAIL;

@@ -292,7 +292,7 @@ impl Token {
             let approved = self.require_restore_approval(change, officer, act, keys, &closed_keys)?;
             closed_keys
                 .iter()
-                .try_for_each(|key| closed::record_restored_key(change, key.record.header.id))?;
+                .try_for_each(|key| closed::record_restored_hosts(change, key.record.header.id))?;
             let (survivors, objects) = (restore.capture(change)?, notices::list_object_ids(change)?);
             change.delete_all_records()?;
             if with_log {

@@ -1,7 +1,7 @@
 //! Scheduled backups and retention: stores the schedule in the token record, lists the backups in a directory, and
 //! prunes old ones.
 //!
-//! The time of the last backup that a client has stored. The host has no file of that backup, so it keeps the time in the
+//! A client may have stored the last backup. The host has no file of that backup, so it keeps the time in the
 //! token file. The record is neither replicated nor part of a backup.
 //!
 //! Pruning must know which host created a backup. The token id is not enough: clones (independent copies) of a token share it,
@@ -273,8 +273,8 @@ impl Token {
     /// record of one. Reads one row of the token file, and requires no login.
     pub fn last_client_backup(&self) -> Result<Option<SystemTime>> {
         let store = self.store()?;
-        let Some(sealed) = store.local_value(ROW_NAME)? else { return Ok(None) };
-        let made = user_keys::unwrap(&store.derived_secret(WRAPPING_KEY_LABEL), &store.token_id().0, &sealed);
+        let Some(sealed) = store.local_value(LAST_BACKUP_ROW)? else { return Ok(None) };
+        let made = user_keys::unwrap(&store.derived_secret(LAST_BACKUP_LABEL), &store.token_id().0, &sealed);
         let made = made.ok().and_then(|bytes| <[u8; 8]>::try_from(&bytes[..]).ok()).map(u64::from_be_bytes);
         Ok(made.and_then(|made| UNIX_EPOCH.checked_add(Duration::from_secs(made))))
     }
@@ -289,9 +289,9 @@ impl Token {
             return Ok(());
         }
         self.write(&*self.store()?, WriteDurability::OnDisk, |change| {
-            let key = change.derived_secret(WRAPPING_KEY_LABEL);
+            let key = change.derived_secret(LAST_BACKUP_LABEL);
             let sealed = user_keys::wrap(&key, &change.token_id().0, &made.min(now).to_be_bytes())?;
-            change.set_local_value(ROW_NAME, &sealed)
+            change.set_local_value(LAST_BACKUP_ROW, &sealed)
         })
     }
 
@@ -335,8 +335,8 @@ fn select_expired_backups(
     if last_good.is_some() { expired } else { Vec::new() }
 }
 
-const ROW_NAME: &str = "last-client-backup";
-const WRAPPING_KEY_LABEL: &[u8] = b"last client backup";
+const LAST_BACKUP_ROW: &str = "last-client-backup";
+const LAST_BACKUP_LABEL: &[u8] = b"last client backup";
 
 /// Classifies backups by their origin.
 pub(super) struct BackupOriginClassifier<'a> {

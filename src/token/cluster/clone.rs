@@ -24,7 +24,7 @@ pub(crate) fn leave_cluster(change: &mut WriteTransaction<'_>) -> Result<()> {
     // No key is as old as the new identity.
     closed::closed_keys(change)?
         .iter()
-        .try_for_each(|key| closed::record_restored_key(change, key.record.header.id))?;
+        .try_for_each(|key| closed::record_restored_hosts(change, key.record.header.id))?;
     change.append_audit_entry(
         PendingAuditEntry::of(Event::ApplianceMade).detail("appliance", host.fingerprint()),
     )

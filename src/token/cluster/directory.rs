@@ -19,7 +19,7 @@ use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_model::Id;
 use strongroom_model::config::Address;
 use strongroom_protocol::directory::{
-    Directory, HostPublicKey, MAX_MEMBERS, MemberAddress, MemberList, Signature, SignedMemberList,
+    Directory, IdentityKey, MAX_MEMBERS, MemberAddress, MemberList, Signature, SignedMemberList,
 };
 use strongroom_store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
@@ -51,11 +51,11 @@ impl MemberHistory {
         Ok(MemberHistory { present: MemberList { number, token: records.token_id(), hosts }, removed })
     }
 
-    fn was_removed(&self, host: &HostPublicKey) -> bool {
+    fn was_removed(&self, host: &IdentityKey) -> bool {
         self.removed.contains(&HostIdentity::from_public_key(*host).id)
     }
 
-    fn knows(&self, host: &HostPublicKey) -> bool {
+    fn knows(&self, host: &IdentityKey) -> bool {
         self.present.hosts.contains(host) || self.was_removed(host)
     }
 
@@ -71,7 +71,7 @@ impl MemberHistory {
 /// The signatures among `entries`, not yet verified.
 fn list_signatures(
     entries: &[(RecordHeader, DirectoryEntry)],
-) -> impl Iterator<Item = (&MemberList, &(HostPublicKey, Signature))> {
+) -> impl Iterator<Item = (&MemberList, &(IdentityKey, Signature))> {
     entries.iter().filter_map(|(_, entry)| match entry {
         DirectoryEntry::List(signed) => Some((&signed.list, signed.signatures.first()?)),
         DirectoryEntry::Address(_) | DirectoryEntry::Invitation(_) => None,
@@ -84,14 +84,14 @@ fn collect_lists(
     entries: &[(RecordHeader, DirectoryEntry)],
     history: &MemberHistory,
 ) -> Vec<SignedMemberList> {
-    let mut votes: BTreeMap<(u64, HostPublicKey), BTreeMap<&MemberList, Signature>> = BTreeMap::new();
+    let mut votes: BTreeMap<(u64, IdentityKey), BTreeMap<&MemberList, Signature>> = BTreeMap::new();
     for (list, (signer, signature)) in list_signatures(entries) {
         let may_sign = list.hosts.contains(signer) || history.was_removed(signer);
         if history.admits(list) && may_sign && list.is_signed_by(signer, signature) {
             votes.entry((list.number, *signer)).or_default().insert(list, *signature);
         }
     }
-    let mut lists: BTreeMap<&MemberList, Vec<(HostPublicKey, Signature)>> = BTreeMap::new();
+    let mut lists: BTreeMap<&MemberList, Vec<(IdentityKey, Signature)>> = BTreeMap::new();
     for ((_, signer), signed) in votes.into_iter().filter(|(_, signed)| signed.len() == 1) {
         signed
             .into_iter()
@@ -107,7 +107,7 @@ fn collect_lists(
 /// Finds the newest valid address of a host.
 fn find_address<'a>(
     entries: &'a [(RecordHeader, DirectoryEntry)],
-    host: &HostPublicKey,
+    host: &IdentityKey,
 ) -> Option<(RecordHeader, &'a PublishedAddress)> {
     let addresses = entries.iter().filter_map(|(header, entry)| match entry {
         DirectoryEntry::Address(address) if address.signed.host == *host => Some((*header, address)),

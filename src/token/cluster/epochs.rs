@@ -312,7 +312,7 @@ impl Token {
     /// Stores a new epoch (cluster key generation) locally, after its record has been written to etcd.
     pub fn store_epoch(&self, access: Access<'_>, store: &Store, new: &ProposedEpoch) -> Result<()> {
         let member = store.member_id()?.ok_or(Error::ActionProhibited)?;
-        self.write_replicated_changes((store, member), |change| {
+        self.write_replicated_changes(store, member, |change| {
             // The replication agent may already have received the epoch record from etcd and stored it.
             if change.load(RecordKind::Epoch, new.row.record.header.id)?.is_none() {
                 change.apply_remote(&new.row)?;

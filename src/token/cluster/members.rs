@@ -331,7 +331,8 @@ impl Token {
     /// the token file no longer belongs to `member`.
     pub fn write_replicated_changes<T>(
         &self,
-        (store, member): (&Store, Id),
+        store: &Store,
+        member: Id,
         f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
     ) -> Result<T> {
         // No disk sync is needed: the other members have these changes and can send them again.

@@ -3,12 +3,12 @@
 //! `model::object::closed` has the cryptography. `terms` answers the questions of those who cannot decrypt a key's record,
 //! `changes` decides which changes need approval, and `hosts` knows which hosts are as old as a key. Opening a key is in `openings`.
 //!
-//! The hosts that a token had when a closed key was made. An approver's command sends any other host no share until the
+//! A closed key records the hosts that its token had. An approver's command sends any other host no share until the
 //! approver has accepted it, because one officer may have added it.
 //!
 //! Release 0.4.0 does not record them. For its keys, the hosts are recorded before they next change.
 //!
-//! Which changes to a closed key need its approvers: all but those that only restrict it.
+//! All changes to a closed key need its approvers, except those that only restrict it.
 //!
 //! Turning a usage off is no such restriction. It cannot be undone, so it would let one person make the key useless.
 
@@ -106,7 +106,7 @@ pub(super) fn close_new_key(change: &mut WriteTransaction<'_>, id: Id, key: &mut
         return Ok(());
     }
     deal(change, key, KeyApprovers::of(key)?)?;
-    record_new_key(change, id, None)
+    record_hosts_of_new_key(change, id, None)
 }
 
 /// Like [`close_new_key`], for the version with this `id` that succeeds `predecessor`. It is dealt to those who have
@@ -121,7 +121,7 @@ pub(super) fn close_next_version(
         return close_new_key(change, id, key);
     }
     deal(change, key, Dealing::of(predecessor.key.object())?.approvers)?;
-    record_new_key(change, id, Some(predecessor.header.id))
+    record_hosts_of_new_key(change, id, Some(predecessor.header.id))
 }
 
 fn deal(change: &mut WriteTransaction<'_>, key: &mut Object, approvers: KeyApprovers) -> Result<()> {
@@ -312,25 +312,31 @@ fn find_original_hosts(records: &impl ReadRecords, key: Id) -> Result<Vec<Id>> {
     Ok(original)
 }
 
-fn record(change: &mut WriteTransaction<'_>, key: Id, hosts: Vec<Id>) -> Result<()> {
+fn record_hosts(change: &mut WriteTransaction<'_>, key: Id, hosts: Vec<Id>) -> Result<()> {
     hosts.into_iter().try_for_each(|host| Mark::OriginalHost { host, key }.raise(change, 1))?;
     Mark::HostsRecorded(key).raise(change, 1)
 }
 
 /// Records the hosts of a new key. A later version has those of its `predecessor`.
-fn record_new_key(change: &mut WriteTransaction<'_>, key: Id, predecessor: Option<Id>) -> Result<()> {
-    record(change, key, find_original_hosts(change, predecessor.unwrap_or(key))?)
+fn record_hosts_of_new_key(
+    change: &mut WriteTransaction<'_>,
+    key: Id,
+    predecessor: Option<Id>,
+) -> Result<()> {
+    record_hosts(change, key, find_original_hosts(change, predecessor.unwrap_or(key))?)
 }
 
 /// Records the hosts of the keys that have none yet. Call it before a host joins or gets a new identity, and before a
 /// restore.
 pub(crate) fn record_original_hosts(change: &mut WriteTransaction<'_>) -> Result<()> {
-    closed_keys(change)?.iter().try_for_each(|key| record_new_key(change, key.record.header.id, None))
+    closed_keys(change)?
+        .iter()
+        .try_for_each(|key| record_hosts_of_new_key(change, key.record.header.id, None))
 }
 
 /// Records that no host is as old as a key that a restore brings, unless the token knows the key from before.
-pub(crate) fn record_restored_key(change: &mut WriteTransaction<'_>, key: Id) -> Result<()> {
-    record(change, key, Vec::new())
+pub(crate) fn record_restored_hosts(change: &mut WriteTransaction<'_>, key: Id) -> Result<()> {
+    record_hosts(change, key, Vec::new())
 }
 
 /// Returns whether an attribute's new value is a restriction that is at least as strict as the key's present one.

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
     use strongroom_base::format::hex;
 
-    /// Python computed the ids from docs/file-format.md.
+    /// Python computed the ids from docs/internals/file-format.md.
     #[test]
     fn marks_have_the_documented_ids() {
         let (one, two) = (Id([1; 16]), Id([2; 16]));

@@ -2,7 +2,7 @@
 //! in a separate process.
 //!
 //! Each user has a separate reset key. When the user is created, and at each password change, it is split into one
-//! Shamir share per current shareholder (`shareholders.rs`). The shares are stored in the user record as HPKE
+//! Shamir share per current shareholder. The shares are stored in the user record as HPKE
 //! ciphertexts, as is a pending reset request. To approve, an officer decrypts their share and re-encrypts it for the
 //! requester, bound to the request. An approval therefore reveals nothing about other users, and fewer shares than the
 //! threshold reveal nothing at all.

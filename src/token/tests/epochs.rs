@@ -29,7 +29,7 @@ fn load_all_records(token: &Token) -> Vec<RecordRow> {
 fn write_as_cluster_member<T>(token: &Token, f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>) -> T {
     let store = token.store().unwrap();
     let member = store.member_id().unwrap().unwrap();
-    let result = token.write_replicated_changes((&store, member), f).unwrap();
+    let result = token.write_replicated_changes(&store, member, f).unwrap();
     store.refresh().unwrap();
     result
 }

@@ -48,7 +48,7 @@ fn formats_are_raised_only_when_every_member_has_reported_the_level() {
     assert_eq!([file_format(&token), file_format(&second)], [5, 4]);
     let receive =
         |change: &mut strongroom_store::WriteTransaction<'_>| change.insert_new_remote_records(&sent);
-    second.write_replicated_changes((&second.store().unwrap(), second_id), receive).unwrap();
+    second.write_replicated_changes(&second.store().unwrap(), second_id, receive).unwrap();
     assert_eq!(file_format(&second), 5);
 
     // A host that joins later has the marker before its first sync, and blocks nothing while its level is unknown.

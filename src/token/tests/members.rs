@@ -26,7 +26,7 @@ pub(crate) fn drain_outbox(token: &Token) -> Vec<RecordRow> {
     let sent = store.list_unreplicated_records(1000, |_| true).unwrap();
     let as_member = (&*store, store.member_id().unwrap().unwrap());
     token
-        .write_replicated_changes(as_member, |change| {
+        .write_replicated_changes(as_member.0, as_member.1, |change| {
             sent.iter().try_for_each(|whole| change.mark_replicated(whole))
         })
         .unwrap();
@@ -129,7 +129,7 @@ fn host_joins_with_officer_approval_and_confirmation_code() {
         let sent = drain_outbox(&token);
         let adopt =
             |change: &mut WriteTransaction<'_>| sent.iter().try_for_each(|whole| change.apply_remote(whole));
-        two.write_replicated_changes((&store, request.member.id), adopt).unwrap();
+        two.write_replicated_changes(&store, request.member.id, adopt).unwrap();
     };
     pass_on();
     token.rename(read_write_access(&officer), "renamed").unwrap();
@@ -162,7 +162,9 @@ fn outbox_tracks_unreplicated_records() {
     let old = store.list_unreplicated_records(10, |_| true).unwrap();
     token.modify(read_write_access(&alice), handle, label_template("newer")).unwrap();
     let as_member = (&*store, store.member_id().unwrap().unwrap());
-    token.write_replicated_changes(as_member, |change| change.mark_replicated(&old[0])).unwrap();
+    token
+        .write_replicated_changes(as_member.0, as_member.1, |change| change.mark_replicated(&old[0]))
+        .unwrap();
     assert_eq!(store.count_unreplicated().unwrap(), 1);
     // Destroying an object replicates a tombstone that has no wrapped keys or search terms.
     token.destroy(read_write_access(&alice), handle).unwrap();
@@ -178,7 +180,7 @@ fn outbox_tracks_unreplicated_records() {
         (reinitialised.member_id().unwrap(), reinitialised.store().unwrap().count_unreplicated().unwrap()),
         (None, 0)
     );
-    let late = token.write_replicated_changes(as_member, |change| change.apply_remote(made));
+    let late = token.write_replicated_changes(as_member.0, as_member.1, |change| change.apply_remote(made));
     assert_eq!(late, Err(Error::TokenNotRecognized));
 }
 
@@ -200,7 +202,9 @@ fn unreplicated_count_up_to_a_mark_excludes_later_writes() {
     let first = store.list_unreplicated_records(10, |_| true).unwrap();
     insert_object(&token, read_write_access(&alice), make_aes_key("second", true)).unwrap();
     let as_member = (&*store, store.member_id().unwrap().unwrap());
-    token.write_replicated_changes(as_member, |change| change.mark_replicated(&first[0])).unwrap();
+    token
+        .write_replicated_changes(as_member.0, as_member.1, |change| change.mark_replicated(&first[0]))
+        .unwrap();
     assert_eq!((store.count_unreplicated_up_to(mark).unwrap(), store.count_unreplicated().unwrap()), (0, 1));
 }
 
@@ -245,7 +249,7 @@ fn quorum_write_reports_its_outcome() {
                             false => change.mark_replicated(whole),
                         })
                     };
-                    return other.write_replicated_changes(as_member, settled).unwrap();
+                    return other.write_replicated_changes(as_member.0, as_member.1, settled).unwrap();
                 }
                 std::thread::sleep(std::time::Duration::from_millis(1));
             }

@@ -4,6 +4,7 @@ start_nodes 3 --open-volumes
 create_image 0.4.0 "$TEST_EARLIER_RELEASES/656116e"
 git -c safe.directory="$root" -C "$root" archive --prefix old/ 656116e:examples/helm | tar -x
 cp old/application.yaml .
+sed -i 's/strongroom client invite/strongroom serve enroll/' README.md # The pods of 0.4.0 know only this name.
 
 step "the page creates the Secret" play_block "Install the chart" 1
 step "the chart of 0.4.0 forms a cluster" roll_out helm install strongroom old/strongroom \

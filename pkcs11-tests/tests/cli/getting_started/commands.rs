@@ -127,9 +127,9 @@ fn init_explains_its_prompts_and_asks_again_after_a_mistake() {
         .iter()
         .fold(&*shown, |rest, part| rest.split_once(part).unwrap_or_else(|| panic!("{part}: {shown}")).1);
     expect_success(home, "STRONGROOM_PASSWORD=user1234 strongroom key list");
-    assert!(
-        run_in_terminal(home, "", "strongroom user list").contains("an officer or `strongroom init` set")
-    );
+    let table = run_in_terminal(home, "", "strongroom user list");
+    assert!(table.contains("  temporary  ") && table.contains("a temporary password"), "{table}");
+    assert!(expect_success(home, "strongroom user list").contains("  given  "));
     let again = expect_failure(home, 1, "strongroom init");
     assert!(again.contains("--skip-existing") && !again.contains("C_InitToken"), "{again}");
     assert_eq!(run_json(home, "strongroom init --skip-existing --json")["skipped"], true);
@@ -283,7 +283,7 @@ fn doctor_has_colours_only_at_a_terminal() {
     std::fs::write(home.path().join("c.toml"), "log = \"/nosuch/strongroom.log\"\n").expect("file");
     let doctor = "strongroom --config c.toml doctor --quick";
     let coloured = run_in_terminal(home.path(), "", doctor);
-    assert!(coloured.contains("\x1b[1;31mwrong\x1b[0m"), "{coloured}");
+    assert!(coloured.contains("\x1b[1;31merror\x1b[0m"), "{coloured}");
     assert!(!run_in_terminal(home.path(), "", &format!("NO_COLOR=1 {doctor}")).contains('\x1b'));
     assert!(!expect_failure(home.path(), 1, &format!("TERM=xterm {doctor}")).contains('\x1b'));
 }

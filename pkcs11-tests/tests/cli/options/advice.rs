@@ -41,13 +41,15 @@ fn split_words(line: &str) -> Vec<&str> {
 
 /// Returns whether `words` merely mention a command, perhaps with options. Such a mention may omit required arguments.
 fn is_bare_command_reference(mut words: &[&str]) -> bool {
-    while let ["--config" | "--slot", _, rest @ ..] | ["quorum", "request", rest @ ..] = words {
+    while let ["--config" | "--slot", _, rest @ ..] | ["quorum" | "approval", "request", rest @ ..] = words {
         words = rest;
     }
     let command = tree().command_of(&words.join(" "));
     let rest = &words[command.split_whitespace().count()..];
-    let is_alias = matches!(words, ["user", "set-password"] | ["key", "export" | "generate"]);
-    is_alias || rest.first().is_none_or(|word| word.starts_with("--"))
+    let is_alias = matches!(words, ["user", "set-password"] | ["key", "generate"]);
+    // The hints that a host sends have released names, which the help does not list.
+    let is_released = matches!(words, ["enroll"] | ["serve" | "quorum" | "reset", _]);
+    is_alias || is_released || rest.first().is_none_or(|word| word.starts_with("--"))
 }
 
 pub fn collect_parse_failures(lines: &BTreeSet<String>) -> Vec<String> {
@@ -114,7 +116,11 @@ fn command_lines_in_the_source_and_the_help_parse() {
         // Handle `{…}` format placeholders: drop those attached to a word (extra options), and replace the others with
         // `1`. Then skip lines whose command name was itself a placeholder.
         let line = replace(&replace(&line, r"([a-z}])\{\w*\}", "$1"), r"\{\w*\}", "1");
-        lines.extend(Some(line).filter(|line| !line.trim_start_matches("quorum request ").starts_with('1')));
+        lines.extend(Some(line).filter(|line| {
+            !line.starts_with('1')
+                && !line.contains("quorum request 1")
+                && !line.contains("approval request 1")
+        }));
     }
     // Help texts may mention a subcommand without the leading `strongroom`, as in `key list`.
     let mention = Regex::new(r"`(?:strongroom )?([a-z-]+) ([^`]+)`").expect("pattern");

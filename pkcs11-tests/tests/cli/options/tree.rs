@@ -33,10 +33,7 @@ impl CommandTree {
             let names = option.captures_iter(text).map(|found| found[1].to_owned());
             names.filter(|name| name != "--help" && name != "--version").collect()
         };
-        let list = help.split_once("\nCommands:\n").map_or("", |(_, rest)| rest);
-        let rows = list.lines().take_while(|row| !row.is_empty()).filter(|row| !row.starts_with("   "));
-        let subcommands: Vec<_> =
-            rows.filter_map(|row| row.split_whitespace().next()).filter(|name| *name != "help").collect();
+        let subcommands = cli::list_subcommands(&help);
         let mut own = options(&help);
         if command.is_empty() {
             self.global_options = own;

@@ -1,6 +1,6 @@
 //! Runs the transcripts on an officer's TLS client, and compares each command's output with its output on the host.
 //!
-//! Two tables of docs/remote-administration.md control this. The commands in "What still needs a host" run on the token
+//! Two tables of docs/reference/remote-administration.md control this. The commands in "What still needs a host" run on the token
 //! file. Each row of "Differences from a host" has its entries in [`IGNORED`] or [`REPLACED`].
 
 use super::{
@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::LazyLock;
 
-const MANUAL: &str = include_str!("../../../../docs/remote-administration.md");
+const MANUAL: &str = include_str!("../../../../docs/reference/remote-administration.md");
 
 /// Selects the client's configuration, unless the page has selected that of another token.
 const SELECT_CLIENT: &str =
@@ -47,7 +47,7 @@ const REPLACED: [(&str, &str, &str, &str); 5] = [
         "strongroom interactive",
         "(?s)alice can log in now.*There is no user alice",
     ),
-    ("own-records", "programs.md", "strongroom serve clients", r"\ndesk "),
+    ("own-records", "programs.md", "strongroom client list", r"\ndesk "),
     (
         "attribution",
         "audit-retention.md",

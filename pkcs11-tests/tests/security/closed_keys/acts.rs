@@ -70,7 +70,7 @@ fn an_approval_counts_only_for_its_key_its_arguments_and_the_keys_approvers() {
 fn new_versions_need_approval_and_are_closed_too() {
     let office = Office::with_root();
     let rotated = office.approvers.assert_covered(&office.local, "key-rotate", &words("key rotate root"));
-    assert_contains(&rotated, "quorum request key rotate root --finish");
+    assert_contains(&rotated, "approval request key rotate root --finish");
     office.assert_signs_only_while_open(&["bob", "carol"], "root.next");
     office.assert_needs_approval(&words("key rotate root --retire-now"));
     office.local.run(&words("key export root.next --out next.pem"));

@@ -30,7 +30,7 @@ impl Office {
     }
 }
 
-/// Threat model, "Two-person control": an officer's password before the quorum is set
+/// Threat model, "Two-person control": an officer's password before the approval policy is set
 #[test]
 fn officer_on_the_host_undoes_an_invented_quorum_and_the_locks_under_it() {
     let (office, invented) = (Office::with_root(), Approvers::generate(&["x", "y"]));

@@ -1,5 +1,5 @@
 //! The permitted differences between a local and a remote slot, as listed in the table "Through a service" of
-//! `docs/differences.md`. Nothing else in the test tolerates a difference.
+//! `docs/reference/pkcs11.md`. Nothing else in the test tolerates a difference.
 
 use super::model::{Model, Operation};
 use super::step::{Outcome, Step};
@@ -33,9 +33,9 @@ const MAX_REPLAYED_BYTES: usize = 64 << 10;
 const KEY_ERRORS: [&str; 3] =
     ["CKR_KEY_HANDLE_INVALID", "CKR_KEY_FUNCTION_NOT_PERMITTED", "CKR_KEY_INDIGESTIBLE"];
 
-/// Returns the identifiers of the differences that the table in `docs/differences.md` lists.
+/// Returns the identifiers of the differences that the table in `docs/reference/pkcs11.md` lists.
 pub fn parse_documented_difference_ids() -> Vec<&'static str> {
-    let manual = include_str!("../../../../docs/differences.md");
+    let manual = include_str!("../../../../docs/reference/pkcs11.md");
     let (_, section) = manual.split_once("\n## Through a service\n").expect("the section");
     let rows =
         section.lines().take_while(|line| !line.starts_with("## ")).filter(|line| line.starts_with('|'));

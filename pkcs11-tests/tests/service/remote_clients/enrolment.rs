@@ -207,7 +207,7 @@ fn trust_line_is_accepted_only_if_intact() {
         }
     }
     assert_eq!(fs::read(identity_path(&client)).expect("the client's key file"), before);
-    assert_contains(&run_expecting_failure(&client, &["enroll", &line]), "--trust");
+    assert_contains(&run_expecting_failure(&client, &["enroll", &line]), "client trust");
 }
 
 #[test]

@@ -113,12 +113,12 @@ fn trust_line_rewrites_the_hosts_and_is_refused_from_another_token() {
     downgrade_identity_file(&behind_nat);
     replace_host(&mut site);
     let advice = run_expecting_failure(&client, &["enroll", "--update"]);
-    assert!(!advice.contains("--update"), "{advice}");
+    assert!(!advice.contains("client update"), "{advice}");
 
     let (line, before) = (trust_line(&site, &site.hosts[0].address), read(&identity_path(&client)));
     let foreign = trust_line(&other, &site.hosts[0].address);
     assert_contains(
-        &run_expecting_failure(&client, &["enroll", "--trust", &foreign, "--force"]),
+        &run_expecting_failure(&client, &["client", "trust", &foreign, "--force"]),
         "is from token",
     );
     assert_contains(
@@ -137,7 +137,7 @@ fn trust_line_rewrites_the_hosts_and_is_refused_from_another_token() {
     // An address that leads to the host is kept, and the line's own is not added.
     let nat = RecordingProxy::in_front_of(&site.hosts[0]);
     for hosts in [&["--hosts", &nat.address][..], &[]] {
-        let trusted = run_for_json(&behind_nat, &[&["enroll", "--trust", &line], hosts].concat());
+        let trusted = run_for_json(&behind_nat, &[&["client", "trust", &line], hosts].concat());
         assert_eq!(trusted["service"], json!([nat.address]));
     }
     assert_contains(&read(&identity_path(&behind_nat)), "\nToken: ");
@@ -169,7 +169,7 @@ fn update_of_all_slots_is_quiet_and_keeps_the_files_access() {
         (unchanged.status.code(), combined_output(&unchanged), inode()),
         (Some(0), String::new(), before)
     );
-    let slots = run_for_json(&client, &["enroll", "--update", "--all"])["slots"].take();
+    let slots = run_for_json(&client, &["client", "update", "--all"])["slots"].take();
     assert_eq!(
         [&slots[0]["slot"], &slots[1]["slot"], &slots[1]["saved"]],
         [&json!(0), &json!(1), &json!(false)]

@@ -1,8 +1,8 @@
 //! The inputs of a batch, and the syntax of its lists. A list to verify is what `report` wrote: each line is a signature,
 //! followed by the line that was signed.
 //!
-//! A list is read line by line, as it arrives and in bounded memory. It is UTF-8 or UTF-16, with or without a byte-
-//! order mark, and its lines end with LF, CRLF or CR.
+//! A list is read line by line, as it arrives and in bounded memory. It is UTF-8 or UTF-16, with or without a
+//! byte-order mark, and its lines end with LF, CRLF or CR.
 
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzzing;

@@ -15,7 +15,7 @@ use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 use strongroom_base::lock::locked;
 use strongroom_model::config::Address;
-use strongroom_protocol::directory::{HostPublicKey, MAX_LISTS_PER_RESPONSE};
+use strongroom_protocol::directory::{IdentityKey, MAX_LISTS_PER_RESPONSE};
 use strongroom_protocol::trust::TrustedHosts;
 
 /// How long a survey waits for a majority of the hosts.
@@ -47,7 +47,7 @@ pub struct SurveyedHost {
     pub host: HostIndex,
     pub address: Address,
     /// The key that the host has proved to hold, even if it is not trusted.
-    pub key: Option<HostPublicKey>,
+    pub key: Option<IdentityKey>,
     pub outcome: io::Result<Standing>,
     pub round_trip_time: Option<Duration>,
 }
@@ -397,12 +397,7 @@ impl HostSelector {
 }
 
 impl SurveyedHost {
-    fn failed(
-        host: HostIndex,
-        address: Address,
-        key: Option<HostPublicKey>,
-        error: io::Error,
-    ) -> SurveyedHost {
+    fn failed(host: HostIndex, address: Address, key: Option<IdentityKey>, error: io::Error) -> SurveyedHost {
         SurveyedHost { host, address, key, outcome: Err(error), round_trip_time: None }
     }
 }
@@ -435,7 +430,7 @@ fn record_answers(table: &mut HostTable, survey: &Survey<'_>, now: Instant) {
 
 /// Whether more than half of the trusted hosts have answered. One of them has then signed any newer list.
 fn has_majority(table: &HostTable, survey: &Survey<'_>) -> bool {
-    let has_answered = |key: &&HostPublicKey| survey.answers.iter().any(|answer| answer.key == **key);
+    let has_answered = |key: &&IdentityKey| survey.answers.iter().any(|answer| answer.key == **key);
     2 * table.trusted.keys.iter().filter(has_answered).count() > table.trusted.keys.len()
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_model::Id;
 use strongroom_model::config::Address;
-use strongroom_protocol::directory::{HostPublicKey, MemberAddress};
+use strongroom_protocol::directory::{IdentityKey, MemberAddress};
 use strongroom_protocol::trust::TrustedHosts;
 
 /// What a client has learned about its cluster's members, and stores in its identity file.
@@ -119,7 +119,7 @@ impl HostTable {
     }
 
     /// Records the key that an address has led to.
-    pub(in crate::cluster) fn record_key(&mut self, host: HostIndex, key: HostPublicKey, now: Instant) {
+    pub(in crate::cluster) fn record_key(&mut self, host: HostIndex, key: IdentityKey, now: Instant) {
         if self.hosts[host].key.replace(key) != Some(key) {
             self.update_learned_hosts(now);
         }
@@ -145,7 +145,7 @@ impl HostTable {
         let configured = &self.hosts[..self.configured_count];
         let has_unidentified_host =
             configured.iter().any(|host| host.key.is_none() && host.state.failed_at.is_none());
-        let is_needed = |(address, key): &(Address, HostPublicKey)| {
+        let is_needed = |(address, key): &(Address, IdentityKey)| {
             self.uses_discovery
                 && !configured.iter().any(|host| host.key == Some(*key) || host.address == *address)
         };

@@ -1,4 +1,4 @@
-//! The requests of `strongroom approver` and `strongroom quorum`.
+//! The requests of `strongroom approver` and `strongroom approval`.
 
 use super::{decode, encode};
 use crate::admin::report::Output;

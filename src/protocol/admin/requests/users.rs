@@ -1,4 +1,4 @@
-//! The requests of `strongroom user` and `strongroom reset`. An argument `user` is a name or an id.
+//! The requests of `strongroom user` and `strongroom user reset`. An argument `user` is a name or an id.
 
 use crate::admin::report::Output;
 use strongroom_crypto::Secret;

@@ -30,7 +30,7 @@ fn replicate_outbox(from: &Token, to: &Token) {
     let (source, target) = [(&source, &source), (&target, &target)]
         .map(|(store, same)| (&**store, same.member_id().unwrap().unwrap()))
         .into();
-    to.write_replicated_changes(target, |change| {
+    to.write_replicated_changes(target.0, target.1, |change| {
         rows.iter().try_for_each(|row| {
             match resolve_conflict(change.full_record(row.record.header.id)?.as_ref(), row) {
                 MergeOutcome::TakeRemote => change.apply_remote(row),
@@ -39,7 +39,7 @@ fn replicate_outbox(from: &Token, to: &Token) {
         })
     })
     .unwrap();
-    from.write_replicated_changes(source, |change| {
+    from.write_replicated_changes(source.0, source.1, |change| {
         rows.iter().try_for_each(|row| change.mark_replicated(row))
     })
     .unwrap();

@@ -100,7 +100,7 @@ fn restoring_member_backup_requires_merge_or_new_cluster() {
     alone(&token);
     assert_eq!(token.store().unwrap().count_unreplicated().unwrap(), 0);
     let store = token.store().unwrap();
-    assert_eq!(token.write_replicated_changes((&*store, was), |_| Ok(())), Err(Error::TokenNotRecognized));
+    assert_eq!(token.write_replicated_changes(&store, was, |_| Ok(())), Err(Error::TokenNotRecognized));
     assert_ne!(token.host_identity().unwrap().unwrap().id, was);
     // Merging a backup is rejected for a token that is not in a cluster.
     let merge = fixture.restore_with_options(
