@@ -3,5 +3,6 @@
 mod architecture;
 mod documentation;
 mod isolation;
+mod scripts;
 
 pkcs11_tests::isolate_modules!();

@@ -1,0 +1,43 @@
+//! Tests of the scripts that run the other tests.
+
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../ci");
+
+#[test]
+fn no_process_outlives_a_run_that_ends_or_is_interrupted() {
+    for (end, expected) in [("exit 7", 7), ("kill $PPID; exec sleep 600", 143)] {
+        let script = format!("(setsid env -i sleep 600 & echo $!); {end}");
+        let mut run = Command::new(Path::new(SCRIPTS).join("contain"));
+        let mut run = run.args(["sh", "-c", &script]).stdout(Stdio::piped()).spawn().expect("ci/contain");
+        let orphan = BufReader::new(run.stdout.take().expect("a pipe")).lines().next().expect("a line");
+        assert_eq!(run.wait().expect("its end").code(), Some(expected));
+        assert!(!Path::new("/proc").join(orphan.expect("a process ID")).exists(), "{end}");
+    }
+}
+
+#[test]
+fn a_release_goes_on_after_a_failure_and_repeats_only_what_its_commit_has_not_passed() {
+    let script = r#"
+        git init --quiet . && mkdir ci target && echo target >.gitignore
+        commit() { git add . && git -c user.name=test -c user.email=test@example.org commit --quiet --allow-empty -m test; }
+        cp "$0"/{release,contain,seed} ci
+        echo true >ci/install
+        echo '[ "$1" = --list ] || { printf "test " >>target/ran; [ -e target/fixed ]; }' >ci/test
+        echo 'printf "soak " >>target/ran' >ci/soak
+        chmod +x ci/*
+        release() { ci/release test soak >&2; printf '%s, ' $? >>target/ran; }
+        commit && release
+        touch target/fixed && release && release
+        touch edited && release
+        commit && release
+        cat target/ran"#;
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut shell = Command::new("bash");
+    shell.args(["-c", script, SCRIPTS]).current_dir(&directory).env("GIT_CONFIG_GLOBAL", "/dev/null");
+    let output = shell.env_remove("CARGO_TARGET_DIR").output().expect("bash");
+    let [ran, log] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    assert_eq!(ran, "test soak 1, test 0, 0, 2, test soak 0, ", "{log}");
+}
