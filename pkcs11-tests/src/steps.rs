@@ -4,17 +4,21 @@
 use std::ffi::CString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
+
+/// Returns the number that `ci/seed` derives from the commit.
+fn commit_seed() -> usize {
+    let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../ci/seed")).output().expect("ci/seed");
+    String::from_utf8_lossy(&output.stdout).trim().parse().expect("TEST_SEED: a number")
+}
 
 /// Returns which file operations get a fault in this run, as the first operation's number and the stride. The first
-/// number changes daily, so that all operations are covered over time. The environment variable `STEPS` overrides it
+/// number follows from the commit, so that all operations are covered over time. The variable `STEPS` overrides it
 /// with a number, or with `all` for every operation (`ci/soak`).
 pub fn first_step_and_stride(stride: usize) -> (usize, usize) {
-    let day = || SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock").as_secs() as usize / 86_400;
     match std::env::var("STEPS").as_deref() {
         Ok("all") => (1, 1),
         Ok(first) => (first.parse().expect("STEPS: `all` or a number"), stride),
-        Err(_) => (1 + day() % stride, stride),
+        Err(_) => (1 + commit_seed() % stride, stride),
     }
 }
 

@@ -2,7 +2,7 @@
 //! is a file operation or a new connection.
 //!
 //! A round grows a cluster from nothing to three hosts and shrinks it to one, with one kill in each operation. By
-//! default there is one round, whose steps change daily. `STEPS` names a step instead, a range such as `10..19`, or
+//! default there is one round, whose steps change with the commit. `STEPS` names a step instead, a range such as `10..19`, or
 //! `all` (`ci/soak`).
 
 use crate::support::managed_cluster::assert_healthy;
@@ -71,7 +71,7 @@ fn role_kill_invited_daemon() {
     run_rounds(Victim::InvitedDaemon, [100, 100, 120, 40, 40]);
 }
 
-/// `typical_steps` is about how many steps the victim takes in each operation. The daily step is chosen within it.
+/// `typical_steps` is about how many steps the victim takes in each operation. The step is chosen within it.
 fn run_rounds(victim: Victim, typical_steps: [usize; 5]) {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let (library, network) = (build_fault_injection_library(directory.path()), Network::new(3));

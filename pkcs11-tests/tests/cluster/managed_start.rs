@@ -246,7 +246,7 @@ fn only_a_new_token_on_a_world_writable_volume_gets_a_private_directory() {
     assert_contains(&b.command().env("STRONGROOM_PRIVATE_DIRECTORY", "1").expect_failure(), "two tokens");
 }
 
-/// By default there is one round, whose step changes daily. `STEPS=all` tries every step.
+/// By default there is one round, whose step changes with the commit. `STEPS=all` tries every step.
 #[test]
 fn hosts_that_are_killed_in_their_first_start_still_form_the_cluster() {
     let directory = tempfile::tempdir().expect("a directory");

@@ -59,8 +59,7 @@ fn read_env_number(name: &str) -> Option<u64> {
 }
 
 fn run(name: &str, case: fn(&mut InputGenerator)) {
-    let clock = std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64;
-    let seed = read_env_number("DIFFERENTIAL_SEED").unwrap_or(clock % 1_000_000_007);
+    let seed = read_env_number("DIFFERENTIAL_SEED").or(read_env_number("TEST_SEED")).unwrap_or(1);
     let (max, begun) = (read_env_number("DIFFERENTIAL_CASES"), Instant::now());
     println!("{name}: DIFFERENTIAL_SEED={seed}");
     let mut cases = 0;
