@@ -19,8 +19,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 const SMALL_KEY_COUNT: usize = 100;
-/// The number of keys on a peer's token. For Strongroom, `--objects` sets the number.
-const PEER_KEY_COUNT: usize = 10_000;
+/// The number of keys on a peer's token; opencryptoki holds only 2,048. For Strongroom, `--objects` sets the number.
+const PEER_KEY_COUNT: usize = 1_000;
 /// The number of keys that share [`GROUP_ID`]. They are a search result of moderate size in a large token.
 const GROUP_SIZE: usize = 40;
 const GROUP_ID: &[u8] = b"group";
@@ -121,9 +121,11 @@ fn measure_round(
         times[3].push(measure_micros(|| read_four_attributes(subject, key)));
     }
     let [first_find, first_use, repeated_find, attributes] = times.map(|times| Samples(times).median());
+    // NSS keeps only one key for each CKA_ID.
+    let group_size = if subject.name == "nss" { 1 } else { GROUP_SIZE };
     let find_group = || {
         let found = subject.module.find(subject.session, &[bytes(CKA_ID, GROUP_ID)]);
-        assert_eq!(found.expect("a search").len(), GROUP_SIZE, "{}", subject.name);
+        assert_eq!(found.expect("a search").len(), group_size, "{}", subject.name);
     };
     let first_group = measure_cpu_micros(find_group);
     let repeated_group = (0..3).map(|_| measure_micros(find_group)).collect::<Samples>().median();
@@ -210,7 +212,9 @@ pub fn measure_peers(peers: &mut [BenchmarkedModule]) {
         let times = measure_round(peer, PEER_KEY_COUNT, 0);
         table.add_row(&peer.name, times.map(format_number));
     }
-    table.print(&format!("Times of other tokens with {PEER_KEY_COUNT} AES keys, in µs:"));
+    table.print(&format!(
+        "Times of other tokens with {PEER_KEY_COUNT} AES keys, in µs. NSS keeps one of the 40 keys:"
+    ));
 }
 
 /// Compares the time to create a token key with the time of one fsync on the same disk. Also compares the key creation
