@@ -116,7 +116,13 @@ fn measure_round(
         times[0].push(measure_micros(|| key = find(number)));
         let encrypt =
             || subject.operation(subject.session, Task::Encrypt(64), Keys { public: key, private: key });
-        times[1].push(measure_micros(|| drop(encrypt().expect("an encryption"))));
+        // opencryptoki has no AES-GCM.
+        let has_gcm = subject.name != "opencryptoki";
+        times[1].push(if has_gcm {
+            measure_micros(|| drop(encrypt().expect(&subject.name)))
+        } else {
+            f64::NAN
+        });
         times[2].push(measure_micros(|| assert_eq!(find(number), key)));
         times[3].push(measure_micros(|| read_four_attributes(subject, key)));
     }
@@ -210,7 +216,10 @@ pub fn measure_peers(peers: &mut [BenchmarkedModule]) {
     for peer in peers {
         fill_token(peer, PEER_KEY_COUNT);
         let times = measure_round(peer, PEER_KEY_COUNT, 0);
-        table.add_row(&peer.name, times.map(format_number));
+        table.add_row(
+            &peer.name,
+            times.map(|time| if time.is_nan() { String::new() } else { format_number(time) }),
+        );
     }
     table.print(&format!(
         "Times of other tokens with {PEER_KEY_COUNT} AES keys, in µs. NSS keeps one of the 40 keys:"
