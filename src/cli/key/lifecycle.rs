@@ -36,7 +36,8 @@ pub(crate) enum LifecycleCommand {
     /// The new version becomes active, and gets the key's label and CKA_ID, when you import a certificate for it or use
     /// --finish. The old version is then renamed LABEL.v1. It remains fully usable until the end of the next day; after
     /// that it can only verify, decrypt, unwrap and derive. If a key pair has no certificate in the token and you are
-    /// at a terminal, the command asks whether its public key is known elsewhere.
+    /// at a terminal, the command asks whether its public key is known elsewhere. If not, all earlier versions stop
+    /// signing at once.
     Rotate(Rotate),
     /// List the versions of a key.
     Versions {

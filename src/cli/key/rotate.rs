@@ -101,7 +101,8 @@ impl Rotate {
         let key = &self.key;
         let answer = prompt::prompt_line(format_args!(
             "Does {key} have a certificate outside the token, or does anyone else rely on its public key?\nIf so, \
-             {key} keeps signing until you confirm that the new public key has been distributed. [yes/no] "
+             {key} keeps signing until you confirm that the new public key has been distributed.\nIf not, all its \
+             versions so far stop signing at once. [yes/no] "
         ));
         match &*answer {
             "yes" | "y" => Ok(true),
