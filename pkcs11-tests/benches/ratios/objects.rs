@@ -117,16 +117,14 @@ fn measure_round(
         let encrypt =
             || subject.operation(subject.session, Task::Encrypt(64), Keys { public: key, private: key });
         // opencryptoki has no AES-GCM.
-        let has_gcm = subject.name != "opencryptoki";
-        times[1].push(if has_gcm {
-            measure_micros(|| drop(encrypt().expect(&subject.name)))
-        } else {
-            f64::NAN
-        });
+        if subject.name != "opencryptoki" {
+            times[1].push(measure_micros(|| drop(encrypt().expect(&subject.name))));
+        }
         times[2].push(measure_micros(|| assert_eq!(find(number), key)));
         times[3].push(measure_micros(|| read_four_attributes(subject, key)));
     }
-    let [first_find, first_use, repeated_find, attributes] = times.map(|times| Samples(times).median());
+    let [first_find, first_use, repeated_find, attributes] =
+        times.map(|times| if times.is_empty() { f64::NAN } else { Samples(times).median() });
     // NSS keeps only one key for each CKA_ID.
     let group_size = if subject.name == "nss" { 1 } else { GROUP_SIZE };
     let find_group = || {
