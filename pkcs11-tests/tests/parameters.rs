@@ -27,8 +27,7 @@ use std::time::{Duration, Instant};
 
 #[test]
 fn malformed_parameters_return_a_permitted_code() {
-    let clock = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("a clock");
-    let seed = env_setting("PARAMETERS_SEED", clock.as_nanos() as u64 % 1_000_000);
+    let seed = env_setting("PARAMETERS_SEED", env_setting("TEST_SEED", 1));
     println!("PARAMETERS_SEED={seed}");
     let directory = tempfile::tempdir().expect("temporary directory");
     let at = directory.path().join("case");
