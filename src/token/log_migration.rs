@@ -125,7 +125,8 @@ impl Rotations {
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Migration {
     /// Passes over rotations if a record is damaged, which must not prevent a restore or the removal of an approver.
-    /// A damaged key affects only itself, but a damaged restrictions record affects all keys.
+    /// A damaged key affects only itself, but a damaged restrictions record affects all keys. The store reports a
+    /// failed read of the disk as damage too.
     Usual,
     /// Fails instead, because the entries are about to be deleted.
     Complete,
