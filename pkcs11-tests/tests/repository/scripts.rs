@@ -19,7 +19,7 @@ fn no_process_outlives_a_run_that_ends_or_is_interrupted() {
 }
 
 #[test]
-fn a_release_goes_on_after_a_failure_and_repeats_only_what_its_commit_has_not_passed() {
+fn a_release_continues_after_a_failure_and_repeats_only_what_its_commit_has_not_passed() {
     let script = r#"
         git init --quiet . && mkdir ci target && echo target >.gitignore
         commit() { git add . && git -c user.name=test -c user.email=test@example.org commit --quiet --allow-empty -m test; }
