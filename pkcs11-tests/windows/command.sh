@@ -74,7 +74,7 @@ step "it prints the subject as it was typed" grep -E "of CN=exe, ?O=Example " ex
 "$strongroom" certificate import exe.crt >/dev/null
 step "windows link finds the token's certificate" saying "LocalMachine.*$exe_thumbprint" exe windows link exe-é --machine --json
 step "windows link --machine warns that TLS needs the machine's enrolment" \
-    saying "Services and TLS read .*enroll --machine" exe windows link exe-é --machine
+    saying "Services and TLS read .*client join --machine" exe windows link exe-é --machine
 
 # The provider's password
 

@@ -68,7 +68,7 @@ pub(crate) fn approve(context: &mut Context, id: &str, yes: bool, options: &Shar
     sign_request(context, id, &consent).map(|signed| describe_progress(&signed.request))
 }
 
-/// Like [`approve`], but returns the request.
+/// Like [`approve()`], but returns the request.
 pub(crate) fn sign_request(
     context: &mut Context,
     id: &str,
