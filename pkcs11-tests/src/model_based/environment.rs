@@ -6,7 +6,7 @@ use crate::cli::{self, RunCommand};
 use crate::service::Service;
 use crate::{cheap_config, clock};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
 /// The passwords that every command receives in its environment.
@@ -61,22 +61,21 @@ pub struct TokenCopies<'a> {
     uses_service: bool,
 }
 
-/// The simulated start time of each test sequence. It is noon, so that the date does not change while a sequence runs.
-const FIRST_NOON: &str = "2030-01-01T12:00:00Z";
-
 const DAY: Duration = Duration::from_secs(86_400);
 
+static STARTED: LazyLock<SystemTime> = LazyLock::new(SystemTime::now);
+
+/// Each test sequence starts at noon, so that the date does not change while it runs. Its first day is well after the
+/// real one, on which the template tokens are made.
 fn simulated_noon_of(day: Day) -> SystemTime {
-    let first = humantime::parse_rfc3339(FIRST_NOON).expect("a time");
-    let distance = DAY * day.unsigned_abs();
+    let today = humantime::parse_rfc3339(&format!("{}T12:00:00Z", format_date(*STARTED))).expect("a time");
+    let (first, distance) = (today + 1000 * DAY, DAY * day.unsigned_abs());
     if day < 0 { first - distance } else { first + distance }
 }
 
 /// Returns the simulated clock's offset from the real one, in seconds.
 fn clock_offset(day: Day) -> String {
-    static STARTED: OnceLock<SystemTime> = OnceLock::new();
-    let started = *STARTED.get_or_init(SystemTime::now);
-    format!("+{}", simulated_noon_of(day).duration_since(started).expect("a time before 2030").as_secs())
+    format!("+{}", simulated_noon_of(day).duration_since(*STARTED).expect("a future day").as_secs())
 }
 
 /// Formats a time as a date, such as 2030-01-02.

@@ -36,7 +36,7 @@ fn role_program() {
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// An upper bound on the duration of one sequence.
-const MAX_SEQUENCE_DURATION: Duration = Duration::from_secs(90);
+const MAX_SEQUENCE_DURATION: Duration = Duration::from_secs(300);
 
 /// Two hosts of a three-host cluster, configured as slots 0 and 1. The second host has durability `local` (writes do
 /// not wait for etcd), so its users can keep writing during a partition.

@@ -195,12 +195,19 @@ fn each_command_has_the_same_output_at_a_service() {
     let files = import_file_fixture();
     let (local_vault, remote_vault) = (token_with_import_files(&files), token_with_import_files(&files));
     let _service = Service::start(&remote_vault.path("strongroom.toml"));
+    let today = || humantime::format_rfc3339(std::time::SystemTime::now()).to_string()[..10].to_owned();
+    let (first_day, date) = (today(), Regex::new(r"20\d\d-\d\d-\d\d").expect("pattern"));
     let mut succeeded = Vec::new();
     for line in COMMANDS.lines().map(str::trim).filter(|line| !line.is_empty()) {
         let words = |vault| line.split(' ').map(|one| word(vault, one)).collect::<Vec<_>>();
         let local = local_vault.command(&words(&local_vault)).run();
         let remote = build_remote_command(&remote_vault, &words(&remote_vault)).run();
-        assert_eq!(normalize_output(&remote), normalize_output(&local), "{line}");
+        let mut outputs = [&remote, &local].map(normalize_output);
+        // Midnight may have fallen between the two runs of a command that stores a date.
+        if today() != first_day {
+            outputs = outputs.map(|output| date.replace_all(&output, "#").into_owned());
+        }
+        assert_eq!(outputs[0], outputs[1], "{line}");
         if local.status.success() {
             succeeded.push(line);
         }

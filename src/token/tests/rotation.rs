@@ -316,14 +316,14 @@ fn validity_dates_are_validated_and_audited() {
     let handle = insert_object(&token, read_write_access(&alice), make_aes_key("key", true)).unwrap();
     let date = |kind, text: &[u8; 8]| (kind, Value::Date(Some(*text)));
     let change = |changes| token.modify(read_write_access(&alice), handle, changes);
-    change(vec![date(CKA_START_DATE, b"20300101"), date(CKA_END_DATE, b"20301231")]).unwrap();
-    assert_eq!(change(vec![date(CKA_START_DATE, b"20310101")]), Err(Error::TemplateInconsistent));
-    assert_eq!(change(vec![date(CKA_END_DATE, b"20300231")]), Err(Error::AttributeValueInvalid));
+    change(vec![date(CKA_START_DATE, b"29300101"), date(CKA_END_DATE, b"29301231")]).unwrap();
+    assert_eq!(change(vec![date(CKA_START_DATE, b"29310101")]), Err(Error::TemplateInconsistent));
+    assert_eq!(change(vec![date(CKA_END_DATE, b"29300231")]), Err(Error::AttributeValueInvalid));
     let stored = load_object(&token, &alice, handle);
-    assert_eq!(rules::read(&stored, CKA_END_DATE), Ok(Value::Date(Some(*b"20301231"))));
+    assert_eq!(rules::read(&stored, CKA_END_DATE), Ok(Value::Date(Some(*b"29301231"))));
     let next = token.rotate(read_write_access(&alice), handle).unwrap();
     assert_eq!(load_object(&token, &alice, next.key).get(CKA_END_DATE), stored.get(CKA_END_DATE));
-    let template = vec![date(CKA_START_DATE, b"20310101"), date(CKA_END_DATE, b"20300101")];
+    let template = vec![date(CKA_START_DATE, b"29310101"), date(CKA_END_DATE, b"29300101")];
     let made = ObjectBuilder::new(
         Origin::Generated,
         Some(CKO_SECRET_KEY),
@@ -333,7 +333,7 @@ fn validity_dates_are_validated_and_audited() {
     );
     assert_eq!(made.err(), Some(Error::TemplateInconsistent));
     let officer = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
-    let entries = [r#"validity 1 {"from": "20300101", "until": "20301231"}"#];
+    let entries = [r#"validity 1 {"from": "29300101", "until": "29301231"}"#];
     assert_eq!(read_audit_events(&token, &officer, &["validity", "modify"]), entries);
 }
 
