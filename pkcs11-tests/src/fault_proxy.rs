@@ -44,6 +44,7 @@ pub struct FaultProxies {
 #[derive(Default)]
 pub struct FaultyLink {
     cut: AtomicBool,
+    refused_count: AtomicUsize,
     held: Mutex<[Held; 2]>,
     delay_micros: AtomicU64,
     /// The bandwidth limit for each direction, in bytes per second, or 0 for no limit.
@@ -125,6 +126,11 @@ impl FaultyLink {
         self.close_connections();
     }
 
+    /// The number of connections that were attempted while the link was cut.
+    pub fn refused_count(&self) -> usize {
+        self.refused_count.load(Ordering::Acquire)
+    }
+
     fn close_connections(&self) {
         for connection in self.open.lock().expect("list").drain(..).filter_map(|open| open.upgrade()) {
             connection.client.shut_down();
@@ -191,6 +197,7 @@ impl FaultyLink {
         has_handshake: bool,
     ) {
         if self.cut.load(Ordering::Acquire) {
+            self.refused_count.fetch_add(1, Ordering::AcqRel);
             return;
         }
         let established_at = Instant::now() + if has_handshake { 2 * self.delay() } else { Duration::ZERO };

@@ -166,16 +166,20 @@ mod tests {
         assert!(Arc::ptr_eq(&busy, &quotas.of(&Account::Unix(7), false)));
         let permits = *busy.permits.as_ref().unwrap().free.lock();
         let (running, peak) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let gate = parking_lot::RwLock::new(());
         std::thread::scope(|scope| {
+            // Keeps all permits of `busy` taken until the other accounts have got theirs.
+            let _closed = gate.write();
             for _ in 0..3 * permits {
                 scope.spawn(|| {
                     let _permit = busy.acquire_call_permit();
                     peak.fetch_max(running.fetch_add(1, SeqCst) + 1, SeqCst);
+                    drop(gate.read());
                     std::thread::sleep(std::time::Duration::from_millis(20));
                     running.fetch_sub(1, SeqCst);
                 });
             }
-            while running.load(SeqCst) < permits {
+            while peak.load(SeqCst) < permits {
                 std::thread::yield_now();
             }
             drop((other.acquire_call_permit(), AccountQuota::privileged().acquire_call_permit()));

@@ -134,7 +134,7 @@ a_host_is_stale() {
     step "the client records the new members" "$strongroom" enroll --update
     start_light_load --failures-allowed 1000000
     step "nginx and Java sign" all_processes_sign
-    step "one host has the most calls" choose_host 5 6 7 8
+    step "one host has the most calls" until_true 30 choose_host 5 6 7 8
     step "${members[host]} loses etcd" block_etcd "$host"
     sleep 5 &
     deadline=$!

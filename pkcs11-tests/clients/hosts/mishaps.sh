@@ -38,7 +38,7 @@ choose_host() { # choose_host N…: $host is the one that answers the most calls
 }
 under() { # under SECONDS BEGIN END: a mishap of the busiest host, which these commands begin and end
     local host code=0
-    choose_host 1 2 3 || return
+    until_true 30 choose_host 1 2 3 || return
     "$2" "$host" && endured "$1" || code=1
     "$3" "$host" && all_well && return $code
 }

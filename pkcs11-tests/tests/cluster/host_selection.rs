@@ -25,7 +25,7 @@ fn far_host_is_used_only_while_the_near_ones_are_away() {
         |text: String, host: usize| text.replace(&cluster.services[host].address, &relays[host].address);
     std::fs::write(&client, [A, B, C].into_iter().fold(text, through_relay) + "service_discovery = false\n")
         .unwrap();
-    for (relay, time) in relays.iter().zip([20, 1, 1]) {
+    for (relay, time) in relays.iter().zip([60, 1, 1]) {
         relay.set_round_trip_time(Duration::from_millis(time));
     }
 

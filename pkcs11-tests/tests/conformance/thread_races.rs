@@ -27,7 +27,9 @@ fn no_login_outlives_the_last_session() {
     let module = &exclusive.module;
     module.initialize(&exclusive.config).expect("C_Initialize");
     module.create_token();
-    for _ in 0..3 {
+    // On a busy machine the login can win, and such a round does not count.
+    let mut interrupted_logins = 0;
+    pkcs11_tests::wait::wait_until("three logins have been interrupted", || {
         // Reinitialise to clear the cached PIN check; otherwise the login would be instant.
         exclusive.reinitialize();
         let session = module.session(RW).expect("session");
@@ -40,14 +42,12 @@ fn no_login_outlives_the_last_session() {
             begins.wait();
             std::thread::sleep(Duration::from_millis(20));
             assert_eq!(call!(module, C_CloseSession, session), CKR_OK);
-            assert!(
-                login.join().expect("login").is_err(),
-                "the login finished before the session was closed"
-            );
+            interrupted_logins += u32::from(login.join().expect("login").is_err());
         });
         let next = module.session(RW).expect("session");
         assert_eq!(session_state(module, next), CKS_RW_PUBLIC_SESSION);
-    }
+        interrupted_logins == 3
+    });
 }
 
 /// One thread repeatedly calls C_SignInit while another logs out. After the logout, no signing operation is active.

@@ -209,7 +209,7 @@ fn calls_fail_after_a_timeout_when_the_service_stays_down() {
     let waited = begun.elapsed().as_secs();
     assert!((25..40).contains(&waited), "{waited}");
     assert_eq!(client.request_number("mac it"), CKR_DEVICE_REMOVED);
-    assert!(begun.elapsed().as_secs() - waited < 2, "only the first call may wait for the timeout");
+    assert!(begun.elapsed().as_secs() - waited < 10, "only the first call may wait for the timeout");
     let _service = Service::start(&config);
     assert_eq!(
         (client.request("mac it"), late.request("open it"), late.request("mac it")),

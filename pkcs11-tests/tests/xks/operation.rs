@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 fn set_mode(fixture: &KeyStore, name: &str, mode: u32) {
@@ -342,7 +343,7 @@ fn ciphertexts_decrypt_after_sigterm_and_restart() {
 fn shutdown_under_load_returns_no_error_responses() {
     let fixture = KeyStore::new();
     let proxy = fixture.serve();
-    let caller = proxy.connector();
+    let (caller, served_threads) = (proxy.connector(), AtomicUsize::new(0));
     let load = |thread: usize| {
         let mut response_count = 0;
         while let Ok(mut kms) = caller.connect() {
@@ -351,6 +352,7 @@ fn shutdown_under_load_returns_no_error_responses() {
                 kms.try_request(&with_request_id(request, &format!("{thread} {response_count}")))
             } {
                 response.expect_ok();
+                served_threads.fetch_add(usize::from(response_count == 0), Ordering::Relaxed);
                 response_count += 1;
             }
         }
@@ -358,7 +360,7 @@ fn shutdown_under_load_returns_no_error_responses() {
     };
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..8).map(|thread| scope.spawn(move || load(thread))).collect();
-        std::thread::sleep(Duration::from_millis(300));
+        wait_until("each thread has a response", || served_threads.load(Ordering::Relaxed) == 8);
         assert!(proxy.terminate().success());
         assert!(
             threads.into_iter().all(|thread| thread.join().expect("all responses should be successful") > 0)

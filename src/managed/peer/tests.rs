@@ -67,8 +67,12 @@ async fn quarantined_host_neither_drains_nor_is_drained() {
     assert!(!a.peers().drain(b.id).await && !b.peers().drain(a.id).await);
     assert!(!is_fenced(&a) && !is_fenced(&b));
     a.peers().acknowledge_revert(&[b.id].into());
-    a.peers().drain(b.id).await;
-    assert!(is_fenced(&b));
+    // One attempt can end before its request has arrived.
+    let drain_fences = async || {
+        a.peers().drain(b.id).await;
+        is_fenced(&b)
+    };
+    wait_until("a drain has fenced the host", drain_fences).await;
 }
 
 #[tokio::test]

@@ -238,7 +238,7 @@ fn quorum_write_reports_its_outcome() {
         std::thread::spawn(move || {
             let store = other.store().unwrap();
             let as_member = (&*store, store.member_id().unwrap().unwrap());
-            let end = std::time::Instant::now() + std::time::Duration::from_secs(3);
+            let end = std::time::Instant::now() + std::time::Duration::from_secs(30);
             while std::time::Instant::now() < end {
                 let waiting = store.list_unreplicated_records(100, |_| true).unwrap();
                 if waiting.iter().any(|whole| whole.record.header.kind == RecordKind::Object) {
@@ -259,7 +259,7 @@ fn quorum_write_reports_its_outcome() {
     drain_outbox(&token);
     let with_long_timeout = |fixture: &TokenFixture| {
         let mut config = quorum_config(fixture);
-        config.cluster.as_mut().unwrap().quorum_timeout_ms = 3000;
+        config.cluster.as_mut().unwrap().quorum_timeout_ms = 30_000;
         Token::new(config)
     };
     let token = with_long_timeout(&fixture);

@@ -197,10 +197,14 @@ fn agent_reports_its_state_in_logs_and_metrics() {
     // keep serving metrics.
     hosts.proxies[B].cut();
     agent.wait_for_output("cluster: disconnected from etcd after");
-    poll_until_some("it tried often", || {
+    poll_until_some("its metrics show the partition", || {
         (scrape_metrics(port)["strongroom_cluster_connected"] == 0.0).then_some(())
     });
-    std::thread::sleep(std::time::Duration::from_millis(1_500));
+    let proxies = &hosts.proxies[B];
+    let enough = proxies.refused_count() + 2 * proxies.ports.len();
+    poll_until_some("it has tried each endpoint twice more", || {
+        (proxies.refused_count() > enough).then_some(())
+    });
     assert_eq!(agent.text().matches("disconnected from etcd").count(), 1, "{}", agent.text());
     hosts.proxies[B].heal();
     poll_until_some("it is back", || {
