@@ -158,6 +158,8 @@ impl Etcd {
             .args(["--cert-file", "host.pem", "--key-file", "host.key", "--trusted-ca-file", "ca.pem"])
             .args(["--peer-cert-file", "host.pem", "--peer-key-file", "host.key"])
             .args(["--peer-trusted-ca-file", "ca.pem", "--client-cert-auth", "--peer-client-cert-auth"])
+            // With more threads, Go's scheduler spins at each heartbeat.
+            .envs([("GOMAXPROCS", "1"), ("GOGC", "400")])
             .args(["--heartbeat-interval", "50", "--election-timeout", "500", "--logger", "zap"])
             // Cheap password hashes, because each request of etcdctl logs in.
             .args(["--bcrypt-cost", "4"])
