@@ -27,7 +27,7 @@ jobs:
       matrix:
         stages:
           - format scripts doc
-          - unit debug portable
+          - unit first-clients debug portable
           - black-box service
           - clusters
           - clients
