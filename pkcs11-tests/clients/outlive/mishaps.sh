@@ -18,6 +18,7 @@ start_serving() {
 
 ended_by() { # ended_by SIGNAL SECONDS: every two to three seconds
     local end=$((SECONDS + $2))
+    RANDOM=$("$root/ci/seed")
     while ((SECONDS < end)); do
         sleep "2.$RANDOM"
         wait_for answers && kill "-$1" "$(cat "$work/service.pid")" || return

@@ -61,11 +61,11 @@ fn read_env_number(name: &str) -> Option<u64> {
 fn run(name: &str, case: fn(&mut InputGenerator)) {
     let seed = read_env_number("DIFFERENTIAL_SEED").or(read_env_number("TEST_SEED")).unwrap_or(1);
     let (max, begun) = (read_env_number("DIFFERENTIAL_CASES"), Instant::now());
-    println!("{name}: DIFFERENTIAL_SEED={seed}");
     let mut cases = 0;
     while max.map_or(cases < 3 || begun.elapsed() < Duration::from_millis(300), |max| cases < max) {
-        case(&mut InputGenerator(SeededRng(seed ^ (cases << 32))));
+        let outcome = std::panic::catch_unwind(|| case(&mut InputGenerator(SeededRng(seed ^ (cases << 32)))));
         cases += 1;
+        assert!(outcome.is_ok(), "to replay: DIFFERENTIAL_SEED={seed} ci/differential {cases} {name}");
     }
     println!("{name}: {cases} cases, {:.1?}", begun.elapsed());
 }
