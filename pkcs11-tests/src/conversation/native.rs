@@ -76,6 +76,8 @@ fn decode_trailer_field(tag: usize, mut field: Reader<'_>) -> (&'static str, Val
             }
             ("mechanisms", entries.into())
         }
+        6 => ("signature_length", field.read_u64().into()),
+        7 => ("closed", true.into()),
         _ => ("unknown", tag.into()),
     }
 }

@@ -216,13 +216,13 @@ fn changed_names_and_types_are_detected() {
 fn release_has_a_sample_of_each_call_and_request() {
     let read =
         |path| std::fs::read_to_string(format!("{}/../{path}", env!("CARGO_MANIFEST_DIR"))).expect(path);
+    let table = read("src/protocol/admin/calls.rs");
+    let pattern = regex::Regex::new(r#"(?m)^ +\w+ fn \w+ as "(\w+)""#).expect("a pattern");
+    let calls: Vec<_> = pattern.captures_iter(&table).map(|row| row.extract::<1>().1[0]).collect();
+    assert!(calls.len() > 50, "only {} calls found: the scan is broken", calls.len());
     if read("CHANGELOG.md").contains(concat!("## ", env!("CARGO_PKG_VERSION"), " (unreleased)")) {
         return;
     }
-    let table = read("src/protocol/admin/calls.rs");
-    let pattern = regex::Regex::new(r#"(?m)^ +fn \w+ as "(\w+)""#).expect("a pattern");
-    let calls: Vec<_> = pattern.captures_iter(&table).map(|row| row.extract::<1>().1[0]).collect();
-    assert!(calls.len() > 50, "only {} calls found: the scan is broken", calls.len());
     let files = find_recordings("samples.txt");
     let text: String = files.iter().map(|file| std::fs::read_to_string(file).expect("samples")).collect();
     let samples: Vec<_> = sample_lines(&text).map(parse_sample).collect();
