@@ -28,7 +28,12 @@ impl Peers {
         let drained = within(DRAIN_TIMEOUT, async {
             let link = self.0.link(member).ok_or(ErrorKind::NotFound)?;
             loop {
-                if let Some(digest) = request(&self.0, &link).await?.digest
+                // A member responds once it has connected to this host, which may still be connecting to it.
+                let digest = match request(&self.0, &link).await {
+                    Err(error) if error.kind() == ErrorKind::NotConnected => None,
+                    response => response?.digest,
+                };
+                if let Some(digest) = digest
                     && digest == self.0.with_token(move |token| token.digest_records_by(member)).await?
                 {
                     return Ok(());

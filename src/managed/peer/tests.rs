@@ -58,21 +58,36 @@ async fn tunnels_carry_bytes_between_hosts_of_one_generation() {
     open_tunnel(&a.layout.peer_socket(b.id)).await;
 }
 
+async fn wait_until_dialled(from: &Host, to: &Host) {
+    let has_dialled =
+        async || from.peers().0.link(to.id).is_some_and(|link| link.state.lock().connected_to.is_some());
+    wait_until("the host has connected to the other", has_dialled).await;
+}
+
+fn is_fenced(host: &Host) -> bool {
+    host.token.store().unwrap().local_value("write-fence").unwrap().is_some()
+}
+
+#[tokio::test]
+async fn drain_waits_for_the_connection_to_a_host_that_responds() {
+    let [a, b] = start_hosts().await;
+    wait_until_dialled(&a, &b).await;
+    let (peers, link) = (a.peers(), a.peers().0.link(b.id).unwrap());
+    let address = link.state.lock().connected_to.take();
+    tokio::join!(biased; peers.drain(b.id), async { link.state.lock().connected_to = address });
+    assert!(is_fenced(&b));
+}
+
 #[tokio::test]
 async fn quarantined_host_neither_drains_nor_is_drained() {
     let [a, b] = start_hosts().await;
-    wait_until("the hosts are connected", async || a.is_connected_to(&b) && b.is_connected_to(&a)).await;
-    let is_fenced = |host: &Host| host.token.store().unwrap().local_value("write-fence").unwrap().is_some();
+    tokio::join!(wait_until_dialled(&a, &b), wait_until_dialled(&b, &a));
     a.peers().0.counters.lock().witnesses.insert(b.id);
     assert!(!a.peers().drain(b.id).await && !b.peers().drain(a.id).await);
     assert!(!is_fenced(&a) && !is_fenced(&b));
     a.peers().acknowledge_revert(&[b.id].into());
-    // One attempt can end before its request has arrived.
-    let drain_fences = async || {
-        a.peers().drain(b.id).await;
-        is_fenced(&b)
-    };
-    wait_until("a drain has fenced the host", drain_fences).await;
+    a.peers().drain(b.id).await;
+    assert!(is_fenced(&b));
 }
 
 #[tokio::test]
