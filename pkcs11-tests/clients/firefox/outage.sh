@@ -7,7 +7,7 @@
 # shellcheck source=../outlive/steps.sh
 . "$clients/outlive/steps.sh"
 timeout_seconds=35 # The documented 30 seconds, and some for the first call to begin.
-page_seconds=20 # Less than the timeout for which a blocked page would wait.
+page_seconds=10
 
 launch_client() { # launch_client PROFILE
     mkdir "$1"

@@ -5,7 +5,7 @@
 //! lasts until the end of the page. The line is followed by its standard output and error, and by `? N` if its exit
 //! code N is not 0. `SNAPSHOTS=overwrite cargo test --workspace --test cli transcripts` regenerates the pages.
 //!
-//! The pages of each released build, in `released/COMMIT/transcripts/`, run too: scripts that were written for it must
+//! The pages of each released build, in `released/RELEASE/transcripts/`, run too: scripts that were written for it must
 //! keep working. `released/differences.txt` lists each exception with its reason.
 
 mod released_scripts;

@@ -500,9 +500,11 @@ fn hung_service_does_not_block_fork() {
             scope.spawn(|| program.mac(program.module.session(READ_ONLY_SESSION).expect("C_OpenSession")))
         });
         std::thread::sleep(Duration::from_millis(300));
+        let begun = std::time::Instant::now();
         assert_eq!(program.session_state(program.session), CKS_RW_USER_FUNCTIONS);
         assert!(ForkedChild::start(|| true).wait_for_success());
-        // Had either waited for the blocked calls, those would have ended with their timeout.
+        // A blocked call waits 10 s before it does anything else.
+        assert!(begun.elapsed() < Duration::from_secs(8), "{:?}", begun.elapsed());
         assert!(waits.iter().all(|wait| !wait.is_finished()));
         service.signal(libc::SIGCONT);
         assert!(waits.into_iter().all(|wait| wait.join().expect("a thread").is_ok()));
