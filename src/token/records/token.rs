@@ -38,7 +38,12 @@ pub(crate) fn build_token_fields(label: &str, policy: ResetPolicy) -> Object {
 /// Reads the token's metadata record, either from the store or within a write transaction.
 pub(crate) trait ReadTokenRecord: ReadRecords {
     fn token_record(&self) -> Result<(RecordHeader, Object)> {
-        let missing = || Error::DeviceError.because("the token's metadata record is missing");
+        let missing = || {
+            Error::DeviceError.because(
+                "the token's metadata record is missing. On a host that has just joined a cluster, nothing is damaged: \
+                 start its service or agent, which copies the token",
+            )
+        };
         let record = self.load(RecordKind::Token, self.token_id())?.ok_or_else(missing)?;
         let fields = Object::decode(&self.decrypt_body(&record, BodyKey::Seal)?)?;
         Ok((record.header, fields))
