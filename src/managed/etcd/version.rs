@@ -117,8 +117,6 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: prop::test_runner::RngSeed::Fixed(1), ..<_>::default() })]
-
         #[test]
         fn parsed_version_survives_a_round_trip(text in "([0-9]{0,6}\\.){0,3}[0-9]{0,3}(-\\PC{0,4})?") {
             if let Some(parsed) = EtcdVersion::parse(&text) {

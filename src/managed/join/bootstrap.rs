@@ -182,7 +182,7 @@ impl RollCall<'_> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use proptest::test_runner::{Config, RngSeed};
+    use proptest::test_runner::Config;
     use strongroom_base::format::hex;
 
     fn secret(byte: u8, first: &str) -> JoinSecret {
@@ -217,7 +217,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() })]
+        #![proptest_config(Config { failure_persistence: None, ..Config::default() })]
 
         #[test]
         fn only_a_challenge_is_answered_and_other_bytes_prove_nothing(

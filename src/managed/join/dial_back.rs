@@ -88,7 +88,7 @@ pub(super) async fn answer(listener: &TcpListener, proof: Proof) -> Infallible {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use proptest::test_runner::{Config, RngSeed};
+    use proptest::test_runner::Config;
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()
@@ -107,7 +107,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() })]
+        #![proptest_config(Config { failure_persistence: None, ..Config::default() })]
 
         #[test]
         fn only_the_invited_name_is_resolved(

@@ -213,7 +213,6 @@ fn sanitize(report: HostReport) -> HostReport {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use proptest::test_runner::RngSeed;
     use strongroom_protocol::directory::MemberList;
 
     fn build_update(entries: usize) -> Update {
@@ -264,8 +263,6 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(51), ..ProptestConfig::default() })]
-
         #[test]
         fn damaged_requests_do_not_panic(at in any::<usize>(), byte in any::<u8>(), number in any::<u32>()) {
             let tunnel = PeerRequest::Tunnel(EtcdSocket::Client, Generation { number, nonce: !number });

@@ -44,10 +44,6 @@ fn as_ssh_key(secret: &ApproverSecret) -> ApproverKey {
     ssh_line(&[b"ssh-ed25519", &secret.public().to_bytes()[1..33]]).parse().unwrap()
 }
 
-fn seeded() -> ProptestConfig {
-    ProptestConfig { rng_seed: prop::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() }
-}
-
 #[test]
 fn statement_has_its_specified_text() {
     let expected = "strongroom approval 1\n\
@@ -237,7 +233,7 @@ fn mutate(original: &[u8], (at, byte, how): (prop::sample::Index, u8, u8)) -> Ve
 
 #[test]
 fn any_value_gives_a_statement_that_parses() {
-    proptest!(seeded(), |(value in "(?s).{0,20}|[ \\\\\n():a]{0,700}")| {
+    proptest!(|(value in "(?s).{0,20}|[ \\\\\n():a]{0,700}")| {
         let statement = Statement { token: Named::new(&value, Id::NONE), ..rename_to(&value) };
         prop_assert_eq!(statement.validate(), Ok(()));
     });
@@ -249,7 +245,7 @@ fn parsers_accept_only_canonical_input() {
     let keys = [approver(1).public().to_bytes(), as_ssh_key(&approver(1)).to_bytes()];
     let file = ApproverKeyFile::encrypt(&approver(1), b"passphrase", CHEAP).unwrap().to_string();
     let details = details_signed_by(&[1]);
-    proptest!(seeded(), |(mutation: (prop::sample::Index, u8, u8))| {
+    proptest!(|(mutation: (prop::sample::Index, u8, u8))| {
         let mutate_text = |text: &str| String::from_utf8_lossy(&mutate(text.as_bytes(), mutation)).into_owned();
         if let Ok(parsed) = Statement::parse(&mutate_text(&statement)) {
             prop_assert_eq!(parsed.text(), mutate_text(&statement));

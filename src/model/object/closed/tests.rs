@@ -123,9 +123,7 @@ fn damaged_dealings_and_shares_are_rejected_or_stay_well_formed() {
     let people = people(2);
     let key = closed_key(2, &people);
     let (dealing, share) = (Dealing::of(&key).unwrap(), shares(&key, &people).remove(0));
-    let config =
-        ProptestConfig { rng_seed: prop::test_runner::RngSeed::Fixed(54), ..ProptestConfig::default() };
-    proptest!(config, |(at: prop::sample::Index, flip in 1..=255u8)| {
+    proptest!(|(at: prop::sample::Index, flip in 1..=255u8)| {
         let damage = |mut bytes: Vec<u8>| {
             let at = at.index(bytes.len());
             bytes[at] ^= flip;
