@@ -248,7 +248,7 @@ impl Connection {
         let mut bytes = [0; 16384];
         while let Ok(length @ 1..) = from.read(&mut bytes) {
             let (sent_at, flight) =
-                (Instant::now().max(self.established_at), self.meter.sent(direction, length));
+                (Instant::now().max(self.established_at), self.meter.sent(direction, &bytes[..length]));
             if chunks.send(Chunk { sent_at, flight, bytes: bytes[..length].to_vec() }).is_err() {
                 break;
             }

@@ -5,7 +5,10 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+/// How long a client waits for a response before it checks its host's health.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(400);
 
 /// A proxy for one server. It dereferences to its [`FaultyLink`], so tests can also cut it or hold its data.
 pub struct Relay {
@@ -65,6 +68,15 @@ impl Relay {
         let before = self.link.traffic();
         work();
         self.link.traffic() - before
+    }
+
+    /// Runs `work`, and returns its round trips without the health checks that a busy machine causes. Each takes two.
+    /// Probes that the running time does not explain are counted.
+    pub fn count_round_trips(&self, work: impl FnOnce()) -> u64 {
+        let start = Instant::now();
+        let traffic = self.measure(work);
+        let intervals = start.elapsed().div_duration_f64(HEALTH_CHECK_INTERVAL) as u64;
+        traffic.round_trips.saturating_sub(2 * traffic.health_probes.min(intervals))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Counts the round trips and bytes on a link, without understanding the protocol.
+//! Counts the round trips and bytes on a link. Of the protocol, it knows only the health probe.
 //!
 //! Sequential round trips are counted with a logical clock. A request is one step later than the latest response that
 //! any connection had delivered when it was sent, and a response inherits the step of the request before it.
@@ -6,6 +6,9 @@
 use super::Direction;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+
+/// All that a client sends on the connection of a health check.
+const HEALTH_PROBE: [u8; 2] = [0xff, 0x02];
 
 /// The traffic on a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -18,6 +21,7 @@ pub struct Traffic {
     /// needs a latency well above the client's scheduling delays.
     pub sequential_round_trips: u64,
     pub connections: u64,
+    pub health_probes: u64,
     pub request_bytes: u64,
     pub response_bytes: u64,
 }
@@ -30,6 +34,7 @@ impl std::ops::Sub for Traffic {
             round_trips: self.round_trips - earlier.round_trips,
             sequential_round_trips: self.sequential_round_trips - earlier.sequential_round_trips,
             connections: self.connections - earlier.connections,
+            health_probes: self.health_probes - earlier.health_probes,
             request_bytes: self.request_bytes - earlier.request_bytes,
             response_bytes: self.response_bytes - earlier.response_bytes,
         }
@@ -72,16 +77,17 @@ impl ConnectionMeter {
     }
 
     /// Records that the proxy has read a chunk from its sender.
-    pub(super) fn sent(&self, direction: Direction, length: usize) -> Flight {
+    pub(super) fn sent(&self, direction: Direction, bytes: &[u8]) -> Flight {
         let mut traffic = lock(&self.totals);
         match direction {
             Direction::Request => {
-                traffic.request_bytes += length as u64;
+                traffic.request_bytes += bytes.len() as u64;
+                traffic.health_probes += u64::from(bytes == HEALTH_PROBE);
                 let step = traffic.sequential_round_trips.max(self.handshake_step) + 1;
                 Flight { step, ends_round_trip: false }
             }
             Direction::Response => {
-                traffic.response_bytes += length as u64;
+                traffic.response_bytes += bytes.len() as u64;
                 let request_step = lock(&self.unanswered_step).take();
                 Flight { step: request_step.unwrap_or(0), ends_round_trip: request_step.is_some() }
             }

@@ -21,10 +21,10 @@ fn assert_round_trips(work: &str, count: u64, ceiling: u64) {
 #[test]
 fn key_list_does_not_take_a_round_trip_for_each_key() {
     let token = RemoteToken::with_key_pairs();
-    let traffic = token.relay.measure(|| {
+    let count = token.relay.count_round_trips(|| {
         let list = token.strongroom(&["key", "list"]).expect_success();
         assert_eq!(list.lines().filter(|line| line.starts_with("key-")).count(), 2 * KEY_PAIR_COUNT);
     });
-    assert_ne!(traffic.round_trips, 0, "the client bypassed the relay");
-    assert_round_trips("strongroom key list", traffic.round_trips, 9);
+    assert_ne!(count, 0, "the client bypassed the relay");
+    assert_round_trips("strongroom key list", count, 9);
 }

@@ -18,9 +18,9 @@ fn run_lines(token: &AdministeredToken, client: &Machine, password: &[u8], lines
         if line.starts_with("user change-password") {
             command.env("STRONGROOM_NEW_PASSWORD", OWN_PASSWORD);
         }
-        let traffic = token.relay.measure(|| drop(command.expect_success()));
-        assert_ne!(traffic.round_trips, 0, "{line} bypassed the relay");
-        assert_round_trips(&format!("strongroom {line}"), traffic.round_trips, MAX_ROUND_TRIPS);
+        let count = token.relay.count_round_trips(|| drop(command.expect_success()));
+        assert_ne!(count, 0, "{line} bypassed the relay");
+        assert_round_trips(&format!("strongroom {line}"), count, MAX_ROUND_TRIPS);
     }
 }
 

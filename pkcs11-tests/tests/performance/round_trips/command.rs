@@ -10,8 +10,8 @@ use std::process::Command;
 #[track_caller]
 fn run_within(token: &RemoteToken, work: &str, mut command: Command, ceiling: u64) -> String {
     let mut output = String::new();
-    let traffic = token.relay.measure(|| output = command.expect_success());
-    assert_round_trips(&format!("strongroom {work}"), traffic.round_trips, ceiling);
+    let count = token.relay.count_round_trips(|| output = command.expect_success());
+    assert_round_trips(&format!("strongroom {work}"), count, ceiling);
     output
 }
 

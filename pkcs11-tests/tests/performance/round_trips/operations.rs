@@ -20,8 +20,9 @@ const MEASURED_ROUNDS: u8 = 6;
 /// Checks the ceiling for each repetition of `work` in the steady state. Its argument is the number of the round.
 fn assert_steady_state(token: &RemoteToken, name: &str, ceiling: u64, work: impl Fn(u8)) {
     (1..=WARM_UP_ROUNDS).for_each(&work);
-    let rounds = (1..=MEASURED_ROUNDS).map(|round| token.relay.measure(|| work(WARM_UP_ROUNDS + round)));
-    assert_round_trips(name, rounds.map(|traffic| traffic.round_trips).max().expect("a round"), ceiling);
+    let rounds =
+        (1..=MEASURED_ROUNDS).map(|round| token.relay.count_round_trips(|| work(WARM_UP_ROUNDS + round)));
+    assert_round_trips(name, rounds.max().expect("a round"), ceiling);
 }
 
 /// Asks a function for its output's length, and then for the output.
@@ -212,11 +213,11 @@ fn envelopes_of_other_threads_cost_no_round_trips_and_revive_no_key() {
         })
     };
     work();
-    let traffic = token
+    let count = token
         .relay
-        .measure(|| std::thread::scope(|scope| (0..THREADS).for_each(|_| drop(scope.spawn(work)))));
+        .count_round_trips(|| std::thread::scope(|scope| (0..THREADS).for_each(|_| drop(scope.spawn(work)))));
     // Each round has an envelope and a question. Each thread may also open a connection and a session.
-    assert_round_trips("envelopes in 4 threads", traffic.round_trips, THREADS * (3 * u64::from(ROUNDS) + 5));
+    assert_round_trips("envelopes in 4 threads", count, THREADS * (3 * u64::from(ROUNDS) + 5));
 }
 
 #[test]

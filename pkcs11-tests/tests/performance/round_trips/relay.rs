@@ -36,6 +36,7 @@ fn the_tcp_handshake_is_counted_and_delayed_as_a_round_trip() {
         round_trips: 3,
         sequential_round_trips: 3,
         connections: 1,
+        health_probes: 0,
         request_bytes: 2,
         response_bytes: 2,
     };

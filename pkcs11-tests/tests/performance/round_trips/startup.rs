@@ -28,10 +28,10 @@ fn pkcs11_tool(token: &RemoteToken, arguments: &str) -> Command {
 #[track_caller]
 fn run_within_ceiling(token: &RemoteToken, work: &str, command: &mut Command, ceiling: u64) -> String {
     let (start, mut output) = (Instant::now(), String::new());
-    let traffic = token.relay.measure(|| output = command.expect_success());
+    let count = token.relay.count_round_trips(|| output = command.expect_success());
     let expiries = start.elapsed().saturating_sub(EXPECTED_RUNNING_TIME).div_duration_f64(CACHE_LIFETIME);
-    assert_ne!(traffic.round_trips, 0, "{work} bypassed the relay");
-    assert_round_trips(work, traffic.round_trips, ceiling + expiries as u64);
+    assert_ne!(count, 0, "{work} bypassed the relay");
+    assert_round_trips(work, count, ceiling + expiries as u64);
     output
 }
 

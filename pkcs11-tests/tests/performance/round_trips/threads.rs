@@ -56,13 +56,6 @@ fn assert_sequential_round_trips<T>(
     assert_round_trips(name, best, ceiling);
 }
 
-/// Counts the round trips of `work`, which has one thread and opens `connections` connections. Any further connection is
-/// a health check of up to two round trips, which only a loaded machine causes.
-fn count_round_trips(token: &RemoteToken, connections: u64, work: impl FnOnce()) -> u64 {
-    let traffic = token.relay.measure(work);
-    traffic.round_trips - 2 * (traffic.connections - connections)
-}
-
 /// Starts the program afresh and logs in. Returns its private key.
 fn restart_and_log_in(module: &Module, token: &RemoteToken) -> CK_OBJECT_HANDLE {
     restart(module, token);
@@ -167,11 +160,11 @@ fn server_side_sessions_are_reused_or_opened_ahead() {
     let envelope = Envelope::new(module);
     let measure_ten = |work: &dyn Fn()| {
         work();
-        count_round_trips(&token, 0, || (0..10).for_each(|_| work()))
+        token.relay.count_round_trips(|| (0..10).for_each(|_| work()))
     };
     let kept = module.session(READ_WRITE).expect("C_OpenSession");
     envelope.encrypt(kept);
-    let in_kept_session = token.relay.measure(|| (0..10).for_each(|_| envelope.encrypt(kept))).round_trips;
+    let in_kept_session = token.relay.count_round_trips(|| (0..10).for_each(|_| envelope.encrypt(kept)));
     let in_new_sessions = measure_ten(&|| envelope.in_new_session(|new| envelope.encrypt(new)));
     assert_round_trips("10 envelopes in new sessions", in_new_sessions, in_kept_session);
 
@@ -183,7 +176,7 @@ fn server_side_sessions_are_reused_or_opened_ahead() {
     assert_round_trips("10 times unwrap, close the session, look for the key", closed_with_key, 30);
 
     let use_new_session = |_| generate_random(module, module.session(READ_ONLY).expect("C_OpenSession"));
-    let count = count_round_trips(&token, 0, || (0..100).for_each(use_new_session));
+    let count = token.relay.count_round_trips(|| (0..100).for_each(use_new_session));
     assert_round_trips("one call in each of 100 open sessions", count, 100 + 10);
 }
 
@@ -194,14 +187,14 @@ fn first_session_is_opened_with_the_greeting() {
     // The sessions of a presence check are used only within a second, which a loaded machine can miss.
     let attempt = |_| {
         let module = token.load_module();
-        count_round_trips(&token, 1, || {
+        token.relay.count_round_trips(|| {
             check_presence(&module);
             module.login(module.session(READ_ONLY).expect("C_OpenSession"), CKU_USER, PIN).expect("C_Login");
         })
     };
     assert_round_trips("presence check, session and login", (0..2).map(attempt).min().expect("a count"), 4);
     restart(module, &token);
-    assert_round_trips("session and login", count_round_trips(&token, 1, || _ = module.user()), 4);
+    assert_round_trips("session and login", token.relay.count_round_trips(|| _ = module.user()), 4);
 }
 
 #[test]
