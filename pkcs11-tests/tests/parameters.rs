@@ -1,7 +1,7 @@
 //! Fuzzes mechanism parameters: passes malformed parameters of every mechanism to every function that takes a
 //! mechanism. The return code must be a permitted one, and nothing may crash. The calls run in a child process, so that
 //! a crash is detected and its case can be reported. `ci/fuzz` runs this for longer. `PARAMETERS_SECONDS` sets the
-//! duration, and `PARAMETERS_SEED` the random seed.
+//! least duration, and `PARAMETERS_SEED` the random seed.
 
 mod parameters {
     pub mod calls;
@@ -118,7 +118,9 @@ fn build_fuzz_targets(
 #[ignore = "the child of the other"]
 fn storm() {
     let seed = env_setting("PARAMETERS_SEED", 1);
-    let duration = Duration::from_secs(env_setting("PARAMETERS_SECONDS", 6));
+    let duration = Duration::from_secs(env_setting("PARAMETERS_SECONDS", 0));
+    // A number rather than a time, so that every machine runs the same cases.
+    let min_cases = if pkcs11_tests::service::is_requested() { 40_000 } else { 200_000 };
     let at = std::env::var("PARAMETERS_CASE").expect("PARAMETERS_CASE");
     let mut file = std::fs::File::create(Path::new(&at)).expect("case file");
     let (mut rng, mut region) = (SeededRng(seed), ParameterRegion::new());
@@ -139,7 +141,7 @@ fn storm() {
     let usable = subjects.iter().flatten().filter(|subject| subject.key.is_some()).count();
     assert!(usable > 300, "only {usable} functions and mechanisms have a key that fits");
     let (begun, mut cases, mut accepted) = (Instant::now(), 0u64, 0u64);
-    while begun.elapsed() < duration {
+    while cases < min_cases || begun.elapsed() < duration {
         let some = &subjects[usize::from(rng.next_below(5) == 0)];
         let FuzzTarget { kind, valid, call, key } = &some[rng.next_below(some.len())];
         let mut with = mutated_mechanism(valid, &mut region, *kind, &mut rng);
