@@ -361,13 +361,14 @@ impl Etcd {
 
     /// Writes an etcd key `times` times, to simulate the periodic status updates of a host.
     pub fn put_repeatedly(&self, key: &str, times: u32) {
+        let leader = self.leader().unwrap_or(0);
         let post = |call: &str, token: &str, data: serde_json::Value| {
             let mut curl = Command::new("curl");
             curl.current_dir(&self.directory).args(["--silent", "--fail", "--noproxy", "*"]);
             curl.args(["--parallel", "--parallel-max", "300"]);
             curl.args(["--cacert", "ca.pem", "--cert", "nameless.pem", "--key", "host.key"]);
             curl.args(["--header", &format!("Authorization: {token}"), "--data", &data.to_string()]);
-            run(curl.arg(format!("{}/v3/{call}", self.endpoints()[0]))).stdout
+            run(curl.arg(format!("{}/v3/{call}", self.endpoints()[leader]))).stdout
         };
         let (name, password) = ROOT_CREDENTIALS.split_once(':').expect("a name and a password");
         let login = post("auth/authenticate", "", serde_json::json!({ "name": name, "password": password }));

@@ -51,10 +51,15 @@ fn assert_cost_of_a_user_is_constant(prepare_token: fn(&RemoteToken), create_obj
         let config = &token.host.config;
         let count_instructions = || {
             let mut doctor = token.program("valgrind");
-            doctor.env("STRONGROOM_CONFIG", config).arg("--tool=callgrind").arg(tool_path()).arg("doctor");
+            doctor.env("STRONGROOM_CONFIG", config).args(["--tool=cachegrind", "--cache-sim=no"]);
+            doctor.arg(tool_path()).arg("doctor");
             let output = combined_output(&doctor.run());
-            let (_, count) = output.rsplit_once("Collected : ").expect("callgrind's summary");
-            count.lines().next().and_then(|count| count.parse::<u64>().ok()).expect("a number")
+            let (_, count) = output.rsplit_once("refs:").expect("cachegrind's summary");
+            count
+                .lines()
+                .next()
+                .and_then(|count| count.trim().replace(',', "").parse::<u64>().ok())
+                .expect("a number")
         };
         let before = count_instructions();
         for user in (0..USERS).map(|number| format!("user-{number}")) {
