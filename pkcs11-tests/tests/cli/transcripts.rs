@@ -208,7 +208,8 @@ fn find_release_differences(release: &str, path: &Path, redactions: &Redactions)
     let text = std::fs::read_to_string(path).expect("a page").replace("=20401231", "=20991231");
     let name = path.file_name().expect("a name").display();
     // A current page is held to its exact output, which is the stricter check.
-    if current_pages().iter().any(|page| std::fs::read_to_string(page).is_ok_and(|page| page == text)) {
+    let current = current_pages().into_iter().find(|page| page.file_name() == path.file_name());
+    if current.is_some_and(|page| std::fs::read_to_string(page).is_ok_and(|page| page == text)) {
         return Vec::new();
     }
     let (parts, mut found) = (parse_page(&text), Vec::new());

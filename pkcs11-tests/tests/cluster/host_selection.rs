@@ -25,6 +25,7 @@ fn far_host_is_used_only_while_the_near_ones_are_away() {
         |text: String, host: usize| text.replace(&cluster.services[host].address, &relays[host].address);
     std::fs::write(&client, [A, B, C].into_iter().fold(text, through_relay) + "service_discovery = false\n")
         .unwrap();
+    // A busy machine adds to the near hosts' times. The unit tests of the host table have the exact limit.
     for (relay, time) in relays.iter().zip([60, 1, 1]) {
         relay.set_round_trip_time(Duration::from_millis(time));
     }

@@ -8,7 +8,7 @@ use pkcs11_tests::network::{Host, enroll, load_client_module};
 use pkcs11_tests::params::{mechanism, with};
 use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::service::{Service, socket};
-use pkcs11_tests::wait::wait_until;
+use pkcs11_tests::wait::{wait_at_most, wait_until};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, check};
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -16,6 +16,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::ptr::null_mut;
+use std::time::Duration;
 use strongroom_client::admin::Session;
 use strongroom_model::config::Config;
 use tempfile::TempDir;
@@ -333,6 +334,6 @@ fn expensive_computation_is_limited_or_cancelled_on_disconnect() {
     let begun: Vec<_> = begun.collect();
     wait_until("all clients are connected", || count_clients(&config) >= 21);
     begun.into_iter().for_each(Role::kill);
-    wait_until("the killed clients are gone", || count_clients(&config) <= 1);
+    wait_at_most(Duration::from_secs(20), "the killed clients are gone", || count_clients(&config) <= 1);
     client.finish();
 }

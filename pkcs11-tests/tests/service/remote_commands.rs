@@ -2,6 +2,7 @@
 //! token file, and a client gets no more access than it is allowed.
 
 use pkcs11_tests::cli::{self, CliFixture, RunCommand};
+use pkcs11_tests::model_based::environment::format_date;
 use pkcs11_tests::module_path;
 use pkcs11_tests::service::{Service, socket};
 use regex::Regex;
@@ -195,7 +196,7 @@ fn each_command_has_the_same_output_at_a_service() {
     let files = import_file_fixture();
     let (local_vault, remote_vault) = (token_with_import_files(&files), token_with_import_files(&files));
     let _service = Service::start(&remote_vault.path("strongroom.toml"));
-    let today = || humantime::format_rfc3339(std::time::SystemTime::now()).to_string()[..10].to_owned();
+    let today = || format_date(std::time::SystemTime::now());
     let (first_day, date) = (today(), Regex::new(r"20\d\d-\d\d-\d\d").expect("pattern"));
     let mut succeeded = Vec::new();
     for line in COMMANDS.lines().map(str::trim).filter(|line| !line.is_empty()) {

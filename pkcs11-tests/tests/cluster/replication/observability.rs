@@ -8,7 +8,7 @@ use cryptoki_sys::{CKA_LABEL, CKR_OK};
 use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::bytes;
 use pkcs11_tests::metrics_endpoint::{not_ready_causes, scrape_checked_by_promtool};
-use pkcs11_tests::wait::poll_until_some;
+use pkcs11_tests::wait::{poll_until_some, wait_until};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -197,19 +197,15 @@ fn agent_reports_its_state_in_logs_and_metrics() {
     // keep serving metrics.
     hosts.proxies[B].cut();
     agent.wait_for_output("cluster: disconnected from etcd after");
-    poll_until_some("its metrics show the partition", || {
-        (scrape_metrics(port)["strongroom_cluster_connected"] == 0.0).then_some(())
+    wait_until("its metrics show the partition", || {
+        scrape_metrics(port)["strongroom_cluster_connected"] == 0.0
     });
     let proxies = &hosts.proxies[B];
     let enough = proxies.refused_count() + 2 * proxies.ports.len();
-    poll_until_some("it has tried each endpoint twice more", || {
-        (proxies.refused_count() > enough).then_some(())
-    });
+    wait_until("it has tried each endpoint twice more", || proxies.refused_count() > enough);
     assert_eq!(agent.text().matches("disconnected from etcd").count(), 1, "{}", agent.text());
     hosts.proxies[B].heal();
-    poll_until_some("it is back", || {
-        (scrape_metrics(port)["strongroom_cluster_disconnections_total"] == 1.0).then_some(())
-    });
+    wait_until("it is back", || scrape_metrics(port)["strongroom_cluster_disconnections_total"] == 1.0);
     agent.wait_for_output(", after ");
     let (code, output) = run_json(hosts, A, &["cluster", "status", "--check"]);
     assert_eq!((code, &output["data"]["state"]), (0, &"ok".into()), "{output}");
