@@ -1,10 +1,12 @@
 //! Timing side-channel test: checks whether the duration of a PKCS#1 v1.5 decryption reveals if the padding is valid
 //! (Bleichenbacher, Marvin). Only `ci/timing` runs it, because it is slow and needs a quiet machine.
 //!
-//! Ciphertexts of all classes are decrypted in random order, and Welch's t-test compares each class of bad padding with
-//! valid padding. There are two controls. A second valid class is generated in the same way as the first, so any
-//! difference between the two is machine noise. A third valid class is followed by a short delay, which the test must
-//! detect to show that it is sensitive enough.
+//! Each round decrypts one ciphertext of every class, in random order. Two tests compare each class with valid padding:
+//! Welch's t-test over all rounds, and a sign test within the rounds, which a machine's changing speed does not blur.
+//!
+//! There are two controls. A second valid class is generated in the same way as the first, so any difference between the
+//! two is machine noise. A third valid class is followed by a short delay, which must be detected to show that the
+//! measurement is sensitive enough.
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{number, yes};
@@ -14,8 +16,8 @@ use pkcs11_tests::{call, check, fixture};
 const MODULUS_BYTES: usize = 256;
 /// The number of different ciphertexts for each kind of padding, so that no single value dominates the timing.
 const CIPHERTEXTS_PER_CLASS: usize = 64;
-/// The threshold of Welch's t statistic above which two timing distributions count as different.
-const T_THRESHOLD: f64 = 4.5;
+/// The number of standard errors above which two timing distributions count as different.
+const THRESHOLD: f64 = 4.5;
 /// The fraction of timing measurements that is kept. The slowest are discarded as machine noise.
 const KEPT_FRACTION: f64 = 0.9;
 
@@ -75,13 +77,28 @@ fn thread_cpu_nanos() -> u64 {
 }
 
 /// Returns the mean and the variance of the mean, after discarding the slowest measurements.
-fn trimmed_mean_and_variance(times: &mut [u64]) -> (f64, f64) {
+fn trimmed_mean_and_variance(times: &[u64]) -> (f64, f64) {
+    let mut times = times.to_vec();
     times.sort_unstable();
     let kept = &times[..(times.len() as f64 * KEPT_FRACTION) as usize];
     let count = kept.len() as f64;
     let mean = kept.iter().sum::<u64>() as f64 / count;
     let variance = kept.iter().map(|time| (*time as f64 - mean).powi(2)).sum::<f64>() / (count - 1.0);
     (mean, variance / count)
+}
+
+fn welch_statistic(times: &[u64], reference: &[u64]) -> f64 {
+    let (mean, variance) = trimmed_mean_and_variance(times);
+    let (reference_mean, reference_variance) = trimmed_mean_and_variance(reference);
+    (mean - reference_mean) / (variance + reference_variance).sqrt()
+}
+
+/// The excess of slower over faster rounds, in standard errors.
+fn sign_statistic(times: &[u64], reference: &[u64]) -> f64 {
+    let rounds = || times.iter().zip(reference);
+    let slower = rounds().filter(|(time, reference)| time > reference).count() as f64;
+    let faster = rounds().filter(|(time, reference)| time < reference).count() as f64;
+    (slower - faster) / (slower + faster).max(1.0).sqrt()
 }
 
 #[test]
@@ -120,8 +137,9 @@ fn pkcs1_decryption_time_does_not_reveal_padding() {
         std::env::var("STRONGROOM_TIMING_CALLS").map_or(100_000, |text| text.parse().expect("a number"));
     let mut times = vec![Vec::new(); PADDING_CLASSES.len()];
     let mut decryption = mechanism(CKM_RSA_PKCS);
-    for _ in 0..calls {
-        let class = rng.next() as usize % PADDING_CLASSES.len();
+    let mut order: Vec<usize> = (0..PADDING_CLASSES.len()).cycle().take(calls).collect();
+    order.chunks_mut(PADDING_CLASSES.len()).for_each(|round| round.sort_by_cached_key(|_| rng.next()));
+    for class in order {
         let mut sealed = pools[class][rng.next() as usize % CIPHERTEXTS_PER_CLASS];
         let (mut out, mut length) = ([0; MODULUS_BYTES], MODULUS_BYTES as CK_ULONG);
         let begun = thread_cpu_nanos();
@@ -138,23 +156,21 @@ fn pkcs1_decryption_time_does_not_reveal_padding() {
             PADDING_CLASSES[class].0
         );
     }
-    let measured: Vec<(f64, f64)> = times.iter_mut().map(|times| trimmed_mean_and_variance(times)).collect();
-    let (mean, variance) = measured[0];
-    let t: Vec<f64> =
-        measured[1..].iter().map(|(other, its)| (other - mean) / (variance + its).sqrt()).collect();
-    println!("{calls} calls, good {:.1} us", mean / 1000.0);
-    for ((name, _), t) in PADDING_CLASSES[1..].iter().zip(&t) {
-        println!("{name:24} t = {t:6.2}");
-    }
-    assert!(t[0].abs() < T_THRESHOLD, "the control classes differ: this machine is too noisy");
-    assert!(
-        t[DELAYED_CLASS - 1] >= T_THRESHOLD,
-        "this machine is too noisy to detect a delay of {DELAY_NANOS} ns"
-    );
-    let leaking = PADDING_CLASSES[DELAYED_CLASS + 1..]
+    println!("{calls} calls, good {:.1} us", trimmed_mean_and_variance(&times[0]).0 / 1000.0);
+    let statistics: Vec<[f64; 2]> = times
         .iter()
-        .zip(&t[DELAYED_CLASS..])
-        .filter(|(_, t)| t.abs() >= T_THRESHOLD);
-    let leaking: Vec<_> = leaking.map(|((name, _), t)| format!("{name}: {t:.2}")).collect();
+        .map(|class| [welch_statistic(class, &times[0]), sign_statistic(class, &times[0])])
+        .collect();
+    for ((name, _), [welch, sign]) in PADDING_CLASSES.iter().zip(&statistics).skip(1) {
+        println!("{name:24} Welch's test {welch:6.2}, sign test {sign:6.2}");
+    }
+    let differs = |class: &usize| statistics[*class].iter().any(|statistic| statistic.abs() >= THRESHOLD);
+    assert!(!differs(&1), "the control classes differ: this machine is too noisy");
+    assert!(
+        statistics[DELAYED_CLASS].iter().any(|statistic| *statistic >= THRESHOLD),
+        "this machine is too noisy to detect a delay of {DELAY_NANOS} ns in {calls} calls"
+    );
+    let leaking = (DELAYED_CLASS + 1..PADDING_CLASSES.len()).filter(differs);
+    let leaking: Vec<_> = leaking.map(|class| PADDING_CLASSES[class].0).collect();
     assert!(leaking.is_empty(), "timing reveals the padding: {}", leaking.join(", "));
 }
