@@ -1,7 +1,7 @@
 //! Error messages that several requests share.
 
 use crate::{Failure, failure};
-use strongroom_base::error::Error;
+use strongroom_base::error::{Error, without_error_logging};
 
 /// Converts the error of a change to an account. `unchanged` starts the message, for example "alice was not deleted".
 pub fn map_change_error(error: Error, unchanged: &str, min_password_length: usize) -> Failure {
@@ -14,10 +14,18 @@ pub fn map_change_error(error: Error, unchanged: &str, min_password_length: usiz
     }
 }
 
+/// Returns what to do if this host has joined a cluster, and still lacks the token's records. Such a token fails like a
+/// damaged one, but must not be restored.
+pub fn advise_on_incomplete_token(token: &strongroom_token::Token) -> Option<&'static str> {
+    (without_error_logging(|| token.audit_key()) == Ok(None)).then_some(
+        "start this host's service or agent, and wait until `strongroom cluster status` shows that it is in sync.",
+    )
+}
+
 /// Builds the error for a token that cannot be opened or read. The token logs the underlying cause separately.
 pub fn build_unusable_token_error(token: &strongroom_token::Token, error: Error) -> Failure {
     let next = match error {
-        Error::DeviceError => error.remedy(),
+        Error::DeviceError => advise_on_incomplete_token(token).unwrap_or(error.remedy()),
         _ => "run `strongroom doctor` to check the token's file and seal key.",
     };
     failure!("The token {} cannot be used.", token.path().display()).hint(next)

@@ -182,6 +182,8 @@ impl Arguments {
             Some(request) => request.record(self, context),
             None => crate::approval::request::run_command(self, context),
         };
+        #[cfg(unix)]
+        let outcome = outcome.map_err(|failure| context.explain_incomplete_token(failure));
         let outcome = outcome.map_err(|failure| command_tree::rename_in(failure, &self.line.command));
         output::set_slot_is_remote(context.has_loaded_remote_slot());
         context.end_command();

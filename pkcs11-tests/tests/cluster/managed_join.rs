@@ -168,6 +168,13 @@ fn unsuitable_hosts_are_refused_and_the_line_stays_valid() {
     a.wait_until_connected();
     assert_eq!(member_names(&a), ["hsm-a"]);
     b.join_command(&line).arg("--no-start").expect_success();
+    for command in [&["status"][..], &["key", "list"], &["doctor", "--quick"]] {
+        let output = combined_output(&b.command(command).run());
+        assert!(
+            output.contains("this host's service or agent") && !output.contains("restore it"),
+            "{output}"
+        );
+    }
     assert_eq!(member_names(&a), ["hsm-a", "hsm-b"]);
 }
 

@@ -8,6 +8,7 @@ use crate::permission_denied;
 use std::rc::Rc;
 use std::sync::Arc;
 use strongroom_admin::Host;
+use strongroom_admin::wording::advise_on_incomplete_token;
 use strongroom_base::codec::Field;
 use strongroom_base::error::Error;
 use strongroom_base::real_path::real_path;
@@ -126,6 +127,16 @@ impl Context {
             "`strongroom init` creates the token with an officer and a user; `strongroom cluster activate` \
              creates it with only an officer. If the token's directory was moved, move it back instead.",
         ))
+    }
+
+    /// Corrects a report of damage if this host has joined a cluster, and only lacks the token's records.
+    pub(crate) fn explain_incomplete_token(&mut self, failure: Failure) -> Failure {
+        if failure.pkcs11_error != Some(Error::DeviceError.name()) || self.local_state.library.is_none() {
+            return failure;
+        }
+        let Some(advice) = self.token().ok().and_then(advise_on_incomplete_token) else { return failure };
+        let message = "This host joined a cluster, but has not received the token yet.".into();
+        Failure { message, ..failure }.hint(advice)
     }
 
     /// Fails if the slot has a token already, or one that cannot be read.

@@ -10,6 +10,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::SystemTime;
+use strongroom_admin::wording::advise_on_incomplete_token;
 use strongroom_base::error::Error;
 use strongroom_model::config::{PassphraseSource, SealConfig, SlotConfig};
 use strongroom_store::{explain_kubernetes_mode, forbidden_mode_bits, free_disk_space};
@@ -286,9 +287,9 @@ fn check_near_lockout(check: String, token: &Token, max_failures: u32) -> Option
 
 /// Builds the finding for a token that cannot be opened. The cause is in the library's log, which `doctor` prints at
 /// the end of its output.
-fn report_unusable_token(check: String, error: Error) -> Finding {
+fn report_unusable_token(check: String, token: &Token, error: Error) -> Finding {
     let next = match error {
-        Error::DeviceError => error.remedy(),
+        Error::DeviceError => advise_on_incomplete_token(token).unwrap_or(error.remedy()),
         _ => "See the error below for the cause.",
     };
     Finding::error(check, format!("the token cannot be opened ({})", error.name()), next)
@@ -297,7 +298,7 @@ fn report_unusable_token(check: String, error: Error) -> Finding {
 fn check_token_state(check: String, token: &Token) -> Finding {
     let info = match token.info() {
         Ok(info) => info,
-        Err(error) => return report_unusable_token(check, error),
+        Err(error) => return report_unusable_token(check, token, error),
     };
     if info.flags & cryptoki_sys::CKF_WRITE_PROTECTED != 0 {
         let found = format!("{} is read-only for this user", info.label);
@@ -307,7 +308,7 @@ fn check_token_state(check: String, token: &Token) -> Finding {
     }
     let users = match token.users() {
         Ok(users) => users,
-        Err(error) => return report_unusable_token(check, error),
+        Err(error) => return report_unusable_token(check, token, error),
     };
     let locked: Vec<&str> = users.iter().filter(|user| user.locked).map(|user| user.name.as_str()).collect();
     let found = format!("{}, users: {}", info.label, users.len());
