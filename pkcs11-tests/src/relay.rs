@@ -70,13 +70,13 @@ impl Relay {
         self.link.traffic() - before
     }
 
-    /// Runs `work`, and returns its round trips without the health checks that a busy machine causes. Each takes two.
-    /// Probes that the running time does not explain are counted.
+    /// Runs `work`, and returns its round trips without the health checks that a busy machine causes. Each takes
+    /// up to two. Probes that the running time does not explain are counted.
     pub fn count_round_trips(&self, work: impl FnOnce()) -> u64 {
         let start = Instant::now();
         let traffic = self.measure(work);
         let intervals = start.elapsed().div_duration_f64(HEALTH_CHECK_INTERVAL) as u64;
-        traffic.round_trips.saturating_sub(2 * traffic.health_probes.min(intervals))
+        traffic.round_trips.saturating_sub(2 * intervals).max(traffic.working_round_trips)
     }
 }
 

@@ -16,12 +16,13 @@ pub struct Traffic {
     /// The sum over all connections. A round trip is a flight of requests followed by a flight of responses, or a TCP
     /// handshake. A response that arrives after the client has closed the connection does not count.
     pub round_trips: u64,
+    /// Those of `round_trips` on connections that have sent more than a health probe.
+    pub working_round_trips: u64,
     /// The longest chain of round trips in which each began after the previous one had ended: the number of latencies
     /// that the client waited for. Concurrent and pipelined requests count once only if they overlap on the link, which
     /// needs a latency well above the client's scheduling delays.
     pub sequential_round_trips: u64,
     pub connections: u64,
-    pub health_probes: u64,
     pub request_bytes: u64,
     pub response_bytes: u64,
 }
@@ -32,9 +33,9 @@ impl std::ops::Sub for Traffic {
     fn sub(self, earlier: Traffic) -> Traffic {
         Traffic {
             round_trips: self.round_trips - earlier.round_trips,
+            working_round_trips: self.working_round_trips - earlier.working_round_trips,
             sequential_round_trips: self.sequential_round_trips - earlier.sequential_round_trips,
             connections: self.connections - earlier.connections,
-            health_probes: self.health_probes - earlier.health_probes,
             request_bytes: self.request_bytes - earlier.request_bytes,
             response_bytes: self.response_bytes - earlier.response_bytes,
         }
@@ -52,7 +53,10 @@ pub(super) struct Flight {
 /// Adds one connection's traffic to the totals of its link.
 pub(super) struct ConnectionMeter {
     totals: Arc<Mutex<Traffic>>,
+    has_handshake: bool,
     handshake_step: u64,
+    /// Whether the client has sent more than a health probe.
+    is_working: AtomicBool,
     /// The step of the last request that the server received, until the server responds.
     unanswered_step: Mutex<Option<u64>>,
     is_closed_by_client: AtomicBool,
@@ -70,7 +74,9 @@ impl ConnectionMeter {
         let handshake_step = traffic.sequential_round_trips + u64::from(has_handshake);
         ConnectionMeter {
             totals: Arc::clone(totals),
+            has_handshake,
             handshake_step,
+            is_working: AtomicBool::new(false),
             unanswered_step: Mutex::default(),
             is_closed_by_client: AtomicBool::new(false),
         }
@@ -82,7 +88,9 @@ impl ConnectionMeter {
         match direction {
             Direction::Request => {
                 traffic.request_bytes += bytes.len() as u64;
-                traffic.health_probes += u64::from(bytes == HEALTH_PROBE);
+                if bytes != HEALTH_PROBE && !self.is_working.swap(true, Ordering::AcqRel) {
+                    traffic.working_round_trips += u64::from(self.has_handshake);
+                }
                 let step = traffic.sequential_round_trips.max(self.handshake_step) + 1;
                 Flight { step, ends_round_trip: false }
             }
@@ -107,6 +115,8 @@ impl ConnectionMeter {
             Direction::Response => {
                 let mut traffic = lock(&self.totals);
                 traffic.round_trips += u64::from(flight.ends_round_trip);
+                traffic.working_round_trips +=
+                    u64::from(flight.ends_round_trip && self.is_working.load(Ordering::Acquire));
                 traffic.sequential_round_trips = traffic.sequential_round_trips.max(flight.step);
             }
         }

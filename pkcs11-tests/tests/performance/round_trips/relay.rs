@@ -34,9 +34,9 @@ fn the_tcp_handshake_is_counted_and_delayed_as_a_round_trip() {
     assert!(start.elapsed() >= Duration::from_millis(60));
     let expected = Traffic {
         round_trips: 3,
+        working_round_trips: 3,
         sequential_round_trips: 3,
         connections: 1,
-        health_probes: 0,
         request_bytes: 2,
         response_bytes: 2,
     };
