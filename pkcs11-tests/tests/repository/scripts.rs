@@ -26,9 +26,9 @@ fn a_release_continues_after_a_failure_and_repeats_only_what_its_commit_has_not_
         cp "$0"/{release,contain,seed} ci
         echo true >ci/install
         echo '[ "$1" = --list ] || { printf "test " >>target/ran; [ -e target/fixed ]; }' >ci/test
-        echo 'printf "soak " >>target/ran' >ci/soak
+        echo '[ "$1" = --list ] && echo part || printf "soak " >>target/ran' >ci/soak
         chmod +x ci/*
-        release() { ci/release test soak >&2; printf '%s, ' $? >>target/ran; }
+        release() { ci/release test soak-part >&2; printf '%s, ' $? >>target/ran; }
         commit && release
         touch target/fixed && release && release
         touch edited && release
