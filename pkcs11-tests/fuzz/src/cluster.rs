@@ -3,7 +3,10 @@
 //!
 //! Nobody may add or remove a member without the signatures or the invitation for that, and a refusal changes nothing.
 
-use crate::fixture::{Fixture, PASSWORD, access, recreate_directory, scratch_directory, slot_config};
+use crate::fixture::{
+    Fixture, PASSWORD, access, mark_in_sync, recreate_directory, scratch_directory, slot_config,
+};
+use crate::mock_majority::MockMajority;
 use crate::{join_messages, split_messages, state_directory};
 use std::collections::BTreeSet;
 use std::sync::{LazyLock, Mutex};
@@ -12,7 +15,7 @@ use strongroom_crypto::ed25519::PrivateKey;
 use strongroom_crypto::hpke;
 use strongroom_managed::{join, peer};
 use strongroom_model::Id;
-use strongroom_model::config::{Address, SlotConfig};
+use strongroom_model::config::{Address, ClusterConfig, SlotConfig};
 use strongroom_model::token::Role;
 use strongroom_protocol::directory::{
     Directory, DirectoryResponse, MemberAddress, MemberList, Signature, SignedMemberList,
@@ -43,7 +46,10 @@ const INVITED: &str = "invited";
 const JOIN_APPROVAL_HPKE_INFO: &[u8] = b"strongroom cluster welcome 2";
 
 static FIXTURE: LazyLock<Fixture> = LazyLock::new(|| Fixture::new("cluster", create_cluster));
-static TOKEN: LazyLock<Token> = LazyLock::new(|| Token::new(FIXTURE.config.clone()));
+static TOKEN: LazyLock<Token> = LazyLock::new(|| {
+    let config = SlotConfig { cluster: Some(ClusterConfig::for_test()), ..FIXTURE.config.clone() };
+    Token::new(config).with_majority_writer(&MockMajority)
+});
 /// The invitation for [`INVITED`]. It is not part of the fixture, because it expires.
 static INVITATION: Mutex<Option<InvitationId>> = Mutex::new(None);
 
@@ -150,6 +156,7 @@ fn redeem(request: &JoinRequest) -> Option<Vec<u8>> {
     let invitation =
         *INVITATION.lock().unwrap().get_or_insert_with(|| as_officer(&TOKEN, invite).unwrap().id());
     let (before, members) = (digest(), TOKEN.members().unwrap());
+    mark_in_sync(&TOKEN);
     let Ok(Ok(response)) = TOKEN.redeem_invitation(&invitation, request) else {
         assert_eq!(digest(), before, "a refused request changed the token");
         return None;
@@ -189,6 +196,7 @@ fn pending_join(name: &str) -> PendingJoin {
 }
 
 fn as_officer<T>(token: &Token, act: impl FnOnce(Access<'_>) -> T) -> T {
+    mark_in_sync(token);
     act(access(&token.log_in(Role::Officer, None, PASSWORD).unwrap()))
 }
 

@@ -1,6 +1,6 @@
 //! Values from etcd: as anyone with access to etcd could write them, and as a member could encrypt and sign them.
 
-use crate::fixture::{Fixture, PASSWORD, access};
+use crate::fixture::{Fixture, PASSWORD, access, mark_in_sync};
 use cryptoki_sys::*;
 use std::sync::{LazyLock, Mutex};
 use strongroom_model::config::Address;
@@ -16,6 +16,7 @@ static TOKEN: Mutex<Option<Token>> = Mutex::new(None);
 fn create_cluster(token: &Token) {
     let officer = token.log_in(Role::Officer, None, PASSWORD).unwrap();
     token.create_cluster(access(&officer), "one").unwrap();
+    mark_in_sync(token);
     token.approve_join(access(&officer), &PendingJoin::new("two").unwrap().request).unwrap();
     token.sign_member_list().unwrap();
     token.publish_address(&Address::tls("one.invalid:9466").unwrap(), true).unwrap();

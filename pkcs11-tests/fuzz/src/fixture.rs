@@ -16,6 +16,7 @@ use strongroom_model::object::{Template, Value, text};
 use strongroom_model::token::Role;
 use strongroom_session::admin::LocalSession;
 use strongroom_session::application::ApplicationHost;
+use strongroom_store::sync_time::{boot_clock, write_sync_time};
 use strongroom_token::{Access, Login, Token};
 
 /// The password of every account.
@@ -68,6 +69,11 @@ pub fn scratch_directory() -> PathBuf {
 
 pub fn access(login: &Arc<Login>) -> Access<'_> {
     Access { login: Some(login), write: true, session: 1 }
+}
+
+/// A member whose token has approvers refuses officers' acts unless it was in sync with its cluster seconds ago.
+pub fn mark_in_sync(token: &Token) {
+    write_sync_time(token.path(), boot_clock()).unwrap();
 }
 
 pub fn key_approvers() -> KeyApprovers {

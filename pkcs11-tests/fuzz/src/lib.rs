@@ -16,6 +16,7 @@ pub mod enrolment;
 pub mod etcd;
 mod fixture;
 mod mock_host;
+mod mock_majority;
 pub mod native;
 pub mod p11_kit;
 pub mod pkcs12;
