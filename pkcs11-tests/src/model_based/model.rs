@@ -273,13 +273,16 @@ impl Model {
     /// Activates the key's pending version, and shares it with all users of the old version. The old version can still
     /// sign until the end of the next day, for applications that still use the old certificate.
     fn finish_rotation(&mut self, slot: Slot, key: Key) {
+        let fixes_validity = self.is_enabled(Rule::RetirementFixesValidity);
         let (tomorrow, token) = (self.today + 1, &mut self.tokens[slot]);
         let [old, new] = [VersionState::Active, VersionState::Pending]
             .map(|state| token.version_in_state(key, state).expect("a version"));
         token.statements.replace(key, old, new, tomorrow - 1);
+        let last_day = token.statements.last_day((key, old)).filter(|_| fixes_validity);
+        let signs_until = Some(last_day.map_or(tomorrow, |last| last.min(tomorrow)));
         let mut put =
             |number, state| token.update_versions(key, Scope::One(number), |version| version.state = state);
-        put(old, VersionState::Retired { signs_until: Some(tomorrow) });
+        put(old, VersionState::Retired { signs_until });
         put(new, VersionState::Active);
         let users = token.versions[&(key, old)].users.clone();
         token.update_versions(key, Scope::One(new), |version| {

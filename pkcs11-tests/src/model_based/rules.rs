@@ -28,6 +28,8 @@ pub enum Rule {
     /// A retired key pair stops signing at the end of the day after its retirement, even if a later validity date is
     /// set.
     RetiredPairStopsSigning,
+    /// A later end date does not extend the one that a version had at its retirement.
+    RetirementFixesValidity,
     /// After `--retire-now`, no earlier version signs.
     CompromisedVersionsCannotSign,
     /// A retired version that is restored from a backup stays retired.
@@ -59,7 +61,7 @@ const FIRST_ORDERS_VERSION: KeyTarget = single_version(SECRET_KEY_NAME, 1);
 
 impl Rule {
     /// The rules for a single token, each with a sequence whose last step exposes a violation.
-    pub const TOKEN_RULES: [(Rule, &[Command]); 18] = [
+    pub const TOKEN_RULES: [(Rule, &[Command]); 19] = [
         (Rule::OperationsEnd, &[Create(SECRET_KEY_NAME), Share(ORDERS, "bob"), Unshare(ORDERS, "bob")]),
         (Rule::AllAreShared, &[Create(SECRET_KEY_NAME), RetireNow(SECRET_KEY_NAME), Share(ORDERS, "bob")]),
         (
@@ -124,6 +126,16 @@ impl Rule {
                 SetValidity(single_version(SIGNING_KEY_NAME, 1), None, Some(9)),
                 NextDay,
                 NextDay,
+            ],
+        ),
+        (
+            Rule::RetirementFixesValidity,
+            &[
+                Create(SIGNING_KEY_NAME),
+                SetValidity(WEB, None, Some(-1)),
+                Rotate(SIGNING_KEY_NAME),
+                Finish(SIGNING_KEY_NAME),
+                SetValidity(WEB, None, Some(9)),
             ],
         ),
         (
