@@ -201,6 +201,15 @@ pub struct KdfCost {
     pub passes: u32,
 }
 
+impl KdfCost {
+    /// The highest cost that a configuration or a stored record may have. It is low when fuzzing, to keep inputs fast.
+    pub const MAX: KdfCost = if cfg!(fuzzing) {
+        KdfCost { memory_kib: 65536, passes: 3 }
+    } else {
+        KdfCost { memory_kib: 4 << 20, passes: 64 }
+    };
+}
+
 /// `[slot.seal]`: the source of the seal key, which unlocks the token file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SealConfig {

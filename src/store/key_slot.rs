@@ -16,7 +16,7 @@ use strongroom_base::time::unix_now;
 use strongroom_crypto::aes::GcmKey;
 use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{Secret, random};
-use strongroom_model::config::{SealConfig, SlotConfig, passphrase_spellings};
+use strongroom_model::config::{KdfCost, SealConfig, SlotConfig, passphrase_spellings};
 
 const KEY_SLOT_FORMAT_VERSION: u8 = 2;
 /// The byte offset of the nonce in an encoded key slot (a wrapped copy of the file key).
@@ -162,7 +162,8 @@ impl KeySlotRow {
         let has_valid_costs = match kdf.provider {
             SealProvider::Key => true,
             SealProvider::Passphrase => {
-                (8..=4 << 20).contains(&kdf.memory_kib) && (1..=64).contains(&kdf.passes)
+                (8..=KdfCost::MAX.memory_kib).contains(&kdf.memory_kib)
+                    && (1..=KdfCost::MAX.passes).contains(&kdf.passes)
             }
         };
         let fields = KeySlotFields {

@@ -309,9 +309,9 @@ impl RawSlotConfig {
                     self.kdf.memory_kib,
                     65536,
                     8192,
-                    4 << 20,
+                    KdfCost::MAX.memory_kib,
                 )?,
-                passes: validate_range_or_default("kdf.passes", self.kdf.passes, 3, 1, 64)?,
+                passes: validate_range_or_default("kdf.passes", self.kdf.passes, 3, 1, KdfCost::MAX.passes)?,
             },
             reset_policy: parse_reset_policy(self.reset_policy, self.reset_threshold)?,
         })

@@ -118,6 +118,11 @@ impl KdfParams {
             Some(verifier) => factor.filter(|factor| verifier.accepts(factor)).ok_or(Error::PinIncorrect)?,
             None => &[],
         };
+        if self.memory_kib > KdfCost::MAX.memory_kib || self.passes > KdfCost::MAX.passes {
+            return Err(
+                Error::DeviceError.because("a user's record has a higher password cost than a host can set")
+            );
+        }
         let derived = argon2id::derive(password, &self.salt, self.memory_kib, self.passes)?;
         let input = Secret::from([&derived[..], factor].concat());
         Ok(derive::hkdf_sha256(pepper, &input, b"strongroom user key encryption", 32))
@@ -242,5 +247,21 @@ impl UserKeys {
 
     pub(crate) fn decrypt_reset_key(&self, sealed: &[u8]) -> Result<Secret> {
         hpke::open(&self.private, RESET_KEY_HPKE_INFO, b"", sealed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_cost_above_the_maximum_is_refused() {
+        let derive = |memory_kib, passes| {
+            let params = KdfParams { salt: [1; 16], memory_kib, passes, second_factor: None };
+            params.derive_kek(b"password", &Secret::from(vec![2; 32])).map(drop)
+        };
+        assert_eq!(derive(8, KdfCost::MAX.passes), Ok(()));
+        assert_eq!(derive(8, KdfCost::MAX.passes + 1), Err(Error::DeviceError));
+        assert_eq!(derive(KdfCost::MAX.memory_kib + 1, 1), Err(Error::DeviceError));
     }
 }
