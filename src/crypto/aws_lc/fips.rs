@@ -11,7 +11,7 @@ pub fn in_fips_mode() -> bool {
 }
 
 /// Returns the module's name and version, as AWS-LC reports them.
-pub fn version() -> String {
+pub(crate) fn version() -> String {
     // SAFETY: AWS-LC returns a static, NUL-terminated string.
     unsafe { CStr::from_ptr(aws::awslc_version_string()) }.to_string_lossy().into_owned()
 }

@@ -44,6 +44,7 @@ fn done(code: std::os::raw::c_int) {
     }
 }
 
+#[allow(clippy::large_enum_variant, reason = "a box would put secret state on the ordinary heap")]
 enum DigestState {
     Module(Digesting, *const aws::EVP_MD),
     Blake2b(running::HashContext),
@@ -130,6 +131,7 @@ impl HashContext {
     }
 }
 
+#[allow(clippy::large_enum_variant, reason = "a box would put secret state on the ordinary heap")]
 enum HmacState {
     Module(Authenticating),
     Blake2b(running::Hmac),

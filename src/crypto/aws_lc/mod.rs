@@ -11,7 +11,7 @@ pub mod ed25519;
 #[cfg(feature = "fips")]
 pub(crate) mod fips;
 #[cfg(feature = "fips")]
-pub mod hash;
+pub(crate) mod hash;
 pub(crate) mod kdf;
 mod memory;
 pub(crate) mod ml_dsa;
