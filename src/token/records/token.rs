@@ -40,8 +40,7 @@ pub(crate) trait ReadTokenRecord: ReadRecords {
     fn token_record(&self) -> Result<(RecordHeader, Object)> {
         let missing = || {
             Error::DeviceError.because(
-                "the token's metadata record is missing. On a host that has just joined a cluster, nothing is damaged: \
-                 start its service or agent, which copies the token",
+                "the token's metadata record is missing, as on a host that has joined a cluster but not yet copied the token",
             )
         };
         let record = self.load(RecordKind::Token, self.token_id())?.ok_or_else(missing)?;
