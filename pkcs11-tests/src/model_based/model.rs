@@ -180,6 +180,7 @@ impl Model {
             }
             Command::SetValidity(key, first, last) => {
                 let scope = self.scope(slot, key.key, key.which, Rule::AllAreDated);
+                let fixes_validity = self.is_enabled(Rule::RetirementFixesValidity);
                 let ends = self.is_enabled(Rule::RetiredPairStopsSigning);
                 let token = &mut self.tokens[slot];
                 token.statements.record(key.key, scope, Restriction::FirstDay(first));
@@ -187,6 +188,12 @@ impl Model {
                 token.update_versions(key.key, scope, |version| match &mut version.state {
                     VersionState::Retired { signs_until: Some(day) } if !ends => {
                         *day = last.unwrap_or(Day::MAX)
+                    }
+                    // A date for this version alone is stored in it, like that of its retirement.
+                    VersionState::Retired { signs_until: Some(day) }
+                        if fixes_validity && key.which != VersionSelector::All =>
+                    {
+                        *day = last.unwrap_or(Day::MAX).min(*day)
                     }
                     _ => {}
                 });

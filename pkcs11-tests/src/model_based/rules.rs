@@ -28,7 +28,7 @@ pub enum Rule {
     /// A retired key pair stops signing at the end of the day after its retirement, even if a later validity date is
     /// set.
     RetiredPairStopsSigning,
-    /// A later end date does not extend the one that a version had at its retirement.
+    /// A later end date does not extend the one that a version had at its retirement, or was given alone since.
     RetirementFixesValidity,
     /// After `--retire-now`, no earlier version signs.
     CompromisedVersionsCannotSign,
@@ -61,7 +61,7 @@ const FIRST_ORDERS_VERSION: KeyTarget = single_version(SECRET_KEY_NAME, 1);
 
 impl Rule {
     /// The rules for a single token, each with a sequence whose last step exposes a violation.
-    pub const TOKEN_RULES: [(Rule, &[Command]); 19] = [
+    pub const TOKEN_RULES: [(Rule, &[Command]); 20] = [
         (Rule::OperationsEnd, &[Create(SECRET_KEY_NAME), Share(ORDERS, "bob"), Unshare(ORDERS, "bob")]),
         (Rule::AllAreShared, &[Create(SECRET_KEY_NAME), RetireNow(SECRET_KEY_NAME), Share(ORDERS, "bob")]),
         (
@@ -135,6 +135,16 @@ impl Rule {
                 SetValidity(WEB, None, Some(-1)),
                 Rotate(SIGNING_KEY_NAME),
                 Finish(SIGNING_KEY_NAME),
+                SetValidity(WEB, None, Some(9)),
+            ],
+        ),
+        (
+            Rule::RetirementFixesValidity,
+            &[
+                Create(SIGNING_KEY_NAME),
+                Rotate(SIGNING_KEY_NAME),
+                Finish(SIGNING_KEY_NAME),
+                SetValidity(single_version(SIGNING_KEY_NAME, 1), None, Some(-1)),
                 SetValidity(WEB, None, Some(9)),
             ],
         ),
