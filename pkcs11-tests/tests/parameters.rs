@@ -120,7 +120,7 @@ fn storm() {
     let seed = env_setting("PARAMETERS_SEED", 1);
     let duration = Duration::from_secs(env_setting("PARAMETERS_SECONDS", 0));
     // A number rather than a time, so that every machine runs the same cases.
-    let min_cases = if pkcs11_tests::service::is_requested() { 40_000 } else { 200_000 };
+    let min_cases = if pkcs11_tests::service::is_requested() { 50_000 } else { 250_000 };
     let at = std::env::var("PARAMETERS_CASE").expect("PARAMETERS_CASE");
     let mut file = std::fs::File::create(Path::new(&at)).expect("case file");
     let (mut rng, mut region) = (SeededRng(seed), ParameterRegion::new());
