@@ -61,11 +61,12 @@ pub(crate) fn assert_java_loads_its_key_store(token: &RemoteToken) {
     command
         .args("-addprovider SunPKCS11 -providerarg provider.cfg -storetype PKCS11 -keystore NONE".split(' '));
     let (start, mut entry) = (Instant::now(), String::new());
-    let traffic =
-        token.relay.measure(|| entry = command.args(["-list", "-v", "-alias", "key-100"]).expect_success());
+    let round_trips = token
+        .relay
+        .count_round_trips(|| entry = command.args(["-list", "-v", "-alias", "key-100"]).expect_success());
     let expiries = start.elapsed().div_duration_f64(CACHE_LIFETIME) as u64;
-    assert_round_trips("keytool -list", traffic.round_trips, 30 + 2 * expiries);
-    assert!(traffic.round_trips > 0 && entry.contains("Certificate chain length: 3"), "{entry}");
+    assert_round_trips("keytool -list", round_trips, 30 + 2 * expiries);
+    assert!(round_trips > 0 && entry.contains("Certificate chain length: 3"), "{entry}");
 }
 
 #[test]
