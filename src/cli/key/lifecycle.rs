@@ -291,10 +291,12 @@ fn set_validity(
         ("", until) => format!("{key} may be used until {until}."),
         (from, until) => format!("{key} may be used from {from} until {until}."),
     };
-    Ok(selected.add_versions_to_output(Output::message(
-        sentence,
-        json!({ "key": key, "from": from, "until": until }),
-    )))
+    let data = json!({ "key": key, "from": from, "until": until });
+    let output = selected.add_versions_to_output(Output::message(sentence, data));
+    if selected.keys.len() > 1 && dates.iter().any(|(kind, _)| *kind == CKA_END_DATE) {
+        return Ok(output.append_line("A replaced version keeps its end date if that is earlier."));
+    }
+    Ok(output)
 }
 
 /// Asks for confirmation at the terminal. Scripts pass --yes instead.
