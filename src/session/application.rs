@@ -61,7 +61,11 @@ impl ApplicationHost {
         // resume it later.
         let mut ended = Ok(self.end_logins(only_slot, &|login| login.name == name));
         for token in self.tokens.iter().filter(|token| only_slot.is_none_or(|id| id == token.config().id)) {
-            let Ok(Some(user)) = token.user(name) else { continue };
+            let user = token.user(name);
+            if matches!(user, Err(Error::DeviceError)) {
+                ended = Err(Error::DeviceError);
+            }
+            let Ok(Some(user)) = user else { continue };
             match token.log_out_everywhere(user.id) {
                 // The logout is stored, but only on a host that is being removed.
                 Err(Error::Pending) => ended = Err(Error::Pending),
