@@ -2,7 +2,7 @@
 
 mod stream;
 
-use crate::wording::build_unusable_token_error;
+use crate::wording::{WAIT_FOR_FIRST_SYNC, build_unusable_token_error};
 use crate::{CommandResult, Execute, Failure, Host, Output};
 use serde_json::json;
 use strongroom_base::error::Error;
@@ -15,10 +15,8 @@ impl Execute<DescribeAuditLog> for Host<'_> {
     fn execute(&mut self, _: DescribeAuditLog) -> Result<AuditLogInfo, Failure> {
         let key = self.token.audit_key().map_err(|error| build_unusable_token_error(self.token, error))?;
         let key = key.ok_or_else(|| {
-            Failure::new("This host joined a cluster, but has not received the token's audit key yet.").hint(
-                "start this host's service or agent, and wait until `strongroom cluster status` shows that the host \
-                 is in sync.",
-            )
+            Failure::new("This host joined a cluster, but has not received the token's audit key yet.")
+                .hint(WAIT_FOR_FIRST_SYNC)
         })?;
         Ok(AuditLogInfo { key, first: *self.token.audit_log_range()?.start() })
     }

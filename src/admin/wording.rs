@@ -14,14 +14,12 @@ pub fn map_change_error(error: Error, unchanged: &str, min_password_length: usiz
     }
 }
 
+pub(crate) const WAIT_FOR_FIRST_SYNC: &str = "start this host's service or agent, and wait until `strongroom cluster status` shows that it is in sync.";
+
 /// Returns what to do if this host has joined a cluster, and still lacks the token's records. Such a token fails like a
 /// damaged one, but must not be restored.
 pub fn advise_on_incomplete_token(token: &strongroom_token::Token) -> Option<&'static str> {
-    // A record whose id is damaged is missing too.
-    let is_intact = || token.verify(&mut |_, _| {}).is_ok_and(|report| report.faults.is_empty());
-    without_error_logging(|| token.audit_key() == Ok(None) && is_intact()).then_some(
-        "start this host's service or agent, and wait until `strongroom cluster status` shows that it is in sync.",
-    )
+    without_error_logging(|| token.audit_key() == Ok(None)).then_some(WAIT_FOR_FIRST_SYNC)
 }
 
 /// Builds the error for a token that cannot be opened or read. The token logs the underlying cause separately.

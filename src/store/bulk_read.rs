@@ -1,5 +1,5 @@
-//! Bulk reads of records. Each record gets the same integrity checks as in a single read, but checks that records have
-//! in common run only once.
+//! Bulk reads of records. Each record gets the same integrity checks as in a single read of an object, but checks that
+//! records have in common run only once.
 //!
 //! A single read verifies the record's whole bucket of the state digest. With 100,000 records, a bucket holds 24.
 //! Repeating that for each record would make the cost of a listing grow faster than the number of records.
@@ -10,6 +10,7 @@
 use super::connection::sql_error;
 use super::export::{read_search_terms, read_wrapped_keys};
 use super::search::select_record_with_row_id;
+use super::verified_digest::VerifiedDigest;
 use super::{
     HEADER_COLUMNS, Id, IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, RowId, Store, change,
     digest, read_header_from_row,
@@ -39,11 +40,12 @@ impl Store {
             // Collect the rows first, and call `visit` only after the read transaction ends, because `visit` may read
             // the token file itself.
             let rows = self.read(|connection| {
-                self.verify_digest_root(connection)?;
+                let digest = self.verified_digest(connection)?;
                 // Discard the cached integrity check of the last digest bucket, because other connections may have
                 // changed it since the previous transaction.
                 checked = None;
-                let row = |id: &Id| self.load_with_cached_bucket(connection, kind, *id, &mut checked);
+                let row =
+                    |id: &Id| self.load_with_cached_bucket(connection, &digest, kind, *id, &mut checked);
                 Ok(chunk.iter().map(row).collect::<Vec<_>>())
             })?;
             chunk.iter().zip(rows).try_for_each(|(id, row)| visit(*id, row))?;
@@ -56,13 +58,15 @@ impl Store {
     fn load_with_cached_bucket(
         &self,
         connection: &Connection,
+        digest: &VerifiedDigest,
         kind: RecordKind,
         id: Id,
         checked: &mut Option<(u16, Result<digest::VerifiedBucket>)>,
     ) -> LoadResult {
         let number = digest::bucket_number_of(id);
         checked.take_if(|(last, _)| *last != number);
-        let (_, bucket) = checked.get_or_insert_with(|| (number, digest::check_bucket(connection, id)));
+        let (_, bucket) =
+            checked.get_or_insert_with(|| (number, digest::check_bucket(connection, digest, id)));
         let bucket = bucket.as_ref().map_err(|error| *error)?;
         let Some((record, element, row_id)) = select_record_with_row_id(connection, kind, id)? else {
             digest::check_record_is_absent(connection, kind, id)?;

@@ -62,7 +62,7 @@ impl Store {
                 let sum = match buckets.entry(bucket) {
                     Entry::Occupied(entry) => entry.into_mut(),
                     Entry::Vacant(entry) => {
-                        let sum = digest::read_bucket_sum(connection, bucket)?;
+                        let sum = digest::read_bucket_sum(connection, bucket).map_err(sql_error)?;
                         root = root.minus(digest::compute_root(&self.keys, [(bucket, sum)]));
                         entry.insert(sum)
                     }

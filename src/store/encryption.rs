@@ -7,7 +7,9 @@
 
 use super::account_generation::AccountGeneration;
 use super::key_ring::{CachedRing, KeyRing};
+use super::verified_digest::VerifiedDigest;
 use super::{BodyKey, Id, IndexTerm, Record, RecordHeader, restored};
+use std::sync::Mutex;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::aes::GcmKey;
 use strongroom_crypto::hash::{Hmac, KeyedHmac};
@@ -32,6 +34,10 @@ pub struct StoreKeys {
     pub digest: KeyedHmac,
     pub state: KeyedHmac,
     pub(super) account_generation: AccountGeneration,
+    /// The state digest as readers see it, and as the writer does, who is ahead of them until it commits. Whoever takes
+    /// both locks takes the writer's first.
+    pub(super) reader_digest: Mutex<VerifiedDigest>,
+    pub(super) writer_digest: Mutex<VerifiedDigest>,
     /// The key for record bodies that must stay readable in every epoch (generation of cluster keys), such as cluster
     /// membership records.
     pub(super) epoch_independent_key: Secret,
@@ -49,6 +55,8 @@ impl StoreKeys {
             digest: KeyedHmac::new(&subkey(b"strongroom state digest")),
             state: KeyedHmac::new(&subkey(b"strongroom state header")),
             account_generation: AccountGeneration::default(),
+            reader_digest: Mutex::default(),
+            writer_digest: Mutex::default(),
             epoch_independent_key: subkey(BODY_KEY_INFO),
             key_slot_mac_key: derive::hkdf_sha256(&token.0, &file, b"strongroom wrappings", 32),
             initial_ring: CachedRing::new(token, Vec::new(), ring),

@@ -6,7 +6,7 @@
 
 use super::connection::{self, FORK_LOCK, sql_error};
 use super::{
-    CommitMode, DigestSum, Store, WAL_CLEAN, WAL_HOLDS_DELETED_DATA, WAL_MAY_HOLD_DELETED_DATA,
+    CommitMode, Store, WAL_CLEAN, WAL_HOLDS_DELETED_DATA, WAL_MAY_HOLD_DELETED_DATA,
     WAL_PURGE_READER_TIMEOUT, WriteTransaction, busy, change, vfs,
 };
 use rusqlite::Connection;
@@ -28,8 +28,6 @@ pub(crate) struct WriteConnection {
 /// The writes in the open transaction, which are waiting to be committed.
 struct CommitGroup {
     write_count: u32,
-    /// The token file's integrity hash (the state digest root) before the group's first write and after its last.
-    roots: (DigestSum, DigestSum),
     removed: bool,
     signal: Arc<CommitSignal>,
 }
@@ -98,11 +96,9 @@ impl WriteConnection {
         }
         guard.succeeded = true;
         drop(guard);
-        let new =
-            || CommitGroup { write_count: 0, roots: effects.roots, removed: false, signal: Arc::default() };
+        let new = || CommitGroup { write_count: 0, removed: false, signal: Arc::default() };
         let group = self.open_group.get_or_insert_with(new);
         group.write_count += 1;
-        group.roots.1 = effects.roots.1;
         group.removed |= effects.removed;
         Ok(AppliedWrite { result, effects, signal: Arc::clone(&group.signal) })
     }
@@ -249,11 +245,6 @@ impl Store {
     }
 
     fn finish_committed_group(&self, connection: &mut Connection, group: &CommitGroup) {
-        let mut verified_root = self.verified_root.lock();
-        if *verified_root == Some(group.roots.0) {
-            *verified_root = Some(group.roots.1);
-        }
-        drop(verified_root);
         if group.removed {
             self.wal_residue.store(WAL_HOLDS_DELETED_DATA, Ordering::Relaxed);
         }

@@ -10,6 +10,7 @@
 
 use super::connection::{read_meta, sql_error};
 use super::encryption::{self, StoreKeys};
+use super::read_records::{BucketCheck, RecordSource};
 use super::{Id, ReadRecords, Record, RecordHeader, RecordKind, Store, WriteTransaction};
 use rusqlite::{Connection, params};
 use std::collections::BTreeMap;
@@ -253,7 +254,10 @@ impl WriteTransaction<'_> {
 
     /// Re-encrypts one record under the current cluster key, if it still uses an older one.
     pub fn reencrypt_record(&mut self, kind: RecordKind, id: Id) -> Result<()> {
-        let Some(record) = self.load(kind, id)? else { return Ok(()) };
+        // A tombstone has no content, and there may be very many.
+        let check =
+            if kind == RecordKind::Gone { BucketCheck::StoredElements } else { BucketCheck::for_kind(kind) };
+        let Some(record) = self.load_with_check(kind, id, check)? else { return Ok(()) };
         if !self.keys.needs_reencryption(&record.header) {
             return Ok(());
         }

@@ -4,8 +4,8 @@
 //! Guarantees:
 //! * A `write` that returned `Ok` is on disk, and survives `kill -9` and power failure. A failed `write` changes
 //!   nothing.
-//! * A record that was modified, deleted, added or rolled back outside the store is detected on read and by `verify`,
-//!   and is never returned.
+//! * A record that was modified or forged outside the store is never returned. One that was deleted or rolled back is
+//!   detected by `verify` and by [`ReadRecords::load_current`], and by other reads unless the change was disguised.
 //! * Many processes may have the same file open.
 //!
 //! docs/internals/file-format.md describes the format, and `format.rs` defines its version.
@@ -49,6 +49,7 @@ pub mod sync_lock;
 pub mod sync_time;
 mod temp_file;
 mod unlinked_wal;
+mod verified_digest;
 mod verify;
 mod vfs;
 
@@ -63,7 +64,6 @@ pub use busy::{other_processes_using, with_short_busy_timeout};
 pub use change::{WriteEffects, WriteTransaction};
 pub use connection::{FORK_LOCK, without_disk_full_logging};
 use connector::Connector;
-use digest::DigestSum;
 pub use digest_snapshot::DigestSnapshot;
 use encryption::StoreKeys;
 pub use events::ReplicationWait;
@@ -78,7 +78,7 @@ pub use provider::{
     SealProvider, check_key_material, explain_kubernetes_mode, forbidden_mode_bits, passphrase,
 };
 pub use read_records::ReadRecords;
-use read_records::RecordSource;
+use read_records::{BucketCheck, RecordSource};
 use reader::ReadConnection;
 pub use record::{BodyKey, IndexTerm, Record, RecordHeader, RecordKind};
 use record::{HEADER_COLUMNS, read_header_from_row};
@@ -88,15 +88,17 @@ use rusqlite::Connection;
 pub use seals::{SealInfo, SealRotation, SealState};
 pub use search::RowId;
 use search::{find, select_record, select_record_with_row_id};
+use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU32, Ordering};
 use std::time::Duration;
-use strongroom_base::error::{Error, Result};
-use strongroom_base::lock::Mutex;
+use strongroom_base::error::Result;
+use strongroom_base::lock::{Mutex, locked};
 use strongroom_base::path::parent_directory;
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 pub use temp_file::{Draft, create_anonymous_file, sync_parent_directory};
 pub use unlinked_wal::is_sole_user_of_unlinked_wal;
+use verified_digest::VerifiedDigest;
 #[cfg(any(test, feature = "testing"))]
 pub use vfs::work_counter::WorkCounter;
 pub use vfs::{assume_descriptors_stay_open, with_one_descriptor_check};
@@ -165,9 +167,6 @@ pub struct Store {
     writer: Mutex<Option<WriteConnection>>,
     /// Number of threads waiting to write.
     waiting_writers: AtomicU32,
-    /// The token file's integrity hash (the state digest root) as of its last full check. The check is skipped while
-    /// the hash is unchanged.
-    verified_root: Mutex<Option<DigestSum>>,
     /// The serial number of the read connection ([`next_connection_serial`]).
     reader_serial: AtomicU32,
     /// An ID that distinguishes this `Store` from every other one that the process has opened.
@@ -240,10 +239,15 @@ impl Store {
         connection: &Connection,
         kind: RecordKind,
         id: Id,
+        check: BucketCheck,
     ) -> Result<Option<(Record, RowId)>> {
         let record = select_record_with_row_id(connection, kind, id)?;
-        let bucket = digest::check_bucket(connection, id)?;
-        self.verify_digest_root(connection)?;
+        let mut digest = self.verified_digest(connection)?;
+        let bucket = digest::check_bucket(connection, &digest, id)?;
+        if check == BucketCheck::AllRecords {
+            let found = record.as_ref().map(|(_, element, _)| &element[..]);
+            digest.prove_current(connection, &self.keys, (kind, id), found, &[])?;
+        }
         let Some((record, element, row)) = record else {
             digest::check_record_is_absent(connection, kind, id)?;
             return Ok(None);
@@ -253,26 +257,19 @@ impl Store {
         Ok(Some((record, row)))
     }
 
-    /// Verifies the token file's integrity hash (the state digest root) against the `digest` table. Skips the check if
-    /// the hash is unchanged since the last one.
-    fn verify_digest_root(&self, connection: &Connection) -> Result<()> {
+    /// Returns the state digest that the read transaction on `connection` sees.
+    fn verified_digest(&self, connection: &Connection) -> Result<MutexGuard<'_, VerifiedDigest>> {
         let root = digest::StateRow::load(connection, &self.keys)?.root;
-        if *self.verified_root.lock() != Some(root) {
-            if digest::compute_root_from_table(connection, &self.keys)? != root {
-                return Err(
-                    Error::DeviceError.because("the state digest does not match: the token file was altered")
-                );
-            }
-            *self.verified_root.lock() = Some(root);
-        }
-        Ok(())
+        let mut digest = locked(&self.keys.reader_digest);
+        digest.update_to(connection, &self.keys, root)?;
+        Ok(digest)
     }
 
     /// Loads and verifies a record. Also returns its SQLite row ID, and its encryption key wrapped for the user
     /// `grantee`.
     pub fn load_with_key(&self, kind: RecordKind, id: Id, grantee: Id) -> Result<Option<RecordWithKey>> {
         self.read(|connection| {
-            let record = self.load_verified_record(connection, kind, id)?;
+            let record = self.load_verified_record(connection, kind, id, BucketCheck::for_kind(kind))?;
             record
                 .map(|(record, row)| Ok((record, row, change::load_key(connection, id, grantee)?)))
                 .transpose()
@@ -377,13 +374,14 @@ impl RecordSource for Store {
     fn is_modified_in_transaction(&self, _: RecordKind, _: Id) -> bool {
         false
     }
+
+    fn load_with_check(&self, kind: RecordKind, id: Id, check: BucketCheck) -> Result<Option<Record>> {
+        let loaded = self.read(|connection| self.load_verified_record(connection, kind, id, check))?;
+        Ok(loaded.map(|(record, _)| record))
+    }
 }
 
 impl ReadRecords for Store {
-    fn load(&self, kind: RecordKind, id: Id) -> Result<Option<Record>> {
-        Ok(self.read(|connection| self.load_verified_record(connection, kind, id))?.map(|(record, _)| record))
-    }
-
     fn decrypt_body(&self, record: &Record, key: BodyKey<'_>) -> Result<Secret> {
         self.ensure_epoch_loaded(record)?;
         let ring = self.keys.ring();

@@ -127,7 +127,6 @@ impl Store {
             reader: Mutex::new(Rank::Store, None),
             writer: Mutex::new(Rank::Store, None),
             waiting_writers: AtomicU32::new(0),
-            verified_root: Mutex::new(Rank::Leaf, None),
             reader_serial: AtomicU32::new(0),
             instance_id: next_connection_serial(),
             confirmed_version: AtomicI64::new(NO_DATA_VERSION),

@@ -17,13 +17,38 @@ pub trait RecordSource {
     /// Returns whether the open transaction has modified this record. If so, the record's stored HMAC is out of date
     /// until the commit.
     fn is_modified_in_transaction(&self, kind: RecordKind, id: Id) -> bool;
+    fn load_with_check(&self, kind: RecordKind, id: Id, check: BucketCheck) -> Result<Option<Record>>;
+}
+
+/// How a read verifies the other records in a bucket of the state digest.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum BucketCheck {
+    /// Their stored elements must add up. This is quick, and a damaged key leaves its neighbours usable.
+    StoredElements,
+    /// Each is authenticated, so that none can disguise the removal or rollback of the record that is read.
+    AllRecords,
+}
+
+impl BucketCheck {
+    pub(super) fn for_kind(kind: RecordKind) -> BucketCheck {
+        if kind == RecordKind::Object { BucketCheck::StoredElements } else { BucketCheck::AllRecords }
+    }
 }
 
 /// Read access to records, implemented by [`Store`](super::Store) for committed data and by
 /// [`WriteTransaction`](super::WriteTransaction) for a transaction's own view.
 pub trait ReadRecords: RecordSource {
     /// Reads a record and verifies it against the state digest. Returns `DeviceError` if the record was tampered with.
-    fn load(&self, kind: RecordKind, id: Id) -> Result<Option<Record>>;
+    /// For every kind but `Object`, it gives the guarantee of [`ReadRecords::load_current`].
+    fn load(&self, kind: RecordKind, id: Id) -> Result<Option<Record>> {
+        self.load_with_check(kind, id, BucketCheck::for_kind(kind))
+    }
+
+    /// Reads a record of kind `Object` that controls access to the token, such as the list of approvers. No other row
+    /// can disguise that it was removed or replaced with an older version.
+    fn load_current(&self, id: Id) -> Result<Option<Record>> {
+        self.load_with_check(RecordKind::Object, id, BucketCheck::AllRecords)
+    }
 
     /// Decrypts a record's body. Returns `DeviceError` if decryption fails.
     fn decrypt_body(&self, record: &Record, key: BodyKey<'_>) -> Result<Secret>;
@@ -57,11 +82,13 @@ pub trait ReadRecords: RecordSource {
         self.with_connection(|connection| list_headers(connection, kind))
     }
 
-    /// The headers of all deleted records of a kind. It reads the tombstones of every kind.
+    /// The authenticated headers of all deleted records of a kind. It reads the tombstones of every kind.
     fn list_tombstones(&self, kind: RecordKind) -> Result<Vec<RecordHeader>> {
         let mut tombstones = self.list(RecordKind::Gone)?;
         tombstones.retain(|header| header.is_tombstone_of(kind));
-        Ok(tombstones)
+        let loaded =
+            tombstones.iter().filter_map(|header| self.load(RecordKind::Gone, header.id).transpose());
+        loaded.map(|record| Ok(record?.header)).collect()
     }
 
     /// The IDs of the cluster's present members, and then those of the removed ones.

@@ -2,6 +2,7 @@
 
 use super::*;
 use rusqlite::params;
+use strongroom_base::error::Error;
 use strongroom_model::config::{SealConfig, SlotConfig};
 
 fn build_object_header(id: u8, version: u64, owner: Id) -> RecordHeader {
@@ -38,6 +39,7 @@ fn put_text_record_in_transaction(
     change.put_key(Id([id; 16]), Id([9; 16]), b"wrapped key")
 }
 
+mod disguised_changes;
 mod residue;
 mod ring;
 mod unused;

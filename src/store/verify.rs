@@ -3,6 +3,7 @@
 use super::connection::sql_error;
 use super::digest::{self, DigestSum, StateRow};
 use super::encryption::StoreKeys;
+use super::verified_digest::VerifiedDigest;
 use super::{IntegrityReport, RecordKind, key_slot, search, select_record};
 use rusqlite::Connection;
 use std::collections::BTreeMap;
@@ -62,7 +63,7 @@ pub(crate) fn verify(
             .faults
             .push("the token file's state row was altered (it holds the file's integrity data)".into()),
         Ok(state) => {
-            if digest::compute_root_from_table(connection, keys)? != state.root {
+            if VerifiedDigest::read(connection, keys)?.root() != state.root {
                 report
                     .faults
                     .push("the root of the state digest does not match the stored bucket digests".into());

@@ -102,7 +102,7 @@ impl SecondFactors {
     pub(crate) fn read(records: &impl ReadRecords) -> Result<SecondFactors> {
         let ids =
             records.list(RecordKind::User)?.into_iter().map(|user| user.id).chain(records.auditor_ids()?);
-        let users = ids.filter_map(|id| records.user(id).ok().flatten());
+        let users = ids.filter_map(|id| records.salvage_user(id));
         Ok(SecondFactors(users.filter(|user| user.kdf_params.second_factor.is_some()).collect()))
     }
 

@@ -22,7 +22,7 @@ const CATCH_UP_VALIDITY: Duration = Duration::from_secs(1);
 /// registered approver.
 fn must_catch_up(records: &impl ReadRecords, member: Option<Id>) -> Result<bool> {
     let Some(member) = member else { return Ok(false) };
-    Ok(records.load(RecordKind::Object, REGISTRY_ID)?.is_some()
+    Ok(records.load_current(REGISTRY_ID)?.is_some()
         && records.load(RecordKind::Gone, member)?.is_none()
         && (formats::are_raised(records)? || !Registry::load(records)?.approvers.is_empty()))
 }

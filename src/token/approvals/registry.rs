@@ -52,7 +52,7 @@ pub fn is_registry_record(header: &RecordHeader) -> bool {
 impl Registry {
     /// Returns an empty registry if the token has never had an approver.
     pub(crate) fn load(records: &impl ReadRecords) -> Result<Registry> {
-        match records.load(RecordKind::Object, REGISTRY_ID)? {
+        match records.load_current(REGISTRY_ID)? {
             Some(record) => Registry::from_record(records, &record),
             None => Ok(Registry::default()),
         }
@@ -69,7 +69,7 @@ impl Registry {
     }
 
     pub(crate) fn save(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
-        let stored = change.load(RecordKind::Object, REGISTRY_ID)?.map(|record| record.header);
+        let stored = change.load_current(REGISTRY_ID)?.map(|record| record.header);
         let (version, flags) = stored.map_or((1, 0), |header| (header.version + 1, header.flags));
         let (kind, id, author, owner) = (RecordKind::Object, REGISTRY_ID, change.author(), REGISTRY_OWNER);
         let mut header = RecordHeader { kind, id, version, epoch: 1, author, owner, flags };

@@ -88,7 +88,7 @@ impl DistrustedObjects {
 /// Returns the users whom an officer has locked. Skips damaged records, which the restore will replace.
 pub(super) fn list_locked_users(records: &impl ReadRecords) -> Result<Vec<User>> {
     let ids = records.list(RecordKind::User)?.into_iter().map(|user| user.id).chain(records.auditor_ids()?);
-    let users = ids.filter_map(|id| records.user(id).ok().flatten());
+    let users = ids.filter_map(|id| records.salvage_user(id));
     Ok(users.filter(User::is_locked_by_officer).collect())
 }
 
@@ -134,7 +134,7 @@ impl UsersLockedSinceBackup {
             }
             // The marks alone do not decide: a migrated one is younger than its lock, and a backup may have another history.
             let marks_differ = mark.read(store)? != mark.find_in(&backup.logout_counters);
-            let is_newer = match store.user(*id).ok().flatten() {
+            let is_newer = match store.salvage_user(*id) {
                 Some(User { last_lock: time @ Some(1..), .. }) => {
                     time > then.last_lock || marks_differ && time != then.last_lock
                 }

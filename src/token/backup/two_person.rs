@@ -48,7 +48,7 @@ pub(super) fn may_replace_registry(
 /// Puts the token's registry back after a whole restore, unless the backup's may replace it.
 pub(super) fn keep_registry(change: &mut WriteTransaction<'_>, before: Option<&RecordRow>) -> Result<()> {
     let Some(before) = before else { return Ok(()) };
-    match change.load(RecordKind::Object, REGISTRY_ID)? {
+    match change.load_current(REGISTRY_ID)? {
         Some(in_backup) if may_replace_registry(change, Some(&before.record), &in_backup)? => Ok(()),
         _ => change.apply_remote(before),
     }

@@ -86,7 +86,7 @@ impl Client {
     }
 
     pub(crate) fn load(records: &impl ReadRecords, id: Id) -> Result<Option<Client>> {
-        let Some(record) = records.load(RecordKind::Object, id)? else { return Ok(None) };
+        let Some(record) = records.load_current(id)? else { return Ok(None) };
         let fields = Object::decode(
             &records
                 .decrypt_body(&record, BodyKey::Data(&records.derived_secret(RECORD_KEY_DERIVATION_LABEL)))?,
@@ -181,7 +181,7 @@ fn write_next_version(
 }
 
 fn load_record_version(records: &impl ReadRecords, id: Id) -> Result<u64> {
-    Ok(records.load(RecordKind::Object, id)?.map_or(0, |record| record.header.version))
+    Ok(records.load_current(id)?.map_or(0, |record| record.header.version))
 }
 
 /// Converts a user id to the id of the record that holds the user's logout counter, or back, by inverting all bits.

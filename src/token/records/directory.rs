@@ -98,7 +98,7 @@ pub(crate) fn list_headers(records: &impl ReadRecords) -> Result<Vec<RecordHeade
 pub(crate) fn load_entries(records: &impl ReadRecords) -> Result<Vec<(RecordHeader, DirectoryEntry)>> {
     let (key, mut entries) = (records.derived_secret(RECORD_KEY_DERIVATION_LABEL), Vec::new());
     for header in list_headers(records)? {
-        let Some(record) = records.load(RecordKind::Object, header.id)? else { continue };
+        let Some(record) = records.load_current(header.id)? else { continue };
         let body = without_error_logging(|| records.decrypt_body(&record, BodyKey::Data(&key))).ok();
         entries
             .extend(body.and_then(|body| DirectoryEntry::decode(&body)).map(|entry| (record.header, entry)));

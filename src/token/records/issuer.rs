@@ -6,7 +6,7 @@ use crate::records::login::Login;
 use crate::records::user::{ReadUsers, User};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_store::{ReadRecords, RecordKind};
+use strongroom_store::ReadRecords;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Issuer {
@@ -28,7 +28,7 @@ impl Issuer {
     pub(crate) fn find_officer(&self, records: &impl ReadRecords) -> Result<Option<User>> {
         let logouts = client::logout_count(records, self.officer)?;
         let was_revoked = match self.client {
-            Some(client) => records.load(RecordKind::Object, client)?.is_none(),
+            Some(client) => records.load_current(client)?.is_none(),
             None => false,
         };
         if was_revoked || self.logouts.is_some_and(|then| logouts > then) {

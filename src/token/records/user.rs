@@ -383,10 +383,18 @@ impl User {
 pub(crate) trait ReadUsers: ReadRecords {
     fn user(&self, id: Id) -> Result<Option<User>> {
         let record = match self.load(RecordKind::User, id)? {
-            None => self.load(RecordKind::Object, id)?.filter(|record| record.header.is_auditor()),
+            None => self.load_current(id)?.filter(|record| record.header.is_auditor()),
             found => found,
         };
         record.map(|record| self.decrypt_user(&record)).transpose()
+    }
+
+    /// Returns a user unless the record itself is damaged. It may be an older version, so use it only to keep the
+    /// user's restrictions when a restore repairs the token.
+    fn salvage_user(&self, id: Id) -> Option<User> {
+        let row =
+            self.full_record(id).ok()?.filter(|row| row.record.header.content_kind() == RecordKind::User)?;
+        self.decrypt_user(&row.record).ok()
     }
 
     /// Returns the ids of all auditors, whom a listing of [`RecordKind::User`] leaves out.

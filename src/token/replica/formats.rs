@@ -8,17 +8,23 @@
 use crate::records::{REGISTRY_ID, client};
 use crate::replica::feature_levels::{self, TWO_PERSON_CONTROL_LEVEL};
 use strongroom_base::error::{Error, Result};
-use strongroom_store::{FORMAT_MARKER_ID, ReadRecords, RecordKind, RecordRow, WriteTransaction};
+use strongroom_store::{FORMAT_MARKER_ID, ReadRecords, RecordRow, WriteTransaction};
 
 /// Returns whether the token has the marker.
 pub(crate) fn are_raised(records: &impl ReadRecords) -> Result<bool> {
-    Ok(records.load(RecordKind::Object, FORMAT_MARKER_ID)?.is_some())
+    Ok(records.load_current(FORMAT_MARKER_ID)?.is_some())
 }
 
 /// Returns the marker and the approvers' registry, or nothing if the formats are not raised.
 pub(crate) fn load_rule_rows(records: &impl ReadRecords) -> Result<Vec<RecordRow>> {
-    let Some(marker) = records.full_record(FORMAT_MARKER_ID)? else { return Ok(Vec::new()) };
-    Ok([marker].into_iter().chain(records.full_record(REGISTRY_ID)?).collect())
+    let mut rows = Vec::new();
+    for id in [FORMAT_MARKER_ID, REGISTRY_ID] {
+        if records.load_current(id)?.is_none() {
+            break;
+        }
+        rows.extend(records.full_record(id)?);
+    }
+    Ok(rows)
 }
 
 /// Makes older builds refuse this token. Call it before storing the rule, so that other hosts receive the marker first.

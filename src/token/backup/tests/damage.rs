@@ -197,3 +197,18 @@ fn backup_of_corrupt_token_fails() {
     assert_eq!(made.err(), Some(Error::DeviceError));
     assert_eq!(std::fs::read_dir(fixture.directory.path()).unwrap().count(), 0);
 }
+
+#[test]
+fn restore_keeps_the_lock_of_a_user_beside_a_damaged_record() {
+    let fixture = BackupFixture::new();
+    let token = fixture.token_fixture.open_token();
+    token.lock_user(read_write_access(&log_in_officer(&token)), "alice").unwrap();
+    let raw = rusqlite::Connection::open(&fixture.token_fixture.config.path).unwrap();
+    let add_neighbour = "INSERT INTO records SELECT 4, id, version, epoch, author, owner, flags, bucket, \
+                         zeroblob(32), x'' FROM records WHERE id = ?";
+    assert_eq!(raw.execute(add_neighbour, [token.user("alice").unwrap().unwrap().id.0]), Ok(1));
+    let damaged = fixture.token_fixture.open_token();
+    assert_eq!(damaged.user("alice").err(), Some(Error::DeviceError));
+    let locked = crate::backup::revocations::list_locked_users(&*damaged.store().unwrap()).unwrap();
+    assert_eq!(locked.iter().map(|user| &user.name).collect::<Vec<_>>(), ["alice"]);
+}
