@@ -358,8 +358,10 @@ impl Server {
             let Some(EnrolledClient { client, .. }) = &caller.enrolled else { continue };
             // A host removed from its cluster no longer receives revocations, so it must drop all clients.
             let is_removed = cache.is_host_removed();
-            // The connection's copy dates from its handshake, and counts only if the record cannot be read.
-            let current = cache.client(token, client.id).unwrap_or(Some(client));
+            // The connection's copy dates from its handshake, and counts only if a record remains and cannot be read.
+            let is_deleted = || token.client_ids().is_ok_and(|ids| !ids.contains(&client.id));
+            let current =
+                cache.client(token, client.id).unwrap_or_else(|_| (!is_deleted()).then_some(client));
             let current = current.filter(|current| !is_removed && !current.has_expired());
             if current.is_some_and(|current| current.is_renewal_due()) {
                 self.renewals[&token.config().id].request(client.id, &caller.process);

@@ -62,7 +62,8 @@ impl ApplicationHost {
         let mut ended = Ok(self.end_logins(only_slot, &|login| login.name == name));
         for token in self.tokens.iter().filter(|token| only_slot.is_none_or(|id| id == token.config().id)) {
             let user = token.user(name);
-            if matches!(user, Err(Error::DeviceError)) {
+            // The packages probe the service with an empty name. A host that is still joining has no users yet.
+            if matches!(user, Err(Error::DeviceError)) && !name.is_empty() && token.audit_key() != Ok(None) {
                 ended = Err(Error::DeviceError);
             }
             let Ok(Some(user)) = user else { continue };

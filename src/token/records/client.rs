@@ -14,7 +14,8 @@ use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 use strongroom_protocol::admin::requests::{decode, encode};
 use strongroom_store::{
-    BodyKey, FORMAT_MARKER_ID, IndexTerm, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction,
+    BodyKey, FORMAT_MARKER_ID, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow,
+    WriteTransaction,
 };
 
 /// The reserved owner id of client records.
@@ -86,10 +87,13 @@ impl Client {
     }
 
     pub(crate) fn load(records: &impl ReadRecords, id: Id) -> Result<Option<Client>> {
-        let Some(record) = records.load_current(id)? else { return Ok(None) };
+        records.load_current(id)?.map(|record| Client::decrypt(records, &record)).transpose()
+    }
+
+    fn decrypt(records: &impl ReadRecords, record: &Record) -> Result<Client> {
         let fields = Object::decode(
             &records
-                .decrypt_body(&record, BodyKey::Data(&records.derived_secret(RECORD_KEY_DERIVATION_LABEL)))?,
+                .decrypt_body(record, BodyKey::Data(&records.derived_secret(RECORD_KEY_DERIVATION_LABEL)))?,
         )?;
         let (users, []) = fields.bytes(USERS_FIELD).as_chunks() else {
             return Err(Error::DeviceError.because("a client's record cannot be decoded"));
@@ -97,8 +101,8 @@ impl Client {
         // Older builds store no such field. In a cluster they never rewrite the record after the enrolment, so its author
         // is that host. Outside a cluster, the author is the token.
         let invited_by = fields.bytes(INVITED_BY_FIELD).try_into().map_or(record.header.author, Id);
-        Ok(Some(Client {
-            id,
+        Ok(Client {
+            id: record.header.id,
             name: String::from_utf8_lossy(fields.bytes(NAME_FIELD)).into_owned(),
             users: users.iter().copied().map(Id).collect(),
             invited_until: fields.number(INVITED_UNTIL_FIELD),
@@ -110,11 +114,17 @@ impl Client {
             issuer: fields.get(ISSUER_FIELD).and_then(|field| decode(field.bytes()?, MAX_ISSUER_ITEMS).ok()),
             credential_digest: fields.bytes(CREDENTIAL_DIGEST_FIELD).to_vec(),
             ticket_secret: fields.bytes(TICKET_SECRET_FIELD).to_vec(),
-        }))
+        })
     }
 
+    /// Lists the clients, also those beside a damaged record, so that they can be revoked. Admit none by this list.
     pub(crate) fn all(records: &impl ReadRecords) -> Result<Vec<Client>> {
-        Client::ids(records)?.into_iter().filter_map(|id| Client::load(records, id).transpose()).collect()
+        let load = |id| records.load(RecordKind::Object, id).transpose();
+        Client::ids(records)?
+            .into_iter()
+            .filter_map(load)
+            .map(|record| Client::decrypt(records, &record?))
+            .collect()
     }
 
     pub(crate) fn ids(records: &impl ReadRecords) -> Result<Vec<Id>> {
