@@ -16,6 +16,7 @@ mod auditor_records;
 mod bulk_read;
 mod busy;
 mod change;
+mod change_log;
 mod connection;
 mod connector;
 mod digest;
@@ -332,7 +333,7 @@ impl Store {
 
     /// Returns the records changed after position `since`. With `u64::MAX`, returns only the current position.
     pub fn changes_since(&self, since: u64) -> Result<ChangeSet> {
-        self.read(|connection| change::change_set(connection, &self.keys, since))
+        self.read(|connection| change_log::change_set(connection, &self.keys, since))
     }
 
     /// Verifies the whole file against the state digest. Never modifies the file.
