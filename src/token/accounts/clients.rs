@@ -115,7 +115,11 @@ impl ClientCache {
             // An auditor's record is an object, and any user can take an auditor's name.
             self.user_names.retain(|users, _| *kind == RecordKind::Object && !users.contains(id));
         }
-        self.is_host_removed = token.was_removed_from_cluster()?;
+        // Damage beside the host's record must not keep revoked clients connected.
+        self.is_host_removed = token.was_removed_from_cluster().or_else(|error| {
+            let header = store.header(store.member_id()?.ok_or(error)?)?;
+            header.map(|header| header.kind == RecordKind::Gone).ok_or(error)
+        })?;
         self.seen = Some((store.instance_id(), version, changes.upto));
         Ok(())
     }

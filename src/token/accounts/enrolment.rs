@@ -136,7 +136,7 @@ impl Token {
                 if earlier.invited_until.is_none() && !has_expired {
                     return Err(Error::ActionProhibited);
                 }
-                change.remove(RecordKind::Object, earlier.id)?;
+                earlier.discard(change)?;
             }
             self.require_officers_approval(change, access.login, || act)?;
             client.save(change)?;
@@ -210,8 +210,10 @@ impl Token {
             for client in &clients {
                 if client.invited_until.is_none() {
                     mark_as_revoked(change, &client.credential_digest)?;
+                    change.remove(RecordKind::Object, client.id)?;
+                } else {
+                    client.discard(change)?;
                 }
-                change.remove(RecordKind::Object, client.id)?;
                 change.audit(access.login, client.build_audit_entry(Event::ClientRevoked).marked())?;
             }
             if clients.is_empty() { Err(Error::ArgumentsBad) } else { Ok(()) }

@@ -12,7 +12,7 @@ use crate::transaction::{WriteDurability, ignore_disk_full};
 use crate::{Access, Token};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
-use strongroom_store::{ReadRecords, RecordKind, Store};
+use strongroom_store::{ReadRecords, Store};
 
 impl Token {
     /// Generates a new identity key for this host. Requires an officer. Fails with `ActionProhibited` on a cluster
@@ -32,7 +32,7 @@ impl Token {
             let (old, new) = (host::load_or_generate_identity(change)?, host::generate_identity(change)?);
             for mut client in Client::all(change)? {
                 if client.invited_until.is_some() {
-                    change.remove(RecordKind::Object, client.id)?;
+                    client.discard(change)?;
                     let audit_entry = PendingAuditEntry::of(Event::ClientRevoked)
                         .marked()
                         .object(client.id)

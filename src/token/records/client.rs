@@ -145,6 +145,12 @@ impl Client {
         Ok(Client::load(records, header.id)?.filter(|client| client.credential_digest == credential_digest))
     }
 
+    /// Deletes an invitation or an expired client. Fails if it may be an older version of a client that is valid.
+    pub(crate) fn discard(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
+        change.load_current(self.id)?;
+        change.remove(RecordKind::Object, self.id)
+    }
+
     pub(crate) fn save(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
         let mut fields = Object::new(vec![
             (NAME_FIELD, Value::Bytes(self.name.as_bytes().to_vec())),
@@ -190,6 +196,7 @@ fn write_next_version(
     change.put(header, BodyKey::Data(&key), body, terms)
 }
 
+/// Also keeps an older version that [`Client::all`] has returned from being saved as the next one.
 fn load_record_version(records: &impl ReadRecords, id: Id) -> Result<u64> {
     Ok(records.load_current(id)?.map_or(0, |record| record.header.version))
 }
