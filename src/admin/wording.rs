@@ -19,7 +19,7 @@ pub(crate) const WAIT_FOR_FIRST_SYNC: &str = "start this host's service or agent
 /// Returns what to do if this host has joined a cluster, and still lacks the token's records. Such a token fails like a
 /// damaged one, but must not be restored.
 pub fn advise_on_incomplete_token(token: &strongroom_token::Token) -> Option<&'static str> {
-    without_error_logging(|| token.audit_key() == Ok(None)).then_some(WAIT_FOR_FIRST_SYNC)
+    without_error_logging(|| token.awaits_first_sync()).then_some(WAIT_FOR_FIRST_SYNC)
 }
 
 /// Builds the error for a token that cannot be opened or read. The token logs the underlying cause separately.

@@ -63,13 +63,13 @@ impl ApplicationHost {
         for token in self.tokens.iter().filter(|token| only_slot.is_none_or(|id| id == token.config().id)) {
             let user = token.user(name);
             // The packages probe the service with an empty name. A host that is still joining has no users yet.
-            if matches!(user, Err(Error::DeviceError)) && !name.is_empty() && token.audit_key() != Ok(None) {
+            if matches!(user, Err(Error::DeviceError)) && !name.is_empty() && !token.awaits_first_sync() {
                 ended = Err(Error::DeviceError);
             }
             let Ok(Some(user)) = user else { continue };
             match token.log_out_everywhere(user.id) {
                 // The logout is stored, but only on a host that is being removed.
-                Err(Error::Pending) => ended = Err(Error::Pending),
+                Err(Error::Pending) => ended = ended.and(Err(Error::Pending)),
                 // If the logout cannot be stored but the token has no enrolled remote clients, only warn. Such a token
                 // has issued no login tickets, so no client can resume its login.
                 Err(error) if token.client_ids()?.is_empty() => log::warn!(

@@ -138,6 +138,11 @@ impl Token {
         load_audit_public_key(&*self.store()?)
     }
 
+    /// Returns whether this host has joined a cluster, and has not yet received the token's metadata record.
+    pub fn awaits_first_sync(&self) -> bool {
+        self.audit_key() == Ok(None)
+    }
+
     /// Verifies the audit log's whole hash chain, and checks its last entry against the tip (sequence number and hash)
     /// recorded in the token file. `remembered` is an earlier tip, stored elsewhere, that the log must contain.
     pub fn verify_audit_log(&self, remembered: Option<AuditTip>) -> Result<AuditVerification> {
