@@ -202,7 +202,7 @@ impl Store {
             };
             let stored = row.get(8).map_err(sql_error)?;
             if digest::compute_row_element(&self.keys, &record_row)? != stored {
-                return Err(Error::DeviceError.because(format_args!("record {id} was altered")));
+                return Err(digest::build_altered_record_error(id));
             }
             visit(record_row)?;
         }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::approval::Fingerprint;
 use strongroom_model::second_factor::{Credential, FACTOR_LENGTH};
-use strongroom_store::{ReadRecords, RecordKind, Store, WriteTransaction};
+use strongroom_store::{ReadRecords, Store, WriteTransaction};
 
 /// A second factor to turn on.
 #[derive(Clone, Copy)]
@@ -100,9 +100,7 @@ pub(crate) struct SecondFactors(Vec<User>);
 impl SecondFactors {
     /// Reads the accounts. Skips damaged records, which the restore will replace.
     pub(crate) fn read(records: &impl ReadRecords) -> Result<SecondFactors> {
-        let ids =
-            records.list(RecordKind::User)?.into_iter().map(|user| user.id).chain(records.auditor_ids()?);
-        let users = ids.filter_map(|id| records.salvage_user(id));
+        let users = records.salvage_users()?;
         Ok(SecondFactors(users.filter(|user| user.kdf_params.second_factor.is_some()).collect()))
     }
 

@@ -87,9 +87,7 @@ impl DistrustedObjects {
 
 /// Returns the users whom an officer has locked. Skips damaged records, which the restore will replace.
 pub(super) fn list_locked_users(records: &impl ReadRecords) -> Result<Vec<User>> {
-    let ids = records.list(RecordKind::User)?.into_iter().map(|user| user.id).chain(records.auditor_ids()?);
-    let users = ids.filter_map(|id| records.salvage_user(id));
-    Ok(users.filter(User::is_locked_by_officer).collect())
+    Ok(records.salvage_users()?.filter(User::is_locked_by_officer).collect())
 }
 
 /// Relocks any of these users that the restore unlocked. Fails with `ActionProhibited` if that leaves no officer able

@@ -397,6 +397,12 @@ pub(crate) trait ReadUsers: ReadRecords {
         self.decrypt_user(&row.record).ok()
     }
 
+    /// Like [`ReadUsers::salvage_user`], for all users and auditors.
+    fn salvage_users(&self) -> Result<impl Iterator<Item = User>> {
+        let ids = self.list(RecordKind::User)?.into_iter().map(|user| user.id).chain(self.auditor_ids()?);
+        Ok(ids.filter_map(|id| self.salvage_user(id)))
+    }
+
     /// Returns the ids of all auditors, whom a listing of [`RecordKind::User`] leaves out.
     fn auditor_ids(&self) -> Result<Vec<Id>> {
         Ok(self.find(RecordKind::Object, &[AUDITOR_OWNER], &[])?.iter().map(|header| header.id).collect())
