@@ -9,6 +9,7 @@
 
 use crate::records::directory::is_directory_record;
 use crate::records::issuer::Issuer;
+use crate::records::marks::Mark;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
@@ -145,9 +146,12 @@ impl Client {
         Ok(Client::load(records, header.id)?.filter(|client| client.credential_digest == credential_digest))
     }
 
-    /// Deletes an invitation or an expired client. Fails if it may be an older version of a client that is valid.
+    /// Deletes an invitation or an expired client. Beside a damaged record, it may be an older version of a valid
+    /// client, so it is marked as revoked: no restore must bring that client back.
     pub(crate) fn discard(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
-        change.load_current(self.id)?;
+        if change.load_current(self.id).is_err() {
+            Mark::RevokedClient(self.id).raise(change, 1)?;
+        }
         change.remove(RecordKind::Object, self.id)
     }
 

@@ -38,7 +38,7 @@ pub(crate) enum Mark<'a> {
     HostsRecorded(Id),
     /// How often `strongroom emergency` was used.
     Emergencies,
-    /// 1 if an older release has revoked the client with this id.
+    /// 1 if the client with this id was revoked by an older release, or while its certificate could not be read.
     RevokedClient(Id),
     /// 1 if the audit entry with this hash has been turned into a mark.
     Migrated(&'a [u8; 32]),
