@@ -1,6 +1,7 @@
 //! Tests remote clients: enrolment, revocation, mutual authentication and failover. Where a test has several hosts,
 //! they are services that share one token file; `cluster::remote_clients` tests the hosts of a cluster.
 
+mod damaged_token;
 mod enrolment;
 mod identity_file;
 
@@ -282,19 +283,6 @@ fn revoked_client_is_disconnected_and_stays_revoked_after_restore() {
     assert_eq!(sign(&module, session, key), CKR_USER_NOT_LOGGED_IN);
     assert_eq!(module.login(session, CKU_USER, PIN), Ok(()));
     assert_eq!(sign(&module, session, key), CKR_OK);
-}
-
-#[test]
-fn client_beside_a_damaged_record_is_revoked_and_disconnected() {
-    let site = Deployment::new(1);
-    let (module, session, key) = login_and_find_signing_key(&site.enroll("web1", &[]));
-    assert_eq!(sign(&module, session, key), CKR_OK);
-    let file = rusqlite::Connection::open(site.config.with_file_name("token.db")).expect("the token file");
-    let add_neighbour = "INSERT INTO records SELECT 4, id, version, epoch, author, zeroblob(16), flags, bucket, \
-                         zeroblob(32), x'' FROM records WHERE owner = ?";
-    assert_eq!(file.execute(add_neighbour, [[0xfe_u8; 16]]), Ok(1));
-    run_for_json(&site.config, &["serve", "revoke", "web1"]);
-    wait_until("its connections end", || site.hosts[0].connections().is_empty());
 }
 
 /// Threat model, "Remote clients": the network between clients and hosts

@@ -54,6 +54,20 @@ impl BackupFixture {
         BackupFixture::from_token_fixture(TokenFixture::new())
     }
 
+    /// Returns a fixture that `set_up` has filled, and the id that it returned. Ids are random, so it starts again if
+    /// damage to that record would also fail a login or a restore.
+    pub(crate) fn with_isolated_record(set_up: impl Fn(&BackupFixture) -> Id) -> (BackupFixture, Id) {
+        let attempt = |_| {
+            let fixture = BackupFixture::new();
+            let id = set_up(&fixture);
+            let file = rusqlite::Connection::open(&fixture.token_fixture.config.path).unwrap();
+            let is_isolated: bool =
+                file.query_row(include_str!("../tests/is_isolated.sql"), [id.0], |row| row.get(0)).unwrap();
+            is_isolated.then_some((fixture, id))
+        };
+        (0..100).find_map(attempt).expect("a record that is alone in its bucket")
+    }
+
     pub(crate) fn from_token_fixture(token_fixture: TokenFixture) -> BackupFixture {
         let (public, private) = generate_recovery_key().unwrap();
         BackupFixture {

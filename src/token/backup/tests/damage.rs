@@ -1,6 +1,7 @@
 //! Tests with corrupt, truncated, extended, spliced and non-backup files, and with corrupt tokens.
 
 use super::*;
+use crate::records::marks::Mark;
 
 fn assert_backup_is_rejected(fixture: &BackupFixture, bytes: &[u8], what: &str) -> Error {
     let file = fixture.directory.path().join("damaged");
@@ -145,11 +146,13 @@ fn restoring_corrupt_backup_changes_nothing() {
 /// Restoring a backup repairs a token's damaged records, provided that an officer can still log in.
 #[test]
 fn restore_repairs_corrupt_token() {
-    let fixture = BackupFixture::new();
-    let token = fixture.token_fixture.open_token();
-    let alice = log_in_user(&token, "alice");
-    insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
-    let file = fixture.back_up(&token);
+    let (fixture, _) = BackupFixture::with_isolated_record(|fixture| {
+        let token = fixture.token_fixture.open_token();
+        let alice = log_in_user(&token, "alice");
+        insert_object(&token, read_write_access(&alice), make_aes_key("hers", true)).unwrap();
+        find_object_id(&token, &alice, "hers")
+    });
+    let file = fixture.back_up(&fixture.token_fixture.open_token());
     let raw = rusqlite::Connection::open(&fixture.token_fixture.config.path).unwrap();
     let mut repaired = 0;
     for damage in [
@@ -198,17 +201,43 @@ fn backup_of_corrupt_token_fails() {
     assert_eq!(std::fs::read_dir(fixture.directory.path()).unwrap().count(), 0);
 }
 
+/// Adds a damaged record to the bucket of the record `id`, and opens the token again.
+fn add_damaged_neighbour(fixture: &BackupFixture, id: Id) -> Token {
+    let raw = rusqlite::Connection::open(&fixture.token_fixture.config.path).unwrap();
+    let insert = "INSERT INTO records SELECT 3, ?, version, epoch, author, zeroblob(16), 0, bucket, \
+                  zeroblob(32), x'' FROM records WHERE id = ?";
+    let mut neighbour = id.0;
+    neighbour[8] ^= 1;
+    assert_eq!(raw.execute(insert, [neighbour, id.0]), Ok(1));
+    fixture.token_fixture.open_token()
+}
+
 #[test]
 fn restore_keeps_the_lock_of_a_user_beside_a_damaged_record() {
-    let fixture = BackupFixture::new();
+    let (fixture, alice) = BackupFixture::with_isolated_record(|fixture| {
+        fixture.token_fixture.open_token().user("alice").unwrap().unwrap().id
+    });
     let token = fixture.token_fixture.open_token();
+    let file = fixture.back_up(&token);
     token.lock_user(read_write_access(&log_in_officer(&token)), "alice").unwrap();
-    let raw = rusqlite::Connection::open(&fixture.token_fixture.config.path).unwrap();
-    let add_neighbour = "INSERT INTO records SELECT 4, id, version, epoch, author, owner, flags, bucket, \
-                         zeroblob(32), x'' FROM records WHERE id = ?";
-    assert_eq!(raw.execute(add_neighbour, [token.user("alice").unwrap().unwrap().id.0]), Ok(1));
-    let damaged = fixture.token_fixture.open_token();
+    let damaged = add_damaged_neighbour(&fixture, alice);
     assert_eq!(damaged.user("alice").err(), Some(Error::DeviceError));
     let locked = crate::backup::revocations::list_locked_users(&*damaged.store().unwrap()).unwrap();
     assert_eq!(locked.iter().map(|user| &user.name).collect::<Vec<_>>(), ["alice"]);
+    let outcome = fixture.restore(&damaged, &file, RestoreScope::Whole, true).unwrap();
+    assert_eq!(outcome.notices.locked, ["alice"]);
+    assert_intact(&damaged);
+}
+
+#[test]
+fn invitation_beside_a_damaged_record_is_revoked_and_marked() {
+    let (fixture, id) = BackupFixture::with_isolated_record(|fixture| {
+        let token = fixture.token_fixture.open_token();
+        token.invite_client(read_write_access(&log_in_officer(&token)), "web1", &[], None, &[1; 16]).unwrap();
+        token.client_ids().unwrap()[0]
+    });
+    let damaged = add_damaged_neighbour(&fixture, id);
+    damaged.revoke_client(read_write_access(&log_in_officer(&damaged)), "web1").unwrap();
+    assert_eq!(damaged.client_ids(), Ok(Vec::new()));
+    assert_eq!(Mark::RevokedClient(id).is_on(&*damaged.store().unwrap()), Ok(true));
 }

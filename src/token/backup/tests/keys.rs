@@ -232,12 +232,15 @@ fn restore_never_lowers_logout_counters() {
 
 #[test]
 fn a_damaged_first_version_does_not_prevent_a_restore() {
-    let fixture = BackupFixture::new();
+    let (fixture, id) = BackupFixture::with_isolated_record(|fixture| {
+        let token = fixture.token_fixture.open_token();
+        let alice = log_in_user(&token, "alice");
+        let first = insert_object(&token, read_write_access(&alice), make_aes_key("orders", true)).unwrap();
+        let id = find_object_id(&token, &alice, "orders");
+        token.rotate(read_write_access(&alice), first).unwrap();
+        id
+    });
     let token = fixture.token_fixture.open_token();
-    let alice = log_in_user(&token, "alice");
-    let first = insert_object(&token, read_write_access(&alice), make_aes_key("orders", true)).unwrap();
-    let id = find_object_id(&token, &alice, "orders");
-    token.rotate(read_write_access(&alice), first).unwrap();
     let file = fixture.back_up(&token);
     let database = rusqlite::Connection::open(token.path()).unwrap();
     database.execute("UPDATE records SET body = zeroblob(length(body)) WHERE id = ?", [id.0]).unwrap();

@@ -204,12 +204,13 @@ fn lock_outlives_restores_at_a_host_whose_marks_differ_from_the_backups() {
 
 #[test]
 fn migration_before_a_pruning_fails_on_a_damaged_record() {
-    let fixture = BackupFixture::new();
-    let owner = KeyOwner::of(&fixture);
-    owner.token.rotate(read_write_access(&owner.login), owner.create_key("k")).unwrap();
-    let store = owner.token.store().unwrap();
-    let id = restrictions::load_restrictions_rows(&*store).unwrap().remove(0).record.header.id;
-    let file = rusqlite::Connection::open(owner.token.path()).unwrap();
+    let (fixture, id) = BackupFixture::with_isolated_record(|fixture| {
+        let owner = KeyOwner::of(fixture);
+        owner.token.rotate(read_write_access(&owner.login), owner.create_key("k")).unwrap();
+        let store = owner.token.store().unwrap();
+        restrictions::load_restrictions_rows(&*store).unwrap().remove(0).record.header.id
+    });
+    let file = rusqlite::Connection::open(&fixture.token_fixture.config.path).unwrap();
     assert_eq!(file.execute("UPDATE records SET body = zeroblob(64) WHERE id = ?", [id.0]), Ok(1));
     let token = fixture.token_fixture.open_token();
     assert_eq!(token.migrate_audit_log(), Ok(()));
