@@ -12,6 +12,7 @@ use crate::records::client::{Client, is_marked_as_revoked, mark_as_revoked};
 use crate::records::host;
 use crate::records::issuer::Issuer;
 use crate::records::login::check_login_valid;
+use crate::records::marks::Mark;
 use crate::records::user::{ReadUsers, User};
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
@@ -24,7 +25,7 @@ use strongroom_model::Id;
 use strongroom_model::approval::{Act, acts};
 use strongroom_model::token::Enrolment;
 use strongroom_protocol::enrolment::EnrolmentCode;
-use strongroom_store::{RecordKind, Store, WriteTransaction};
+use strongroom_store::{ReadRecords, RecordKind, Store, WriteTransaction};
 
 /// How long an invitation (a remote client's one-time enrolment code) is valid.
 const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
@@ -210,10 +211,11 @@ impl Token {
             for client in &clients {
                 if client.invited_until.is_none() {
                     mark_as_revoked(change, &client.credential_digest)?;
-                    change.remove(RecordKind::Object, client.id)?;
-                } else {
-                    client.discard(change)?;
+                } else if change.load_current(client.id).is_err() {
+                    // It may be an older version of an enrolled client, whose certificate is then unknown.
+                    Mark::RevokedClient(client.id).raise(change, 1)?;
                 }
+                change.remove(RecordKind::Object, client.id)?;
                 change.audit(access.login, client.build_audit_entry(Event::ClientRevoked).marked())?;
             }
             if clients.is_empty() { Err(Error::ArgumentsBad) } else { Ok(()) }
@@ -241,8 +243,8 @@ impl Token {
         Ok(client.filter(|client| client.invited_until.is_none()))
     }
 
-    /// Returns whether an officer revoked the client with this certificate. A revocation by an older build leaves no
-    /// mark, so that certificate is merely unknown.
+    /// Returns whether an officer revoked the client with this certificate. After a revocation by an older build, or
+    /// one that marked only the client's id, the certificate is merely unknown.
     pub fn is_certificate_revoked(&self, certificate: &[u8]) -> Result<bool> {
         is_marked_as_revoked(&*self.store()?, &Hash::Sha256.digest(certificate))
     }

@@ -9,7 +9,6 @@
 
 use crate::records::directory::is_directory_record;
 use crate::records::issuer::Issuer;
-use crate::records::marks::Mark;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
@@ -146,12 +145,9 @@ impl Client {
         Ok(Client::load(records, header.id)?.filter(|client| client.credential_digest == credential_digest))
     }
 
-    /// Deletes an invitation or an expired client. Beside a damaged record, it may be an older version of a valid
-    /// client, so it is marked as revoked: no restore must bring that client back.
+    /// Deletes an invitation or an expired client. Fails if it may be an older version of a client that is valid.
     pub(crate) fn discard(&self, change: &mut WriteTransaction<'_>) -> Result<()> {
-        if change.load_current(self.id).is_err() {
-            Mark::RevokedClient(self.id).raise(change, 1)?;
-        }
+        change.load_current(self.id)?;
         change.remove(RecordKind::Object, self.id)
     }
 

@@ -38,7 +38,7 @@ pub(crate) enum Mark<'a> {
     HostsRecorded(Id),
     /// How often `strongroom emergency` was used.
     Emergencies,
-    /// 1 if the client with this id was revoked by an older release, or while its certificate could not be read.
+    /// 1 if the client with this id was revoked by an older release, or as an invitation beside a damaged record.
     RevokedClient(Id),
     /// 1 if the audit entry with this hash has been turned into a mark.
     Migrated(&'a [u8; 32]),

@@ -237,7 +237,10 @@ fn invitation_beside_a_damaged_record_is_revoked_and_marked() {
         token.client_ids().unwrap()[0]
     });
     let damaged = add_damaged_neighbour(&fixture, id);
-    damaged.revoke_client(read_write_access(&log_in_officer(&damaged)), "web1").unwrap();
+    let officer = log_in_officer(&damaged);
+    let replaced = damaged.invite_client(read_write_access(&officer), "web1", &[], None, &[2; 16]);
+    assert_eq!(replaced, Err(Error::DeviceError), "it may be an older version of a valid client");
+    damaged.revoke_client(read_write_access(&officer), "web1").unwrap();
     assert_eq!(damaged.client_ids(), Ok(Vec::new()));
     assert_eq!(Mark::RevokedClient(id).is_on(&*damaged.store().unwrap()), Ok(true));
 }
