@@ -19,6 +19,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/file.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/types.h>
@@ -63,8 +64,14 @@ static void count_down(const char *written) {
     struct stat file;
     if (!countdown || (*written && !strcmp(written, previous))) return;
     snprintf(previous, sizeof previous, "%s", written);
-    if (stat(countdown, &file) || file.st_size == 0) return;
-    if (!truncate(countdown, file.st_size - 1) && file.st_size == 1) kill(getpid(), SIGKILL);
+    /* Without the lock, a thread that read an earlier size could lengthen the file again after the kill. */
+    int lock = open(countdown, O_RDONLY | O_CLOEXEC);
+    if (lock < 0) return;
+    while (flock(lock, LOCK_EX) && errno == EINTR) continue;
+    if (!fstat(lock, &file) && file.st_size > 0 && !truncate(countdown, file.st_size - 1) && file.st_size == 1)
+        kill(getpid(), SIGKILL);
+    flock(lock, LOCK_UN); /* A forked child may share the descriptor. */
+    close(lock);
 }
 
 static int ours(const char *path) {
