@@ -74,7 +74,7 @@ failed() { # failed TEXT: prints what the last command said, and ends
 step() { # step TEXT COMMAND…: the command succeeds
     local text=$1
     shift
-    if "$@" >"$work/output" 2>&1 </dev/null; then passed "$text"; else failed "$text"; fi
+    if "$@" >"$work/output" 2>&1 </dev/null; then passed "$text"; else failed "$text (exit code $?)"; fi
 }
 
 attempt() { # attempt COMMAND…: a program has a minute, a function its own; words in $work/output, exit code in $code
