@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::records::user::{ReadUsers, User};
-use strongroom_crypto::argon2id::probe::computed;
+use strongroom_crypto::argon2id::probe::{computed, hold_until_shared};
 use strongroom_store::{BodyKey, RecordKind};
 
 fn load_user_record(token: &Token, name: &str) -> User {
@@ -111,20 +111,14 @@ fn concurrent_logins_share_one_key_derivation() {
     let token = fixture.open_token();
     let salt = load_user_record(&token, "bob").kdf_params.salt;
     let before = computed(&salt);
-    let start = std::sync::Barrier::new(100);
-    let log_in = || {
-        start.wait();
-        token.log_in(Role::User, Some("bob"), b"pw-bob").map(drop)
-    };
+    hold_until_shared(&salt, 100);
+    let log_in = || token.log_in(Role::User, Some("bob"), b"pw-bob").map(drop);
     let results: Vec<_> = std::thread::scope(|scope| {
         let all: Vec<_> = (0..100).map(|_| scope.spawn(log_in)).collect();
         all.into_iter().map(|one| one.join().unwrap()).collect()
     });
     assert_eq!(results, vec![Ok(()); 100]);
-    // The threads should share one key derivation. A few extra ones are tolerated, because a thread that starts just
-    // too late runs its own.
-    let derivations = computed(&salt) - before;
-    assert!((1..=4).contains(&derivations), "{derivations}");
+    assert_eq!(computed(&salt) - before, 1);
 }
 
 #[test]
