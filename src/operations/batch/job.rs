@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
-use strongroom_base::text::{escape_json, needs_escape};
+use strongroom_base::text::{escape_json, needs_escape, printable};
 use strongroom_crypto::Hash;
 use strongroom_protocol::admin::report::Failure;
 
@@ -59,7 +59,7 @@ impl Subject {
                 false => name.to_owned(),
             }
         });
-        [self.digest.as_deref(), name.as_deref()].into_iter().flatten().collect::<Vec<_>>().join("  ")
+        [self.digest.as_deref().map(printable), name].into_iter().flatten().collect::<Vec<_>>().join("  ")
     }
 
     pub fn of_file(name: impl Into<String>) -> Subject {

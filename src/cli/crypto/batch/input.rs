@@ -357,4 +357,10 @@ mod tests {
             assert_eq!(Subject::of_digest_line(&signed).name.as_deref(), Some(name), "{signed}");
         }
     }
+
+    #[test]
+    fn control_character_in_a_digest_is_escaped() {
+        let subject = Subject { digest: Some("ab\u{1b}cd".into()), ..Subject::of_file("file") };
+        assert_eq!(subject.to_text(), r"ab\u{1b}cd  file");
+    }
 }

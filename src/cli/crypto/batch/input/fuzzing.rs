@@ -44,9 +44,6 @@ fn parse(reader: &InputReader, purpose: Purpose, line: &str) -> Option<(Subject,
     let (mut subject, signature) = reader.parse_line(purpose, line).ok()?;
     if let Inputs::Digests(_, format) = reader.inputs {
         assert_eq!(format.decode(subject.digest.as_mut()?).ok()?.len(), format.hash.length());
-    } else {
-        // As in `check_listed_digest`, the result names only the file. The line of a failure is escaped as a whole.
-        subject.digest = None;
     }
     assert!(!subject.to_text().contains(needs_escape), "{line:?} would be printed with a control character");
     Some((subject, signature))
