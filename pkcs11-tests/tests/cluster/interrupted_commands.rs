@@ -7,8 +7,8 @@ mod interrupted;
 
 use crate::support::{A, B, C, PendingJoin, TestCluster};
 use cryptoki_sys::*;
-use pkcs11_tests::cli;
 use pkcs11_tests::wait::poll_until_some;
+use pkcs11_tests::{call, cli};
 use serde_json::Value;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -18,16 +18,19 @@ const JWT_OPTIONS: [&str; 2] = ["--auth-token", "jwt,priv-key=engine.pw,sign-met
 
 #[test]
 fn cluster_converges_after_interrupted_membership_changes() {
-    let mut hosts = TestCluster::with_first_host(&JWT_OPTIONS);
-    hosts.join(C, "c");
-    hosts.start_agent(C);
-    hosts.stop_agent(C);
-    check_approval_while_agent_is_frozen(&mut hosts);
-    check_member_unknown_to_another_host(&mut hosts);
-    check_etcd_user_changes(&mut hosts);
-    check_agent_without_inotify(&mut hosts);
-    interrupted::kill_commands_at_each_step(&mut hosts);
-    hosts.assert_all_converged();
+    for first_step in interrupted::select_first_steps() {
+        let mut hosts = TestCluster::with_first_host(&JWT_OPTIONS);
+        hosts.join(C, "c");
+        hosts.start_agent(C);
+        hosts.stop_agent(C);
+        check_approval_while_agent_is_frozen(&mut hosts);
+        check_member_unknown_to_another_host(&mut hosts);
+        check_etcd_user_changes(&mut hosts);
+        check_agent_without_inotify(&mut hosts);
+        interrupted::kill_commands_from_step(&mut hosts, first_step);
+        hosts.assert_all_converged();
+        assert_eq!(call!(hosts.module, C_Finalize, std::ptr::null_mut()), CKR_OK);
+    }
 }
 
 /// Checks that host A can approve host B's join request while A's replication agent is frozen, and that a repeated

@@ -10,27 +10,32 @@ use std::process::{Command, Output};
 
 /// A command is killed only at every n-th file operation, because each round needs a host to join and leave.
 const STEP_STRIDE: usize = 20;
-/// Each round enlarges the token, and so SQLite's checkpoints, by about one write. Single steps might never reach their end.
-const LAST_SINGLE_STEP: usize = 100;
 const PASSPHRASE: &str = "correct horse battery";
+
+/// Returns the first step of each series of rounds: one by default, and with `STEPS=all` one for each step of the stride.
+///
+/// Each series needs a new cluster. A round enlarges the token, and so SQLite's checkpoints, by about one write, so
+/// single steps in one cluster might never reach the end of a command.
+pub fn select_first_steps() -> impl Iterator<Item = usize> {
+    let (first, stride) = first_step_and_stride(STEP_STRIDE);
+    (first..first + STEP_STRIDE).step_by(stride)
+}
 
 /// Kills cluster commands at successive file operations, and reruns them. Each round joins, approves and removes a
 /// host, rotates the cluster key, and merges a backup.
 ///
 /// The rounds end when every command except `join` finishes before the kill; `join` takes more operations, because it
-/// creates a file. `STEPS=all` tests every operation up to [`LAST_SINGLE_STEP`].
-pub fn kill_commands_at_each_step(hosts: &mut TestCluster) {
+/// creates a file.
+pub fn kill_commands_from_step(hosts: &mut TestCluster, first_step: usize) {
     let library = steps::build_fault_injection_library(hosts.directory());
-    let (mut step, stride) = first_step_and_stride(STEP_STRIDE);
     hosts.stop_agent(C);
-    loop {
+    for step in (first_step..).step_by(STEP_STRIDE) {
         println!("  killing at step {step}");
         let round = KillRound { hosts, library: &library, step };
         let survived = [round.join_and_remove_host(), round.rotate_epoch(), round.merge_backup()];
         if survived == [true; 3] {
             break;
         }
-        step += if step < LAST_SINGLE_STEP { stride } else { STEP_STRIDE };
     }
     hosts.start_agent(C);
 }
