@@ -34,10 +34,31 @@ fn a_release_continues_after_a_failure_and_repeats_only_what_its_commit_has_not_
         touch edited && release
         commit && release
         cat target/ran"#;
+    let [ran, log] = run_in_empty_directory(script);
+    assert_eq!(ran, "test soak 1, test 0, 0, 2, test soak 0, ", "{log}");
+}
+
+#[test]
+fn a_package_that_cannot_be_installed_is_named_and_the_other_stages_run() {
+    let script = r#"
+        mkdir ci bin && cp "$0"/{test,install,seed} ci
+        stub() { printf '#!/bin/sh\n%s\n' "$2" >"$1" && chmod +x "$1"; }
+        stub bin/id 'echo 1000' && stub bin/sudo false
+        stub bin/dpkg-query "printf '%s:installed ' gcc g++ libc6-dev"
+        stub ci/check 'ci/install gcc rare-tool' && stub ci/windows true
+        PATH=$PWD/bin:$PATH TMPDIR=$PWD TEST_CONTAINED=yes ci/test cross-build
+        echo "exit code $?""#;
+    let [output, log] = run_in_empty_directory(script);
+    for expected in ["equivalents: rare-tool\n", "tools: FAILED", "cross-build: passed", "exit code 1"] {
+        assert!(output.contains(expected), "no {expected:?} in: {output}{log}");
+    }
+}
+
+/// Runs a script whose `$0` is the directory `ci`. Returns its standard output and standard error.
+fn run_in_empty_directory(script: &str) -> [String; 2] {
     let directory = tempfile::tempdir().expect("a directory");
     let mut shell = Command::new("bash");
     shell.args(["-c", script, SCRIPTS]).current_dir(&directory).env("GIT_CONFIG_GLOBAL", "/dev/null");
     let output = shell.env_remove("CARGO_TARGET_DIR").output().expect("bash");
-    let [ran, log] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
-    assert_eq!(ran, "test soak 1, test 0, 0, 2, test soak 0, ", "{log}");
+    [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
