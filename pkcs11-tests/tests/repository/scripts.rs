@@ -44,12 +44,14 @@ fn a_package_that_cannot_be_installed_is_named_and_the_other_stages_run() {
         mkdir ci bin && cp "$0"/{test,install,seed} ci
         stub() { printf '#!/bin/sh\n%s\n' "$2" >"$1" && chmod +x "$1"; }
         stub bin/id 'echo 1000' && stub bin/sudo false
+        # Given a shim, ci/test would put the directory of the real Python before these stubs.
+        stub bin/python3 false
         stub bin/dpkg-query "printf '%s:installed ' gcc g++ libc6-dev"
         stub ci/check 'ci/install gcc rare-tool' && stub ci/windows true
         PATH=$PWD/bin:$PATH TMPDIR=$PWD TEST_CONTAINED=yes ci/test cross-build
         echo "exit code $?""#;
     let [output, log] = run_in_empty_directory(script);
-    for expected in ["equivalents: rare-tool\n", "tools: FAILED", "cross-build: passed", "exit code 1"] {
+    for expected in ["equivalents: rare-tool\n", "tools: FAILED", "cross-build: passed", "exit code 1\n"] {
         assert!(output.contains(expected), "no {expected:?} in: {output}{log}");
     }
 }
