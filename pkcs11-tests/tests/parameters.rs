@@ -17,7 +17,7 @@ use parameters::codes::is_permitted;
 use parameters::image::{ParameterImage, ParameterRegion};
 use parameters::keys::{KeyKind, KeyPool};
 use parameters::messages;
-use pkcs11_tests::ike::ike;
+use pkcs11_tests::ike::{ike, ike_prf};
 use pkcs11_tests::seeded_rng::{SeededRng, env_setting};
 use pkcs11_tests::{call, params, relaxed_fixture as fixture};
 use std::io::Write;
@@ -54,6 +54,8 @@ fn list_valid_mechanisms(secret: CK_OBJECT_HANDLE) -> Vec<(CK_MECHANISM_TYPE, Pa
     let valid = |kind| match kind {
         CKM_CONCATENATE_BASE_AND_KEY => params::with(kind, secret),
         CKM_IKE1_PRF_DERIVE => ike(kind, secret),
+        // The derived key has 16 bytes, and this mechanism requires a PRF whose output is exactly as long.
+        CKM_IKE_PRF_DERIVE => ike_prf(CKM_AES_CMAC, false, None, [b"a nonce", b"another"]),
         _ => params::any_mechanism(kind),
     };
     kinds.into_iter().map(|kind| (kind, ParameterImage::of(&valid(kind)))).collect()

@@ -5,6 +5,7 @@
 use cryptoki_sys::*;
 use pkcs11_tests::params::buffer_size_at;
 use pkcs11_tests::seeded_rng::SeededRng;
+use std::mem::offset_of;
 use std::ptr::null_mut;
 
 const WORD_SIZE: usize = size_of::<usize>();
@@ -34,15 +35,47 @@ fn read_memory_mappings() -> Vec<(usize, usize)> {
     text.lines().filter_map(one).collect()
 }
 
+/// Returns the offsets of the one-byte fields that are followed by padding in a mechanism's parameter.
+fn list_padded_fields(kind: CK_MECHANISM_TYPE) -> &'static [usize] {
+    match kind {
+        CKM_HKDF_DERIVE | CKM_HKDF_DATA => &[offset_of!(CK_HKDF_PARAMS, bExpand)],
+        CKM_IKE_PRF_DERIVE => &[offset_of!(CK_IKE_PRF_DERIVE_PARAMS, bRekey)],
+        CKM_IKE1_PRF_DERIVE => &[
+            offset_of!(CK_IKE1_PRF_DERIVE_PARAMS, bHasPrevKey),
+            offset_of!(CK_IKE1_PRF_DERIVE_PARAMS, keyNumber),
+        ],
+        CKM_IKE1_EXTENDED_DERIVE => &[offset_of!(CK_IKE1_EXTENDED_DERIVE_PARAMS, bHasKeygxy)],
+        CKM_IKE2_PRF_PLUS_DERIVE => &[offset_of!(CK_IKE2_PRF_PLUS_DERIVE_PARAMS, bHasSeedKey)],
+        CKM_TLS12_KEY_AND_MAC_DERIVE | CKM_TLS12_KEY_SAFE_DERIVE => {
+            &[offset_of!(CK_TLS12_KEY_MAT_PARAMS, bIsExport)]
+        }
+        _ => &[],
+    }
+}
+
 impl ParameterImage {
     /// Makes a deep copy of a mechanism's parameter, which must live as long as the process.
     pub fn of(mechanism: &CK_MECHANISM) -> ParameterImage {
         let (start, length) = (mechanism.pParameter as usize, mechanism.ulParameterLen as usize);
         if start == 0 {
-            ParameterImage::blank(0)
-        } else {
-            ParameterImage::read(start, length, &read_memory_mappings())
+            return ParameterImage::blank(0);
         }
+        let mut image = ParameterImage::read(start, length, &read_memory_mappings());
+        list_padded_fields(mechanism.mechanism).iter().for_each(|field| image.clear_padding_after(*field));
+        if mechanism.mechanism == CKM_SP800_108_COUNTER_KDF {
+            // The first of the PRF's data parameters is the counter.
+            let counter = &mut image.pointers[0].1.pointers[0].1;
+            counter.clear_padding_after(offset_of!(CK_SP800_108_COUNTER_FORMAT, bLittleEndian));
+        }
+        image
+    }
+
+    /// Padding is left over from the stack. It could make the field's word look like a pointer, whose relocation would
+    /// then change the field from run to run.
+    fn clear_padding_after(&mut self, field: usize) {
+        let word = field - field % WORD_SIZE;
+        self.bytes[field + 1..word + WORD_SIZE].fill(0);
+        self.pointers.retain(|(pointer, _)| *pointer != word);
     }
 
     pub fn blank(length: usize) -> ParameterImage {
@@ -75,7 +108,7 @@ impl ParameterImage {
 
     /// Caps the PBKDF2 iteration count; a mutated one could take hours.
     pub fn cap_iterations(&mut self, kind: CK_MECHANISM_TYPE) {
-        const ITERATIONS: usize = std::mem::offset_of!(CK_PKCS5_PBKD2_PARAMS2, iterations);
+        const ITERATIONS: usize = offset_of!(CK_PKCS5_PBKD2_PARAMS2, iterations);
         if let (CKM_PKCS5_PBKD2, Some(word)) = (kind, self.bytes.get_mut(ITERATIONS..ITERATIONS + WORD_SIZE))
         {
             let [_, _, rest @ ..] = word else { return };
