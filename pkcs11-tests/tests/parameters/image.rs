@@ -21,6 +21,8 @@ const REGION_SIZE: usize = SLOT_SIZE * SLOT_COUNT + (17 << 20);
 pub struct ParameterImage {
     bytes: Vec<u8>,
     pointers: Vec<(usize, ParameterImage)>,
+    /// The offsets of the words that have one or two one-byte fields.
+    padded_words: Vec<usize>,
 }
 
 /// Returns the start and end address of each readable memory mapping of this process.
@@ -76,10 +78,11 @@ impl ParameterImage {
         let word = field - field % WORD_SIZE;
         self.bytes[field + 1..word + WORD_SIZE].fill(0);
         self.pointers.retain(|(pointer, _)| *pointer != word);
+        self.padded_words.push(word);
     }
 
     pub fn blank(length: usize) -> ParameterImage {
-        ParameterImage { bytes: vec![0; length], pointers: Vec::new() }
+        ParameterImage { bytes: vec![0; length], pointers: Vec::new(), padded_words: Vec::new() }
     }
 
     pub fn length(&self) -> usize {
@@ -103,7 +106,7 @@ impl ParameterImage {
         };
         let pointers =
             (0..bytes.len() / WORD_SIZE).filter_map(|word_offset| target(word_offset * WORD_SIZE)).collect();
-        ParameterImage { bytes, pointers }
+        ParameterImage { bytes, pointers, padded_words: Vec::new() }
     }
 
     /// Caps the PBKDF2 iteration count; a mutated one could take hours.
@@ -131,6 +134,10 @@ impl ParameterImage {
             return self.bytes.iter_mut().for_each(|byte| *byte ^= rng.next_u64() as u8);
         }
         let position = rng.next_below(self.bytes.len() / WORD_SIZE) * WORD_SIZE;
+        if self.padded_words.contains(&position) {
+            self.bytes[position + rng.next_below(2)] = rng.choose(&[0, 1, 2, u8::MAX]);
+            return;
+        }
         self.pointers.retain(|(pointer, _)| *pointer != position);
         let word = &mut self.bytes[position..position + WORD_SIZE];
         let old = u64::from_ne_bytes((&*word).try_into().expect("a word"));
