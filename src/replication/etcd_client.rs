@@ -8,11 +8,13 @@ use super::etcd_errors::{ErrorClass, error_class, to_etcd_error};
 pub use super::etcd_messages::StatusResponse;
 use super::etcd_messages::*;
 use super::name_lookup::LookupMode;
+use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 use strongroom_model::config::{ClusterConfig, EtcdConfig, ExternalEtcd, parse_password_file};
+use tokio::time::error::Elapsed;
 use tokio_stream::StreamExt;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -146,16 +148,12 @@ impl EtcdClient {
     }
 
     async fn open(endpoint: &str, uri: Endpoint, route: EtcdRoute) -> Result<EtcdClient> {
-        // The timeout includes the TLS handshake: a server that accepts the connection and then stays silent would
-        // block us forever.
-        let silent = |_| {
-            EtcdError::Unavailable(format!("{endpoint}: no response within {} s", CONNECT_TIMEOUT.as_secs()))
-        };
         let traffic = Arc::default();
         let dial = EtcdConnector { route, traffic: Arc::clone(&traffic) };
-        let uri = uri.connect_timeout(CONNECT_TIMEOUT);
-        let channel = tokio::time::timeout(CONNECT_TIMEOUT, uri.connect_with_connector(dial)).await;
-        let channel = channel.map_err(silent)?.map_err(|error| connection_error(endpoint, &error))?;
+        // The timeout includes the TLS handshake: a server that accepts the connection and then stays silent would
+        // block us forever. It also applies when the channel reconnects by itself.
+        let channel = uri.connect_timeout(CONNECT_TIMEOUT).connect_with_connector(dial).await;
+        let channel = channel.map_err(|error| connection_error(endpoint, &error))?;
         let grpc = Grpc::new(channel).max_decoding_message_size(MAX_MESSAGE_SIZE);
         let endpoint = endpoint.to_owned();
         Ok(EtcdClient {
@@ -212,7 +210,7 @@ impl EtcdClient {
     }
 
     async fn wait_until_ready(&mut self) -> Result<()> {
-        self.grpc.ready().await.map_err(|e| EtcdError::Unavailable(root_cause(&e)))
+        self.grpc.ready().await.map_err(|e| EtcdError::Unavailable(root_cause(&e).to_string()))
     }
 
     /// Sends a request to etcd and returns the response. If etcd rejects the auth token, authenticates again and
@@ -510,21 +508,43 @@ async fn with_idle_timeout<T>(
 }
 
 fn connection_error(endpoint: &str, error: &tonic::transport::Error) -> EtcdError {
-    EtcdError::Unavailable(format!("{endpoint}: {}", root_cause(error)))
+    let cause = root_cause(error);
+    // This is how tonic reports that `CONNECT_TIMEOUT` has passed.
+    let inner = cause.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+    EtcdError::Unavailable(if inner.is_some_and(|inner| inner.is::<Elapsed>()) {
+        format!("{endpoint}: no response within {} s", CONNECT_TIMEOUT.as_secs())
+    } else {
+        format!("{endpoint}: {cause}")
+    })
 }
 
 /// The innermost cause of an error. The outer ones only say "transport error".
-fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut root = error;
+fn root_cause(error: &tonic::transport::Error) -> &(dyn Error + 'static) {
+    let mut root: &dyn Error = error;
     while let Some(source) = root.source() {
         root = source;
     }
-    root.to_string()
+    root
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn member_that_never_answers_the_tls_handshake_is_reported_as_silent() {
+        // The kernel completes the TCP handshake, although nothing accepts the connection.
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = format!("https://{}", listener.local_addr().unwrap());
+        let uri =
+            Endpoint::from_shared(endpoint.clone()).unwrap().tls_config(ClientTlsConfig::new()).unwrap();
+        let opened = EtcdClient::open(&endpoint, uri, EtcdRoute::Tcp(LookupMode::HelperThread));
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let Err(EtcdError::Unavailable(reason)) = runtime.block_on(opened) else {
+            panic!("the member should be unavailable");
+        };
+        assert_eq!(reason, format!("{endpoint}: no response within 3 s"));
+    }
 
     #[test]
     fn fragmented_revision_is_held_back_until_complete() {
