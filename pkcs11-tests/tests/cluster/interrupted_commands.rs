@@ -76,9 +76,7 @@ fn check_member_unknown_to_another_host(hosts: &mut TestCluster) {
     hosts.start_agent(B);
     poll_until_some("B writes its own record", || hosts.etcd.keys(&record).pop());
     hosts.spawn_agent(C);
-    let reason = poll_until_some("B knows", || {
-        Some(hosts.wait_until_disconnected(B)).filter(|reason| reason.contains("not known as a member by c"))
-    });
+    let reason = hosts.wait_until_disconnected_with(B, "not known as a member by c");
     let user = hosts.user(B);
     assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED), "{reason}");
     let check = hosts.try_strongroom(B, &["cluster", "status", "--check"], "");

@@ -271,6 +271,14 @@ impl TestCluster {
         })
     }
 
+    /// Waits until the reported error contains `text`, and returns it. Each connection attempt replaces the error, and on
+    /// a busy machine an attempt can time out before it meets the fault.
+    pub fn wait_until_disconnected_with(&self, host: usize, text: &str) -> String {
+        poll_until_some(&format!("host {host} reports `{text}`"), || {
+            Some(self.wait_until_disconnected(host)).filter(|reason| reason.contains(text))
+        })
+    }
+
     /// Writes a configuration with only this host, as slot 0, for other processes on the host. Returns its path.
     pub fn single_host_config(&self, host: usize, more: &str) -> PathBuf {
         let name: String = more.chars().filter(char::is_ascii_alphanumeric).collect();

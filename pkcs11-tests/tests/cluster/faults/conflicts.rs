@@ -89,8 +89,8 @@ pub fn check_clock_skew(hosts: &mut TestCluster) {
     hosts.stop_agent(C);
     hosts.environments[C] = shifted_clock_env("-1h");
     hosts.spawn_agent(C);
-    let reason = hosts.wait_until_disconnected(C);
-    assert!(reason.contains("certificate") && reason.contains("valid"), "{reason}");
+    let reason = hosts.wait_until_disconnected_with(C, "certificate");
+    assert!(reason.contains("valid"), "{reason}");
     let user = hosts.user(C);
     hosts.generate_pair(user, "made-an-hour-ago");
     for host in [B, C] {

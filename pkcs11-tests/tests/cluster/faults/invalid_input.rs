@@ -57,8 +57,7 @@ fn check_invalid_etcd_settings(hosts: &mut TestCluster) {
         std::fs::write(&other, text).expect("configuration");
         let own = std::mem::replace(&mut hosts.config, other.clone());
         hosts.spawn_agent(C);
-        let output = hosts.wait_until_disconnected(C);
-        assert!(output.contains(expected_error), "{changes:?}: {output}");
+        hosts.wait_until_disconnected_with(C, expected_error);
         let user = hosts.user(C);
         assert_eq!(hosts.sign(user, hosts.find(user, "constant")[0]), CKR_OK, "{changes:?}");
         hosts.kill_agent(C);
@@ -84,8 +83,7 @@ fn check_tampered_epoch_key(hosts: &mut TestCluster) {
         hosts.etcd.put(&epoch, b"altered");
     }
     hosts.spawn_agent(C);
-    let output = hosts.wait_until_disconnected(C);
-    assert!(output.contains("wrong epoch"), "{output}");
+    hosts.wait_until_disconnected_with(C, "wrong epoch");
     let user = hosts.user(C);
     assert_eq!(hosts.sign(user, hosts.find(user, "constant")[0]), CKR_OK);
     hosts.generate_pair(user, "of-the-old-epoch");

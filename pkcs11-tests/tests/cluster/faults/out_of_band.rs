@@ -155,9 +155,7 @@ fn check_deletion_of_whole_token_from_etcd(hosts: &mut TestCluster) {
     hosts.etcd.etcdctl(&["del", "--prefix", &prefix]);
     hosts.proxies.iter().for_each(|proxy| proxy.heal());
     for host in [A, B, C] {
-        poll_until_some("it says so", || {
-            hosts.wait_until_disconnected(host).contains("wrong cluster").then_some(())
-        });
+        hosts.wait_until_disconnected_with(host, "wrong cluster");
     }
     let user = hosts.user(A);
     assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
@@ -217,8 +215,7 @@ pub fn check_junk_keys_and_exhausted_quota(hosts: &mut TestCluster) {
     let user = hosts.user(A);
     let made = hosts.try_generate_pair(user, "no-room-in-etcd");
     assert!(matches!(made, Err(CKR_PENDING | CKR_TOKEN_WRITE_PROTECTED)), "{made:x?}");
-    let reason = hosts.wait_until_disconnected(A);
-    assert!(reason.contains("space exceeded"), "{reason}");
+    hosts.wait_until_disconnected_with(A, "space exceeded");
     assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
     let alone = hosts.user(C);
     hosts.generate_pair(alone, "local-without-room");

@@ -6,6 +6,8 @@ use cryptoki_sys::*;
 use pkcs11_tests::fault_proxy::Direction;
 use pkcs11_tests::wait::poll_until_some;
 use std::time::{Duration, Instant};
+use strongroom_model::config::Config;
+use strongroom_replication::etcd_client::EtcdClient;
 
 /// Checks one-way partitions: etcd's responses to host A, and host B's requests to etcd, are silently held back.
 /// Neither host sees a connection error.
@@ -14,7 +16,8 @@ pub fn check_one_way_partition(hosts: &mut TestCluster) {
     let (users, there) = ([hosts.user(A), hosts.user(B)], hosts.user(C));
     // Each login updates the user's record, so wait until those updates have reached etcd.
     hosts.assert_all_converged();
-    let before = hosts.etcd.keys(&hosts.etcd_prefix()).len();
+    let mut count_keys = connect_key_counter(hosts);
+    let before = count_keys();
     hosts.proxies[A].hold(Direction::Response);
     hosts.proxies[B].hold(Direction::Request);
     std::thread::scope(|scope| {
@@ -22,7 +25,7 @@ pub fn check_one_way_partition(hosts: &mut TestCluster) {
         let writers = [A, B].map(|host| scope.spawn(move || write(host)));
         poll_until_some("A's request arrives", || {
             let asked_at = Instant::now();
-            let has_arrived = hosts.etcd.keys(&hosts.etcd_prefix()).len() > before;
+            let has_arrived = count_keys() > before;
             // A may need other responses before it sends the write. None that etcd had sent by then acknowledges it.
             if !has_arrived {
                 hosts.proxies[A].hold_from(Direction::Response, asked_at);
@@ -40,8 +43,7 @@ pub fn check_one_way_partition(hosts: &mut TestCluster) {
         assert!(hosts.find(there, "one-way-1").is_empty(), "B's request should not have reached etcd");
     });
     for host in [A, B] {
-        let reason = hosts.wait_until_disconnected(host);
-        assert!(reason.contains("no response"), "{reason}");
+        hosts.wait_until_disconnected_with(host, "no response");
         let user = hosts.user(host);
         assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
         assert!(hosts.find(user, "refused").is_empty());
@@ -50,6 +52,16 @@ pub fn check_one_way_partition(hosts: &mut TestCluster) {
     }
     [A, B].iter().for_each(|host| hosts.heal(*host));
     assert_keys_on_all_hosts(hosts, &["one-way-0", "one-way-1"]);
+}
+
+/// Returns a function that counts the token's keys in etcd, over an open connection on host C's link. A busy machine
+/// takes so long to start etcdctl that host A would time out while its responses wait for the count.
+fn connect_key_counter(hosts: &TestCluster) -> impl FnMut() -> usize {
+    let slot = Config::read(&hosts.config).expect("the configuration").slots.remove(C);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let mut client = runtime.block_on(EtcdClient::connect(&slot.cluster.expect("a cluster"))).expect("etcd");
+    let prefix = hosts.etcd_prefix();
+    move || runtime.block_on(client.get_prefix(prefix.as_bytes())).expect("the keys").kvs.len()
 }
 
 /// Asserts that every host finds exactly one key for each label, and can sign with it.
