@@ -21,7 +21,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::codegen::Service;
-use tonic::codegen::http::Uri;
+use tonic::codegen::http::uri::{Authority, Uri};
 
 /// How many bytes a connection received and sent.
 #[derive(Default)]
@@ -95,7 +95,7 @@ impl EtcdStream {
         let stream: Box<dyn Socket> = match route {
             EtcdRoute::Tcp(lookup_mode) => {
                 let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
-                let addresses = resolve_host_name(host, uri.port_u16().unwrap_or(443), lookup_mode).await?;
+                let addresses = resolve_host_name(host, parse_port(&uri)?, lookup_mode).await?;
                 let stream = connect_to_any(addresses).await?;
                 stream.set_nodelay(true)?;
                 Box::new(stream)
@@ -103,6 +103,19 @@ impl EtcdStream {
             EtcdRoute::Unix(socket) => Box::new(connect_socket(&socket).await?),
         };
         Ok(EtcdStream { _registration: DescriptorRegistration::register(&stream.as_fd())?, stream, traffic })
+    }
+}
+
+/// Returns the port of an `https` URI. `Uri::port_u16` does not distinguish an invalid port from a missing one.
+fn parse_port(uri: &Uri) -> io::Result<u16> {
+    let authority = uri.authority().map_or("", Authority::as_str);
+    // A colon before one of these characters belongs to a password or an IPv6 address.
+    let end = authority.rsplit(['@', ']']).next().unwrap_or_default();
+    match end.split_once(':') {
+        None | Some((_, "")) => Ok(443),
+        Some((_, port)) => port
+            .parse()
+            .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, format!("invalid port `{port}`"))),
     }
 }
 
@@ -205,6 +218,25 @@ mod tests {
             waiting.push(stream.unwrap());
         }
         (listener, waiting)
+    }
+
+    #[test]
+    fn only_a_missing_port_means_443() {
+        for (authority, expected) in [
+            ("etcd", Some(443)),
+            ("etcd:", Some(443)),
+            ("[::1]", Some(443)),
+            ("user:password@etcd", Some(443)),
+            ("etcd:2379/", Some(2379)),
+            ("[::1]:65535", Some(65535)),
+            ("user:password@etcd:2379", Some(2379)),
+            ("etcd:65536", None),
+            ("etcd:237o", None),
+            ("[::1]:123790", None),
+        ] {
+            let uri = format!("https://{authority}").parse().unwrap();
+            assert_eq!(parse_port(&uri).ok(), expected, "{authority}");
+        }
     }
 
     #[test]

@@ -36,7 +36,12 @@ fn check_invalid_etcd_settings(hosts: &mut TestCluster) {
     std::fs::write(hosts.directory().join("wrong.pw"), "wrong").expect("password");
     hosts.stop_agent(C);
     let right = std::fs::read_to_string(&hosts.config).expect("configuration");
-    let wrong: [(&[(&str, &str)], &str); 7] = [
+    // A port that is bound, and has no listener, refuses connections.
+    let closed = tokio::net::TcpSocket::new_v4().expect("a socket");
+    closed.bind(([127, 0, 0, 1], 0).into()).expect("a port");
+    let closed_endpoint =
+        format!("endpoints = [\"https://{}\"] # [", closed.local_addr().expect("the address"));
+    let wrong: [(&[(&str, &str)], &str); 8] = [
         (
             &[
                 ("certificate = \"host.pem\"", "certificate = \"foreign.pem\""),
@@ -49,7 +54,8 @@ fn check_invalid_etcd_settings(hosts: &mut TestCluster) {
         (&[("\"engine.pw\"", "\"wrong.pw\"")], "authentication failed"),
         (&[("durability", "prefix = \"elsewhere/\"\ndurability")], "permission denied"),
         (&[("durability", "prefix = \"strongroom/of-others/\"\ndurability")], "wrong cluster"),
-        (&[("https://127.0.0.1:", "https://127.0.0.1:1")], "127.0.0.1"),
+        (&[("https://127.0.0.1:", "https://127.0.0.1:99")], "invalid port"),
+        (&[("endpoints = [", &closed_endpoint)], "Connection refused"),
     ];
     let other = hosts.directory().join("wrong.toml");
     for (changes, expected_error) in wrong {
