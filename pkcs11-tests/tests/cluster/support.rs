@@ -274,8 +274,14 @@ impl TestCluster {
     /// Waits until the reported error contains `text`, and returns it. Each connection attempt replaces the error, and on
     /// a busy machine an attempt can time out before it meets the fault.
     pub fn wait_until_disconnected_with(&self, host: usize, text: &str) -> String {
+        let mut previous = String::new();
         poll_until_some(&format!("host {host} reports `{text}`"), || {
-            Some(self.wait_until_disconnected(host)).filter(|reason| reason.contains(text))
+            let reason = self.wait_until_disconnected(host);
+            if reason != previous {
+                println!("  host {host} reports: {reason}");
+                previous.clone_from(&reason);
+            }
+            reason.contains(text).then_some(reason)
         })
     }
 

@@ -89,8 +89,7 @@ pub fn check_clock_skew(hosts: &mut TestCluster) {
     hosts.stop_agent(C);
     hosts.environments[C] = shifted_clock_env("-1h");
     hosts.spawn_agent(C);
-    let reason = hosts.wait_until_disconnected_with(C, "certificate");
-    assert!(reason.contains("valid"), "{reason}");
+    hosts.wait_until_disconnected_with(C, "certificate not valid yet");
     let user = hosts.user(C);
     hosts.generate_pair(user, "made-an-hour-ago");
     for host in [B, C] {

@@ -4,7 +4,7 @@ use crate::support::concurrent_writers::with_concurrent_writers;
 use crate::support::{A, B, C, TestCluster};
 use cryptoki_sys::*;
 use pkcs11_tests::fault_proxy::Direction;
-use pkcs11_tests::wait::poll_until_some;
+use pkcs11_tests::wait::{poll_until_some, wait_until};
 use std::time::{Duration, Instant};
 use strongroom_model::config::Config;
 use strongroom_replication::etcd_client::EtcdClient;
@@ -17,7 +17,8 @@ pub fn check_one_way_partition(hosts: &mut TestCluster) {
     // Each login updates the user's record, so wait until those updates have reached etcd.
     hosts.assert_all_converged();
     let mut count_keys = connect_key_counter(hosts);
-    let before = count_keys();
+    let before = poll_until_some("the keys are counted", &mut count_keys);
+    let log_lengths = [A, B].map(|host| hosts.log(host).len());
     hosts.proxies[A].hold(Direction::Response);
     hosts.proxies[B].hold(Direction::Request);
     std::thread::scope(|scope| {
@@ -25,7 +26,7 @@ pub fn check_one_way_partition(hosts: &mut TestCluster) {
         let writers = [A, B].map(|host| scope.spawn(move || write(host)));
         poll_until_some("A's request arrives", || {
             let asked_at = Instant::now();
-            let has_arrived = count_keys() > before;
+            let has_arrived = count_keys()? > before;
             // A may need other responses before it sends the write. None that etcd had sent by then acknowledges it.
             if !has_arrived {
                 hosts.proxies[A].hold_from(Direction::Response, asked_at);
@@ -44,6 +45,10 @@ pub fn check_one_way_partition(hosts: &mut TestCluster) {
     });
     for host in [A, B] {
         hosts.wait_until_disconnected_with(host, "no response");
+        // The status may already describe a new connection attempt, whereas the log keeps the first error.
+        wait_until("the log names the request's timeout", || {
+            hosts.log(host)[log_lengths[host]..].contains("no response within 4 s")
+        });
         let user = hosts.user(host);
         assert_eq!(hosts.try_generate_pair(user, "refused"), Err(CKR_TOKEN_WRITE_PROTECTED));
         assert!(hosts.find(user, "refused").is_empty());
@@ -55,13 +60,14 @@ pub fn check_one_way_partition(hosts: &mut TestCluster) {
 }
 
 /// Returns a function that counts the token's keys in etcd, over an open connection on host C's link. A busy machine
-/// takes so long to start etcdctl that host A would time out while its responses wait for the count.
-fn connect_key_counter(hosts: &TestCluster) -> impl FnMut() -> usize {
+/// takes so long to start etcdctl that host A would time out while its responses wait for the count. The count
+/// can fail during an election.
+fn connect_key_counter(hosts: &TestCluster) -> impl FnMut() -> Option<usize> {
     let slot = Config::read(&hosts.config).expect("the configuration").slots.remove(C);
+    let (cluster, prefix) = (slot.cluster.expect("a cluster"), hosts.etcd_prefix());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let mut client = runtime.block_on(EtcdClient::connect(&slot.cluster.expect("a cluster"))).expect("etcd");
-    let prefix = hosts.etcd_prefix();
-    move || runtime.block_on(client.get_prefix(prefix.as_bytes())).expect("the keys").kvs.len()
+    let mut client = poll_until_some("a connection", || runtime.block_on(EtcdClient::connect(&cluster)).ok());
+    move || Some(runtime.block_on(client.get_prefix(prefix.as_bytes())).ok()?.kvs.len())
 }
 
 /// Asserts that every host finds exactly one key for each label, and can sign with it.
