@@ -109,14 +109,12 @@ impl EtcdStream {
 /// Returns the port of an `https` URI. `Uri::port_u16` does not distinguish an invalid port from a missing one.
 fn parse_port(uri: &Uri) -> io::Result<u16> {
     let authority = uri.authority().map_or("", Authority::as_str);
-    // A colon before one of these characters belongs to a password or an IPv6 address.
-    let end = authority.rsplit(['@', ']']).next().unwrap_or_default();
-    match end.split_once(':') {
-        None | Some((_, "")) => Ok(443),
-        Some((_, port)) => port
-            .parse()
-            .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, format!("invalid port `{port}`"))),
-    }
+    let host_and_port = authority.rsplit('@').next().unwrap_or_default();
+    let port = match host_and_port.strip_prefix(uri.host().unwrap_or_default()) {
+        Some("" | ":") => Some(443),
+        rest => rest.and_then(|rest| rest.strip_prefix(':')?.parse().ok()),
+    };
+    port.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "invalid port"))
 }
 
 /// The delay before the next address is tried in parallel: the "Connection Attempt Delay" of RFC 8305 §5.
@@ -233,6 +231,8 @@ mod tests {
             ("etcd:65536", None),
             ("etcd:237o", None),
             ("[::1]:123790", None),
+            ("[::1]2379", None),
+            ("etcd:[2379]", None),
         ] {
             let uri = format!("https://{authority}").parse().unwrap();
             assert_eq!(parse_port(&uri).ok(), expected, "{authority}");
