@@ -7,7 +7,7 @@ use pkcs11_tests::fault_proxy::Direction;
 use pkcs11_tests::wait::{poll_until_some, wait_until};
 use std::time::{Duration, Instant};
 use strongroom_model::config::Config;
-use strongroom_replication::etcd_client::EtcdClient;
+use strongroom_replication::etcd_client::{EtcdClient, EtcdError};
 
 /// Checks one-way partitions: etcd's responses to host A, and host B's requests to etcd, are silently held back.
 /// Neither host sees a connection error.
@@ -66,8 +66,11 @@ fn connect_key_counter(hosts: &TestCluster) -> impl FnMut() -> Option<usize> {
     let slot = Config::read(&hosts.config).expect("the configuration").slots.remove(C);
     let (cluster, prefix) = (slot.cluster.expect("a cluster"), hosts.etcd_prefix());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let mut client = poll_until_some("a connection", || runtime.block_on(EtcdClient::connect(&cluster)).ok());
-    move || Some(runtime.block_on(client.get_prefix(prefix.as_bytes())).ok()?.kvs.len())
+    let report = |error: &EtcdError| println!("  the keys cannot be counted: {error}");
+    let mut client = poll_until_some("a connection", || {
+        runtime.block_on(EtcdClient::connect(&cluster)).inspect_err(report).ok()
+    });
+    move || Some(runtime.block_on(client.get_prefix(prefix.as_bytes())).inspect_err(report).ok()?.kvs.len())
 }
 
 /// Asserts that every host finds exactly one key for each label, and can sign with it.
