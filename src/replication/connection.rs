@@ -241,8 +241,7 @@ mod tests {
 
     #[test]
     fn unresponsive_or_refusing_address_falls_back_to_the_next() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async {
+        crate::block_on(async {
             let (silent, _waiting) = create_unresponsive_listener().await;
             let good = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let refuses = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
@@ -256,6 +255,7 @@ mod tests {
                 io::ErrorKind::ConnectionRefused
             );
             assert_eq!(connect_to_any(vec![]).await.unwrap_err().kind(), io::ErrorKind::NotFound);
-        });
+        })
+        .unwrap();
     }
 }

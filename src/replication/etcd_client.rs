@@ -539,8 +539,7 @@ mod tests {
         let uri =
             Endpoint::from_shared(endpoint.clone()).unwrap().tls_config(ClientTlsConfig::new()).unwrap();
         let opened = EtcdClient::open(&endpoint, uri, EtcdRoute::Tcp(LookupMode::HelperThread));
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let Err(EtcdError::Unavailable(reason)) = runtime.block_on(opened) else {
+        let Err(EtcdError::Unavailable(reason)) = crate::block_on(opened).unwrap() else {
             panic!("the member should be unavailable");
         };
         assert_eq!(reason, format!("{endpoint}: no response within 3 s"));
