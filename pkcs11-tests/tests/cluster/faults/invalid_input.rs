@@ -39,8 +39,9 @@ fn check_invalid_etcd_settings(hosts: &mut TestCluster) {
     // A port that is bound, and has no listener, refuses connections.
     let closed = tokio::net::TcpSocket::new_v4().expect("a socket");
     closed.bind(([127, 0, 0, 1], 0).into()).expect("a port");
-    let closed_endpoint =
-        format!("endpoints = [\"https://{}\"] # [", closed.local_addr().expect("the address"));
+    let address = closed.local_addr().expect("the address");
+    let closed_endpoint = format!("endpoints = [\"https://{address}\"] # [");
+    let refused = format!("{address}: Connection refused");
     let wrong: [(&[(&str, &str)], &str); 8] = [
         (
             &[
@@ -55,7 +56,7 @@ fn check_invalid_etcd_settings(hosts: &mut TestCluster) {
         (&[("durability", "prefix = \"elsewhere/\"\ndurability")], "permission denied"),
         (&[("durability", "prefix = \"strongroom/of-others/\"\ndurability")], "wrong cluster"),
         (&[("https://127.0.0.1:", "https://127.0.0.1:99")], "invalid port"),
-        (&[("endpoints = [", &closed_endpoint)], "Connection refused"),
+        (&[("endpoints = [", &closed_endpoint)], &refused),
     ];
     let other = hosts.directory().join("wrong.toml");
     for (changes, expected_error) in wrong {
