@@ -19,6 +19,9 @@ use strongroom_base::lock::{MutexGuard, locked};
 /// Maximum number of writes in one commit.
 const MAX_GROUP_SIZE: u32 = 64;
 
+/// A caller's write. It is boxed, so that the code around it is compiled once, and not for each caller.
+type BoxedWrite<'a> = Box<dyn FnOnce(&mut WriteTransaction<'_>) -> Result<()> + 'a>;
+
 /// The SQLite write connection, and the writes in its open transaction that are waiting for a shared commit.
 pub(crate) struct WriteConnection {
     pub connection: Connection,
@@ -40,8 +43,7 @@ struct CommitSignal {
 }
 
 /// A write that has been added to the shared transaction, but may not be committed yet.
-struct AppliedWrite<T> {
-    result: T,
+struct AppliedWrite {
     effects: change::WriteEffects,
     signal: Arc<CommitSignal>,
 }
@@ -83,14 +85,14 @@ impl WriteConnection {
 
     /// Runs one write in the shared transaction, and begins that transaction if necessary. A failed write is rolled
     /// back without affecting the other writes in the transaction.
-    fn apply_write<T>(
+    fn apply_write(
         &mut self,
-        f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
-    ) -> Result<AppliedWrite<T>> {
+        f: impl FnOnce(&Connection) -> Result<change::WriteEffects>,
+    ) -> Result<AppliedWrite> {
         let begin = if self.open_group.is_none() { "BEGIN IMMEDIATE" } else { "SAVEPOINT one" };
         busy::wait_for_write_lock(&self.connection, || self.execute_sql(begin))?;
         let mut guard = RollbackGuard { writer: self, succeeded: false };
-        let (result, effects) = f(&guard.writer.connection)?;
+        let effects = f(&guard.writer.connection)?;
         if guard.writer.open_group.is_some() {
             guard.writer.execute_sql("RELEASE one").map_err(sql_error)?;
         }
@@ -100,7 +102,7 @@ impl WriteConnection {
         let group = self.open_group.get_or_insert_with(new);
         group.write_count += 1;
         group.removed |= effects.removed;
-        Ok(AppliedWrite { result, effects, signal: Arc::clone(&group.signal) })
+        Ok(AppliedWrite { effects, signal: Arc::clone(&group.signal) })
     }
 }
 
@@ -188,24 +190,33 @@ impl Store {
         commit: CommitMode,
         f: impl FnOnce(&mut WriteTransaction<'_>) -> Result<T>,
     ) -> Result<(T, change::WriteEffects)> {
+        let mut result = None;
+        let effects =
+            self.run_write(commit, Box::new(|change| f(change).map(|value| result = Some(value))))?;
+        Ok((result.ok_or(Error::GeneralError)?, effects))
+    }
+
+    fn run_write(&self, commit: CommitMode, f: BoxedWrite<'_>) -> Result<change::WriteEffects> {
         if self.read_only() {
             return Err(Error::TokenWriteProtected);
         }
         self.connector.check_not_moved()?;
         let _gate = FORK_LOCK.read();
         self.prepare_to_write()?;
-        let f = |connection: &Connection| change::run_in_transaction(connection, &self.keys, f);
+        let f = |connection: &Connection| {
+            change::run_in_transaction(connection, &self.keys, f).map(|((), effects)| effects)
+        };
         let changed = match commit {
             CommitMode::Durable => self.write_grouped(f)?,
             CommitMode::Ordered => self.write_unsynced(f)?,
         };
-        Ok((changed.result, changed.effects))
+        Ok(changed.effects)
     }
 
-    fn write_grouped<T>(
+    fn write_grouped(
         &self,
-        f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
-    ) -> Result<AppliedWrite<T>> {
+        f: impl FnOnce(&Connection) -> Result<change::WriteEffects>,
+    ) -> Result<AppliedWrite> {
         self.waiting_writers.fetch_add(1, Ordering::SeqCst);
         let slot = self.writer.lock();
         self.waiting_writers.fetch_sub(1, Ordering::SeqCst);
@@ -215,10 +226,10 @@ impl Store {
         changed.signal.wait().map(|()| changed)
     }
 
-    fn write_unsynced<T>(
+    fn write_unsynced(
         &self,
-        f: impl FnOnce(&Connection) -> Result<(T, change::WriteEffects)>,
-    ) -> Result<AppliedWrite<T>> {
+        f: impl FnOnce(&Connection) -> Result<change::WriteEffects>,
+    ) -> Result<AppliedWrite> {
         let mut writer_guard = WriterGuard { store: self, slot: self.writer.lock() };
         // Commit other threads' pending writes before turning off syncing, because those writes must be synced to disk.
         writer_guard.commit();
