@@ -82,6 +82,27 @@ pub fn module_path() -> PathBuf {
     cargo_target_directory().join("debug/libstrongroom.so")
 }
 
+/// The builds that `ci/build` makes. A limit on instructions holds for one of them only.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Profile {
+    Debug,
+    /// Without link-time optimisation.
+    Optimised,
+    /// The build that is packaged.
+    Shipped,
+}
+
+/// Returns the profile of the library under test, by the name of its directory. Returns `None` for any other directory.
+pub fn module_profile() -> Option<Profile> {
+    let module = module_path().canonicalize().expect("the library: build it first");
+    match module.parent()?.file_name()?.to_str()? {
+        "debug" => Some(Profile::Debug),
+        "optimised" => Some(Profile::Optimised),
+        "release" => Some(Profile::Shipped),
+        _ => None,
+    }
+}
+
 /// Returns the path of the `strongroom` executable: the one in the library's directory if it exists, or else the debug
 /// build.
 pub fn tool_path() -> PathBuf {

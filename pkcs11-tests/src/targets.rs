@@ -62,19 +62,28 @@ impl Display for Verdict {
 
 /// Collects the verdicts of one benchmark run.
 pub struct PerformanceTargets {
+    is_binding: bool,
     verdicts: Vec<Verdict>,
     summary: MarkdownTable,
     initial_load: String,
 }
 
-impl Default for PerformanceTargets {
-    fn default() -> PerformanceTargets {
-        let summary = MarkdownTable::new(["Measurement", "Result", "Target", "Verdict"]);
-        PerformanceTargets { verdicts: Vec::new(), summary, initial_load: load_average() }
-    }
-}
-
 impl PerformanceTargets {
+    /// For absolute figures and ratios to other products. They depend on the machine, so a miss is only printed.
+    pub fn goals() -> PerformanceTargets {
+        PerformanceTargets {
+            is_binding: false,
+            verdicts: Vec::new(),
+            summary: MarkdownTable::new(["Measurement", "Result", "Target", "Verdict"]),
+            initial_load: load_average(),
+        }
+    }
+
+    /// For comparisons with an earlier build in the same run. A miss fails the run.
+    pub fn against_earlier_build() -> PerformanceTargets {
+        PerformanceTargets { is_binding: true, ..PerformanceTargets::goals() }
+    }
+
     /// Checks a measurement, and lists it in the summary.
     pub fn check(&mut self, what: &str, measured: impl Into<Estimate>, target: Target) {
         let measured = measured.into();
@@ -93,14 +102,22 @@ impl PerformanceTargets {
         verdict
     }
 
-    /// Prints the summary. Returns failure if a target was missed.
-    pub fn finish(self) -> ExitCode {
+    pub fn print_summary(&self) {
         self.summary.print("Performance targets, with confidence intervals in parentheses:");
         let [met, inconclusive, missed] = [Verdict::Met, Verdict::Inconclusive, Verdict::Missed]
             .map(|kind| self.verdicts.iter().filter(|verdict| **verdict == kind).count());
         println!("\nTargets: {met} met, {inconclusive} inconclusive, {missed} missed.");
+        if missed > 0 && !self.is_binding {
+            println!("These targets are goals. A miss fails only a run against an earlier build.");
+        }
         println!("Load average: {} before the run, {} after it.", self.initial_load, load_average());
-        if missed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    }
+
+    /// Prints the summary. Returns failure if a target against an earlier build was missed.
+    pub fn finish(self) -> ExitCode {
+        self.print_summary();
+        let has_regressed = self.is_binding && self.verdicts.contains(&Verdict::Missed);
+        if has_regressed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
     }
 }
 

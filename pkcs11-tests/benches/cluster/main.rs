@@ -22,15 +22,16 @@ fn main() -> ExitCode {
     // For profiling: `ONLY=stream`, for example, runs only that benchmark and its prerequisites.
     let only = std::env::var("ONLY").unwrap_or_default();
     let is_selected = |name: &str| only.is_empty() || only.split(',').any(|one| one == name);
-    let mut targets = PerformanceTargets::default();
     println!("Three hosts and three etcd members run on this machine.");
     // SAFETY: this process has no other thread yet.
     unsafe { std::env::set_var("STRONGROOM_MODULE", &module) };
     if std::env::args().any(|argument| argument == "--against") {
         let earlier = arguments.next().expect("the earlier build's module");
+        let mut targets = PerformanceTargets::against_earlier_build();
         managed::compare_builds([module.as_ref(), earlier.as_ref()], &mut targets);
         return targets.finish();
     }
+    let mut targets = PerformanceTargets::goals();
     let records: usize = arguments.next().map_or(100_000, |number| number.parse().expect("a number"));
     if is_selected("managed") {
         managed::measure_setup_and_latency(module.as_ref(), &mut targets);

@@ -222,7 +222,7 @@ fn main() -> ExitCode {
         true => RunSettings { rounds: MIN_ROUNDS, time: Duration::from_millis(200), failures: 1 },
         false => RunSettings { rounds: 21, time: Duration::from_millis(600), failures: 15 },
     };
-    let mut targets = PerformanceTargets::default();
+    let mut targets = PerformanceTargets::goals();
     let only = std::env::var("ONLY").unwrap_or_default();
     if only == "opening" {
         measure_open_key(settings, &mut targets);

@@ -48,7 +48,7 @@ fn main() -> ExitCode {
     );
     let quick = std::env::args().any(|argument| argument == "--quick");
     let (requests, seconds, keys) = if quick { (400, 1, 500) } else { (4_000, 6, 10_000) };
-    let mut targets = PerformanceTargets::default();
+    let mut targets = PerformanceTargets::goals();
     let key_store = KeyStore::new();
     let neighbours = BackgroundLoad::new(&key_store.vault, keys);
     let proxy = key_store.serve();

@@ -81,7 +81,7 @@ fn main() -> ExitCode {
         }
     };
     let filter = std::env::var("ONLY").unwrap_or_default();
-    let mut targets = PerformanceTargets::default();
+    let mut targets = PerformanceTargets::goals();
     let token = RemoteToken::with_key_pairs();
     let (_p11_kit, p11_kit_relay) = client::start_p11_kit(&token);
     let clients = [Client::strongroom(&token), Client::p11_kit(&p11_kit_relay)];

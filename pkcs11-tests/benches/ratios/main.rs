@@ -151,11 +151,12 @@ fn main() -> ExitCode {
     }
     let Arguments { quick, objects, out, against, module, peers } = Arguments::read();
     let (module, settings) = (module.expect(USAGE), Settings::new(quick, objects));
-    let mut targets = PerformanceTargets::default();
     if let Some(earlier) = against {
+        let mut targets = PerformanceTargets::against_earlier_build();
         against::compare_builds([&earlier, &module], &settings, &mut targets);
         return targets.finish();
     }
+    let mut targets = PerformanceTargets::goals();
     let mut modules = vec![BenchmarkedModule::load_strongroom(&module, "[service]\nconnections = 2000\n")];
     modules.extend(peers.iter().map(|(name, path)| BenchmarkedModule::load_peer(name, path)));
     let report = Report::measure(&modules, &settings);

@@ -82,13 +82,20 @@ fn intervals_match_the_binomial_distribution() {
     }
 }
 
-#[test]
-fn only_a_missed_target_fails_the_run() {
+/// Returns the exit codes of two runs with one measurement of 0.8 to 1.0: listed in the summary, and unlisted.
+fn exit_codes(start_run: fn() -> PerformanceTargets, limit: f64) -> [ExitCode; 2] {
     let estimate = Estimate { median: 0.9, low: 0.8, high: 1.0 };
+    let mut listed = start_run();
+    listed.check("a ratio", estimate, Target::AtLeast(limit));
+    let mut unlisted = start_run();
+    unlisted.check_unlisted("a ratio", estimate, Target::AtLeast(limit));
+    [listed.finish(), unlisted.finish()]
+}
+
+#[test]
+fn only_a_miss_against_an_earlier_build_fails_the_run() {
     for (limit, code) in [(0.8, ExitCode::SUCCESS), (1.0, ExitCode::SUCCESS), (1.01, ExitCode::FAILURE)] {
-        let (mut listed, mut unlisted) = (PerformanceTargets::default(), PerformanceTargets::default());
-        listed.check("a ratio", estimate, Target::AtLeast(limit));
-        unlisted.check_unlisted("a ratio", estimate, Target::AtLeast(limit));
-        assert_eq!((listed.finish(), unlisted.finish()), (code, code));
+        assert_eq!(exit_codes(PerformanceTargets::against_earlier_build, limit), [code; 2]);
+        assert_eq!(exit_codes(PerformanceTargets::goals, limit), [ExitCode::SUCCESS; 2]);
     }
 }

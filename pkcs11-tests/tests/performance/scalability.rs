@@ -13,7 +13,8 @@ use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{Attribute, bytes, number, template, yes};
 use pkcs11_tests::role;
 use pkcs11_tests::service::Service;
-use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, module_path, tool_path};
+use pkcs11_tests::targets::{PerformanceTargets, Target, milliseconds};
+use pkcs11_tests::{Module, PIN, Profile, RW, SO_PIN, call, cheap_config, module_profile, tool_path};
 use std::collections::HashSet;
 use std::io::Read;
 use std::path::Path;
@@ -29,8 +30,8 @@ const MAX_SLOWDOWN: u32 = 16;
 const MAX_SERVICE_SLOWDOWN: u32 = 32;
 /// The same for a scrape of the metrics, whose cost should not depend on the token at all.
 const MAX_SCRAPE_SLOWDOWN: u32 = 3;
-/// The maximum CPU time of a release build for each key, user or audit entry listed.
-const MAX_TIME_PER_ITEM: Duration = Duration::from_micros(100);
+/// The goal for the CPU time of a release build for each key, user or audit entry listed.
+const TIME_PER_ITEM_MS: Target = Target::AtMost(0.1);
 
 /// The number of keys whose CKA_ID is [`SHARED_ID`], whatever the size of the token.
 const SHARED_ID_KEY_COUNT: usize = 40;
@@ -258,7 +259,7 @@ fn count_instructions(config: &Path) -> [u64; 4] {
 
 /// Checks the results of [`count_instructions`] for 1,000 and for 10,000 keys against the limits.
 fn check_instructions(counts: [[u64; 4]; 2]) {
-    let is_release_build = module_path().to_string_lossy().contains("/release/");
+    let has_ceilings = module_profile() == Some(Profile::Shipped);
     println!("instructions of searches: {counts:?}");
     for (index, (name, ceilings)) in MAX_INSTRUCTIONS.into_iter().enumerate() {
         let [tenth, all] = counts.map(|counts| counts[index]);
@@ -267,7 +268,7 @@ fn check_instructions(counts: [[u64; 4]; 2]) {
         let limit = if ceilings[0] == ceilings[1] { tenth * 3 / 2 } else { tenth * 11 };
         assert!(all <= limit, "{name}: {tenth} instructions among 1,000 keys, {all} among 10,000");
         let is_below = tenth <= ceilings[0] && all <= ceilings[1];
-        assert!(is_below || !is_release_build, "{name}: {tenth} and {all}, above {ceilings:?}");
+        assert!(is_below || !has_ceilings, "{name}: {tenth} and {all}, above {ceilings:?}");
     }
 }
 
@@ -314,9 +315,11 @@ fn daily_lists_of_a_very_large_token() {
     let sizes = std::env::var("GROWTH").expect("GROWTH=KEYS,USERS");
     let (keys, users) = sizes.split_once(',').expect("GROWTH=KEYS,USERS");
     let (keys, users) = (keys.parse().expect("keys"), users.parse().expect("users"));
+    let mut targets = PerformanceTargets::goals();
     for (name, [_, all]) in measure_listings(keys, users, &mut |_, _, _| ()) {
-        println!("{name}: {all:?} of processor time");
         let shown = if name.starts_with("user") { users } else { keys };
-        assert!(all < MAX_TIME_PER_ITEM * shown as u32, "{name} takes {all:?}");
+        let per_item = milliseconds(all) / shown as f64;
+        targets.check(&format!("{name}: processor time for each item, ms"), per_item, TIME_PER_ITEM_MS);
     }
+    targets.print_summary();
 }

@@ -6,6 +6,7 @@ use pkcs11_tests::keys::{P256, bytes, yes};
 use pkcs11_tests::metrics_endpoint::send_request;
 use pkcs11_tests::remote_token::create_certified_key_pair;
 use pkcs11_tests::service::{self, Service};
+use pkcs11_tests::targets::{PerformanceTargets, Target, milliseconds};
 use pkcs11_tests::wait::wait_until;
 use pkcs11_tests::{Module, RW, cheap_config, cli, network};
 use std::net::TcpStream;
@@ -13,7 +14,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// The target for the processor time of one scrape, in a release build.
-const MAX_SCRAPE_TIME: Duration = Duration::from_millis(50);
+const SCRAPE_TIME_MS: Target = Target::AtMost(50.0);
 /// The pause between scrapes. It is no multiple of the service's polling interval, so scrapes meet backlogs of all sizes.
 const SCRAPE_INTERVAL: Duration = Duration::from_millis(370);
 
@@ -143,5 +144,8 @@ fn scrapes_of_a_very_large_token() {
     generate_keys(&module, counted..counted + missed);
     monitored.service.signal(libc::SIGCONT);
     monitored.wait_for_count(counted + missed);
-    assert!(slowest.iter().all(|time| *time < MAX_SCRAPE_TIME), "{slowest:?}");
+    let slowest = slowest.into_iter().max().expect("a time");
+    let mut targets = PerformanceTargets::goals();
+    targets.check("Processor time of the slowest scrape, ms", milliseconds(slowest), SCRAPE_TIME_MS);
+    targets.print_summary();
 }

@@ -6,7 +6,7 @@ use pkcs11_tests::keys::number;
 use pkcs11_tests::role::{Role, serve_requests};
 use pkcs11_tests::service::Service;
 use pkcs11_tests::wait::wait_until;
-use pkcs11_tests::{Module, call, cheap_config, module_path};
+use pkcs11_tests::{Module, Profile, call, cheap_config, module_profile};
 use std::ptr::null_mut;
 
 const KEYS: usize = 5_000;
@@ -45,8 +45,7 @@ fn hundred_programs_that_search_5000_keys_need_at_most_100_mib() {
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
     let service = Service::start(&config);
     // The debug build is slow, so it starts a fifth of the programs and extrapolates. `ALL_PROGRAMS=1` starts all.
-    let is_full =
-        module_path().to_string_lossy().contains("/release/") || std::env::var_os("ALL_PROGRAMS").is_some();
+    let is_full = module_profile() != Some(Profile::Debug) || std::env::var_os("ALL_PROGRAMS").is_some();
     let (first_count, later_count) = if is_full { (50, 50) } else { (4, 16) };
     let idle = service.resident_bytes();
     let first = start_searching_programs(&service, first_count);
