@@ -1,5 +1,5 @@
-//! Tests a cluster in which some hosts still run the real build of release 0.4.0. `ci/test earlier` builds it, and runs
-//! these tests.
+//! Tests a cluster in which some hosts still run the real build of an earlier release. `ci/test earlier` builds those,
+//! and runs these tests.
 
 use crate::support::managed_cluster::{assert_healthy, print_statuses};
 use pkcs11_tests::cli::{self, RunCommand};
@@ -9,14 +9,28 @@ use pkcs11_tests::managed::{ManagedHost, poll_slowly, wait_until_converged};
 use serde_json::Value;
 use std::path::PathBuf;
 
-fn released_program() -> PathBuf {
-    earlier_release("656116e").join("strongroom")
+struct Release {
+    commit: &'static str,
+    /// Whether `cluster remove` can drain a host of this release.
+    can_drain: bool,
 }
 
-/// Starts the hosts of 0.4.0, of the current build, and of 0.4.0. Each has invited the next.
-fn start_mixed_cluster() -> [ManagedHost; 3] {
+/// The releases with a managed etcd: 0.5.0 and 0.4.0.
+const RELEASES: [Release; 2] =
+    [Release { commit: "45dcdc83", can_drain: true }, Release { commit: "656116e", can_drain: false }];
+
+impl Release {
+    fn program(&self) -> PathBuf {
+        earlier_release(self.commit).join("strongroom")
+    }
+}
+
+/// Starts a host of the release, one of the current build, and another of the release. Each has invited the next.
+fn start_mixed_cluster(release: &Release) -> [ManagedHost; 3] {
+    println!("with hosts of {}", release.commit);
     let mut hosts = ["hsm-a", "hsm-b", "hsm-c"].map(ManagedHost::new);
-    (hosts[0].program, hosts[2].program) = (Some(released_program()), Some(released_program()));
+    hosts[0].program = Some(release.program());
+    hosts[2].program = Some(release.program());
     hosts[0].create();
     hosts[1].join(&hosts[0]);
     hosts[2].join(&hosts[1]);
@@ -27,7 +41,11 @@ fn start_mixed_cluster() -> [ManagedHost; 3] {
 #[test]
 #[ignore = "needs TEST_EARLIER_RELEASES"]
 fn mixed_cluster_replicates_serves_clients_and_is_upgraded() {
-    let mut hosts = start_mixed_cluster();
+    RELEASES.iter().for_each(use_and_upgrade_mixed_cluster);
+}
+
+fn use_and_upgrade_mixed_cluster(release: &Release) {
+    let mut hosts = start_mixed_cluster(release);
     let client = hosts[1].enroll_client("web");
     hosts.iter().for_each(|host| host.create_key(&host.name));
     wait_until_converged(&hosts.each_ref());
@@ -38,7 +56,7 @@ fn mixed_cluster_replicates_serves_clients_and_is_upgraded() {
     let sign_at = |host: &ManagedHost, key: &str| {
         let mut current = cli::strongroom(&client, &["crypto", "sign", key, "--member", &host.address]);
         current.arg("--data-path").arg(&message).args(["--out", "/dev/null"]);
-        [with_program(&released_program(), &current), current]
+        [with_program(&release.program(), &current), current]
     };
     for (host, owner) in [(0, 1), (1, 2), (2, 0)] {
         hosts[host].wait_for_key(&hosts[owner].name);
@@ -59,17 +77,19 @@ fn mixed_cluster_replicates_serves_clients_and_is_upgraded() {
     hosts[2].wait_until_connected();
     hosts[2].create_key("upgraded");
     hosts[0].wait_for_key("upgraded");
-    assert_eq!(hosts[1].run_for_json(&["cluster", "remove", "hsm-a"])["drained"], false);
+    assert_eq!(hosts[1].run_for_json(&["cluster", "remove", "hsm-a"])["drained"], release.can_drain);
     wait_until_converged(&[&hosts[1], &hosts[2]]);
 }
 
 #[test]
 #[ignore = "needs TEST_EARLIER_RELEASES"]
 fn reverted_host_heals_beside_hosts_of_the_earlier_release() {
-    let hosts = start_mixed_cluster();
-    if let Err(panic) = std::panic::catch_unwind(|| revert_current_host(&hosts)) {
-        print_statuses(&hosts);
-        std::panic::resume_unwind(panic);
+    for release in &RELEASES {
+        let hosts = start_mixed_cluster(release);
+        if let Err(panic) = std::panic::catch_unwind(|| revert_current_host(&hosts)) {
+            print_statuses(&hosts);
+            std::panic::resume_unwind(panic);
+        }
     }
 }
 
@@ -150,7 +170,11 @@ fn create(player: &mut Player, call: &str, label: &str, key_address: i64) -> Val
 #[test]
 #[ignore = "needs TEST_EARLIER_RELEASES"]
 fn creation_that_is_retried_at_the_other_build_creates_nothing_twice() {
-    let hosts = start_mixed_cluster();
+    RELEASES.iter().for_each(retry_creations_at_the_other_build);
+}
+
+fn retry_creations_at_the_other_build(release: &Release) {
+    let hosts = start_mixed_cluster(release);
     let mut players = [&hosts[0], &hosts[1]]
         .map(|host| Player::new(&host.config, &host.directory().join("socket"), &host.address));
     players[0].play(ENROL);

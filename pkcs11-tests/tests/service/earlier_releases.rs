@@ -18,6 +18,7 @@ use std::process::Command;
 enum Build {
     Release0_3,
     Release0_4,
+    Release0_5,
     Current,
 }
 use Build::*;
@@ -28,6 +29,7 @@ impl Build {
         let directory = match self {
             Release0_3 => earlier_release("02bb76b"),
             Release0_4 => earlier_release("656116e"),
+            Release0_5 => earlier_release("45dcdc83"),
             Current => return (tool_path().canonicalize().expect("the command"), module_path()),
         };
         (directory.join("strongroom"), directory.join("libstrongroom.so"))
@@ -228,6 +230,12 @@ fn client_of_0_4_0_works_with_the_current_service() {
 
 #[test]
 #[ignore = "needs TEST_EARLIER_RELEASES"]
+fn client_of_0_5_0_works_with_the_current_service() {
+    check_client_at_service(Release0_5, Current);
+}
+
+#[test]
+#[ignore = "needs TEST_EARLIER_RELEASES"]
 fn current_client_works_with_the_service_of_0_3_0() {
     check_client_at_service(Current, Release0_3);
 }
@@ -238,19 +246,29 @@ fn current_client_works_with_the_service_of_0_4_0() {
     check_client_at_service(Current, Release0_4);
 }
 
-/// Session copies of token keys are not among them: a service need not trust what an earlier release has sealed of those.
+#[test]
+#[ignore = "needs TEST_EARLIER_RELEASES"]
+fn current_client_works_with_the_service_of_0_5_0() {
+    check_client_at_service(Current, Release0_5);
+}
+
+/// Session copies of token keys are among them only from 0.5.0 on: a service cannot trust what 0.4.0 has sealed of those.
 #[test]
 #[ignore = "needs TEST_EARLIER_RELEASES"]
 fn running_program_keeps_its_login_and_session_keys_through_an_upgrade_of_the_service() {
-    for release in [Release0_3, Release0_4] {
+    for release in [Release0_3, Release0_4, Release0_5] {
         for transport in 0..2 {
             let mut host = Host::start(release);
             let module = release.load(&host.configure_clients(release, release)[transport]);
             let session = module.user();
-            let mut keys = vec![("token key", generate_key(&module, session, true))];
+            let token_key = generate_key(&module, session, true);
+            let mut keys = vec![("token key", token_key)];
             if release >= Release0_4 {
                 keys.push(("imported session key", import_session_key(&module, session)));
                 keys.push(("generated session key", generate_key(&module, session, false)));
+            }
+            if release >= Release0_5 {
+                keys.push(("session copy of a token key", copy_into_session(&module, session, token_key)));
             }
             println!("{release:?}, transport {transport}");
             assert_keys_survive((&module, session), &keys, &mut host, Current);
@@ -259,7 +277,7 @@ fn running_program_keeps_its_login_and_session_keys_through_an_upgrade_of_the_se
     }
 }
 
-/// Each build requests an opening of a key that 0.4.0 has made, and the other approves it, at either service.
+/// Each build requests an opening of a key that 0.4.0 has made, and another approves it, at each service.
 #[test]
 #[ignore = "needs TEST_EARLIER_RELEASES"]
 fn closed_keys_and_revocations_of_0_4_0_outlive_the_upgrade() {
@@ -284,9 +302,10 @@ fn closed_keys_and_revocations_of_0_4_0_outlive_the_upgrade() {
         run(Release0_4, line);
     }
     let [_, client] = host.configure_clients(Release0_4, Release0_4);
-    for service in [Release0_4, Current] {
+    let pairs = [Release0_4, Release0_5].map(|release| [(release, Current), (Current, release)]).concat();
+    for service in [Release0_4, Release0_5, Current] {
         host.restart(service);
-        for (requester, approver) in [(Release0_4, Current), (Current, Release0_4)] {
+        for &(requester, approver) in &pairs {
             let request =
                 json_data(&mut requester.command(&client, "key open root --user user --json"))["request"]
                     .take();
