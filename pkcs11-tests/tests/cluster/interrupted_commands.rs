@@ -18,15 +18,22 @@ const JWT_OPTIONS: [&str; 2] = ["--auth-token", "jwt,priv-key=engine.pw,sign-met
 
 #[test]
 fn cluster_converges_after_interrupted_membership_changes() {
-    for first_step in interrupted::select_first_steps() {
+    for (series, first_step) in interrupted::select_first_steps().enumerate() {
         let mut hosts = TestCluster::with_first_host(&JWT_OPTIONS);
         hosts.join(C, "c");
         hosts.start_agent(C);
-        hosts.stop_agent(C);
-        check_approval_while_agent_is_frozen(&mut hosts);
-        check_member_unknown_to_another_host(&mut hosts);
-        check_etcd_user_changes(&mut hosts);
-        check_agent_without_inotify(&mut hosts);
+        // These checks do not depend on the step. They leave host B joined, and all agents running.
+        if series == 0 {
+            hosts.stop_agent(C);
+            check_approval_while_agent_is_frozen(&mut hosts);
+            check_member_unknown_to_another_host(&mut hosts);
+            check_etcd_user_changes(&mut hosts);
+            check_agent_without_inotify(&mut hosts);
+        } else {
+            hosts.join(B, "b");
+            hosts.start_agent(B);
+            hosts.module.initialize(&hosts.config).expect("C_Initialize");
+        }
         interrupted::kill_commands_from_step(&mut hosts, first_step);
         hosts.assert_all_converged();
         assert_eq!(call!(hosts.module, C_Finalize, std::ptr::null_mut()), CKR_OK);
