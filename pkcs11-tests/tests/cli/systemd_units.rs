@@ -253,10 +253,8 @@ fn failed_socket_activation_does_not_hang_clients() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn as_root_a_unit_never_runs_as_root_by_accident() {
-    if !rustix::process::geteuid().is_root() {
-        return;
-    }
     let vault = CliFixture::new();
     fs::set_permissions(vault.directory(), Permissions::from_mode(0o755)).expect("a mode");
     copy_tool(&vault.path("strongroom"));

@@ -75,35 +75,34 @@ ask='use Socket; $SIG{PIPE} = "IGNORE"; socket(S, AF_UNIX, SOCK_STREAM, 0); conn
     syswrite(S, "?"); sysread(S, $answer, 4096); print $answer'
 "#;
 
+/// Logs in, and returns the response to a request that the command `runner` starts.
+fn request_password(vault: &CliFixture, runner: &str) -> String {
+    let ran = run_in_terminal(
+        vault,
+        &format!(
+            "{LOGIN_COMMAND} >&2 || exit\n{REQUEST_PASSWORD_SCRIPT}\n{runner} perl -e \"$ask\" \"$name\""
+        ),
+    );
+    assert!(ran.status.success(), "{runner}: {}", combined_output(&ran));
+    String::from_utf8_lossy(&ran.stdout).into_owned()
+}
+
 /// Threat model, "A logged-in terminal": a program in this terminal
 /// Threat model, "A logged-in terminal": another program of the same account
+#[test]
+fn only_programs_of_its_terminal_get_the_password() {
+    let vault = terminal_fixture();
+    assert_eq!(request_password(&vault, ""), "alice\nbattery-staple");
+    assert_eq!(request_password(&vault, "setsid --wait"), "", "another terminal must not get the password");
+}
+
 /// Threat model, "A logged-in terminal": another account that is not root
 #[test]
-fn only_programs_of_its_terminal_and_account_get_the_password() {
+#[ignore = "needs root"]
+fn as_root_other_accounts_do_not_get_the_password() {
     let vault = terminal_fixture();
-    let request_password = |how: &str| {
-        let ran = run_in_terminal(
-            &vault,
-            &format!(
-                "{LOGIN_COMMAND} >&2 || exit\n{REQUEST_PASSWORD_SCRIPT}\n{how} perl -e \"$ask\" \"$name\""
-            ),
-        );
-        assert!(ran.status.success(), "{how}: {}", combined_output(&ran));
-        String::from_utf8_lossy(&ran.stdout).into_owned()
-    };
-    assert_eq!(request_password(""), "alice\nbattery-staple");
-    assert_eq!(request_password("setsid --wait"), "", "another terminal must not get the password");
-    let is_root =
-        std::fs::metadata("/proc/self").is_ok_and(|own| std::os::unix::fs::MetadataExt::uid(&own) == 0);
-    if !is_root {
-        eprintln!("only root can try other accounts");
-        return;
-    }
-    assert_eq!(
-        request_password("setpriv --reuid 65534 --clear-groups"),
-        "",
-        "another account must not get the password"
-    );
+    assert_eq!(request_password(&vault, ""), "alice\nbattery-staple");
+    assert_eq!(request_password(&vault, "setpriv --reuid 65534 --clear-groups"), "");
     // Check that the login process is non-dumpable: the kernel then makes root the owner of its `/proc/PID/mem`.
     let hold = "setpriv --reuid 65534 --clear-groups strongroom login --hold token --for 5s";
     let line = format!(

@@ -1,5 +1,6 @@
 //! Performance regression test: counts the instructions of the most frequent calls with callgrind, and fails if a call
-//! exceeds its ceiling. It counts instructions because `ci/check` tests the debug build, whose timings are meaningless.
+//! exceeds its ceiling. It counts instructions because the debug build's timings are meaningless. A test fails
+//! on a build for which it has no ceiling.
 
 // The `call!` macro is only a shorthand for tests, so it may expand its arguments inside an unsafe block.
 #![allow(clippy::macro_metavars_in_unsafe)]
@@ -9,7 +10,7 @@ use pkcs11_tests::cli::RunCommand;
 use pkcs11_tests::keys::{P256, bytes, number, sign, yes};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::service::Service;
-use pkcs11_tests::{Module, PIN, RW, call, cheap_config, fixture, module_path};
+use pkcs11_tests::{Module, PIN, Profile, RW, call, cheap_config, fixture, module_profile};
 use std::process::Command;
 
 const ROUNDS: u64 = 200;
@@ -216,10 +217,9 @@ fn measure_instruction_counts() -> Vec<u64> {
 
 #[test]
 fn no_call_takes_more_instructions_than_before() {
-    let is_debug_build = module_path().to_string_lossy().contains("/debug/");
-    let exceeds = |counts: &[u64]| {
-        is_debug_build && counts.iter().zip(INSTRUCTION_CEILINGS).any(|(count, (_, ceiling))| count > ceiling)
-    };
+    assert_eq!(module_profile(), Some(Profile::Debug), "only the debug build has these ceilings");
+    let exceeds =
+        |counts: &[u64]| counts.iter().zip(INSTRUCTION_CEILINGS).any(|(count, (_, ceiling))| count > ceiling);
     let mut lowest = measure_instruction_counts();
     // Retry and keep the lowest counts. A busy machine adds instructions by causing extra polls of the token file,
     // whereas a real regression shows in every run.
@@ -252,6 +252,11 @@ fn remote_work() {
 
 #[test]
 fn client_of_a_socket_signs_within_its_ceiling() {
+    let ceiling = match module_profile() {
+        Some(Profile::Debug) => 110_000,
+        Some(Profile::Shipped) => 12_100,
+        other => panic!("only the debug build and the shipped build have a ceiling, not {other:?}"),
+    };
     let directory = tempfile::tempdir().expect("temporary directory");
     let out = directory.path().join("counts");
     let mut valgrind = Command::new("valgrind");
@@ -265,7 +270,6 @@ fn client_of_a_socket_signs_within_its_ceiling() {
         .arg(out)
         .expect_success();
     let count = instructions_per_call(&list, "C_SignInit") + instructions_per_call(&list, "C_Sign");
-    let ceiling = if module_path().to_string_lossy().contains("/debug/") { 110_000 } else { 12_100 };
     println!("a signature at the socket: {count} of {ceiling}");
     assert!(count <= ceiling, "{count} instructions");
 }

@@ -83,13 +83,17 @@ fn only_the_configured_service_account_is_trusted() {
         configure(&right);
         assert_eq!(probe_slot(&module, &config), (true, CKR_OK), "{right}");
     }
-    // A listener that belongs to root is always trusted, because with socket activation systemd opens the socket as
-    // root. This part needs root.
-    // SAFETY: `geteuid` has no preconditions.
-    if unsafe { libc::geteuid() } == 0 {
-        std::fs::remove_file(&socket).expect("remove the socket");
-        start_service_as(&socket, 0);
-        configure("no-such-account");
-        assert_eq!(probe_slot(&module, &config), (true, CKR_OK));
-    }
+}
+
+/// With socket activation, systemd opens the socket as root.
+#[test]
+#[ignore = "needs root"]
+fn as_root_a_listener_is_always_trusted() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let [socket, config] = ["socket", "config.toml"].map(|name| directory.path().join(name));
+    start_service_as(&socket, 0);
+    let text =
+        format!("[[slot]]\nservice = \"unix:{}\"\nservice_account = \"no-such-account\"\n", socket.display());
+    std::fs::write(&config, text).expect("configuration");
+    assert_eq!(probe_slot(&Module::load(), &config), (true, CKR_OK));
 }
