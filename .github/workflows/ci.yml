@@ -1,4 +1,4 @@
-# Runs the stages of ci/test as parallel jobs. Each job builds what its stages need.
+# Runs the default tier of ci/test for each change, and the full tier each night.
 # This file is checked with `ci/tool actionlint`, but it has not run on GitHub.
 name: CI
 
@@ -7,8 +7,7 @@ on:
     branches: [main]
   pull_request:
   schedule:
-    # Weekly, to learn of new security advisories.
-    - cron: "17 4 * * 1"
+    - cron: "17 4 * * *"
 
 permissions:
   contents: read
@@ -19,26 +18,8 @@ concurrency:
 
 jobs:
   test:
-    name: ${{ matrix.stages }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    strategy:
-      fail-fast: false
-      matrix:
-        stages:
-          - format scripts doc
-          - unit first-clients debug portable
-          - black-box service
-          - clusters
-          - clients
-          - released manual packages
-          - windows
-          - deny
-          - fips
-          - musl
-          - cargo-install
-          - earlier
-          - operations
+    timeout-minutes: 120
     # The tests expect root on Debian 12, and some create namespaces and mounts.
     container:
       image: rust:1.95-bookworm
@@ -46,21 +27,23 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # cargo install --git cannot fetch from a shallow clone, and the stage `earlier` builds old commits.
-          fetch-depth: 0
           persist-credentials: false
       - name: Prepare the toolchain
         run: |
           git config --global --add safe.directory "$PWD"
           rustup component add clippy rustfmt
-          rustup target add x86_64-unknown-linux-musl
-      # ci/tool takes Helm and the Kubernetes API server from conda-forge.
-      - if: matrix.stages == 'operations'
-        uses: mamba-org/setup-micromamba@v2
+      - run: ci/test ${{ github.event_name == 'schedule' && 'full' || 'default' }}
+
+  dependencies:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    container:
+      image: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v4
         with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          init-shell: none
-      - run: ci/test ${{ matrix.stages }}
+          persist-credentials: false
+      - run: ci/deny
 
   demo:
     runs-on: ubuntu-24.04

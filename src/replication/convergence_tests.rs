@@ -409,7 +409,7 @@ impl<'a> Simulation<'a> {
 }
 
 #[test]
-#[ignore = "17 s without optimisation: ci/test"]
+#[ignore = "17 s without optimisation: ci/test slow-unit"]
 fn random_histories_converge_on_all_hosts() {
     let hosts = TestCluster::new(ResetPolicy::Keeps);
     let mut simulation = Simulation::new(&hosts.tokens);

@@ -3,7 +3,7 @@
 //!
 //! Each page gets its own directory, home and token. Bash runs each `$ …` line of its `console` blocks; an `export`
 //! lasts until the end of the page. The line is followed by its standard output and error, and by `? N` if its exit
-//! code N is not 0. `SNAPSHOTS=overwrite cargo test --workspace --test cli transcripts` regenerates the pages.
+//! code N is not 0. `SNAPSHOTS=overwrite ci/cargo test --workspace --test cli transcripts` regenerates the pages.
 //!
 //! The pages of each released build, in `released/RELEASE/transcripts/`, run too: scripts that were written for it must
 //! keep working. `released/differences.txt` lists each exception with its reason.

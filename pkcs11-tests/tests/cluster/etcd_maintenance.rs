@@ -1,4 +1,4 @@
-//! Tests the etcd maintenance that an operator must do, and the hosts' warnings when it is neglected. `ci/test` runs
+//! Tests the etcd maintenance that an operator must do, and the hosts' warnings when it is neglected. `ci/test full` runs
 //! this with Debian's etcd, and with the newest release.
 
 use crate::support::{A, B, C, PendingJoin, TestCluster};

@@ -108,7 +108,7 @@ fn random_requests_reveal_no_secret_and_use_no_ended_key() {
                 if violated.insert(rule) {
                     shrink(site, steps, rule).iter().for_each(|step| println!("{step}"));
                     println!(
-                        "Replay: HOSTILE_SEED={seed} HOSTILE_SEEDS=1 cargo test --workspace --test cluster \
+                        "Replay: HOSTILE_SEED={seed} HOSTILE_SEEDS=1 ci/cargo test --workspace --test cluster \
                          hostile_client::random"
                     );
                 }

@@ -67,7 +67,7 @@ fn role_histories() {
     for seed in env_setting("SOAK_SEED", DEFAULT_SEED).. {
         println!(
             "To replay: SOAK_SEED={seed} SOAK_EVENTS={event_count} SOAK_WORKLOAD={workload_setting} TEST_ETCD={} \
-             cargo test --workspace --test cluster managed_model:: -- --nocapture",
+             ci/cargo test --workspace --test cluster managed_model:: -- --nocapture",
             pkcs11_tests::managed::etcd_program().display()
         );
         let (mut cluster, mut rng) = (VirtualMachines::start(1), SeededRng(seed));

@@ -218,7 +218,7 @@ fn format_reproduction_command(seed: u64) -> String {
     let variables = ["STRONGROOM_MODULE", "EQUIVALENCE_TARGETS", "EQUIVALENCE_WITHOUT"];
     let set = variables.iter().filter_map(|name| Some(format!("{name}={} ", std::env::var(name).ok()?)));
     let set: String = set.collect();
-    format!("{set}EQUIVALENCE_SEED={seed} cargo test --workspace --test service equivalence::random_calls")
+    format!("{set}EQUIVALENCE_SEED={seed} ci/cargo test --workspace --test service equivalence::random_calls")
 }
 
 fn print_coverage(coverage: &Coverage) {

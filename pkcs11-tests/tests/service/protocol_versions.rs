@@ -2,7 +2,7 @@
 //! recorded requests and responses for each version. The current service must give an older library the responses that
 //! were recorded. The current library must work with a service that lacks the newer requests.
 //!
-//! `SNAPSHOTS=overwrite cargo test --workspace --test service protocol_versions` records the conversation of the
+//! `SNAPSHOTS=overwrite ci/cargo test --workspace --test service protocol_versions` records the conversation of the
 //! current library. `conversations/README.md` describes the other recordings.
 
 mod conversation;

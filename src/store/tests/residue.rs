@@ -215,7 +215,7 @@ fn put_random_sized_record(store: &Store, rng: &mut SeededRng, (kind, id, versio
 }
 
 #[test]
-#[ignore = "18 s without optimisation: ci/test"]
+#[ignore = "18 s without optimisation: ci/test slow-unit"]
 fn no_residue_after_each_of_many_deletions() {
     // Use tmpfs, because thousands of syncs are slow on a disk and are not what this test checks.
     let directory = tempfile::tempdir_in("/dev/shm").unwrap();

@@ -63,7 +63,7 @@ fn ecdsa_matches_wycheproof_vectors() {
 }
 
 #[test]
-#[ignore = "10 s without optimisation: ci/test"]
+#[ignore = "10 s without optimisation: ci/test slow-unit"]
 fn ecdh_agreements() {
     let mut seen = 0;
     let row = find(CKM_ECDH1_DERIVE).unwrap();
@@ -162,7 +162,7 @@ fn hkdf_matches_wycheproof_vectors() {
 }
 
 #[test]
-#[ignore = "9 s without optimisation: ci/test"]
+#[ignore = "9 s without optimisation: ci/test slow-unit"]
 fn pbkdf2_derivations() {
     use pbkdf2::TestName::*;
     let (mut seen, row) = (0, find(CKM_PKCS5_PBKD2).unwrap());
@@ -432,7 +432,7 @@ fn import_rsa_private_key(key: &::wycheproof::RsaPrivate) -> Arc<Key> {
 }
 
 #[test]
-#[ignore = "5 s without optimisation: ci/test"]
+#[ignore = "5 s without optimisation: ci/test slow-unit"]
 fn rsa_oaep_ciphertexts() {
     let mut seen = 0;
     for name in rsa_oaep::TestName::all() {

@@ -15,7 +15,7 @@ fn assert_backup_is_rejected(fixture: &BackupFixture, bytes: &[u8], what: &str) 
 }
 
 #[test]
-#[ignore = "12 s without optimisation: ci/test"]
+#[ignore = "12 s without optimisation: ci/test slow-unit"]
 fn bit_flips_and_truncation_are_detected() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();

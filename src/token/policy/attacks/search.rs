@@ -97,7 +97,7 @@ fn default_rules_leak_no_key() {
 }
 
 #[test]
-#[ignore = "45 s without optimisation: ci/test"]
+#[ignore = "45 s without optimisation: ci/test slow-unit"]
 fn default_rules_leak_no_key_with_individual_usages() {
     assert_no_attack(SearchGranularity::Fine, &BRUTE_FORCE_BITS);
 }
@@ -105,7 +105,7 @@ fn default_rules_leak_no_key_with_individual_usages() {
 /// Checks that the search finds an attack for each `[slot.allow]` switch. The switches for weak RSA keys and triple DES
 /// are exempt, because those keys are broken by offline computation, which the search does not model.
 #[test]
-#[ignore = "15 s without optimisation: ci/test"]
+#[ignore = "15 s without optimisation: ci/test slow-unit"]
 fn each_switch_enables_an_attack() {
     for switch in AllowSwitch::ALL {
         let outside = matches!(switch, AllowSwitch::WeakRsaKeys | AllowSwitch::TripleDes);
@@ -120,7 +120,7 @@ fn each_switch_enables_an_attack() {
 
 /// Simulates the mistake of adding a mechanism to the table without the `[slot.allow]` switch that should guard it.
 #[test]
-#[ignore = "2 s without optimisation: ci/test"]
+#[ignore = "2 s without optimisation: ci/test slow-unit"]
 fn mechanism_without_its_switch_enables_an_attack() {
     let mut shapes = AttributeSetTable::new(AllowedSwitches::default(), SearchGranularity::Coarse);
     let needs = |row: &&Mechanism| [row.needs, row.wrap_needs, row.unwrap_needs].iter().any(Option::is_some);
@@ -137,7 +137,7 @@ fn mechanism_without_its_switch_enables_an_attack() {
 }
 
 #[test]
-#[ignore = "10 s without optimisation: ci/test"]
+#[ignore = "10 s without optimisation: ci/test slow-unit"]
 fn rules_reference_matches_search_results() {
     let shapes = AttributeSetTable::new(AllowedSwitches::default(), SearchGranularity::Coarse);
     let (search, open) = run_attack_search(shapes, 0, TrustedKeyUsage::WrapsAndUnwraps);
