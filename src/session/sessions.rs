@@ -47,7 +47,6 @@ impl Library {
         count + busy.len()
     }
 
-    #[inline]
     pub(super) fn session(&self, handle: u64) -> Result<OpenSession> {
         self.lock_session_state(handle)?.session()
     }
@@ -57,7 +56,6 @@ impl Library {
         self.sessions.is_open(handle)
     }
 
-    #[inline]
     pub fn open_session(&'static self, slot: u64, read_write: bool) -> Result<u64> {
         let slot = self.slot(slot)?;
         slot.token.check_ready()?;
@@ -85,7 +83,6 @@ impl Library {
         Ok(())
     }
 
-    #[inline]
     pub fn close_session(&self, session: u64) -> Result<()> {
         let ended = self.sessions.remove(session)?;
         let slot = self.slot(ended.slot)?;
@@ -122,7 +119,6 @@ impl Library {
         Ok(if last && approved && crypto::in_fips_mode() { VALIDATION_FLAG } else { 0 })
     }
 
-    #[inline]
     pub fn session_info(&self, session: u64) -> Result<SessionInfo> {
         let session = self.session(session)?;
         let role = session.slot.valid_login().map(|login| login.role);

@@ -40,7 +40,6 @@ impl LocalSlot {
 
     /// Returns the login unless it has ended. Checks the token file, because the user may have been locked out while
     /// the application was idle.
-    #[inline]
     pub(crate) fn valid_login(&self) -> Option<Arc<Login>> {
         let login = self.login.read().clone()?;
         if !self.token.is_cache_fresh() {

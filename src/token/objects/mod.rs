@@ -271,7 +271,6 @@ impl Token {
     }
 
     /// Drops the session objects of a closed session.
-    #[inline]
     pub fn close_session(&self, session: u64) {
         // Most sessions have no objects. Skipping the write lock keeps other sessions' cached keys valid.
         if self.index.read().has_session(session) {
