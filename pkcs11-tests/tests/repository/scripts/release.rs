@@ -7,15 +7,15 @@ const REPOSITORY: &str = r#"
     git init --quiet . && printf '%s\n' /target /tmp >.gitignore
     cp "$0"/{release,contain,seed} ci && stub ci/install true
     mkdir src checks tmp/does && touch src/lib.rs checks/{a,b,c,d}
-    printf 'Text.\n```sh\ntrue\n```\n' | tee checks/page.md >README.md
-    export RAN=$PWD/tmp/ran DOES=$PWD/tmp/does
-    stub ci/stage 'printf "$1 " >>"$RAN"; [ ! -e "$DOES/$1" ] || . "$DOES/$1"'
+    printf '## Title\nText.\n```sh\ntrue\n```\n| cell |\n' | tee checks/page.md >README.md
+    RAN=$PWD/tmp/ran DOES=$PWD/tmp/does
+    wait_for() { for _ in {1..600}; do "$@" && return; sleep 0.1; done; exit 1; }
+    stub ci/stage "$(declare -p RAN DOES; declare -f wait_for commit)"'
+        printf "$1 " >>"$RAN"; [ ! -e "$DOES/$1" ] || . "$DOES/$1"'
     stub ci/release-stages 'printf "%s\t%s\t%s\t%s\t%s\n" one 1 a "ci/stage a" checks/a one 1 b "ci/stage b" "checks/b checks/*.md" \
-        two 2 c "ci/stage c" checks/c two 2 d "ci/stage d" checks/d'
+        two 2 c "ci/stage c" checks/c two 2 d "ci/stage d" "checks/d tables:README.md"'
     release() { : >"$RAN"; ci/release "$@" >&2; echo "$? $(xargs -n 1 <"$RAN" | sort | xargs)"; }
     results() { tail -n +2 ci/release-results.tsv | cut -f1,2 | xargs; }
-    wait_for() { for _ in {1..600}; do "$@" && return; sleep 0.1; done; exit 1; }
-    export -f wait_for
     commit
 "#;
 
@@ -34,9 +34,12 @@ fn a_result_holds_until_the_product_or_the_stages_own_files_change() {
         ("commit; release", "0"),
         ("echo More. | tee -a README.md >>checks/page.md; echo New. >checks/new.md; commit; release", "0"),
         ("sed -i s/true/false/ README.md checks/page.md; commit; release", "0 b"),
+        ("sed -i s/Title/Heading/ README.md checks/page.md; commit; release", "0 b"),
+        ("sed -i s/cell/row/ README.md checks/page.md; commit; release", "0 d"),
         ("echo >>checks/c; release", "0"),
         ("commit; release", "0 c"),
-        ("sed -i 's/stage d/& more/' ci/release-stages; commit; release", "0 d"),
+        ("sed -i 's/stage d/& more/' ci/release-stages; release", "2"),
+        ("commit; release", "0 d"),
         ("echo >>src/lib.rs; commit; ci/release --list | grep -c 'not run'", "4"),
         ("release a", "0 a"),
         ("results", "a passed"),
@@ -67,6 +70,37 @@ fn each_batch_tests_the_commit_from_an_empty_target() {
             "0 a b c d",
         ),
         ("cat src/lib.rs", "uncommitted"),
+    ]);
+}
+
+#[test]
+fn only_a_clear_pass_of_the_current_commit_counts() {
+    assert_steps(&[
+        (r#"echo "cd '$PWD'; echo >>src/lib.rs; commit" >$DOES/b; release one"#, "77 a b"),
+        ("rm $DOES/b; release", "0 a b c d"),
+        (
+            "sed -i '/^a/ { h; s/passed/FAILED/; G }; /^b/ s/passed/Passed/' ci/release-results.tsv; release",
+            "0 a b",
+        ),
+    ]);
+}
+
+#[test]
+fn a_stage_does_not_inherit_the_variables_that_change_tests() {
+    let script = r#"echo '[ -z "$ONLY$SNAPSHOTS$CARGO_INCREMENTAL" ] && [ "$https_proxy $TEST_SEED" = "x 7" ]' >$DOES/a
+        ONLY=x SNAPSHOTS=overwrite CARGO_INCREMENTAL=1 https_proxy=x TEST_SEED=7 release a"#;
+    assert_steps(&[(script, "0 a")]);
+}
+
+#[test]
+fn a_fuzzers_finding_outlives_its_worktree() {
+    assert_steps(&[
+        (
+            "echo 'mkdir -p target/fuzz/findings; echo input >target/fuzz/findings/crash; false' >$DOES/c; release c",
+            "1 c",
+        ),
+        ("rm $DOES/c; release c", "0 c"),
+        ("cat target/release-checks/*/findings/crash", "input"),
     ]);
 }
 
@@ -112,7 +146,7 @@ fn an_unknown_batch_or_stage_lists_the_known_ones() {
 #[test]
 fn the_files_of_each_real_stage_exist() {
     let script = r#"cd "$0/.."
-        for pattern in $(set -f; ci/release-stages | cut -f5 | xargs -n 1 | sort -u); do
+        for pattern in $(set -f; ci/release-stages | cut -f5 | xargs -n 1 | sed s/^tables:// | sort -u); do
             [ -e "$pattern" ] && echo found || echo "missing: $pattern"
         done | sort -u"#;
     let [output, log] = run_in_empty_directory(script);
