@@ -102,7 +102,8 @@ fn only_programs_of_its_terminal_get_the_password() {
 fn as_root_other_accounts_do_not_get_the_password() {
     let vault = terminal_fixture();
     assert_eq!(request_password(&vault, ""), "alice\nbattery-staple");
-    assert_eq!(request_password(&vault, "setpriv --reuid 65534 --clear-groups"), "");
+    let response = request_password(&vault, "setpriv --reuid 65534 --clear-groups");
+    assert_eq!(response, "", "another account must not get the password");
     // Check that the login process is non-dumpable: the kernel then makes root the owner of its `/proc/PID/mem`.
     let hold = "setpriv --reuid 65534 --clear-groups strongroom login --hold token --for 5s";
     let line = format!(

@@ -1,6 +1,5 @@
-//! Performance regression test: counts the instructions of the most frequent calls with callgrind, and fails if a call
-//! exceeds its ceiling. It counts instructions because the debug build's timings are meaningless. A test fails
-//! on a build for which it has no ceiling.
+//! Performance regression tests: they count the instructions of the most frequent calls with callgrind, and fail if a call
+//! exceeds its ceiling, or if the build under test has none. Unlike times, these counts do not depend on the machine.
 
 // The `call!` macro is only a shorthand for tests, so it may expand its arguments inside an unsafe block.
 #![allow(clippy::macro_metavars_in_unsafe)]

@@ -257,9 +257,10 @@ fn count_instructions(config: &Path) -> [u64; 4] {
     })
 }
 
-/// Checks the results of [`count_instructions`] for 1,000 and for 10,000 keys against the limits.
+/// Checks the results of [`count_instructions`] for 1,000 and for 10,000 keys. Their ratio is limited in every
+/// build. The ceilings are for the shipped build, so only `ci/release` checks them.
 fn check_instructions(counts: [[u64; 4]; 2]) {
-    let has_ceilings = module_profile() == Some(Profile::Shipped);
+    let has_ceilings = module_profile().expect("a build of ci/build") == Profile::Shipped;
     println!("instructions of searches: {counts:?}");
     for (index, (name, ceilings)) in MAX_INSTRUCTIONS.into_iter().enumerate() {
         let [tenth, all] = counts.map(|counts| counts[index]);
