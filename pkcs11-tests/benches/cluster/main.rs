@@ -1,6 +1,6 @@
 //! The cluster benchmark (`ci/bench cluster`). Runs three hosts and three etcd members on this machine. The baseline is
 //! a bare etcd client, built from `src/replication/etcd_client.rs`, whose runs alternate with Strongroom's. Prints the
-//! ratios, and exits with 1 if a performance target is missed. A cluster with a managed etcd is compared with one that
+//! ratios. Only with `--against` does a missed target fail it. A cluster with a managed etcd is compared with one that
 //! has an external etcd.
 //!
 //! Usage: `cluster MODULE.so [RECORDS]`, or `cluster MODULE.so --against EARLIER.so` to compare two builds instead. The

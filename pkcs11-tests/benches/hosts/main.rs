@@ -1,6 +1,5 @@
 //! `ci/bench hosts`: measures the speed-up from a second host, the overhead of TLS and of the latency histogram, the rate of
-//! an open key, the failover time when a host dies, and how a host copes with a burst of new clients. Exits with 1 if a performance target is
-//! missed.
+//! an open key, the failover time when a host dies, and how a host copes with a burst of new clients.
 //!
 //! Usage: `hosts [--quick]`. `ONLY=histogram` and `ONLY=opening` select one measurement.
 //! `STRONGROOM_MODULE` names the module; the `strongroom` command must be in the same directory. The two sides of a

@@ -1,5 +1,4 @@
 //! `ci/bench kms`: measures the CPU cost of `strongroom kms serve`, and its latency at AWS KMS's maximum request rate.
-//! Exits with 1 if a performance target is missed.
 //!
 //! Usage: `kms [--quick]`. `STRONGROOM_MODULE` names the module; the `strongroom` command must be in the same
 //! directory. Each measurement is repeated, and judged as [`pkcs11_tests::statistics`] describes.

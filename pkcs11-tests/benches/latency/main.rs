@@ -1,5 +1,5 @@
 //! `ci/bench latency`: measures a remote client over links with a round-trip time of 0, 1 and 20 ms, beside p11-kit's
-//! remoting of the same token over the same kind of link. Exits with 1 if a performance target is missed.
+//! remoting of the same token over the same kind of link.
 //!
 //! Usage: `latency [--quick]`. `STRONGROOM_MODULE` names the module; the `strongroom` command must be in the same
 //! directory. The environment variable `ONLY` selects the rows whose name contains it.
