@@ -140,6 +140,8 @@ saying() { # step TEXT saying PATTERN COMMAND…: the command, or function, succ
 
 background() { # background LOG COMMAND…: started, its pid in $child, its output in $work/LOG
     local log=$work/$1
+    # Here, so that the caller cannot read an earlier log before the child has opened it.
+    : >"$log"
     shift
     "$@" >"$log" 2>&1 </dev/null &
     child=$!
