@@ -1,6 +1,7 @@
 //! The ChaCha20 stream cipher, with nonces of 8, 12 or 24 bytes. Every build uses RustCrypto, because AWS-LC supports
 //! only one of these lengths. All three variants count 64-byte blocks, and can start at any block.
 
+use crate::roles::Probe;
 use chacha20::cipher::{KeyIvInit, StreamCipher, StreamCipherSeek};
 use chacha20::{ChaCha20, ChaCha20Legacy, XChaCha20};
 use strongroom_base::error::{Error, Result};
@@ -21,6 +22,8 @@ impl ChaChaStream {
     /// Creates a cipher whose key stream starts at block number `block`. Returns `MechanismParamInvalid` if `block`
     /// does not fit the counter, or if the nonce length is unsupported.
     pub fn new(key: &[u8], nonce: &[u8], block: u64) -> Result<ChaChaStream> {
+        // The data is only XORed with the key stream, whose input is the nonce.
+        Probe::new("ChaCha20", key).message(nonce);
         let wrong = Error::MechanismParamInvalid;
         let key = key.try_into().map_err(|_| Error::KeySizeRange)?;
         let mut stream = match nonce.len() {

@@ -2,8 +2,9 @@
 //! (RFC 8018) and SHAKE.
 
 use super::hash::{HashContext, Hmac};
+use super::roles::Probe;
 use super::{Hash, Secret};
-use shake::{ExtendableOutput, Shake128, Shake256, Update};
+use shake::{ExtendableOutput, Shake128, Shake256};
 use strongroom_base::error::{Error, Result};
 
 /// Derives a key with HKDF-SHA-256 (extract and expand). `length` must be at most 8160 bytes, or the output would be
@@ -120,17 +121,18 @@ fn counter_kdf(hash: Hash, length: usize, pieces: [Option<&[u8]>; 3]) -> Secret 
 
 /// SHAKE-128 of a secret.
 pub fn shake128(input: &[u8], length: usize) -> Secret {
-    squeeze(Shake128::default().chain(input), length)
+    squeeze(Shake128::default(), input, length)
 }
 
 /// SHAKE-256 of a secret.
 pub fn shake256(input: &[u8], length: usize) -> Secret {
-    squeeze(Shake256::default().chain(input), length)
+    squeeze(Shake256::default(), input, length)
 }
 
-fn squeeze(state: impl ExtendableOutput, length: usize) -> Secret {
+fn squeeze(state: impl ExtendableOutput, input: &[u8], length: usize) -> Secret {
+    Probe::new("hash", &[]).message(input);
     let mut out = Secret::zeroed(length);
-    state.finalize_xof_into(&mut out);
+    state.chain(input).finalize_xof_into(&mut out);
     out
 }
 

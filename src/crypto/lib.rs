@@ -42,6 +42,7 @@ pub mod pkcs8;
 pub mod portable;
 pub mod prehash;
 pub mod resumable;
+pub mod roles;
 mod running;
 pub mod secret;
 pub mod sha512_t;

@@ -1,6 +1,7 @@
 //! Incremental digests and HMACs, built on RustCrypto's traits. AWS-LC computes SHA-1 and SHA-2 in a build that has it.
 
 use crate::Hash;
+use crate::roles::Probe;
 use hmac::digest::Digest;
 use hmac::digest::common::hazmat::SerializableState;
 use hmac::digest::consts::{U20, U32, U48, U64};
@@ -77,7 +78,7 @@ macro_rules! states {
                 HashContext { hash, state: match hash { $(Hash::$name => DigestState::$name(<$type>::new()),)* } }
             }
 
-            pub fn update(&mut self, data: &[u8]) {
+            fn absorb(&mut self, data: &[u8]) {
                 match &mut self.state { $(DigestState::$name(state) => Digest::update(state, data),)* }
             }
 
@@ -116,6 +117,11 @@ impl HashContext {
     pub fn length(&self) -> usize {
         self.hash.length()
     }
+
+    pub fn update(&mut self, data: &[u8]) {
+        Probe::new("hash", &[]).message(data);
+        self.absorb(data);
+    }
 }
 
 /// The incremental digest operations that HMAC is built on.
@@ -132,7 +138,7 @@ impl IncrementalHash for HashContext {
         self.length()
     }
     fn update(&mut self, data: &[u8]) {
-        self.update(data);
+        self.absorb(data);
     }
     fn finish(&mut self, out: &mut [u8]) {
         self.finish(out);
@@ -145,6 +151,7 @@ impl IncrementalHash for HashContext {
 pub struct Hmac<C = HashContext> {
     inner: C,
     outer: C,
+    probe: Probe,
 }
 
 /// The block size of a hash, which is also the length of its HMAC key block.
@@ -159,6 +166,7 @@ const fn block_length(hash: Hash) -> usize {
 impl<C: IncrementalHash> Hmac<C> {
     /// Creates an HMAC from a fresh digest `start`, whose block size `block` is at most 144 bytes.
     pub(crate) fn with_digest(start: &C, block: usize, key: &[u8]) -> Self {
+        let probe = Probe::new("HMAC", key);
         let mut short = Zeroizing::new(Vec::new());
         if key.len() > block {
             let mut digest = start.clone();
@@ -175,7 +183,7 @@ impl<C: IncrementalHash> Hmac<C> {
             padded.as_mut_slice().zeroize();
             digest
         };
-        Hmac { inner: keyed_digest(0x36), outer: keyed_digest(0x5c) }
+        Hmac { inner: keyed_digest(0x36), outer: keyed_digest(0x5c), probe }
     }
 
     pub fn length(&self) -> usize {
@@ -183,6 +191,7 @@ impl<C: IncrementalHash> Hmac<C> {
     }
 
     pub fn update(&mut self, data: &[u8]) {
+        self.probe.message(data);
         self.inner.update(data);
     }
 

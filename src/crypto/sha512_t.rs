@@ -1,7 +1,8 @@
 //! SHA-512/t for any t (FIPS 180-4 §5.3.6) and its HMAC, built on RustCrypto's compression function. RustCrypto itself
 //! offers only SHA-512/224 and SHA-512/256.
 
-use super::running;
+use super::roles::Probe;
+use super::{Secret, running};
 use sha2::block_api::compress512;
 use strongroom_base::error::{Error, Result};
 use zeroize::Zeroize;
@@ -106,6 +107,16 @@ impl Drop for HashContext {
         self.buffer.zeroize();
         self.state.zeroize();
     }
+}
+
+/// Returns the digest of a secret. `bits` has the same limits as in [`HashContext::new`].
+pub fn digest_secret(bits: usize, secret: &[u8]) -> Result<Secret> {
+    Probe::new("hash", &[]).message(secret);
+    let mut state = HashContext::new(bits)?;
+    let mut digest = Secret::zeroed(state.length());
+    state.update(secret);
+    state.finish(&mut digest);
+    Ok(digest)
 }
 
 /// A running HMAC over SHA-512/t.

@@ -5,6 +5,7 @@ pub mod key_wrap;
 pub mod xts;
 
 use super::{check, not_null, owned};
+use crate::roles::Probe;
 use crate::{Direction, Mode, Secret};
 use aws_lc_sys as aws;
 use std::ptr::{null, null_mut};
@@ -89,6 +90,7 @@ pub struct BlockCipher {
     context: CipherContext,
     /// In CTR mode, the number of bytes that can still be processed before the counter wraps.
     remaining: u128,
+    probe: Probe,
 }
 
 impl BlockCipher {
@@ -139,13 +141,16 @@ impl BlockCipher {
             check(code, Error::FunctionFailed)?;
             check(aws::EVP_CIPHER_CTX_set_padding(context.get(), 0), Error::FunctionFailed)?;
         }
-        Ok(Self { context, remaining: crate::types::bytes_until_counter_wrap(mode, iv) })
+        let probe = Probe::new("AES", key);
+        probe.message(iv);
+        Ok(Self { context, remaining: crate::types::bytes_until_counter_wrap(mode, iv), probe })
     }
 
     /// Processes `input` into `out` of the same length; whole blocks in ECB and CBC. Returns `DataLenRange` if a CTR
     /// counter would wrap within `counter_bits`.
     pub fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
         self.remaining = self.remaining.checked_sub(input.len() as u128).ok_or(Error::DataLenRange)?;
+        self.probe.message(input);
         self.context.update(input, out)
     }
 }
@@ -155,11 +160,16 @@ pub struct GcmKey {
     /// The context for a full-length tag of 16 bytes.
     context: AeadContext,
     key: Secret,
+    probe: Probe,
 }
 
 impl GcmKey {
     pub fn new(key: &[u8]) -> Result<Self> {
-        Ok(Self { context: Self::context(key, 16)?, key: Secret::from(key) })
+        Ok(Self {
+            context: Self::context(key, 16)?,
+            key: Secret::from(key),
+            probe: Probe::new("AES-GCM", key),
+        })
     }
 
     fn context(key: &[u8], tag_length: usize) -> Result<AeadContext> {
@@ -180,6 +190,7 @@ impl GcmKey {
             let out = out.get_mut(..plain.len() + tag_length).ok_or(Error::GeneralError)?;
             return self.start_seal(iv, aad)?.seal(plain, out);
         }
+        self.probe.messages([iv, aad, plain]);
         let mut written = 0;
         // SAFETY: all lengths are those of the slices; AWS-LC checks the output capacity.
         let code = unsafe {
@@ -205,6 +216,7 @@ impl GcmKey {
     /// Verifies and decrypts `input`, the ciphertext followed by the tag, into `out` of the ciphertext's length. On
     /// `EncryptedDataInvalid`, `out` is zeroed.
     pub fn open(&self, iv: &[u8], aad: &[u8], tag_length: usize, input: &[u8], out: &mut [u8]) -> Result<()> {
+        self.probe.messages([iv, aad, input]);
         let special = if tag_length == 16 { None } else { Some(Self::context(&self.key, tag_length)?) };
         let context = special.as_ref().unwrap_or(&self.context);
         let mut written = 0;
@@ -231,7 +243,8 @@ impl GcmKey {
 
     /// Starts a multi-part encryption, which produces the same ciphertext as `seal`.
     pub fn start_seal(&self, iv: &[u8], aad: &[u8]) -> Result<GcmStream> {
-        let mut stream = GcmStream { context: CipherContext::new()?, iv_length: 12 };
+        let mut stream =
+            GcmStream { context: CipherContext::new()?, iv_length: 12, probe: self.probe.clone() };
         // SAFETY: the cipher descriptions are static, and the key has the length that the selected cipher expects.
         unsafe {
             let ciphers = [aws::EVP_aes_128_gcm(), aws::EVP_aes_192_gcm(), aws::EVP_aes_256_gcm()];
@@ -247,6 +260,7 @@ impl GcmKey {
     /// short messages, this call followed by [`GcmStream::seal`] is faster than `GcmKey::seal`.
     #[inline(always)]
     pub fn restart_seal(&self, stream: &mut GcmStream, iv: &[u8], aad: &[u8]) -> Result<()> {
+        self.probe.messages([iv, aad]);
         let (raw, failed) = (stream.context.get(), Error::MechanismParamInvalid);
         // SAFETY: each pointer is passed with the length of its slice. A NULL output marks the input as additional
         // data.
@@ -273,6 +287,7 @@ impl GcmKey {
 pub struct GcmStream {
     context: CipherContext,
     iv_length: usize,
+    probe: Probe,
 }
 
 impl GcmStream {
@@ -280,12 +295,14 @@ impl GcmStream {
     #[inline(always)]
     pub fn seal(&mut self, plain: &[u8], out: &mut [u8]) -> Result<()> {
         let (body, tag) = out.split_at_mut_checked(plain.len()).ok_or(Error::GeneralError)?;
+        self.probe.message(plain);
         self.context.update(plain, body)?;
         self.write_tag(tag)
     }
 
     /// Encrypts the next part into `out` of the same length.
     pub fn update(&mut self, input: &[u8], out: &mut [u8]) -> Result<()> {
+        self.probe.message(input);
         self.context.update(input, out)
     }
 
@@ -312,6 +329,7 @@ impl GcmStream {
 /// A running CMAC (SP 800-38B).
 pub struct Cmac {
     context: CmacContext,
+    probe: Probe,
 }
 
 impl Cmac {
@@ -323,10 +341,11 @@ impl Cmac {
             let context = CmacContext(not_null(aws::CMAC_CTX_new(), Error::HostMemory)?);
             let code = aws::CMAC_Init(context.get(), key.as_ptr().cast(), key.len(), cipher, null_mut());
             check(code, Error::FunctionFailed)?;
-            Ok(Self { context })
+            Ok(Self { context, probe: Probe::new("AES-CMAC", key) })
         }
     }
     pub fn update(&mut self, data: &[u8]) -> Result<()> {
+        self.probe.message(data);
         // SAFETY: the pointer and the length come from the same slice.
         check(
             unsafe { aws::CMAC_Update(self.context.get(), data.as_ptr(), data.len()) },
@@ -371,6 +390,7 @@ impl Drop for Schedule {
 
 /// Encrypts a single block. For more, [`BlockCipher`] is faster.
 pub fn encrypt_block(key: &[u8], block: &[u8; 16]) -> Result<[u8; 16]> {
+    Probe::new("AES", key).message(block);
     let (schedule, mut out) = (Schedule::new(key, Direction::Encrypt)?, [0; 16]);
     // SAFETY: the input and the output are each one AES block long.
     unsafe { aws::AES_encrypt(block.as_ptr(), out.as_mut_ptr(), &schedule.0) };

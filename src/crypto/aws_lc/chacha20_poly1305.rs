@@ -2,6 +2,7 @@
 
 use super::aes::AeadContext;
 use super::{check, not_null};
+use crate::roles::Probe;
 use aws_lc_sys as aws;
 use strongroom_base::error::{Error, Result};
 
@@ -16,6 +17,7 @@ fn context(key: &[u8; 32]) -> Result<AeadContext> {
 
 /// Encrypts `plain` into `out`, which receives the ciphertext followed by a tag of [`TAG`] bytes.
 pub fn seal(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], plain: &[u8], out: &mut [u8]) -> Result<()> {
+    Probe::new("ChaCha20-Poly1305", key).messages([nonce, aad, plain]);
     let (context, mut written) = (context(key)?, 0);
     // SAFETY: all lengths are those of the slices; AWS-LC checks the output capacity.
     let code = unsafe {
@@ -41,6 +43,7 @@ pub fn seal(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], plain: &[u8], out: &mu
 /// Verifies and decrypts `input`, the ciphertext followed by the tag, into `out`, which is [`TAG`] bytes shorter. On
 /// `EncryptedDataInvalid`, `out` is zeroed.
 pub fn open(key: &[u8; 32], nonce: &[u8; 12], aad: &[u8], input: &[u8], out: &mut [u8]) -> Result<()> {
+    Probe::new("ChaCha20-Poly1305", key).messages([nonce, aad, input]);
     let (context, mut written) = (context(key)?, 0);
     // SAFETY: each pointer is passed with the length of its slice, and AWS-LC checks the output capacity.
     let code = unsafe {

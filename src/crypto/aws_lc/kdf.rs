@@ -1,6 +1,7 @@
 //! PBKDF2 and HKDF by AWS-LC, whose SHA-2 is faster.
 
 use super::check;
+use crate::roles::Probe;
 use crate::{Hash, Secret};
 use aws_lc_sys as aws;
 use strongroom_base::error::{Error, Result};
@@ -51,6 +52,8 @@ pub(crate) fn hkdf(
     length: usize,
 ) -> Option<Result<Secret>> {
     let kind = kind(hash)?;
+    Probe::new("HMAC", salt).message(input);
+    Probe::new("HKDF-Expand", input).message(info);
     let mut out = Secret::zeroed(length);
     // SAFETY: each pointer is passed with the length of its slice.
     let code = unsafe {

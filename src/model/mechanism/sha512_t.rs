@@ -55,11 +55,7 @@ fn hmac(key: &Key, params: &Params) -> Result<Box<dyn Transform>> {
 
 /// Derives a key by hashing the base key's value with SHA-512/t.
 fn derive(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
-    let mut state = HashContext::new(bits(params)?)?;
-    let mut whole = Secret::zeroed(state.length());
-    state.update(key.value());
-    state.finish(&mut whole);
-    truncate_to_key_length(whole, length)
+    truncate_to_key_length(strongroom_crypto::sha512_t::digest_secret(bits(params)?, key.value())?, length)
 }
 
 const KEY_TYPES: &[u64] = &[CKK_GENERIC_SECRET, CKK_SHA512_T_HMAC];

@@ -2,6 +2,7 @@
 
 use super::{CipherContext, select_by_key_length};
 use crate::aws_lc::check;
+use crate::roles::Probe;
 use crate::types::check_ccm;
 use crate::{Direction, Secret};
 use aws_lc_sys as aws;
@@ -56,6 +57,7 @@ pub fn seal(
     plain: &[u8],
     out: &mut [u8],
 ) -> Result<()> {
+    Probe::new("AES-CCM", key).messages([nonce, aad, plain]);
     let context = start(Direction::Encrypt, key, nonce, aad, null(), tag_length, plain.len())?;
     let (body, tag) = out.split_at_mut_checked(plain.len()).ok_or(Error::GeneralError)?;
     if tag.len() != tag_length {
@@ -76,6 +78,7 @@ pub fn seal(
 /// wrong.
 pub fn open(key: &[u8], nonce: &[u8], aad: &[u8], tag_length: usize, input: &[u8]) -> Result<Secret> {
     let length = input.len().checked_sub(tag_length).ok_or(Error::EncryptedDataLenRange)?;
+    Probe::new("AES-CCM", key).messages([nonce, aad, input]);
     let (body, tag) = input.split_at(length);
     let context = start(Direction::Decrypt, key, nonce, aad, tag.as_ptr(), tag_length, length)?;
     let (mut out, mut written) = (Secret::zeroed(length), 0);

@@ -2,6 +2,7 @@
 
 use super::Schedule;
 use crate::aws_lc::check;
+use crate::roles::Probe;
 use crate::{Direction, Secret};
 use aws_lc_sys as aws;
 use std::ptr::null;
@@ -11,12 +12,14 @@ use strongroom_base::error::{Error, Result};
 pub struct WrappingKey {
     wraps: Schedule,
     unwraps: Schedule,
+    probe: Probe,
 }
 
 impl WrappingKey {
     pub fn new(key: &[u8]) -> Result<Self> {
         let schedule = |direction| Schedule::new(key, direction);
-        Ok(Self { wraps: schedule(Direction::Encrypt)?, unwraps: schedule(Direction::Decrypt)? })
+        let probe = Probe::new("AES-KW", key);
+        Ok(Self { wraps: schedule(Direction::Encrypt)?, unwraps: schedule(Direction::Decrypt)?, probe })
     }
 
     /// Wraps `plain`, which must be a multiple of 8 bytes and at least 16, or any nonzero length if `padded`. Otherwise
@@ -25,6 +28,7 @@ impl WrappingKey {
         if plain.is_empty() || !padded && (plain.len() < 16 || !plain.len().is_multiple_of(8)) {
             return Err(Error::DataLenRange);
         }
+        self.probe.message(plain);
         let mut out = Secret::zeroed(plain.len().next_multiple_of(8) + 8);
         let mut written = out.len();
         // SAFETY: the output has room for the padded plaintext and one block more.
@@ -47,6 +51,7 @@ impl WrappingKey {
         if !wrapped.len().is_multiple_of(8) || wrapped.len() < if padded { 16 } else { 24 } {
             return Err(Error::EncryptedDataLenRange);
         }
+        self.probe.message(wrapped);
         let mut out = Secret::zeroed(wrapped.len());
         let mut written = wrapped.len() - 8;
         // SAFETY: the output is as long as the input.

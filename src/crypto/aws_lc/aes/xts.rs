@@ -3,6 +3,7 @@
 
 use super::CipherContext;
 use crate::aws_lc::check;
+use crate::roles::Probe;
 use crate::types::check_xts;
 use crate::{Direction, portable};
 use aws_lc_sys as aws;
@@ -20,6 +21,7 @@ pub fn run_unit(
     out: &mut [u8],
 ) -> Result<()> {
     check_xts(key, input.len())?;
+    Probe::new("AES-XTS", key).messages([unit, input]);
     if key.len() != 64 {
         return portable::aes::xts::run_unit(direction, key, unit, input, out);
     }
