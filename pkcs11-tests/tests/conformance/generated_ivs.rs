@@ -4,7 +4,7 @@
 
 use cryptoki_sys::*;
 use pkcs11_tests::exclusive::ExclusiveFixture;
-use pkcs11_tests::keys::{number, template};
+use pkcs11_tests::keys::{no, number, template, yes};
 use pkcs11_tests::{Module, Result, call, check};
 use std::ptr::null_mut;
 
@@ -96,6 +96,24 @@ fn zero_iv_is_accepted_once_per_key_by_default() {
     }
 }
 
+#[test]
+fn session_copy_of_a_token_key_refuses_the_zero_iv() {
+    let at = ExclusiveFixture::new();
+    let (session, module) = (create_token_and_log_in(&at, false), &at.module);
+    let attributes = [number(CKA_VALUE_LEN, 32), yes(CKA_TOKEN), yes(CKA_ENCRYPT)];
+    let mut key = module.generate(session, CKM_AES_KEY_GEN, &attributes).expect("a token key");
+    let changes = [no(CKA_TOKEN)];
+    for _ in 0..2 {
+        let original = key;
+        assert_eq!(
+            call!(module, C_CopyObject, session, original, template(&changes).as_mut_ptr(), 1, &mut key),
+            CKR_OK
+        );
+        let encrypt = |mut iv| run_aes_gcm(module, session, true, (key, false), &mut iv, b"data").map(drop);
+        assert_eq!([encrypt([0; 12]), encrypt([1; 12])], [Err(CKR_MECHANISM_PARAM_INVALID), Ok(())]);
+    }
+}
+
 /// C_WrapKey with AES-GCM replaces an all-zero IV with a generated one, whatever the `token_ivs` setting. The length
 /// query and the actual call pass the same zeroed IV buffer.
 #[test]
@@ -128,19 +146,9 @@ fn key_wrapping_generates_ivs() {
         assert_ne!(iv, [0; 12]);
         let aes = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES)];
         let (mut list, mut back) = (template(&aes), 0);
-        let (create_token_and_log_in, wrapped) = (list.as_mut_ptr(), wrapped.as_mut_ptr());
-        let code = call!(
-            module,
-            C_UnwrapKey,
-            session,
-            &mut with,
-            wrapping,
-            wrapped,
-            length,
-            create_token_and_log_in,
-            2,
-            &mut back
-        );
+        let (start, wrapped) = (list.as_mut_ptr(), wrapped.as_mut_ptr());
+        let code =
+            call!(module, C_UnwrapKey, session, &mut with, wrapping, wrapped, length, start, 2, &mut back);
         check(code).expect("unwrapped under the IV that was written");
         let check_value = |key| module.attribute(session, key, CKA_CHECK_VALUE);
         assert_eq!(check_value(back), check_value(key));

@@ -36,9 +36,13 @@ impl Key {
     }
 
     /// Records that this key is used with an all-zero IV, which is allowed only once. Returns `MechanismParamInvalid`
-    /// on a second use. Always fails for a token object, because other processes would not know about the first use.
+    /// on a second use. Always fails for a token object and its session copies, because other processes and other copies
+    /// would not know about the first use.
     pub(crate) fn claim_zero_iv(&self) -> Result<()> {
-        if !self.is_token() && !self.nonces().zero_iv_used.swap(true, Ordering::Relaxed) {
+        if !self.is_token()
+            && !self.is_session_copy()
+            && !self.nonces().zero_iv_used.swap(true, Ordering::Relaxed)
+        {
             return Ok(());
         }
         Err(build_zero_iv_error(self.id()))
