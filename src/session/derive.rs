@@ -93,7 +93,7 @@ fn derive_public_key(
         base.object().get(CKA_KEY_GEN_MECHANISM).map(|made_by| (CKA_KEY_GEN_MECHANISM, made_by.clone())),
     );
     base.record_use()?;
-    let audit_entry = || build_new_key_audit_entry(Event::Derive, mechanism).detail("from", base.id());
+    let audit_entry = || build_new_key_audit_entry(Event::Derive, mechanism).detail("from", base.audit_id());
     let handles = session.insert(login, vec![builder.complete(material)?], &audit_entry)?;
     Ok(DerivedKeys { handles, public_output: Vec::new() })
 }
@@ -189,7 +189,7 @@ impl Library {
         }
         *offending = None;
         let audit_entry =
-            || build_new_key_audit_entry(Event::Derive, mechanism).detail("from", sources.base.id());
+            || build_new_key_audit_entry(Event::Derive, mechanism).detail("from", sources.base.audit_id());
         Ok(DerivedKeys {
             public_output: rest.to_vec(),
             handles: session.insert(&login, objects, &audit_entry)?,

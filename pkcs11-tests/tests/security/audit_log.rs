@@ -159,6 +159,33 @@ fn key_lifecycle_and_wrapping_are_recorded() {
 }
 
 #[test]
+fn a_session_copy_is_recorded_under_the_id_of_its_original() {
+    let (_guard, fixture) = (serial_guard(), fixture());
+    let copy = |key| {
+        let (changes, mut copy) = ([no(CKA_TOKEN)], 0);
+        let mut changes = template(&changes);
+        assert_eq!(
+            call!(fixture.module, C_CopyObject, fixture.session, key, changes.as_mut_ptr(), 1, &mut copy),
+            CKR_OK
+        );
+        copy
+    };
+    let under = generate_aes_token_key(fixture, &[yes(CKA_WRAP), yes(CKA_UNWRAP)]);
+    let key = generate_aes_token_key(fixture, &[yes(CKA_EXTRACTABLE)]);
+    let audited = generate_aes_token_key(fixture, &[yes(AUDIT_USE)]);
+    let report = entries_during(fixture, || {
+        let mut wrapped = wrap(fixture, copy(under), copy(copy(key)));
+        unwrap(fixture, copy(under), &mut wrapped);
+        assert_eq!(sign_with_cmac(fixture, copy(audited)), CKR_OK);
+    });
+    assert_eq!(event_names(&report), ["wrap", "unwrap", "use"]);
+    assert_eq!(report[0]["objects"][0], read_unique_id(fixture, key));
+    assert_eq!(report[0]["details"]["under"], read_unique_id(fixture, under));
+    assert_eq!(report[1]["details"]["under"], read_unique_id(fixture, under));
+    assert_eq!(report[2]["objects"][0], read_unique_id(fixture, audited));
+}
+
+#[test]
 fn session_objects_ordinary_uses_and_failed_calls_are_not_recorded() {
     let (_guard, fixture) = (serial_guard(), fixture());
     let (module, session) = (&fixture.module, fixture.session);

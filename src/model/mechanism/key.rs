@@ -181,7 +181,15 @@ impl Key {
         &self.object
     }
 
-    /// CKA_UNIQUE_ID, which identifies the key in the audit log.
+    /// The key's id in the audit log. For a session copy it is that of its original, since the log has no other.
+    pub fn audit_id(&self) -> Cow<'_, str> {
+        self.object
+            .original()
+            .and_then(|original| original.id())
+            .map_or_else(|| self.id(), String::from_utf8_lossy)
+    }
+
+    /// CKA_UNIQUE_ID.
     pub fn id(&self) -> Cow<'_, str> {
         match self.object.unique_id() {
             Cow::Borrowed(id) => String::from_utf8_lossy(id),

@@ -203,7 +203,10 @@ pub fn join_session_copy(copy: &Object, original: &Object, hash_key: &[u8]) -> O
     if reference.fingerprint != original.fingerprint(hash_key) {
         return None;
     }
-    let mut joined = Object { material: original.material.clone(), ..copy.clone() };
+    let identified =
+        session_copy::Original { id: Some(original.unique_id().into_owned()), ..reference.clone() };
+    let mut joined =
+        Object { material: original.material.clone(), original: Some(Box::new(identified)), ..copy.clone() };
     session_copy::inherit_restrictions(reference, original, &mut joined);
     Some(joined)
 }

@@ -22,10 +22,16 @@ pub struct Original {
     /// The original's [`Object::fingerprint`], which does.
     pub(super) fingerprint: [u8; 32],
     /// One bit for each of [`withdrawable_flags`] that the original had when it was copied.
-    flags: u16,
+    pub(super) flags: u16,
+    /// The original's CKA_UNIQUE_ID, once the copy has been joined with it. It is not encoded.
+    pub(super) id: Option<Vec<u8>>,
 }
 
 impl Original {
+    pub fn id(&self) -> Option<&[u8]> {
+        self.id.as_deref()
+    }
+
     /// Encodes the handle (u64), the fingerprint and the flags (u16). The integers are little-endian.
     pub fn encode(&self) -> Vec<u8> {
         [&self.handle.to_le_bytes()[..], &self.fingerprint, &self.flags.to_le_bytes()].concat()
@@ -37,14 +43,14 @@ impl Original {
         let (fingerprint, rest) = rest.split_first_chunk()?;
         let (flags, rest) = rest.split_first_chunk()?;
         let (handle, flags) = (Handle::from_le_bytes(*handle), u16::from_le_bytes(*flags));
-        Some((Original { handle, fingerprint: *fingerprint, flags }, rest))
+        Some((Original { handle, fingerprint: *fingerprint, flags, id: None }, rest))
     }
 }
 
 /// Returns a reference to the token key `key`, which has this handle.
 pub fn refer_to_original(key: &Object, handle: Handle, hash_key: &[u8]) -> Original {
     let flags = withdrawable_flags().rev().fold(0, |bits, kind| bits << 1 | u16::from(key.flag(kind)));
-    Original { handle, fingerprint: key.fingerprint(hash_key), flags }
+    Original { handle, fingerprint: key.fingerprint(hash_key), flags, id: None }
 }
 
 impl Object {

@@ -106,7 +106,11 @@ impl PendingAuditEntry {
 /// Returns the name of the rate-limit bucket for an audit event about `key`. Each persistent (token) key has its own
 /// bucket. Session keys share one, because a caller can create any number of them.
 fn rate_limit_bucket(event: Event, key: &Key) -> String {
-    if key.is_token() { format!("{} {}", event.name(), key.id()) } else { event.name().to_owned() }
+    if key.is_token() || key.is_session_copy() {
+        format!("{} {}", event.name(), key.audit_id())
+    } else {
+        event.name().to_owned()
+    }
 }
 
 /// Returns the seed of the audit signing key from the token's metadata record.
@@ -146,7 +150,7 @@ impl Token {
     pub(crate) fn build_key_use_entry(&self, access: Access<'_>, key: &Key) -> PendingAuditEntry {
         let mut entry = PendingAuditEntry::of(Event::Use)
             .with_actor(access.login.map(|login| login.audit_principal()))
-            .object(key.id());
+            .object(key.audit_id());
         if access.login.is_none()
             && (key.class() == CKO_PUBLIC_KEY || !key.is_token() && !key.is_session_copy())
         {
@@ -155,14 +159,18 @@ impl Token {
         entry
     }
 
-    /// Records that a key was wrapped. For a session key, does so only if its use is audited.
+    /// Records that a key was wrapped. For a session key that is no copy of a token key, does so only if its use is
+    /// audited.
     pub fn record_wrap(&self, access: Access<'_>, key: &Key, wrapping: &Key, mechanism: &str) -> Result<()> {
-        if !key.is_token() && !key.audits_use() {
+        if !key.is_token() && !key.is_session_copy() && !key.audits_use() {
             return Ok(());
         }
-        let mut entry = PendingAuditEntry::of(Event::Wrap).object(key.id());
+        let mut entry = PendingAuditEntry::of(Event::Wrap).object(key.audit_id());
         entry.limit_subject = access.login.is_none().then(|| rate_limit_bucket(Event::Wrap, key));
-        self.record_audit_event(access, entry.detail("under", wrapping.id()).detail("mechanism", mechanism))
+        self.record_audit_event(
+            access,
+            entry.detail("under", wrapping.audit_id()).detail("mechanism", mechanism),
+        )
     }
 
     /// Counts a logout in memory. The count is added to the audit log with the next write to the token.

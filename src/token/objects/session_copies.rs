@@ -34,7 +34,7 @@ impl Token {
     ) -> Result<(Object, PendingAuditEntry)> {
         let (found, key) = self.resolve_and_authorize(access, Operation::Copy, handle)?;
         let key = self.join_with_original(access, handle, key)?;
-        let note = PendingAuditEntry::of(Event::Copy).detail("from", key.id());
+        let note = PendingAuditEntry::of(Event::Copy).detail("from", key.audit_id());
         let note = changes::with_attribute_values(
             note.detail("attributes", format_attribute_names(&changes)),
             &changes,
