@@ -8,6 +8,7 @@ use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::params::{BytesOrKey, KeyInput, TlsSecretParams};
 use strongroom_model::mechanism::{Key, Mechanism, Params, import, tls12};
+use strongroom_model::object::attribute::USAGES;
 use strongroom_model::object::template::{ObjectBuilder, Origin, merge_templates};
 use strongroom_model::object::{Object, Template, Value};
 use strongroom_model::token::Handle;
@@ -54,6 +55,29 @@ fn collect_derived_key_templates(
         }
         _ => vec![template],
     })
+}
+
+/// To decrypt mail, NSS agrees on an AES session key with only CKA_WRAP and unwraps with it. It then decrypts with the
+/// unwrapped key, for which it requested only CKA_UNWRAP. These defaults make both steps work. They grant nothing that
+/// the caller could not have requested.
+fn apply_mail_key_defaults(params: &Params, base: &Key, mut template: Template) -> Template {
+    if !matches!(params, Params::Ecdh { kdf: Some(_), .. })
+        || base.object().get(CKA_DERIVE_TEMPLATE).is_some()
+    {
+        return template;
+    }
+    let requests = |kind| template.contains(&(kind, Value::Bool(true)));
+    let only_wraps = USAGES.into_iter().all(|usage| requests(usage) == (usage == CKA_WRAP));
+    let decides = template.iter().any(|(kind, _)| matches!(*kind, CKA_UNWRAP | CKA_UNWRAP_TEMPLATE));
+    if only_wraps
+        && !decides
+        && !requests(CKA_TOKEN)
+        && template.contains(&(CKA_KEY_TYPE, Value::Ulong(CKK_AES)))
+    {
+        template.push((CKA_UNWRAP, Value::Bool(true)));
+        template.push((CKA_UNWRAP_TEMPLATE, Value::Template(vec![(CKA_DECRYPT, Value::Bool(true))])));
+    }
+    template
 }
 
 /// The result of C_DeriveKey: the handles of the new objects, and any non-secret output.
@@ -158,13 +182,10 @@ impl Library {
                     policy::may_create(access, made.0.attributes())?;
                     Ok(made)
                 };
-                made(session.slot.token.apply_slot_defaults(
-                    sources.origin(),
-                    Some(CKO_SECRET_KEY),
-                    Some(CKK_GENERIC_SECRET),
-                    template,
-                    made,
-                ))?
+                let (class, key_type) = (Some(CKO_SECRET_KEY), Some(CKK_GENERIC_SECRET));
+                let template =
+                    session.slot.token.apply_slot_defaults(sources.origin(), class, key_type, template, made);
+                made(apply_mail_key_defaults(&params, &sources.base, template))?
             };
             if let (1.., Params::Kdf(kdf)) = (index, &mut params) {
                 kdf.lengths.push(made.1.ok_or(Error::TemplateIncomplete)?);

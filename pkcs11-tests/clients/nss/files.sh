@@ -17,6 +17,12 @@ files() {
     step "cmsutil decrypts that" cmsutil -D -d "$db" -f pins -i envelope2 -o back
     step "the text is the same" cmp text back
     refused "without the PIN nothing is decrypted" cmsutil -D -d "$db" -f wrong-pins -i envelope -o back
+    for cipher in aes128 aes256; do
+        step "OpenSSL encrypts to the EC key ($cipher)" openssl cms -encrypt -binary "-$cipher" -outform DER -in text \
+            -out envelope3 -recip ec.pem -keyopt ecdh_kdf_md:sha256
+        step "a newer cmsutil decrypts that" "$newer/bin/cmsutil" -D -d "$db" -f pins -i envelope3 -o "$cipher.txt"
+        step "the text is the same" cmp text "$cipher.txt"
+    done
 
     extensions=code-extensions certificate signer CN=signer -k rsa -g 2048
     step "the CA is trusted for code" "${certutil[@]}" -M -n "Test CA" -t CT,C,C
