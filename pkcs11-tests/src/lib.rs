@@ -266,7 +266,7 @@ pub fn cheap_config() -> (tempfile::TempDir, PathBuf) {
     (directory, config)
 }
 
-/// The names of all options in the `[slot.allow]` table, each of which relaxes a key protection rule.
+/// The options of the `[slot.allow]` table that together relax all key protection rules.
 pub const ALLOW_SWITCHES: [&str; 12] = [
     "wrap_and_decrypt",
     "wrap_stronger",
@@ -281,6 +281,9 @@ pub const ALLOW_SWITCHES: [&str; 12] = [
     "triple_des",
     "unwrap_wrapping_keys",
 ];
+
+/// The options that `joined_keys` and `loosening` include. Releases before 0.6.0 reject their names.
+pub const NARROW_SWITCHES: [&str; 2] = ["keys_as_data", "short_derived_keys"];
 
 /// Relaxes the named key protection rules in a configuration file from [`cheap_config`], by appending a `[slot.allow]`
 /// table. Write the slot's other options first.

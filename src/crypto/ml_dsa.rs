@@ -157,8 +157,8 @@ impl PrivateKey {
         Ok(Self { facts: KeyContext::new(set, &key.public()?), key })
     }
 
-    /// The expanded key, [`Set::private_length`] bytes.
-    pub fn expanded(&self) -> Result<Secret> {
+    /// The expanded key, [`Set::private_length`] bytes. It takes the key, so that a mechanism cannot call it.
+    pub fn expanded(self) -> Result<Secret> {
         self.key.expanded()
     }
 

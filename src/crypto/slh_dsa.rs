@@ -175,9 +175,9 @@ impl PrivateKey {
         self.set
     }
 
-    /// Returns the private key in the encoding of FIPS 205.
-    pub fn bytes(&self) -> &Secret {
-        &self.bytes
+    /// Returns the private key in the encoding of FIPS 205. It takes the key, so that a mechanism cannot call it.
+    pub fn into_bytes(self) -> Secret {
+        self.bytes
     }
 
     pub fn public(&self) -> &[u8] {

@@ -2,6 +2,7 @@
 //! shares with its clients. This crate also builds for Windows.
 //!
 //! * [`mechanism`]: one file for each family, and one table row for each mechanism.
+//! * [`flows`]: what a mechanism may do with the bytes of a hidden key. [`recipe`]: what its parent needs.
 //! * [`object`]: attributes, templates, attribute rules and search terms.
 //! * [`approval`]: approvers' keys, the acts that need approval, and the statements that approvers sign.
 //! * [`audit`]: audit events, entries, and the verification of their hash chain.
@@ -18,6 +19,7 @@ pub mod audit;
 pub mod backup;
 pub mod ber;
 pub mod config;
+pub mod flows;
 mod id;
 pub mod key_rule;
 pub mod key_state;
@@ -25,6 +27,7 @@ pub mod key_store;
 pub mod mechanism;
 pub mod object;
 mod purpose;
+pub mod recipe;
 pub mod rotation;
 pub mod second_factor;
 pub mod token;

@@ -1,16 +1,17 @@
 //! C_DeriveKey: derivation of keys and data objects (PKCS#11 3.2 §5.18.5).
 
-use super::keys::{NewKeyRequest, build_new_key_audit_entry, complete_secret_key};
+use super::keys::{NewKeyRequest, build_new_key_audit_entry};
 use super::library::Library;
 use super::state::OpenSession;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_model::mechanism::params::{BytesOrKey, KeyInput, TlsSecretParams};
+use strongroom_model::flows::Derivation;
+use strongroom_model::mechanism::params::{BytesOrKey, TlsSecretParams};
 use strongroom_model::mechanism::{Key, Mechanism, Params, import, tls12};
 use strongroom_model::object::attribute::USAGES;
 use strongroom_model::object::template::{ObjectBuilder, Origin, merge_templates};
-use strongroom_model::object::{Object, Template, Value};
+use strongroom_model::object::{Template, Value};
 use strongroom_model::token::Handle;
 use strongroom_token::audit::Event;
 use strongroom_token::policy::attacks::{DerivationSources, inherit_flags, reveals_sources};
@@ -164,7 +165,7 @@ impl Library {
             // Look up an additional input key. Pass no mechanism parameter, because the parameter was already checked
             // with the base key.
             let key = look_up(&Params::None, handle)?;
-            *input = BytesOrKey::Value(KeyInput::of(&key));
+            *input = BytesOrKey::Input(inputs.len());
             inputs.push(key);
         }
         let sources = DerivationSources::new(allowed, mechanism, &params, requested_length, base, inputs)?;
@@ -198,30 +199,25 @@ impl Library {
         for key in sources.all() {
             key.record_use()?;
         }
-        let first = builders.first().and_then(|(_, length)| *length);
-        let derived = derive(sources.base.key_without_audit(), params, first)?;
-        let mut rest = &derived[..];
+        let mut derived = derive(&Derivation {
+            mechanism,
+            base: &sources.base,
+            inputs: &sources.inputs.iter().map(|key| &**key).collect::<Vec<_>>(),
+            params: &params,
+            length: builders.first().and_then(|(_, length)| *length),
+            allowed,
+        })?;
         let mut objects = Vec::new();
         for (index, (builder, length)) in builders.into_iter().enumerate() {
             *offending = index.checked_sub(1);
-            let cut = rest.split_at_checked(length.unwrap_or(rest.len())).ok_or(Error::GeneralError)?;
-            objects.push(complete_derived_object(builder, cut.0)?);
-            rest = cut.1;
+            objects.push(derived.complete(builder, length, allowed)?);
         }
         *offending = None;
         let audit_entry =
             || build_new_key_audit_entry(Event::Derive, mechanism).detail("from", sources.base.audit_id());
         Ok(DerivedKeys {
-            public_output: rest.to_vec(),
+            public_output: derived.into_public_output(),
             handles: session.insert(&login, objects, &audit_entry)?,
         })
-    }
-}
-
-/// Completes a new object with its derived bytes.
-fn complete_derived_object(builder: ObjectBuilder, bytes: &[u8]) -> Result<Object> {
-    match builder.attributes().key_type() {
-        Some(_) => complete_secret_key(builder, bytes.into()),
-        None => builder.complete(vec![(CKA_VALUE, Value::Bytes(bytes.to_vec()))]),
     }
 }

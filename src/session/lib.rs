@@ -32,6 +32,8 @@ mod sink;
 mod slot;
 mod state;
 mod table;
+#[cfg(test)]
+mod tests;
 pub mod tracer;
 mod wrap;
 

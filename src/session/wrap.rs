@@ -9,7 +9,8 @@ use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
-use strongroom_model::mechanism::{Key, Mechanism, MessageParams, Params, WrappableKey};
+use strongroom_model::flows::payload::WrappableKey;
+use strongroom_model::mechanism::{Key, Mechanism, MessageParams, Params};
 use strongroom_model::token::Handle;
 use strongroom_token::{Access, KeyUse, Login, Token, UsableKey};
 
@@ -47,17 +48,15 @@ impl<'a> AuthorizedWrap<'a> {
         let wanted = KeyUse { generates_nonce, ..KeyUse::new(mechanism, CKA_WRAP, params) };
         let wrapping = session.key_for_use(login, wrapping_key, &wanted).map_err(to_wrapping_key_error)?;
         let key = token.get_key_to_wrap(access, key, &wrapping, params.intermediate_key_bits())?;
-        let plain = WrappableKey::new(&key)?;
+        let plain = WrappableKey::new(&key, mechanism, params, generates_nonce, token.relaxed_rules())?;
         Ok(AuthorizedWrap { token, access, mechanism, wrapping, key, plain })
     }
 
     fn wrap_key_bytes(&self, params: Params) -> Result<Secret> {
-        self.plain.wrap(self.mechanism, self.wrapping.key_without_audit(), params).map_err(
-            |error| match error {
-                Error::DataLenRange => Error::KeySizeRange,
-                other => to_wrapping_key_error(other),
-            },
-        )
+        self.plain.wrap(self.wrapping.key_without_audit(), params).map_err(|error| match error {
+            Error::DataLenRange => Error::KeySizeRange,
+            other => to_wrapping_key_error(other),
+        })
     }
 
     /// Writes the audit entry. Must be called before the wrapped key is released.

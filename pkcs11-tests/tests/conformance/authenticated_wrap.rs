@@ -372,3 +372,24 @@ fn invalid_arguments_are_rejected() {
     assert_eq!(parts.with_mechanism(|with| unwrap(with, &mut 0)), CKR_TEMPLATE_INCOMPLETE);
     assert_eq!(unwrap(null_mut(), &mut 0), CKR_ARGUMENTS_BAD);
 }
+
+/// Shorter nonces collide after few wraps. A counter could not prevent that, because each copy of a key has its own.
+#[test]
+fn a_sensitive_key_needs_96_random_bits() {
+    let at = WrapFixture::new();
+    let generate = |sensitive: Attribute| {
+        let attributes = [number(CKA_VALUE_LEN, 32), yes(CKA_EXTRACTABLE), sensitive];
+        at.module.generate(at.session, CKM_AES_KEY_GEN, &attributes).expect("a key")
+    };
+    let (hidden, readable) = (generate(yes(CKA_SENSITIVE)), generate(no(CKA_SENSITIVE)));
+    for length in 7..=13 {
+        let parts = || AeadParams { nonce: vec![0; length], ..AeadParams::new(CKM_AES_CCM) };
+        let expected = if length < 12 { Err(CKR_MECHANISM_PARAM_INVALID) } else { Ok(()) };
+        assert_eq!(at.wrap(&mut parts(), hidden).map(drop), expected, "{length}");
+        assert_eq!(at.wrap_into(&mut parts(), hidden, AAD, None).0.map(drop), expected, "{length}");
+        let mut parts = parts();
+        let wrapped = at.wrap(&mut parts, readable).expect("a readable key");
+        let aes = [number(CKA_CLASS, CKO_SECRET_KEY), number(CKA_KEY_TYPE, CKK_AES)];
+        at.unwrap(&mut parts, &wrapped, AAD, &aes).expect("any nonce unwraps");
+    }
+}

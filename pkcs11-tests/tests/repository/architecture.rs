@@ -323,7 +323,7 @@ fn unsafe_is_confined_to_allowed_modules() {
 /// The exits of the gate for key material that return plaintext, each with the only files that may call it. An auditor reads
 /// these files, so ARCHITECTURE.md lists them too.
 const KEY_MATERIAL_EXITS: &[(&str, &[&str])] = &[
-    ("material_for_mechanism(", &["model/mechanism/key.rs"]),
+    ("material_for_flow(", &["model/flows.rs"]),
     (
         "encode_with_material(",
         &["model/object/closed.rs", "token/objects/sealed.rs", "token/objects/sharing.rs"],
@@ -333,7 +333,7 @@ const KEY_MATERIAL_EXITS: &[(&str, &[&str])] = &[
     ("rules::read(", &["session/operation.rs", "token/objects/changes.rs", "token/objects/sharing.rs"]),
     ("join_session_copy(", &["token/objects/session_copies.rs"]),
     ("WrappableKey::new(", &["session/wrap.rs"]),
-    ("KeyInput::of(", &["session/derive.rs"]),
+    ("shared_secret(key", &["model/flows.rs", "model/mechanism/ecdh_aes.rs"]),
 ];
 
 #[test]
@@ -388,7 +388,9 @@ fn c_structs_stay_in_ffi() {
 fn mechanisms_are_listed_once() {
     for (path, text) in read_source_files() {
         let allowed = path.starts_with("model/mechanism")
-            || ["pkcs11/params.rs", "windows/padding.rs"].iter().any(|file| path == Path::new(file));
+            || ["model/flows.rs", "pkcs11/params.rs", "windows/padding.rs"]
+                .iter()
+                .any(|file| path == Path::new(file));
         if allowed {
             continue;
         }

@@ -6,26 +6,32 @@
 
 mod double_unwrap;
 mod key_separation;
+mod keys_as_data;
 mod oracles;
 mod points;
+mod short_pieces;
 mod templates;
 mod wrapping;
 
 use cryptoki_sys::*;
 use pkcs11_tests::keys::{Attribute, KeyPairHandles, bytes, number, set, template, yes};
 use pkcs11_tests::params::mechanism;
-use pkcs11_tests::{ALLOW_SWITCHES, Module, PIN, RW, Result, SO_PIN, call, check};
+use pkcs11_tests::{ALLOW_SWITCHES, Module, NARROW_SWITCHES, PIN, RW, Result, SO_PIN, call, check};
 use std::path::PathBuf;
 use std::ptr::null_mut;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 /// The first of two slots reserved for the tests that log in as security officer. Each of those tests needs its own
 /// token.
-const FIRST_OFFICER_SLOT: usize = ALLOW_SWITCHES.len() + 1;
+const FIRST_OFFICER_SLOT: usize = ALLOW_SWITCHES.len() + NARROW_SWITCHES.len() + 1;
+
+fn switches() -> impl Iterator<Item = &'static str> {
+    ALLOW_SWITCHES.into_iter().chain(NARROW_SWITCHES)
+}
 
 struct AttackFixture {
     module: Module,
-    initialized_slots: Mutex<[bool; ALLOW_SWITCHES.len() + 3]>,
+    initialized_slots: Mutex<[bool; FIRST_OFFICER_SLOT + 2]>,
     _directory: tempfile::TempDir,
 }
 
@@ -38,7 +44,7 @@ fn attack_fixture() -> &'static AttackFixture {
         for slot in 0..=FIRST_OFFICER_SLOT + 1 {
             text += &format!("[[slot]]\nid = {slot}\npath = \"{slot}.db\"\n");
             text += "[slot.kdf]\nmemory_kib = 8192\npasses = 1\n";
-            if let Some(switch) = slot.checked_sub(1).and_then(|index| ALLOW_SWITCHES.get(index)) {
+            if let Some(switch) = slot.checked_sub(1).and_then(|index| switches().nth(index)) {
                 text += &format!("[slot.allow]\n{switch} = true\n");
             }
         }
@@ -95,7 +101,7 @@ impl AttackSession {
     }
 
     fn with_switch(switch: &str) -> AttackSession {
-        let position = ALLOW_SWITCHES.iter().position(|name| *name == switch);
+        let position = switches().position(|name| name == switch);
         AttackSession::open_on_slot(1 + position.unwrap_or_else(|| panic!("there is no switch {switch}")))
     }
 

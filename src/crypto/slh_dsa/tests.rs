@@ -39,7 +39,7 @@ fn acvp_signature() {
 fn agrees_with_the_fips205_crate() {
     use fips205::slh_dsa_sha2_128f as theirs;
     let ours = PrivateKey::generate(Set::Sha2_128f).unwrap();
-    let seed = |number: usize| ours.bytes()[16 * number..][..16].try_into().unwrap();
+    let seed = |number: usize| ours.bytes[16 * number..][..16].try_into().unwrap();
     let (their_public, theirs) = theirs::KG::keygen_from_seed::<16>(seed(0), seed(1), seed(2));
     let (public, message) = (PublicKey::new(Set::Sha2_128f, ours.public()).unwrap(), b"a message");
     let hedged = theirs.try_sign(message, b"context", true).unwrap();

@@ -1,8 +1,8 @@
 //! The switches of `[slot.allow]`. Each relaxes one rule against a known attack, for programs that need it. All are off
 //! by default.
 //!
-//! To add one, add a row here and check it where the rule is enforced: in `token/policy/attacks.rs`, or in the row of
-//! the mechanism that it enables.
+//! To add one, add a row here and check it where the rule is enforced: in `flows.rs`, in
+//! `token/policy/attacks.rs`, or in the row of the mechanism that it enables.
 
 use super::ConfigResult;
 use serde::Deserialize;
@@ -47,7 +47,8 @@ switches! {
          authentication tags shorter than 96 bits",
         "padding oracle attacks, and forged keys unwrapped from random or spliced bytes";
     CallerNonceWrap = "caller_nonce_wrap":
-        "keys may be wrapped with AES-GCM and AES-CCM using a nonce that the caller chooses",
+        "keys may be wrapped with AES-GCM and AES-CCM using a nonce that the caller chooses, or one of fewer \
+         than 12 bytes",
         "if two keys are wrapped with the same nonce, knowing one reveals the other";
     ForeignWrappingKeys = "foreign_wrapping_keys":
         "sensitive keys may be wrapped with public, imported or extractable keys that no officer has marked as \
@@ -77,6 +78,13 @@ switches! {
         "unwrapped keys may unwrap and derive, even if they could also be unwrapped with other usages",
         "the same key can be unwrapped again as a decryption or signing key, which reveals the keys that the \
          first copy unwrapped or derived";
+    KeysAsData = "keys_as_data":
+        "a sensitive or non-extractable key may be data in SP 800-108, and may be used with the IKE mechanisms",
+        "a key that can derive is read byte by byte, through a MAC whose key the attacker knows";
+    ShortDerivedKeys = "short_derived_keys":
+        "a hidden derived key may have fewer than 16 bytes, or take fewer than 16 from a block of ENCRYPT_DATA, \
+         CMAC or SP 800-108's counter mode",
+        "check values reveal a shared secret, or the neighbours of a known derived key, byte by byte";
 }
 
 impl AllowSwitch {
@@ -99,6 +107,8 @@ impl AllowSwitch {
             }
             AllowSwitch::WeakRsaKeys => "generate a new key",
             AllowSwitch::JoinedKeys => "derive the key with HKDF or SP 800-108",
+            AllowSwitch::KeysAsData => "combine two keys with HKDF, one of them as its salt",
+            AllowSwitch::ShortDerivedKeys => "derive whole blocks, or at least 16 bytes with HKDF",
             AllowSwitch::TlsVectors => "derive the keys without IVs",
             AllowSwitch::TripleDes => "use AES",
         };
@@ -149,12 +159,26 @@ impl AllowedSwitches {
         AllowedSwitches(self.0 | 1 << switch as u32)
     }
 
+    /// Whether a switch is on, or is included in one that is.
     pub const fn has(self, switch: AllowSwitch) -> bool {
+        match switch {
+            // Configurations that are older than these two switches have the wider ones.
+            AllowSwitch::KeysAsData | AllowSwitch::ShortDerivedKeys => {
+                self.is_set(switch)
+                    || self.is_set(AllowSwitch::JoinedKeys)
+                    || self.is_set(AllowSwitch::Loosening)
+            }
+            _ => self.is_set(switch),
+        }
+    }
+
+    const fn is_set(self, switch: AllowSwitch) -> bool {
         self.0 >> switch as u32 & 1 == 1
     }
 
+    /// The switches that the configuration names.
     pub fn switches(self) -> impl Iterator<Item = AllowSwitch> {
-        AllowSwitch::ALL.iter().copied().filter(move |switch| self.has(*switch))
+        AllowSwitch::ALL.iter().copied().filter(move |switch| self.is_set(*switch))
     }
 
     /// Returns the names of the enabled switches, separated by spaces, or an empty string if none is enabled.

@@ -7,6 +7,7 @@ use super::{
     Key, Mechanism, MessageParamsType, ParamShape, Params, Transform, cmac::start_cmac, row, secret,
 };
 use crate::config::AllowSwitch;
+use crate::flows::data_key;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -24,27 +25,23 @@ impl BlockMode<BLOCK_SIZE> for BlockCipher {
 }
 
 fn start_ecb(key: Arc<Key>, _: Params, direction: Direction) -> Result<Box<dyn Transform>> {
-    Ok(BufferedBlockCipher::start(BlockCipher::new(Mode::Ecb, direction, key.value(), &[])?, direction))
+    Ok(BufferedBlockCipher::start(data_key::aes(&key, Mode::Ecb, direction, &[])?, direction))
 }
 
 fn start_cbc(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
-    Ok(BufferedBlockCipher::start(BlockCipher::new(Mode::Cbc, direction, key.value(), &iv)?, direction))
+    Ok(BufferedBlockCipher::start(data_key::aes(&key, Mode::Cbc, direction, &iv)?, direction))
 }
 
 fn start_cbc_pad(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
-    Ok(BufferedBlockCipher::start_padded(
-        BlockCipher::new(Mode::Cbc, direction, key.value(), &iv)?,
-        direction,
-        iv,
-    ))
+    Ok(BufferedBlockCipher::start_padded(data_key::aes(&key, Mode::Cbc, direction, &iv)?, direction, iv))
 }
 
 fn start_ctr(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Ctr { counter_bits, block } = params else { return Err(Error::MechanismParamInvalid) };
     let mode = Mode::Ctr { counter_bits };
-    let mut cipher = BlockCipher::new(mode, direction, key.value(), &block)?;
+    let mut cipher = data_key::aes(&key, mode, direction, &block)?;
     Ok(Box::new(StreamMode(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))
 }
 

@@ -4,10 +4,10 @@ use super::gcm::check_gcm_params;
 use super::operation::{BufferedTransform, MacVerifier, StreamMode, run_transform};
 use super::{Key, Mechanism, MessageParamsType, ParamShape, Params, Transform, row};
 use crate::config::AllowSwitch;
+use crate::flows::data_key;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::aes::{BlockCipher, ccm};
 use strongroom_crypto::{Direction, Mode};
 
 const KEY_TYPES: &[u64] = &[CKK_AES];
@@ -15,7 +15,7 @@ const KEY_SIZE_RANGE: (u64, u64) = (16, 32);
 
 fn stream(key: &Key, params: Params, mode: Mode, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
-    let mut cipher = BlockCipher::new(mode, direction, key.value(), &iv)?;
+    let mut cipher = data_key::aes(key, mode, direction, &iv)?;
     Ok(Box::new(StreamMode(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))
 }
 
@@ -45,7 +45,7 @@ fn start_ccm(key: Arc<Key>, params: Params, direction: Direction, wraps: bool) -
                     return Err(Error::DataLenRange);
                 }
                 let out = &mut out[..input.len() + tag_length];
-                ccm::seal(key.value(), &nonce, &aad, tag_length, input, out)?;
+                data_key::ccm_seal(&key, &nonce, &aad, tag_length, input, out)?;
                 Ok(out.len())
             },
         )),
@@ -55,7 +55,7 @@ fn start_ccm(key: Arc<Key>, params: Params, direction: Direction, wraps: bool) -
                 if !input.len().checked_sub(tag_length).is_some_and(is_declared_length) {
                     return Err(Error::EncryptedDataLenRange);
                 }
-                let plain = ccm::open(key.value(), &nonce, &aad, tag_length, input)?;
+                let plain = data_key::ccm_open(&key, &nonce, &aad, tag_length, input)?;
                 out[..plain.len()].copy_from_slice(&plain);
                 Ok(plain.len())
             },

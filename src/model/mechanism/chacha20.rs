@@ -2,24 +2,21 @@
 
 use super::operation::{BufferedTransform, StreamMode};
 use super::{Key, Mechanism, MessageParamsType, ParamShape, Params, Transform, row, secret};
+use crate::flows::data_key;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::chacha20_poly1305::{TAG, open, seal};
-use strongroom_crypto::{Direction, Secret, chacha20};
+use strongroom_crypto::chacha20_poly1305::TAG;
+use strongroom_crypto::{Direction, Secret};
 
 const KEY_TYPES: &[u64] = &[CKK_CHACHA20];
 const KEY_LENGTH: usize = 32;
 const KEY_SIZE_RANGE: (u64, u64) = (KEY_LENGTH as u64, KEY_LENGTH as u64);
 
-fn key_bytes(key: &Key) -> Result<&[u8; KEY_LENGTH]> {
-    key.value().try_into().map_err(|_| Error::KeySizeRange)
-}
-
 /// Starts unauthenticated ChaCha20, in which encryption and decryption are the same operation.
 fn start_chacha20(key: &Key, params: &Params) -> Result<Box<dyn Transform>> {
     let Params::ChaCha20 { block, nonce } = params else { return Err(Error::MechanismParamInvalid) };
-    let mut cipher = chacha20::ChaChaStream::new(key.value(), nonce, *block)?;
+    let mut cipher = data_key::chacha20(key, nonce, *block)?;
     Ok(Box::new(StreamMode(move |input: &[u8], out: &mut [u8]| cipher.update(input, out))))
 }
 
@@ -34,7 +31,14 @@ fn start_chacha20_poly1305(
         Direction::Encrypt => Box::new(BufferedTransform::new(
             |input| input + TAG,
             move |input, out| {
-                seal(key_bytes(&key)?, &nonce, &aad, input, &mut out[..input.len() + TAG])?;
+                data_key::chacha20_poly1305(
+                    &key,
+                    direction,
+                    &nonce,
+                    &aad,
+                    input,
+                    &mut out[..input.len() + TAG],
+                )?;
                 Ok(input.len() + TAG)
             },
         )),
@@ -42,7 +46,7 @@ fn start_chacha20_poly1305(
             |input| input.saturating_sub(TAG),
             move |input, out| {
                 let length = input.len().checked_sub(TAG).ok_or(Error::EncryptedDataLenRange)?;
-                open(key_bytes(&key)?, &nonce, &aad, input, &mut out[..length])?;
+                data_key::chacha20_poly1305(&key, direction, &nonce, &aad, input, &mut out[..length])?;
                 Ok(length)
             },
         )),

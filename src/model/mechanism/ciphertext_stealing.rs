@@ -4,10 +4,11 @@
 
 use super::operation::BufferedTransform;
 use super::{Key, Mechanism, ParamShape, Params, Transform, row, secret};
+use crate::flows::data_key;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::aes::{BlockCipher, xts};
+use strongroom_crypto::aes::BlockCipher;
 use strongroom_crypto::{Direction, Mode, Secret, types};
 
 const BLOCK_SIZE: usize = 16;
@@ -37,7 +38,7 @@ fn buffered_cipher(
 fn start_cts(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Iv(iv) = params else { return Err(Error::MechanismParamInvalid) };
     Ok(buffered_cipher(direction, move |input, out| {
-        let mut cipher = BlockCipher::new(Mode::Cbc, direction, key.value(), &iv)?;
+        let mut cipher = data_key::aes(&key, Mode::Cbc, direction, &iv)?;
         match (input.len() % BLOCK_SIZE, direction) {
             (0, _) => cipher.update(input, out),
             (tail, Direction::Encrypt) => encrypt_cts(&mut cipher, tail, input, out),
@@ -64,7 +65,7 @@ fn decrypt_cts(cipher: &mut BlockCipher, key: &Key, tail: usize, input: &[u8], o
     let (whole, rest) = input.split_at(input.len() - BLOCK_SIZE - tail);
     let (cut, last) = rest.split_at(tail);
     let mut previous = [0; BLOCK_SIZE];
-    BlockCipher::new(Mode::Ecb, Direction::Decrypt, key.value(), &[])?.update(last, &mut previous)?;
+    data_key::aes(key, Mode::Ecb, Direction::Decrypt, &[])?.update(last, &mut previous)?;
     previous[..tail].copy_from_slice(cut);
     let (begin, end) = out.split_at_mut(whole.len());
     cipher.update(whole, begin)?;
@@ -78,7 +79,7 @@ fn decrypt_cts(cipher: &mut BlockCipher, key: &Key, tail: usize, input: &[u8], o
 fn start_xts(key: Arc<Key>, params: Params, direction: Direction) -> Result<Box<dyn Transform>> {
     let Params::Iv(unit) = params else { return Err(Error::MechanismParamInvalid) };
     let unit: [u8; BLOCK_SIZE] = unit[..].try_into().map_err(|_| Error::MechanismParamInvalid)?;
-    Ok(buffered_cipher(direction, move |input, out| xts::run_unit(direction, key.value(), &unit, input, out)))
+    Ok(buffered_cipher(direction, move |input, out| data_key::xts(&key, direction, &unit, input, out)))
 }
 
 /// Generates an XTS key, which consists of two AES keys that must differ.

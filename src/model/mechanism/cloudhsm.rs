@@ -16,7 +16,10 @@ use strongroom_crypto::{Direction, random};
 
 const GCM_IV_LENGTH: usize = 12;
 
-pub(super) const KEY_WRAP_NO_PAD: u64 = CKM_VENDOR_DEFINED | 0x2109;
+pub(crate) const AES_GCM: u64 = CKM_VENDOR_DEFINED | 0x1087;
+pub(crate) const KEY_WRAP_NO_PAD: u64 = CKM_VENDOR_DEFINED | 0x2109;
+pub(crate) const KEY_WRAP_PKCS5_PAD: u64 = CKM_VENDOR_DEFINED | 0x210a;
+pub(crate) const KEY_WRAP_ZERO_PAD: u64 = CKM_VENDOR_DEFINED | 0x216f;
 
 /// Starts CloudHSM's AES-GCM, whose output is IV || ciphertext || tag. The parameter must not contain an IV, because
 /// the token generates a random one for each encryption.
@@ -54,7 +57,7 @@ fn start_cloudhsm_gcm(key: Arc<Key>, params: Params, direction: Direction) -> Re
 macro_rules! wrapping {
     ($id:expr, $name:literal, $params:expr, $cipher:ident) => {
         Mechanism {
-            id: CKM_VENDOR_DEFINED as u64 | $id,
+            id: $id,
             name: $name,
             params: $params,
             keys: &[CKK_AES],
@@ -73,24 +76,28 @@ macro_rules! wrapping {
 }
 
 pub(crate) const MECHANISMS: &[Mechanism] = &[
-    wrapping!(0x1087, "CKM_CLOUDHSM_AES_GCM", ParamShape::Gcm, start_cloudhsm_gcm),
+    wrapping!(AES_GCM, "CKM_CLOUDHSM_AES_GCM", ParamShape::Gcm, start_cloudhsm_gcm),
     Mechanism {
-        id: KEY_WRAP_NO_PAD,
         wrap: Some(wrap_key_zero_padded),
         ..wrapping!(
-            0x2109,
+            KEY_WRAP_NO_PAD,
             "CKM_CLOUDHSM_AES_KEY_WRAP_NO_PAD",
             ParamShape::OptionalIv(8),
             start_unpadded_key_wrap
         )
     },
     wrapping!(
-        0x210a,
+        KEY_WRAP_PKCS5_PAD,
         "CKM_CLOUDHSM_AES_KEY_WRAP_PKCS5_PAD",
         ParamShape::OptionalIv(8),
         start_cloudhsm_pkcs5_key_wrap
     ),
-    wrapping!(0x216f, "CKM_CLOUDHSM_AES_KEY_WRAP_ZERO_PAD", ParamShape::OptionalIv(4), start_padded_key_wrap),
+    wrapping!(
+        KEY_WRAP_ZERO_PAD,
+        "CKM_CLOUDHSM_AES_KEY_WRAP_ZERO_PAD",
+        ParamShape::OptionalIv(4),
+        start_padded_key_wrap
+    ),
     Mechanism {
         id: CKM_VENDOR_DEFINED | 0x1057,
         name: "CKM_CLOUDHSM_EDDSA",
@@ -118,9 +125,7 @@ pub(crate) const MECHANISMS: &[Mechanism] = &[
         keys: BASE_KEY_TYPES,
         sizes: KEY_SIZE_RANGE,
         approved: true,
-        derive: Some(|key, params, length| {
-            derive_sp800_108_with_any_key_type(key, params, length, |_| Mode::Counter)
-        }),
+        derive: Some(|call| derive_sp800_108_with_any_key_type(call, |_| Mode::Counter)),
         ..EMPTY_MECHANISM
     },
 ];

@@ -5,9 +5,10 @@
 //! data so far. A saved state is this block plus the last one, and resumes as if these two were the whole message.
 
 use super::{Key, Params, Transform};
+use crate::flows::data_key;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::aes::{BlockCipher, Cmac};
+use strongroom_crypto::aes::Cmac;
 use strongroom_crypto::resumable::Resumable;
 use strongroom_crypto::{Direction, Mode};
 use zeroize::Zeroizing;
@@ -40,7 +41,7 @@ impl ResumableCmac {
 
     fn process_ecb_block(&self, direction: Direction, block: &mut MacBlock) -> Result<()> {
         let input = block.clone();
-        BlockCipher::new(Mode::Ecb, direction, self.key.value(), &[])?.update(&input[..], &mut block[..])
+        data_key::aes(&self.key, Mode::Ecb, direction, &[])?.update(&input[..], &mut block[..])
     }
 
     /// Computes one block that gives the same CMAC chaining value as all input before the last block. This finalizes
@@ -104,7 +105,7 @@ impl Resumable for ResumableCmac {
         if saved.len() > 2 * BLOCK_SIZE {
             return Err(Error::SavedStateInvalid);
         }
-        (self.state, self.last_length, self.has_earlier_blocks) = (Cmac::new(self.key.value())?, 0, false);
+        (self.state, self.last_length, self.has_earlier_blocks) = (data_key::cmac(&self.key)?, 0, false);
         self.update(saved, &mut []).map(drop)
     }
 }
@@ -116,7 +117,7 @@ pub(super) fn start_cmac(key: Arc<Key>, params: Params, truncate: bool) -> Resul
         Params::MacLength(length) if truncate && (1..=BLOCK_SIZE).contains(&length) => length,
         _ => return Err(Error::MechanismParamInvalid),
     };
-    let (state, last) = (Cmac::new(key.value())?, MacBlock::default());
+    let (state, last) = (data_key::cmac(&key)?, MacBlock::default());
     Ok(Box::new(ResumableCmac { key, state, length, last, last_length: 0, has_earlier_blocks: false }))
 }
 

@@ -3,37 +3,38 @@
 
 use super::kdf::BASE_KEY_TYPES;
 use super::secret::MAX_SECRET_LENGTH;
-use super::{Key, Mechanism, ParamShape, Params, row};
+use super::{Mechanism, ParamShape, Params, row};
 use crate::config::AllowSwitch;
+use crate::flows::{Derivation, DerivedBytes};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 
-/// Returns the second operand: data, or another key's value.
-fn second_operand(params: &Params) -> Result<&[u8]> {
-    let Params::Other(input) = params else { return Err(Error::MechanismParamInvalid) };
-    input.bytes()
+/// Computes a key from the base key and the second operand, which is data or another key's value.
+fn combine(call: &Derivation<'_>, compute: fn(&[u8], &[u8]) -> Secret) -> Result<DerivedBytes> {
+    let Params::Other(input) = call.params else { return Err(Error::MechanismParamInvalid) };
+    let permit = call.permit(call.base, AllowSwitch::JoinedKeys)?;
+    Ok(call.result_under(permit, compute(permit.bytes(), call.data(input, AllowSwitch::JoinedKeys)?)))
 }
 
-/// Truncates derived bytes to the length of the new key.
-pub(super) fn truncate_to_key_length(mut whole: Secret, length: Option<usize>) -> Result<Secret> {
-    let length = length.unwrap_or(whole.len());
-    if length > whole.len() {
-        return Err(Error::KeySizeRange);
-    }
-    whole.truncate(length);
-    Ok(whole)
+fn append(key: &[u8], data: &[u8]) -> Secret {
+    [key, data].concat().into()
 }
 
 fn xor(key: &[u8], data: &[u8]) -> Secret {
     Secret::from(key.iter().zip(data).map(|(key, data)| key ^ data).collect::<Vec<u8>>())
 }
 
-/// Extracts `length` bytes from the key, starting at the bit position in `params`. Bits are read most significant
-/// first, wrapping around at the end of the key.
-fn extract_bits(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
-    let Params::BitPosition(first) = params else { return Err(Error::MechanismParamInvalid) };
-    let (value, length) = (key.value(), length.ok_or(Error::TemplateIncomplete)?);
-    if *first >= 8 * value.len() {
+fn extract(call: &Derivation<'_>) -> Result<DerivedBytes> {
+    let Params::BitPosition(first) = *call.params else { return Err(Error::MechanismParamInvalid) };
+    let length = call.length.ok_or(Error::TemplateIncomplete)?;
+    let permit = call.permit(call.base, AllowSwitch::JoinedKeys)?;
+    Ok(call.result_under(permit, extract_bits(permit.bytes(), first, length)?))
+}
+
+/// Extracts `length` bytes, starting at the bit `first`. Bits are read most significant first, wrapping around at the
+/// end of the value.
+fn extract_bits(value: &[u8], first: usize, length: usize) -> Result<Secret> {
+    if first >= 8 * value.len() {
         return Err(Error::MechanismParamInvalid);
     }
     if length > value.len() {
@@ -52,35 +53,23 @@ macro_rules! of_switch {
 }
 
 pub(crate) const MECHANISMS: &[Mechanism] = &[
-    of_switch!(CKM_CONCATENATE_BASE_AND_KEY, ParamShape::KeyHandle, |key, params, length| {
-        truncate_to_key_length(Secret::from([key.value(), second_operand(&params)?].concat()), length)
+    of_switch!(CKM_CONCATENATE_BASE_AND_KEY, ParamShape::KeyHandle, |call| combine(call, append)),
+    of_switch!(CKM_CONCATENATE_BASE_AND_DATA, ParamShape::StringData, |call| combine(call, append)),
+    of_switch!(CKM_CONCATENATE_DATA_AND_BASE, ParamShape::StringData, |call| {
+        combine(call, |key, data| append(data, key))
     }),
-    of_switch!(CKM_CONCATENATE_BASE_AND_DATA, ParamShape::StringData, |key, params, length| {
-        truncate_to_key_length(Secret::from([key.value(), second_operand(&params)?].concat()), length)
-    }),
-    of_switch!(CKM_CONCATENATE_DATA_AND_BASE, ParamShape::StringData, |key, params, length| {
-        truncate_to_key_length(Secret::from([second_operand(&params)?, key.value()].concat()), length)
-    }),
-    of_switch!(CKM_XOR_BASE_AND_DATA, ParamShape::StringData, |key, params, length| {
-        truncate_to_key_length(xor(key.value(), second_operand(&params)?), length)
-    }),
-    of_switch!(CKM_EXTRACT_KEY_FROM_KEY, ParamShape::BitPosition, |key, params, length| {
-        extract_bits(key, &params, length)
-    }),
+    of_switch!(CKM_XOR_BASE_AND_DATA, ParamShape::StringData, |call| combine(call, xor)),
+    of_switch!(CKM_EXTRACT_KEY_FROM_KEY, ParamShape::BitPosition, extract),
 ];
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::object::{Object, Value};
-    use cryptoki_sys::*;
 
     /// The example of PKCS#11 3.2 §6.43.7.
     #[test]
     fn bit_extraction_wraps_around_end_of_key() {
-        let value = (CKA_VALUE, Value::Bytes(vec![0x32, 0x9f, 0x84, 0xa9]));
-        let key = Key::new(Object::new(vec![(CKA_CLASS, Value::Ulong(CKO_SECRET_KEY)), value]));
-        let from = |first, length| extract_bits(&key, &Params::BitPosition(first), Some(length));
+        let from = |first, length| extract_bits(&[0x32, 0x9f, 0x84, 0xa9], first, length);
         assert_eq!(from(21, 2).unwrap()[..], [0x95, 0x26]);
         assert_eq!(from(0, 4).unwrap()[..], [0x32, 0x9f, 0x84, 0xa9]);
         assert_eq!(from(8, 4).unwrap()[..], [0x9f, 0x84, 0xa9, 0x32]);

@@ -1,13 +1,13 @@
 //! Diffie-Hellman of PKCS #3 (PKCS#11 3.2 §6.4) in the groups of RFC 7919 and RFC 3526. Both sides name a group by its
 //! prime and the generator 2.
 
-use super::ec::truncate_shared_secret;
+use super::ec::agree;
 use super::key::{bit_length, strip_leading_zeros};
 use super::params::BytesOrKey;
-use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, row, strength};
+use super::{KeyMaterial, Mechanism, ParamShape, Params, row, strength};
+use crate::flows::{Derivation, DerivedBytes};
 use crate::object::{Object, Value};
 use cryptoki_sys::*;
-use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::dh::{Group, PRIVATE_BITS};
 use strongroom_crypto::{Secret, pkcs8};
@@ -18,7 +18,7 @@ const KEY_SIZE_RANGE: (u64, u64) = (2048, 8192);
 
 /// Returns the Diffie-Hellman group given by a key's CKA_PRIME and CKA_BASE, or `DomainParamsInvalid` if it is not
 /// supported.
-pub(super) fn group(object: &Object) -> Result<Group> {
+pub(crate) fn group(object: &Object) -> Result<Group> {
     Group::new(strip_leading_zeros(object.bytes(CKA_PRIME)), strip_leading_zeros(object.bytes(CKA_BASE)))
 }
 
@@ -70,18 +70,14 @@ fn generate_pair(_: Params, public: &Object, private: &Object) -> Result<(KeyMat
     Ok((vec![(CKA_VALUE, Value::Bytes(value)), info], build_private_key_attributes(&group, secret)?))
 }
 
-/// Computes the shared secret. If a shorter key is requested, the secret's leading bytes are dropped, as PKCS#11
-/// specifies.
-fn derive_shared_secret(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
-    let Params::Other(BytesOrKey::Bytes(peer)) = params else { return Err(Error::MechanismParamInvalid) };
-    if key.class() != CKO_PRIVATE_KEY {
+fn derive_shared_secret(call: &Derivation<'_>) -> Result<DerivedBytes> {
+    let Params::Other(BytesOrKey::Bytes(peer)) = call.params else {
+        return Err(Error::MechanismParamInvalid);
+    };
+    if call.base.class() != CKO_PRIVATE_KEY {
         return Err(Error::KeyTypeInconsistent);
     }
-    let secret = group(key.object())?.agree(key.value(), &peer).map_err(|error| match error {
-        Error::PublicKeyInvalid => Error::MechanismParamInvalid,
-        other => other,
-    })?;
-    truncate_shared_secret(secret, length)
+    agree(call, peer, None)
 }
 
 pub(crate) const MECHANISMS: &[Mechanism] = &[

@@ -1,13 +1,18 @@
 //! Short Weierstrass curves (PKCS#11 3.2 §6.3): key pairs and ECDSA. ECDH is here too, also for X25519 and X448.
 
-use super::import::{build_ec_private_attributes, extract_ec_point_bytes, split_key_pair_attributes};
+use super::import::{
+    build_ec_private_attributes, extract_ec_point_bytes, extract_fixed_length_point,
+    split_key_pair_attributes,
+};
 use super::operation::{BufferedTransform, BufferedVerifier, HashThenSign, HashThenVerify};
 use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, Transform, Verifier, key, montgomery, row};
+use crate::flows::{Derivation, DerivedBytes, private_key};
 use crate::object::Object;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::{Hash, Secret, ec};
+use strongroom_crypto::derive::AgreementKdf;
+use strongroom_crypto::{Hash, ec};
 
 const KEY_TYPES: &[u64] = &[CKK_EC];
 const KEY_SIZE_RANGE: (u64, u64) = (224, 521);
@@ -69,32 +74,33 @@ fn start_hash_and_verify(key: Arc<Key>, hash: Hash) -> Result<Box<dyn Verifier>>
 }
 
 /// Performs ECDH. The standard and cofactor variants give the same result, because the Weierstrass curves have cofactor
-/// 1 and X25519 clears its cofactor itself. With CKD_NULL, the secret is truncated by dropping leading bytes, as
-/// PKCS#11 specifies. A KDF outputs exactly the requested length.
-fn derive_ecdh_secret(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
-    let Params::Ecdh { kdf, shared, public } = params else { return Err(Error::MechanismParamInvalid) };
-    let secret = if key.key_type() == Some(CKK_EC_MONTGOMERY) {
-        montgomery::derive_shared_secret(key, &public)
-    } else {
-        let point =
-            extract_ec_point_bytes(key.curve()?, &public).map_err(|_| Error::MechanismParamInvalid)?;
-        key.ec_private()?.agree(point)
+/// 1 and X25519 clears its cofactor itself.
+fn derive_ecdh_secret(call: &Derivation<'_>) -> Result<DerivedBytes> {
+    let Params::Ecdh { kdf, shared, public } = call.params else { return Err(Error::MechanismParamInvalid) };
+    let peer = match call.base.key_type() {
+        Some(CKK_EC_MONTGOMERY) => {
+            extract_fixed_length_point(montgomery::curve(call.base.object())?.length(), public)
+        }
+        _ => extract_ec_point_bytes(call.base.curve()?, public),
     };
-    let secret = secret.map_err(|error| match error {
-        Error::PublicKeyInvalid => Error::MechanismParamInvalid,
-        other => other,
-    })?;
-    match kdf {
-        Some(kdf) => Ok(kdf.derive(&secret, &shared, length)),
-        None if !shared.is_empty() => Err(Error::MechanismParamInvalid),
-        None => truncate_shared_secret(secret, length),
+    match peer {
+        Ok(peer) if kdf.is_some() || shared.is_empty() => {
+            agree(call, peer, kdf.map(|kdf| (kdf, &shared[..])))
+        }
+        _ => Err(Error::MechanismParamInvalid),
     }
 }
 
-/// Returns the last `length` bytes of a shared secret, or the whole secret if `length` is `None`.
-pub(super) fn truncate_shared_secret(secret: Secret, length: Option<usize>) -> Result<Secret> {
-    let cut = secret.len().checked_sub(length.unwrap_or(secret.len())).ok_or(Error::KeySizeRange)?;
-    Ok(if cut == 0 { secret } else { Secret::from(&secret[cut..]) })
+/// Performs a key agreement whose peer value is part of the mechanism's parameter.
+pub(super) fn agree(
+    call: &Derivation<'_>,
+    peer: &[u8],
+    kdf: Option<(AgreementKdf, &[u8])>,
+) -> Result<DerivedBytes> {
+    private_key::agree(call, peer, kdf).map_err(|error| match error {
+        Error::PublicKeyInvalid => Error::MechanismParamInvalid,
+        other => other,
+    })
 }
 
 macro_rules! hashed {

@@ -4,6 +4,7 @@
 
 use super::import::{extract_ec_point_bytes, extract_fixed_length_point};
 use super::{Key, Mechanism, ParamShape, Params, montgomery, row};
+use crate::flows::private_key;
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
@@ -90,10 +91,11 @@ fn unwrap_with_ephemeral_point(
     if wrapped.len() < 16 || !wrapped.len().is_multiple_of(8) {
         return Err(Error::EncryptedDataLenRange);
     }
-    let secret = match key.key_type() {
-        Some(CKK_EC_MONTGOMERY) => montgomery::derive_shared_secret(key, point),
-        _ => key.ec_private()?.agree(point),
+    let point = match key.key_type() {
+        Some(CKK_EC_MONTGOMERY) => extract_fixed_length_point(point_length(key)?, point),
+        _ => Ok(point),
     };
+    let secret = point.and_then(|point| private_key::shared_secret(key, point));
     let kek = derive_kek(params, &secret.map_err(|_| Error::EncryptedDataInvalid)?)?;
     aes::key_wrap::unwrap(&kek, true, wrapped).map_err(|_| Error::EncryptedDataInvalid)
 }

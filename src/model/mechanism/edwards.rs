@@ -19,7 +19,7 @@ pub(super) const KEY_TYPES: &[u64] = &[CKK_EC_EDWARDS];
 pub(super) const KEY_SIZE_RANGE: (u64, u64) = (255, 448);
 
 /// The curve of an Edwards key's CKA_EC_PARAMS.
-pub(super) fn curve(object: &Object) -> Result<Edwards> {
+pub(crate) fn curve(object: &Object) -> Result<Edwards> {
     let params = object.bytes(CKA_EC_PARAMS);
     Edwards::from_params(params).ok_or_else(|| unknown_curve_error(params))
 }

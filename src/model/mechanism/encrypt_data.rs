@@ -2,46 +2,37 @@
 //! systems. If the base key could also encrypt, callers could compute the derived keys, so `token/policy/attacks.rs`
 //! restricts such base keys.
 
-use super::{Key, Mechanism, ParamShape, Params, row};
+use super::params::BytesOrKey;
+use super::{Mechanism, ParamShape, Params, row};
+use crate::flows::{Derivation, DerivedBytes, prf_key};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::aes::BlockCipher;
-use strongroom_crypto::{Direction, Mode, Secret};
+use strongroom_crypto::Mode;
 
 const KEY_TYPES: &[u64] = &[CKK_AES];
 const KEY_SIZE_RANGE: (u64, u64) = (16, 32);
 const BLOCK_SIZE: usize = 16;
 
-/// Encrypts the data and returns the first `length` bytes of the ciphertext. Returns `DataLenRange` if the data is
-/// shorter than `length`.
-fn derive_by_encryption(
-    key: &Key,
-    mode: Mode,
-    iv: &[u8],
-    data: &[u8],
-    length: Option<usize>,
-) -> Result<Secret> {
+/// The key is the start of the ciphertext. Returns `DataLenRange` if the data is shorter than the key.
+fn derive_by_encryption(call: &Derivation<'_>, mode: Mode, iv: &[u8], data: &[u8]) -> Result<DerivedBytes> {
     if data.is_empty() || !data.len().is_multiple_of(BLOCK_SIZE) {
         return Err(Error::MechanismParamInvalid);
     }
-    let mut out = Secret::zeroed(data.len());
-    BlockCipher::new(mode, Direction::Encrypt, key.value(), iv)?.update(data, &mut out)?;
-    if length.is_some_and(|length| length > out.len()) {
+    if call.length.is_some_and(|length| length > data.len()) {
         return Err(Error::DataLenRange);
     }
-    out.truncate(length.unwrap_or(out.len()));
-    Ok(out)
+    prf_key::encrypt_data(call, mode, iv, data)
 }
 
 pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_AES_ECB_ENCRYPT_DATA, ParamShape::StringData, KEY_TYPES, KEY_SIZE_RANGE, false,
-    derive: |key, params, length| match params {
-        Params::Other(data) => derive_by_encryption(key, Mode::Ecb, &[], data.bytes()?, length),
+    derive: |call| match call.params {
+        Params::Other(BytesOrKey::Bytes(data)) => derive_by_encryption(call, Mode::Ecb, &[], data),
         _ => Err(Error::MechanismParamInvalid),
     }),
     row!(CKM_AES_CBC_ENCRYPT_DATA, ParamShape::CbcData, KEY_TYPES, KEY_SIZE_RANGE, false,
-    derive: |key, params, length| match params {
-        Params::CbcData { iv, data } => derive_by_encryption(key, Mode::Cbc, &iv, &data, length),
+    derive: |call| match call.params {
+        Params::CbcData { iv, data } => derive_by_encryption(call, Mode::Cbc, iv, data),
         _ => Err(Error::MechanismParamInvalid),
     }),
 ];

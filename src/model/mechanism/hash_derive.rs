@@ -2,18 +2,18 @@
 //! SHAKE). Hashing is one-way, so the new key reveals nothing about the base key. The digest is truncated to the length
 //! of the new key.
 
-use super::concatenate::truncate_to_key_length;
 use super::kdf::BASE_KEY_TYPES;
 use super::secret::MAX_SECRET_LENGTH;
 use super::{Mechanism, ParamShape, row};
-use strongroom_crypto::{Hash, Secret, derive};
+use crate::flows::whole_message;
+use strongroom_crypto::Hash;
 
 const KEY_SIZE_RANGE: (u64, u64) = (1, MAX_SECRET_LENGTH);
 
 macro_rules! hashed {
     ($id:ident, $hash:ident) => {
         row!($id, ParamShape::None, BASE_KEY_TYPES, KEY_SIZE_RANGE, false,
-            derive: |key, _, length| truncate_to_key_length(Secret::from(Hash::$hash.digest(key.value())), length))
+            derive: |call| Ok(whole_message::digest(call, Hash::$hash)))
     };
 }
 
@@ -22,7 +22,7 @@ macro_rules! hashed {
 macro_rules! shake {
     ($id:ident, $function:ident, $usual:expr) => {
         row!($id, ParamShape::None, BASE_KEY_TYPES, KEY_SIZE_RANGE, false,
-            derive: |key, _, length| Ok(derive::$function(key.value(), length.unwrap_or($usual))))
+            derive: |call| Ok(whole_message::$function(call, call.length.unwrap_or($usual))))
     };
 }
 

@@ -29,7 +29,7 @@ pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
 pub(crate) const MECHANISMS: &[Mechanism] = &[row!(
     CKM_HSS, ParamShape::None, &[CKK_HSS], (HSS_PUBLIC_KEY_SIZE, HSS_PUBLIC_KEY_SIZE), true,
     verify: |key, _| {
-        let public = PublicKey::new(key.value())?;
+        let public = PublicKey::new(key.object().bytes(CKA_VALUE))?;
         Ok(Box::new(BufferedVerifier::new(move |data, signature| public.verify(data, signature))))
     }
 )];

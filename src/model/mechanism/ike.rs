@@ -1,13 +1,15 @@
 //! IKE key derivation (PKCS#11 3.2 §6.64) for IKEv1 (RFC 2409) and IKEv2 (RFC 7296): SKEYID or SKEYSEED, the keys
 //! derived from it, and the expanded key material.
 //!
-//! Two uses need the `[slot.allow]` switch `joined_keys`: splitting the key material with CKM_EXTRACT_KEY_FROM_KEY, and
-//! IKEv1 expansion of an unreadable base key without a seed, which only truncates that key.
+//! IKE joins keys to nonces and to other keys, which no flow permits, so hidden keys need the switch `keys_as_data`.
+//! Two uses need `joined_keys`: splitting the key material with CKM_EXTRACT_KEY_FROM_KEY, and IKEv1 expansion of a hidden
+//! base key without a seed, which only truncates that key.
 
 use super::kdf::{BASE_KEY_TYPES, KEY_SIZE_RANGE};
 use super::params::{Ike, Prf};
-use super::{Key, Mechanism, ParamShape, Params, row};
-use std::sync::Arc;
+use super::{Mechanism, ParamShape, Params, row};
+use crate::config::AllowSwitch;
+use crate::flows::{Derivation, DerivedBytes};
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
 use strongroom_crypto::hash::Hmac;
@@ -34,72 +36,68 @@ fn with_prf<T>(prf: Prf, key: &[u8], f: impl FnOnce(&KeyedPrf) -> Result<T>) -> 
     }
 }
 
-/// Returns the IKE parameters and the PRF input: the key values followed by the data.
-fn parse_params_and_prf_input(params: Params) -> Result<(Ike, Secret)> {
-    let Params::Ike(ike) = params else { return Err(Error::MechanismParamInvalid) };
-    let mut parts = ike.keys.iter().map(|key| key.bytes()).collect::<Result<Vec<_>>>()?;
-    parts.push(&ike.data);
-    let whole = Secret::from(parts.concat());
-    Ok((ike, whole))
+/// The inputs of an IKE derivation.
+struct Inputs<'a> {
+    ike: &'a Ike,
+    base: &'a [u8],
+    /// The values of the parameter's keys, followed by its data.
+    seed: Secret,
+    length: Option<usize>,
+}
+
+fn derive_with(call: &Derivation<'_>, compute: fn(&Inputs<'_>) -> Result<Secret>) -> Result<DerivedBytes> {
+    let Params::Ike(ike) = call.params else { return Err(Error::MechanismParamInvalid) };
+    let permit = call.permit(call.base, AllowSwitch::KeysAsData)?;
+    let keys = ike.keys.iter().map(|key| call.data(key, AllowSwitch::KeysAsData));
+    let seed = keys.chain([Ok(&ike.data[..])]).collect::<Result<Vec<_>>>()?.concat().into();
+    let inputs = Inputs { ike, base: permit.bytes(), seed, length: call.length };
+    Ok(call.result_under(permit, compute(&inputs)?))
 }
 
 /// Derives SKEYID or SKEYSEED. The key must be exactly as long as the PRF output.
-fn derive_skeyid(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
-    let (ike, whole) = parse_params_and_prf_input(params)?;
-    let (key, data) = if ike.data_as_key { (&whole[..], key.value()) } else { (key.value(), &whole[..]) };
+fn skeyid(Inputs { ike, base, seed, length }: &Inputs<'_>) -> Result<Secret> {
+    let (key, data) = if ike.data_as_key { (&seed[..], *base) } else { (*base, &seed[..]) };
     let output = with_prf(ike.prf, key, |prf| prf.run(data))?;
     if length.is_none_or(|length| length == output.len()) { Ok(output) } else { Err(Error::KeySizeRange) }
 }
 
 /// Derives SKEYID_d, SKEYID_a or SKEYID_e. The key may be at most as long as the PRF output.
-fn derive_skeyid_subkey(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
-    let (ike, whole) = parse_params_and_prf_input(params)?;
-    let mut output = with_prf(ike.prf, key.value(), |prf| prf.run(&whole))?;
-    if length.is_some_and(|length| length > output.len()) {
-        return Err(Error::KeySizeRange);
-    }
-    output.truncate(length.unwrap_or(output.len()));
-    Ok(output)
+fn skeyid_subkey(Inputs { ike, base, seed, .. }: &Inputs<'_>) -> Result<Secret> {
+    with_prf(ike.prf, base, |prf| prf.run(seed))
 }
 
 /// Expands key material with the IKEv2 function prf+ (RFC 7296 §2.13).
-fn derive_prf_plus(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
-    let (ike, seed) = parse_params_and_prf_input(params)?;
+fn prf_plus(Inputs { ike, base, seed, length }: &Inputs<'_>) -> Result<Secret> {
     let length = length.ok_or(Error::TemplateIncomplete)?;
     let counter = IntegerFormat { little_endian: false, bytes: 1 };
-    let fields = [PrfInputField::Chain, PrfInputField::Data(&seed), PrfInputField::Counter(counter)];
-    with_prf(ike.prf, key.value(), |prf| derive(prf, &Mode::Feedback(&[]), &fields, &[length]))
+    let fields = [PrfInputField::Chain, PrfInputField::Data(seed), PrfInputField::Counter(counter)];
+    with_prf(ike.prf, base, |prf| derive(prf, &Mode::Feedback(&[]), &fields, &[length]))
 }
 
 /// Expands IKEv1 key material (RFC 2409 §5.5 and appendix B). If there is no seed and the base key is long enough, the
 /// base key is truncated. If there is no seed and it is too short, the PRF chain starts from a single zero byte.
-fn derive_ike1_extended(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
-    let (ike, seed) = parse_params_and_prf_input(params)?;
+fn ike1_extended(Inputs { ike, base, seed, length }: &Inputs<'_>) -> Result<Secret> {
     let length = length.ok_or(Error::TemplateIncomplete)?;
-    with_prf(ike.prf, key.value(), |prf| {
+    with_prf(ike.prf, base, |prf| {
         if length > 255 * prf.length() {
             return Err(Error::KeySizeRange);
         }
-        match key.value().get(..length) {
+        match base.get(..length) {
             Some(beginning) if seed.is_empty() && length <= prf.length() => Ok(beginning.into()),
             _ => {
                 let initial: &[u8] = if seed.is_empty() { &[0] } else { &[] };
-                derive(
-                    prf,
-                    &Mode::Feedback(initial),
-                    &[PrfInputField::Chain, PrfInputField::Data(&seed)],
-                    &[length],
-                )
+                let fields = [PrfInputField::Chain, PrfInputField::Data(seed)];
+                derive(prf, &Mode::Feedback(initial), &fields, &[length])
             }
         }
     })
 }
 
 pub(crate) const MECHANISMS: &[Mechanism] = &[
-    row!(CKM_IKE_PRF_DERIVE, ParamShape::IkePrf, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_skeyid),
-    row!(CKM_IKE1_PRF_DERIVE, ParamShape::Ike1Prf, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_skeyid_subkey),
-    row!(CKM_IKE1_EXTENDED_DERIVE, ParamShape::Ike1Extended, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_ike1_extended),
-    row!(CKM_IKE2_PRF_PLUS_DERIVE, ParamShape::Ike2PrfPlus, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_prf_plus),
+    row!(CKM_IKE_PRF_DERIVE, ParamShape::IkePrf, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: |call| derive_with(call, skeyid)),
+    row!(CKM_IKE1_PRF_DERIVE, ParamShape::Ike1Prf, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: |call| derive_with(call, skeyid_subkey)),
+    row!(CKM_IKE1_EXTENDED_DERIVE, ParamShape::Ike1Extended, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: |call| derive_with(call, ike1_extended)),
+    row!(CKM_IKE2_PRF_PLUS_DERIVE, ParamShape::Ike2PrfPlus, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: |call| derive_with(call, prf_plus)),
 ];
 
 #[cfg(test)]

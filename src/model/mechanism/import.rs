@@ -193,10 +193,9 @@ pub fn parse_key_material(class: u64, key_type: u64, bytes: &Secret) -> Result<K
         (PrivateKey::MlDsa(set, parts), CKK_ML_DSA) => {
             checked(seeded::validate_private_key::<crypto::ml_dsa::PrivateKey>(set, parts))
         }
-        (PrivateKey::SlhDsa(set, bytes), CKK_SLH_DSA) => checked(
-            crypto::slh_dsa::PrivateKey::new(set, &bytes)
-                .map(|key| slh_dsa::build_private_key_attributes(&key)),
-        ),
+        (PrivateKey::SlhDsa(set, bytes), CKK_SLH_DSA) => {
+            checked(crypto::slh_dsa::PrivateKey::new(set, &bytes).map(slh_dsa::build_private_key_attributes))
+        }
         (PrivateKey::MlKem(set, parts), CKK_ML_KEM) => {
             checked(seeded::validate_private_key::<crypto::ml_kem::PrivateKey>(set, parts))
         }

@@ -1,15 +1,16 @@
 //! Derives keys from keys and from passwords: HKDF (PKCS#11 3.2 §6.62, RFC 5869), SP 800-108 (§6.42), PBKDF2 (§6.37,
-//! RFC 8018). None of them reveals its base key.
+//! RFC 8018).
 
 use super::params::{Kdf, KdfField, Prf};
 use super::secret::{self, MAX_SECRET_LENGTH};
-use super::{Key, Mechanism, ParamShape, Params, import, row};
+use super::{Mechanism, ParamShape, Params, import, row};
+use crate::config::AllowSwitch;
+use crate::flows::{Derivation, DerivedBytes, prf_key, whole_message};
 use crate::object::Object;
 use crate::object::rules::HMAC_KEY_TYPES;
 use cryptoki_sys::*;
-use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::sp800_108::{self, Mode, PrfInputField};
+use strongroom_crypto::sp800_108::{Mode, PrfInputField};
 use strongroom_crypto::{Secret, cancellation, derive};
 
 pub(super) const KEY_SIZE_RANGE: (u64, u64) = (1, MAX_SECRET_LENGTH);
@@ -28,31 +29,23 @@ const HKDF_BASE_KEY_TYPES: &[u64] = BASE_KEY_TYPES.split_at(BASE_KEY_TYPES.len()
 
 /// Runs HKDF. With the extract step alone, the output has the length of the hash. With the expand step, the template
 /// must specify the length.
-fn derive_hkdf(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
-    let Params::Hkdf { extract, expand, hash, salt, info } = params else {
+fn derive_hkdf(call: &Derivation<'_>) -> Result<DerivedBytes> {
+    let Params::Hkdf { extract, expand, hash, ref salt, ref info } = *call.params else {
         return Err(Error::MechanismParamInvalid);
     };
-    if !extract && !expand {
-        return Err(Error::MechanismParamInvalid);
-    }
-    if !extract {
-        return derive::hkdf_expand(&key.hmac(hash), &info, length.ok_or(Error::TemplateIncomplete)?);
-    }
-    let salt = salt.as_ref().map(|salt| salt.bytes()).transpose()?;
-    if expand {
-        return derive::hkdf(hash, salt, key.value(), &info, length.ok_or(Error::TemplateIncomplete)?);
-    }
-    let extracted = derive::hkdf_extract(hash, salt, key.value());
-    if length.is_none_or(|length| length == extracted.len()) {
-        Ok(extracted)
-    } else {
-        Err(Error::KeySizeRange)
+    let length = call.length.ok_or(Error::TemplateIncomplete);
+    match (extract, expand) {
+        (false, false) => Err(Error::MechanismParamInvalid),
+        (false, true) => prf_key::hkdf_expand(call, hash, info, length?),
+        (true, true) => whole_message::hkdf(call, hash, salt.as_ref(), Some((info, length?))),
+        (true, false) if length.is_ok_and(|length| length != hash.length()) => Err(Error::KeySizeRange),
+        (true, false) => whole_message::hkdf(call, hash, salt.as_ref(), None),
     }
 }
 
 /// Converts the caller's CK_PRF_DATA_PARAM entries into the PRF input fields of an SP 800-108 KDF. The iteration
 /// variable must occur exactly once. The counter and the output length may each occur at most once.
-fn fields<'a>(kdf: &'a Kdf, counter_mode: bool) -> Result<Vec<PrfInputField<'a>>> {
+fn fields<'a>(call: &Derivation<'a>, kdf: &'a Kdf, counter_mode: bool) -> Result<Vec<PrfInputField<'a>>> {
     let one = |field: &'a KdfField| {
         Ok(match field {
             KdfField::Iteration(Some(format)) if counter_mode => PrfInputField::Counter(*format),
@@ -61,7 +54,7 @@ fn fields<'a>(kdf: &'a Kdf, counter_mode: bool) -> Result<Vec<PrfInputField<'a>>
             KdfField::Length { format, segments } => {
                 PrfInputField::Length { format: *format, segments: *segments }
             }
-            KdfField::Data(input) => PrfInputField::Data(input.bytes()?),
+            KdfField::Data(input) => PrfInputField::Data(call.data(input, AllowSwitch::KeysAsData)?),
             _ => return Err(Error::MechanismParamInvalid),
         })
     };
@@ -77,38 +70,29 @@ fn fields<'a>(kdf: &'a Kdf, counter_mode: bool) -> Result<Vec<PrfInputField<'a>>
     }
 }
 
-fn derive_sp800_108(
-    key: &Arc<Key>,
-    params: Params,
-    length: Option<usize>,
-    mode: fn(&Kdf) -> Mode<'_>,
-) -> Result<Secret> {
-    match params {
-        Params::Kdf(Kdf { prf: Prf::Hmac(_), .. }) if key.key_type() == Some(CKK_AES) => {
+fn derive_sp800_108(call: &Derivation<'_>, mode: fn(&Kdf) -> Mode<'_>) -> Result<DerivedBytes> {
+    match call.params {
+        Params::Kdf(Kdf { prf: Prf::Hmac(_), .. }) if call.base.key_type() == Some(CKK_AES) => {
             Err(Error::KeyTypeInconsistent)
         }
-        params => derive_sp800_108_with_any_key_type(key, params, length, mode),
+        _ => derive_sp800_108_with_any_key_type(call, mode),
     }
 }
 
 /// Like `derive_sp800_108`, but also accepts an AES base key when the PRF is HMAC.
 pub(super) fn derive_sp800_108_with_any_key_type(
-    key: &Arc<Key>,
-    params: Params,
-    length: Option<usize>,
+    call: &Derivation<'_>,
     mode: fn(&Kdf) -> Mode<'_>,
-) -> Result<Secret> {
-    let Params::Kdf(kdf) = params else { return Err(Error::MechanismParamInvalid) };
-    let prf = match kdf.prf {
-        Prf::Hmac(hash) => sp800_108::KeyedPrf::Hmac(key.hmac(hash)),
-        Prf::AesCmac if key.key_type() == Some(CKK_AES) => sp800_108::KeyedPrf::Cmac(key.value()),
-        _ => return Err(Error::KeyTypeInconsistent),
-    };
-    let mode = mode(&kdf);
-    let fields = fields(&kdf, matches!(mode, Mode::Counter))?;
-    let first = length.ok_or(Error::TemplateIncomplete)?;
+) -> Result<DerivedBytes> {
+    let Params::Kdf(kdf) = call.params else { return Err(Error::MechanismParamInvalid) };
+    if kdf.prf == Prf::AesCmac && call.base.key_type() != Some(CKK_AES) {
+        return Err(Error::KeyTypeInconsistent);
+    }
+    let mode = mode(kdf);
+    let fields = fields(call, kdf, matches!(mode, Mode::Counter))?;
+    let first = call.length.ok_or(Error::TemplateIncomplete)?;
     let lengths: Vec<usize> = std::iter::once(first).chain(kdf.lengths.iter().copied()).collect();
-    sp800_108::derive(&prf, &mode, &fields, &lengths)
+    prf_key::sp800_108(call, kdf.prf, &mode, &fields, &lengths)
 }
 
 /// The maximum number of PBKDF2 iterations that a remote client may request. The limit keeps the computation to a few
@@ -143,10 +127,10 @@ pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_HKDF_DERIVE, ParamShape::Hkdf, HKDF_BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive: derive_hkdf),
     row!(CKM_HKDF_DATA, ParamShape::Hkdf, HKDF_BASE_KEY_TYPES, KEY_SIZE_RANGE, true, derive_data: derive_hkdf),
     row!(CKM_SP800_108_COUNTER_KDF, ParamShape::Kdf, BASE_KEY_TYPES, KEY_SIZE_RANGE, true,
-        derive: |key, params, length| derive_sp800_108(key, params, length, |_| Mode::Counter)),
+        derive: |call| derive_sp800_108(call, |_| Mode::Counter)),
     row!(CKM_SP800_108_FEEDBACK_KDF, ParamShape::FeedbackKdf, BASE_KEY_TYPES, KEY_SIZE_RANGE, true,
-        derive: |key, params, length| derive_sp800_108(key, params, length, |kdf| Mode::Feedback(&kdf.initial))),
+        derive: |call| derive_sp800_108(call, |kdf| Mode::Feedback(&kdf.initial))),
     row!(CKM_SP800_108_DOUBLE_PIPELINE_KDF, ParamShape::Kdf, BASE_KEY_TYPES, KEY_SIZE_RANGE, true,
-        derive: |key, params, length| derive_sp800_108(key, params, length, |_| Mode::DoublePipeline)),
+        derive: |call| derive_sp800_108(call, |_| Mode::DoublePipeline)),
     row!(CKM_PKCS5_PBKD2, ParamShape::Pbkdf2, BASE_KEY_TYPES, KEY_SIZE_RANGE, true, generate: derive_pbkdf2),
 ];

@@ -1,6 +1,8 @@
 //! [`Key`]: a decrypted object together with its key material, which is parsed on first use and cached.
 
 use super::nonces::NonceUsage;
+use crate::flows::private_key::{self, DecapsulationKey};
+use crate::flows::{data_key, wrapping_key};
 use crate::mechanism::import::{extract_ec_point_bytes, unknown_curve_error};
 use crate::mechanism::{edwards as ed, ml_dsa as dsa, ml_kem as kem, montgomery, slh_dsa as slh};
 use crate::object::attribute::{
@@ -65,7 +67,7 @@ enum CachedHmac {
 }
 
 /// Key material parsed into the key type of the cryptographic library that implements the algorithm.
-enum ParsedKey {
+pub(crate) enum ParsedKey {
     RsaPrivate(rsa::PrivateKey),
     RsaPublic(rsa::PublicKey),
     EcPrivate(ec::PrivateKey),
@@ -76,16 +78,10 @@ enum ParsedKey {
     MlDsaPublic(Box<ml_dsa::PublicKey>),
     SlhDsaPrivate(slh_dsa::PrivateKey),
     SlhDsaPublic(slh_dsa::PublicKey),
-    MlKemPrivate(ml_kem::PrivateKey),
+    MlKemPrivate(DecapsulationKey),
     MlKemPublic(ml_kem::PublicKey),
     TripleDes(Box<triple_des::Schedule>),
     AesWrapping(aes::key_wrap::WrappingKey),
-}
-
-/// Returns a value of a key, such as CKA_VALUE, whether or not it is secret. It is empty if the key has none.
-#[inline]
-pub(super) fn material(object: &Object, kind: AttributeType) -> &[u8] {
-    object.material_for_mechanism(kind)
 }
 
 /// A big-endian number without its leading zeros.
@@ -94,7 +90,7 @@ pub(super) fn strip_leading_zeros(bytes: &[u8]) -> &[u8] {
 }
 
 /// How many bits a big-endian number has.
-pub(super) fn bit_length(number: &[u8]) -> u64 {
+pub(crate) fn bit_length(number: &[u8]) -> u64 {
     let number = strip_leading_zeros(number);
     8 * number.len() as u64 - number.first().map_or(0, |b| u64::from(b.leading_zeros()))
 }
@@ -107,7 +103,7 @@ pub(super) fn rsa_public(object: &Object) -> RsaPublic {
 
 /// Collects the components of an RSA private key, without validating them. `secret` returns the private ones. Missing
 /// components are empty.
-pub(super) fn read_rsa_private_components<'a>(
+pub(crate) fn read_rsa_private_components<'a>(
     object: &Object,
     secret: impl Fn(AttributeType) -> &'a [u8],
 ) -> RsaParts {
@@ -226,9 +222,10 @@ impl Key {
         self.cached.validity
     }
 
-    /// CKA_VALUE: the bytes of a secret key.
-    pub(super) fn value(&self) -> &[u8] {
-        material(&self.object, CKA_VALUE)
+    /// Whether the key is sensitive or unextractable, so that no caller may learn its value.
+    #[inline]
+    pub fn is_hidden(&self) -> bool {
+        self.flag(CKA_SENSITIVE) || !self.flag(CKA_EXTRACTABLE)
     }
 
     pub fn class(&self) -> u64 {
@@ -289,7 +286,7 @@ impl Key {
     }
 
     fn parsed(&self) -> Result<&ParsedKey> {
-        self.parsed.get_or_try_init(|| parse_key_material(&self.object).map(Box::new)).map(|parsed| &**parsed)
+        self.parsed.get_or_try_init(|| parse_key_material(self).map(Box::new)).map(|parsed| &**parsed)
     }
 
     pub(crate) fn rsa_private(&self) -> Result<&rsa::PrivateKey> {
@@ -362,7 +359,7 @@ impl Key {
         }
     }
 
-    pub(crate) fn ml_kem_private(&self) -> Result<&ml_kem::PrivateKey> {
+    pub(crate) fn ml_kem_private(&self) -> Result<&DecapsulationKey> {
         match self.parsed()? {
             ParsedKey::MlKemPrivate(key) => Ok(key),
             _ => Err(Error::KeyTypeInconsistent),
@@ -383,7 +380,7 @@ impl Key {
     /// Returns the AES-GCM key schedule, which is computed on first use and cached.
     #[inline(always)]
     pub fn gcm(&self) -> Result<&aes::GcmKey> {
-        self.gcm.get_or_try_init(|| aes::GcmKey::new(self.value()))
+        self.gcm.get_or_try_init(|| data_key::gcm(self))
     }
 
     /// Returns the AES key schedules for key wrapping, which are computed on first use and cached.
@@ -403,7 +400,7 @@ impl Key {
 
     /// Returns an HMAC state initialised with this key.
     pub fn hmac(&self, hash: Hash) -> Hmac {
-        let make = || Hmac::new(hash, self.value());
+        let make = || data_key::hmac(self, hash);
         match &**self.cached_hmac.get_or_init(|| Box::new(CachedHmac::Named(hash, make()))) {
             CachedHmac::Named(kept, state) if *kept == hash => state.clone(),
             _ => make(),
@@ -412,7 +409,7 @@ impl Key {
 
     /// Returns an HMAC-SHA-512/t state initialised with this key. `bits` is t.
     pub(crate) fn sha512_t_hmac(&self, bits: usize) -> Result<sha512_t::Hmac> {
-        let make = || sha512_t::hmac(bits, self.value());
+        let make = || data_key::sha512_t_hmac(self, bits);
         let keyed = || make().map(|state| Box::new(CachedHmac::Sha512T(bits, state)));
         match &**self.cached_hmac.get_or_try_init(keyed)? {
             CachedHmac::Sha512T(kept, state) if *kept == bits => Ok(state.clone()),
@@ -421,53 +418,35 @@ impl Key {
     }
 }
 
-fn parse_key_material(object: &Object) -> Result<ParsedKey> {
-    let value = material(object, CKA_VALUE);
-    Ok(match (object.class(), object.key_type()) {
-        (CKO_PRIVATE_KEY, Some(CKK_RSA)) => {
-            ParsedKey::RsaPrivate(rsa::PrivateKey::new(&read_rsa_private_components(object, |kind| {
-                material(object, kind)
-            }))?)
-        }
-        (CKO_PUBLIC_KEY, Some(CKK_RSA)) => ParsedKey::RsaPublic(rsa::PublicKey::new(&rsa_public(object))?),
-        (CKO_PRIVATE_KEY, Some(CKK_EC)) => ParsedKey::EcPrivate(ec::PrivateKey::new(curve(object)?, value)?),
-        (CKO_PUBLIC_KEY, Some(CKK_EC)) => {
+fn parse_key_material(key: &Key) -> Result<ParsedKey> {
+    match (key.class(), key.key_type()) {
+        (CKO_PRIVATE_KEY, _) => private_key::parse(key),
+        (CKO_PUBLIC_KEY, _) => parse_public_key(key.object()),
+        (CKO_SECRET_KEY, Some(CKK_AES)) => Ok(ParsedKey::AesWrapping(wrapping_key::aes_key_wrap(key)?)),
+        (CKO_SECRET_KEY, Some(CKK_DES3)) => Ok(ParsedKey::TripleDes(Box::new(data_key::triple_des(key)?))),
+        _ => Err(Error::KeyTypeInconsistent),
+    }
+}
+
+fn parse_public_key(object: &Object) -> Result<ParsedKey> {
+    let value = object.bytes(CKA_VALUE);
+    Ok(match object.key_type() {
+        Some(CKK_RSA) => ParsedKey::RsaPublic(rsa::PublicKey::new(&rsa_public(object))?),
+        Some(CKK_EC) => {
             let curve = curve(object)?;
-            ParsedKey::EcPublic(ec::PublicKey::new(
-                curve,
-                extract_ec_point_bytes(curve, object.bytes(CKA_EC_POINT))?,
-            )?)
+            let point = extract_ec_point_bytes(curve, object.bytes(CKA_EC_POINT))?;
+            ParsedKey::EcPublic(ec::PublicKey::new(curve, point)?)
         }
-        (CKO_PRIVATE_KEY, Some(CKK_EC_EDWARDS)) => {
-            ParsedKey::EdPrivate(edwards::PrivateKey::new(ed::curve(object)?, value)?)
+        Some(CKK_EC_EDWARDS) => ParsedKey::EdPublic(ed::public_key(object)?),
+        Some(CKK_ML_DSA) => {
+            ParsedKey::MlDsaPublic(Box::new(ml_dsa::PublicKey::new(dsa::parameter_set(object)?, value)?))
         }
-        (CKO_PUBLIC_KEY, Some(CKK_EC_EDWARDS)) => ParsedKey::EdPublic(ed::public_key(object)?),
-        (CKO_PRIVATE_KEY, Some(CKK_ML_DSA)) => {
-            let key = ml_dsa::PrivateKey::from_expanded(dsa::parameter_set(object)?, value)?;
-            ParsedKey::MlDsaPrivate(Box::new(key))
+        Some(CKK_SLH_DSA) => {
+            ParsedKey::SlhDsaPublic(slh_dsa::PublicKey::new(slh::parameter_set(object)?, value)?)
         }
-        (CKO_PUBLIC_KEY, Some(CKK_ML_DSA)) => {
-            let key = ml_dsa::PublicKey::new(dsa::parameter_set(object)?, value)?;
-            ParsedKey::MlDsaPublic(Box::new(key))
+        Some(CKK_ML_KEM) => {
+            ParsedKey::MlKemPublic(ml_kem::PublicKey::new(kem::parameter_set(object)?, value)?)
         }
-        (CKO_PRIVATE_KEY, Some(CKK_SLH_DSA)) => {
-            let set = slh::parameter_set(object)?;
-            ParsedKey::SlhDsaPrivate(slh_dsa::PrivateKey::from_checked(set, value)?)
-        }
-        (CKO_PUBLIC_KEY, Some(CKK_SLH_DSA)) => {
-            let set = slh::parameter_set(object)?;
-            ParsedKey::SlhDsaPublic(slh_dsa::PublicKey::new(set, value)?)
-        }
-        (CKO_PRIVATE_KEY, Some(CKK_ML_KEM)) => {
-            let set = kem::parameter_set(object)?;
-            ParsedKey::MlKemPrivate(ml_kem::PrivateKey::from_expanded(set, value)?)
-        }
-        (CKO_PUBLIC_KEY, Some(CKK_ML_KEM)) => {
-            let set = kem::parameter_set(object)?;
-            ParsedKey::MlKemPublic(ml_kem::PublicKey::new(set, value)?)
-        }
-        (CKO_SECRET_KEY, Some(CKK_AES)) => ParsedKey::AesWrapping(aes::key_wrap::WrappingKey::new(value)?),
-        (CKO_SECRET_KEY, Some(CKK_DES3)) => ParsedKey::TripleDes(Box::new(triple_des::Schedule::new(value)?)),
         _ => return Err(Error::KeyTypeInconsistent),
     })
 }

@@ -2,6 +2,7 @@
 
 use super::seeded;
 use super::{KeyMaterial, Mechanism, ParamShape, Params, row};
+use crate::flows::private_key;
 use crate::object::Object;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -20,6 +21,6 @@ fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial,
 pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_ML_KEM_KEY_PAIR_GEN, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true, generate_pair: generate_pair),
     row!(CKM_ML_KEM, ParamShape::None, KEY_TYPES, KEY_SIZE_RANGE, true,
-        encapsulate: |key, _| key.ml_kem_public()?.encapsulate(),
-        decapsulate: |key, _, ciphertext| key.ml_kem_private()?.decapsulate(ciphertext)),
+        encapsulate: |key, _| private_key::encapsulate(key),
+        decapsulate: |key, _, ciphertext| private_key::decapsulate(key, ciphertext)),
 ];

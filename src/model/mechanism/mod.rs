@@ -3,7 +3,7 @@
 //! reads these rows; there is no second list.
 //!
 //! To add a mechanism, add a row to its family's file. To add a family, add a file, a `mod` line, and a line in
-//! [`MECHANISM_FAMILIES`].
+//! [`MECHANISM_FAMILIES`]. A mechanism gets keyed primitives from [`crate::flows`], and never a hidden key's bytes.
 
 mod aes;
 mod aes_modes;
@@ -11,15 +11,15 @@ pub mod approval;
 mod blocks;
 mod chacha20;
 mod ciphertext_stealing;
-mod cloudhsm;
+pub(crate) mod cloudhsm;
 mod cmac;
 mod concatenate;
 pub mod consistency;
-mod dh;
+pub(crate) mod dh;
 mod digest;
 mod ec;
 mod ecdh_aes;
-mod edwards;
+pub(crate) mod edwards;
 mod encrypt_data;
 mod gcm;
 mod hash_derive;
@@ -32,7 +32,7 @@ pub mod key;
 pub mod message;
 pub mod ml_dsa;
 pub mod ml_kem;
-mod montgomery;
+pub(crate) mod montgomery;
 mod nonces;
 pub mod operation;
 pub mod params;
@@ -44,14 +44,13 @@ pub mod rsa_weakness;
 #[cfg(any(test, feature = "testing"))]
 pub mod sample_params;
 mod secret;
-mod seeded;
+pub(crate) mod seeded;
 mod sha512_t;
 pub mod slh_dsa;
 pub mod strength;
 pub mod table;
 pub mod tls12;
 mod triple_des;
-mod wrapping;
 mod xcbc;
 
 pub use gcm::{GcmEncryption, GcmParams, gcm_output_length};
@@ -60,9 +59,9 @@ pub use message::{MessageParams, MessageParamsType};
 pub use nonces::build_zero_iv_error;
 pub use operation::{Transform, Verifier};
 pub use params::{ParamShape, Params};
-pub use wrapping::WrappableKey;
 
 use crate::config::{AllowSwitch, AllowedSwitches};
+use crate::flows::{Derivation, DerivedBytes};
 use crate::object::{AttributeType, Object, Template, Value};
 use approval::ApprovalFailure;
 use cryptoki_sys::*;
@@ -90,18 +89,17 @@ pub type UnwrapFn = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
 /// error. The `&[usize]` argument lists the lengths that this substitute key may have; if it is empty, any length is
 /// allowed.
 pub(crate) type UnwrapImplicitReject = fn(&Arc<Key>, &[u8], &[usize]) -> Result<Secret>;
-/// Derives key bytes from a base key. The last argument is the length of the new key; `None` requests the mechanism's
-/// full output. If one call derives several keys, the result is their concatenation.
-pub type Derive = fn(&Arc<Key>, Params, Option<usize>) -> Result<Secret>;
+/// Derives key bytes. If one call derives several keys, the result is their concatenation.
+pub type Derive = fn(&Derivation<'_>) -> Result<DerivedBytes>;
 
 /// A function that builds two templates for the public key that matches a private key: (key material, default
 /// attributes that the caller's template may override).
 pub(crate) type DerivePublicKey = fn(&Key) -> Result<(Template, Template)>;
 
 /// Encapsulates a new shared secret to a public key, and returns (ciphertext, secret).
-pub(crate) type Encapsulate = fn(&Arc<Key>, Params) -> Result<(Vec<u8>, Secret)>;
+pub(crate) type Encapsulate = fn(&Arc<Key>, Params) -> Result<(Vec<u8>, DerivedBytes)>;
 /// Recovers the shared secret from the ciphertext.
-pub(crate) type Decapsulate = fn(&Arc<Key>, Params, &[u8]) -> Result<Secret>;
+pub(crate) type Decapsulate = fn(&Arc<Key>, Params, &[u8]) -> Result<DerivedBytes>;
 
 /// A row of the mechanism table. The mechanism supports each operation whose field is `Some`, and its CKF_ flags are
 /// computed from those fields.

@@ -4,7 +4,7 @@ use super::import::{
     build_raw_point_public_attributes, check_supplied_point, extract_fixed_length_point,
     split_key_pair_attributes, unknown_curve_error,
 };
-use super::{Key, KeyMaterial, Mechanism, ParamShape, Params, row};
+use super::{KeyMaterial, Mechanism, ParamShape, Params, row};
 use crate::object::{Object, Value};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -13,7 +13,7 @@ use strongroom_crypto::{Montgomery, Secret};
 const KEY_TYPES: &[u64] = &[CKK_EC_MONTGOMERY];
 
 /// Returns the curve (X25519 or X448) that a key's CKA_EC_PARAMS specifies, by RFC 8410 OID or by name.
-pub(super) fn curve(object: &Object) -> Result<Montgomery> {
+pub(crate) fn curve(object: &Object) -> Result<Montgomery> {
     let params = object.bytes(CKA_EC_PARAMS);
     Montgomery::from_params(params).ok_or_else(|| unknown_curve_error(params))
 }
@@ -50,13 +50,6 @@ fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial,
         public,
         build_private_key_attributes(curve, Secret::random(curve.length())?)?,
     ))
-}
-
-/// Computes the shared secret with a peer. The peer's point may be raw or in a DER OCTET STRING.
-pub(super) fn derive_shared_secret(key: &Key, peer: &[u8]) -> Result<Secret> {
-    let curve = curve(key.object())?;
-    let peer = extract_fixed_length_point(curve.length(), peer).map_err(|_| Error::MechanismParamInvalid)?;
-    curve.agree(key.value(), peer)
 }
 
 pub(crate) const MECHANISMS: &[Mechanism] = &[row!(

@@ -2,7 +2,6 @@
 //! [`ParamShape`].
 
 use crate::object::Template;
-use strongroom_base::error::{Error, Result};
 use strongroom_crypto::derive::AgreementKdf;
 use strongroom_crypto::sp800_108::IntegerFormat;
 use strongroom_crypto::{Hash, Secret};
@@ -256,7 +255,7 @@ impl Params {
         }
     }
 
-    /// Returns the inputs that may be key handles, so that the session can replace the handles with key values.
+    /// Returns the inputs that may be key handles, so that the session can look them up.
     pub fn key_handle_inputs_mut<'a>(&'a mut self) -> Vec<&'a mut BytesOrKey> {
         match self {
             Params::Hkdf { extract: true, salt, .. } => salt.iter_mut().collect(),
@@ -286,30 +285,13 @@ pub enum BytesOrKey {
     Bytes(Vec<u8>),
     /// A key by its handle, before the session has looked it up.
     Key(u64),
-    Value(KeyInput),
-}
-
-/// The value of a key that is a further input of a derivation. Only mechanisms can read it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyInput(Secret);
-
-impl KeyInput {
-    pub fn of(key: &super::Key) -> KeyInput {
-        KeyInput(key.value().into())
-    }
+    /// A key that the session has looked up, by its index in [`Derivation::inputs`](crate::flows::Derivation::inputs).
+    Input(usize),
 }
 
 impl BytesOrKey {
     pub fn is_key(&self) -> bool {
         !matches!(self, BytesOrKey::Bytes(_))
-    }
-
-    pub(super) fn bytes(&self) -> Result<&[u8]> {
-        match self {
-            BytesOrKey::Bytes(bytes) => Ok(bytes),
-            BytesOrKey::Value(value) => Ok(&value.0),
-            BytesOrKey::Key(_) => Err(Error::GeneralError),
-        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Detects weak RSA keys: small exponents, ROCA moduli and close primes.
 
-use super::key::{bit_length, material, rsa_public, strip_leading_zeros};
+use super::key::{bit_length, rsa_public, strip_leading_zeros};
+use crate::flows::private_key;
 use crate::object::Object;
 use cryptoki_sys::*;
 
@@ -21,15 +22,13 @@ pub fn find_rsa_key_weakness(object: &Object) -> Option<&'static str> {
         return Some("its modulus has the ROCA fingerprint (CVE-2017-15361)");
     }
     // Public keys, stored closed keys and session copies lack the private values.
-    let private_exponent = Some(material(object, CKA_PRIVATE_EXPONENT)).filter(|value| !value.is_empty())?;
+    let (exponent_bits, difference_bits) = private_key::rsa_sizes(object)?;
     let half = bit_length(&public.modulus) / 2;
-    if bit_length(private_exponent) <= half {
+    if exponent_bits <= half {
         return Some("its private exponent is small (Wiener)");
     }
     // FIPS 186-5 A.1.3 requires |p - q| > 2^(nlen/2 - 100).
-    let apart =
-        bit_length(&absolute_difference(material(object, CKA_PRIME_1), material(object, CKA_PRIME_2)));
-    (apart + 100 <= half).then_some("its primes are close together (Fermat)")
+    (difference_bits + 100 <= half).then_some("its primes are close together (Fermat)")
 }
 
 fn remainder(number: &[u8], divisor: u32) -> u32 {
@@ -47,7 +46,7 @@ fn has_roca_fingerprint(modulus: &[u8]) -> bool {
 }
 
 /// Returns |a - b| for two big-endian integers.
-fn absolute_difference(a: &[u8], b: &[u8]) -> Vec<u8> {
+pub(crate) fn absolute_difference(a: &[u8], b: &[u8]) -> Vec<u8> {
     let (a, b) = (strip_leading_zeros(a), strip_leading_zeros(b));
     let (large, small) = if (a.len(), a) >= (b.len(), b) { (a, b) } else { (b, a) };
     let mut result = large.to_vec();

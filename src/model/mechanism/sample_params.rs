@@ -2,8 +2,11 @@
 //! rules.
 
 use super::params::{BytesOrKey, Ike, Kdf, KdfField, Prf, TlsKeys, TlsSecretParams};
-use super::{Mechanism, ParamShape, Params};
+use super::{Key, Mechanism, ParamShape, Params};
+use crate::config::{AllowSwitch, AllowedSwitches};
+use crate::flows::Derivation;
 use cryptoki_sys::CKM_AES_GMAC;
+use strongroom_base::error::{Error, Result};
 use strongroom_crypto::derive::AgreementKdf;
 use strongroom_crypto::{Hash, Secret};
 
@@ -97,6 +100,20 @@ pub fn sample_params_for(row: &Mechanism, length: usize) -> Params {
             iterations: 2,
         },
     }
+}
+
+/// Runs a derivation with all switches on. Returns `length` derived bytes or all, followed by the public output.
+pub fn derive_bytes(
+    mechanism: &Mechanism,
+    base: &Key,
+    params: &Params,
+    length: Option<usize>,
+) -> Result<Secret> {
+    let allowed =
+        AllowSwitch::ALL.iter().fold(AllowedSwitches::default(), |all, switch| all.with_switch(*switch));
+    let call = Derivation { mechanism, base, inputs: &[], params, length, allowed };
+    let derived = mechanism.derive.ok_or(Error::MechanismInvalid)?(&call)?;
+    Ok([&derived.bytes_for_test(length)?[..], &derived.into_public_output()].concat().into())
 }
 
 pub fn gcm(iv: &[u8], aad: &[u8], tag_bits: usize) -> Params {

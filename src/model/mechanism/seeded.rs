@@ -13,7 +13,7 @@ pub(super) trait SeededKey: Sized {
     type Set: Copy;
     fn from_seed(set: Self::Set, seed: &[u8]) -> Result<Self>;
     fn from_expanded(set: Self::Set, expanded: &[u8]) -> Result<Self>;
-    fn expanded(&self) -> Result<Secret>;
+    fn into_expanded(self) -> Result<Secret>;
     fn public(&self) -> Result<Vec<u8>>;
     /// Returns the CKA_PARAMETER_SET value and the OID of the key's parameter set.
     fn set(&self) -> (u64, &'static [u8]);
@@ -25,7 +25,7 @@ macro_rules! parameter_sets {
     ($($number:ident: $set:ident),+) => {
         /// Returns the object's parameter set. Fails with `TemplateIncomplete` if it has none, and with
         /// `ParameterSetNotSupported` if the set is unknown.
-        pub(super) fn parameter_set(object: &Object) -> Result<Set> {
+        pub(crate) fn parameter_set(object: &Object) -> Result<Set> {
             match object.number(CKA_PARAMETER_SET).ok_or(Error::TemplateIncomplete)? {
                 $($number => Ok(Set::$set),)+
                 _ => Err(Error::ParameterSetNotSupported),
@@ -47,7 +47,7 @@ macro_rules! parameter_sets {
             fn from_expanded(set: Set, expanded: &[u8]) -> Result<Self> {
                 PrivateKey::from_expanded(set, expanded)
             }
-            fn expanded(&self) -> Result<strongroom_crypto::Secret> {
+            fn into_expanded(self) -> Result<strongroom_crypto::Secret> {
                 self.expanded()
             }
             fn public(&self) -> Result<Vec<u8>> {
@@ -94,7 +94,7 @@ pub(super) fn build_private_key_attributes(
 
 /// Returns the seed (CKA_SEED) and the expanded key (CKA_VALUE) of an ML-DSA or ML-KEM private key, whose values
 /// `secret` returns.
-pub(super) fn parts<'a>(secret: impl Fn(u64) -> &'a [u8]) -> SeedAndValue {
+pub(crate) fn parts<'a>(secret: impl Fn(u64) -> &'a [u8]) -> SeedAndValue {
     SeedAndValue::of(secret(CKA_SEED), secret(CKA_VALUE))
 }
 
@@ -106,20 +106,20 @@ pub(super) fn validate_private_key<K: SeededKey>(set: K::Set, parts: SeedAndValu
         (None, Some(value)) => K::from_expanded(set, value)?,
         (None, None) => return Err(Error::TemplateIncomplete),
     };
-    let (value, public) = (key.expanded()?, key.public()?);
+    let (set, public, value) = (key.set(), key.public()?, key.into_expanded()?);
     if parts.value.is_some_and(|supplied| supplied != value)
         || parts.public.as_ref().is_some_and(|supplied| *supplied != public)
     {
         return Err(Error::AttributeValueInvalid);
     }
-    Ok(build_private_key_attributes(key.set(), value, &public, parts.seed))
+    Ok(build_private_key_attributes(set, value, &public, parts.seed))
 }
 
 /// Generates a key pair from a random seed of `length` bytes, and returns the (public, private) attributes.
 pub(super) fn generate_pair<K: SeededKey>(set: K::Set, length: usize) -> Result<(KeyMaterial, KeyMaterial)> {
     let seed = Secret::random(length)?;
     let key = K::from_seed(set, &seed)?;
-    let public = key.public()?;
-    let private = build_private_key_attributes(key.set(), key.expanded()?, &public, Some(seed));
-    Ok((build_public_key_attributes(key.set().1, public), private))
+    let ((number, oid), public) = (key.set(), key.public()?);
+    let private = build_private_key_attributes((number, oid), key.into_expanded()?, &public, Some(seed));
+    Ok((build_public_key_attributes(oid, public), private))
 }

@@ -1,14 +1,13 @@
 //! The SHA-512/t mechanisms (PKCS#11 3.2 §6.26), whose parameter is t in bits. The truncated (general-length) HMAC is
 //! not supported: it needs both t and the MAC length, but PKCS#11 gives it only one parameter.
 
-use super::concatenate::truncate_to_key_length;
 use super::kdf::BASE_KEY_TYPES;
 use super::operation::MacVerifier;
 use super::secret::MAX_SECRET_LENGTH;
 use super::{Key, Mechanism, ParamShape, Params, Transform, row};
+use crate::flows::whole_message;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::Secret;
 use strongroom_crypto::sha512_t::{HashContext, Hmac, IncrementalHash};
 
 fn bits(params: &Params) -> Result<usize> {
@@ -53,11 +52,6 @@ fn hmac(key: &Key, params: &Params) -> Result<Box<dyn Transform>> {
     Ok(Box::new(Sha512TOperation { state: Some(state), length, update: Hmac::update, finish: Hmac::finish }))
 }
 
-/// Derives a key by hashing the base key's value with SHA-512/t.
-fn derive(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
-    truncate_to_key_length(strongroom_crypto::sha512_t::digest_secret(bits(params)?, key.value())?, length)
-}
-
 const KEY_TYPES: &[u64] = &[CKK_GENERIC_SECRET, CKK_SHA512_T_HMAC];
 const KEY_SIZE_RANGE: (u64, u64) = (1, MAX_SECRET_LENGTH);
 
@@ -67,5 +61,5 @@ pub(crate) const MECHANISMS: &[Mechanism] = &[
         sign: |key, params| hmac(&key, &params),
         verify: |key, params| Ok(Box::new(MacVerifier(hmac(&key, &params)?)))),
     row!(CKM_SHA512_T_KEY_DERIVATION, ParamShape::MacLength, BASE_KEY_TYPES, KEY_SIZE_RANGE, false,
-        derive: |key, params, length| derive(key, &params, length)),
+        derive: |call| whole_message::sha512_t(call, bits(call.params)?)),
 ];

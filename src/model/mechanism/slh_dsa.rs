@@ -20,7 +20,7 @@ const KEY_SIZE_RANGE: (u64, u64) = (32, 64);
 
 /// Returns the object's parameter set. Fails with `TemplateIncomplete` if it has none, and with
 /// `ParameterSetNotSupported` if the set is unknown.
-pub(super) fn parameter_set(object: &Object) -> Result<Set> {
+pub(crate) fn parameter_set(object: &Object) -> Result<Set> {
     let wanted = object.number(CKA_PARAMETER_SET).ok_or(Error::TemplateIncomplete)?;
     Set::ALL
         .into_iter()
@@ -47,12 +47,12 @@ pub fn parameter_set_constant(set: Set) -> u64 {
 }
 
 /// The attributes of a private key.
-pub(super) fn build_private_key_attributes(key: &PrivateKey) -> KeyMaterial {
-    let (set, value) = (key.set(), key.bytes().clone());
+pub(super) fn build_private_key_attributes(key: PrivateKey) -> KeyMaterial {
+    let (set, public) = (key.set(), key.public().to_vec());
     seeded::build_private_key_attributes(
         (parameter_set_constant(set), &set.oid_der()),
-        value,
-        key.public(),
+        key.into_bytes(),
+        &public,
         None,
     )
 }
@@ -67,13 +67,13 @@ pub(super) fn validate_import(object: &Object) -> Result<KeyMaterial> {
     if value.is_empty() {
         return Err(Error::TemplateIncomplete);
     }
-    PrivateKey::new(set, value).map(|key| build_private_key_attributes(&key))
+    PrivateKey::new(set, value).map(build_private_key_attributes)
 }
 
 fn generate_pair(_: Params, public: &Object, _: &Object) -> Result<(KeyMaterial, KeyMaterial)> {
     let key = PrivateKey::generate(parameter_set(public)?)?;
     let public_material = seeded::build_public_key_attributes(&key.set().oid_der(), key.public().to_vec());
-    Ok((public_material, build_private_key_attributes(&key)))
+    Ok((public_material, build_private_key_attributes(key)))
 }
 
 /// Starts an SLH-DSA signature over `prefix` (the encoded context string) followed by the input. If the input must be a

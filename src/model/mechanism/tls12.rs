@@ -12,10 +12,11 @@ use super::params::TlsSecretParams;
 use super::secret::MAX_SECRET_LENGTH;
 use super::{Key, Mechanism, ParamShape, Params, Transform, row};
 use crate::config::AllowSwitch;
+use crate::flows::{Derivation, DerivedBytes, prf_key};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::{Secret, tls12};
+use strongroom_crypto::tls12;
 
 /// The length in bytes of a master secret, and of an RSA pre-master secret.
 pub const MASTER_SECRET_LENGTH: usize = 48;
@@ -39,42 +40,32 @@ pub fn is_tls_derivation(mechanism: &Mechanism) -> bool {
 
 /// The PRF labels of TLS Finished messages. Their MACs are sent to the peer, so no key may be derived with these
 /// labels.
-const FINISHED_LABELS: [&[u8]; 2] = [b"server finished", b"client finished"];
+pub(crate) const FINISHED_LABELS: [&[u8]; 2] = [b"server finished", b"client finished"];
 
-/// Derives a master secret. With `with_version`, appends the protocol version from the RSA pre-master secret, or zeros
-/// if it must not be returned.
-fn derive_master_secret(key: &Key, params: &Params, with_version: bool) -> Result<Secret> {
-    let Params::TlsSecret(TlsSecretParams { hash, seed, .. }) = params else {
+fn derive_secret(call: &Derivation<'_>, length: Option<usize>) -> Result<DerivedBytes> {
+    let Params::TlsSecret(TlsSecretParams { hash, seed, .. }) = call.params else {
         return Err(Error::MechanismParamInvalid);
     };
-    let output = tls12::prf(&key.hmac(*hash), seed, MASTER_SECRET_LENGTH);
-    if !with_version {
-        return Ok(output);
-    }
-    let version = match key.value() {
-        [3, minor @ 0..=4, ..] if !key.is_token() => [3, *minor],
-        _ => [0, 0],
-    };
-    Ok(Secret::from([&output[..], &version].concat()))
+    prf_key::tls12(call, *hash, seed, length.ok_or(Error::TemplateIncomplete)?, 0)
+}
+
+fn derive_master_secret(call: &Derivation<'_>) -> Result<DerivedBytes> {
+    derive_secret(call, Some(MASTER_SECRET_LENGTH))
+}
+
+fn derive_master_secret_and_version(call: &Derivation<'_>) -> Result<DerivedBytes> {
+    Ok(prf_key::tls12_version(call, derive_master_secret(call)?))
 }
 
 /// Exports keying material for another protocol (RFC 5705).
-fn export_keying_material(key: &Key, params: &Params, length: Option<usize>) -> Result<Secret> {
-    let Params::TlsSecret(TlsSecretParams { hash, seed, .. }) = params else {
-        return Err(Error::MechanismParamInvalid);
-    };
-    if FINISHED_LABELS.iter().any(|label| seed.starts_with(label)) {
-        return Err(Error::MechanismParamInvalid.because(
-            "a key cannot be derived with the label of a TLS Finished message, because that output is public",
-        ));
-    }
-    Ok(tls12::prf(&key.hmac(*hash), seed, length.ok_or(Error::TemplateIncomplete)?))
+fn export_keying_material(call: &Derivation<'_>) -> Result<DerivedBytes> {
+    derive_secret(call, call.length)
 }
 
 /// Derives the TLS key block: the MAC keys, the encryption keys, and the IVs if the parameter requests them.
-fn derive_key_block(key: &Key, params: &Params) -> Result<Secret> {
-    let Params::TlsKeys(keys) = params else { return Err(Error::MechanismParamInvalid) };
-    Ok(tls12::prf(&key.hmac(keys.hash), &keys.seed, 2 * (keys.mac + keys.key + keys.iv)))
+fn derive_key_block(call: &Derivation<'_>) -> Result<DerivedBytes> {
+    let Params::TlsKeys(keys) = call.params else { return Err(Error::MechanismParamInvalid) };
+    prf_key::tls12(call, keys.hash, &keys.seed, 2 * (keys.mac + keys.key), 2 * keys.iv)
 }
 
 /// Starts computing the verify_data of a TLS Finished message. The input is the handshake hash.
@@ -105,20 +96,20 @@ macro_rules! finished {
 
 pub(crate) const MECHANISMS: &[Mechanism] = &[
     row!(CKM_TLS12_MASTER_KEY_DERIVE, ParamShape::TlsMaster, KEY_TYPES, MASTER_SECRET_SIZES, false,
-        derive: |key, params, _| derive_master_secret(key, &params, true)),
+        derive: derive_master_secret_and_version),
     row!(CKM_TLS12_MASTER_KEY_DERIVE_DH, ParamShape::TlsMasterDh, KEY_TYPES, ANY_KEY_SIZE_RANGE, false,
-        derive: |key, params, _| derive_master_secret(key, &params, false)),
+        derive: derive_master_secret),
     row!(CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE, ParamShape::TlsExtendedMaster, KEY_TYPES, MASTER_SECRET_SIZES, true,
-        derive: |key, params, _| derive_master_secret(key, &params, true)),
+        derive: derive_master_secret_and_version),
     row!(CKM_TLS12_EXTENDED_MASTER_KEY_DERIVE_DH, ParamShape::TlsExtendedMasterDh, KEY_TYPES, ANY_KEY_SIZE_RANGE, true,
-        derive: |key, params, _| derive_master_secret(key, &params, false)),
+        derive: derive_master_secret),
     row!(CKM_TLS12_KEY_AND_MAC_DERIVE, ParamShape::TlsKeys, KEY_TYPES, MASTER_SECRET_SIZES, true,
         needs: AllowSwitch::TlsVectors,
-        derive: |key, params, _| derive_key_block(key, &params)),
+        derive: derive_key_block),
     row!(CKM_TLS12_KEY_SAFE_DERIVE, ParamShape::TlsSafeKeys, KEY_TYPES, MASTER_SECRET_SIZES, true,
-        derive: |key, params, _| derive_key_block(key, &params)),
-    row!(CKM_TLS_KDF, ParamShape::TlsKdf, KEY_TYPES, MASTER_SECRET_SIZES, true, derive: |key, params, length| export_keying_material(key, &params, length)),
-    row!(CKM_TLS12_KDF, ParamShape::TlsKdf, KEY_TYPES, MASTER_SECRET_SIZES, true, derive: |key, params, length| export_keying_material(key, &params, length)),
+        derive: derive_key_block),
+    row!(CKM_TLS_KDF, ParamShape::TlsKdf, KEY_TYPES, MASTER_SECRET_SIZES, true, derive: export_keying_material),
+    row!(CKM_TLS12_KDF, ParamShape::TlsKdf, KEY_TYPES, MASTER_SECRET_SIZES, true, derive: export_keying_material),
     finished!(CKM_TLS_MAC),
     finished!(CKM_TLS12_MAC),
 ];

@@ -3,6 +3,7 @@
 
 use super::operation::MacVerifier;
 use super::{Key, Mechanism, ParamShape, Params, Transform, row};
+use crate::flows::data_key;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::xcbc::{BLOCK, Xcbc};
@@ -17,7 +18,7 @@ impl Mac {
         if *params != Params::None {
             return Err(Error::MechanismParamInvalid);
         }
-        Ok(Mac { state: Xcbc::new(key.value())?, length })
+        Ok(Mac { state: data_key::xcbc(key)?, length })
     }
 }
 

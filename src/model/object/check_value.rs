@@ -4,29 +4,16 @@
 //! Programs create many session keys whose check value is never read, so it is computed on demand. Token objects store
 //! it.
 
-use super::{Object, Value, material};
+use super::{Object, Value};
+use crate::flows::one_way;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::{Direction, Hash, Mode, aes, triple_des};
-
-pub(super) fn compute_check_value(key_type: Option<u64>, value: &[u8]) -> Result<Vec<u8>> {
-    Ok(match key_type {
-        Some(CKK_AES) => aes::encrypt_block(value, &[0; 16])?[..3].to_vec(),
-        Some(CKK_DES3) => {
-            let (schedule, mut block) = (triple_des::Schedule::new(value)?, [0; 8]);
-            triple_des::BlockCipher::new(Mode::Ecb, Direction::Encrypt, &schedule, &[])?
-                .update(&[0; 8], &mut block)?;
-            block[..3].to_vec()
-        }
-        _ => Hash::Sha1.digest(value)[..3].to_vec(),
-    })
-}
 
 /// Returns the check value for an object that does not store one. It is computed for a secret key, and empty for any
 /// other object.
 pub fn default_check_value(object: &Object) -> Value {
-    let computed = (object.class() == CKO_SECRET_KEY).then(|| material::check_value(object));
-    Value::Bytes(computed.flatten().unwrap_or_default())
+    let computed = (object.class() == CKO_SECRET_KEY).then(|| one_way::check_value(object));
+    Value::Bytes(computed.flatten().map(Vec::from).unwrap_or_default())
 }
 
 /// Validates the CKA_CHECK_VALUE of a new secret key, or computes it for a token key if it was omitted. Returns

@@ -5,18 +5,19 @@
 //!
 //! | exit | function | who can call it |
 //! |---|---|---|
-//! | to a mechanism, which includes wrapping | [`Object::material_for_mechanism`] | `mechanism`; no other crate |
+//! | to a flow: a mechanism, a wrap or the check value | [`Object::material_for_flow`] | `flows.rs` alone |
 //! | to a permitted read | [`reveal`] | `rules::read` and the search. It refuses a sensitive or unextractable key |
 //! | to the store | [`Object::encode_with_material`] | those who encrypt the result |
 //! | to an object made from this one | `Object::clone`, [`join_session_copy`] | anybody: the attributes go with the material |
-//! | to a one-way function | [`Object::fingerprint`], [`check_value()`] | anybody |
+//! | to a fingerprint | [`Object::fingerprint`] | anybody |
 //!
 //! The test `repository::architecture` lists the files that use these exits.
 
 use super::closed::CKA_STRONGROOM_CLOSED_VALUE;
 use super::encoding::{self, ValueRef};
 use super::session_copy;
-use super::{AttributeType, Object, Value, check_value};
+use super::{AttributeType, Object, Value};
+use crate::flows::InFlow;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
@@ -130,16 +131,16 @@ impl Object {
         self.any_value(CKA_VALUE).map(<[u8]>::len)
     }
 
-    /// The exit to a mechanism. Returns a value of a key, secret or public, which is empty if the key has none.
+    /// The exit to a flow. Returns a value of a key, secret or public, which is empty if the key has none.
     #[inline]
-    pub(crate) fn material_for_mechanism(&self, kind: AttributeType) -> &[u8] {
+    pub(crate) fn material_for_flow(&self, kind: AttributeType, _: InFlow) -> &[u8] {
         self.any_value(kind).unwrap_or_default()
     }
 
     /// Returns a value of a key whatever its attributes say. No shipped build has this function.
     #[cfg(any(test, feature = "testing"))]
     pub fn material_for_test(&self, kind: AttributeType) -> &[u8] {
-        self.material_for_mechanism(kind)
+        self.any_value(kind).unwrap_or_default()
     }
 
     /// The exit to the store. Returns the encoding that [`Object::decode`] reads, which the caller must encrypt.
@@ -187,12 +188,6 @@ pub(super) fn check_revealable(key: &Object) -> Result<()> {
 pub(super) fn reveal(key: &Object, kind: AttributeType) -> Result<Option<Value>> {
     check_revealable(key)?;
     Ok(key.any_value(kind).map(|value| Value::Secret(value.into())))
-}
-
-/// Returns the three bytes of a secret key's CKA_CHECK_VALUE, or `None` if it has no value.
-pub(super) fn check_value(key: &Object) -> Option<Vec<u8>> {
-    let value = key.any_value(CKA_VALUE).filter(|value| !value.is_empty())?;
-    check_value::compute_check_value(key.key_type(), value).ok()
 }
 
 /// The exit to a session copy, and the only function that gives an object the secret values of another one. Returns the

@@ -198,6 +198,11 @@ impl Object {
         self.flag(CKA_SENSITIVE) || !self.flag(CKA_EXTRACTABLE)
     }
 
+    /// Whether a template attribute, such as CKA_DERIVE_TEMPLATE, gives the flag `kind` this value.
+    pub fn template_fixes(&self, template: AttributeType, kind: AttributeType, flag: bool) -> bool {
+        matches!(self.get(template), Some(Value::Template(imposed)) if imposed.contains(&(kind, Value::Bool(flag))))
+    }
+
     /// All attributes, sorted by type. A key's secret values are not among them.
     pub fn attributes(&self) -> Vec<(AttributeType, &Value)> {
         let flags = attribute::FLAGS.iter().filter_map(|kind| self.get(*kind).map(|value| (*kind, value)));

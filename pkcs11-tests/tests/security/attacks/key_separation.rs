@@ -292,7 +292,7 @@ fn signing_with_intermediate_key_is_blocked() {
 fn reproducing_ike_key_shortening_is_blocked() {
     const ZERO_BLOCK_PREIMAGE: [u8; 16] =
         [0x14, 0x0f, 0x0f, 0x10, 0x11, 0xb5, 0x22, 0x3d, 0x79, 0x58, 0x77, 0x17, 0xff, 0xd9, 0xec, 0x3a];
-    assert_blocked_unless_allowed("loosening", CKR_TEMPLATE_INCONSISTENT, |at| {
+    let attack = |at: &AttackSession| {
         let root = at.generate_secret_with_usages(&[CKA_DERIVE], &[]);
         let target = at.derive_aes(ike2_prf_plus(CKM_AES_CMAC, None, b"text"), root, 16)?;
         let zeros = at.import_aes(&[0; 16], &[yes(CKA_DERIVE)])?;
@@ -312,7 +312,9 @@ fn reproducing_ike_key_shortening_is_blocked() {
         let between = at.module.derive(at.session, first, zeros, &signs)?;
         at.assert_key_recovered(target, &at.sign(mechanism(CKM_AES_CMAC), between, b"text\x01")?);
         Ok(())
-    });
+    };
+    assert_blocked_unless_allowed("loosening", CKR_KEY_FUNCTION_NOT_PERMITTED, attack);
+    assert_eq!(attack(&AttackSession::with_switch("keys_as_data")), Err(CKR_TEMPLATE_INCONSISTENT));
 }
 
 /// The attacker derives two keys from the same KDF output, one a byte longer than the other. Each is then fed into a

@@ -245,7 +245,7 @@ fn xts_key_halves_must_differ() {
 #[test]
 fn encrypt_data_derives_key_from_ciphertext() {
     let (key, data) = (aes_key(&hex(SP800_38A_KEY)), hex(SP800_38A_PLAINTEXT));
-    let derive = |id: u64, params, length| find(id).unwrap().derive.unwrap()(&key, params, length);
+    let derive = |id: u64, params, length| derive_bytes(find(id).unwrap(), &key, &params, length);
     let ecb = |data: &[u8]| Params::Other(super::params::BytesOrKey::Bytes(data.to_vec()));
     let cbc = |data: &[u8]| Params::CbcData { iv: std::array::from_fn(|n| n as u8), data: data.to_vec() };
     for length in [None, Some(24), Some(32)] {

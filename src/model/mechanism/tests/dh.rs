@@ -15,7 +15,7 @@ pub(crate) fn generate_dh_pair() -> (Arc<Key>, Arc<Key>) {
 }
 
 fn derive_shared_secret(key: &Arc<Key>, peer: &[u8], length: Option<usize>) -> Result<Secret> {
-    find(CKM_DH_PKCS_DERIVE)?.derive.unwrap()(key, Params::Other(BytesOrKey::Bytes(peer.to_vec())), length)
+    derive_bytes(find(CKM_DH_PKCS_DERIVE)?, key, &Params::Other(BytesOrKey::Bytes(peer.to_vec())), length)
 }
 
 #[test]

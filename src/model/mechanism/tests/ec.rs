@@ -16,7 +16,7 @@ fn public_point_bytes(key: &Key) -> Vec<u8> {
 }
 
 fn derive_shared_secret(key: &Arc<Key>, params: Params, length: Option<usize>) -> Result<Secret> {
-    find(CKM_ECDH1_DERIVE)?.derive.unwrap()(key, params, length)
+    derive_bytes(find(CKM_ECDH1_DERIVE)?, key, &params, length)
 }
 
 #[test]
@@ -37,8 +37,11 @@ fn both_parties_derive_the_same_secret() {
             secret,
             "{curve:?}"
         );
-        let cofactor = find(CKM_ECDH1_COFACTOR_DERIVE).unwrap().derive.unwrap();
-        assert_eq!(cofactor(&their_private, build_ecdh_params(None, b"", point), None).unwrap(), secret);
+        let cofactor = find(CKM_ECDH1_COFACTOR_DERIVE).unwrap();
+        assert_eq!(
+            derive_bytes(cofactor, &their_private, &build_ecdh_params(None, b"", point), None).unwrap(),
+            secret
+        );
         // A shorter derived key drops the secret's leading bytes. Requesting a key longer than the secret fails.
         let short =
             derive_shared_secret(&their_private, build_ecdh_params(None, b"", point), Some(16)).unwrap();

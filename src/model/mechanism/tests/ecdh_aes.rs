@@ -17,7 +17,7 @@ fn build_ecdh_aes_params(key_bits: usize, kdf: Option<Hash>) -> Params {
 /// unwraps with it.
 fn unwrap_manually(private: &Arc<Key>, point: &[u8], wrapped: &[u8]) -> Secret {
     let ecdh = Params::Ecdh { kdf: None, shared: vec![], public: point.to_vec() };
-    let secret = find(CKM_ECDH1_DERIVE).unwrap().derive.unwrap()(private, ecdh, None).unwrap();
+    let secret = derive_bytes(find(CKM_ECDH1_DERIVE).unwrap(), private, &ecdh, None).unwrap();
     strongroom_crypto::aes::key_wrap::unwrap(&derive::x963(Hash::Sha256, &secret, b"info", 16), true, wrapped)
         .unwrap()
 }

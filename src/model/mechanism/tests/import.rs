@@ -1,7 +1,6 @@
 //! Tests of key import: completing, normalising and rejecting key material.
 
 use super::super::import::parse_key_material;
-use super::super::wrapping::encode_for_wrapping;
 use super::*;
 use crate::object::rules;
 use strongroom_crypto::{Curve, Edwards, Montgomery};
@@ -242,7 +241,7 @@ fn wrapped_key_encoding_round_trips() {
     keys.extend(Curve::ALL.into_iter().map(|curve| generate_ec_pair(curve).1));
     for key in keys {
         let (class, key_type) = (key.object().class(), key.object().key_type().unwrap());
-        let bytes = encode_for_wrapping(&key).unwrap();
+        let bytes = encode_for_test(&key).unwrap();
         let back = key_with_material(
             object(class, key_type, &[]),
             parse_key_material(class, key_type, &bytes).unwrap(),
@@ -265,7 +264,7 @@ fn wrapped_key_encoding_round_trips() {
             assert_eq!([followed(&[0; 8]), followed(&[1])].map(Result::err), [refused, refused]);
         }
     }
-    assert_eq!(encode_for_wrapping(&RSA_TEST_KEY_PAIR.0).err(), Some(Error::KeyNotWrappable));
+    assert_eq!(encode_for_test(&RSA_TEST_KEY_PAIR.0).err(), Some(Error::KeyNotWrappable));
     let public = parse_key_material(CKO_PUBLIC_KEY, CKK_RSA, &Secret::from(&[1][..]));
     assert_eq!(public.err(), Some(Error::TemplateInconsistent));
 }

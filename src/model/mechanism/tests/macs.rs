@@ -214,7 +214,7 @@ fn sha512_t_matches_sha512_224_and_256() {
         assert_eq!(made, hex(expected), "{}", find(*named).unwrap().name);
         let made = sign(CKM_SHA512_T_HMAC, &key, params(), b"what do ya want for nothing?").unwrap();
         assert_eq!(made, hex(of_jefe), "{}", find(*mac).unwrap().name);
-        let derived = find(CKM_SHA512_T_KEY_DERIVATION).unwrap().derive.unwrap()(&key, params(), Some(20));
+        let derived = derive_bytes(find(CKM_SHA512_T_KEY_DERIVATION).unwrap(), &key, &params(), Some(20));
         assert_eq!(derived.unwrap()[..], digest(*named, b"Jefe")[..20]);
     }
 }

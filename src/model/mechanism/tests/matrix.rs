@@ -248,8 +248,8 @@ fn a_missing_parameter_is_refused() {
             assert_eq!(sign(Arc::clone(&private), Params::None).err(), refused, "{}", row.name);
             assert_eq!(verify(Arc::clone(&public), Params::None).err(), refused, "{}", row.name);
         }
-        if let Some(derive) = row.derive {
-            assert_eq!(derive(&private, Params::None, None).err(), refused, "{}", row.name);
+        if row.derive.is_some() {
+            assert_eq!(derive_bytes(row, &private, &Params::None, None).err(), refused, "{}", row.name);
         }
     }
 }

@@ -232,7 +232,7 @@ fn wrapping_preserves_the_seed() {
         let material = crate::mechanism::import::parse_key_material(
             CKO_PRIVATE_KEY,
             CKK_ML_DSA,
-            &wrapping::encode_for_wrapping(&private).unwrap(),
+            &encode_for_test(&private).unwrap(),
         )
         .unwrap();
         let back = key_with_material(object(CKO_PRIVATE_KEY, CKK_ML_DSA, &[]), material);

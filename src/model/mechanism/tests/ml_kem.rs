@@ -23,11 +23,12 @@ fn generate_ml_kem_pair(set: u64) -> (Arc<Key>, Arc<Key>) {
 }
 
 fn encapsulate(public: &Arc<Key>) -> Result<(Vec<u8>, Secret)> {
-    find(CKM_ML_KEM)?.encapsulate.unwrap()(public, Params::None)
+    let (ciphertext, secret) = find(CKM_ML_KEM)?.encapsulate.unwrap()(public, Params::None)?;
+    Ok((ciphertext, secret.bytes_for_test(None)?))
 }
 
 fn decapsulate(private: &Arc<Key>, ciphertext: &[u8]) -> Result<Secret> {
-    find(CKM_ML_KEM)?.decapsulate.unwrap()(private, Params::None, ciphertext)
+    find(CKM_ML_KEM)?.decapsulate.unwrap()(private, Params::None, ciphertext)?.bytes_for_test(None)
 }
 
 #[test]
@@ -64,7 +65,11 @@ fn ml_kem_matches_wycheproof_vectors() {
                 );
                 let public = test.encaps_key.as_ref();
                 let Some(ciphertext) = &test.ct else {
-                    let made = key.map(|key| key.ml_kem_private().unwrap().public().unwrap());
+                    let made = key.map(|key| {
+                        strongroom_crypto::pkcs8::public_bits(key.object().bytes(CKA_PUBLIC_KEY_INFO))
+                            .unwrap()
+                            .to_vec()
+                    });
                     assert_eq!(made.is_ok_and(|made| made[..] == public.unwrap()[..]), good, "{what}");
                     seen += 1;
                     continue;
@@ -145,7 +150,7 @@ fn invalid_imported_keys_are_rejected() {
 fn wrapping_preserves_the_seed() {
     for set in PARAMETER_SETS {
         let private = generate_ml_kem_pair(set).1;
-        let bytes = wrapping::encode_for_wrapping(&private).unwrap();
+        let bytes = encode_for_test(&private).unwrap();
         let material =
             crate::mechanism::import::parse_key_material(CKO_PRIVATE_KEY, CKK_ML_KEM, &bytes).unwrap();
         let back = key_with_material(object(CKO_PRIVATE_KEY, CKK_ML_KEM, &[]), material);

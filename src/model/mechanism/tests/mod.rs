@@ -17,10 +17,17 @@ mod tls12;
 mod wycheproof;
 
 use super::import::validate_import;
-use super::sample_params::gcm;
+use super::sample_params::{derive_bytes, gcm};
 use super::*;
+use crate::flows::payload::encode_for_test;
 use crate::object::{AttributeShape, attribute};
 use std::sync::LazyLock;
+
+impl Key {
+    fn value(&self) -> &[u8] {
+        self.object().material_for_test(CKA_VALUE)
+    }
+}
 
 /// Decodes a hexadecimal string, ignoring white space.
 fn hex(text: &str) -> Vec<u8> {

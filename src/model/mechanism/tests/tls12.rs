@@ -10,7 +10,8 @@ const MASTER_SECRET_HEX: &str =
     "202c88c00f84a17a20027079604787461176455539e705be730890602c289a5001e34eeb3a043e5d52a65e66125188bf";
 
 fn derive(id: u64, key: &Arc<Key>, params: Params) -> Vec<u8> {
-    find(id).unwrap().derive.unwrap()(key, params, Some(128)).unwrap().to_vec()
+    let length = (id == CKM_TLS_KDF).then_some(128);
+    derive_bytes(find(id).unwrap(), key, &params, length).unwrap().to_vec()
 }
 
 fn build_tls_secret_params(seed: &[&[u8]]) -> Params {
@@ -62,7 +63,7 @@ fn only_a_valid_protocol_version_is_returned() {
 #[test]
 fn finished_labels_cannot_derive_keys() {
     let (key, row) = (secret_key(CKK_GENERIC_SECRET, &hex(MASTER_SECRET_HEX)), find(CKM_TLS_KDF).unwrap());
-    let derive = |seed: &[&[u8]]| row.derive.unwrap()(&key, build_tls_secret_params(seed), Some(32));
+    let derive = |seed: &[&[u8]]| derive_bytes(row, &key, &build_tls_secret_params(seed), Some(32));
     for server in [true, false] {
         let params = Params::TlsMac { hash: Hash::Sha256, length: 32, server };
         let shown = sign(CKM_TLS_MAC, &key, params, b"the handshake").unwrap();

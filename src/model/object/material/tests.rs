@@ -47,7 +47,7 @@ fn secret_values_are_not_among_the_attributes() {
     let decoded = Object::decode(&key.encode_with_material()).unwrap();
     assert_eq!(decoded, key);
     for mut key in [key, decoded, Key::new(listed).object().clone()] {
-        assert_eq!(key.material_for_mechanism(CKA_VALUE), [7; 32]);
+        assert_eq!(key.material_for_test(CKA_VALUE), [7; 32]);
         assert_eq!((key.get(CKA_VALUE), key.bytes(CKA_VALUE)), (None, &[][..]));
         assert!(key.attributes().iter().all(|(kind, _)| *kind != CKA_VALUE));
         assert!(!format!("{key:?}").contains("7, 7"));
@@ -89,7 +89,7 @@ fn session_copy_gets_material_only_from_the_key_it_was_made_from() {
     let copy = session_copy_of(&key);
     assert!(!copy.has_material());
     assert_eq!(reveal(&copy, CKA_VALUE), Err(Error::AttributeSensitive));
-    assert_eq!(join_session_copy(&copy, &key, HASH_KEY).unwrap().material_for_mechanism(CKA_VALUE), [7; 32]);
+    assert_eq!(join_session_copy(&copy, &key, HASH_KEY).unwrap().material_for_test(CKA_VALUE), [7; 32]);
     assert_eq!(key.unique_id(), other.unique_id());
     assert_eq!(join_session_copy(&copy, &other, HASH_KEY), None);
     let mut retyped = key.clone();

@@ -7,6 +7,7 @@ use super::{
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::AllowedSwitches;
+use strongroom_model::flows::MIN_HIDDEN_LENGTH;
 use strongroom_model::mechanism::{self, Key, Mechanism, ParamShape, tls12};
 use strongroom_model::object::{Template, Value};
 
@@ -56,16 +57,15 @@ pub(crate) fn restrict_intermediate_key_template(
     merge_required_attributes(template, &imposed)
 }
 
-/// The minimum length of a derived key, in bytes (112 bits). An attacker could brute-force a shorter key, and use
-/// CKA_CHECK_VALUE to confirm the guess.
+/// The minimum length of a derived key under the switch `short_derived_keys`, in bytes (112 bits). Without the switch,
+/// `flows` demands more.
 const MIN_DERIVED_KEY_LENGTH: usize = 14;
 
 /// Checks that a key of `length` bytes may be derived from `source`. The length must be a multiple of `unit`; `None`
 /// means the mechanism's full output.
 ///
-/// A short derived key is a prefix of a longer one, so very short keys would reveal a long key byte by byte. Two keys
-/// whose lengths differ by one byte are unsafe too. The attacker appends a guessed byte to the shorter key, derives
-/// from both keys, and knows that the guess is right when the results match.
+/// A short derived key is a prefix of a longer one. If the new key can be data of another derivation (`keys_as_data`),
+/// an attacker appends a guessed byte to it, and compares the result with that of a key which is one byte longer.
 pub(crate) fn check_derived_length(
     allowed: AllowedSwitches,
     source: &Key,
@@ -78,8 +78,8 @@ pub(crate) fn check_derived_length(
         return Ok(());
     }
     let reason = format!(
-        "a key derived from a sensitive or non-extractable key must have at least 112 bits, and in this case a \
-         multiple of {unit} bytes"
+        "a key derived from a sensitive or non-extractable key must have at least {MIN_HIDDEN_LENGTH} bytes \
+         ({MIN_DERIVED_KEY_LENGTH} with `short_derived_keys`), and in this case a multiple of {unit}"
     );
     reject_if_enforced(allowed, Rule::LongDerived, Error::KeySizeRange, reason)
 }

@@ -5,6 +5,7 @@
 //! therefore only grows, and the search runs to a fixed point with no bound on the number of calls. `keys` models keys
 //! and calls, `facts` the deductions, `leaks` what mechanisms reveal, and `trace` prints the calls of an attack.
 //!
+//! It covers usages and copies. It treats ciphers as black boxes, and ignores what `flows.rs` refuses besides.
 //! Usage flags are taken at face value. The only cryptographic assumptions are that a cipher hides what it wraps, and
 //! that signing reveals the MAC. Everything about a mechanism comes from the mechanism table or from calling it. To add
 //! a kind of key, see `kinds`. To add a kind of derivation, see `Derivation` and its calls in `keys`.
@@ -103,12 +104,19 @@ fn default_rules_leak_no_key_with_individual_usages() {
 }
 
 /// Checks that the search finds an attack for each `[slot.allow]` switch. The switches for weak RSA keys and triple DES
-/// are exempt, because those keys are broken by offline computation, which the search does not model.
+/// are exempt, because those keys are broken by offline computation, which the search does not model. The attacks under
+/// `keys_as_data` and `short_derived_keys` need a cipher's mathematics; the tests of roles and of pieces find those.
 #[test]
 #[ignore = "15 s without optimisation: ci/test slow-unit"]
 fn each_switch_enables_an_attack() {
     for switch in AllowSwitch::ALL {
-        let outside = matches!(switch, AllowSwitch::WeakRsaKeys | AllowSwitch::TripleDes);
+        let outside = matches!(
+            switch,
+            AllowSwitch::WeakRsaKeys
+                | AllowSwitch::TripleDes
+                | AllowSwitch::KeysAsData
+                | AllowSwitch::ShortDerivedKeys
+        );
         let attack_trace = find_attack(AttributeSetTable::new(
             AllowedSwitches::default().with_switch(*switch),
             SearchGranularity::Coarse,

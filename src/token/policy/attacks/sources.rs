@@ -10,6 +10,7 @@ use strongroom_model::mechanism::approval::FipsService;
 use strongroom_model::mechanism::{Key, Mechanism, Params, tls12};
 use strongroom_model::object::template::{CallerRole, ObjectBuilder, Origin, merge_templates};
 use strongroom_model::object::{AttributeType, Object, Template, Value};
+use strongroom_model::recipe::MIN_HMAC_BLOCK_SIZE;
 
 /// The input keys of one derivation.
 pub struct DerivationSources<K> {
@@ -48,9 +49,6 @@ pub fn reveals_sources(mechanism: &Mechanism, params: &Params, length: Option<u6
         || params.prf_key_input().is_some_and(|over| over.is_cipher_mac)
 }
 
-/// The smallest HMAC block size in bytes. HMAC replaces a key longer than a block with its digest.
-const MIN_HMAC_BLOCK_SIZE: usize = 64;
-
 impl<K: Deref<Target = Key>> DerivationSources<K> {
     /// Collects the input keys of a derivation, and checks the key-protection rules that do not depend on the new key's
     /// template.
@@ -66,7 +64,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
             Params::Hkdf { extract, expand, .. } => *extract && !expand,
             // These mechanisms hash the base key. For a long key, that digest is what HMAC uses in its place.
             Params::None | Params::MacLength(_) => {
-                base.object().value_length().unwrap_or(0) > MIN_HMAC_BLOCK_SIZE
+                base.class() == CKO_SECRET_KEY && base.size() > MIN_HMAC_BLOCK_SIZE
             }
             // With a cipher-based MAC, an attacker who knows the cipher key can choose data that cancels out, leaving a
             // value that depends on the source key alone.
@@ -269,14 +267,11 @@ fn inherit_protection(template: Template, part: &Key) -> Result<Template> {
 const MAX_DERIVED_KEY_LENGTH: usize = 1 << 16;
 
 fn validate_requested_length(requested: Option<u64>) -> Result<Option<usize>> {
-    let validate_requested_length = requested
-        .map(|validate_requested_length| usize::try_from(validate_requested_length).unwrap_or(usize::MAX));
-    if validate_requested_length.is_some_and(|validate_requested_length| {
-        validate_requested_length == 0 || validate_requested_length > MAX_DERIVED_KEY_LENGTH
-    }) {
+    let length = requested.map(|length| usize::try_from(length).unwrap_or(usize::MAX));
+    if length.is_some_and(|length| length == 0 || length > MAX_DERIVED_KEY_LENGTH) {
         return Err(Error::AttributeValueInvalid);
     }
-    Ok(validate_requested_length)
+    Ok(length)
 }
 
 /// Copies the base key's values for the flags in `kinds` into the template, unless the template or CKA_DERIVE_TEMPLATE

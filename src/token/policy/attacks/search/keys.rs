@@ -18,7 +18,7 @@ use std::sync::Arc;
 use strongroom_crypto::Hash;
 use strongroom_crypto::sp800_108::IntegerFormat;
 use strongroom_model::config::AllowedSwitches;
-use strongroom_model::mechanism::params::{BytesOrKey, Ike, Kdf, KdfField, KeyInput, Prf};
+use strongroom_model::mechanism::params::{BytesOrKey, Ike, Kdf, KdfField, Prf};
 use strongroom_model::mechanism::{self, Key, KeyMaterial, Mechanism, Params};
 use strongroom_model::object::template::{self, CallerRole, ObjectBuilder, Origin};
 use strongroom_model::object::{Object, Template, Value, version};
@@ -167,8 +167,7 @@ fn derivation_calls(derivation: Derivation) -> Vec<DerivationCall> {
         Params::Kdf(Kdf { prf, fields, initial: vec![], additional_keys: vec![], lengths: vec![] })
     };
     let (hmac, counter) = (Prf::Hmac(Hash::Sha256), Some(IntegerFormat { little_endian: false, bytes: 4 }));
-    let input = KeyInput::of(&Key::new(Object::new(vec![(CKA_VALUE, Value::Bytes(vec![7; 32]))])));
-    let (chosen, hidden) = (|| BytesOrKey::Bytes(vec![5; 32]), || BytesOrKey::Value(input.clone()));
+    let (chosen, hidden) = (|| BytesOrKey::Bytes(vec![5; 32]), || BytesOrKey::Input(0));
     let counted = |prf| kdf(prf, counter, chosen());
     match derivation {
         Derivation::Expand => vec![

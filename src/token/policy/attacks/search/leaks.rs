@@ -10,7 +10,7 @@ use strongroom_crypto::Hash;
 use strongroom_crypto::sp800_108::IntegerFormat;
 use strongroom_model::config::AllowedSwitches;
 use strongroom_model::mechanism::params::{BytesOrKey, Ike, Kdf, KdfField, Prf};
-use strongroom_model::mechanism::sample_params::sample_params_for;
+use strongroom_model::mechanism::sample_params::{derive_bytes, sample_params_for};
 use strongroom_model::mechanism::{self, Key, Mechanism, ParamShape, Params};
 use strongroom_model::object::{Object, Value};
 
@@ -70,7 +70,6 @@ fn reuses_keystream(row: &Mechanism, under: &Arc<Key>) -> Option<bool> {
 /// Tries a derivation with various parameters. For each accepted call, reports whether the output contains bits of the
 /// base key verbatim, which shows when flipping one input bit changes only a few output bits.
 fn probe_derivation(row: &Mechanism, key_type: u64) -> impl Iterator<Item = (Params, Option<usize>, bool)> {
-    let derive = row.derive;
     let mut flipped = PLAINTEXT;
     flipped[3] ^= 1;
     let counter = KdfField::Iteration(Some(IntegerFormat { little_endian: false, bytes: 4 }));
@@ -88,7 +87,7 @@ fn probe_derivation(row: &Mechanism, key_type: u64) -> impl Iterator<Item = (Par
     let lengths = [Some(16), Some(4), None];
     let calls = texts.into_iter().flat_map(move |text| lengths.map(|length| (text.clone(), length)));
     calls.filter_map(move |(text, length)| {
-        let made = |value: &[u8]| derive?(&create_secret_key(key_type, value), text.clone(), length).ok();
+        let made = |value: &[u8]| derive_bytes(row, &create_secret_key(key_type, value), &text, length).ok();
         let (one, other) = (made(&PLAINTEXT)?, made(&flipped)?);
         let differ: u32 = one.iter().zip(&other[..]).map(|(one, other)| (one ^ other).count_ones()).sum();
         Some((text, length, (1..=4).contains(&differ)))
