@@ -16,7 +16,8 @@ use strongroom_client::admin::Session;
 use strongroom_crypto::{Curve, Edwards, Hash, Montgomery};
 use strongroom_keyfile::names::curve_name;
 use strongroom_keyfile::pem;
-use strongroom_model::object::attribute::{AttributeType, Value};
+use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_RECIPE_UNMET, Value};
+use strongroom_model::recipe::Requirement;
 use strongroom_model::token::Handle;
 use strongroom_operations::key::approvers::NamedApprovers;
 use strongroom_operations::key::find::{build_ambiguous_name_error, find_by_name};
@@ -63,9 +64,27 @@ pub(crate) struct KeyDetails {
     allowed_mechanisms: String,
     check_value: String,
     #[serde(flatten)]
+    recipe: Option<RecipeDetails>,
+    #[serde(flatten)]
     closed: Option<ClosedKeyDetails>,
     /// The URI by which programs name the key (RFC 7512).
     uri: String,
+}
+
+/// Whether a key that can unwrap, agree, decapsulate or derive meets its recipe, so that its children are protected.
+#[derive(Serialize)]
+struct RecipeDetails {
+    meets_recipe: bool,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    recipe_needs: String,
+}
+
+impl RecipeDetails {
+    fn from_unmet_requirements(unmet: u64) -> RecipeDetails {
+        let needs = Requirement::ALL.into_iter().filter(|requirement| unmet & requirement.bit() != 0);
+        let needs: Vec<_> = needs.map(Requirement::description).collect();
+        RecipeDetails { meets_recipe: unmet == 0, recipe_needs: needs.join("; ") }
+    }
 }
 
 /// What only a closed key has.
@@ -133,7 +152,7 @@ fn build_pkcs11_uri(reader: &DescribedKey<'_>) -> Result<String, Failure> {
 }
 
 /// The attributes that `key info` reads in one call, besides the [`KEY_USAGES`].
-const INFO_ATTRIBUTES: [AttributeType; 22] = [
+const INFO_ATTRIBUTES: [AttributeType; 23] = [
     CKA_ALLOWED_MECHANISMS,
     CKA_ALWAYS_SENSITIVE,
     CKA_CHECK_VALUE,
@@ -153,6 +172,7 @@ const INFO_ATTRIBUTES: [AttributeType; 22] = [
     CKA_PUBLIC_KEY_INFO,
     CKA_SENSITIVE,
     CKA_START_DATE,
+    CKA_STRONGROOM_RECIPE_UNMET,
     CKA_TRUSTED,
     CKA_VALUE_LEN,
     CKA_WRAP_WITH_TRUSTED,
@@ -241,6 +261,7 @@ pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handl
     }
     let output = Output::record(KeyDetails {
         row,
+        recipe: reader.number(CKA_STRONGROOM_RECIPE_UNMET).map(RecipeDetails::from_unmet_requirements),
         closed,
         key_type: reader.key_type(),
         size: reader.size(),

@@ -87,7 +87,7 @@ impl Calls for LocalSession {
     }
 
     fn attributes(&self, object: Handle, kinds: Vec<AttributeType>) -> Result<AttributeResults> {
-        self.run_with_access(|token, access| token.attributes(access, object, &kinds))
+        self.run_with_access(|token, access| token.attributes_for_command(access, object, &kinds))
     }
 
     fn page(

@@ -38,9 +38,11 @@ use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{
-    self, AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH,
+    self, AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RECIPE_UNMET,
+    CKA_STRONGROOM_SHARED_WITH,
 };
 use strongroom_model::object::{Object, Template, Value};
+use strongroom_model::recipe;
 use strongroom_model::token::Handle;
 use strongroom_store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
@@ -215,6 +217,21 @@ impl Token {
         let (found, key) = self.resolve_handle(access, handle)?;
         let key = self.join_for_reading(access, handle, key);
         Ok(kinds.iter().map(|kind| self.read_attribute(access, found.as_ref(), &key, *kind)).collect())
+    }
+
+    /// Like [`Token::attributes`], but also knows `CKA_STRONGROOM_RECIPE_UNMET`, which only a parent key has.
+    pub fn attributes_for_command(
+        &self,
+        access: Access<'_>,
+        handle: Handle,
+        kinds: &[AttributeType],
+    ) -> Result<Vec<Result<Value>>> {
+        let mut values = self.attributes(access, handle, kinds)?;
+        if let Some(position) = kinds.iter().position(|kind| *kind == CKA_STRONGROOM_RECIPE_UNMET) {
+            let unmet = recipe::unmet_requirements(&self.resolve_handle(access, handle)?.1);
+            values[position] = unmet.map(Value::Ulong).ok_or(Error::AttributeTypeInvalid);
+        }
+        Ok(values)
     }
 
     /// Implements `C_DestroyObject`.
