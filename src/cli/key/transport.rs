@@ -18,7 +18,7 @@ use strongroom_crypto::Secret;
 use strongroom_crypto::pkcs8::{self, PublicKey};
 use strongroom_keyfile::read::{self, KeyFileContent, KeyFileItem};
 use strongroom_model::mechanism::Key;
-use strongroom_model::object::{Object, Value, text};
+use strongroom_model::object::{Object, Value, text, transport};
 use strongroom_operations::key::names::argument;
 use strongroom_operations::key::state::date_days_from_now;
 use strongroom_operations::key::template;
@@ -82,7 +82,9 @@ impl Run for TransportCommand {
             (CKA_START_DATE, Value::Date(Some(date_days_from_now(0)))),
             (CKA_END_DATE, Value::Date(Some(last))),
         ];
-        let both = [vec![text(CKA_LABEL, label), (CKA_ID, id)], dates.to_vec()].concat();
+        let both =
+            [vec![text(CKA_LABEL, label), (CKA_ID, id), transport::allowed_mechanisms()], dates.to_vec()]
+                .concat();
         let mut public = [both.clone(), not(&[CKA_ENCRYPT, CKA_VERIFY, CKA_VERIFY_RECOVER])].concat();
         public.extend([(CKA_WRAP, Value::Bool(true)), (CKA_MODULUS_BITS, Value::Ulong(bits))]);
         let mut private = [both, not(&[CKA_DECRYPT, CKA_SIGN, CKA_EXTRACTABLE])].concat();

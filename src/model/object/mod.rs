@@ -17,6 +17,7 @@ pub mod rules;
 pub mod search;
 pub mod session_copy;
 pub mod template;
+pub mod transport;
 pub mod trust;
 pub mod unique_id;
 pub mod validity;
