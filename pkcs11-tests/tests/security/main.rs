@@ -9,6 +9,7 @@ mod closed_keys;
 mod concurrent_logins;
 mod core_dumps;
 mod covered_acts;
+mod flows;
 mod hidden_records;
 mod incident_response;
 mod key_sharing;

@@ -1,0 +1,106 @@
+//! A transport key receives RSA-AES, and gives nobody the AES key in the first half of it.
+
+use super::{Program, secret_key};
+use cryptoki_sys::*;
+use pkcs11_tests::cli::{RunCommand, run_for_json, strongroom};
+use pkcs11_tests::derivation::leak_copy;
+use pkcs11_tests::keys::{Attribute, bytes, no, number, set, template, yes};
+use pkcs11_tests::params::with;
+use pkcs11_tests::{Result, call, fixture};
+use std::process::Command;
+
+impl Program {
+    pub(super) fn find_private_key(&self, label: &str) -> CK_OBJECT_HANDLE {
+        let wanted = [number(CKA_CLASS, CKO_PRIVATE_KEY), bytes(CKA_LABEL, label.as_bytes())];
+        self.module.find(self.session, &wanted).expect("a search")[0]
+    }
+
+    /// Makes a pair as `key transport create` of 0.5.0 does, if it gets the same dates.
+    fn generate_unwrapping_pair(&self, label: &str, dates: &[Attribute]) -> CK_OBJECT_HANDLE {
+        let both = [&[yes(CKA_TOKEN), bytes(CKA_LABEL, label.as_bytes())], dates].concat();
+        let public =
+            [&both[..], &[number(CKA_MODULUS_BITS, 3072), yes(CKA_WRAP), no(CKA_ENCRYPT), no(CKA_VERIFY)]]
+                .concat();
+        let private =
+            [&both[..], &[yes(CKA_UNWRAP), no(CKA_DECRYPT), no(CKA_SIGN), no(CKA_EXTRACTABLE)]].concat();
+        let pair = self.module.generate_pair(self.session, CKM_RSA_PKCS_KEY_PAIR_GEN, &public, &private);
+        pair.expect("a key pair").private
+    }
+
+    fn unwrap_first_half(&self, key: CK_OBJECT_HANDLE, wrapped: &[u8]) -> Result<CK_OBJECT_HANDLE> {
+        let oaep = CK_RSA_PKCS_OAEP_PARAMS {
+            hashAlg: CKM_SHA256,
+            mgf: CKG_MGF1_SHA256,
+            source: CKZ_DATA_SPECIFIED,
+            pSourceData: leak_copy::<u8>(&[]).cast(),
+            ulSourceDataLen: 0,
+        };
+        let decrypts = [&secret_key(CKK_AES)[..], &[yes(CKA_DECRYPT)]].concat();
+        self.module.unwrap(self.session, with(CKM_RSA_PKCS_OAEP, oaep), key, &wrapped[..384], &decrypts)
+    }
+}
+
+/// Wraps a new EC key for a transport key, imports it, and returns the wrapped file.
+fn import_through(label: &str) -> Vec<u8> {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut openssl = Command::new("openssl");
+    openssl.args(["genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256", "-out", "ca.pem"]);
+    openssl.current_dir(&directory).expect_success();
+    let import =
+        ["key", "import", "wrapped", "ca.wrapped", "--transport", label, "--key-type-class", "ec-private"];
+    for arguments in [
+        &["key", "transport", "export", label, "--out", "way.pem"][..],
+        &["key", "wrap-for", "way.pem", "ca.pem", "--out", "ca.wrapped"],
+        &[&import[..], &["--label", &format!("through {label}")]].concat(),
+    ] {
+        strongroom(&fixture().config, arguments).current_dir(&directory).expect_success();
+    }
+    std::fs::read(directory.path().join("ca.wrapped")).expect("the wrapped key")
+}
+
+fn today() -> Vec<u8> {
+    Command::new("date").args(["-u", "+%Y%m%d"]).expect_success().trim().into()
+}
+
+#[test]
+fn a_new_transport_key_refuses_oaep() {
+    let program = Program::new();
+    run_for_json(&fixture().config, &["key", "transport", "create", "--label", "new"]);
+    let wrapped = import_through("new");
+    assert_eq!(
+        program.unwrap_first_half(program.find_private_key("new"), &wrapped),
+        Err(CKR_MECHANISM_INVALID)
+    );
+}
+
+#[test]
+fn a_transport_key_of_an_earlier_release_refuses_oaep_whatever_its_owner_changes() {
+    let program = Program::new();
+    let (module, session) = (program.module, program.session);
+    let dates = [bytes(CKA_START_DATE, &today()), bytes(CKA_END_DATE, b"29990101")];
+    let key = program.generate_unwrapping_pair("earlier", &dates);
+    let wrapped = import_through("earlier");
+    let mut keys = vec![key];
+    for place in [yes(CKA_TOKEN), no(CKA_TOKEN)] {
+        let changes = [place, bytes(CKA_LABEL, b"copy"), bytes(CKA_START_DATE, b"")];
+        let (mut changes, mut copy) = (template(&changes), 0);
+        assert_eq!(call!(module, C_CopyObject, session, key, changes.as_mut_ptr(), 3, &mut copy), CKR_OK);
+        keys.push(copy);
+    }
+    for date in [CKA_START_DATE, CKA_END_DATE] {
+        for key in &keys {
+            assert_eq!(set(module, session, *key, date, b""), CKR_OK);
+            assert_eq!(program.unwrap_first_half(*key, &wrapped), Err(CKR_MECHANISM_INVALID));
+        }
+    }
+}
+
+#[test]
+fn other_unwrapping_pairs_keep_oaep() {
+    let program = Program::new();
+    let end = bytes(CKA_END_DATE, b"29990101");
+    for (label, dates) in [("own", vec![]), ("dated", vec![bytes(CKA_START_DATE, b"20200101"), end])] {
+        let key = program.generate_unwrapping_pair(label, &dates);
+        program.unwrap_first_half(key, &import_through(label)).expect("OAEP");
+    }
+}
