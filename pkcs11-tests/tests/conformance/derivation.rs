@@ -6,8 +6,8 @@ use cryptoki_sys::*;
 use pkcs11_tests::derivation::{
     HKDF, byte_array_field, counter, dkm_length_field, field, iteration_variable, kdf, sp800_108,
 };
-use pkcs11_tests::keys::{Attribute, bytes, no, number, template, template_attribute, yes};
-use pkcs11_tests::params::{mechanism, with};
+use pkcs11_tests::keys::{Attribute, P256, bytes, no, number, sign, template, template_attribute, yes};
+use pkcs11_tests::params::{any_mechanism, mechanism, with};
 use pkcs11_tests::{Fixture, Module, Result, call, check, relaxed_fixture as fixture};
 use std::ptr::null_mut;
 
@@ -347,4 +347,15 @@ fn pbkdf2_accepts_both_parameter_structures() {
         assert_eq!(make(with(CKM_PKCS5_PBKD2, wrong)), Err(CKR_MECHANISM_PARAM_INVALID));
     }
     check(call!(module, C_CloseSession, session)).expect("close");
+}
+
+/// C_DeriveKey has no step at which a context-specific login could happen. docs/reference/pkcs11.md says so.
+#[test]
+fn always_authenticate_does_not_cover_key_agreement() {
+    let (_, module, session) = open_session();
+    let private = [yes(CKA_ALWAYS_AUTHENTICATE), yes(CKA_SIGN)];
+    let pair = module.generate_pair(session, CKM_EC_KEY_PAIR_GEN, &[bytes(CKA_EC_PARAMS, P256)], &private);
+    let key = pair.expect("a key pair").private;
+    module.derive(session, any_mechanism(CKM_ECDH1_DERIVE), key, &[]).expect("a shared secret");
+    assert_eq!(sign(module, session, key), CKR_USER_NOT_LOGGED_IN);
 }

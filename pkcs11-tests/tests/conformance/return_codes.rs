@@ -2,7 +2,9 @@
 //! application could notice.
 
 use cryptoki_sys::*;
-use pkcs11_tests::keys::{Attribute, ED25519, KeyPairHandles, P256, X25519, bytes, number, template, yes};
+use pkcs11_tests::keys::{
+    Attribute, ED25519, KeyPairHandles, P256, X25519, bytes, no, number, template, yes,
+};
 use pkcs11_tests::params::mechanism;
 use pkcs11_tests::{Fixture, PIN, Result, call, check, fixture};
 use std::ptr::null_mut;
@@ -180,11 +182,14 @@ fn key_wrap_accepts_keys_of_any_length() {
 }
 
 /// C_WrapKey with a token-generated nonce (§6.13.5, §6.13.6), including nonce lengths that CCM allows and GCM does not.
+/// Those wrap only a readable key.
 #[test]
 fn wrap_parameters_support_token_generated_nonce() {
     let (at, session) = open_fixture_session();
     let (module, under) = (&at.module, at.module.aes_wrapping_key(session));
-    let key = module.generate_aes_key(session);
+    let hidden = module.generate_aes_key(session);
+    let readable = [number(CKA_VALUE_LEN, 32), yes(CKA_ENCRYPT), yes(CKA_EXTRACTABLE), no(CKA_SENSITIVE)];
+    let readable = module.generate(session, CKM_AES_KEY_GEN, &readable).expect("a readable key");
     for (kind, length) in [(CKM_AES_GCM, 12), (CKM_AES_CCM, 12), (CKM_AES_CCM, 7), (CKM_AES_CCM, 11)] {
         let (mut nonce, mut aad) = (vec![0u8; length], b"header".to_vec());
         let (place, size) = (nonce.as_mut_ptr(), length as CK_ULONG);
@@ -213,6 +218,10 @@ fn wrap_parameters_support_token_generated_nonce() {
         };
         let mut with =
             CK_MECHANISM { mechanism: kind, pParameter: parameter, ulParameterLen: size as CK_ULONG };
+        let key = if length < 12 { readable } else { hidden };
+        if length < 12 {
+            assert_eq!(wrap_key(at, session, &mut with, under, hidden), Err(CKR_MECHANISM_PARAM_INVALID));
+        }
         let sealed = wrap_key(at, session, &mut with, under, key).expect("C_WrapKey");
         assert_eq!(sealed.len(), 32 + 16, "the tag comes after the key");
         assert_ne!(nonce, vec![0; length], "{kind:#x}");

@@ -5,7 +5,7 @@ use cryptoki_sys::*;
 use pkcs11_tests::forked::ForkedChild;
 use pkcs11_tests::keys::{P256, bytes, no, number, yes};
 use pkcs11_tests::model_based::user::hex;
-use pkcs11_tests::params::without_parameter;
+use pkcs11_tests::params::{mechanism, without_parameter};
 use pkcs11_tests::{Module, PIN, RW, SO_PIN, call, cheap_config, role};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -48,6 +48,7 @@ fn role_client() {
     assert_eq!(call!(module, C_Login, session, CKU_USER, pin, length), CKR_OK);
     make_object_calls(&module, session);
     make_crypto_calls(&module, session);
+    make_calls_outside_the_flows(&module, session);
     make_calls_in_forked_children(&module, session);
     assert_eq!(call!(module, C_GetSessionInfo, 4711, null_mut()), CKR_SESSION_HANDLE_INVALID);
     assert_eq!(call!(module, C_AsyncGetID, 1, null_mut(), null_mut()), CKR_ARGUMENTS_BAD);
@@ -108,6 +109,20 @@ fn make_object_calls(module: &Module, session: CK_SESSION_HANDLE) {
     );
     assert_eq!(call!(module, C_Encrypt, session, data, size, out.as_mut_ptr(), &mut length), CKR_OK);
     println!("secret {}", hex(&out[..8]));
+}
+
+fn make_calls_outside_the_flows(module: &Module, session: CK_SESSION_HANDLE) {
+    let root = module.generate_derivation_key(session);
+    for (kind, length, code) in [
+        (CKM_IKE2_PRF_PLUS_DERIVE, 32, CKR_KEY_FUNCTION_NOT_PERMITTED),
+        (CKM_HKDF_DERIVE, 15, CKR_KEY_SIZE_RANGE),
+        (CKM_SP800_108_COUNTER_KDF, 33, CKR_KEY_SIZE_RANGE),
+    ] {
+        assert_eq!(
+            module.derive(session, mechanism(kind), root, &[number(CKA_VALUE_LEN, length)]),
+            Err(code)
+        );
+    }
 }
 
 fn make_crypto_calls(module: &Module, session: CK_SESSION_HANDLE) {
@@ -209,6 +224,11 @@ fn parse_trace_calls(text: &str) -> Vec<&str> {
 }
 
 const EXPECTED_TRACE_FRAGMENTS: &[&str] = &[
+    "so CKM_IKE2_PRF_PLUS_DERIVE may not use it as data (combine two keys with HKDF, one of them as its salt; if that is \
+     impossible, set `keys_as_data = true` in [slot.allow])",
+    "must have at least 16 bytes, not 15 (derive whole blocks, or at least 16 bytes with HKDF; if that is impossible, set \
+     `short_derived_keys = true` in [slot.allow])",
+    "a hidden key of 33 bytes would take only 1 from its last block of 32",
     "C_GetInterface(pInterfaceName=Some(\"PKCS 11\"), pVersion=3.2, ppInterface=*, flags=0x0) = CKR_OK",
     "C_Initialize(pInitArgs=NULL) = CKR_OK",
     "C_InitToken(slotID=0, pPin=*, ulPinLen=*, pLabel=\"test                            \") = CKR_OK",

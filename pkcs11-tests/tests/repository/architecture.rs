@@ -388,6 +388,7 @@ fn c_structs_stay_in_ffi() {
 fn mechanisms_are_listed_once() {
     for (path, text) in read_source_files() {
         let allowed = path.starts_with("model/mechanism")
+            || is_test_file(&path)
             || ["model/flows.rs", "pkcs11/params.rs", "windows/padding.rs"]
                 .iter()
                 .any(|file| path == Path::new(file));

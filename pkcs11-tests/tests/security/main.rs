@@ -21,6 +21,7 @@ mod password_reset;
 mod permissions;
 mod revocation;
 mod secure_deletion;
+mod short_keys;
 mod trusted_keys;
 mod two_person_model;
 mod unusual_names;
