@@ -50,8 +50,8 @@ rules! {
      can compute the same output";
     RootStaysTold = Loosening: "A sensitive or non-extractable derivation key cannot drop all the usages that may already have revealed its \
      derived keys";
-    LongDerived = Loosening: "A key derived from a sensitive or non-extractable key must have at least 112 bits, and its length must be a \
-     multiple of a step that depends on the mechanism";
+    LongDerived = Loosening: "A key derived from a sensitive or non-extractable key must have at least 112 bits even with short_derived_keys, and its \
+     length must be a multiple of a step that depends on the mechanism";
     NoData = Loosening: "A data object cannot be derived from a sensitive or non-extractable key";
     NoCopyByCut = JoinedKeys: "IKEv1 derivation without a seed cannot be used to copy part of a sensitive or non-extractable key";
 }

@@ -7,6 +7,8 @@
 //! appropriate function.
 
 mod derivation;
+#[cfg(test)]
+mod promise_page;
 mod rule;
 #[cfg(test)]
 mod search;
