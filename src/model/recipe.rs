@@ -11,7 +11,7 @@ use cryptoki_sys::*;
 
 /// What a recipe requires of a parent. The numbers are positions in a bit mask on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Requirement {
+pub enum RecipeRequirement {
     Unextractable = 0,
     UnwrapAlone = 1,
     OneMechanism = 2,
@@ -21,15 +21,15 @@ pub enum Requirement {
     NoIntermediateKeys = 6,
 }
 
-impl Requirement {
-    pub const ALL: [Requirement; 7] = [
-        Requirement::Unextractable,
-        Requirement::UnwrapAlone,
-        Requirement::OneMechanism,
-        Requirement::DeriveTemplateHides,
-        Requirement::DecapsulateTemplateHides,
-        Requirement::DeriveTemplateFixesUsages,
-        Requirement::NoIntermediateKeys,
+impl RecipeRequirement {
+    pub const ALL: [RecipeRequirement; 7] = [
+        RecipeRequirement::Unextractable,
+        RecipeRequirement::UnwrapAlone,
+        RecipeRequirement::OneMechanism,
+        RecipeRequirement::DeriveTemplateHides,
+        RecipeRequirement::DecapsulateTemplateHides,
+        RecipeRequirement::DeriveTemplateFixesUsages,
+        RecipeRequirement::NoIntermediateKeys,
     ];
 
     pub const fn bit(self) -> u64 {
@@ -38,19 +38,21 @@ impl Requirement {
 
     pub const fn description(self) -> &'static str {
         match self {
-            Requirement::Unextractable => "CKA_EXTRACTABLE false",
-            Requirement::UnwrapAlone => "no usage besides CKA_UNWRAP",
-            Requirement::OneMechanism => "one authenticated mechanism in CKA_ALLOWED_MECHANISMS",
-            Requirement::DeriveTemplateHides => {
+            RecipeRequirement::Unextractable => "CKA_EXTRACTABLE false",
+            RecipeRequirement::UnwrapAlone => "no usage besides CKA_UNWRAP",
+            RecipeRequirement::OneMechanism => "one authenticated mechanism in CKA_ALLOWED_MECHANISMS",
+            RecipeRequirement::DeriveTemplateHides => {
                 "a CKA_DERIVE_TEMPLATE that hides the secret and fixes its length"
             }
-            Requirement::DecapsulateTemplateHides => {
+            RecipeRequirement::DecapsulateTemplateHides => {
                 "a CKA_DECAPSULATE_TEMPLATE that hides the secret and fixes its length"
             }
-            Requirement::DeriveTemplateFixesUsages => {
+            RecipeRequirement::DeriveTemplateFixesUsages => {
                 "a CKA_DERIVE_TEMPLATE that fixes one kind of usage and forbids export"
             }
-            Requirement::NoIntermediateKeys => "CKA_ALLOWED_MECHANISMS without HKDF and the hash derivations",
+            RecipeRequirement::NoIntermediateKeys => {
+                "CKA_ALLOWED_MECHANISMS without HKDF and the hash derivations"
+            }
         }
     }
 }
@@ -72,16 +74,18 @@ pub fn unmet_requirements(key: &Key) -> Option<u64> {
     let derives = can(CKA_DERIVE, |mechanism| mechanism.derive.is_some());
     let decapsulates = can(CKA_DECAPSULATE, |mechanism| mechanism.decapsulate.is_some());
     let is_private = key.class() == CKO_PRIVATE_KEY;
-    let is_unmet = |requirement: &Requirement| match requirement {
-        Requirement::Unextractable => key.flag(CKA_EXTRACTABLE),
-        Requirement::UnwrapAlone => unwraps && USAGES.into_iter().any(|usage| is_beside_unwrap(key, usage)),
-        Requirement::OneMechanism => unwraps && is_private && !has_one_authenticated_mechanism(key),
-        Requirement::DeriveTemplateHides => derives && is_private && !hides(key, CKA_DERIVE_TEMPLATE),
-        Requirement::DecapsulateTemplateHides => decapsulates && !hides(key, CKA_DECAPSULATE_TEMPLATE),
-        Requirement::DeriveTemplateFixesUsages => derives && !is_private && !fixes_usages(key),
-        Requirement::NoIntermediateKeys => derives && !is_private && has_shortcut_past_children(key),
+    let is_unmet = |requirement: &RecipeRequirement| match requirement {
+        RecipeRequirement::Unextractable => key.flag(CKA_EXTRACTABLE),
+        RecipeRequirement::UnwrapAlone => {
+            unwraps && USAGES.into_iter().any(|usage| is_beside_unwrap(key, usage))
+        }
+        RecipeRequirement::OneMechanism => unwraps && is_private && !has_one_authenticated_mechanism(key),
+        RecipeRequirement::DeriveTemplateHides => derives && is_private && !hides(key, CKA_DERIVE_TEMPLATE),
+        RecipeRequirement::DecapsulateTemplateHides => decapsulates && !hides(key, CKA_DECAPSULATE_TEMPLATE),
+        RecipeRequirement::DeriveTemplateFixesUsages => derives && !is_private && !fixes_usages(key),
+        RecipeRequirement::NoIntermediateKeys => derives && !is_private && has_shortcut_past_children(key),
     };
-    let unmet = Requirement::ALL.into_iter().filter(is_unmet).map(Requirement::bit);
+    let unmet = RecipeRequirement::ALL.into_iter().filter(is_unmet).map(RecipeRequirement::bit);
     (unwraps || derives || decapsulates).then(|| unmet.sum())
 }
 

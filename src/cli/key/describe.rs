@@ -17,7 +17,7 @@ use strongroom_crypto::{Curve, Edwards, Hash, Montgomery};
 use strongroom_keyfile::names::curve_name;
 use strongroom_keyfile::pem;
 use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_RECIPE_UNMET, Value};
-use strongroom_model::recipe::Requirement;
+use strongroom_model::recipe::RecipeRequirement;
 use strongroom_model::token::Handle;
 use strongroom_operations::key::approvers::NamedApprovers;
 use strongroom_operations::key::find::{build_ambiguous_name_error, find_by_name};
@@ -81,8 +81,8 @@ struct RecipeDetails {
 
 impl RecipeDetails {
     fn from_unmet_requirements(unmet: u64) -> RecipeDetails {
-        let needs = Requirement::ALL.into_iter().filter(|requirement| unmet & requirement.bit() != 0);
-        let needs: Vec<_> = needs.map(Requirement::description).collect();
+        let needs = RecipeRequirement::ALL.into_iter().filter(|requirement| unmet & requirement.bit() != 0);
+        let needs: Vec<_> = needs.map(RecipeRequirement::description).collect();
         RecipeDetails { meets_recipe: unmet == 0, recipe_needs: needs.join("; ") }
     }
 }
