@@ -163,7 +163,10 @@ pub(crate) fn check_attribute_change(
         CKO_PRIVATE_KEY => gains(&CKA_DERIVE) || gains(&CKA_DECRYPT) || signs(after) && !signs(before),
         CKO_SECRET_KEY => {
             let gains_data_usage = !has_any_usage(before, &DATA_USAGES) && has_any_usage(after, &DATA_USAGES);
-            gains_data_usage || KEY_MANAGEMENT_USAGES.iter().chain(&[CKA_DERIVE]).any(gains)
+            // CKA_ENCRYPT does nothing for a generic secret, so one that has it may have derived keys by HMAC.
+            let gains_oracle =
+                before.is_sensitive_or_unextractable() && !exposes_oracle(before) && exposes_oracle(after);
+            gains_data_usage || gains_oracle || KEY_MANAGEMENT_USAGES.iter().chain(&[CKA_DERIVE]).any(gains)
         }
         _ => false,
     };

@@ -220,6 +220,21 @@ fn hmac_with_derivation_key_is_blocked() {
         .expect("a key limited to HKDF should be usable for derivation");
 }
 
+/// No mechanism encrypts or wraps with a generic secret, so such a usage does not stop it from deriving.
+#[test]
+fn a_root_with_an_idle_usage_cannot_begin_to_sign() {
+    for idle in [CKA_ENCRYPT, CKA_DECRYPT, CKA_WRAP, CKA_UNWRAP] {
+        assert_blocked_unless_allowed("wrap_and_decrypt", CKR_ATTRIBUTE_READ_ONLY, |at| {
+            let root = at.generate_secret_with_usages(&[CKA_DERIVE, idle], &[]);
+            let target = at.derive_aes(hkdf_expand_mechanism(b"text"), root, 32)?;
+            at.set(root, CKA_DERIVE, false).expect("a restriction");
+            at.set(root, CKA_SIGN, true)?;
+            at.assert_key_recovered(target, &at.sign(mechanism(CKM_SHA256_HMAC), root, b"text\x01")?);
+            Ok(())
+        });
+    }
+}
+
 /// GMAC under an AES base key lets the attacker encrypt any block, which reveals the keys derived from that base key.
 #[test]
 fn gmac_with_aes_derivation_key_is_blocked() {

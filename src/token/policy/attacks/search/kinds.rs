@@ -75,12 +75,16 @@ impl KeyKind {
     }
 
     /// Returns the usages that a caller can choose, in groups of related ones.
-    fn usage_groups(self) -> &'static [&'static [u64]] {
+    fn usage_groups(self, grid: SearchGranularity) -> &'static [&'static [u64]] {
         const DATA: &[u64] = &[CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY];
         const KEYS: &[u64] = &[CKA_WRAP, CKA_UNWRAP];
         match self {
             Aes128 => &[KEYS, DATA],
             Aes256 => &[KEYS, DATA, &[CKA_DERIVE]],
+            // No mechanism encrypts with a generic secret, but the rules read the flag.
+            Generic if grid == SearchGranularity::Fine => {
+                &[&[CKA_SIGN, CKA_VERIFY], &[CKA_DERIVE], &[CKA_ENCRYPT]]
+            }
             Generic | LongGeneric => &[&[CKA_SIGN, CKA_VERIFY], &[CKA_DERIVE]],
             Xts => &[&[CKA_ENCRYPT, CKA_DECRYPT]],
             Rsa => &[&[CKA_DECRYPT], &[CKA_SIGN], &[CKA_UNWRAP]],
@@ -91,7 +95,7 @@ impl KeyKind {
 
     /// Returns the combinations of usage flags that the search tries for this kind of key.
     fn usage_combinations(self, grid: SearchGranularity) -> Vec<Vec<(u64, bool)>> {
-        let groups = self.usage_groups();
+        let groups = self.usage_groups(grid);
         let all = groups.concat();
         let has = |chosen: u32, usage: &u64| {
             all.iter().position(|one| one == usage).is_some_and(|position| chosen >> position & 1 == 1)
