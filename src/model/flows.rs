@@ -409,7 +409,7 @@ pub mod wrapping_key {
 /// Flow 5: the PRF key of HKDF-Expand, SP 800-108, TLS 1.2 or ENCRYPT_DATA, or the salt of HKDF-Extract.
 ///
 /// Condition: No other input is hidden, except by flow 6. No other usage of the key computes the same PRF. The result is
-/// hidden, and the rule on lengths applies.
+/// hidden, and the rule on lengths applies. A salt stays secret, but does not protect the result.
 ///
 /// Assumption: HMAC, AES and AES-CMAC are pseudorandom.
 pub(crate) mod prf_key {

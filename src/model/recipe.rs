@@ -38,7 +38,7 @@ impl RecipeRequirement {
 
     pub const fn description(self) -> &'static str {
         match self {
-            RecipeRequirement::Unextractable => "CKA_EXTRACTABLE false",
+            RecipeRequirement::Unextractable => "CKA_EXTRACTABLE false from the start",
             RecipeRequirement::UnwrapAlone => "no usage besides CKA_UNWRAP",
             RecipeRequirement::OneMechanism => "one authenticated mechanism in CKA_ALLOWED_MECHANISMS",
             RecipeRequirement::DeriveTemplateHides => {
@@ -75,7 +75,10 @@ pub fn unmet_requirements(key: &Key) -> Option<u64> {
     let decapsulates = can(CKA_DECAPSULATE, |mechanism| mechanism.decapsulate.is_some());
     let is_private = key.class() == CKO_PRIVATE_KEY;
     let is_unmet = |requirement: &RecipeRequirement| match requirement {
-        RecipeRequirement::Unextractable => key.flag(CKA_EXTRACTABLE),
+        // A wrapped copy can be unwrapped without the key's templates.
+        RecipeRequirement::Unextractable => {
+            key.flag(CKA_EXTRACTABLE) || key.flag(CKA_LOCAL) && !key.flag(CKA_NEVER_EXTRACTABLE)
+        }
         RecipeRequirement::UnwrapAlone => {
             unwraps && USAGES.into_iter().any(|usage| is_beside_unwrap(key, usage))
         }

@@ -77,13 +77,18 @@ struct RecipeDetails {
     meets_recipe: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     recipe_needs: String,
+    /// What the attributes cannot show: they do not tell an imported key from an unwrapped or derived one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    recipe_assumes: Option<&'static str>,
 }
 
 impl RecipeDetails {
-    fn from_unmet_requirements(unmet: u64) -> RecipeDetails {
+    fn new(unmet: u64, is_generated_here: bool) -> RecipeDetails {
         let needs = RecipeRequirement::ALL.into_iter().filter(|requirement| unmet & requirement.bit() != 0);
         let needs: Vec<_> = needs.map(RecipeRequirement::description).collect();
-        RecipeDetails { meets_recipe: unmet == 0, recipe_needs: needs.join("; ") }
+        let recipe_assumes = (unmet == 0 && !is_generated_here)
+            .then_some("that this key cannot be unwrapped or derived again with other attributes");
+        RecipeDetails { meets_recipe: unmet == 0, recipe_needs: needs.join("; "), recipe_assumes }
     }
 }
 
@@ -261,7 +266,9 @@ pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handl
     }
     let output = Output::record(KeyDetails {
         row,
-        recipe: reader.number(CKA_STRONGROOM_RECIPE_UNMET).map(RecipeDetails::from_unmet_requirements),
+        recipe: reader
+            .number(CKA_STRONGROOM_RECIPE_UNMET)
+            .map(|unmet| RecipeDetails::new(unmet, reader.flag(CKA_LOCAL) == Some(true))),
         closed,
         key_type: reader.key_type(),
         size: reader.size(),

@@ -5,7 +5,9 @@ use cryptoki_sys::*;
 use pkcs11_tests::cli::run_for_json;
 use pkcs11_tests::derivation::kdf;
 use pkcs11_tests::fixture;
-use pkcs11_tests::keys::{Attribute, ED25519, P256, bytes, no, number, template, template_attribute, yes};
+use pkcs11_tests::keys::{
+    Attribute, ED25519, P256, bytes, no, number, set, template, template_attribute, yes,
+};
 
 const SECRET_KEY_USAGES: [CK_ATTRIBUTE_TYPE; 7] =
     [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP, CKA_DERIVE];
@@ -29,6 +31,11 @@ fn hiding(kind: CK_ATTRIBUTE_TYPE) -> Attribute {
 }
 
 impl Program {
+    fn key_info(&self, key: CK_OBJECT_HANDLE) -> serde_json::Value {
+        let id = String::from_utf8(self.attribute(key, CKA_UNIQUE_ID)).expect("an id");
+        run_for_json(&fixture().config, &["key", "info", &id])
+    }
+
     /// Generates a token key, and returns what `key info` says that its recipe needs. `None` means that it is no parent.
     fn recipe_needs(
         &self,
@@ -42,8 +49,8 @@ impl Program {
         } else {
             self.module.generate_pair(self.session, kind, &[size], &attributes).expect("a pair").private
         };
-        let id = String::from_utf8(self.attribute(key, CKA_UNIQUE_ID)).expect("an id");
-        let info = run_for_json(&fixture().config, &["key", "info", &id]);
+        let info = self.key_info(key);
+        assert!(info["recipe_assumes"].is_null(), "{info}");
         let needs = info["recipe_needs"].as_str().unwrap_or_default().to_owned();
         info["meets_recipe"].as_bool().inspect(|meets| assert_eq!(*meets, needs.is_empty())).map(|_| needs)
     }
@@ -114,6 +121,25 @@ fn key_info_checks_the_recipes_of_secret_keys() {
     let by_hash = || allowed(&[CKM_SP800_108_COUNTER_KDF, CKM_SHA256_KEY_DERIVATION]);
     assert_needs(root(64, &[children_that(&[CKA_DERIVE]), by_hash()]), "");
     assert_needs(root(65, &[children_that(&[CKA_DERIVE]), by_hash()]), "without HKDF");
+}
+
+#[test]
+fn key_info_does_not_vouch_for_a_parent_that_may_exist_twice() {
+    let program = Program::new();
+    let (module, session) = (program.module, program.session);
+    let root =
+        || vec![number(CKA_VALUE_LEN, 32), yes(CKA_DERIVE), yes(CKA_TOKEN), children_that(&[CKA_SIGN])];
+
+    let extractable = [root(), vec![yes(CKA_EXTRACTABLE)]].concat();
+    let key = module.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &extractable).expect("a root");
+    assert_eq!(set(module, session, key, CKA_EXTRACTABLE, &[CK_FALSE]), CKR_OK);
+    assert_eq!(program.key_info(key)["meets_recipe"], false);
+
+    let top = module.generate(session, CKM_GENERIC_SECRET_KEY_GEN, &root()[..2]).expect("a root");
+    let child = [&secret_key(CKK_GENERIC_SECRET)[..], &root()].concat();
+    let info =
+        program.key_info(module.derive(session, kdf(CKM_HKDF_DERIVE, b"site"), top, &child).expect("a key"));
+    assert!(info["recipe_assumes"].as_str().is_some_and(|text| text.contains("derived again")), "{info}");
 }
 
 /// A key that unwraps can be derived again as one that decrypts, unless its root has the recipe.
