@@ -27,11 +27,16 @@ impl KeyedPrf<'_> {
 
     pub fn run(&self, data: &[u8]) -> Result<Secret> {
         let mut out = Secret::zeroed(self.length());
+        self.run_into(data, &mut out).map(|()| out)
+    }
+
+    /// Writes the PRF's output to `out`, which has exactly its length.
+    fn run_into(&self, data: &[u8], out: &mut [u8]) -> Result<()> {
         match self {
             KeyedPrf::Hmac(keyed) => {
                 let mut state = keyed.clone();
                 state.update(data);
-                state.finish(&mut out);
+                state.finish(out);
             }
             KeyedPrf::Cmac(key) => {
                 let mut state = Cmac::new(key)?;
@@ -44,7 +49,7 @@ impl KeyedPrf<'_> {
                 out.copy_from_slice(&state.finish()?);
             }
         }
-        Ok(out)
+        Ok(())
     }
 }
 
@@ -147,6 +152,10 @@ pub fn derive(prf: &KeyedPrf, mode: &Mode, fields: &[PrfInputField], lengths: &[
                 chain = prf.run(&chain)?;
             }
             build_prf_input(&mut buffer, fields, counter, Some(&chain), bits)?;
+            if part.len() == prf.length() && !matches!(mode, Mode::Feedback(_)) {
+                prf.run_into(&buffer, part)?;
+                continue;
+            }
             let segment = prf.run(&buffer)?;
             part.copy_from_slice(&segment[..part.len()]);
             if matches!(mode, Mode::Feedback(_)) {

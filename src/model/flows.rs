@@ -400,7 +400,7 @@ pub mod wrapping_key {
             bytes = import::strip_zero_padding(class, bytes, declared_length);
         }
         match class {
-            CKO_SECRET_KEY => builder.complete(import::build_secret_key_attributes(key_type, bytes)?),
+            CKO_SECRET_KEY => import::complete_secret_key(builder, key_type, bytes),
             _ => builder.complete(import::parse_key_material(class, key_type, &bytes)?),
         }
     }

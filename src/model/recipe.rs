@@ -70,7 +70,7 @@ pub fn unmet_requirements(key: &Key) -> Option<u64> {
         return None;
     }
     let can = |usage, does: fn(&Mechanism) -> bool| key.flag(usage) && mechanisms_of(key).any(does);
-    let unwraps = can(CKA_UNWRAP, |mechanism| mechanism.flags() & CKF_UNWRAP != 0);
+    let unwraps = can(CKA_UNWRAP, Mechanism::can_unwrap);
     let derives = can(CKA_DERIVE, |mechanism| mechanism.derive.is_some());
     let decapsulates = can(CKA_DECAPSULATE, |mechanism| mechanism.decapsulate.is_some());
     let is_private = key.class() == CKO_PRIVATE_KEY;

@@ -190,8 +190,10 @@ c_functions! {
         match library.derive_key(hSession, new, hBaseKey, &mut offending) {
             Ok(derived) => {
                 let handles = &derived.handles;
-                write_additional_key_handles(pMechanism, |place| handles.get(place + 1).copied())?;
-                write_derivation_outputs(pMechanism, &derived)?;
+                if handles.len() > 1 || !derived.public_output.is_empty() {
+                    write_additional_key_handles(pMechanism, |place| handles.get(place + 1).copied())?;
+                    write_derivation_outputs(pMechanism, &derived)?;
+                }
                 match handles.first() {
                     Some(first) if one => write(phKey, *first as CK_OBJECT_HANDLE),
                     _ => Ok(()),

@@ -16,46 +16,44 @@ use strongroom_model::token::Handle;
 use strongroom_token::audit::Event;
 use strongroom_token::policy::attacks::{DerivationSources, inherit_flags, reveals_sources};
 use strongroom_token::policy::{self, Operation};
-use strongroom_token::{KeyUse, Login};
+use strongroom_token::{KeyUse, Login, UsableKey};
 
-/// Returns the templates of all keys that a call derives, in the order of the derived bytes.
+/// Returns the template of the first key that a call derives, and those of the others in the order of the derived bytes.
 fn collect_derived_key_templates(
     params: &mut Params,
     base: &Key,
     template: Template,
-) -> Result<Vec<Template>> {
-    let inherited = [CKA_SENSITIVE, CKA_EXTRACTABLE];
-    Ok(match params {
-        Params::Kdf(kdf) => {
-            let all = std::iter::once(template).chain(kdf.additional_keys.drain(..));
-            all.map(|one| inherit_flags(one, base, &inherited)).collect()
-        }
+) -> Result<(Template, Vec<Template>)> {
+    let inherit = |template| inherit_flags(template, base, &[CKA_SENSITIVE, CKA_EXTRACTABLE]);
+    match params {
+        Params::Kdf(kdf) => Ok((inherit(template), kdf.additional_keys.drain(..).map(inherit).collect())),
         // The mechanism determines a master secret's type, length and permitted uses (§6.40.4).
-        Params::TlsSecret(TlsSecretParams { master: true, .. }) => vec![merge_templates(
-            template,
-            &vec![
+        Params::TlsSecret(TlsSecretParams { master: true, .. }) => {
+            let imposed = [
                 (CKA_KEY_TYPE, Value::Ulong(CKK_GENERIC_SECRET)),
                 (CKA_VALUE_LEN, Value::Ulong(tls12::MASTER_SECRET_LENGTH as u64)),
                 (CKA_ALLOWED_MECHANISMS, Value::Mechanisms(tls12::MASTER_SECRET_MECHANISMS.to_vec())),
-            ],
-        )?],
+            ];
+            Ok((merge_templates(template, &imposed)?, Vec::new()))
+        }
         // The client and server MAC keys, and the two keys from the template, inherit the master secret's sensitivity
         // and extractability (§6.40.6).
         Params::TlsKeys(keys) => {
-            let sensitivity = inherit_flags(Vec::new(), base, &inherited);
+            let sensitivity = inherit(Vec::new());
             let of_length = |length: usize| (CKA_VALUE_LEN, Value::Ulong(length as u64));
             let uses = [CKA_SIGN, CKA_VERIFY].map(|usage| (usage, Value::Bool(true)));
             let mac = [&sensitivity[..], &uses, &[of_length(keys.mac)]].concat();
             let key = if keys.key > 0 {
-                merge_templates(merge_templates(template, &sensitivity)?, &vec![of_length(keys.key)])?
+                merge_templates(merge_templates(template, &sensitivity)?, &[of_length(keys.key)])?
             } else {
                 Vec::new()
             };
             let pairs = [(keys.mac, mac), (keys.key, key)].into_iter().filter(|(length, _)| *length > 0);
-            pairs.flat_map(|(_, template)| [template.clone(), template]).collect()
+            let mut all = pairs.flat_map(|(_, template)| [template.clone(), template]);
+            Ok((all.next().ok_or(Error::MechanismParamInvalid)?, all.collect()))
         }
-        _ => vec![template],
-    })
+        _ => Ok((template, Vec::new())),
+    }
 }
 
 /// To decrypt mail, NSS agrees on an AES session key with only CKA_WRAP and unwraps with it. It then decrypts with the
@@ -123,6 +121,62 @@ fn derive_public_key(
     Ok(DerivedKeys { handles, public_output: Vec::new() })
 }
 
+type Sources<'a> = DerivationSources<UsableKey<'a>>;
+
+/// Looks up the base key and the keys in `params`, whose handles it replaces with their indices.
+fn look_up_sources<'a>(
+    session: &OpenSession,
+    login: &'a Option<Arc<Login>>,
+    NewKeyRequest { mechanism, params, template }: &mut NewKeyRequest,
+    base: Handle,
+) -> Result<Sources<'a>> {
+    let length = template.iter().find_map(|one| match one {
+        (CKA_VALUE_LEN, Value::Ulong(length)) => Some(*length),
+        _ => None,
+    });
+    // Some derivations reveal the base key to anyone who can read the derived key. These amount to a copy, so only the
+    // base key's owner may perform them, as with C_CopyObject.
+    let copies = reveals_sources(mechanism, params, length);
+    let look_up = |params: &Params, handle| -> Result<UsableKey<'a>> {
+        let key = session.key_for_use(login, handle, &KeyUse::new(mechanism, CKA_DERIVE, params))?;
+        if copies {
+            let copy = session.slot.token.authorize(session.access(login), Operation::Copy, handle);
+            copy.map_err(|_| Error::KeyFunctionNotPermitted)?;
+        }
+        Ok(key)
+    };
+    let base = look_up(params, base)?;
+    let mut inputs = Vec::new();
+    for input in params.key_inputs_mut() {
+        let BytesOrKey::Key(handle) = *input else { continue };
+        *input = BytesOrKey::Input(inputs.len());
+        // The parameter was already checked with the base key.
+        inputs.push(look_up(&Params::None, handle)?);
+    }
+    DerivationSources::new(session.slot.token.relaxed_rules(), mechanism, params, length, base, inputs)
+}
+
+/// Checks and completes the template of one of `key_count` derived keys. Also returns the key's length, if it has one.
+fn prepare_key(
+    session: &OpenSession,
+    login: &Option<Arc<Login>>,
+    sources: &Sources<'_>,
+    params: &Params,
+    template: Template,
+    key_count: usize,
+) -> Result<(ObjectBuilder, Option<usize>)> {
+    let (token, caller_role) = (&session.slot.token, policy::caller_role(login.as_ref()));
+    let prepare = |template| {
+        let (builder, length) =
+            sources.prepare_derived_key(token.relaxed_rules(), caller_role, params, template, key_count)?;
+        policy::may_create(session.access(login), builder.attributes())?;
+        Ok((builder, length))
+    };
+    let (class, key_type) = (Some(CKO_SECRET_KEY), Some(CKK_GENERIC_SECRET));
+    let template = token.apply_slot_defaults(sources.origin(), class, key_type, template, prepare);
+    prepare(apply_mail_key_defaults(params, &sources.base, template))
+}
+
 impl Library {
     /// Implements C_DeriveKey. The first returned handle is the derived key or data object. It is followed by one key
     /// for each additional template in the mechanism parameter. If an additional template is invalid, `offending` is
@@ -130,94 +184,54 @@ impl Library {
     pub fn derive_key(
         &self,
         session: u64,
-        new: NewKeyRequest,
+        mut new: NewKeyRequest,
         base: Handle,
         offending: &mut Option<usize>,
     ) -> Result<DerivedKeys> {
-        let NewKeyRequest { mechanism, mut params, template } = new;
-        let session = self.session(session)?;
+        let (session, mechanism) = (self.session(session)?, new.mechanism);
         let login = session.slot.login.read().clone();
         if mechanism.derive_public_key.is_some() {
-            return derive_public_key(&session, &login, mechanism, base, template);
+            return derive_public_key(&session, &login, mechanism, base, new.template);
         }
-        let (access, caller_role) = (session.access(&login), policy::caller_role(login.as_ref()));
         let derive = mechanism.derive.or(mechanism.derive_data).ok_or(Error::MechanismInvalid)?;
-        let allowed = session.slot.token.relaxed_rules();
-        let requested_length = template.iter().find_map(|one| match one {
-            (CKA_VALUE_LEN, Value::Ulong(length)) => Some(*length),
-            _ => None,
-        });
-        // Some derivations reveal the base key to anyone who can read the derived key. These amount to a copy, so only
-        // the base key's owner may perform them, as with C_CopyObject.
-        let copies = reveals_sources(mechanism, &params, requested_length);
-        let look_up = |params: &Params, handle| {
-            let key = session.key_for_use(&login, handle, &KeyUse::new(mechanism, CKA_DERIVE, params))?;
-            if copies {
-                let copy = session.slot.token.authorize(access, Operation::Copy, handle);
-                copy.map_err(|_| Error::KeyFunctionNotPermitted)?;
-            }
-            Ok(key)
+        let sources = look_up_sources(&session, &login, &mut new, base)?;
+        let (params, allowed) = (&mut new.params, session.slot.token.relaxed_rules());
+        let (template, additional_templates) =
+            collect_derived_key_templates(params, &sources.base, new.template)?;
+        let key_count = 1 + additional_templates.len();
+        let (builder, length) = match mechanism.derive_data {
+            Some(_) => sources.prepare_derived_data_object(policy::caller_role(login.as_ref()), template)?,
+            None => prepare_key(&session, &login, &sources, params, template, key_count)?,
         };
-        let base = look_up(&params, base)?;
-        let mut inputs = Vec::new();
-        for input in params.key_handle_inputs_mut() {
-            let BytesOrKey::Key(handle) = *input else { continue };
-            // Look up an additional input key. Pass no mechanism parameter, because the parameter was already checked
-            // with the base key.
-            let key = look_up(&Params::None, handle)?;
-            *input = BytesOrKey::Input(inputs.len());
-            inputs.push(key);
-        }
-        let sources = DerivationSources::new(allowed, mechanism, &params, requested_length, base, inputs)?;
-        let mut builders = Vec::new();
-        let templates = collect_derived_key_templates(&mut params, &sources.base, template)?;
-        let key_count = templates.len();
-        for (index, template) in templates.into_iter().enumerate() {
-            *offending = index.checked_sub(1);
-            let made = if mechanism.derive_data.is_some() {
-                sources.prepare_derived_data_object(caller_role, template)?
-            } else {
-                let made = |template| {
-                    let made =
-                        sources.prepare_derived_key(allowed, caller_role, &params, template, key_count)?;
-                    policy::may_create(access, made.0.attributes())?;
-                    Ok(made)
-                };
-                let (class, key_type) = (Some(CKO_SECRET_KEY), Some(CKK_GENERIC_SECRET));
-                let template =
-                    session.slot.token.apply_slot_defaults(sources.origin(), class, key_type, template, made);
-                made(apply_mail_key_defaults(&params, &sources.base, template))?
-            };
-            if let (1.., Params::Kdf(kdf)) = (index, &mut params) {
-                kdf.lengths.push(made.1.ok_or(Error::TemplateIncomplete)?);
+        let mut additional = Vec::new();
+        for (index, template) in additional_templates.into_iter().enumerate() {
+            *offending = Some(index);
+            let (builder, length) = prepare_key(&session, &login, &sources, params, template, key_count)?;
+            if let Params::Kdf(kdf) = params {
+                kdf.lengths.push(length.ok_or(Error::TemplateIncomplete)?);
             }
-            builders.push(made);
+            additional.push((builder, length));
         }
         *offending = None;
-        let output_key_type = builders.first().and_then(|(builder, _)| builder.attributes().key_type());
-        session.check_fips_approval(&sources.as_fips_service(&params, output_key_type))?;
-        for key in sources.all() {
-            key.record_use()?;
-        }
-        let mut derived = derive(&Derivation {
-            mechanism,
-            base: &sources.base,
-            inputs: &sources.inputs.iter().map(|key| &**key).collect::<Vec<_>>(),
-            params: &params,
-            length: builders.first().and_then(|(_, length)| *length),
-            allowed,
-        })?;
-        let mut objects = Vec::new();
-        for (index, (builder, length)) in builders.into_iter().enumerate() {
-            *offending = index.checked_sub(1);
-            objects.push(derived.complete(builder, length, allowed)?);
-        }
-        *offending = None;
+        session.check_fips_approval(&sources.as_fips_service(params, builder.attributes().key_type()))?;
+        sources.all().try_for_each(|key| key.record_use().map(drop))?;
+        let inputs: Vec<&Key> = sources.inputs.iter().map(|key| &**key).collect();
+        let mut derived =
+            derive(&Derivation { mechanism, base: &sources.base, inputs: &inputs, params, length, allowed })?;
+        let first = derived.complete(builder, length, allowed)?;
         let audit_entry =
             || build_new_key_audit_entry(Event::Derive, mechanism).detail("from", sources.base.audit_id());
-        Ok(DerivedKeys {
-            public_output: derived.into_public_output(),
-            handles: session.insert(&login, objects, &audit_entry)?,
-        })
+        let handles = if additional.is_empty() {
+            vec![session.insert_one(&login, first, &audit_entry)?]
+        } else {
+            let mut objects = vec![first];
+            for (index, (builder, length)) in additional.into_iter().enumerate() {
+                *offending = Some(index);
+                objects.push(derived.complete(builder, length, allowed)?);
+            }
+            *offending = None;
+            session.insert(&login, objects, &audit_entry)?
+        };
+        Ok(DerivedKeys { handles, public_output: derived.into_public_output() })
     }
 }

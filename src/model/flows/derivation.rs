@@ -111,7 +111,7 @@ impl DerivedBytes {
         let mut bytes = std::mem::replace(&mut self.bytes, rest);
         bytes.truncate(length);
         match new.key_type() {
-            Some(key_type) => builder.complete(import::build_secret_key_attributes(key_type, bytes)?),
+            Some(key_type) => import::complete_secret_key(builder, key_type, bytes),
             None => builder.complete([(CKA_VALUE, Value::Bytes(bytes.to_vec()))]),
         }
     }

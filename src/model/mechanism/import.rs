@@ -4,6 +4,7 @@
 use super::key::{bit_length, curve, read_rsa_private_components, rsa_public, strip_leading_zeros};
 use super::secret::MAX_SECRET_LENGTH;
 use super::{KeyMaterial, Params, dh, edwards, hss, ml_dsa, ml_kem, montgomery, seeded, slh_dsa};
+use crate::object::template::ObjectBuilder;
 use crate::object::{AttributeType, Object, Value, rules};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
@@ -218,6 +219,12 @@ pub fn valid_key_lengths(key_type: u64) -> &'static [usize] {
 pub fn build_secret_key_attributes(key_type: u64, value: Secret) -> Result<[(AttributeType, Value); 2]> {
     check_secret_key_value(key_type, &value)?;
     Ok([(CKA_VALUE_LEN, Value::Ulong(value.len() as u64)), (CKA_VALUE, Value::Secret(value))])
+}
+
+/// Completes an unwrapped or derived secret key. Fails as [`check_secret_key_value`] does.
+pub(crate) fn complete_secret_key(builder: ObjectBuilder, key_type: u64, value: Secret) -> Result<Object> {
+    check_secret_key_value(key_type, &value)?;
+    builder.complete_secret_key(value)
 }
 
 /// Returns `AttributeValueInvalid` if the value is not valid for a secret key of this type.

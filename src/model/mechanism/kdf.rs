@@ -9,6 +9,7 @@ use crate::flows::{Derivation, DerivedBytes, prf_key, whole_message};
 use crate::object::Object;
 use crate::object::rules::HMAC_KEY_TYPES;
 use cryptoki_sys::*;
+use std::borrow::Cow;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::sp800_108::{Mode, PrfInputField};
 use strongroom_crypto::{Secret, cancellation, derive};
@@ -58,7 +59,10 @@ fn fields<'a>(call: &Derivation<'a>, kdf: &'a Kdf, counter_mode: bool) -> Result
             _ => return Err(Error::MechanismParamInvalid),
         })
     };
-    let fields = kdf.fields.iter().map(one).collect::<Result<Vec<_>>>()?;
+    let mut fields = Vec::with_capacity(kdf.fields.len());
+    for field in &kdf.fields {
+        fields.push(one(field)?);
+    }
     let count = |is: fn(&KdfField) -> bool| kdf.fields.iter().filter(|field| is(field)).count();
     let iterations = count(|field| matches!(field, KdfField::Iteration(_)));
     let counters = count(|field| matches!(field, KdfField::Counter(_)));
@@ -91,7 +95,10 @@ pub(super) fn derive_sp800_108_with_any_key_type(
     let mode = mode(kdf);
     let fields = fields(call, kdf, matches!(mode, Mode::Counter))?;
     let first = call.length.ok_or(Error::TemplateIncomplete)?;
-    let lengths: Vec<usize> = std::iter::once(first).chain(kdf.lengths.iter().copied()).collect();
+    let lengths = match kdf.lengths[..] {
+        [] => Cow::Borrowed(std::slice::from_ref(&first)),
+        _ => Cow::Owned([&[first], &kdf.lengths[..]].concat()),
+    };
     prf_key::sp800_108(call, kdf.prf, &mode, &fields, &lengths)
 }
 

@@ -281,7 +281,7 @@ impl Mechanism {
             (self.generate.is_some(), CKF_GENERATE),
             (self.generate_pair.is_some(), CKF_GENERATE_KEY_PAIR),
             (self.wrap.is_some(), CKF_WRAP),
-            (self.unwrap.is_some() || self.unwrap_implicit_reject.is_some(), CKF_UNWRAP),
+            (self.can_unwrap(), CKF_UNWRAP),
             (self.derive.or(self.derive_data).is_some() || self.derive_public_key.is_some(), CKF_DERIVE),
             (self.encapsulate.is_some(), CKF_ENCAPSULATE),
             (self.decapsulate.is_some(), CKF_DECAPSULATE),
@@ -293,6 +293,10 @@ impl Mechanism {
             .iter()
             .filter(|(capabilities, _)| *capabilities)
             .fold(0, |flags, (_, flag)| flags | *flag)
+    }
+
+    pub fn can_unwrap(&self) -> bool {
+        self.unwrap.is_some() || self.unwrap_implicit_reject.is_some()
     }
 
     /// Returns the capability flags that remain with the given `[slot.allow]` switches, or 0 if the mechanism is

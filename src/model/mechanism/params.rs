@@ -255,18 +255,19 @@ impl Params {
         }
     }
 
-    /// Returns the inputs that may be key handles, so that the session can look them up.
-    pub fn key_handle_inputs_mut<'a>(&'a mut self) -> Vec<&'a mut BytesOrKey> {
+    /// Returns the inputs that are keys, so that the session can look them up.
+    pub fn key_inputs_mut<'a>(&'a mut self) -> Vec<&'a mut BytesOrKey> {
+        let key = |input: &'a mut BytesOrKey| input.is_key().then_some(input);
         match self {
-            Params::Hkdf { extract: true, salt, .. } => salt.iter_mut().collect(),
-            Params::Other(input) => vec![input],
-            Params::Ike(ike) => ike.keys.iter_mut().collect(),
+            Params::Hkdf { extract: true, salt, .. } => salt.iter_mut().filter_map(key).collect(),
+            Params::Other(input) => key(input).into_iter().collect(),
+            Params::Ike(ike) => ike.keys.iter_mut().filter_map(key).collect(),
             Params::Kdf(kdf) => {
-                let data = |field: &'a mut KdfField| match field {
-                    KdfField::Data(input) => Some(input),
+                let key_field = |field: &'a mut KdfField| match field {
+                    KdfField::Data(input) => key(input),
                     _ => None,
                 };
-                kdf.fields.iter_mut().filter_map(data).collect()
+                kdf.fields.iter_mut().filter_map(key_field).collect()
             }
             _ => Vec::new(),
         }

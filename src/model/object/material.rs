@@ -106,6 +106,11 @@ impl Object {
         }
     }
 
+    /// Puts a new secret key's CKA_VALUE behind the gate.
+    pub(super) fn set_secret_value(&mut self, value: Secret) {
+        self.material.value = Some(value);
+    }
+
     /// Returns whether the object has a secret value.
     #[inline]
     pub fn has_material(&self) -> bool {

@@ -13,13 +13,13 @@ use super::attribute::{
 };
 use super::rules::{self, AttributeRule, AttributeRules, Default};
 use super::{
-    AttributeType, Object, Template, Value, attribute, certificate, check_value, closed, trust, validity,
-    version,
+    AttributeEntry, AttributeType, Object, Template, Value, attribute, certificate, check_value, closed,
+    trust, validity, version,
 };
 use cache::{CacheKey, CreationContext};
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
-use strongroom_crypto::{Hash, pkcs8};
+use strongroom_crypto::{Hash, Secret, pkcs8};
 
 /// How an object is created. This determines CKA_LOCAL, CKA_ALWAYS_SENSITIVE and CKA_NEVER_EXTRACTABLE, and which
 /// attributes the template must and must not have.
@@ -307,6 +307,20 @@ impl ObjectBuilder {
         set_default_key_id(&mut self.object);
         Ok(self.object)
     }
+
+    /// A faster [`ObjectBuilder::complete`] for an unwrapped or derived secret key, whose value the caller has validated.
+    pub(crate) fn complete_secret_key(mut self, value: Secret) -> Result<Object> {
+        let length = value.len() as u64;
+        match self.object.number(CKA_VALUE_LEN) {
+            None => self.object.set(CKA_VALUE_LEN, Value::Ulong(length)),
+            Some(declared) if declared == length => {}
+            Some(_) => return Err(attribute_error_mapper(CKA_VALUE_LEN)(Error::AttributeValueInvalid)),
+        }
+        self.object.set_secret_value(value);
+        check_value::validate_or_compute_check_value(&mut self.object)
+            .map_err(attribute_error_mapper(CKA_CHECK_VALUE))?;
+        Ok(self.object)
+    }
 }
 
 /// Returns whether the object is read-only for this caller. That is so if CKA_MODIFIABLE is false, or if the object is
@@ -423,7 +437,7 @@ pub fn copy(object: &Object, changes: Template, caller: CallerRole) -> Result<Ob
 
 /// Merges the caller's template with `imposed`, the template that a wrapping or unwrapping key enforces (such as
 /// CKA_UNWRAP_TEMPLATE). Returns `TemplateInconsistent` if they contradict each other.
-pub fn merge_templates(mut caller_template: Template, imposed: &Template) -> Result<Template> {
+pub fn merge_templates(mut caller_template: Template, imposed: &[AttributeEntry]) -> Result<Template> {
     for (kind, value) in imposed {
         match caller_template.iter().find(|(found, _)| found == kind) {
             Some((_, existing)) if existing.has_same_value(value) => {}

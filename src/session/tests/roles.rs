@@ -120,7 +120,7 @@ fn positions(mechanism: &Mechanism, params: &Params) -> Vec<Position> {
     let usages = usages.into_iter().filter(|(flag, _)| mechanism.flags() & flag != 0);
     let mut positions: Vec<_> = usages.map(|(_, usage)| Position::Argument(usage)).collect();
     positions.extend(mechanism.wrap.map(|_| Position::Payload));
-    for index in 0..params.clone().key_handle_inputs_mut().len() {
+    for index in 0..params.clone().key_inputs_mut().len() {
         positions
             .extend([(CKK_AES, 16), (CKK_GENERIC_SECRET, 48)].map(|base| Position::Parameter(index, base)));
     }
@@ -166,9 +166,8 @@ impl Caller {
         };
         let hidden = self.import(call.key_kind.0, &value, &[(CKA_SENSITIVE, true), (usage, true)]);
         let (mut params, mut key) = (call.params.clone(), hidden);
-        for (index, input) in params.key_handle_inputs_mut().into_iter().enumerate() {
+        for (index, input) in params.key_inputs_mut().into_iter().enumerate() {
             match call.position {
-                _ if !input.is_key() => {}
                 Position::Parameter(chosen, _) if chosen == index => *input = BytesOrKey::Key(hidden),
                 _ => *input = BytesOrKey::Key(self.known_key((CKK_GENERIC_SECRET, 48))),
             }

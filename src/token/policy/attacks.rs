@@ -27,7 +27,7 @@ use strongroom_model::config::{AllowSwitch, AllowedSwitches};
 use strongroom_model::mechanism::approval::{self, ApprovalFailure};
 use strongroom_model::mechanism::{Key, Mechanism, rsa_weakness};
 use strongroom_model::object::template::merge_templates;
-use strongroom_model::object::{AttributeType, Object, Template, Value, rules};
+use strongroom_model::object::{AttributeEntry, AttributeType, Object, Template, Value, rules};
 
 /// The usage flags that let a key wrap or unwrap other keys.
 const KEY_MANAGEMENT_USAGES: [AttributeType; 2] = [CKA_WRAP, CKA_UNWRAP];
@@ -238,7 +238,7 @@ fn requests_extractable(template: &Template) -> bool {
     template.contains(&(CKA_EXTRACTABLE, Value::Bool(true)))
 }
 
-fn merge_required_attributes(template: Template, imposed: &Template) -> Result<Template> {
+fn merge_required_attributes(template: Template, imposed: &[AttributeEntry]) -> Result<Template> {
     merge_templates(template, imposed).map_err(|error| {
         let advice = AllowSwitch::Loosening.advice();
         error.because(format_args!(

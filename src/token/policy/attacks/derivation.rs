@@ -17,21 +17,19 @@ use strongroom_model::object::{Template, Value};
 pub(crate) fn restrict_derived_key_template(
     allowed: AllowedSwitches,
     base: &Key,
-    template: Template,
+    mut template: Template,
 ) -> Result<Template> {
-    let from = base.object();
-    if from.class() != CKO_SECRET_KEY {
+    if base.class() != CKO_SECRET_KEY {
         return Ok(template);
     }
-    let mut imposed = Vec::new();
-    if from.is_sensitive_or_unextractable() && is_enforced(allowed, Rule::DerivedHidden) {
-        imposed.push((CKA_SENSITIVE, Value::Bool(true)));
+    if base.is_hidden() && is_enforced(allowed, Rule::DerivedHidden) {
+        template = merge_required_attributes(template, &[(CKA_SENSITIVE, Value::Bool(true))])?;
     }
-    let is_export_restricted = !from.flag(CKA_EXTRACTABLE) || from.flag(CKA_WRAP_WITH_TRUSTED);
-    if requests_extractable(&template) && is_export_restricted && is_enforced(allowed, Rule::DerivedTrusted) {
-        imposed.push((CKA_WRAP_WITH_TRUSTED, Value::Bool(true)));
+    let is_export_restricted = !base.flag(CKA_EXTRACTABLE) || base.flag(CKA_WRAP_WITH_TRUSTED);
+    if is_export_restricted && requests_extractable(&template) && is_enforced(allowed, Rule::DerivedTrusted) {
+        template = merge_required_attributes(template, &[(CKA_WRAP_WITH_TRUSTED, Value::Bool(true))])?;
     }
-    merge_required_attributes(template, &imposed)
+    Ok(template)
 }
 
 /// Restricts the template of an intermediate key: the output of HKDF-Extract, or the digest that HMAC substitutes for a
