@@ -77,18 +77,23 @@ struct RecipeDetails {
     meets_recipe: bool,
     #[serde(skip_serializing_if = "String::is_empty")]
     recipe_needs: String,
-    /// What the attributes cannot show: they do not tell an imported key from an unwrapped or derived one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    recipe_assumes: Option<&'static str>,
+    recipe_note: Option<&'static str>,
 }
 
 impl RecipeDetails {
     fn new(unmet: u64, is_generated_here: bool) -> RecipeDetails {
         let needs = RecipeRequirement::ALL.into_iter().filter(|requirement| unmet & requirement.bit() != 0);
         let needs: Vec<_> = needs.map(RecipeRequirement::description).collect();
-        let recipe_assumes = (unmet == 0 && !is_generated_here)
-            .then_some("that this key cannot be unwrapped or derived again with other attributes");
-        RecipeDetails { meets_recipe: unmet == 0, recipe_needs: needs.join("; "), recipe_assumes }
+        let recipe_note = match (unmet, is_generated_here) {
+            (0, true) => None,
+            // The attributes do not tell an imported key from an unwrapped or derived one.
+            (0, false) => {
+                Some("assumes that this key cannot be unwrapped or derived again with other attributes")
+            }
+            _ => Some("concerns only the keys that it unwraps, agrees on or derives, not this key itself"),
+        };
+        RecipeDetails { meets_recipe: unmet == 0, recipe_needs: needs.join("; "), recipe_note }
     }
 }
 

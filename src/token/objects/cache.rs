@@ -18,7 +18,6 @@ use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
-use strongroom_model::object::transport;
 use strongroom_model::object::{Object, Template};
 use strongroom_model::token::Handle;
 use strongroom_store::{BodyKey, ReadRecords, RecordKind, Store};
@@ -195,8 +194,7 @@ impl Token {
             }
             _ => return Ok(None),
         };
-        let mut object = trusted::apply_trust(store, &header, Object::decode(&body)?)?;
-        transport::restrict_earlier_key(&mut object);
+        let object = trusted::apply_trust(store, &header, Object::decode(&body)?)?;
         let Some(object) = self.apply_restrictions(store, login, &header, object)? else { return Ok(None) };
         let key = Arc::new(Key::new(object));
         let opened = DecryptedObject { header, grantee: if private { grantee } else { Id::NONE }, key };

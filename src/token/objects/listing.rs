@@ -16,7 +16,6 @@ use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::locked;
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
-use strongroom_model::object::transport;
 use strongroom_model::object::{AttributeType, Object, Template, Value};
 use strongroom_model::token::{AttributeResults, ObjectPage};
 use strongroom_store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, skip_if_tampered};
@@ -201,8 +200,7 @@ impl Token {
             store.decrypt_body(&row.record, BodyKey::Seal)?
         };
         let has = |term: &_| Ok(store.row_has_term(row, header.owner, term));
-        let mut object = Object::decode(&body)?;
-        transport::restrict_earlier_key(&mut object);
+        let object = Object::decode(&body)?;
         let object = if load_trust { trusted::apply_trust_with(&header, object, has)? } else { object };
         let object = self.apply_restrictions(store, login, &header, object)?;
         Ok(object.map(|object| DecryptedObject { header, grantee, key: Arc::new(Key::new(object)) }))

@@ -50,7 +50,7 @@ impl Program {
             self.module.generate_pair(self.session, kind, &[size], &attributes).expect("a pair").private
         };
         let info = self.key_info(key);
-        assert!(info["recipe_assumes"].is_null(), "{info}");
+        assert_eq!(info["recipe_note"].is_string(), info["meets_recipe"] == false, "{info}");
         let needs = info["recipe_needs"].as_str().unwrap_or_default().to_owned();
         info["meets_recipe"].as_bool().inspect(|meets| assert_eq!(*meets, needs.is_empty())).map(|_| needs)
     }
@@ -139,7 +139,7 @@ fn key_info_does_not_vouch_for_a_parent_that_may_exist_twice() {
     let child = [&secret_key(CKK_GENERIC_SECRET)[..], &root()].concat();
     let info =
         program.key_info(module.derive(session, kdf(CKM_HKDF_DERIVE, b"site"), top, &child).expect("a key"));
-    assert!(info["recipe_assumes"].as_str().is_some_and(|text| text.contains("derived again")), "{info}");
+    assert!(info["recipe_note"].as_str().is_some_and(|text| text.contains("derived again")), "{info}");
 }
 
 /// A key that unwraps can be derived again as one that decrypts, unless its root has the recipe.

@@ -75,9 +75,10 @@ pub(crate) fn check_derived_length(
     {
         return Ok(());
     }
+    let step = if unit > 1 { format!(", and in this case a multiple of {unit}") } else { String::new() };
     let reason = format!(
         "a key derived from a sensitive or non-extractable key must have at least {MIN_HIDDEN_LENGTH} bytes \
-         ({MIN_DERIVED_KEY_LENGTH} with `short_derived_keys`), and in this case a multiple of {unit}"
+         ({MIN_DERIVED_KEY_LENGTH} with `short_derived_keys`){step}"
     );
     reject_if_enforced(allowed, Rule::LongDerived, Error::KeySizeRange, reason)
 }
