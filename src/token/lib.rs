@@ -54,6 +54,7 @@ pub use objects::restrictions::is_restrictions_record;
 pub use objects::sealed::SealedObject;
 #[cfg(feature = "fuzzing")]
 pub use objects::sealed::fuzzing as sealed_fuzzing;
+pub use objects::transport_keys::UnlimitedTransportKey;
 pub use objects::{idempotency, profile};
 pub use open_check::OpenFailure;
 pub use record_import::ImportOutcome;

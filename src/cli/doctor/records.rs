@@ -36,10 +36,25 @@ pub(crate) fn check_record_integrity(check: String, token: &Token) -> Finding {
     }
 }
 
-/// Checks for keys that are usable without a login, and for rotations that were never finished.
+/// Checks for keys that are usable without a login, unfinished rotations, and the transport keys of earlier releases.
 pub(crate) fn check_keys(check: String, token: &Token) -> impl Iterator<Item = Finding> {
     let pending = check_unfinished_rotations(format!("{check} in rotation"), token, SystemTime::now());
-    check_keys_usable_without_login(check, token).into_iter().chain(pending)
+    let transport = check_transport_keys(format!("{check} for transport"), token);
+    check_keys_usable_without_login(check, token).into_iter().chain(pending).chain(transport)
+}
+
+/// Names each key, however many there are, because each needs a command of its own.
+fn check_transport_keys(check: String, token: &Token) -> Option<Finding> {
+    let keys = token.find_unlimited_transport_keys().ok()?;
+    let names: Vec<_> = keys.iter().map(|key| format!("{} ({})", key.label, key.id)).collect();
+    let found = format!(
+        "these look like transport keys of 0.5.0 or earlier, which reveal a wrapped file's key to whoever has the file \
+         and the owner's PIN: {}",
+        names.join(", ")
+    );
+    let next = "The owner imports any file that still waits, and runs `strongroom key delete ID --with-public`. \
+     `strongroom key transport create` makes a safe key.";
+    (!keys.is_empty()).then(|| Finding::warning(check, found, next))
 }
 
 /// Warns about key versions that have been pending for more than a week, because their rotation was probably forgotten.

@@ -19,6 +19,7 @@ pub(super) mod rotation;
 pub(super) mod sealed;
 mod session_copies;
 pub(crate) mod sharing;
+pub(crate) mod transport_keys;
 pub(super) mod trusted;
 mod versions;
 

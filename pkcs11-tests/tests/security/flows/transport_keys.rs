@@ -4,7 +4,7 @@ use super::{Program, secret_key};
 use cryptoki_sys::*;
 use pkcs11_tests::cli::{RunCommand, run_for_json, strongroom};
 use pkcs11_tests::derivation::leak_copy;
-use pkcs11_tests::keys::{Attribute, bytes, no, number, set, template, yes};
+use pkcs11_tests::keys::{Attribute, bytes, no, number, template, yes};
 use pkcs11_tests::params::with;
 use pkcs11_tests::{Result, call, fixture};
 use std::process::Command;
@@ -58,10 +58,6 @@ fn import_through(label: &str) -> Vec<u8> {
     std::fs::read(directory.path().join("ca.wrapped")).expect("the wrapped key")
 }
 
-fn today() -> Vec<u8> {
-    Command::new("date").args(["-u", "+%Y%m%d"]).expect_success().trim().into()
-}
-
 #[test]
 fn a_new_transport_key_refuses_oaep() {
     let program = Program::new();
@@ -73,34 +69,44 @@ fn a_new_transport_key_refuses_oaep() {
     );
 }
 
-#[test]
-fn a_transport_key_of_an_earlier_release_refuses_oaep_whatever_its_owner_changes() {
-    let program = Program::new();
-    let (module, session) = (program.module, program.session);
-    let dates = [bytes(CKA_START_DATE, &today()), bytes(CKA_END_DATE, b"29990101")];
-    let key = program.generate_unwrapping_pair("earlier", &dates);
-    let wrapped = import_through("earlier");
-    let mut keys = vec![key];
-    for place in [yes(CKA_TOKEN), no(CKA_TOKEN)] {
-        let changes = [place, bytes(CKA_LABEL, b"copy"), bytes(CKA_START_DATE, b"")];
-        let (mut changes, mut copy) = (template(&changes), 0);
-        assert_eq!(call!(module, C_CopyObject, session, key, changes.as_mut_ptr(), 3, &mut copy), CKR_OK);
-        keys.push(copy);
-    }
-    for date in [CKA_START_DATE, CKA_END_DATE] {
-        for key in &keys {
-            assert_eq!(set(module, session, *key, date, b""), CKR_OK);
-            assert_eq!(program.unwrap_first_half(*key, &wrapped), Err(CKR_MECHANISM_INVALID));
-        }
-    }
+/// Returns what `doctor` says about transport keys.
+fn doctor_on_transport_keys() -> String {
+    let output = strongroom(&fixture().config, &["doctor", "--quick", "--json"]).output().expect("doctor");
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let findings = report["data"]["findings"].as_array().expect("findings").iter();
+    findings
+        .filter(|finding| finding["check"].to_string().contains("transport"))
+        .map(ToString::to_string)
+        .collect()
 }
 
 #[test]
-fn other_unwrapping_pairs_keep_oaep() {
+fn doctor_names_each_earlier_transport_key_until_its_advice_is_followed() {
     let program = Program::new();
-    let end = bytes(CKA_END_DATE, b"29990101");
-    for (label, dates) in [("own", vec![]), ("dated", vec![bytes(CKA_START_DATE, b"20200101"), end])] {
-        let key = program.generate_unwrapping_pair(label, &dates);
-        program.unwrap_first_half(key, &import_through(label)).expect("OAEP");
+    let (module, session) = (program.module, program.session);
+    let run = |arguments: &[&str]| run_for_json(&fixture().config, arguments);
+    let dates = [bytes(CKA_START_DATE, b"20200101"), bytes(CKA_END_DATE, b"29990101")];
+    let key = program.generate_unwrapping_pair("earlier", &dates);
+    program.unwrap_first_half(key, &import_through("earlier")).expect("OAEP, as in 0.5.0");
+
+    let changes = [bytes(CKA_LABEL, b"copy"), bytes(CKA_START_DATE, b"")];
+    let (mut changes, mut copy) = (template(&changes), 0);
+    assert_eq!(call!(module, C_CopyObject, session, key, changes.as_mut_ptr(), 2, &mut copy), CKR_OK);
+    run(&["key", "rotate", "earlier", "--retire-now"]);
+    let successor = program.find_private_key("earlier");
+    let ids = [key, copy, successor]
+        .map(|key| String::from_utf8(program.attribute(key, CKA_UNIQUE_ID)).expect("an id"));
+
+    program.generate_unwrapping_pair("undated", &[]);
+    run(&["key", "transport", "create", "--label", "limited"]);
+    run(&["key", "rotate", "limited", "--retire-now"]);
+    let found = doctor_on_transport_keys();
+    assert!(ids.iter().all(|id| found.contains(id)), "{found}");
+    assert!(!found.contains("undated") && !found.contains("limited"), "{found}");
+    assert!(found.contains("key delete ID --with-public"), "{found}");
+
+    for id in &ids {
+        run(&["key", "delete", id, "--with-public", "--yes"]);
     }
+    assert_eq!(doctor_on_transport_keys(), "");
 }

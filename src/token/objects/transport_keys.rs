@@ -1,0 +1,53 @@
+//! Finds the transport keys of earlier releases for `strongroom doctor`, which has no login.
+//!
+//! A private key cannot be decrypted then. So the public keys are examined, and the blind index gives the private keys
+//! that have the same modulus, copies included.
+
+use super::profile::list_scopes_with_private_keys;
+use crate::{Access, Token};
+use cryptoki_sys::*;
+use strongroom_base::error::Result;
+use strongroom_model::Id;
+use strongroom_model::object::{Value, search, transport};
+use strongroom_store::RecordKind;
+
+/// A private key that may unwrap with RSA-OAEP what was wrapped for it with RSA-AES.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub struct UnlimitedTransportKey {
+    /// The label of its public key.
+    pub label: String,
+    pub id: Id,
+}
+
+impl Token {
+    pub fn find_unlimited_transport_keys(&self) -> Result<Vec<UnlimitedTransportKey>> {
+        let anonymous = Access { login: None, write: false, session: 0 };
+        let store = self.refresh_and_get_store()?;
+        let scopes = list_scopes_with_private_keys(&store)?;
+        let wanted = vec![
+            (CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)),
+            (CKA_KEY_TYPE, Value::Ulong(CKK_RSA)),
+            (CKA_ENCRYPT, Value::Bool(false)),
+            (CKA_VERIFY, Value::Bool(false)),
+        ];
+        let mut found = Vec::new();
+        for handle in self.find(anonymous, &wanted)? {
+            let (_, public) = self.resolve_handle(anonymous, handle)?;
+            let public = public.object();
+            if !transport::resembles_unlimited_key(public) {
+                continue;
+            }
+            let terms = search::search_terms_for_template(&vec![
+                (CKA_CLASS, Value::Ulong(CKO_PRIVATE_KEY)),
+                (CKA_MODULUS, Value::Bytes(public.bytes(CKA_MODULUS).to_vec())),
+            ]);
+            for id in store.find_ids(RecordKind::Object, &scopes, &terms)? {
+                let label = String::from_utf8_lossy(public.bytes(CKA_LABEL)).into_owned();
+                found.push(UnlimitedTransportKey { label, id });
+            }
+        }
+        found.sort();
+        found.dedup();
+        Ok(found)
+    }
+}
