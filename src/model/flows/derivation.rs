@@ -100,7 +100,7 @@ impl DerivedBytes {
         let new = builder.attributes();
         if self.is_hidden {
             self.check_length(length, allowed)?;
-            let stays_hidden = new.class() == CKO_SECRET_KEY && new.is_sensitive_or_unextractable();
+            let stays_hidden = new.class() == CKO_SECRET_KEY && new.is_hidden();
             if !stays_hidden && !allowed.has(AllowSwitch::Loosening) {
                 let reason = format_args!(
                     "what is derived from a sensitive or non-extractable key must not be readable"

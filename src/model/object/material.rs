@@ -185,7 +185,7 @@ impl Object {
 /// Fails with `AttributeSensitive` unless the key's secret values may be read. A session copy has them only while it is
 /// joined with its original.
 pub(super) fn check_revealable(key: &Object) -> Result<()> {
-    let is_protected = key.is_sensitive_or_unextractable() || key.original.is_some() && !key.has_material();
+    let is_protected = key.is_hidden() || key.original.is_some() && !key.has_material();
     if is_protected { Err(Error::AttributeSensitive) } else { Ok(()) }
 }
 

@@ -195,7 +195,7 @@ impl Object {
     }
 
     /// Whether CKA_SENSITIVE or CKA_EXTRACTABLE keep a key's value from being read.
-    pub fn is_sensitive_or_unextractable(&self) -> bool {
+    pub fn is_hidden(&self) -> bool {
         self.flag(CKA_SENSITIVE) || !self.flag(CKA_EXTRACTABLE)
     }
 

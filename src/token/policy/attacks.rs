@@ -164,8 +164,7 @@ pub(crate) fn check_attribute_change(
         CKO_SECRET_KEY => {
             let gains_data_usage = !has_any_usage(before, &DATA_USAGES) && has_any_usage(after, &DATA_USAGES);
             // CKA_ENCRYPT does nothing for a generic secret, so one that has it may have derived keys by HMAC.
-            let gains_oracle =
-                before.is_sensitive_or_unextractable() && !exposes_oracle(before) && exposes_oracle(after);
+            let gains_oracle = before.is_hidden() && !exposes_oracle(before) && exposes_oracle(after);
             gains_data_usage || gains_oracle || KEY_MANAGEMENT_USAGES.iter().chain(&[CKA_DERIVE]).any(gains)
         }
         _ => false,
@@ -180,11 +179,7 @@ pub(crate) fn check_attribute_change(
             "a key that could be used on data cannot be changed into a key that only wraps or unwraps";
         reject_if_enforced(Rule::StaysMixed, reason)?;
     }
-    if after.flag(CKA_DERIVE)
-        && before.is_sensitive_or_unextractable()
-        && exposes_oracle(before)
-        && !exposes_oracle(after)
-    {
+    if after.flag(CKA_DERIVE) && before.is_hidden() && exposes_oracle(before) && !exposes_oracle(after) {
         let reason = "a derivation key cannot have all its other usages disabled: they may already have revealed the \
              values that it derives";
         reject_if_enforced(Rule::RootStaysTold, reason)?;

@@ -40,7 +40,7 @@ pub(crate) fn restrict_intermediate_key_template(
     base: &Key,
     template: Template,
 ) -> Result<Template> {
-    if !base.object().is_sensitive_or_unextractable() {
+    if !base.is_hidden() {
         return Ok(template);
     }
     let mut imposed = Vec::new();
@@ -70,7 +70,7 @@ pub(crate) fn check_derived_length(
     length: Option<usize>,
     unit: usize,
 ) -> Result<()> {
-    let hidden = source.class() == CKO_SECRET_KEY && source.object().is_sensitive_or_unextractable();
+    let hidden = source.class() == CKO_SECRET_KEY && source.is_hidden();
     if !hidden || length.is_none_or(|length| length >= MIN_DERIVED_KEY_LENGTH && length.is_multiple_of(unit))
     {
         return Ok(());
@@ -91,10 +91,7 @@ pub(crate) fn check_prf_key(allowed: AllowedSwitches, key: &Key, mechanism: &Mec
         |row: &Mechanism| row.params == ParamShape::TlsMac && tls12::is_tls_derivation(mechanism);
     let is_oracle = |row: &Mechanism| row.cipher.is_some() || row.sign.is_some() && !is_domain_separated(row);
     let has_oracle_mechanism = || mechanism::all().any(|row| is_oracle(row) && key.allows_mechanism(row.id));
-    if !key.object().is_sensitive_or_unextractable()
-        || !exposes_oracle(key.object())
-        || !has_oracle_mechanism()
-    {
+    if !key.is_hidden() || !exposes_oracle(key.object()) || !has_oracle_mechanism() {
         return Ok(());
     }
     let reason = format_args!(
@@ -108,7 +105,7 @@ pub(crate) fn check_prf_key(allowed: AllowedSwitches, key: &Key, mechanism: &Mec
 
 /// Checks that a data object, whose value is readable, may be derived from this key.
 pub(crate) fn check_data_derivation(allowed: AllowedSwitches, source: &Key) -> Result<()> {
-    if !source.object().is_sensitive_or_unextractable() {
+    if !source.is_hidden() {
         return Ok(());
     }
     let reason = "data derived from a sensitive or non-extractable key cannot be revealed";
@@ -117,7 +114,7 @@ pub(crate) fn check_data_derivation(allowed: AllowedSwitches, source: &Key) -> R
 
 /// Checks that part of this key may be copied into a new key, for a mechanism that is enabled by default.
 pub(crate) fn check_key_truncation(allowed: AllowedSwitches, key: &Key, mechanism: &Mechanism) -> Result<()> {
-    if !key.object().is_sensitive_or_unextractable() {
+    if !key.is_hidden() {
         return Ok(());
     }
     let reason = format_args!(

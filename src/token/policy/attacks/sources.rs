@@ -174,7 +174,7 @@ impl<K: Deref<Target = Key>> DerivationSources<K> {
 
     /// Returns whether all input keys of the derivation are readable without a login.
     pub(crate) fn are_all_readable_without_login(&self) -> bool {
-        self.all().all(|key| !key.is_private() && !key.object().is_sensitive_or_unextractable())
+        self.all().all(|key| !key.is_private() && !key.is_hidden())
     }
 
     /// Returns whether any source has a non-empty CKA_DERIVE_TEMPLATE, which a data object cannot satisfy.
@@ -282,7 +282,7 @@ pub fn inherit_flags(mut template: Template, base: &Key, kinds: &[u64]) -> Templ
         let mut requested = template.iter().chain(imposed.into_iter().flatten());
         if !requested.any(|(requested, _)| requested == kind) {
             // A non-extractable key is unreadable, whatever CKA_SENSITIVE says.
-            let hidden = *kind == CKA_SENSITIVE && base.object().is_sensitive_or_unextractable();
+            let hidden = *kind == CKA_SENSITIVE && base.is_hidden();
             template.push((*kind, Value::Bool(hidden || base.object().flag(*kind))));
         }
     }

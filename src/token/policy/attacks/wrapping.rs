@@ -133,7 +133,7 @@ fn protect_unwrapped_template(
 /// if this token's keys can be wrapped under the unwrapping key, because they may still exist here with such a usage.
 /// For a trusted key, the officer is responsible.
 fn check_unwrapped_key_usages(allowed: AllowedSwitches, unwrapping: &Key, new: &Object) -> Result<()> {
-    if new.class() != CKO_SECRET_KEY || !new.is_sensitive_or_unextractable() || unwrapping.flag(CKA_TRUSTED) {
+    if new.class() != CKO_SECRET_KEY || !new.is_hidden() || unwrapping.flag(CKA_TRUSTED) {
         return Ok(());
     }
     let wraps_only_external_keys = !is_confined_to_token(unwrapping);

@@ -222,9 +222,7 @@ impl AttackSearch {
         for parent in 0..self.secrets.len() {
             let ValueOrigin::Generated(shape) = self.secrets[parent].source else { continue };
             let shape = &self.shapes.all[shape];
-            let only_unwraps = shape.unwraps
-                && !shape.can_decrypt_wrapped()
-                && shape.key.object().is_sensitive_or_unextractable();
+            let only_unwraps = shape.unwraps && !shape.can_decrypt_wrapped() && shape.key.is_hidden();
             let ours =
                 only_unwraps && self.secrets[parent].disclosure.is_none() && !shape.has_flag(CKA_TRUSTED);
             if !ours || shape.kind == KeyKind::Ec {
@@ -334,7 +332,7 @@ impl AttackSearch {
             }
         };
         first(&mut uses.decrypting_shape, seen.can_decrypt_wrapped());
-        first(&mut uses.readable_shape, !is_public && !seen.key.object().is_sensitive_or_unextractable());
+        first(&mut uses.readable_shape, !is_public && !seen.key.is_hidden());
         first(
             &mut uses.signing_shape,
             [CKA_SIGN, CKA_VERIFY].iter().any(|usage| seen.allows_usage(CKM_SHA256_HMAC, *usage)),
@@ -427,8 +425,7 @@ impl AttackSearch {
         match secret.source {
             ValueOrigin::Generated(shape) => {
                 let key = &self.shapes.all[shape].key;
-                key.object().is_sensitive_or_unextractable()
-                    && strength::key_strength(key) > self.brute_force_bits
+                key.is_hidden() && strength::key_strength(key) > self.brute_force_bits
             }
             ValueOrigin::Sent => !secret.handles.is_empty(),
             _ => false,

@@ -23,9 +23,7 @@ pub(crate) fn find_login_bypass(allowed: AllowedSwitches) -> Option<String> {
     )?;
     let exported = shapes.creatable_shapes(KeyKind::Aes256, Origin::Generated).iter().find(|shape| {
         let key = &shapes.all[*shape].key;
-        key.is_private()
-            && key.object().is_sensitive_or_unextractable()
-            && shapes.can_wrap(wrapping_key, *shape)
+        key.is_private() && key.is_hidden() && shapes.can_wrap(wrapping_key, *shape)
     })?;
     let (wrapping_key, private) = (&shapes.all[wrapping_key], &shapes.all[exported]);
     let kinds = [(CKA_CLASS, CKO_SECRET_KEY), (CKA_KEY_TYPE, CKK_AES)];

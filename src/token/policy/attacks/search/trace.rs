@@ -65,9 +65,7 @@ impl AttackTrace<'_> {
         match self.search.secrets[value].source {
             ValueOrigin::Generated(shape) => self.add_handle_steps(value, shape),
             _ => {
-                let hidden = |shape: &usize| {
-                    self.search.shapes.all[*shape].key.object().is_sensitive_or_unextractable()
-                };
+                let hidden = |shape: &usize| self.search.shapes.all[*shape].key.is_hidden();
                 let shape = self.search.secrets[value].handles.iter().find(hidden);
                 if let Some(shape) = shape {
                     self.add_handle_steps(value, shape);
