@@ -50,8 +50,8 @@ const INSTRUCTION_CEILINGS: &[(&str, u64)] = &[
     // The limit for C_DestroyObject is the total for four calls, because each benchmark round destroys four objects.
     ("C_DestroyObject", 48_300),
     ("C_WrapKey", 26_300),
-    ("C_UnwrapKey", 49_600),
-    ("C_DeriveKey", 90_200),
+    ("C_UnwrapKey", 45_400),
+    ("C_DeriveKey", 76_600),
     ("C_EncapsulateKey", 380_000),
     // This measures repeated logins of a user, not the first login in the process.
     ("C_Login", 560_000),

@@ -155,9 +155,9 @@ impl Program {
     fn find_short_pieces(&self, parent_attributes: &[Attribute]) -> BTreeSet<(String, Vec<usize>)> {
         let (mut faults, mut working) = (BTreeSet::new(), 0);
         for (key_type, length) in [(CKK_AES, 16), (CKK_GENERIC_SECRET, 48)] {
-            let twin = self.import(key_type, &key_value(length), &readable(CKA_DERIVE));
+            let readable_key = self.import(key_type, &key_value(length), &readable(CKA_DERIVE));
             let parent = self.import(key_type, &key_value(length), parent_attributes);
-            for (variant, offsets) in self.variants_with_blocks(twin) {
+            for (variant, offsets) in self.variants_with_blocks(readable_key) {
                 let lengths = self.possible_lengths(|template| {
                     self.module.derive(self.session, variant.mechanism, parent, template)
                 });
