@@ -11,12 +11,9 @@ use strongroom_model::object::{Template, Value};
 
 /// The maximum number of attributes in a template. No object has this many.
 const MAX_ATTRIBUTES: CK_ULONG = 256;
-/// The maximum length of an attribute value, in bytes. No certificate or data object that belongs in a token is larger.
-const MAX_VALUE_LENGTH: CK_ULONG = 16 << 20;
+const MAX_VALUE_LENGTH: CK_ULONG = attribute::MAX_VALUE_LENGTH as CK_ULONG;
 /// The capacity that a service provides for most attributes with a stale length, in bytes.
 const STALE_BUFFER_LENGTH: usize = 64 << 10;
-/// The maximum nesting depth of templates.
-const MAX_TEMPLATE_DEPTH: usize = 3;
 
 /// The minimum capacity of a template, because the attribute rules add entries. It is small because allocations of 256
 /// bytes or more are slower.
@@ -50,7 +47,7 @@ unsafe fn read_template_at_depth(
     purpose: TemplatePurpose,
     depth: usize,
 ) -> Result<Template> {
-    if count > MAX_ATTRIBUTES || depth > MAX_TEMPLATE_DEPTH || (list.is_null() && count > 0) {
+    if count > MAX_ATTRIBUTES || depth > attribute::MAX_TEMPLATE_DEPTH || (list.is_null() && count > 0) {
         return Err(Error::ArgumentsBad);
     }
     // SAFETY: the caller guarantees that each attribute and its value are valid.
@@ -183,7 +180,7 @@ unsafe fn declare_value_outputs(
     }
     if raw_attribute.pValue.is_null()
         || raw_attribute.ulValueLen > MAX_VALUE_LENGTH
-        || depth > MAX_TEMPLATE_DEPTH
+        || depth > attribute::MAX_TEMPLATE_DEPTH
     {
         return Ok(());
     }

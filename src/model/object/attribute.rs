@@ -3,6 +3,7 @@
 //! To add an attribute, add a row to the table below, and rows in `rules/rows.rs` for the classes that have it.
 
 use super::Template;
+use super::template::attribute_label;
 use cryptoki_sys::*;
 use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Secret;
@@ -190,6 +191,50 @@ pub(crate) fn trim_leading_zeros(bytes: &[u8]) -> &[u8] {
     &bytes[zeros.min(bytes.len().saturating_sub(1))..]
 }
 
+/// The maximum length of an attribute value, in bytes. No certificate or data object that belongs in a token is larger.
+pub const MAX_VALUE_LENGTH: usize = 16 << 20;
+/// The maximum nesting depth of templates.
+pub const MAX_TEMPLATE_DEPTH: usize = 3;
+
+/// Checks that each value has its attribute's data type and keeps its limits, and gives it the form that
+/// [`Value::from_c`] does. Every value passes this before it enters an object, whichever protocol has brought it.
+///
+/// Fails with `AttributeTypeInvalid` or `AttributeValueInvalid`.
+pub fn check_values(template: &mut Template) -> Result<()> {
+    check_nested_values(template, 0)
+}
+
+fn check_nested_values(template: &mut Template, depth: usize) -> Result<()> {
+    template.iter_mut().try_for_each(|(kind, value)| {
+        check_value(*kind, value, depth)
+            .map_err(|error| error.because(format_args!("{} in the template", attribute_label(*kind))))
+    })
+}
+
+fn check_value(kind: AttributeType, value: &mut Value, depth: usize) -> Result<()> {
+    let shape = shape(kind).ok_or(Error::AttributeTypeInvalid)?;
+    let is_valid = match (shape, &mut *value) {
+        (AttributeShape::Bool, Value::Bool(_)) | (AttributeShape::Ulong, Value::Ulong(_)) => true,
+        (AttributeShape::Date, Value::Date(date)) => date.iter().flatten().all(u8::is_ascii_digit),
+        (AttributeShape::Mechanisms, Value::Mechanisms(list)) => size_of_val(&list[..]) <= MAX_VALUE_LENGTH,
+        (AttributeShape::Template, Value::Template(nested)) => {
+            depth < MAX_TEMPLATE_DEPTH && check_nested_values(nested, depth + 1).is_ok()
+        }
+        (AttributeShape::Bytes | AttributeShape::Secret, given) => {
+            let bytes = given.bytes().filter(|bytes| bytes.len() <= MAX_VALUE_LENGTH);
+            let bytes = bytes.ok_or(Error::AttributeValueInvalid)?;
+            if matches!(given, Value::Secret(_)) != (shape == AttributeShape::Secret)
+                || normalize_big_integer(kind, bytes).len() != bytes.len()
+            {
+                *given = Value::from_c(kind, bytes)?;
+            }
+            true
+        }
+        _ => false,
+    };
+    if is_valid { Ok(()) } else { Err(Error::AttributeValueInvalid) }
+}
+
 /// Reads a CK_ULONG of this platform.
 fn parse_ck_ulong(bytes: &[u8]) -> Option<u64> {
     bytes.try_into().ok().map(CK_ULONG::from_ne_bytes)
@@ -340,6 +385,42 @@ mod tests {
             assert_eq!(result, Err(Error::AttributeValueInvalid), "{:?} {length}", name(kind));
         }
         assert_eq!(Value::from_c(0x7777_7777, &[]), Err(Error::AttributeTypeInvalid));
+    }
+
+    #[test]
+    fn the_check_accepts_only_what_c_can_say() {
+        let values = [
+            Value::Bool(true),
+            Value::Ulong(7),
+            Value::Bytes(vec![b'9'; 300]),
+            Value::Bytes(vec![0, 1]),
+            Value::Secret([0, 1][..].into()),
+            Value::Date(Some(*b"20301231")),
+            Value::Date(Some(*b"tomorrow")),
+            Value::Mechanisms(vec![1]),
+        ];
+        for &(kind, label, _) in KNOWN_ATTRIBUTES.iter().filter(|row| row.2 != AttributeShape::Template) {
+            let mut accepted = 0;
+            for value in &values {
+                let mut template = vec![(kind, value.clone())];
+                if check_values(&mut template).is_ok() {
+                    assert_eq!(Value::from_c(kind, &value.to_c()).as_ref(), Ok(&template[0].1), "{label}");
+                    accepted += 1;
+                }
+            }
+            assert!(accepted > 0, "{label}");
+        }
+    }
+
+    #[test]
+    fn nested_templates_are_checked_and_limited() {
+        let nest = |value, depth| {
+            let outer = |inner, _| vec![(CKA_DERIVE_TEMPLATE, Value::Template(inner))];
+            check_values(&mut (0..depth).fold(vec![(CKA_SIGN, value)], outer))
+        };
+        assert_eq!(nest(Value::Bool(true), MAX_TEMPLATE_DEPTH), Ok(()));
+        assert_eq!(nest(Value::Bool(true), MAX_TEMPLATE_DEPTH + 1), Err(Error::AttributeValueInvalid));
+        assert_eq!(nest(Value::Ulong(1), 1), Err(Error::AttributeValueInvalid));
     }
 
     #[test]

@@ -197,8 +197,9 @@ impl ObjectBuilder {
     /// `AttributeReadOnly`, `AttributeTypeInvalid`, `AttributeValueInvalid`.
     fn validate(
         (origin, class, key_type, caller): CreationContext,
-        template: Template,
+        mut template: Template,
     ) -> Result<ObjectBuilder> {
+        attribute::check_values(&mut template)?;
         let class = resolve_class_or_type(class, &template, CKA_CLASS)?
             .ok_or_else(|| Error::TemplateIncomplete.because("the template lacks CKA_CLASS"))?;
         let key_type = resolve_class_or_type(key_type, &template, CKA_KEY_TYPE)?;
@@ -378,7 +379,8 @@ fn check_attribute_change(
     if refused || !(rule.has(how) || erased) { Err(Error::AttributeReadOnly) } else { Ok(()) }
 }
 
-fn apply_changes(object: &Object, changes: Template, how: u32, caller: CallerRole) -> Result<Object> {
+fn apply_changes(object: &Object, mut changes: Template, how: u32, caller: CallerRole) -> Result<Object> {
+    attribute::check_values(&mut changes)?;
     let rows = AttributeRules::of(object)?;
     let mut result = object.clone();
     for (position, (kind, value)) in changes.iter().enumerate() {
