@@ -44,7 +44,7 @@ impl LocalSession {
         if let Some(session) = self.session.get() {
             return Ok(*session);
         }
-        let session = self.library.open_session(self.slot, true)?;
+        let session = self.library.open_typed_session(self.slot)?;
         Ok(*self.session.get_or_init(|| session))
     }
 

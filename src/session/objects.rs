@@ -2,6 +2,7 @@
 
 use super::keys::check_may_create;
 use super::library::Library;
+use super::state::OpenSession;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::mechanism::import;
 use strongroom_model::object::template::{ObjectBuilder, Origin};
@@ -10,10 +11,11 @@ use strongroom_model::token::Handle;
 use strongroom_protocol::native::MessageWriter;
 use strongroom_token::audit::{Event, PendingAuditEntry};
 use strongroom_token::policy::{self, attacks};
-use strongroom_token::{Access, SealedObject, Token};
+use strongroom_token::{Access, SealedObject};
 
 /// Builds and validates the object that a template of C_CreateObject describes.
-fn build_object(token: &Token, access: Access<'_>, template: Template) -> Result<Object> {
+fn build_object(session: &OpenSession, access: Access<'_>, template: Template) -> Result<Object> {
+    let token = &session.slot.token;
     let asker = policy::caller_role(access.login);
     let new = |template| ObjectBuilder::new(Origin::Created, None, None, template, asker);
     let validate = |template| {
@@ -22,7 +24,7 @@ fn build_object(token: &Token, access: Access<'_>, template: Template) -> Result
             check_may_create(access, new(template))?.attributes(),
         )
     };
-    let builder = new(token.apply_slot_defaults(Origin::Created, None, None, template, validate))?;
+    let builder = new(session.apply_slot_defaults(Origin::Created, None, None, template, validate))?;
     let material = import::validate_import(builder.attributes())?;
     builder.complete(material)
 }
@@ -31,7 +33,7 @@ impl Library {
     pub fn create_object(&self, session: u64, template: Template) -> Result<Handle> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
-        let object = build_object(&session.slot.token, session.access(&login), template)?;
+        let object = build_object(&session, session.access(&login), template)?;
         session.insert_one(&login, object, &|| PendingAuditEntry::of(Event::Create))
     }
 
@@ -39,8 +41,8 @@ impl Library {
     pub(crate) fn create_objects(&self, session: u64, templates: Vec<Template>) -> Result<Vec<Handle>> {
         let session = self.session(session)?;
         let login = session.slot.login.read().clone();
-        let (token, access) = (&session.slot.token, session.access(&login));
-        let created = templates.into_iter().map(|template| build_object(token, access, template));
+        let access = session.access(&login);
+        let created = templates.into_iter().map(|template| build_object(&session, access, template));
         session.insert(&login, created.collect::<Result<_>>()?, &|| PendingAuditEntry::of(Event::Create))
     }
 

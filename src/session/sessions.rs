@@ -57,6 +57,14 @@ impl Library {
     }
 
     pub fn open_session(&'static self, slot: u64, read_write: bool) -> Result<u64> {
+        self.add_session(slot, read_write, false)
+    }
+
+    pub(crate) fn open_typed_session(&'static self, slot: u64) -> Result<u64> {
+        self.add_session(slot, true, true)
+    }
+
+    fn add_session(&'static self, slot: u64, read_write: bool, is_typed: bool) -> Result<u64> {
         let slot = self.slot(slot)?;
         slot.token.check_ready()?;
         // Hold the login lock until the new session is counted. Otherwise an officer could log in concurrently without
@@ -67,7 +75,7 @@ impl Library {
         }
         let table = &self.sessions;
         let handle = table.insert(slot.id, read_write, |handle| {
-            let session = Some(OpenSession { handle, slot, write: read_write, table });
+            let session = Some(OpenSession { handle, slot, write: read_write, is_typed, table });
             SessionState { session, ..SessionState::default() }
         })?;
         let mut counts = slot.counts.write();

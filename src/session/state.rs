@@ -19,6 +19,8 @@ pub(super) struct OpenSession {
     pub handle: u64,
     pub slot: &'static LocalSlot,
     pub write: bool,
+    /// Whether the session serves the typed calls, to which a slot's `defaults` do not apply.
+    pub is_typed: bool,
     /// The table that holds the session's state.
     pub table: &'static SessionTable<SessionState>,
 }

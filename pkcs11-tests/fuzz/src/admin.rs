@@ -258,7 +258,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         let length = vec![(CKA_VALUE_LEN, Value::Ulong(32))];
         let _ = session.generate_key(find(CKM_AES_KEY_GEN), [template(), length].concat());
         let curve = [(CKA_EC_PARAMS, Value::Bytes(b"\x06\x03\x2b\x65\x70".to_vec()))];
-        let _ = session.generate_key_pair(find(CKM_EC_EDWARDS_KEY_PAIR_GEN), curve, template());
+        let _ = session.generate_key_pair(find(CKM_EC_EDWARDS_KEY_PAIR_GEN), curve.into(), template());
     },
     |session| {
         let params = Params::RsaAes { key_bits: 256, hash: Hash::Sha256, mgf: Hash::Sha256, label: vec![] };

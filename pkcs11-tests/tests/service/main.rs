@@ -10,6 +10,7 @@ mod admin_transport;
 mod admin_users;
 mod batches;
 mod client_lifetime;
+mod command_defaults;
 mod compromised_service;
 mod denial_reasons;
 mod earlier_releases;

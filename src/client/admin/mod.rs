@@ -4,6 +4,7 @@
 
 mod administration;
 mod connection;
+mod creation;
 mod failover;
 pub(crate) mod link;
 mod opening;

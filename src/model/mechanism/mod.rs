@@ -295,6 +295,11 @@ impl Mechanism {
             .fold(0, |flags, (_, flag)| flags | *flag)
     }
 
+    /// Returns the key type that a generation mechanism produces, or `None` if the template chooses among several.
+    pub fn generated_key_type(&self) -> Option<u64> {
+        if let [only] = self.keys { Some(*only) } else { None }
+    }
+
     pub fn can_unwrap(&self) -> bool {
         self.unwrap.is_some() || self.unwrap_implicit_reject.is_some()
     }

@@ -8,9 +8,11 @@
 //!
 //! To emulate another token, add its name to `config::Defaults` and its rows here.
 
-use super::AttributeType;
+use super::template::{CallerRole, ObjectBuilder, Origin};
+use super::{AttributeType, Template, Value};
 use crate::config::Defaults;
 use cryptoki_sys::*;
+use strongroom_base::error::without_error_logging;
 
 /// The way in which an object must have been created for a `DefaultsRow` to apply to it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -183,4 +185,42 @@ pub fn defaults_for_object(
             && (row.creation == CreationMethod::Any || row.creation == creation)
     });
     rows.flat_map(|row| row.defaults).copied()
+}
+
+/// Applies safe defaults to a private key's template. If the public key can wrap, the private key may not decrypt,
+/// derive or sign unless the template allows it. Signing is included because a raw RSA signature (CKM_RSA_X_509) is the
+/// same operation as decryption.
+pub fn apply_wrapping_pair_defaults(public: &Template, mut private: Template) -> Template {
+    let wraps = public.contains(&(CKA_WRAP, Value::Bool(true)));
+    for usage in [CKA_DECRYPT, CKA_DERIVE, CKA_SIGN, CKA_SIGN_RECOVER] {
+        if wraps && !private.iter().any(|(kind, _)| *kind == usage) {
+            private.push((usage, Value::Bool(false)));
+        }
+    }
+    private
+}
+
+/// Adds Strongroom's own default for each attribute that an emulation could supply, so that the new object does not depend
+/// on a slot's `defaults`. An invalid template is returned as it is, for the token to refuse.
+pub fn complete_template(
+    origin: Origin,
+    class: Option<u64>,
+    key_type: Option<u64>,
+    caller: CallerRole,
+    mut template: Template,
+) -> Template {
+    let built =
+        without_error_logging(|| ObjectBuilder::new(origin, class, key_type, template.clone(), caller));
+    let Ok(builder) = built else { return template };
+    let object = builder.attributes();
+    for token in [Defaults::CloudHsm, Defaults::SoftHsm2] {
+        for (kind, _) in
+            defaults_for_object(token, object.class(), object.key_type(), origin == Origin::Generated)
+        {
+            if template.iter().all(|(given, _)| *given != kind) {
+                template.push((kind, Value::Bool(object.flag(kind))));
+            }
+        }
+    }
+    template
 }
