@@ -179,6 +179,7 @@ pub(crate) fn show(context: &mut Context, name: &str) -> CommandResult {
 /// The summary of a new certificate. Its fields have the same names and formats as in `certificate show`.
 pub(crate) struct IssuedSummary {
     subject: String,
+    issuer: String,
     names: Vec<String>,
     serial: String,
     valid_until: String,
@@ -189,6 +190,7 @@ impl IssuedSummary {
         let certificate = Certificate::parse(der).ok_or(der::ErrorKind::Failed)?;
         Ok(IssuedSummary {
             subject: format_rfc4514(&certificate.subject),
+            issuer: format_rfc4514(&certificate.issuer),
             names: certificate
                 .copy_extension(SubjectAltName::OID)
                 .as_ref()
@@ -203,6 +205,7 @@ impl IssuedSummary {
         output
             .append_line(self.to_string())
             .with("subject", json!(self.subject))
+            .with("issuer", json!(self.issuer))
             .with("names", json!(self.names))
             .with("serial", json!(self.serial))
             .with("valid_until", json!(self.valid_until))
@@ -211,11 +214,11 @@ impl IssuedSummary {
 
 impl std::fmt::Display for IssuedSummary {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let IssuedSummary { subject, names, serial, valid_until } = self;
+        let IssuedSummary { subject, issuer, names, serial, valid_until } = self;
         let names = if names.is_empty() { "none".into() } else { printable(&names.join(", ")) };
         write!(
             formatter,
-            "subject      {subject}\nnames        {names}\nserial       {serial}\nvalid until  {valid_until}"
+            "subject      {subject}\nissuer       {issuer}\nnames        {names}\nserial       {serial}\nvalid until  {valid_until}"
         )
     }
 }

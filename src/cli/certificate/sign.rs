@@ -4,7 +4,6 @@ use super::show;
 use crate::certificate::destination::DocumentOutput;
 use crate::context::Context;
 use crate::output::{CommandResult, Failure, failure, format_timestamp};
-use cryptoki_sys::*;
 use der::oid::ObjectIdentifier;
 use der::oid::db::rfc5280::{
     ID_KP_CLIENT_AUTH, ID_KP_CODE_SIGNING, ID_KP_EMAIL_PROTECTION, ID_KP_OCSP_SIGNING, ID_KP_SERVER_AUTH,
@@ -12,17 +11,16 @@ use der::oid::db::rfc5280::{
 use der::oid::db::rfc5912::RSA_ENCRYPTION;
 use der::{Decode, Encode};
 use serde_json::json;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 use strongroom_base::notices::queue_notice;
 use strongroom_base::time::since_epoch;
-use strongroom_client::admin::Session;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::x509::CertificateFields;
-use strongroom_model::object::Value;
 use strongroom_model::x509::Certificate;
 use strongroom_model::x509::names::{parse_subject, validate_host};
 use strongroom_operations::certificate::file::{self, DocumentKind};
+use strongroom_operations::certificate::lookup;
 use strongroom_operations::certificate::request::{self, CertificateRequest};
 use strongroom_operations::certificate::signer::{
     CertificateSigner, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
@@ -102,20 +100,6 @@ fn is_ca_certificate_for(signer: &CertificateSigner, certificate: &Certificate) 
     is_ca && can_sign && signer.info.to_der().is_ok_and(|info| info == certificate.public_key_info)
 }
 
-/// Returns the DER of the certificate in `file`. If no file is specified, returns the DER of every certificate in the
-/// token.
-pub(crate) fn load_candidate_certificates(
-    session: &Session,
-    file: Option<&Path>,
-) -> Result<Vec<Vec<u8>>, Failure> {
-    if let Some(path) = file {
-        return Ok(vec![file::read_document(path, &[DocumentKind::Certificate])?.1]);
-    }
-    let all = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
-    let values = session.list(all, [CKA_VALUE], usize::MAX)?.0.into_iter().flatten().flatten();
-    Ok(values.filter_map(|value| value.bytes().map(<[u8]>::to_vec)).collect())
-}
-
 /// Returns the certificate's `notAfter` as time since the Unix epoch.
 fn not_after(certificate: &Certificate) -> Duration {
     Duration::from_secs(certificate.not_after.try_into().unwrap_or_default())
@@ -125,16 +109,24 @@ impl Sign {
     /// Returns the CA's certificate from the `--ca-certificate` file. Without that option, returns the best CA
     /// certificate in the token for the signer's key, as ranked by [`preference`].
     fn find_issuer_certificate(&self, signer: &CertificateSigner) -> Result<Certificate, Failure> {
-        let found = load_candidate_certificates(&signer.session, self.ca_certificate.as_deref())?;
+        let is_suitable = |certificate: &Certificate| is_ca_certificate_for(signer, certificate);
+        let certificates = match &self.ca_certificate {
+            Some(path) => {
+                let (_, der) = file::read_document(path, &[DocumentKind::Certificate])?;
+                Vec::from_iter(Certificate::parse(&der).filter(is_suitable))
+            }
+            None => lookup::find_issuer_certificates(&signer.session, signer.key, is_suitable)?,
+        };
         let now = SystemTime::now();
-        let certificates = found.iter().filter_map(|der| Certificate::parse(der));
-        let best = certificates
-            .filter(|certificate| is_ca_certificate_for(signer, certificate))
-            .max_by_key(|certificate| preference(&certificate.der, now));
+        let best = certificates.into_iter().max_by_key(|certificate| preference(&certificate.der, now));
         best.ok_or_else(|| match self.ca_certificate {
             Some(_) => failure!("This is not a CA certificate for the key {}.", self.key)
                 .hint("specify the CA certificate that belongs to the key."),
-            None => failure!("The token has no CA certificate for the key {}.", self.key).hint(format!(
+            None => failure!(
+                "The token has no CA certificate for the key {} from you or its owner.",
+                self.key
+            )
+            .hint(format!(
                 "import a CA certificate with `strongroom certificate import FILE`, or create one with \
                  `strongroom certificate self-sign {} --ca`.",
                 argument(&self.key)

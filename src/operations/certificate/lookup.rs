@@ -15,7 +15,9 @@ use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_keyfile::x509::SignedStructure;
 use strongroom_model::ber::with_minimal_lengths;
-use strongroom_model::object::attribute::{CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION, Value};
+use strongroom_model::object::attribute::{
+    CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION, Value,
+};
 use strongroom_model::object::certificate::CertificateStatus;
 use strongroom_model::token::Handle;
 use strongroom_model::x509::Certificate;
@@ -32,28 +34,44 @@ pub struct StoredCertificate {
     pub label: String,
     pub der: Vec<u8>,
     unique_id: Vec<u8>,
+    source: ObjectSource,
     parsed: Certificate,
     subject: Name,
     issuer: Name,
 }
 
+/// The names of an object's owner, and of the user who transferred it to them.
+#[derive(Clone, Default, PartialEq, Eq)]
+struct ObjectSource {
+    owner: Vec<u8>,
+    given_by: Vec<u8>,
+}
+
 impl StoredCertificate {
     /// Parses a DER certificate. Returns `None` if the certificate, its subject or its issuer is malformed.
-    fn parse(der: Vec<u8>, label: String, unique_id: Vec<u8>) -> Option<StoredCertificate> {
+    fn parse(
+        der: Vec<u8>,
+        label: String,
+        unique_id: Vec<u8>,
+        source: ObjectSource,
+    ) -> Option<StoredCertificate> {
         let parsed = Certificate::parse(&der)?;
         let decode = |name| Name::from_der(&with_minimal_lengths(name)).ok();
         let (subject, issuer) = (decode(&parsed.subject)?, decode(&parsed.issuer)?);
-        Some(StoredCertificate { label, der, unique_id, parsed, subject, issuer })
+        Some(StoredCertificate { label, der, unique_id, source, parsed, subject, issuer })
     }
 
     /// Returns all certificates that are visible to the session and can be parsed.
     fn load_all(session: &Session) -> Result<Vec<StoredCertificate>, Failure> {
         let template = [(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
-        let rows = session.list(template, [CKA_LABEL, CKA_VALUE, CKA_UNIQUE_ID], usize::MAX)?.0;
+        let kinds = [CKA_LABEL, CKA_VALUE, CKA_UNIQUE_ID, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_GIVEN_BY];
+        let rows = session.list(template, kinds, usize::MAX)?.0;
         let stored = rows.iter().filter_map(|row| {
             let bytes = |at: usize| row.get(at)?.as_ref().ok()?.bytes().map(<[u8]>::to_vec);
             let label = String::from_utf8_lossy(&bytes(0).unwrap_or_default()).into_owned();
-            StoredCertificate::parse(bytes(1)?, label, bytes(2)?)
+            let source =
+                ObjectSource { owner: bytes(3).unwrap_or_default(), given_by: bytes(4).unwrap_or_default() };
+            StoredCertificate::parse(bytes(1)?, label, bytes(2)?, source)
         });
         Ok(stored.collect())
     }
@@ -130,18 +148,20 @@ fn find_certificate(session: &Session, name: &str, must_be_only: bool) -> Result
     if !named.is_empty() {
         return select_only_certificate(name, &named);
     }
-    let mut keys = Vec::new();
+    let mut keys: Vec<(Handle, _)> = Vec::new();
     for key in find_by_name(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
-        keys.extend(read_public_key_info(session, key)?.filter(|info| !keys.contains(info)));
+        let info =
+            read_public_key_info(session, key)?.filter(|info| keys.iter().all(|(_, other)| other != info));
+        keys.extend(info.map(|info| (key, info)));
     }
     let all = StoredCertificate::load_all(session)?;
     match &keys[..] {
         [] => select_only_certificate(name, &named),
-        [key] if must_be_only && all.iter().filter(|one| one.is_for_key(key)).count() > 1 => {
+        [(_, key)] if must_be_only && all.iter().filter(|one| one.is_for_key(key)).count() > 1 => {
             Err(failure!("The key {name} has several certificates.")
                 .hint("select one certificate by its label or ID: `strongroom certificate list`."))
         }
-        [key] => match find_preferred_certificate(&all, key) {
+        [(handle, key)] => match KeyCertificates::new(session, *handle)?.find_preferred(&all, key) {
             Some(found) => find_certificate_by_name(session, &String::from_utf8_lossy(&found.unique_id)),
             None => {
                 Err(failure!("There is no certificate named {name}, and the key {name} has no certificate.")
@@ -160,12 +180,73 @@ fn read_public_key_info(
     Ok(SubjectPublicKeyInfoOwned::from_der(&bytes(session, key, CKA_PUBLIC_KEY_INFO)?).ok())
 }
 
-fn find_preferred_certificate<'a>(
-    all: &'a [StoredCertificate],
-    key: &SubjectPublicKeyInfoOwned,
-) -> Option<&'a StoredCertificate> {
-    let now = SystemTime::now();
-    all.iter().filter(|one| one.is_for_key(key)).max_by_key(|one| preference(&one.der, now))
+/// Judges the certificates for one key. Any user can store a certificate for any public key.
+struct KeyCertificates<'a> {
+    session: &'a Session,
+    key: ObjectSource,
+    caller: Option<String>,
+}
+
+impl KeyCertificates<'_> {
+    fn new(session: &Session, key: Handle) -> Result<KeyCertificates<'_>, Failure> {
+        let (owner, given_by) =
+            (bytes(session, key, CKA_STRONGROOM_OWNER)?, bytes(session, key, CKA_STRONGROOM_GIVEN_BY)?);
+        let caller = session.current_user()?.map(|user| user.name);
+        Ok(KeyCertificates { session, key: ObjectSource { owner, given_by }, caller })
+    }
+
+    /// Returns whether the key's owner or the caller has stored the certificate, or it was transferred with the key.
+    fn is_own(&self, StoredCertificate { source, .. }: &StoredCertificate) -> bool {
+        let is_callers = self.caller.as_ref().is_some_and(|name| name.as_bytes() == source.owner);
+        *source == self.key || source.given_by.is_empty() && (source.owner == self.key.owner || is_callers)
+    }
+
+    fn is_authentic(&self, certificate: &StoredCertificate) -> bool {
+        self.is_own(certificate)
+            || certificate.verify_with(self.session, &certificate.parsed.public_key_info) == Some(true)
+    }
+
+    /// Returns the best certificate for `key`. One that is not authentic comes last, and with a warning.
+    fn find_preferred<'a>(
+        &self,
+        all: &'a [StoredCertificate],
+        key: &SubjectPublicKeyInfoOwned,
+    ) -> Option<&'a StoredCertificate> {
+        let now = SystemTime::now();
+        let mut candidates: Vec<_> = all.iter().filter(|one| one.is_for_key(key)).collect();
+        candidates.sort_by_key(|one| preference(&one.der, now));
+        let best = *candidates.last()?;
+        let chosen = candidates.into_iter().rfind(|one| self.is_authentic(one)).unwrap_or(best);
+        if !self.is_authentic(best) {
+            let (id, fate) = (
+                String::from_utf8_lossy(&best.unique_id),
+                if std::ptr::eq(best, chosen) { "check it" } else { "it is ignored" },
+            );
+            queue_notice(format!("Warning: the certificate {id} for this key is from another user; {fate}."));
+        }
+        Some(chosen)
+    }
+}
+
+/// Returns the certificates that may name the issuer of what this key signs: those that `is_suitable` accepts, and that
+/// the key's owner or the caller has stored. Otherwise it returns those that the key has signed itself, and fails if they
+/// have different subjects.
+pub fn find_issuer_certificates(
+    session: &Session,
+    key: Handle,
+    is_suitable: impl Fn(&Certificate) -> bool,
+) -> Result<Vec<Certificate>, Failure> {
+    let (judge, mut all) = (KeyCertificates::new(session, key)?, StoredCertificate::load_all(session)?);
+    all.retain(|one| is_suitable(&one.parsed) && judge.is_authentic(one));
+    if all.iter().any(|one| judge.is_own(one)) {
+        all.retain(|one| judge.is_own(one));
+    } else if all.iter().any(|one| one.subject != all[0].subject) {
+        return Err(Failure::new(
+            "Other users have stored CA certificates for this key, with different subjects.",
+        )
+        .hint("name the right one with --ca-certificate FILE."));
+    }
+    Ok(all.into_iter().map(|one| one.parsed).collect())
 }
 
 /// Returns the certificate to renew for this private key. If the key has no certificate, as after a rotation, returns
@@ -174,13 +255,13 @@ pub fn find_certificate_to_renew(
     session: &Session,
     key: Handle,
 ) -> Result<Option<StoredCertificate>, Failure> {
-    let all = StoredCertificate::load_all(session)?;
-    if let Some(own) =
-        read_public_key_info(session, key)?.and_then(|key| find_preferred_certificate(&all, &key))
-    {
-        return Ok(Some(own.clone()));
-    }
-    Ok(list_version_keys(session, key)?.iter().find_map(|key| find_preferred_certificate(&all, key)).cloned())
+    let (judge, all) = (KeyCertificates::new(session, key)?, StoredCertificate::load_all(session)?);
+    let keys: Vec<_> =
+        read_public_key_info(session, key)?.into_iter().chain(list_version_keys(session, key)?).collect();
+    // A new version has no certificate yet, so another user's for it must not hide an earlier version's.
+    let has_authentic = |key: &&_| all.iter().any(|one| one.is_for_key(key) && judge.is_authentic(one));
+    let mut keys = keys.iter().find(has_authentic).into_iter().chain(&keys);
+    Ok(keys.find_map(|key| judge.find_preferred(&all, key)).cloned())
 }
 
 /// Returns the extensions by which the root CA with this subject, and any version of this key, restricts itself. Any user
@@ -241,9 +322,10 @@ fn list_version_keys(session: &Session, key: Handle) -> Result<Vec<SubjectPublic
 /// certificate is missing from the token.
 pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> {
     let (all, now) = (StoredCertificate::load_all(session)?, SystemTime::now());
-    let mut last = StoredCertificate::parse(leaf, String::new(), Vec::new()).ok_or_else(|| {
-        Failure::new("The certificate cannot be parsed, so its issuer is unknown.").hint("omit --chain.")
-    })?;
+    let mut last = StoredCertificate::parse(leaf, String::new(), Vec::new(), ObjectSource::default())
+        .ok_or_else(|| {
+            Failure::new("The certificate cannot be parsed, so its issuer is unknown.").hint("omit --chain.")
+        })?;
     let mut chain = vec![last.der.clone()];
     loop {
         let mut issuers: Vec<_> = all.iter().filter(|one| one.has_issued(session, &last)).collect();
