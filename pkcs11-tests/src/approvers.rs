@@ -120,6 +120,11 @@ impl Approvers {
         command
     }
 
+    /// Returns the options with which approvers accept each of these people for a key.
+    pub fn accepting_everybody(&self) -> Vec<&str> {
+        self.people.iter().flat_map(|person| ["--accept-approver", &person.fingerprint]).collect()
+    }
+
     /// Registers everybody with a token that has no quorum yet.
     #[track_caller]
     pub fn register(&self, at: &(impl Terminal + ?Sized)) {
@@ -171,14 +176,16 @@ impl Approvers {
     pub fn assert_covered(&self, at: &(impl Terminal + ?Sized), act: &str, arguments: &[&str]) -> String {
         cli::assert_contains(&at.build_command(arguments).expect_failure(), "needs approval");
         let id = request(at, arguments);
-        let signed = self.approve(at, &id, &["alice"]);
+        let accepted = if act == "key-set-approvers" { self.accepting_everybody() } else { Vec::new() };
+        let approve = |name| json_data(self.approve_command(at, &id, &[name]).arg("--json").args(&accepted));
+        let signed = approve("alice");
         assert_eq!(signed["act"], act);
         assert_eq!(signed["description"].as_str().and_then(|text| text.split(':').next()), Some(act));
         cli::assert_contains(
             &at.build_command(arguments).expect_failure(),
             &format!("request {id} waits for"),
         );
-        self.approve(at, &id, &["bob"]);
+        approve("bob");
         let output = at.build_command(arguments).expect_success();
         assert!(!at.build_command(&["quorum", "list"]).expect_success().contains(&id), "{act} was not spent");
         output

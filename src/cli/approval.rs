@@ -1,6 +1,7 @@
 //! `strongroom approval`: the officers' quorum, and the requests that approvers sign.
 
 mod accepted_hosts;
+mod accepted_people;
 pub(crate) mod approve;
 pub(crate) mod hosts;
 pub(crate) mod request;

@@ -102,7 +102,10 @@ fn live_through_history(pair: &HostPair, approvers: &Approvers) -> Service {
     approvers.run_approved(&at, &["alice", "bob"], &["key", "rotate", "generated", "--retire-now"]);
     let deal_again =
         ["key", "set-approvers", "imported", "--approvers", "bob,carol,dave", "--needs", "2", "--yes"];
-    approvers.command(&at, &["alice", "bob", "dave"], &deal_again).expect_success();
+    approvers
+        .command(&at, &["alice", "bob", "dave"], &deal_again)
+        .args(approvers.accepting_everybody())
+        .expect_success();
     run("cluster rotate");
     at(&["--user", "user", "user", "change-password"])
         .env("STRONGROOM_NEW_PASSWORD", NEW_PASSWORD)

@@ -8,6 +8,7 @@
 //! their share says about its key.
 
 use super::accepted_hosts::{AcceptedHosts, KeyToApprove, parse_host};
+use super::accepted_people::{accept_approvers, parse_approver};
 use super::hosts::{HeldRequest, HostRequests, find_request, requests_of_all_hosts};
 use crate::approval::approve;
 use crate::approver::Signer;
@@ -20,8 +21,9 @@ use strongroom_base::error::{Error, printable};
 use strongroom_base::notices::queue_notice;
 use strongroom_base::warning::print_stderr;
 use strongroom_model::Id;
-use strongroom_model::approval::{Act, ActKind, Named, Statement, acts};
+use strongroom_model::approval::{Act, ActKind, Fingerprint, Named, Statement, acts};
 use strongroom_model::object::closed::{Dealing, DealingSummary, Share};
+use strongroom_model::object::version;
 use strongroom_model::token::member_id_of_key;
 use strongroom_protocol::admin::requests::approvals::{ApproveRequest, RequestView};
 use strongroom_protocol::admin::requests::openings::encrypt_share;
@@ -40,18 +42,30 @@ pub(crate) struct ShareOptions {
     /// its fingerprint. May be repeated.
     #[arg(long, value_name = "FINGERPRINT", value_parser = parse_host)]
     accept_host: Vec<Id>,
+    /// Let the key file with this fingerprint become an approver of the key. May be repeated.
+    #[arg(long, value_name = "FINGERPRINT", value_parser = parse_approver)]
+    accept_approver: Vec<Fingerprint>,
     /// Send a share only if it belongs to the key with this public key's SHA-256, or for a secret key this ID of its shares.
     #[arg(long, value_name = "HEX")]
     expect_key: Option<String>,
 }
 
+/// Warns of options that have no effect, because this command sends no share.
+pub(crate) fn warn_unless_sending_shares(is_sending: bool) {
+    for option in ["--accept-host", "--accept-approver", "--expect-key"] {
+        warn_unless_used(is_sending, option, "no share is sent without --approver-key");
+    }
+}
+
 /// What the approvers have agreed to before they see the request.
 pub(crate) struct Consent<'a> {
-    /// Whether they sign without being asked. That never accepts a host.
+    /// Whether they sign without being asked. That never accepts a host or an approver.
     pub(crate) is_given: bool,
     /// The act and the key that the command has just requested, so that a host cannot have others signed in their place.
     pub(crate) act: Option<&'static ActKind>,
     pub(crate) key: Option<ExpectedKey>,
+    /// The name by which a script has asked for the key. Without `--expect-key`, the shares must bear it out.
+    pub(crate) name: Option<&'a str>,
     pub(crate) options: &'a ShareOptions,
 }
 
@@ -64,7 +78,7 @@ pub(crate) struct SignedRequest {
 
 /// Approves a request with every key of `--approver-key`, at every host that holds it.
 pub(crate) fn approve(context: &mut Context, id: &str, yes: bool, options: &ShareOptions) -> CommandResult {
-    let consent = Consent { is_given: yes, act: None, key: None, options };
+    let consent = Consent { is_given: yes, act: None, key: None, name: None, options };
     sign_request(context, id, &consent).map(|signed| describe_progress(&signed.request))
 }
 
@@ -108,6 +122,11 @@ pub(crate) fn sign_request(
         }
         (None, None) => {}
     }
+    if let Some((summary, name)) = summary.zip(consent.name).filter(|_| consent.options.expect_key.is_none())
+    {
+        check_key_name(summary, name)?;
+    }
+    check_new_approvers(&holders, &signers, summary, consent)?;
     let (accepted, rejected_hosts) = choose_hosts(context, &hosts, &holders, &signers, summary, consent)?;
     tasks.retain(|task| !rejected_hosts.contains(&task.held.1.statement.host.id));
     if tasks.is_empty() {
@@ -124,6 +143,21 @@ pub(crate) fn sign_request(
     accepted.into_iter().for_each(AcceptedHosts::remember);
     let request = send_approvals(context, id, tasks, holders.len() > 1)?;
     Ok(SignedRequest { request, rejected_hosts })
+}
+
+fn check_new_approvers(
+    holders: &[HeldRequest<'_>],
+    signers: &[Signer],
+    summary: Option<&DealingSummary>,
+    consent: &Consent<'_>,
+) -> Result<(), Failure> {
+    let act = &holders.first().ok_or(Error::GeneralError)?.1.statement.act;
+    let share = summary.filter(|_| *act.kind() == acts::KEY_SET_APPROVERS);
+    warn_unless_used(share.is_some(), "--accept-approver", "this request changes no key's approvers");
+    let Some(share) = share else { return Ok(()) };
+    let signers: Vec<_> = signers.iter().map(|signer| signer.public().fingerprint()).collect();
+    let may_ask = !consent.is_given && prompt::is_interactive();
+    accept_approvers(act, share, &signers, &consent.options.accept_approver, may_ask)
 }
 
 /// Decides which of the `holders` may get the approval, if it gives them a closed key: through shares, or because they
@@ -366,6 +400,27 @@ pub(super) fn check_key(
         .hint("after a rotation, update --expect-key. Otherwise the host has substituted a key, so do not trust it."))
 }
 
+/// Returns a label without the suffixes that rotations add: `.next`, `.next-N` and `.vN`.
+fn strip_rotation_suffixes(mut label: &[u8]) -> &[u8] {
+    while let Some(shorter) =
+        version::strip_pending_suffix(label).or_else(|| version::strip_version_suffix(label))
+    {
+        label = shorter;
+    }
+    label
+}
+
+/// Fails unless the shares are those of a key that was created under this name, or of a version of it.
+fn check_key_name(summary: &DealingSummary, name: &str) -> Result<(), Failure> {
+    if strip_rotation_suffixes(summary.label.as_bytes()) == strip_rotation_suffixes(name.as_bytes()) {
+        return Ok(());
+    }
+    Err(failure!(
+        "The approvers' shares are not those of a key that was created as {name}; nothing was signed."
+    )
+    .hint("if the key was renamed or is named by its ID, add --expect-key, or run this at a terminal."))
+}
+
 /// Encrypts a share for one host's request.
 pub(super) fn encrypt_for_host(share: &Share, request: &RequestView) -> Result<Vec<u8>, Failure> {
     let recipient = request.share_recipient.ok_or_else(|| {
@@ -383,6 +438,26 @@ pub(super) fn encrypt_for_host(share: &Share, request: &RequestView) -> Result<V
 mod tests {
     use super::*;
     use strongroom_model::Id;
+
+    #[test]
+    fn a_name_matches_the_shares_of_each_version_but_of_no_other_key() {
+        let matches = |label: &str, name| {
+            let (id, label, approvers) = (Id([1; 16]), label.to_owned(), Vec::new());
+            check_key_name(
+                &DealingSummary { id, label, version: 2, public_key_hash: None, needs: 2, approvers },
+                name,
+            )
+        };
+        for (label, name) in
+            [("root", "root"), ("root.next", "root"), ("root", "root.v1"), ("root.next-2", "root.v2")]
+        {
+            assert!(matches(label, name).is_ok(), "{label} {name}");
+        }
+        for (label, name) in [("root", "other"), ("root.next", "roots"), ("root.very", "root"), ("", "root")]
+        {
+            assert!(matches(label, name).is_err(), "{label} {name}");
+        }
+    }
 
     #[test]
     fn shares_of_another_key_or_version_are_refused_whatever_their_label() {

@@ -108,6 +108,7 @@ impl SetApprovers {
             is_given: self.yes,
             act,
             key: Some(identify_key(&*context.session()?, key)?),
+            name: None,
             options: &self.shares,
         };
         sign_request(context, &request.id().to_string(), &consent).map(drop)

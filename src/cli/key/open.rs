@@ -6,7 +6,9 @@ mod program;
 
 use super::approvers::identify_key;
 use super::openings::find_key_hosts;
-use crate::approval::approve::{Consent, ShareOptions, SignedRequest, sign_request};
+use crate::approval::approve::{
+    Consent, ShareOptions, SignedRequest, sign_request, warn_unless_sending_shares,
+};
 use crate::context::{Context, Run, TargetHost};
 use crate::output::{self, CommandResult, Failure, Output, failure};
 use crate::prompt;
@@ -85,6 +87,7 @@ fn find_key(context: &mut Context, name: &str) -> Result<Handle, Failure> {
 
 impl Run for Open {
     fn run(&self, context: &mut Context) -> CommandResult {
+        warn_unless_sending_shares(!context.options.identity.approver_key.is_empty());
         let is_local = context.remote_slot()?.is_none();
         let Some((program, arguments)) = self.command.split_first() else {
             if is_local {
@@ -198,7 +201,9 @@ impl Open {
             return Ok(());
         }
         let (act, key) = (Some(&acts::KEY_OPEN), Some(identify_key(&*context.session()?, key)?));
-        let consent = Consent { is_given: !prompt::is_interactive(), act, key, options: &self.shares };
+        let is_given = !prompt::is_interactive();
+        let consent =
+            Consent { is_given, act, key, name: is_given.then_some(&self.key), options: &self.shares };
         let SignedRequest { request, rejected_hosts } =
             sign_request(context, &opening.id.to_string(), &consent)?;
         (opening.is_open, opening.missing, opening.rejected_hosts) =

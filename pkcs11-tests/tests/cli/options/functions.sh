@@ -94,3 +94,5 @@ make_quorum() {
         with_passphrase strongroom quorum approve "$(cat request)" --approver-key ann.key --approver-key ben.key --yes &&
         strongroom quorum set 2 --approvers ann,ben
 }
+
+fingerprint() { strongroom --json approver show "$1.key" | jq -r .data.fingerprint; }

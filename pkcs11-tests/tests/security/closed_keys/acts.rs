@@ -125,7 +125,12 @@ fn approvers_hand_a_key_to_others_through_a_service() {
     let change = words("key set-approvers root --approvers bob,dave --needs 2");
     office.approvers.assert_covered(&client, "key-set-approvers", &change);
     let back = words("--json key set-approvers root --approvers alice,carol --needs 2 --yes");
-    json_data(&mut office.approvers.command(&client, &["bob", "dave"], &back));
+    json_data(
+        office
+            .approvers
+            .command(&client, &["bob", "dave"], &back)
+            .args(office.approvers.accepting_everybody()),
+    );
     office.approvers.open_key(&client, &["alice", "carol"], &["root"]);
     client.run(&[
         "crypto",
