@@ -5,9 +5,11 @@
 //! ```
 //!
 //! All of this is in memory only, so a restart closes every key. Sessions never cache an open key: each operation looks it
-//! up here, and each step checks its opening. Any change to the key's record or to its restrictions ends its openings.
+//! up here, and each step checks its opening. Any change to the key's record or to its restrictions ends its openings,
+//! and so does the revocation of one of their approvers, their client or their requester.
 
 mod ending;
+mod grounds;
 mod guard;
 mod opening;
 mod shares;
@@ -24,6 +26,7 @@ use crate::records::object::DecryptedObject;
 use crate::transaction::WriteDurability;
 use crate::{Access, Token};
 use cryptoki_sys::*;
+use grounds::OpeningGrounds;
 use opening::{EndReason, KeyRevision, build_closed_error};
 use shares::ShareRecipient;
 use std::collections::BTreeSet;
@@ -158,6 +161,7 @@ impl Token {
                 Key::new(object),
                 requested.terms.clone(),
                 requested.revision,
+                OpeningGrounds::read(change, &approved, requested.terms.client)?,
             );
             let until = humantime::format_rfc3339_seconds(opening.until);
             let entry = build_audit_entry(Event::KeyOpened, &opening).detail("until", until);

@@ -1,5 +1,6 @@
 //! One opening: a closed key's plaintext, and the limits within which one client may use it.
 
+use super::grounds::OpeningGrounds;
 use crate::objects::restrictions;
 use cryptoki_sys::CKA_SIGN;
 use std::cell::Cell;
@@ -104,6 +105,7 @@ pub(super) enum EndReason {
     Closed,
     Replaced,
     KeyChanged,
+    Revoked,
     CommandEnded,
     ServiceStopped,
 }
@@ -117,6 +119,7 @@ impl EndReason {
             EndReason::Closed => "closed",
             EndReason::Replaced => "replaced",
             EndReason::KeyChanged => "key-changed",
+            EndReason::Revoked => "revoked",
             EndReason::CommandEnded => "command-ended",
             EndReason::ServiceStopped => "service-stopped",
         }
@@ -139,6 +142,7 @@ pub struct Opening {
     pub(in crate::objects) key: Arc<Key>,
     pub(super) terms: OpeningTerms,
     pub(super) revision: KeyRevision,
+    grounds: OpeningGrounds,
     /// The end of the opening, for messages.
     pub(super) until: SystemTime,
     /// The end of the opening on the boot clock, which cannot be set and runs while the host sleeps.
@@ -183,12 +187,19 @@ pub(super) fn build_closed_error(key: &Key) -> Error {
 }
 
 impl Opening {
-    pub(super) fn new(request: &Statement, key: Key, terms: OpeningTerms, revision: KeyRevision) -> Opening {
+    pub(super) fn new(
+        request: &Statement,
+        key: Key,
+        terms: OpeningTerms,
+        revision: KeyRevision,
+        grounds: OpeningGrounds,
+    ) -> Opening {
         Opening {
             id: request.nonce,
             host: request.host.name.clone(),
             key: Arc::new(key),
             revision,
+            grounds,
             until: SystemTime::now() + terms.duration,
             deadline: boot_clock() + terms.duration,
             terms,
@@ -228,10 +239,12 @@ impl Opening {
         file == Some(self.revision.file) && self.confirmed_position.load(Ordering::Relaxed) == position
     }
 
-    /// Ends the opening if the key has changed. The file's change log has reached at least `position`.
+    /// Ends the opening if the key has changed, or its grounds. The file's change log has reached at least `position`.
     pub(super) fn confirm_revision(&self, store: &Store, position: Option<u64>) -> Result<()> {
         if !self.revision.is_current(store)? {
             self.end(EndReason::KeyChanged);
+        } else if !self.grounds.still_hold(store)? {
+            self.end(EndReason::Revoked);
         } else if let Some(position) = position {
             self.confirmed_position.store(position, Ordering::Relaxed);
         }
