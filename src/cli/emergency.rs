@@ -73,11 +73,11 @@ impl Run for Emergency {
             Remedy::Readmit { id } => {
                 let officer = context.log_in_officer(false)?;
                 let effect = format!(
-                    "Every removed key file, even a stolen one, will count again for a closed key of {}.",
+                    "Every key file that was removed so far, even a stolen one, will count again for a closed key of {}.",
                     find_owner(token, id)?
                 );
                 self.confirm(&effect, "its ID", &id.to_string())?;
-                let done = "The key accepts its removed approvers. Have its owner run `strongroom key set-approvers` now.";
+                let done = "The key accepts the approvers who were removed so far. Have its owner run `strongroom key set-approvers` now.";
                 (token.force_readmission(officer.access(), id), "readmit", done.to_owned())
             }
             Remedy::Unlock => {

@@ -5,7 +5,7 @@
 //! never carries them out. None reveals a key, and each is audited and counted.
 
 use crate::accounts::locks;
-use crate::approvals::Registry;
+use crate::approvals::{EARLIEST_REMOVAL, Registry};
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::objects::closed;
@@ -55,12 +55,14 @@ impl Token {
         })
     }
 
-    /// Lets one version of a closed key accept its removed approvers again, until its approvers next change. Requires an
+    /// Lets one version of a closed key accept the approvers who were removed so far, until its approvers next change. Requires an
     /// officer, and fails like [`Token::force_destruction`].
     pub fn force_readmission(&self, access: Access<'_>, id: Id) -> Result<()> {
         self.write_remedy_as_officer("readmit", access, |change| {
             let generation = closed::generation(&load_closed_key(change, id)?);
             Mark::Readmitted(id).raise(change, u64::from(generation) + 1)?;
+            Mark::ReadmittedRemovals(id)
+                .raise(change, EARLIEST_REMOVAL + Mark::ApproverRemovals.read(change)?)?;
             Ok(PendingAuditEntry::of(Event::Modify).object(id).detail("removed_approvers", "readmitted"))
         })
     }

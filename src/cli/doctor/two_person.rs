@@ -57,6 +57,7 @@ fn check_closed_keys(check: &str, keys: &[KeyMargin]) -> Vec<Finding> {
             |key| key.registered < key.needs,
             "too few approvers are registered, so a removed key file still counts",
         ),
+        warn(|key| key.is_readmitted, "removed key files may count, because of `emergency readmit`"),
         warn(|key| key.registered == key.needs, "no spare approver, so one lost key file loses the key"),
         warn(|key| key.former > 0, "a former approver still holds a share"),
     ]

@@ -13,7 +13,9 @@ pub(crate) mod registry;
 pub(crate) mod request;
 pub(crate) mod requesting;
 
-pub(crate) use crate::approvals::registry::{find_indispensable, record_earlier_removal};
+pub(crate) use crate::approvals::registry::{
+    EARLIEST_REMOVAL, find_indispensable, find_readmission, record_earlier_removal,
+};
 pub(crate) use authority::{ApproverGroup, Authority};
 pub use check::Approved;
 pub use registry::{OfficerQuorum, Registry, is_registry_record};

@@ -133,23 +133,37 @@ pub(crate) fn record_earlier_removal(change: &mut WriteTransaction<'_>, key: Fin
     Mark::RemovedApprover(&key.0).raise(change, EARLIEST_REMOVAL)
 }
 
-/// Returns the removed keys that the closed key `id` cannot spare. After `emergency readmit`, those are all.
+/// Returns the position of the last removal that `emergency readmit` has undone for this generation of a closed key.
+pub(crate) fn find_readmission(records: &impl ReadRecords, id: Id, generation: u32) -> Result<Option<u64>> {
+    if Mark::Readmitted(id).read(records)? != u64::from(generation) + 1 {
+        return Ok(None);
+    }
+    // Release 0.5.0 has recorded no position, and `record_readmission_limits` adds one before the next removal.
+    Ok(Some(Some(Mark::ReadmittedRemovals(id).read(records)?).filter(|last| *last > 0).unwrap_or(u64::MAX)))
+}
+
+/// Returns the removed keys that the closed key `id` accepts: the readmitted ones, and those that it cannot spare.
 pub(crate) fn find_indispensable(
     records: &impl ReadRecords,
     id: Id,
     Dealing { approvers, generation, .. }: &Dealing,
 ) -> Result<Vec<ApproverKey>> {
-    let (registry, mut removed) = (Registry::load(records)?, Vec::new());
-    let unregistered: Vec<_> =
-        approvers.keys().iter().filter(|key| registry.with_key(key).is_none()).collect();
-    if Mark::Readmitted(id).read(records)? == u64::from(*generation) + 1 {
-        return Ok(unregistered.into_iter().cloned().collect());
+    let (registry, readmitted_until) =
+        (Registry::load(records)?, find_readmission(records, id, *generation)?);
+    let (mut accepted, mut removed, mut registered) = (Vec::new(), Vec::new(), 0);
+    for key in approvers.keys() {
+        if registry.with_key(key).is_some() {
+            registered += 1;
+            continue;
+        }
+        match Mark::RemovedApprover(&key.fingerprint().0).read(records)? {
+            position if readmitted_until.is_some_and(|last| position <= last) => accepted.push(key.clone()),
+            0 => {}
+            position => removed.push((position, key)),
+        }
     }
-    let lacking = approvers.needs().saturating_sub(approvers.keys().len() - unregistered.len());
-    for key in unregistered {
-        let position = Mark::RemovedApprover(&key.fingerprint().0).read(records)?;
-        removed.extend((position > 0).then_some((position, key)));
-    }
+    let lacking = approvers.needs().saturating_sub(registered + accepted.len());
     removed.sort_by_key(|(position, _)| *position);
-    Ok(removed.into_iter().rev().take(lacking).map(|(_, key)| key.clone()).collect())
+    accepted.extend(removed.into_iter().rev().take(lacking).map(|(_, key)| key.clone()));
+    Ok(accepted)
 }

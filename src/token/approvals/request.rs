@@ -3,6 +3,7 @@
 use super::{Authority, Registry};
 use crate::audit::{AuditProcess, Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
+use crate::records::marks::Mark;
 use crate::records::member::load_members;
 use crate::records::token::ReadTokenRecord;
 use crate::records::{host, user_keys};
@@ -154,15 +155,34 @@ pub(crate) fn describe_source(requester: Option<&Arc<Login>>) -> String {
     }
 }
 
-/// Loads the requests, oldest first, including those that can no longer be used. A row that cannot be decrypted holds
-/// none, and a request for an act that only another release knows is dropped.
+/// Returns the mark that outdates this host's earlier rows, and its value.
+fn read_row_revision(records: &impl ReadRecords) -> Result<(Mark<'static>, u64)> {
+    let host =
+        host::load_signing_key(records)?.map(|key| host::HostIdentity::from_public_key(key.public()).id);
+    let mark = Mark::EndedRequests(host.unwrap_or_default());
+    Ok((mark, mark.read(records)?))
+}
+
+/// The row's first item. Earlier releases drop it like any item that is no request.
+fn encode_row_revision(revision: u64) -> Vec<u8> {
+    [&b"revision"[..], &revision.to_le_bytes()].concat()
+}
+
+/// Loads the requests, oldest first, including those that can no longer be used. A request for an act that only another
+/// release knows is dropped.
+///
+/// The state digest does not cover the row, but it covers the mark. A row holds no requests if it has another revision
+/// than the mark, or cannot be decrypted.
 pub(crate) fn load_requests(records: &impl ReadRecords) -> Result<Vec<PendingRequest>> {
     let Some(row) = records.local_value(REQUESTS_ROW_NAME)? else { return Ok(Vec::new()) };
-    let key = records.derived_secret(REQUESTS_ROW_NAME.as_bytes());
+    let (key, (_, revision)) =
+        (records.derived_secret(REQUESTS_ROW_NAME.as_bytes()), read_row_revision(records)?);
     Ok(without_error_logging(|| {
         let plain = user_keys::unwrap(&key, &records.token_id().0, &row).ok();
-        let requests: Option<Vec<Vec<u8>>> = plain.and_then(|plain| decode(&plain, plain.len()).ok());
-        requests.iter().flatten().filter_map(|request| decode(request, request.len()).ok()).collect()
+        let items: Option<Vec<Vec<u8>>> = plain.and_then(|plain| decode(&plain, plain.len()).ok());
+        let items =
+            items.filter(|items| revision == 0 || items.first() == Some(&encode_row_revision(revision)));
+        items.iter().flatten().filter_map(|request| decode(request, request.len()).ok()).collect()
     }))
 }
 
@@ -179,7 +199,9 @@ pub(crate) fn load_usable_requests(records: &impl ReadRecords) -> Result<Vec<Pen
 }
 
 pub(crate) fn save_requests(change: &mut WriteTransaction<'_>, requests: &[PendingRequest]) -> Result<()> {
-    let plain = encode(&requests.iter().map(|request| encode(request)).collect::<Vec<_>>());
+    let mut items = vec![encode_row_revision(read_row_revision(change)?.1)];
+    items.extend(requests.iter().map(|request| encode(request).to_vec()));
+    let plain = encode(&items);
     let key = change.derived_secret(REQUESTS_ROW_NAME.as_bytes());
     change.set_local_value(REQUESTS_ROW_NAME, &user_keys::wrap(&key, &change.token_id().0, &plain)?)
 }
@@ -190,6 +212,10 @@ pub(crate) fn remove_request(change: &mut WriteTransaction<'_>, id: Id) -> Resul
         load_requests(change)?.into_iter().partition(|request| request.id() == id);
     if removed.is_empty() {
         return Ok(false);
+    }
+    // Anybody can make a request, so one without approvals must not cause a replicated change.
+    if removed.iter().any(|request| !request.approvals.is_empty()) {
+        read_row_revision(change)?.0.increment(change)?;
     }
     // The approvals may carry encrypted shares.
     change.purge_overwritten_data();

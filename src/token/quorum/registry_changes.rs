@@ -256,9 +256,22 @@ pub(crate) fn record_change(
         }
     }
     for removed in before.approvers.iter().filter(|approver| after.with_key(&approver.key).is_none()) {
+        record_readmission_limits(change)?;
         let position = EARLIEST_REMOVAL + Mark::ApproverRemovals.increment(change)?;
         for name in names_of(&removed.key) {
             Mark::RemovedApprover(&name).raise(change, position)?;
+        }
+    }
+    Ok(())
+}
+
+/// Limits each readmission by release 0.5.0 to the removals so far.
+fn record_readmission_limits(change: &mut WriteTransaction<'_>) -> Result<()> {
+    for key in crate::objects::closed::closed_keys(change)? {
+        let id = key.record.header.id;
+        if Mark::Readmitted(id).read(change)? > 0 && Mark::ReadmittedRemovals(id).read(change)? == 0 {
+            Mark::ReadmittedRemovals(id)
+                .raise(change, EARLIEST_REMOVAL + Mark::ApproverRemovals.read(change)?)?;
         }
     }
     Ok(())

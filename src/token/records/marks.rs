@@ -17,6 +17,11 @@ pub(crate) fn is_mark(subject: Id) -> bool {
     subject.0.starts_with(SUBJECT_PREFIX)
 }
 
+/// Returns whether the record with this id is a mark.
+pub(crate) fn is_mark_record(id: Id) -> bool {
+    is_mark(client::flip_user_and_counter_id(id))
+}
+
 /// What a mark is about. Its value is 0 until it is first written.
 #[derive(Clone, Copy)]
 pub(crate) enum Mark<'a> {
@@ -24,6 +29,10 @@ pub(crate) enum Mark<'a> {
     Lock(Id),
     /// Odd while trust in this object is withdrawn.
     Distrust(Id),
+    /// Odd while trust is withdrawn from the objects with this content fingerprint, which copies share.
+    DistrustedContent(&'a [u8; 32]),
+    /// How many requests with approvals this host has spent or withdrawn.
+    EndedRequests(Id),
     /// The number of approvers' keys that were removed.
     ApproverRemovals,
     /// For the fingerprint or a part of a removed approver's key: its position in the order of removals.
@@ -32,6 +41,8 @@ pub(crate) enum Mark<'a> {
     KeyGeneration(Id),
     /// 1 more than the generation for which this closed key accepts all its approvers, registered or not.
     Readmitted(Id),
+    /// 1 more than the number of removals at the last readmission for this closed key. Later removals count again.
+    ReadmittedRemovals(Id),
     /// 1 if the token had this host when the closed key was made.
     OriginalHost { host: Id, key: Id },
     /// 1 if the original hosts of this closed key have their marks.
@@ -50,10 +61,13 @@ impl Mark<'_> {
         let (name, parts): (&str, &[&[u8]]) = match &self {
             Mark::Lock(user) => ("lock", &[&user.0]),
             Mark::Distrust(object) => ("distrust", &[&object.0]),
+            Mark::DistrustedContent(fingerprint) => ("distrusted content", &[*fingerprint]),
+            Mark::EndedRequests(host) => ("ended requests", &[&host.0]),
             Mark::ApproverRemovals => ("approver removals", &[]),
             Mark::RemovedApprover(key) => ("removed approver", &[key]),
             Mark::KeyGeneration(key) => ("key generation", &[&key.0]),
             Mark::Readmitted(key) => ("readmitted", &[&key.0]),
+            Mark::ReadmittedRemovals(key) => ("readmitted removals", &[&key.0]),
             Mark::OriginalHost { host, key } => ("original host", &[&host.0, &key.0]),
             Mark::HostsRecorded(key) => ("hosts recorded", &[&key.0]),
             Mark::Emergencies => ("emergencies", &[]),
@@ -110,11 +124,14 @@ mod tests {
         for (mark, id) in [
             (Mark::Lock(one), "6d61726b8835fe787bcef3c1e6555400"),
             (Mark::Distrust(one), "6d61726b3e3b68fe5ecae6c981598484"),
+            (Mark::DistrustedContent(&[2; 32]), "6d61726b9e50b7235cb2fc800cd0fe3e"),
+            (Mark::EndedRequests(one), "6d61726bcc2db0b7038c61a5e645d3d5"),
             (Mark::ApproverRemovals, "6d61726bcd27a6fd8789bb154d8ea8eb"),
             (Mark::RemovedApprover(&[2; 32]), "6d61726becbdc7705ab48a8d2d981673"),
             (Mark::KeyGeneration(one), "6d61726b17bd6df45b21b0333befcef1"),
             (Mark::Readmitted(one), "6d61726b65c47fe3565a729ecb99abf4"),
             (Mark::OriginalHost { host: one, key: two }, "6d61726b2bfcac65b731de33f25dfdb1"),
+            (Mark::ReadmittedRemovals(one), "6d61726bf58f8967018037cdef226f68"),
             (Mark::HostsRecorded(one), "6d61726b6956a99fa2c8dd12533ca050"),
             (Mark::RevokedClient(one), "6d61726beced1bc7cdc2666ef5529f38"),
             (Mark::Migrated(&[2; 32]), "6d61726bbd3fa1c3e2fdfc234ec1f688"),

@@ -150,6 +150,8 @@ pub struct KeyMargin {
     pub registered: usize,
     /// The number of its shares that belong to keys that are no longer registered.
     pub former: usize,
+    /// Whether `emergency readmit` lets some of those count.
+    pub is_readmitted: bool,
 }
 
 impl Token {
@@ -172,7 +174,10 @@ impl Token {
                 }
             };
             let (id, owner) = (key.record.header.id, name_owner(&*store, &key.record.header)?);
-            margins.push(KeyMargin { id, owner, needs, registered: keys.len(), former });
+            let readmission =
+                crate::approvals::find_readmission(&*store, id, generation(&key.record.header))?;
+            let is_readmitted = former > 0 && readmission.is_some();
+            margins.push(KeyMargin { id, owner, needs, registered: keys.len(), former, is_readmitted });
         }
         Ok(margins)
     }
