@@ -63,11 +63,14 @@ pub(super) fn look_up_key<T>(
 }
 
 /// Returns whether an error means that the token is unavailable, rather than that the key is unusable.
-fn is_token_unavailable(error: Error) -> bool {
+fn is_token_unavailable(session: &OpenSession, error: Error) -> bool {
+    if error == Error::DeviceError {
+        // If the token can be read, it is the key's own record that cannot.
+        return !session.slot.token.is_readable();
+    }
     matches!(
         error,
         Error::DeviceRemoved
-            | Error::DeviceError
             | Error::DeviceMemory
             | Error::FunctionFailed
             | Error::HostMemory
@@ -102,7 +105,7 @@ fn revalidate_key(
     {
         // The operation may continue while the token is unavailable, but only if no audit entry is due. An audited key
         // must not be used without its entry.
-        Err(error) if is_token_unavailable(error) && (covered || last_entry.is_none()) => {
+        Err(error) if is_token_unavailable(session, error) && (covered || last_entry.is_none()) => {
             return Ok(Revalidation::TokenUnavailable);
         }
         found => found?,

@@ -107,6 +107,11 @@ impl ExportVerifier {
         encryption::decrypt_record(&self.keys, record, BodyKey::Seal)
     }
 
+    /// Decrypts a record body whose key is the token's derived secret for `purpose`.
+    pub fn decrypt_with_derived_key(&self, record: &Record, purpose: &[u8]) -> Result<Secret> {
+        encryption::decrypt_record(&self.keys, record, BodyKey::Data(&self.keys.derive_secret(purpose)))
+    }
+
     /// Returns whether the record's owner can find it by searching for `term`.
     pub fn has_term(&self, row: &RecordRow, term: &IndexTerm) -> bool {
         row.terms.contains(&self.keys.index_entry(row.record.header.owner, term))

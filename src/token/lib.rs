@@ -50,7 +50,7 @@ use objects::handles::HandleTable;
 pub use objects::key_use::{KeyUse, UsableKey};
 use objects::openings::Openings;
 pub use objects::openings::{Guardable, OpeningClient, OpeningGuard, OpeningTerms, take_closed_key_refusal};
-pub use objects::restrictions::is_restrictions_record;
+pub use objects::restrictions::{describe_unreadable_restrictions, is_restrictions_record};
 pub use objects::sealed::SealedObject;
 #[cfg(feature = "fuzzing")]
 pub use objects::sealed::fuzzing as sealed_fuzzing;
@@ -427,6 +427,12 @@ impl Token {
         if host::load_host_identity(&store).is_err() {
             report.faults.push("this host's identity key (appliance user, AU) was altered".to_owned());
         }
+        match objects::restrictions::find_unreadable(&*store) {
+            Ok(keys) => report.faults.extend(keys.iter().map(describe_unreadable_restrictions)),
+            // An altered record has been reported.
+            Err(_) if !report.faults.is_empty() => {}
+            Err(_) => report.faults.push("a later release has written some keys' restrictions".to_owned()),
+        }
         let log = self.verify_audit_log(None)?.chain_report;
         report.audit_entries = log.entries;
         report.faults.extend(log.faults.into_iter().map(|fault| format!("audit log: {fault}")));
@@ -436,6 +442,12 @@ impl Token {
     /// Returns whether the token file exists, even if it is unusable.
     pub fn file_exists(&self) -> bool {
         Store::exists(&self.config)
+    }
+
+    /// Returns whether the file can be read, and its state is authentic. Single records may still be damaged.
+    pub fn is_readable(&self) -> bool {
+        let read = || self.refresh_and_get_store()?.digest_summary();
+        strongroom_base::error::without_error_logging(read).is_ok()
     }
 
     pub fn is_file_open(&self) -> bool {

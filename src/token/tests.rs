@@ -13,6 +13,7 @@ mod host;
 mod key_versions;
 mod resumable_logins;
 mod tampering;
+mod trusted_copies;
 
 use super::*;
 use crate::audit::{Event, PendingAuditEntry};

@@ -280,7 +280,7 @@ fn describe_object(object: &RestoredObject) -> String {
 }
 
 fn merged(restored: RestoreOutcome) -> Output {
-    let RestoreOutcome { users, objects, skipped: left_out, merged, .. } = restored;
+    let RestoreOutcome { users, objects, skipped: left_out, merged, notices, .. } = restored;
     let MergeCounts { same, updated, newer, destroyed, unknown, removed, pending } = merged;
     let mut sentence = format!(
         "Restored {} and {} to the cluster.",
@@ -307,6 +307,9 @@ fn merged(restored: RestoreOutcome) -> Output {
     ];
     for (count, what) in left.iter().filter(|(count, _)| *count > 0) {
         sentence += &format!("\n{count} {what}");
+    }
+    for line in format_notice_lines(&notices) {
+        sentence += &format!("\n{line}");
     }
     sentence += match pending {
         true => {
@@ -379,13 +382,16 @@ pub(super) fn add_restored_clients(
 }
 
 pub(crate) fn add_notice_fields(output: Output, notices: &RestoreNotices) -> Output {
-    let RestoreNotices { keys, dropped, locked, untrusted } = notices;
+    let RestoreNotices { keys, dropped, locked, untrusted, unreadable, unlocked } = notices;
     let output = output.with("keys", json!(keys)).with("dropped", json!(dropped));
-    output.with("locked", json!(locked)).with("untrusted", json!(untrusted))
+    let output = output.with("locked", json!(locked)).with("untrusted", json!(untrusted));
+    let rare = [("unreadable", unreadable), ("unlocked", unlocked)].into_iter();
+    rare.filter(|(_, list)| !list.is_empty())
+        .fold(output, |output, (name, list)| output.with(name, json!(list)))
 }
 
 pub(crate) fn format_notice_lines(notices: &RestoreNotices) -> Vec<String> {
-    let RestoreNotices { keys, dropped, locked, untrusted } = notices;
+    let RestoreNotices { keys, dropped, locked, untrusted, unreadable, unlocked } = notices;
     // A key is unusable after the restore if it is suspended or has no active version. List all such keys, even if
     // there are more than `MAX_LISTED_OBJECTS`.
     let (unusable, working): (Vec<_>, Vec<_>) =
@@ -407,6 +413,13 @@ pub(crate) fn format_notice_lines(notices: &RestoreNotices) -> Vec<String> {
         lines.push(format!("{name} stays locked. The password restored from the backup may have been stolen: replace it with \
          `strongroom user set-password {name}`, or keep it with `strongroom user unlock {name}`."));
     }
+    for name in unlocked {
+        lines.push(format!(
+            "Warning: the officer {name} was locked after the backup, and has the password of that time again, because \
+             no other officer could log in. It may have been stolen: change it now."
+        ));
+    }
+    lines.extend(unreadable.iter().map(strongroom_token::describe_unreadable_restrictions));
     if !untrusted.is_empty() {
         lines.push(format!(
             "These keys stay untrusted, because an officer has revoked their trust: {}.",

@@ -8,8 +8,10 @@ use crate::progress::Progress;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
+use strongroom_base::notices::queue_notice;
 use strongroom_model::backup::BackupFile;
 use strongroom_token::backup::{BackupContents, verify_backup_file};
+use strongroom_token::describe_unreadable_restrictions;
 
 #[derive(clap::Args)]
 pub(crate) struct BackupVerify {
@@ -53,6 +55,9 @@ impl Run for BackupVerify {
 /// `over` says whether the backup could be restored over the present token.
 fn describe_contents(contents: &BackupContents, over: &str) -> Output {
     let (header, counts) = (&contents.header, &contents.counts);
+    for key in &contents.unreadable {
+        queue_notice(format!("Warning: after a restore: {}", describe_unreadable_restrictions(key)));
+    }
     let record = json!({
         "token": header.label, "made": header.made, "opens": true,
         "officers": counts.officers, "users": counts.users,

@@ -168,13 +168,22 @@ impl Object {
         KeyedHmac::new(hash_key).sha256(&[&self.identity()])
     }
 
+    /// Like [`Object::fingerprint`], but without the id, so that an object shares it with its copies.
+    pub fn content_fingerprint(&self, hash_key: &[u8]) -> [u8; 32] {
+        KeyedHmac::new(hash_key).sha256(&[&self.identity_under(Vec::new())])
+    }
+
     /// Returns whether two objects would have the same [`Object::fingerprint`].
     pub fn is_same_key_as(&self, other: &Object) -> bool {
         self.identity() == other.identity()
     }
 
     fn identity(&self) -> Secret {
-        let id = Value::Bytes(self.unique_id().into_owned());
+        self.identity_under(self.unique_id().into_owned())
+    }
+
+    fn identity_under(&self, id: Vec<u8>) -> Secret {
+        let id = Value::Bytes(id);
         let public = IDENTIFYING_ATTRIBUTES.iter().filter_map(|kind| Some((*kind, self.get(*kind)?)));
         let public = public.chain([(CKA_UNIQUE_ID, &id)]).map(|(kind, value)| (kind, ValueRef::Plain(value)));
         // A closed key is the same in its stored and its open form. Its ciphertext stands for its secret values.

@@ -11,8 +11,10 @@
 //!
 //! To add a restriction, add a row to [`RESTRICTION_RULES`].
 
+mod encoding;
 mod history;
 mod legacy_attributes;
+mod owners;
 #[cfg(test)]
 mod tests;
 
@@ -326,7 +328,7 @@ impl Restrictions {
     /// Returns whether the key's owner revoked `user`'s access to the key version `version`.
     pub fn is_share_revoked(&self, user: RawId, version: RawId) -> bool {
         let subject = RestrictionTarget { kind: CKA_STRONGROOM_SHARED_WITH, user, version };
-        self.strictest_value(StricterValue::Less, subject) == Some(&[0])
+        self.strictest_value(StricterValue::Less, subject) == Some(&[0]) || self.is_unreadable_for(version)
     }
 
     /// Records that a pending key version became active. The previous version enters its grace period, during which it
@@ -347,10 +349,13 @@ impl Restrictions {
 
     /// Returns the record of the key's active version, or `None` if the key was never rotated.
     fn active_record(&self) -> Option<ActiveVersionRecord> {
-        let recorded = self.strictest_value(
-            StricterValue::Greater,
-            RestrictionTarget::for_all_versions(CKA_STRONGROOM_VERSION, WILDCARD_ID),
-        )?;
+        self.active_record_for(WILDCARD_ID)
+    }
+
+    /// Returns the record that binds this version. It differs from the others' if they have another owner.
+    fn active_record_for(&self, version: RawId) -> Option<ActiveVersionRecord> {
+        let subject = RestrictionTarget { kind: CKA_STRONGROOM_VERSION, user: WILDCARD_ID, version };
+        let recorded = self.strictest_value(StricterValue::Greater, subject)?;
         let (number, rest) = recorded.split_first_chunk()?;
         let (version, ended_below) = rest.split_first_chunk()?;
         let [number, ended_below] = [*number, ended_below.try_into().ok()?].map(u64::from_be_bytes);
@@ -382,7 +387,7 @@ impl Restrictions {
     /// Returns whether the key version `object` has been superseded by the active version and must be retired. This
     /// includes the losing version when two hosts rotated the key concurrently.
     fn is_superseded_version(&self, object: &Object, id: RawId) -> bool {
-        self.active_record().is_some_and(|active_record| {
+        self.active_record_for(id).is_some_and(|active_record| {
             let own = version::number(object);
             let other =
                 own < active_record.number || own == active_record.number && active_record.version != id;
@@ -432,6 +437,9 @@ impl Restrictions {
                 if is_permanent { rule.stricter.pick_stricter(recorded, &own) } else { recorded },
             );
         }
+        if self.is_unreadable_for(id) {
+            object.set(CKA_EXTRACTABLE, Value::Bool(false));
+        }
         if self.is_superseded_version(object, id)
             || self.is_marked_retired(id) && !version::is_retired(object)
         {
@@ -455,68 +463,5 @@ impl Restrictions {
             let version_vector = self.version_vector.entry(*author).or_default();
             *version_vector = (*version_vector).max(*number);
         }
-    }
-
-    /// Encodes the restrictions for storage. Sizes are in bytes:
-    ///
-    /// * The format version, which is 1 (1), and the number of authors (4).
-    /// * For each author: its ID (16) and its last statement number (8).
-    /// * For each statement: the attribute (8), user (16), version (16), author (16) and number (8); the value's length
-    ///   (1) and bytes; and the count (4) and IDs (16 each) of the exempt versions.
-    ///
-    /// A value is 1 or 0, a date, or what [`Restrictions::set_active_record`] or `history.rs` writes.
-    pub fn encode(&self) -> Vec<u8> {
-        let mut out = vec![1];
-        out.extend_from_slice(&(self.version_vector.len() as u32).to_le_bytes());
-        for (author, number) in &self.version_vector {
-            out.extend_from_slice(author);
-            out.extend_from_slice(&number.to_le_bytes());
-        }
-        for RestrictionStatement { subject, author, number, value, except } in &self.statements {
-            out.extend_from_slice(&subject.kind.to_le_bytes());
-            [subject.user, subject.version, *author].iter().for_each(|name| out.extend_from_slice(name));
-            out.extend_from_slice(&number.to_le_bytes());
-            out.push(value.len() as u8);
-            out.extend_from_slice(value);
-            out.extend_from_slice(&(except.len() as u32).to_le_bytes());
-            out.extend(except.iter().flatten());
-        }
-        out
-    }
-
-    /// Decodes the output of `Restrictions::encode`, or returns `None` if it is malformed.
-    pub fn decode(bytes: &[u8]) -> Option<Restrictions> {
-        fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-            let (taken, after) = rest.split_first_chunk()?;
-            *rest = after;
-            Some(*taken)
-        }
-        let [1, rest @ ..] = bytes else { return None };
-        let mut rest = rest;
-        let mut read = Restrictions::default();
-        for _ in 0..u32::from_le_bytes(take(&mut rest)?) {
-            read.version_vector.insert(take(&mut rest)?, u64::from_le_bytes(take(&mut rest)?));
-        }
-        while !rest.is_empty() {
-            let kind = u64::from_le_bytes(take(&mut rest)?);
-            let subject = RestrictionTarget { kind, user: take(&mut rest)?, version: take(&mut rest)? };
-            let (author, number) = (take(&mut rest)?, u64::from_le_bytes(take(&mut rest)?));
-            let [length] = take(&mut rest)?;
-            let (value, after) = rest.split_at_checked(usize::from(length))?;
-            rest = after;
-            let mut except = Vec::new();
-            for _ in 0..u32::from_le_bytes(take(&mut rest)?) {
-                except.push(take(&mut rest)?);
-            }
-            read.statements.push(RestrictionStatement {
-                subject,
-                author,
-                number,
-                value: value.to_vec(),
-                except,
-            });
-        }
-        read.statements.sort_unstable();
-        Some(read)
     }
 }

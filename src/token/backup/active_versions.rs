@@ -12,13 +12,13 @@ use super::notices::RestoredKeyNotice;
 use super::restore::RestoreOutcome;
 use crate::objects::restrictions;
 use crate::objects::rotation::undecrypted::is_retired;
-use crate::records::object::series_term;
+use crate::records::object::{list_index_scopes, load_version_headers};
 use std::collections::{BTreeMap, BTreeSet};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::object::family::{ActiveVersion, KeyFamily, KeyVersion, VersionState};
 use strongroom_model::object::restrictions::Restrictions;
-use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
+use strongroom_store::{RecordRow, WriteTransaction};
 
 /// The rotation state of one key, in the token or in a backup.
 #[derive(Clone, Default)]
@@ -376,11 +376,6 @@ fn format_ids<'a>(ids: impl IntoIterator<Item = &'a Id>) -> Vec<String> {
     ids.into_iter().map(Id::to_string).collect()
 }
 
-/// Returns all scopes (partitions) of the blind search index: one for each user, and `Id::NONE` for public objects.
-pub(super) fn list_index_scopes(records: &impl ReadRecords) -> Result<Vec<Id>> {
-    Ok(records.list(RecordKind::User)?.into_iter().map(|user| user.id).chain([Id::NONE]).collect())
-}
-
 /// Returns the ids of a key's stored versions, and whether each version's record is marked as retired.
 fn load_version_states(
     change: &WriteTransaction<'_>,
@@ -391,16 +386,4 @@ fn load_version_states(
         .iter()
         .map(|header| (header.id, is_retired(header)))
         .collect())
-}
-
-/// Returns the headers of a key's versions, possibly with duplicates.
-fn load_version_headers(
-    change: &WriteTransaction<'_>,
-    scopes: &[Id],
-    series: Id,
-) -> Result<Vec<RecordHeader>> {
-    let mut version_headers = change.find(RecordKind::Object, scopes, &[series_term(series)])?;
-    // Ignore load errors, so that a damaged record can still be replaced from the backup.
-    version_headers.extend(change.load(RecordKind::Object, series).ok().flatten().map(|first| first.header));
-    Ok(version_headers)
 }

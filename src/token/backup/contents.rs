@@ -73,6 +73,8 @@ pub struct BackupContents {
     pub counts: BackupCounts,
     /// The Ed25519 key that verifies the backup's audit log. `None` if the token record is not in the backup.
     pub audit_key: Option<[u8; 32]>,
+    /// The keys whose restrictions cannot be read. They are restored under the strictest ones.
+    pub unreadable: Vec<Id>,
     pub(super) accounts: BTreeMap<Id, User>,
     /// The logout counter (incremented to invalidate all of a user's logins) of each user, including deleted users.
     pub(super) logout_counters: Vec<(Id, u64)>,
@@ -140,6 +142,7 @@ pub(super) fn read_and_verify_backup(
         chain,
         counts: BackupCounts::default(),
         audit_key: None,
+        unreadable: Vec::new(),
         accounts: BTreeMap::new(),
         logout_counters: Vec::new(),
     };
@@ -149,13 +152,23 @@ pub(super) fn read_and_verify_backup(
         on_row(&read_state, &row)?;
         progress(stream.bytes_read(), stream.total);
     }
-    let BackupReadState { check, chain, counts, audit_key, accounts, logout_counters } = read_state;
+    let BackupReadState { check, chain, counts, audit_key, unreadable, accounts, logout_counters } =
+        read_state;
     check.finish()?;
     let AuditChainReport { faults, .. } = chain.finish(Some(tip));
     match faults.first() {
         Some(fault) => Err(Error::DeviceError
             .because(format_args!("the audit log in the backup failed verification: {fault}"))),
-        None => Ok(BackupContents { header, identity, tip, counts, audit_key, accounts, logout_counters }),
+        None => Ok(BackupContents {
+            header,
+            identity,
+            tip,
+            counts,
+            audit_key,
+            unreadable,
+            accounts,
+            logout_counters,
+        }),
     }
 }
 
@@ -165,6 +178,7 @@ pub(super) struct BackupReadState {
     chain: ChainVerifier,
     counts: BackupCounts,
     audit_key: Option<[u8; 32]>,
+    unreadable: Vec<Id>,
     pub accounts: BTreeMap<Id, User>,
     logout_counters: Vec<(Id, u64)>,
 }
@@ -190,7 +204,9 @@ impl BackupReadState {
 
     fn tally_record(&mut self, identity: &TokenIdentity, row: &RecordRow) -> Result<()> {
         match row.record.header.content_kind() {
-            RecordKind::Object if restrictions::is_restrictions_record(row.record.header.id) => {}
+            RecordKind::Object if restrictions::is_restrictions_record(row.record.header.id) => {
+                self.unreadable.extend(restrictions::check_exported_record(&self.check, &row.record)?);
+            }
             RecordKind::Object if is_registry_record(&row.record.header) => {}
             RecordKind::Object if client::is_client_record(&row.record.header) => {
                 self.logout_counters.extend(client::parse_logout_counter(&row.record.header));

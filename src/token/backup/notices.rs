@@ -22,6 +22,10 @@ pub struct RestoreNotices {
     pub locked: Vec<String>,
     /// Restored objects from which an officer has withdrawn trust (`CKA_TRUSTED`).
     pub untrusted: Vec<String>,
+    /// Key versions that are suspended, because their restrictions cannot be read.
+    pub unreadable: Vec<String>,
+    /// Officers whose lock the restore has lifted, because no other officer could log in.
+    pub unlocked: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

@@ -14,7 +14,7 @@ use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::cluster::members;
 use crate::log_migration::Migration;
-use crate::objects::closed;
+use crate::objects::{closed, restrictions};
 use crate::policy::Operation;
 use crate::records::login::check_login_valid;
 use crate::records::user::{ReadUsers, User, reset_request_index_term};
@@ -155,12 +155,27 @@ impl Token {
         options: RestoreOptions,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<RestoreOutcome> {
+        let from = BackupInput { path, secrets };
+        let mut outcome = self.restore_by_scope(access, from, scope, options, progress)?;
+        // The restore has been committed, so a failure to describe it must not fail it.
+        let unreadable = self.store().and_then(|store| restrictions::find_unreadable(&*store));
+        outcome.notices.unreadable = unreadable.iter().flatten().map(Id::to_string).collect();
+        Ok(outcome)
+    }
+
+    fn restore_by_scope(
+        &self,
+        access: Access<'_>,
+        from: BackupInput<'_>,
+        scope: RestoreScope<'_>,
+        options: RestoreOptions,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<RestoreOutcome> {
         let RestoreOptions { force, audit_key, cluster, include_unknown: unknown, with_clients } = options;
         if with_clients && !(cluster == ClusterRestoreMode::New && matches!(scope, RestoreScope::Whole)) {
             return Err(Error::ArgumentsBad
                 .because("clients are restored only with a whole backup, for a new cluster"));
         }
-        let from = BackupInput { path, secrets };
         if !self.file_exists() {
             self.refuse_while_requesting()?;
             return self.restore_to_new_token(from, scope, options, None, progress);

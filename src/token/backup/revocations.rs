@@ -1,10 +1,10 @@
 //! Preserves revocations across a restore: users locked by an officer, withdrawn trust, and logouts.
 
-use super::active_versions::list_index_scopes;
 use super::contents::{BackupContents, BackupReadState};
 use crate::objects::trusted;
 use crate::records::client::raise_logout_counters;
 use crate::records::marks::{Mark, is_mark};
+use crate::records::object::list_index_scopes;
 use crate::records::user::{ReadUsers, User};
 use cryptoki_sys::{CKA_CLASS, CKA_TRUSTED, CKO_DATA};
 use std::collections::BTreeSet;
@@ -117,7 +117,7 @@ pub(super) fn relock_users(change: &mut WriteTransaction<'_>, locked: &[User]) -
     }
 }
 
-/// The crypto users and auditors whom an officer locked after the backup was made, and never explicitly unlocked. A
+/// The users whom an officer locked after the backup was made, and never explicitly unlocked. A
 /// restore brings back the password that the officer wanted to block. So these users must be locked again, even if a
 /// password reset or a deletion has ended the lock since.
 pub(super) struct UsersLockedSinceBackup(BTreeSet<Id>);
@@ -145,21 +145,30 @@ impl UsersLockedSinceBackup {
         Ok(UsersLockedSinceBackup(users))
     }
 
-    /// Relocks the users for which `is_restored` is true.
+    /// Relocks the users for which `is_restored` is true. If that would leave no officer to log in, their officers stay
+    /// unlocked, and their names are returned.
     pub(crate) fn apply(
         &self,
         change: &mut WriteTransaction<'_>,
         is_restored: impl Fn(Id) -> bool,
-    ) -> Result<()> {
-        for id in self.0.iter().copied().filter(|id| is_restored(*id)) {
-            if let Some(mut user) =
-                change.user(id)?.filter(|user| user.role != Role::Officer && !user.is_locked_by_officer())
-            {
+    ) -> Result<Vec<String>> {
+        let is_affected = |id: &Id| self.0.contains(id) && is_restored(*id);
+        let remains = |officer: &User| !officer.is_locked_by_officer() && !is_affected(&officer.header.id);
+        let has_other_officer =
+            change.salvage_users()?.any(|user| user.role == Role::Officer && remains(&user));
+        let mut unlocked = Vec::new();
+        for id in self.0.iter().copied().filter(is_affected) {
+            let Some(mut user) = change.user(id)?.filter(|user| !user.is_locked_by_officer()) else {
+                continue;
+            };
+            if user.role == Role::Officer && !has_other_officer {
+                unlocked.push(user.name);
+            } else {
                 user.lock_by_officer();
                 user.save(change)?;
             }
         }
-        Ok(())
+        Ok(unlocked)
     }
 }
 

@@ -41,7 +41,7 @@ const SURVIVORS: &[(Capture, &[RestorePath])] = &[
     (approvers, &[Whole]),
     (key_restrictions, &[Whole, User, Key]),
     (second_factors, &[Whole, User]),
-    (locks, &[Whole, User]),
+    (locks, &[Whole, User, Merge]),
     (clients_and_marks, &[Whole]),
     (logouts, &[Whole, User, Key, Merge]),
     (revoked_clients, &[Whole]),
@@ -159,7 +159,7 @@ fn locks<'a>(before: &WriteTransaction<'_>, restore: &'a RestoreInputs<'a>) -> R
     let (now, since) = (list_locked_users(before)?, UsersLockedSinceBackup::read(before, restore.contents)?);
     Ok(Box::new(move |change, is_restored, outcome| {
         relock_users(change, &now)?;
-        since.apply(change, is_restored)?;
+        outcome.notices.unlocked = since.apply(change, is_restored)?;
         let locked = list_locked_users(change)?.into_iter().filter(|user| is_restored(user.header.id));
         outcome.notices.locked = locked.map(|user| user.name).collect();
         Ok(())

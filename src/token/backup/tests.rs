@@ -5,10 +5,12 @@ mod creation;
 mod damage;
 mod keys;
 mod merges;
+mod officers;
 mod older_builds;
 mod resets;
 mod restores;
 mod schedules;
+mod unreadable_restrictions;
 
 use super::super::tests::reset::{OfflineAttacker, QUORUM, fixture_with_objects};
 use super::super::tests::{

@@ -7,7 +7,7 @@ use crate::policy::{self, Operation};
 use crate::records::login::open_data_key;
 use crate::records::object::DecryptedObject;
 use crate::records::shared_cache::CachedRecord;
-use crate::records::{client, user_keys};
+use crate::records::{client, marks, user_keys};
 use crate::{Access, Login, Token};
 use cryptoki_sys::CKO_SECRET_KEY;
 use rustix::time::{ClockId, clock_gettime};
@@ -41,6 +41,11 @@ fn now_ms() -> u64 {
 /// exhaust a key for the others.
 fn counts_nonces(key: &Key) -> bool {
     key.class() == CKO_SECRET_KEY
+}
+
+/// Returns whether a change of this record outdates other cached objects. A mark may withdraw the trust in any of them.
+pub(super) fn may_restrict_other_records(id: Id) -> bool {
+    restrictions::is_restrictions_record(id) || marks::is_mark_record(id)
 }
 
 impl DecryptedObject {
@@ -100,9 +105,8 @@ impl Token {
             all || records.iter().any(|record| changes.records.contains(record))
         };
         self.end_invalid_logins(store, is_changed)?;
-        let is_of_restrictions = |(kind, id): &(RecordKind, Id)| {
-            *kind == RecordKind::Object && restrictions::is_restrictions_record(*id)
-        };
+        let is_of_restrictions =
+            |(kind, id): &(RecordKind, Id)| *kind == RecordKind::Object && may_restrict_other_records(*id);
         let restrictions = changes.records.iter().any(is_of_restrictions);
         let mut index = self.lock_handles_for_change();
         if all || restrictions {

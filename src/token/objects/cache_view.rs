@@ -3,7 +3,7 @@
 //! The cache follows the file's change log on its own, and catches up whenever a view is created. A hit is therefore as
 //! current as a read of the file, whatever the other programs have or have not seen.
 
-use crate::objects::restrictions;
+use super::cache::may_restrict_other_records;
 use crate::records::shared_cache::{CachedRecord, FilePosition, MAX_CACHED_RECORDS, SharedCache};
 use crate::{Login, Token};
 use std::sync::Arc;
@@ -64,7 +64,7 @@ fn catch_up(cache: &SharedCache, store: &Store) -> Result<(FilePosition, u64)> {
             contents.handles = Default::default();
         }
         for (_, id) in changes.records.into_iter().filter(|(kind, _)| *kind == RecordKind::Object) {
-            if restrictions::is_restrictions_record(id) {
+            if may_restrict_other_records(id) {
                 contents.records.clear();
             }
             contents.records.remove(&id);

@@ -21,7 +21,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{
-    AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SUSPENDED,
+    AttributeType, CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SUSPENDED, check_values,
 };
 use strongroom_model::object::restrictions::{
     apply_restriction_changes, has_reversible_restriction, is_restriction,
@@ -181,16 +181,25 @@ fn keep_end_date(stored_object: &Object, object: &mut Object) {
     }
 }
 
+/// An unreadable restrictions record makes a key unextractable only until it is resumed, so that is not stored.
+fn keep_extractable(stored_object: &Object, object: &mut Object) {
+    object.set(CKA_EXTRACTABLE, Value::Bool(stored_object.flag(CKA_EXTRACTABLE)));
+}
+
 /// Writes a change to another version of the key, or to one of its public keys or certificates.
 fn write_related_object(
     change: &mut WriteTransaction<'_>,
     login: &Arc<Login>,
     other: &DecryptedObject,
     request: &ChangeRequest<'_>,
+    was_unreadable: bool,
 ) -> Result<()> {
     let mut object = other.key.object().clone();
     if version::is_rotatable_key(&object) {
         let stored_object = load_stored_object(change, login, other)?;
+        if was_unreadable {
+            keep_extractable(&stored_object, &mut object);
+        }
         apply_restriction_changes(&request.restrictions(), &mut object);
         let is_pending = !version::is_retired(&object);
         if !is_pending {
@@ -211,7 +220,8 @@ impl Token {
     /// Implements `C_SetAttributeValue`. Changes to the owner, the sharing and the other attributes are applied
     /// atomically.
     pub fn modify(&self, access: Access<'_>, handle: Handle, changes: Template) -> Result<()> {
-        let (sharing_changes, changes) = sharing::split_sharing_attributes(changes);
+        let (mut sharing_changes, changes) = sharing::split_sharing_attributes(changes);
+        check_values(&mut sharing_changes)?;
         let (_, key) = self.resolve_handle(access, handle)?;
         sharing_changes.iter().try_for_each(|(kind, _)| rules::read(key.object(), *kind).map(drop))?;
         self.change_object(access, handle, &self.parse_sharing_changes(&sharing_changes)?, changes)
@@ -317,7 +327,7 @@ impl Token {
         }
         let written = self.write(&*self.store()?, request.durability(access.session), |change| {
             check_login_valid(change, login)?;
-            self.apply_trust_rules(change, login, &found, &object)?;
+            self.apply_trust_rules(change, login, &found, &object, &request.changes)?;
             self.require_change_approval(
                 change,
                 login,
@@ -326,9 +336,10 @@ impl Token {
                 &request.attributes(),
                 request.sharing_changes,
             )?;
+            let was_unreadable = restrictions::is_unreadable(change, &found)?;
             let access_changes = compute_access_changes(change, id, request.sharing_changes)?;
             if !(restriction_changes.is_empty() && access_changes.is_empty()) {
-                restrictions::update_for_object(change, &object, id, |restrictions, author| {
+                restrictions::update_for_owner(change, &found, |restrictions, author| {
                     restrictions.record_changes(author, &restriction_changes, only_version);
                     for (user, shared) in &access_changes {
                         restrictions.record_sharing(author, user.0, *shared, only_version);
@@ -354,16 +365,22 @@ impl Token {
                 {
                     keep_end_date(&load_stored_object(change, login, &found)?, &mut object);
                 }
+                if was_unreadable && request.changes.iter().all(|(kind, _)| *kind != CKA_EXTRACTABLE) {
+                    keep_extractable(&load_stored_object(change, login, &found)?, &mut object);
+                }
                 write_next_revision(change, login, &found, object, request.sharing_changes)?;
             }
-            others.iter().try_for_each(|other| write_related_object(change, login, other, request))
+            others
+                .iter()
+                .try_for_each(|other| write_related_object(change, login, other, request, was_unreadable))
         });
         // A pending change is in effect on this host, so the cached keys are outdated then too.
         if !matches!(written, Ok(()) | Err(Error::Pending)) {
             return written;
         }
         let mut index = self.lock_handles_for_change();
-        if !restriction_changes.is_empty() || !request.sharing_changes.is_empty() {
+        let concerns_copies = request.changes.iter().any(|(kind, _)| *kind == CKA_TRUSTED);
+        if !restriction_changes.is_empty() || !request.sharing_changes.is_empty() || concerns_copies {
             index.invalidate_restrictions();
         }
         others.iter().chain([&found]).for_each(|one| index.evict(one.header.id));

@@ -200,7 +200,7 @@ impl Token {
             store.decrypt_body(&row.record, BodyKey::Seal)?
         };
         let has = |term: &_| Ok(store.row_has_term(row, header.owner, term));
-        let object = Object::decode(&body)?;
+        let object = trusted::obey_withdrawals(store, Object::decode(&body)?)?;
         let object = if load_trust { trusted::apply_trust_with(&header, object, has)? } else { object };
         let object = self.apply_restrictions(store, login, &header, object)?;
         Ok(object.map(|object| DecryptedObject { header, grantee, key: Arc::new(Key::new(object)) }))

@@ -44,7 +44,7 @@ use strongroom_model::object::attribute::{
 };
 use strongroom_model::object::{Object, Template, Value};
 use strongroom_model::recipe;
-use strongroom_model::token::Handle;
+use strongroom_model::token::{Handle, Role};
 use strongroom_store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
 /// Formats the attribute names in a template for the audit log.
@@ -121,6 +121,9 @@ impl Token {
                 }
                 new_objects.iter().filter(|(_, object, _)| object.is_token()).try_for_each(
                     |(id, object, sharing_changes)| {
+                        if login.role == Role::Officer && object.flag(CKA_TRUSTED) {
+                            trusted::record_trust_in_content(change, object)?;
+                        }
                         let owner = Id::NONE;
                         let header =
                             RecordHeader { kind, id: *id, version: 1, epoch, author, owner, flags: 0 };

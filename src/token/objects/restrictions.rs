@@ -12,18 +12,21 @@
 //! build overrides the record: see [`reconciled_marker_term`].
 
 use crate::records::host;
-use crate::records::object::is_version_of;
+use crate::records::object::{
+    DecryptedObject, is_version_of, list_index_scopes, load_version_headers, owner_of, record_owner,
+};
 use crate::{Login, Token};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::time::since_epoch;
 use strongroom_model::Id;
-use strongroom_model::object::attribute::CKA_STRONGROOM_RETIRED;
+use strongroom_model::object::attribute::{CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES};
 use strongroom_model::object::restrictions::{Restrictions, StatementAuthor, has_reversible_restriction};
 use strongroom_model::object::{Object, version};
 use strongroom_store::{
-    BodyKey, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
+    BodyKey, ExportVerifier, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store,
+    WriteTransaction,
 };
 
 /// The placeholder owner of restrictions records. It matches no user, so searches never return them.
@@ -116,7 +119,7 @@ struct RestrictionsRecord {
 impl RestrictionsRecord {
     fn decode(id: Id, body: &[u8]) -> Result<RestrictionsRecord> {
         let split = body.split_first_chunk();
-        let read = split.and_then(|(series, rest)| Some((Id(*series), Restrictions::decode(rest)?)));
+        let read = split.and_then(|(series, rest)| Some((Id(*series), Restrictions::decode_stored(rest)?)));
         let read = read.filter(|(series, _)| restrictions_record_id(*series) == id);
         let (series, restrictions) = read.ok_or_else(|| {
             Error::DeviceError.because(format_args!(
@@ -143,25 +146,50 @@ impl RestrictionsRecord {
             RecordHeader { kind, id, version: 1, epoch: 1, author, owner: RESTRICTIONS_OWNER, flags: 0 };
         let header = before.map_or(new, |before| RecordHeader { version: before.version + 1, ..before });
         let (key, series) = (change.derived_secret(KEY_DERIVATION_LABEL), self.series.0);
-        change.put(header, BodyKey::Data(&key), &[&series[..], &self.restrictions.encode()].concat(), &[])
+        let encoded = self.restrictions.encode().ok_or(Error::AttributeValueInvalid)?;
+        change.put(header, BodyKey::Data(&key), &[&series[..], &encoded].concat(), &[])
     }
 }
 
-/// Updates the restrictions of the key that `object` is a version of. Does nothing for objects that have no versions.
-pub(crate) fn update_for_object(
+/// Updates the restrictions of the key that `found` is a version of, but only for the versions that have its owner. Does
+/// nothing for objects that have no versions.
+pub(crate) fn update_for_owner(
     change: &mut WriteTransaction<'_>,
-    object: &Object,
-    id: Id,
-    update_for_object: impl FnOnce(&mut Restrictions, StatementAuthor),
+    found: &DecryptedObject,
+    edit: impl FnOnce(&mut Restrictions, StatementAuthor),
 ) -> Result<()> {
-    first_version_id(object, id).map_or(Ok(()), |series| update(change, series, update_for_object))
+    let object = found.key.object();
+    let Some(series) = first_version_id(object, found.header.id) else { return Ok(()) };
+    // A first version from a backup may lack the attribute.
+    let has_other_versions = !object.bytes(CKA_STRONGROOM_SERIES).is_empty()
+        || load_for_series(change, series)?.is_some_and(|restrictions| restrictions.was_rotated());
+    let mut foreign = Vec::new();
+    if has_other_versions {
+        for header in load_version_headers(change, &list_index_scopes(change)?, series)? {
+            foreign.extend((find_owner(change, &header) != Some(owner_of(found))).then_some(header.id));
+        }
+    }
+    update(change, series, |restrictions, author| {
+        let before = restrictions.clone();
+        edit(restrictions, author);
+        foreign.iter().for_each(|version| restrictions.keep_version_unchanged(author, &before, version.0));
+    })
+}
+
+/// Returns `None` for a damaged public object.
+fn find_owner(records: &impl ReadRecords, header: &RecordHeader) -> Option<Id> {
+    if header.owner != Id::NONE {
+        return Some(header.owner);
+    }
+    let record = records.load(RecordKind::Object, header.id).ok()??;
+    record_owner(&record, |record| records.decrypt_body(record, BodyKey::Seal)).ok()
 }
 
 /// Changes the restrictions of the key whose first version has this id.
 pub(crate) fn update(
     change: &mut WriteTransaction<'_>,
     series: Id,
-    update_for_object: impl FnOnce(&mut Restrictions, StatementAuthor),
+    edit: impl FnOnce(&mut Restrictions, StatementAuthor),
 ) -> Result<()> {
     let (before, mut entry) = match RestrictionsRecord::load(change, restrictions_record_id(series))? {
         Some((header, entry)) => (Some(header), entry),
@@ -169,7 +197,7 @@ pub(crate) fn update(
     };
     let now = since_epoch().as_millis() as u64;
     let unchanged = entry.clone();
-    update_for_object(
+    edit(
         &mut entry.restrictions,
         StatementAuthor { host: host::load_or_generate_identity(change)?.id.0, now },
     );
@@ -246,6 +274,36 @@ pub(crate) fn load_restrictions_rows(records: &impl ReadRecords) -> Result<Vec<R
 /// Returns the restrictions of all keys, by the id of each key's first version.
 pub(crate) fn load_all(records: &impl ReadRecords) -> Result<BTreeMap<Id, Restrictions>> {
     decrypt_restrictions_by_key(records, &load_restrictions_rows(records)?)
+}
+
+pub(super) fn is_unreadable(records: &impl ReadRecords, found: &DecryptedObject) -> Result<bool> {
+    let Some(series) = first_version_id(found.key.object(), found.header.id) else { return Ok(false) };
+    Ok(load_for_series(records, series)?.is_some_and(|one| one.is_unreadable_for(found.header.id.0)))
+}
+
+/// Returns the existing key versions that an unreadable record restricts (`Restrictions::decode_stored`).
+pub(crate) fn find_unreadable(records: &impl ReadRecords) -> Result<BTreeSet<Id>> {
+    let mut found = BTreeSet::new();
+    for (series, restrictions) in load_all(records)?.into_iter().filter(|(_, one)| one.is_unreadable()) {
+        let versions = load_version_headers(records, &list_index_scopes(records)?, series)?;
+        found.extend(versions.iter().map(|one| one.id).filter(|id| restrictions.is_unreadable_for(id.0)));
+    }
+    Ok(found)
+}
+
+/// Decodes a backup's record as a restore does. Returns its key's id if the record is unreadable.
+pub(crate) fn check_exported_record(backup: &ExportVerifier, record: &Record) -> Result<Option<Id>> {
+    let body = backup.decrypt_with_derived_key(record, KEY_DERIVATION_LABEL)?;
+    let RestrictionsRecord { series, restrictions } = RestrictionsRecord::decode(record.header.id, &body)?;
+    Ok(restrictions.is_unreadable().then_some(series))
+}
+
+/// Tells an operator about a key whose restrictions are unreadable.
+pub fn describe_unreadable_restrictions(key: impl std::fmt::Display) -> String {
+    format!(
+        "The restrictions of key {key} cannot be read, so it is suspended, unshared and unextractable. Its owner runs \
+         `strongroom key resume {key}`, and then checks its dates and sharing."
+    )
 }
 
 /// Decrypts restrictions records of this token. Returns a map from the id of each key's first version to the key's

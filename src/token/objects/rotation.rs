@@ -399,7 +399,7 @@ pub(super) fn record_succession(
     id: Id,
     activation: Option<Activation>,
 ) -> Result<()> {
-    restrictions::update_for_object(change, new, id, |key_restrictions, author| {
+    restrictions::update_for_owner(change, old, |key_restrictions, author| {
         let active = ActiveVersion { number: version::number(new), id: id.0 };
         match activation {
             Some(Activation::Immediate { compromised }) => {

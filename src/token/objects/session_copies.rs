@@ -4,7 +4,7 @@
 //! [`Token::join_with_original`] therefore gets a key that can do nothing.
 
 use super::handles::JoinedCopy;
-use super::{changes, format_attribute_names};
+use super::{changes, format_attribute_names, trusted};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::policy::{self, Operation, attacks};
 use crate::{Access, Token};
@@ -39,8 +39,11 @@ impl Token {
             note.detail("attributes", format_attribute_names(&changes)),
             &changes,
         );
-        let copy = template::copy(key.object(), changes, policy::caller_role(access.login))?;
+        let mut copy = template::copy(key.object(), changes, policy::caller_role(access.login))?;
         attacks::check_attribute_change(self.relaxed_rules(), key.object(), &copy)?;
+        if copy.is_token() {
+            trusted::link_copy_to_trust(&key, &mut copy);
+        }
         let original = match found {
             _ if copy.is_token() || copy.key_type().is_none() => None,
             Some(_) => Some(refer_to_original(key.object(), handle, &fingerprint_key(&*self.store()?))),

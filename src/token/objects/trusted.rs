@@ -7,6 +7,9 @@
 //! Officers cannot vet a key that they cannot see, so this trust only takes effect for a key that was generated in the
 //! token and was never extractable. To trust a key that is deliberately known elsewhere, an officer uses a public
 //! object.
+//!
+//! A copy loses its trust with its original. For a key that the officer can see, a mark holds its fingerprint. A copy of a
+//! private key names the key that the officer has trusted.
 
 use crate::approvals::Authority;
 use crate::audit::{Event, PendingAuditEntry};
@@ -27,10 +30,42 @@ use strongroom_base::error::{Error, Result};
 use strongroom_crypto::Hash;
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
+use strongroom_model::mechanism::Key;
 use strongroom_model::object::trust::grants_trust;
-use strongroom_model::object::{AttributeType, Object, Value, attribute};
+use strongroom_model::object::{AttributeType, Object, Template, Value, attribute};
 use strongroom_model::token::Role;
 use strongroom_store::{BodyKey, IndexTerm, ReadRecords, RecordHeader, RecordKind, WriteTransaction};
+
+/// In a stored copy of a trusted private key: the CKA_UNIQUE_ID of that key. Programs can neither read nor set it.
+const CKA_STRONGROOM_TRUSTED_AS: AttributeType = CKA_VENDOR_DEFINED as AttributeType | 0x5352_0017;
+
+/// Makes a new token copy of `original` obey a later withdrawal of trust from it.
+pub(super) fn link_copy_to_trust(original: &Key, copy: &mut Object) {
+    if original.flag(CKA_TRUSTED) && original.is_private() && copy.get(CKA_STRONGROOM_TRUSTED_AS).is_none() {
+        copy.set(CKA_STRONGROOM_TRUSTED_AS, Value::Bytes(original.audit_id().as_bytes().to_vec()));
+    }
+}
+
+/// Clears CKA_TRUSTED of an object that was just read, if an officer has withdrawn trust from its original or a copy.
+pub(super) fn obey_withdrawals(records: &impl ReadRecords, mut object: Object) -> Result<Object> {
+    if object.flag(CKA_TRUSTED) {
+        let fingerprint = object.content_fingerprint(&fingerprint_key(records));
+        let original = Id::parse(object.bytes(CKA_STRONGROOM_TRUSTED_AS)).map(Mark::Distrust);
+        for mark in original.into_iter().chain([Mark::DistrustedContent(&fingerprint)]) {
+            if mark.is_on(records)? {
+                object.set(CKA_TRUSTED, Value::Bool(false));
+            }
+        }
+    }
+    Ok(object)
+}
+
+/// Records an officer's decision for all objects with the content of `object`.
+pub(super) fn record_trust_in_content(change: &mut WriteTransaction<'_>, object: &Object) -> Result<()> {
+    let fingerprint = object.content_fingerprint(&fingerprint_key(change));
+    let (mark, is_withdrawn) = (Mark::DistrustedContent(&fingerprint), !object.flag(CKA_TRUSTED));
+    if mark.is_on(change)? == is_withdrawn { Ok(()) } else { mark.switch(change, is_withdrawn) }
+}
 
 /// Returns the blind-index term that records whether an officer trusts a key (CKA_TRUSTED). It is stored in the key
 /// owner's part of the index.
@@ -51,6 +86,7 @@ fn apply_trust_decision(mut object: Object, has: impl Fn(&IndexTerm) -> Result<b
         object.set(CKA_TRUSTED, Value::Bool(false));
     } else if attacks::is_confined_to_token(&object) && has(&trust_index_term(true))? {
         object.set(CKA_TRUSTED, Value::Bool(true));
+        object.take(CKA_STRONGROOM_TRUSTED_AS);
     }
     Ok(object)
 }
@@ -71,7 +107,9 @@ pub(crate) fn apply_trust(
     header: &RecordHeader,
     object: Object,
 ) -> Result<Object> {
-    apply_trust_with(header, object, |term| records.has_term(header.id, header.owner, term))
+    apply_trust_with(header, obey_withdrawals(records, object)?, |term| {
+        records.has_term(header.id, header.owner, term)
+    })
 }
 
 /// Withdraws trust from an imported or restored object, whatever its record says. Otherwise, restoring an old record
@@ -150,9 +188,16 @@ impl Token {
         login: &Arc<Login>,
         found: &DecryptedObject,
         after: &Object,
+        changes: &Template,
     ) -> Result<()> {
-        if found.key.flag(CKA_TRUSTED) != after.flag(CKA_TRUSTED) {
+        let has_changed = found.key.flag(CKA_TRUSTED) != after.flag(CKA_TRUSTED);
+        if has_changed {
             record_trust(change, found.header.id, after.flag(CKA_TRUSTED))?;
+        }
+        // Repeating a withdrawal reaches the copies that an earlier release has missed.
+        if has_changed || login.role == Role::Officer && changes.contains(&(CKA_TRUSTED, Value::Bool(false)))
+        {
+            record_trust_in_content(change, after)?;
         }
         if !extends_trust(Some(login), Some(found.key.object()), after) {
             return Ok(());
@@ -203,7 +248,7 @@ impl Token {
             let note = PendingAuditEntry::of(Event::Modify).object(id).detail("attributes", "CKA_TRUSTED");
             change.audit(Some(login), with_attribute_values(note, &vec![(CKA_TRUSTED, Value::Bool(trusted))]))
         })?;
-        self.lock_handles_for_change().evict(id);
+        self.lock_handles_for_change().invalidate_restrictions();
         Ok(())
     }
 }

@@ -60,3 +60,28 @@ pub(crate) fn is_version_of(records: &impl ReadRecords, row: &RecordRow, first: 
     let RecordHeader { id, owner, .. } = row.record.header;
     id == first || records.row_has_term(row, owner, &series_term(first))
 }
+
+/// The owner of a private object, or the creator of a public one.
+pub(crate) fn owner_of(opened: &DecryptedObject) -> Id {
+    match opened.header.owner {
+        Id::NONE => public_object_creator(opened.key.object()),
+        owner => owner,
+    }
+}
+
+/// Returns all scopes (partitions) of the blind search index: one for each user, and `Id::NONE` for public objects.
+pub(crate) fn list_index_scopes(records: &impl ReadRecords) -> Result<Vec<Id>> {
+    Ok(records.list(RecordKind::User)?.into_iter().map(|user| user.id).chain([Id::NONE]).collect())
+}
+
+/// Returns the headers of a key's versions, possibly with duplicates.
+pub(crate) fn load_version_headers(
+    records: &impl ReadRecords,
+    scopes: &[Id],
+    series: Id,
+) -> Result<Vec<RecordHeader>> {
+    let mut version_headers = records.find(RecordKind::Object, scopes, &[series_term(series)])?;
+    // Ignore load errors, so that a damaged record can still be replaced from the backup.
+    version_headers.extend(records.load(RecordKind::Object, series).ok().flatten().map(|first| first.header));
+    Ok(version_headers)
+}

@@ -146,3 +146,42 @@ fn session_copy_follows_the_state_of_its_original() {
     token.destroy(alice, family.active_version()).unwrap();
     assert_eq!(token.key(alice, copy).err(), Some(Error::KeyHandleInvalid));
 }
+
+/// Alice keeps version 1 of a key, and gives the pending version 2 to bob.
+fn divide_key(token: &Token, alice: &Arc<Login>) -> [Handle; 2] {
+    let access = read_write_access(alice);
+    let first = insert_object(token, access, make_aes_key("k", true)).unwrap();
+    let second = token.prepare_rotation(access, first).unwrap().key;
+    token.transfer(access, second, "bob").unwrap();
+    [first, second]
+}
+
+#[test]
+fn the_owner_of_one_version_changes_no_version_of_another_owner() {
+    let end = |date: Option<&[u8; 8]>| single_attribute_template(CKA_END_DATE, Value::Date(date.copied()));
+    let changes = [suspension_template(true), suspension_template(false), end(Some(b"29990101")), end(None)];
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let users = ["alice", "bob"].map(|name| log_in_user(&token, name));
+    for (actor, other) in [(0, 1), (1, 0)] {
+        for earlier in &changes {
+            let versions = divide_key(&token, &users[0]);
+            let (access, own) = (read_write_access(&users[actor]), read_write_access(&users[other]));
+            token.modify(own, versions[other], earlier.clone()).unwrap();
+            let read = || token.object(own, versions[other]).unwrap().object().clone();
+            let before = read();
+            for change in &changes {
+                token.modify(access, versions[actor], change.clone()).unwrap();
+                assert_eq!(read(), before, "{change:?}");
+            }
+            let next = token.rotate(access, versions[actor]).unwrap().key;
+            assert_eq!(read(), before, "a rotation");
+
+            let last = token.rotate(own, versions[other]).unwrap().key;
+            for (access, retired, active) in [(access, versions[actor], next), (own, versions[other], last)] {
+                let is_retired = |key| token.object(access, key).unwrap().flag(CKA_STRONGROOM_RETIRED);
+                assert!(is_retired(retired) && !is_retired(active));
+            }
+        }
+    }
+}

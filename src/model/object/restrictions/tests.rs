@@ -75,7 +75,7 @@ fn repeated_changes_do_not_grow_the_record() {
     let mut record = Restrictions::default();
     let lengths = [true, false, true, false].map(|value| {
         record.record_changes(author(1), &suspension_template(value), None);
-        record.encode().len()
+        record.encode().unwrap().len()
     });
     assert_eq!(lengths[1], lengths[3]);
 }
@@ -163,7 +163,7 @@ proptest! {
         let all = merge_and_assert_commutative(&merge_and_assert_commutative(&hosts[0], &hosts[1]), &hosts[2]);
         prop_assert_eq!(&merge_and_assert_commutative(&hosts[0], &merge_and_assert_commutative(&hosts[2], &hosts[1])), &all);
         prop_assert_eq!(&merge_and_assert_commutative(&all, &hosts[1]), &all);
-        let bytes = all.encode();
+        let bytes = all.encode().unwrap();
         prop_assert_eq!(Restrictions::decode(&bytes), Some(all));
         for end in 0..bytes.len() {
             let _ = Restrictions::decode(&bytes[..end]);
@@ -213,7 +213,7 @@ fn only_the_newest_versions_are_listed_and_an_activation_is_final() {
             .into_iter()
             .for_each(|state| record.list_version(writer, version(number, state)));
     }
-    let record = Restrictions::decode(&record.encode()).unwrap();
+    let record = Restrictions::decode(&record.encode().unwrap()).unwrap();
     assert!(record.listed_versions().eq((9..=40).map(|number| version(number, true))));
     assert!(!record.changed_since(&Restrictions::default()));
 }

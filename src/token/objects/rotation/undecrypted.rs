@@ -3,7 +3,7 @@
 
 use crate::objects::certified_rotation::extract_public_key_attribute;
 use crate::objects::restrictions::list_restricted_key_ids;
-use crate::records::object::{DecryptedObject, public_object_creator, series_term};
+use crate::records::object::{DecryptedObject, owner_of, series_term};
 use crate::{Access, Token};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
@@ -111,13 +111,5 @@ impl PrivateKeyRecord {
         search::search_terms_for_template(&vec![attribute])
             .iter()
             .any(|term| store.row_has_term(&self.row, owner, term))
-    }
-}
-
-/// The owner of a private object, or the creator of a public one.
-pub(crate) fn owner_of(opened: &DecryptedObject) -> Id {
-    match opened.header.owner {
-        Id::NONE => public_object_creator(opened.key.object()),
-        owner => owner,
     }
 }
