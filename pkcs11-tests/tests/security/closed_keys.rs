@@ -3,6 +3,7 @@
 mod acts;
 mod creation;
 mod encoding;
+mod other_people;
 mod programs;
 mod remedies;
 
@@ -88,7 +89,10 @@ impl Office {
     fn set_approvers(&self, people: &[&str], key: &str, approvers: &str) -> Value {
         let command =
             ["--json", "key", "set-approvers", key, "--approvers", approvers, "--needs", "2", "--yes"];
-        json_data(&mut self.approvers.command(&self.local, people, &command))
+        let registered = self.local.run(&["approver", "list"]);
+        let fingerprints = registered.split_whitespace().filter(|word| word.starts_with("SHA256:"));
+        let accepted = fingerprints.flat_map(|fingerprint| ["--accept-approver", fingerprint]);
+        json_data(self.approvers.command(&self.local, people, &command).args(accepted))
     }
 
     /// Asserts that a command fails for lack of approval.
