@@ -412,7 +412,15 @@ fn strip_rotation_suffixes(mut label: &[u8]) -> &[u8] {
 
 /// Fails unless the shares are those of a key that was created under this name, or of a version of it.
 fn check_key_name(summary: &DealingSummary, name: &str) -> Result<(), Failure> {
-    if strip_rotation_suffixes(summary.label.as_bytes()) == strip_rotation_suffixes(name.as_bytes()) {
+    // A share keeps only the first 128 characters of a label, which may end within a suffix.
+    const COMPARED_CHARS: usize = 112;
+    let start = |label: &str| -> String {
+        String::from_utf8_lossy(strip_rotation_suffixes(label.as_bytes()))
+            .chars()
+            .take(COMPARED_CHARS)
+            .collect()
+    };
+    if start(&summary.label) == start(name) {
         return Ok(());
     }
     Err(failure!(
@@ -441,7 +449,7 @@ mod tests {
 
     #[test]
     fn a_name_matches_the_shares_of_each_version_but_of_no_other_key() {
-        let matches = |label: &str, name| {
+        let matches = |label: &str, name: &str| {
             let (id, label, approvers) = (Id([1; 16]), label.to_owned(), Vec::new());
             check_key_name(
                 &DealingSummary { id, label, version: 2, public_key_hash: None, needs: 2, approvers },
@@ -453,6 +461,7 @@ mod tests {
         {
             assert!(matches(label, name).is_ok(), "{label} {name}");
         }
+        assert!(matches(&"k".repeat(128), &"k".repeat(300)).is_ok());
         for (label, name) in [("root", "other"), ("root.next", "roots"), ("root.very", "root"), ("", "root")]
         {
             assert!(matches(label, name).is_err(), "{label} {name}");

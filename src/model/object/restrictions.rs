@@ -338,7 +338,7 @@ impl Restrictions {
             writer,
             active.number,
             active.id,
-            self.active_record().map_or(0, |active_record| active_record.ended_below),
+            self.active_record_for(active.id).map_or(0, |active_record| active_record.ended_below),
         );
     }
 

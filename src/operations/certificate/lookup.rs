@@ -145,14 +145,14 @@ pub fn find_by_name_or_unambiguous_key(session: &Session, name: &str) -> Result<
 
 fn find_certificate(session: &Session, name: &str, must_be_only: bool) -> Result<Handle, Failure> {
     let named = find_by_name(session, name, &[CKO_CERTIFICATE])?;
-    if !named.is_empty() {
-        return select_only_certificate(name, &named);
-    }
     let mut keys: Vec<(Handle, _)> = Vec::new();
     for key in find_by_name(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
         let info =
             read_public_key_info(session, key)?.filter(|info| keys.iter().all(|(_, other)| other != info));
         keys.extend(info.map(|info| (key, info)));
+    }
+    if !named.is_empty() && (must_be_only || !is_name_taken_from_key(session, &named, &keys)?) {
+        return select_only_certificate(name, &named);
     }
     let all = StoredCertificate::load_all(session)?;
     match &keys[..] {
@@ -171,6 +171,19 @@ fn find_certificate(session: &Session, name: &str, must_be_only: bool) -> Result
         _ => Err(failure!("{} keys are named {name}.", keys.len())
             .hint("select the certificate by its ID: `strongroom certificate list`.")),
     }
+}
+
+/// Returns whether only other users' certificates have the name of a key that has an authentic one.
+fn is_name_taken_from_key(
+    session: &Session,
+    named: &[Handle],
+    keys: &[(Handle, SubjectPublicKeyInfoOwned)],
+) -> Result<bool, Failure> {
+    let [(handle, key)] = keys else { return Ok(false) };
+    let ids = named.iter().map(|one| bytes(session, *one, CKA_UNIQUE_ID)).collect::<Result<Vec<_>, _>>()?;
+    let (judge, all) = (KeyCertificates::new(session, *handle)?, StoredCertificate::load_all(session)?);
+    Ok(!all.iter().any(|one| ids.contains(&one.unique_id) && judge.is_own(one))
+        && all.iter().any(|one| one.is_for_key(key) && judge.is_authentic(one)))
 }
 
 fn read_public_key_info(

@@ -120,7 +120,11 @@ pub(super) fn relock_users(change: &mut WriteTransaction<'_>, locked: &[User]) -
 /// The users whom an officer locked after the backup was made, and never explicitly unlocked. A
 /// restore brings back the password that the officer wanted to block. So these users must be locked again, even if a
 /// password reset or a deletion has ended the lock since.
-pub(super) struct UsersLockedSinceBackup(BTreeSet<Id>);
+pub(super) struct UsersLockedSinceBackup {
+    users: BTreeSet<Id>,
+    /// The officers who could log in before the restore. One whom it brings back may have been deleted for a reason.
+    present_officers: BTreeSet<Id>,
+}
 
 impl UsersLockedSinceBackup {
     pub(super) fn read(store: &impl ReadRecords, backup: &BackupContents) -> Result<UsersLockedSinceBackup> {
@@ -142,7 +146,12 @@ impl UsersLockedSinceBackup {
             };
             users.extend(is_newer.then_some(*id));
         }
-        Ok(UsersLockedSinceBackup(users))
+        let officers =
+            store.salvage_users()?.filter(|user| user.role == Role::Officer && !user.is_locked_by_officer());
+        Ok(UsersLockedSinceBackup {
+            users,
+            present_officers: officers.map(|officer| officer.header.id).collect(),
+        })
     }
 
     /// Relocks the users for which `is_restored` is true. If that would leave no officer to log in, their officers stay
@@ -152,12 +161,13 @@ impl UsersLockedSinceBackup {
         change: &mut WriteTransaction<'_>,
         is_restored: impl Fn(Id) -> bool,
     ) -> Result<Vec<String>> {
-        let is_affected = |id: &Id| self.0.contains(id) && is_restored(*id);
+        let is_affected = |id: &Id| self.users.contains(id) && is_restored(*id);
         let remains = |officer: &User| !officer.is_locked_by_officer() && !is_affected(&officer.header.id);
-        let has_other_officer =
-            change.salvage_users()?.any(|user| user.role == Role::Officer && remains(&user));
+        let has_other_officer = change
+            .salvage_users()?
+            .any(|user| self.present_officers.contains(&user.header.id) && remains(&user));
         let mut unlocked = Vec::new();
-        for id in self.0.iter().copied().filter(is_affected) {
+        for id in self.users.iter().copied().filter(is_affected) {
             let Some(mut user) = change.user(id)?.filter(|user| !user.is_locked_by_officer()) else {
                 continue;
             };

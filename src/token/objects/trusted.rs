@@ -195,8 +195,8 @@ impl Token {
             record_trust(change, found.header.id, after.flag(CKA_TRUSTED))?;
         }
         // Repeating a withdrawal reaches the copies that an earlier release has missed.
-        if has_changed || login.role == Role::Officer && changes.contains(&(CKA_TRUSTED, Value::Bool(false)))
-        {
+        let withdraws = login.role == Role::Officer && changes.contains(&(CKA_TRUSTED, Value::Bool(false)));
+        if has_changed || withdraws && Mark::Distrust(found.header.id).is_on(change)? {
             record_trust_in_content(change, after)?;
         }
         if !extends_trust(Some(login), Some(found.key.object()), after) {

@@ -185,3 +185,16 @@ fn the_owner_of_one_version_changes_no_version_of_another_owner() {
         }
     }
 }
+
+#[test]
+fn another_owners_rotation_does_not_end_a_grace_period() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let (alice, bob) = (log_in_user(&token, "alice"), log_in_user(&token, "bob"));
+    let ([first, second], access) = (divide_key(&token, &alice), read_write_access(&alice));
+    token.rotate(read_write_access(&bob), second).unwrap();
+    token.prepare_rotation(access, first).unwrap();
+    token.finish_rotation(access, first).unwrap();
+    let old = token.object(access, first).unwrap();
+    assert!(old.flag(CKA_STRONGROOM_RETIRED) && old.flag(CKA_ENCRYPT));
+}

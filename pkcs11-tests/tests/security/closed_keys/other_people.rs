@@ -108,7 +108,7 @@ fn another_user_chooses_neither_the_issuer_nor_the_exported_certificate() {
         .expect("a file");
     office.openssl("req -new -newkey ed25519 -nodes -keyout any.key -subj /CN=leaf -out leaf.csr");
     office.openssl("x509 -new -subj /CN=Planted -key any.key -force_pubkey ca.pub -days 9000 -extfile ca.ext -out false.pem");
-    run("certificate import false.pem --label planted --user web");
+    run("certificate import false.pem --label ca --user web");
     let sign = "certificate sign ca leaf.csr --out leaf.pem --user user";
     assert_contains(&office.local.run_expecting_failure(&words(sign)), "from you or its owner");
 

@@ -1,4 +1,4 @@
-//! Tests of the restrictions record that an ill-typed value has spoiled in 0.5.0.
+//! Tests of the restrictions record that an ill-typed value has corrupted in 0.5.0.
 
 use super::*;
 use crate::objects::restrictions::load_restrictions_rows;
@@ -8,8 +8,8 @@ use strongroom_model::object::attribute::{CKA_STRONGROOM_AUDIT_USE, CKA_STRONGRO
 use strongroom_store::{BodyKey, ReadRecords, RecordHeader};
 
 /// Appends to the token's only restrictions record what a truncated length has left behind.
-fn spoil_restrictions(token: &Token) {
-    let spoil = |change: &mut strongroom_store::WriteTransaction<'_>| {
+fn corrupt_restrictions(token: &Token) {
+    let corrupt = |change: &mut strongroom_store::WriteTransaction<'_>| {
         let (record, key) =
             (load_restrictions_rows(change)?.remove(0).record, change.derived_secret(b"restrictions"));
         let body = [&change.decrypt_body(&record, BodyKey::Data(&key))?[..], &[b'9'; 256]].concat();
@@ -20,7 +20,7 @@ fn spoil_restrictions(token: &Token) {
             &[],
         )
     };
-    token.store().unwrap().write(spoil).unwrap();
+    token.store().unwrap().write(corrupt).unwrap();
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn an_ill_typed_value_is_refused() {
 }
 
 #[test]
-fn a_spoiled_backup_restores_with_its_key_under_the_strictest_restrictions() {
+fn an_affected_backup_restores_with_its_key_under_the_strictest_restrictions() {
     let fixture = BackupFixture::new();
     let token = fixture.token_fixture.open_token();
     let alice = log_in_user(&token, "alice");
@@ -47,14 +47,14 @@ fn a_spoiled_backup_restores_with_its_key_under_the_strictest_restrictions() {
         .modify(read_write_access(&alice), key, vec![(CKA_STRONGROOM_AUDIT_USE, Value::Bool(true))])
         .unwrap();
     let sound = fixture.back_up(&token);
-    spoil_restrictions(&token);
-    let spoiled = fixture.back_up(&token);
-    let verified = token.verify_backup(&spoiled, &fixture.secrets, &mut ignore_progress()).unwrap();
+    corrupt_restrictions(&token);
+    let affected = fixture.back_up(&token);
+    let verified = token.verify_backup(&affected, &fixture.secrets, &mut ignore_progress()).unwrap();
     assert_eq!(verified.contents.unreadable, [Id::parse(id.as_bytes()).unwrap()]);
 
     let directory = tempfile::tempdir().unwrap();
     let empty = Token::new(SlotConfig::for_test(directory.path()));
-    for (token, file) in [(&empty, &spoiled), (&token, &sound)] {
+    for (token, file) in [(&empty, &affected), (&token, &sound)] {
         let restored = fixture.restore(token, file, RestoreScope::Whole, true).unwrap();
         assert_eq!(restored.notices.unreadable, [id.as_str()]);
         let faults = token.verify(&mut ignore_progress()).unwrap().faults;
@@ -71,6 +71,6 @@ fn a_spoiled_backup_restores_with_its_key_under_the_strictest_restrictions() {
         assert_eq!(state(), (false, true, 1));
         assert_eq!(token.verify(&mut ignore_progress()).unwrap().faults, Vec::<String>::new());
     }
-    let again = fixture.restore(&token, &spoiled, RestoreScope::Whole, true).unwrap();
+    let again = fixture.restore(&token, &affected, RestoreScope::Whole, true).unwrap();
     assert!(again.notices.unreadable.is_empty(), "the owner has decided");
 }
