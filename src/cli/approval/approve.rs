@@ -51,9 +51,9 @@ pub(crate) struct ShareOptions {
 }
 
 /// Warns of options that have no effect, because this command sends no share.
-pub(crate) fn warn_unless_sending_shares(is_sending: bool) {
+pub(crate) fn warn_of_unused_share_options() {
     for option in ["--accept-host", "--accept-approver", "--expect-key"] {
-        warn_unless_used(is_sending, option, "no share is sent without --approver-key");
+        warn_unless_used(false, option, "no share is sent without --approver-key");
     }
 }
 

@@ -7,7 +7,7 @@ mod program;
 use super::approvers::identify_key;
 use super::openings::find_key_hosts;
 use crate::approval::approve::{
-    Consent, ShareOptions, SignedRequest, sign_request, warn_unless_sending_shares,
+    Consent, ShareOptions, SignedRequest, sign_request, warn_of_unused_share_options,
 };
 use crate::context::{Context, Run, TargetHost};
 use crate::output::{self, CommandResult, Failure, Output, failure};
@@ -87,7 +87,9 @@ fn find_key(context: &mut Context, name: &str) -> Result<Handle, Failure> {
 
 impl Run for Open {
     fn run(&self, context: &mut Context) -> CommandResult {
-        warn_unless_sending_shares(!context.options.identity.approver_key.is_empty());
+        if context.options.identity.approver_key.is_empty() {
+            warn_of_unused_share_options();
+        }
         let is_local = context.remote_slot()?.is_none();
         let Some((program, arguments)) = self.command.split_first() else {
             if is_local {

@@ -201,7 +201,8 @@ impl<'a> Runner<'a> {
             Act::ShareKey => format!("{key} share root user"),
             Act::DeleteKey => format!("{key} delete root --yes"),
             Act::SetKeyApprovers => {
-                format!("{key} set-approvers root --approvers bob,carol,dave --needs 2 --yes")
+                let accepted = self.approvers.accepting_everybody().join(" ");
+                format!("{key} set-approvers root --approvers bob,carol,dave --needs 2 --yes {accepted}")
             }
             Act::ReplicateKey => {
                 format!("{key} replicate root --to-slot {other} --to-password-file owner.pw")

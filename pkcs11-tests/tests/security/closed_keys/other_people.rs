@@ -2,7 +2,7 @@
 
 use super::{Office, TWO};
 use pkcs11_tests::approvers::Approvers;
-use pkcs11_tests::cli::{RunCommand, assert_contains, words};
+use pkcs11_tests::cli::{RunCommand, assert_contains, combined_output, words};
 use pkcs11_tests::network::{Host, enroll};
 use pkcs11_tests::officer::Machine;
 
@@ -23,7 +23,10 @@ fn approvers_accept_each_key_file_that_an_officer_has_put_behind_a_name() {
     }
     substitutes.command(&office.local, TWO, &words("key open root -- true")).expect_failure();
 
-    command().args(accepted).expect_success();
+    command().args(&accepted).expect_success();
+    let open = [&["key", "open", "root"], &accepted[..2], &["--", "true"]].concat();
+    let opened = combined_output(&substitutes.command(&office.local, TWO, &open).run());
+    assert_contains(&opened, "--accept-approver");
     substitutes.command(&office.local, TWO, &words("key open root -- true")).expect_success();
 }
 
