@@ -163,7 +163,7 @@ fn read_row_revision(records: &impl ReadRecords) -> Result<(Mark<'static>, u64)>
     Ok((mark, mark.read(records)?))
 }
 
-/// The row's first item. Earlier releases drop it like any item that is no request.
+/// The row's first item. Earlier releases drop it like any item that is not a request.
 fn encode_row_revision(revision: u64) -> Vec<u8> {
     [&b"revision"[..], &revision.to_le_bytes()].concat()
 }

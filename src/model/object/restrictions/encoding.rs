@@ -13,7 +13,7 @@ pub(super) const UNREADABLE_MARKER: RawId = [0xfe; 16];
 impl Restrictions {
     /// Decodes a stored record. Returns `None` for the format of a later release.
     ///
-    /// Releases up to 0.5.0 could write a record that cannot be decoded. Dropping it would lift whatever it said, so it
+    /// Releases up to 0.5.0 could write a record that cannot be decoded. Dropping it would lift its restrictions, so it
     /// reads as one marked suspension, under which the key is also unshared and unextractable. The statement depends only
     /// on the bytes. It therefore merges like any other, and stays replaced once the owner has resumed the key.
     pub fn decode_stored(bytes: &[u8]) -> Option<Restrictions> {
