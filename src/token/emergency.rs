@@ -5,7 +5,7 @@
 //! never carries them out. None reveals a key, and each is audited and counted.
 
 use crate::accounts::locks;
-use crate::approvals::{EARLIEST_REMOVAL, Registry};
+use crate::approvals::{Registry, limit_readmission};
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::objects::closed;
@@ -61,8 +61,7 @@ impl Token {
         self.write_remedy_as_officer("readmit", access, |change| {
             let generation = closed::generation(&load_closed_key(change, id)?);
             Mark::Readmitted(id).raise(change, u64::from(generation) + 1)?;
-            Mark::ReadmittedRemovals(id)
-                .raise(change, EARLIEST_REMOVAL + Mark::ApproverRemovals.read(change)?)?;
+            limit_readmission(change, id)?;
             Ok(PendingAuditEntry::of(Event::Modify).object(id).detail("removed_approvers", "readmitted"))
         })
     }

@@ -14,7 +14,7 @@ pub(crate) mod request;
 pub(crate) mod requesting;
 
 pub(crate) use crate::approvals::registry::{
-    EARLIEST_REMOVAL, find_indispensable, find_readmission, record_earlier_removal,
+    find_indispensable, find_readmission, limit_readmission, record_earlier_removal,
 };
 pub(crate) use authority::{ApproverGroup, Authority};
 pub use check::Approved;

@@ -133,6 +133,11 @@ pub(crate) fn record_earlier_removal(change: &mut WriteTransaction<'_>, key: Fin
     Mark::RemovedApprover(&key.0).raise(change, EARLIEST_REMOVAL)
 }
 
+/// Lets the readmission for a closed key cover the removals so far, and no later one.
+pub(crate) fn limit_readmission(change: &mut WriteTransaction<'_>, id: Id) -> Result<()> {
+    Mark::ReadmittedRemovals(id).raise(change, EARLIEST_REMOVAL + Mark::ApproverRemovals.read(change)?)
+}
+
 /// Returns the position of the last removal that `emergency readmit` has undone for this generation of a closed key.
 pub(crate) fn find_readmission(records: &impl ReadRecords, id: Id, generation: u32) -> Result<Option<u64>> {
     if Mark::Readmitted(id).read(records)? != u64::from(generation) + 1 {

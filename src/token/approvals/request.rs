@@ -127,8 +127,7 @@ impl PendingRequest {
         registry: &Registry,
     ) -> Result<Option<String>> {
         let (Statement { token, host, .. }, id) = (&self.statement, self.id());
-        let this_host =
-            host::load_signing_key(records)?.map(|key| host::HostIdentity::from_public_key(key.public()).id);
+        let this_host = this_host_id(records)?;
         Ok(if self.has_expired() {
             Some(format!("request {id} expired at {}", self.statement.format_expiry()))
         } else if token.id != records.token_id() || Some(host.id) != this_host {
@@ -155,11 +154,13 @@ pub(crate) fn describe_source(requester: Option<&Arc<Login>>) -> String {
     }
 }
 
+fn this_host_id(records: &impl ReadRecords) -> Result<Option<Id>> {
+    Ok(host::load_signing_key(records)?.map(|key| host::HostIdentity::from_public_key(key.public()).id))
+}
+
 /// Returns the mark that outdates this host's earlier rows, and its value.
 fn read_row_revision(records: &impl ReadRecords) -> Result<(Mark<'static>, u64)> {
-    let host =
-        host::load_signing_key(records)?.map(|key| host::HostIdentity::from_public_key(key.public()).id);
-    let mark = Mark::EndedRequests(host.unwrap_or_default());
+    let mark = Mark::EndedRequests(this_host_id(records)?.unwrap_or_default());
     Ok((mark, mark.read(records)?))
 }
 

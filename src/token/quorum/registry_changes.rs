@@ -4,6 +4,7 @@
 //! therefore do not both change the registry, and a change that loses a conflict fails.
 
 use crate::accounts::officers::validate_user_name;
+use crate::approvals::limit_readmission;
 use crate::approvals::registry::EARLIEST_REMOVAL;
 use crate::approvals::request::load_usable_requests;
 use crate::approvals::{Authority, OfficerQuorum, PendingRequest, Registry};
@@ -270,8 +271,7 @@ fn record_readmission_limits(change: &mut WriteTransaction<'_>) -> Result<()> {
     for key in crate::objects::closed::closed_keys(change)? {
         let id = key.record.header.id;
         if Mark::Readmitted(id).read(change)? > 0 && Mark::ReadmittedRemovals(id).read(change)? == 0 {
-            Mark::ReadmittedRemovals(id)
-                .raise(change, EARLIEST_REMOVAL + Mark::ApproverRemovals.read(change)?)?;
+            limit_readmission(change, id)?;
         }
     }
     Ok(())
