@@ -78,8 +78,8 @@ pub use new_file::{create_directory, create_file};
 pub use provider::{
     SealProvider, check_key_material, explain_kubernetes_mode, forbidden_mode_bits, passphrase,
 };
-pub use read_records::ReadRecords;
-use read_records::{BucketCheck, RecordSource};
+use read_records::RecordSource;
+pub use read_records::{BucketCheck, ReadRecords};
 use reader::ReadConnection;
 pub use record::{BodyKey, IndexTerm, Record, RecordHeader, RecordKind};
 use record::{HEADER_COLUMNS, read_header_from_row};
@@ -266,11 +266,11 @@ impl Store {
         Ok(digest)
     }
 
-    /// Loads and verifies a record. Also returns its SQLite row ID, and its encryption key wrapped for the user
+    /// Loads and verifies an object. Also returns its SQLite row ID, and its encryption key wrapped for the user
     /// `grantee`.
-    pub fn load_with_key(&self, kind: RecordKind, id: Id, grantee: Id) -> Result<Option<RecordWithKey>> {
+    pub fn load_with_key(&self, id: Id, grantee: Id, check: BucketCheck) -> Result<Option<RecordWithKey>> {
         self.read(|connection| {
-            let record = self.load_verified_record(connection, kind, id, BucketCheck::for_kind(kind))?;
+            let record = self.load_verified_record(connection, RecordKind::Object, id, check)?;
             record
                 .map(|(record, row)| Ok((record, row, change::load_key(connection, id, grantee)?)))
                 .transpose()

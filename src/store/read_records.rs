@@ -20,10 +20,10 @@ pub trait RecordSource {
     fn load_with_check(&self, kind: RecordKind, id: Id, check: BucketCheck) -> Result<Option<Record>>;
 }
 
-/// How a read verifies the other records in a bucket of the state digest.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// How a read verifies the other records in a bucket of the state digest. The greater check is stronger.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BucketCheck {
-    /// Their stored elements must add up. This is quick, and a damaged key leaves its neighbours usable.
+    /// Their stored elements must add up. This is quick, and a damaged key leaves its neighbours readable.
     StoredElements,
     /// Each is authenticated, so that none can disguise the removal or rollback of the record that is read.
     AllRecords,

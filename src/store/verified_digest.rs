@@ -13,7 +13,8 @@ use strongroom_base::error::{Error, Result};
 
 /// After this many entries of the change log, reading all sums is faster.
 const MAX_FOLLOWED_CHANGES: usize = 256;
-const MAX_CACHED_BUCKETS: usize = 256;
+/// The number of authenticated elements that a process remembers, at less than 100 bytes each.
+const MAX_CACHED_ELEMENTS: usize = 1 << 17;
 
 /// The elements of all records in one bucket.
 type BucketContents = HashMap<(RecordKind, Id), DigestSum>;
@@ -26,6 +27,8 @@ pub(crate) struct VerifiedDigest {
     sums: Vec<DigestSum>,
     /// The buckets whose records were all authenticated, each with the sum that it had then.
     contents: HashMap<u16, (DigestSum, BucketContents)>,
+    /// The number of elements in `contents`.
+    element_count: usize,
 }
 
 impl VerifiedDigest {
@@ -127,13 +130,16 @@ impl VerifiedDigest {
         let sum = self.sum_of(bucket);
         if self.contents.get(&bucket).is_none_or(|(then, _)| *then != sum) {
             let (_, known) = self.contents.remove(&bucket).unwrap_or_default();
+            self.element_count -= known.len();
             let contents = compute_bucket_contents(connection, keys, bucket, &known, modified)?;
             if contents.values().copied().fold(DigestSum::default(), DigestSum::plus) != sum {
                 return Err(digest::build_altered_bucket_error(bucket));
             }
-            if self.contents.len() == MAX_CACHED_BUCKETS {
+            if self.element_count >= MAX_CACHED_ELEMENTS {
                 self.contents.clear();
+                self.element_count = 0;
             }
+            self.element_count += contents.len();
             self.contents.insert(bucket, (sum, contents));
         }
         if self.contents[&bucket].1.get(&(kind, id)).copied()

@@ -1,8 +1,12 @@
-//! Whoever can write to the token file gives a record another id. `src/store/tests/disguised_changes.rs` has more ways.
+//! Whoever can write to the token file hides a record, or puts older rows back.
+//! `src/store/tests/disguised_changes.rs` has more ways.
 
 use pkcs11_tests::approvers::Approvers;
 use pkcs11_tests::cheap_config;
+use pkcs11_tests::cli::{assert_contains, words};
+use pkcs11_tests::network::{Host, enroll};
 use pkcs11_tests::officer::Machine;
+use rusqlite::Connection;
 
 #[test]
 fn hidden_approvers_or_metadata_are_reported_as_tampering() {
@@ -11,9 +15,68 @@ fn hidden_approvers_or_metadata_are_reported_as_tampering() {
         let local = Machine::at(&config);
         local.run(&["init"]);
         Approvers::with_two_of_three_quorum(&local);
-        let file = rusqlite::Connection::open(local.path("token.db")).expect("the token file");
+        let file = Connection::open(local.path("token.db")).expect("the token file");
         assert_eq!(file.execute(&format!("UPDATE records SET id = zeroblob(16) WHERE {record}"), []), Ok(1));
         let message = local.run_expecting_failure(&["user", "create", "web"]);
         assert!(message.contains("were altered") && !message.contains("in sync"), "{record}: {message}");
+    }
+}
+
+/// Adds to each bucket a row whose element makes the stored elements add up to the bucket's sum.
+fn repair_sums(file: &Connection) {
+    let mut sums = file.prepare("SELECT bucket, sum FROM digest").unwrap();
+    let mut elements = file.prepare("SELECT element FROM records WHERE bucket = ?").unwrap();
+    for row in sums.query_map([], |row| <(u16, [u8; 32])>::try_from(row)).unwrap() {
+        let (bucket, mut rest) = row.unwrap();
+        for element in elements.query_map([bucket], |row| row.get::<_, [u8; 32]>(0)).unwrap() {
+            let mut borrow = false;
+            for (byte, other) in rest.iter_mut().zip(element.unwrap()) {
+                let difference = i16::from(*byte) - i16::from(other) - i16::from(borrow);
+                borrow = difference < 0;
+                *byte = difference.to_le_bytes()[0];
+            }
+        }
+        if rest != [0; 32] {
+            let id = [&bucket.to_be_bytes()[..], &[7; 14]].concat();
+            let insert = "INSERT INTO records VALUES (3, ?1, 1, 1, ?1, ?1, 0, ?2, ?3, x'00')";
+            file.execute(insert, (id, bucket, rest)).unwrap();
+        }
+    }
+}
+
+/// Threat model, "Tampering with the token file": nothing else
+#[test]
+fn older_rows_revive_no_key() {
+    let withdrawals = ["suspend k", "unshare k bob", "delete k --yes", "set-validity k --until 2020-01-01"];
+    // The restrictions of a rotated key are in the bucket of its first version.
+    for (withdrawal, is_rotated) in withdrawals.into_iter().flat_map(|one| [(one, false), (one, true)]) {
+        let (_directory, config) = cheap_config();
+        let local = Machine::at(&config);
+        for line in ["init", "user create bob", "key create k --share-with bob --user user"] {
+            local.run(&words(line));
+        }
+        if is_rotated {
+            local.run(&words("key rotate k --retire-now --user user"));
+        }
+        let host = Host::start(&config);
+        let client = Machine::at(&enroll(&[&host], "web", &[]));
+        let sign = words("crypto sign k --data text --user bob");
+        client.run(&sign);
+
+        let file = Connection::open(local.path("token.db")).unwrap();
+        let tables = [("records", "kind = 3"), ("keys", "true"), ("terms", "true")];
+        for (table, rows) in tables {
+            file.execute(&format!("CREATE TEMP TABLE old_{table} AS SELECT * FROM {table} WHERE {rows}"), [])
+                .unwrap();
+        }
+        local.run(&words(&format!("key {withdrawal} --user user")));
+        for (table, rows) in tables {
+            let put_back =
+                format!("DELETE FROM {table} WHERE {rows}; INSERT INTO {table} SELECT * FROM old_{table}");
+            file.execute_batch(&put_back).unwrap();
+        }
+        repair_sums(&file);
+        assert_contains(&local.run_expecting_failure(&sign), "altered");
+        client.run_expecting_failure(&sign);
     }
 }

@@ -1,5 +1,8 @@
 //! The cache of decrypted objects, and its invalidation. Every object lookup sees other processes' commits immediately;
 //! key operations see them within [`MAX_CACHE_AGE_MS`].
+//!
+//! Before an object is used or changed, every record in its bucket of the state digest is authenticated, so that no older
+//! row can stand in for it or for its restrictions. Searches and reads of attributes skip that.
 
 use crate::objects::handles::HandleTarget;
 use crate::objects::{restrictions, trusted};
@@ -20,7 +23,7 @@ use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::{Object, Template};
 use strongroom_model::token::Handle;
-use strongroom_store::{BodyKey, ReadRecords, RecordKind, Store};
+use strongroom_store::{BodyKey, BucketCheck, ReadRecords, RecordKind, Store};
 
 /// How long after the last check for changes a cached key may still be used, in milliseconds.
 const MAX_CACHE_AGE_MS: u64 = 50;
@@ -53,6 +56,13 @@ impl DecryptedObject {
     pub(super) fn is_visible_to(&self, login: Option<&Arc<Login>>) -> bool {
         policy::may_see(login, true, self.grantee != Id::NONE)
             && (self.grantee == Id::NONE || login.is_some_and(|login| login.user == self.grantee))
+    }
+}
+
+impl CachedRecord {
+    /// Returns whether the caller may see this object, and it has passed `check`.
+    fn serves(&self, login: Option<&Arc<Login>>, check: BucketCheck) -> bool {
+        self.check >= check && self.opened.is_visible_to(login)
     }
 }
 
@@ -131,7 +141,7 @@ impl Token {
         login: Option<&Arc<Login>>,
         id: Id,
     ) -> Result<Option<DecryptedObject>> {
-        Ok(self.open_cached_record(store, login, id)?.map(|cached| cached.opened))
+        Ok(self.open_cached_record(store, login, id, BucketCheck::AllRecords)?.map(|cached| cached.opened))
     }
 
     /// Like [`Token::open_record`], but also returns the fields by which searches order their results.
@@ -140,23 +150,23 @@ impl Token {
         store: &Store,
         login: Option<&Arc<Login>>,
         id: Id,
+        check: BucketCheck,
     ) -> Result<Option<CachedRecord>> {
         let (before, cached_record) = {
             let index = self.index.read();
             ((index.version, self.key_cache_generation()), index.cached_record(id).cloned())
         };
         // A record cached by another login is decrypted again, since that login may have different keys.
-        if let Some(cached_record) =
-            cached_record.filter(|cached_record| cached_record.opened.is_visible_to(login))
+        if let Some(cached_record) = cached_record.filter(|cached_record| cached_record.serves(login, check))
         {
             return Ok(Some(cached_record));
         }
         let shared = self.view_shared_cache(store, login)?;
         let hit = shared.as_ref().and_then(|shared| shared.get(id));
-        let cached = match hit.filter(|hit| hit.opened.is_visible_to(login)) {
+        let cached = match hit.filter(|hit| hit.serves(login, check)) {
             Some(hit) => hit,
             None => {
-                let Some(cached) = self.load_and_decrypt(store, login, id)? else { return Ok(None) };
+                let Some(cached) = self.load_and_decrypt(store, login, id, check)? else { return Ok(None) };
                 let cached = CachedRecord { is_shared: shared.is_some(), ..cached };
                 shared.as_ref().inspect(|shared| shared.insert(&cached));
                 cached
@@ -180,9 +190,10 @@ impl Token {
         store: &Store,
         login: Option<&Arc<Login>>,
         id: Id,
+        check: BucketCheck,
     ) -> Result<Option<CachedRecord>> {
         let grantee = login.map_or(Id::NONE, |login| login.user);
-        let Some((record, row, wrapped)) = store.load_with_key(RecordKind::Object, id, grantee)? else {
+        let Some((record, row, wrapped)) = store.load_with_key(id, grantee, check)? else {
             return Ok(None);
         };
         let header = record.header;
@@ -199,17 +210,19 @@ impl Token {
             _ => return Ok(None),
         };
         let object = trusted::apply_trust(store, &header, Object::decode(&body)?)?;
-        let Some(object) = self.apply_restrictions(store, login, &header, object)? else { return Ok(None) };
+        let Some(object) = self.apply_restrictions(store, login, &header, object, check)? else {
+            return Ok(None);
+        };
         let key = Arc::new(Key::new(object));
         let opened = DecryptedObject { header, grantee: if private { grantee } else { Id::NONE }, key };
-        Ok(Some(CachedRecord { opened, row, has_own_data_key, is_shared: false }))
+        Ok(Some(CachedRecord { opened, row, has_own_data_key, is_shared: false, check }))
     }
 
     /// Returns the object's current state, including other processes' commits. Fails with `ObjectHandleInvalid` if it
     /// is gone or the caller may not see it. The result cannot be passed to a mechanism: use [`Token::key_for_use`] for
     /// that.
     pub fn object(&self, access: Access<'_>, handle: Handle) -> Result<impl Deref<Target = Key> + use<>> {
-        self.resolve_handle(access, handle).map(|(_, key)| self.join_for_reading(access, handle, key))
+        self.resolve_to_describe(access, handle).map(|(_, key)| self.join_for_reading(access, handle, key))
     }
 
     /// Finds the record for a handle that is not in the handle table. It may have been issued by another host or a
@@ -258,6 +271,24 @@ impl Token {
         access: Access<'_>,
         handle: Handle,
     ) -> Result<(Option<DecryptedObject>, Arc<Key>)> {
+        self.resolve_with_check(access, handle, BucketCheck::AllRecords)
+    }
+
+    /// Like [`Token::resolve_handle`], but only for reading attributes. It also works beside a damaged record.
+    pub(super) fn resolve_to_describe(
+        &self,
+        access: Access<'_>,
+        handle: Handle,
+    ) -> Result<(Option<DecryptedObject>, Arc<Key>)> {
+        self.resolve_with_check(access, handle, BucketCheck::StoredElements)
+    }
+
+    fn resolve_with_check(
+        &self,
+        access: Access<'_>,
+        handle: Handle,
+        check: BucketCheck,
+    ) -> Result<(Option<DecryptedObject>, Arc<Key>)> {
         let known = match self.index.read().target(handle) {
             Some(HandleTarget::Session { key, .. }) => {
                 let seen = policy::may_see(access.login, key.is_token(), key.is_private());
@@ -271,8 +302,8 @@ impl Token {
             None => self.discover_handle(access, handle)?.ok_or(Error::ObjectHandleInvalid)?,
         };
         let store = self.refresh_and_get_store()?;
-        match self.open_record(&store, access.login, id)? {
-            Some(opened) => {
+        match self.open_cached_record(&store, access.login, id, check)? {
+            Some(CachedRecord { opened, .. }) => {
                 let key = Arc::clone(&opened.key);
                 Ok((Some(opened), key))
             }
@@ -284,7 +315,7 @@ impl Token {
     pub(super) fn resolve_recent(&self, access: Access<'_>, handle: Handle) -> Result<DecryptedObject> {
         if let Some(HandleTarget::Token { open: Some(cached), .. }) = self.index.read().target(handle)
             && self.is_cache_fresh()
-            && cached.opened.is_visible_to(access.login)
+            && cached.serves(access.login, BucketCheck::AllRecords)
         {
             return Ok(cached.opened.clone());
         }
@@ -373,7 +404,7 @@ impl Token {
             }
             Some(HandleTarget::Token { open: Some(cached), .. })
                 if self.is_cache_fresh()
-                    && cached.opened.is_visible_to(access.login)
+                    && cached.serves(access.login, BucketCheck::AllRecords)
                     && !(cached.is_shared && counts_nonces(&cached.opened.key)) =>
             {
                 return check(&cached.opened.key, Some(&cached.opened));

@@ -549,6 +549,7 @@ mod tests {
                             row: RowId::default(),
                             has_own_data_key: false,
                             is_shared: false,
+                            check: strongroom_store::BucketCheck::AllRecords,
                         },
                     );
                 }

@@ -18,7 +18,7 @@ use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::{AttributeType, Object, Template, Value};
 use strongroom_model::token::{AttributeResults, ObjectPage};
-use strongroom_store::{BodyKey, ReadRecords, RecordKind, RecordRow, Store, skip_if_tampered};
+use strongroom_store::{BodyKey, BucketCheck, ReadRecords, RecordKind, RecordRow, Store, skip_if_tampered};
 
 /// Below this many uncached records, each is loaded individually instead of in a batch.
 const MIN_RECORDS_FOR_BATCH_LOAD: usize = 32;
@@ -148,9 +148,11 @@ impl Token {
         if bulk_load.is_some() {
             uncached = visit_cached(uncached)?;
         }
+        let check = BucketCheck::StoredElements;
         if uncached.len() < MIN_RECORDS_FOR_BATCH_LOAD {
-            let open =
-                |id| on_record(id, skip_if_tampered(self.open_cached_record(store, login, id))?.as_ref());
+            let open = |id| {
+                on_record(id, skip_if_tampered(self.open_cached_record(store, login, id, check))?.as_ref())
+            };
             return uncached.into_iter().try_for_each(open);
         }
         store.load_many(RecordKind::Object, uncached, &mut |id, stored| {
@@ -162,7 +164,7 @@ impl Token {
                 .keys
                 .iter()
                 .any(|(grantee, wrapped)| *grantee == opened.grantee && user_keys::is_self_wrapped(wrapped));
-            let cached = CachedRecord { opened, row, has_own_data_key, is_shared: shared.is_some() };
+            let cached = CachedRecord { opened, row, has_own_data_key, is_shared: shared.is_some(), check };
             on_record(id, Some(&cached))?;
             if let Some(shared) = &shared {
                 shared.insert_if_not_full(&cached);
@@ -202,7 +204,7 @@ impl Token {
         let has = |term: &_| Ok(store.row_has_term(row, header.owner, term));
         let object = trusted::obey_withdrawals(store, Object::decode(&body)?)?;
         let object = if load_trust { trusted::apply_trust_with(&header, object, has)? } else { object };
-        let object = self.apply_restrictions(store, login, &header, object)?;
+        let object = self.apply_restrictions(store, login, &header, object, BucketCheck::StoredElements)?;
         Ok(object.map(|object| DecryptedObject { header, grantee, key: Arc::new(Key::new(object)) }))
     }
 }

@@ -218,7 +218,7 @@ impl Token {
         handle: Handle,
         kinds: &[AttributeType],
     ) -> Result<Vec<Result<Value>>> {
-        let (found, key) = self.resolve_handle(access, handle)?;
+        let (found, key) = self.resolve_to_describe(access, handle)?;
         let key = self.join_for_reading(access, handle, key);
         Ok(kinds.iter().map(|kind| self.read_attribute(access, found.as_ref(), &key, *kind)).collect())
     }
@@ -232,7 +232,7 @@ impl Token {
     ) -> Result<Vec<Result<Value>>> {
         let mut values = self.attributes(access, handle, kinds)?;
         if let Some(position) = kinds.iter().position(|kind| *kind == CKA_STRONGROOM_RECIPE_UNMET) {
-            let unmet = recipe::unmet_requirements(&self.resolve_handle(access, handle)?.1);
+            let unmet = recipe::unmet_requirements(&self.resolve_to_describe(access, handle)?.1);
             values[position] = unmet.map(Value::Ulong).ok_or(Error::AttributeTypeInvalid);
         }
         Ok(values)

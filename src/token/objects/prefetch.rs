@@ -21,7 +21,7 @@ impl Token {
     pub fn prefetch(&self, access: Access<'_>, handles: &[Handle]) -> Vec<(Handle, MessageWriter)> {
         let (mut objects, mut encoded_length, mut decrypted_length) = (Vec::new(), 0, 0);
         for &handle in handles.iter().take(MAX_OBJECTS) {
-            let Ok((found, key)) = self.resolve_handle(access, handle) else { continue };
+            let Ok((found, key)) = self.resolve_to_describe(access, handle) else { continue };
             if !key.is_token() {
                 continue;
             }

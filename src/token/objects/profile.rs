@@ -8,6 +8,7 @@ use std::collections::HashSet;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Template, Value, search};
+use strongroom_store::BucketCheck;
 use strongroom_store::{ReadRecords, RecordKind, Store};
 
 const PROFILES: &[(CK_PROFILE_ID, &str)] = &[
@@ -97,7 +98,8 @@ impl Token {
     fn list_certified_ids(&self, store: &Store) -> Result<Vec<CertifiedId>> {
         let mut ids = Vec::new();
         for certificate in find_by_class(store, &[Id::NONE], CKO_CERTIFICATE, None)? {
-            let opened = match self.open_record(store, None, certificate) {
+            let cached = self.open_cached_record(store, None, certificate, BucketCheck::StoredElements);
+            let opened = match cached.map(|found| found.map(|cached| cached.opened)) {
                 // A damaged certificate is logged, and is not visible to any caller.
                 Err(Error::DeviceError) => None,
                 other => other?,

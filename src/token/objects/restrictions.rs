@@ -25,8 +25,8 @@ use strongroom_model::object::attribute::{CKA_STRONGROOM_RETIRED, CKA_STRONGROOM
 use strongroom_model::object::restrictions::{Restrictions, StatementAuthor, has_reversible_restriction};
 use strongroom_model::object::{Object, version};
 use strongroom_store::{
-    BodyKey, ExportVerifier, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow, Store,
-    WriteTransaction,
+    BodyKey, BucketCheck, ExportVerifier, IndexTerm, ReadRecords, Record, RecordHeader, RecordKind,
+    RecordRow, Store, WriteTransaction,
 };
 
 /// The placeholder owner of restrictions records. It matches no user, so searches never return them.
@@ -251,6 +251,13 @@ pub(crate) fn load_for_series(records: &impl ReadRecords, series: Id) -> Result<
         .map(|(_, entry)| entry.restrictions))
 }
 
+/// Returns a key's restrictions, with proof that no newer ones were removed from the file.
+fn load_current(store: &Store, object: &Object, id: Id) -> Result<Option<Restrictions>> {
+    let Some(id) = record_id_for_key(object, id) else { return Ok(None) };
+    let Some(record) = store.load_current(id)? else { return Ok(None) };
+    Ok(Some(RestrictionsRecord::decrypt(store, &record)?.restrictions))
+}
+
 /// Returns the id of the first version of the key that the restrictions record `id` belongs to.
 pub(crate) fn series_of_record(records: &impl ReadRecords, id: Id) -> Result<Option<Id>> {
     Ok(RestrictionsRecord::load(records, id)?.map(|(_, entry)| entry.series))
@@ -392,8 +399,13 @@ impl Token {
         login: Option<&Arc<Login>>,
         header: &RecordHeader,
         mut object: Object,
+        check: BucketCheck,
     ) -> Result<Option<Object>> {
-        let Some(entry) = self.load_key_restrictions(store, &object, header.id)? else {
+        let entry = match check {
+            BucketCheck::StoredElements => self.load_key_restrictions(store, &object, header.id)?,
+            BucketCheck::AllRecords => load_current(store, &object, header.id)?,
+        };
+        let Some(entry) = entry else {
             return Ok(Some(object));
         };
         let is_shared = |login: &&Arc<Login>| header.owner != Id::NONE && header.owner != login.user;

@@ -12,7 +12,7 @@ use strongroom_base::lock::{Mutex, Rank, RwLock};
 use strongroom_crypto::guarded::heap::{self, quota};
 use strongroom_model::Id;
 use strongroom_model::token::Handle;
-use strongroom_store::RowId;
+use strongroom_store::{BucketCheck, RowId};
 
 /// Maximum number of decrypted records in a cache, at about 2 KiB each. Other records are decrypted on each use.
 pub(crate) const MAX_CACHED_RECORDS: usize = 1 << 16;
@@ -30,6 +30,8 @@ pub(crate) struct CachedRecord {
     pub(crate) has_own_data_key: bool,
     /// Whether other applications may hold the same [`DecryptedObject::key`].
     pub(crate) is_shared: bool,
+    /// How the record and its restrictions were verified. The weaker check only serves to find and describe the object.
+    pub(crate) check: BucketCheck,
 }
 
 /// The shared caches of all users who are logged in to a token.
@@ -108,7 +110,10 @@ impl CacheContents {
             && quota::is_half_unused()
             && self.records.try_reserve(1).is_ok()
         {
-            self.records.entry(record.opened.header.id).or_insert_with(|| record.clone());
+            let cached = self.records.entry(record.opened.header.id).or_insert_with(|| record.clone());
+            if cached.check < record.check {
+                *cached = record.clone();
+            }
         }
     }
 }
