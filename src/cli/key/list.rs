@@ -94,9 +94,16 @@ fn unretired_version(values: &[Result<Value, Error>]) -> Option<(&[u8], KeyVersi
     ))
 }
 
-/// Maps each rotated key's series ID to its versions that are not retired.
+fn owner_name(values: &[Result<Value, Error>]) -> &[u8] {
+    lookup_row_attribute(values, CKA_STRONGROOM_OWNER).and_then(Value::bytes).unwrap_or_default()
+}
+
+/// The versions of a key that are not retired, by their owner's name. Each owner has an active version.
+type VersionsByOwner = HashMap<Vec<u8>, Vec<KeyVersion>>;
+
+/// Maps each rotated key's series ID to its versions.
 #[derive(Default)]
-struct RotatedKeys(HashMap<Vec<u8>, Vec<KeyVersion>>);
+struct RotatedKeys(HashMap<Vec<u8>, VersionsByOwner>);
 
 impl RotatedKeys {
     /// Computes the active version of each key in `keys`. Set `is_complete` if `keys` already contains every version;
@@ -111,7 +118,7 @@ impl RotatedKeys {
             .iter()
             .filter_map(|key| unretired_version(key))
             .filter(|(_, version)| version.number > Some(1));
-        active.0.extend(later_versions.map(|(series, _)| (series.to_vec(), Vec::new())));
+        active.0.extend(later_versions.map(|(series, _)| (series.to_vec(), HashMap::new())));
         active.add_versions(keys);
         if !is_complete {
             for series in active.0.keys().cloned().collect::<Vec<_>>() {
@@ -128,16 +135,19 @@ impl RotatedKeys {
     }
 
     fn add_versions(&mut self, keys: &[AttributeResults]) {
-        for (series, version) in keys.iter().filter_map(|key| unretired_version(key)) {
-            if let Some(versions) = self.0.get_mut(series) {
-                versions.push(version);
+        for key in keys {
+            if let Some((series, version)) = unretired_version(key)
+                && let Some(owners) = self.0.get_mut(series)
+            {
+                owners.entry(owner_name(key).to_vec()).or_default().push(version);
             }
         }
     }
 
     fn is_pending(&self, values: &[Result<Value, Error>]) -> bool {
         unretired_version(values).is_some_and(|(series, version)| {
-            self.0.get(series).is_some_and(|all| KeyFamily::of(all.iter().copied()).is_pending(version))
+            let versions = self.0.get(series).and_then(|owners| owners.get(owner_name(values)));
+            versions.is_some_and(|all| KeyFamily::of(all.iter().copied()).is_pending(version))
         })
     }
 }

@@ -7,6 +7,8 @@
 //!
 //! An officer cannot decrypt a private key. This module therefore knows only a version's id, whether its record is
 //! marked as retired, and its version number if the restrictions record contains it.
+//!
+//! If a key was rotated while its versions had different owners, the versions of each owner count as a key of their own.
 
 use super::notices::RestoredKeyNotice;
 use super::restore::RestoreOutcome;
@@ -33,6 +35,31 @@ struct KeyRotationState {
 impl KeyRotationState {
     fn unretired_versions(&self) -> impl Iterator<Item = Id> {
         self.versions.iter().filter(|(_, retired)| !**retired).map(|(id, _)| *id)
+    }
+
+    /// Returns the active version for a key that records none, as older releases did not.
+    fn last_activated_version(&self) -> Option<ActiveVersion> {
+        let listed = self.unretired_versions().filter_map(|id| self.restrictions.listed_version(id.0));
+        let last = listed.filter(|version| version.was_activated).max()?;
+        Some(ActiveVersion { number: last.number, id: last.id })
+    }
+
+    /// Returns the state of one owner's part of the key, given the versions that they have after the restore.
+    fn part(&self, series: Id, own: &BTreeMap<Id, bool>, foreign: &[Id]) -> KeyRotationState {
+        let mut part = self.clone();
+        part.versions.retain(|id, _| !foreign.contains(id));
+        let number = |id: Id| {
+            self.restrictions.listed_version(id.0).map_or(if id == series { 1 } else { 2 }, |one| one.number)
+        };
+        // A statement exempts only the versions that existed when it was made.
+        let oldest = own.keys().min_by_key(|id| (!self.versions.contains_key(id), number(**id)));
+        part.active = oldest.map(|id| {
+            self.restrictions
+                .seen_from(id.0)
+                .active()
+                .unwrap_or(ActiveVersion { number: number(*id), id: id.0 })
+        });
+        part
     }
 
     fn is_active(&self, id: Id) -> bool {
@@ -155,14 +182,8 @@ impl ActiveVersions {
                 versions: load_version_states(change, &scopes, series)?,
                 active: None,
             };
-            // Older Strongroom versions did not record which version of a key is active.
-            let listed = key.unretired_versions().filter_map(|id| key.restrictions.listed_version(id.0));
-            let (number, id) = listed
-                .filter(|version| version.was_activated)
-                .map(|version| (version.number, Id(version.id)))
-                .max()
-                .unwrap_or((1, series));
-            key.active = key.restrictions.active().or(Some(ActiveVersion { number, id: id.0 }));
+            let first = ActiveVersion { number: 1, id: series.0 };
+            key.active = key.restrictions.active().or_else(|| key.last_activated_version()).or(Some(first));
             before.insert(series, key);
         }
         Ok(ActiveVersions { before, in_backup: BTreeMap::new(), backup_versions: BTreeMap::new() })
@@ -252,10 +273,12 @@ impl ActiveVersions {
                 let is_known = |id: &Id| restored.contains(id) || *id == series && before.is_active(series);
                 after.clone().into_iter().filter(|(id, _)| is_known(id)).collect()
             });
-            changed.extend(
-                self.build_comparison(series, before, in_backup)
-                    .record_active_versions(change, &restored, &after, result)?,
-            );
+            let key = self.build_comparison(series, before, in_backup);
+            if key.is_divided() {
+                changed.extend(key.record_for_each_owner(change, &scopes, &restored, result)?);
+            } else {
+                changed.extend(key.record_active_versions(change, &restored, &after, &[], result)?);
+            }
         }
         Ok(changed)
     }
@@ -284,14 +307,51 @@ impl ActiveVersions {
 }
 
 impl RotationStateComparison<'_> {
+    fn is_divided(&self) -> bool {
+        self.before.restrictions.is_divided() || self.backup.restrictions.is_divided()
+    }
+
+    fn record_for_each_owner(
+        &self,
+        change: &mut WriteTransaction<'_>,
+        scopes: &[Id],
+        restored: &BTreeSet<Id>,
+        result: &mut RestoreOutcome,
+    ) -> Result<Vec<ChangedKey>> {
+        let series = self.series;
+        let headers = load_version_headers(change, scopes, series)?;
+        let mut by_owner: BTreeMap<_, BTreeMap<Id, bool>> = BTreeMap::new();
+        for header in &headers {
+            by_owner
+                .entry(restrictions::find_owner(change, header))
+                .or_default()
+                .insert(header.id, is_retired(header));
+        }
+        let mut changed = Vec::new();
+        for own in by_owner.values() {
+            let restored: BTreeSet<Id> = own.keys().copied().filter(|id| restored.contains(id)).collect();
+            if restored.is_empty() {
+                continue;
+            }
+            let foreign: Vec<Id> =
+                headers.iter().map(|header| header.id).filter(|id| !own.contains_key(id)).collect();
+            let before = &self.before.part(series, own, &foreign);
+            let part =
+                RotationStateComparison { series, before, backup: self.backup.part(series, own, &foreign) };
+            changed.extend(part.record_active_versions(change, &restored, own, &foreign, result)?);
+        }
+        Ok(changed)
+    }
+
     /// Writes this key's active, pending and retired versions to its restrictions record. `after` maps the id of each
-    /// version that exists after the restore to whether it is retired. Returns `None` unless the active version
-    /// changed.
+    /// version that exists after the restore to whether it is retired. The versions in `foreign` are another owner's.
+    /// Returns `None` unless the active version changed.
     fn record_active_versions(
         &self,
         change: &mut WriteTransaction<'_>,
         restored: &BTreeSet<Id>,
         after: &BTreeMap<Id, bool>,
+        foreign: &[Id],
         result: &mut RestoreOutcome,
     ) -> Result<Option<ChangedKey>> {
         let (before, backup) = (self.before, &self.backup);
@@ -308,9 +368,11 @@ impl RotationStateComparison<'_> {
             unretired_versions.iter().copied().filter(|id| is_active(*id) || is_pending(*id)).collect();
         current.sort_by_key(|id| (!is_active(*id), self.version_number(*id)));
 
-        let compromised_below =
-            before.restrictions.compromised_below().max(backup.restrictions.compromised_below());
         let is_compromised = |id: &Id| {
+            let compromised_below = before
+                .restrictions
+                .compromised_below_for(id.0)
+                .max(backup.restrictions.compromised_below_for(id.0));
             let number = self.version_number(*id).or(active.map(|active| active.number + 1));
             !before.is_active(*id)
                 && !self.is_active_or_pending(before, *id)
@@ -318,13 +380,12 @@ impl RotationStateComparison<'_> {
         };
         let suspended: Vec<Id> = current.iter().copied().filter(is_compromised).collect();
         let is_changed = before.active.map(|one| one.id) != active.map(|one| one.id);
-        restrictions::update(change, self.series, |key_restrictions, author| {
+        restrictions::update_except(change, self.series, foreign, |key_restrictions, author| {
+            let recorded = active.and_then(|active| key_restrictions.seen_from(active.id).active());
             // A key that was never rotated needs no active version in its restrictions record: version 1 is implied.
-            let is_implied = !is_changed
-                && key_restrictions.active().is_none()
-                && active.is_some_and(|one| one.number == 1);
+            let is_implied = !is_changed && recorded.is_none() && active.is_some_and(|one| one.number == 1);
             match active {
-                Some(active) if !is_implied && key_restrictions.active() != Some(active) => {
+                Some(active) if !is_implied && recorded != Some(active) => {
                     key_restrictions.record_restored_active_version(
                         author,
                         active,

@@ -169,6 +169,16 @@ pub(crate) fn update_for_owner(
             foreign.extend((find_owner(change, &header) != Some(owner_of(found))).then_some(header.id));
         }
     }
+    update_except(change, series, &foreign, edit)
+}
+
+/// Like [`update`], but changes nothing for the versions in `foreign`.
+pub(crate) fn update_except(
+    change: &mut WriteTransaction<'_>,
+    series: Id,
+    foreign: &[Id],
+    edit: impl FnOnce(&mut Restrictions, StatementAuthor),
+) -> Result<()> {
     update(change, series, |restrictions, author| {
         let before = restrictions.clone();
         edit(restrictions, author);
@@ -177,7 +187,7 @@ pub(crate) fn update_for_owner(
 }
 
 /// Returns `None` for a damaged public object.
-fn find_owner(records: &impl ReadRecords, header: &RecordHeader) -> Option<Id> {
+pub(crate) fn find_owner(records: &impl ReadRecords, header: &RecordHeader) -> Option<Id> {
     if header.owner != Id::NONE {
         return Some(header.owner);
     }

@@ -2,8 +2,8 @@
 
 use super::encoding::UNREADABLE_MARKER;
 use super::legacy_attributes::WRITTEN_TO_VERSIONS_MARKER;
-use super::{RawId, RestrictionStatement, RestrictionTarget, Restrictions, StatementAuthor};
-use crate::object::attribute::{CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES};
+use super::{RawId, RestrictionStatement, RestrictionTarget, Restrictions, StatementAuthor, WILDCARD_ID};
+use crate::object::attribute::{CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION};
 use std::collections::BTreeSet;
 
 impl Restrictions {
@@ -28,6 +28,34 @@ impl Restrictions {
                 self.add_statement(writer, subject, &value, markers);
             }
         }
+    }
+
+    /// Returns whether the key was rotated while its versions had different owners, who then each have an active version.
+    pub fn is_divided(&self) -> bool {
+        let mut rotations = self.statements.iter().filter(|one| one.subject.kind == CKA_STRONGROOM_VERSION);
+        rotations.any(|one| one.subject.version != WILDCARD_ID || !one.except.is_empty())
+    }
+
+    /// Returns a copy whose active version is that of the owner of `version`. It must not be stored.
+    pub fn seen_from(&self, version: RawId) -> Restrictions {
+        let subject = RestrictionTarget::for_all_versions(CKA_STRONGROOM_VERSION, WILDCARD_ID);
+        let binding = self.statements_for(RestrictionTarget { version, ..subject });
+        let mut view = self.clone();
+        view.clear_active_version();
+        view.statements.extend(binding.map(|one| RestrictionStatement {
+            subject,
+            except: Vec::new(),
+            ..one.clone()
+        }));
+        view
+    }
+
+    /// Like [`Restrictions::compromised_below`], but leaves out what the owners of other versions have retired.
+    pub fn compromised_below_for(&self, version: RawId) -> u64 {
+        if !self.is_divided() {
+            return self.compromised_below();
+        }
+        self.active_record_for(version).map_or(0, |own| own.ended_below.min(self.compromised_below()))
     }
 
     /// Returns the value and the markers of each statement that applies.

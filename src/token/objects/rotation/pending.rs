@@ -36,7 +36,14 @@ impl Token {
         let (found, key) = self.resolve_handle(access, key)?;
         let Some(series) = found.and(Id::parse(&version::series(key.object()))) else { return Ok(false) };
         let store = self.store()?;
-        let active = recorded_active_version(&load_for_series(&*store, series)?.unwrap_or_default(), series);
+        let id = KeyVersion::of(key.object()).id;
+        let active = recorded_active_version(
+            &load_for_series(&*store, series)?.unwrap_or_default().seen_from(id),
+            series,
+        );
+        if active.id == id {
+            return Ok(false);
+        }
         let is_in_use =
             store.load(RecordKind::Object, Id(active.id))?.is_some_and(|record| !is_retired(&record.header));
         let family = KeyFamily { active: Some(active) };
