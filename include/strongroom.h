@@ -44,7 +44,7 @@
 /* When a token key came into the file (RFC 3339, UTC, not NUL-terminated), empty for session keys; read only. */
 #define CKA_STRONGROOM_MADE_AT (CKA_VENDOR_DEFINED | 0x53520014UL)
 
-/* The name of the user who gave the object to its owner, empty for one that its owner made; read only. */
+/* The name of the user who gave the object to its owner (a deleted user's id), empty if its owner made it; read only. */
 #define CKA_STRONGROOM_GIVEN_BY (CKA_VENDOR_DEFINED | 0x53520015UL)
 
 /* Both of these in the template of a new private or secret token key make it a closed key, which works only while its

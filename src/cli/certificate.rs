@@ -173,8 +173,11 @@ impl Run for CertificateCommand {
             CertificateCommand::Export { certificate, chain, out } => {
                 let (session, found) =
                     context.find(|session| lookup::find_by_name_or_key(session, certificate))?;
-                let value = bytes(&session, found, CKA_VALUE)?;
-                let all = if *chain { lookup::chain(&session, value)? } else { vec![value] };
+                let all = if *chain {
+                    lookup::chain(&session, found)?
+                } else {
+                    vec![bytes(&session, found, CKA_VALUE)?]
+                };
                 let text: String = all.into_iter().map(|der| pem::encode("CERTIFICATE", der)).collect();
                 out.write(context, "certificate", &text, json!({ "certificate": certificate, "pem": text }))
             }

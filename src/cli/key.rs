@@ -25,13 +25,14 @@ pub(crate) use result::write_public_data;
 
 use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
+use cryptoki_sys::{CKO_PRIVATE_KEY, CKO_SECRET_KEY};
 use list::list_keys;
 use refusal::explain_key_change_error;
 use serde_json::json;
 use std::io::IsTerminal;
 use std::path::PathBuf;
 use strongroom_base::error::Error;
-use strongroom_operations::key::find::{find_private_or_secret, find_unique_key};
+use strongroom_operations::key::find::{find_key_to_give_up, find_private_or_secret, find_unique_key};
 use versions::VersionScope;
 
 #[derive(clap::Subcommand)]
@@ -230,7 +231,7 @@ impl KeyCommand {
                 )))
             }
             KeyCommand::Transfer { key, to, only } => {
-                let found = find_private_or_secret(&session, key)?;
+                let found = find_key_to_give_up(&session, key, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
                 let selection = only.select(&session, found)?;
                 session
                     .transfer(found, to)

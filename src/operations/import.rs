@@ -1,6 +1,7 @@
 //! Plans and performs the import of one file. Its items are validated and compared with the token's objects, and the
 //! new objects are then created atomically.
 
+mod existing;
 mod naming;
 mod renewal;
 mod secret;
@@ -188,22 +189,6 @@ impl<'a> ImportPlanner<'a> {
         self.reported.get_or_insert_with(|| ShownObject { label: label.into(), id: id.to_vec(), dates });
     }
 
-    /// Returns the label of an existing token object with these attributes. If there is none, returns `None` and
-    /// remembers the search, so that the token can repeat it atomically when it creates the new objects.
-    fn find_existing_label(
-        &mut self,
-        class: u64,
-        terms: &[AttributeEntry],
-    ) -> Result<Option<String>, Failure> {
-        match find_stored(self.session, class, terms)?.first() {
-            Some(object) => Ok(Some(label_of(self.session, *object))),
-            None => {
-                self.absent_templates.push(search_template(class, terms));
-                Ok(None)
-            }
-        }
-    }
-
     fn base_template(class: u64, key_type: u64, label: &str, id: &[u8]) -> Vec<AttributeEntry> {
         let mut base = vec![(CKA_CLASS, Value::Ulong(class)), (CKA_KEY_TYPE, Value::Ulong(key_type))];
         base.push(text(CKA_LABEL, label));
@@ -230,9 +215,7 @@ impl<'a> ImportPlanner<'a> {
             self.choose_key_id(CKO_PRIVATE_KEY, &validated_key)?,
             self.unique_label(self.choose_label(name)),
         );
-        match self
-            .find_existing_label(CKO_PRIVATE_KEY, std::slice::from_ref(&validated_key.search_attribute))?
-        {
+        match self.find_existing_private_key(&validated_key)? {
             Some(existing) => {
                 // The certificate gets the label of the existing key.
                 if self.options.label.is_none() {
@@ -263,9 +246,7 @@ impl<'a> ImportPlanner<'a> {
         if self.processed_keys.iter().any(|(info, ..)| *info == validated_key.info) {
             return Ok(());
         }
-        match self
-            .find_existing_label(CKO_PUBLIC_KEY, std::slice::from_ref(&validated_key.search_attribute))?
-        {
+        match self.find_existing_public_key(&validated_key, &label)? {
             Some(existing) => self.existing_public_labels.push(existing),
             None => {
                 let base = [
@@ -283,17 +264,6 @@ impl<'a> ImportPlanner<'a> {
         }
         self.first_object.get_or_insert((label.clone(), id.clone()));
         self.processed_keys.push((validated_key.info, label, id));
-        Ok(())
-    }
-
-    /// Plans to set an existing certificate's `CKA_ID` to the ID of its key, because another program may have stored
-    /// the certificate with a different ID.
-    fn link_to_key(&mut self, terms: &[AttributeEntry], id: &[u8]) -> Result<(), Failure> {
-        for existing in find_stored(self.session, CKO_CERTIFICATE, terms)? {
-            if (AttributeReader { session: self.session, key: existing }).bytes(CKA_ID) != id {
-                self.id_updates.push((existing, id.to_vec()));
-            }
-        }
         Ok(())
     }
 
@@ -336,17 +306,19 @@ impl<'a> ImportPlanner<'a> {
                     self.options.id.as_ref().filter(|_| self.processed_keys.is_empty() && !is_issuer());
                 let id = match (&validated_key, explicit_id) {
                     (_, Some(Bytes(id))) => id.clone(),
-                    (Some(validated_key), None) => self.default_key_id(validated_key)?,
+                    (Some(validated_key), None) => self.default_key_id(CKO_CERTIFICATE, validated_key)?,
                     (None, None) => Hash::Sha1.digest(&certificate.public_key_bits).to_vec(),
                 };
                 (label.to_owned(), id)
             }
         };
         let label = renewal.choose_label(self.session, label);
-        let terms =
-            [(CKA_SUBJECT, Value::Bytes(certificate.subject)), (CKA_VALUE, Value::Bytes(der.to_vec()))];
+        let terms = [
+            (CKA_SUBJECT, Value::Bytes(certificate.subject.clone())),
+            (CKA_VALUE, Value::Bytes(der.to_vec())),
+        ];
         let value = &terms[1];
-        if let Some(existing) = self.find_existing_label(CKO_CERTIFICATE, &terms)? {
+        if let Some(existing) = self.find_existing_certificate(&certificate, &terms, &id)? {
             self.known_certificates.push(existing.clone());
             self.existing_public_labels.push(existing);
             self.link_to_key(&terms, &id)?;

@@ -3,6 +3,7 @@
 pub mod approvers;
 pub mod find;
 pub mod names;
+pub mod namesakes;
 pub mod state;
 
 use cryptoki_sys::*;

@@ -216,20 +216,24 @@ impl LoggedInUserSession {
     /// Selects the key version to encrypt with; `versions` is ordered newest first. Prefers the active version, and
     /// falls back to the newest retired one, whose attributes may still allow encryption. A pending (not yet activated)
     /// version is never selected, because cancelling the rotation would delete it and make its ciphertexts
-    /// undecryptable.
+    /// undecryptable. If the versions have several owners, and so several are active, prefers this user's own.
     pub fn select_encryption_version(
         &self,
         versions: impl Iterator<Item = Handle>,
     ) -> Result<Option<Handle>> {
         let mut newest_retired = None;
+        let mut newest_received = None;
         for version in versions {
             if self.attributes(version, &[CKA_STRONGROOM_RETIRED])?.contains(&Ok(Value::Bool(true))) {
                 newest_retired.get_or_insert(version);
             } else if !self.token.is_pending(self.access(), version)? {
-                return Ok(Some(version));
+                if self.token.is_created_by_caller(self.access(), version)? {
+                    return Ok(Some(version));
+                }
+                newest_received.get_or_insert(version);
             }
         }
-        Ok(newest_retired)
+        Ok(newest_received.or(newest_retired))
     }
 
     /// Makes a token key available to KMS through this key store, under the XKS key ID `key_id`. Returns the

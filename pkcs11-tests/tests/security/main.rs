@@ -15,6 +15,7 @@ mod incident_response;
 mod key_sharing;
 mod key_validity;
 mod lockout;
+mod namesakes;
 mod nonces;
 mod padding_timing;
 mod password_reset;

@@ -23,6 +23,7 @@ use strongroom_model::object::{AttributeShape, Value};
 use strongroom_model::token::Role;
 use strongroom_operations::key::find::{KEY_CLASSES, find_by_name, find_unique_key, warn_duplicate_label};
 use strongroom_operations::key::names;
+use strongroom_operations::key::namesakes::read_source;
 use strongroom_operations::parameters::{find_mechanism as mechanism, hex};
 
 /// The DER tag of PrintableString (X.680 §8.6).
@@ -243,6 +244,15 @@ impl Run for SetAttribute {
             (None, Role::User | Role::Auditor | Role::Appliance) => vec![CKO_PRIVATE_KEY, CKO_SECRET_KEY],
         };
         let key = find_unique_key(&session, &self.key, &classes)?;
+        if wanted == (CKA_TRUSTED, Value::Bool(true)) && Id::parse(self.key.as_bytes()).is_none() {
+            let source = read_source(&session, key)?;
+            if !source.is_stored_by(&user.name) {
+                queue_notice(format!(
+                    "{} was {source}. Any user can choose that label; an ID is safer.",
+                    self.key
+                ));
+            }
+        }
         let for_all =
             is_restriction(wanted.0) || matches!(wanted.0, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH);
         let selection = for_all.then(|| self.only.select(&session, key)).transpose()?;

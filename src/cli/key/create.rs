@@ -18,6 +18,7 @@ use strongroom_keyfile::names::slh_dsa_name;
 use strongroom_model::token::Role;
 use strongroom_operations::key::find::{build_ambiguous_name_error, find_by_name};
 use strongroom_operations::key::names::argument;
+use strongroom_operations::key::namesakes::require_own;
 use strongroom_operations::parameters::{Bytes, hex};
 
 #[derive(clap::Args)]
@@ -138,9 +139,9 @@ impl KeyCreate {
     /// has the label. Fails if the existing key differs, for example in type or owner.
     fn check_existing(&self, context: &mut Context) -> Result<Option<Output>, Failure> {
         let (LoggedIn { session, user, .. }, label) = (context.log_in(Some(Role::User))?, &self.label);
-        let key = match find_by_name(&session, label, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?[..] {
+        let (handle, key) = match find_by_name(&session, label, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?[..] {
             [] => return Ok(None),
-            [key] => describe_key(&session, key)?,
+            [key] => (key, describe_key(&session, key)?),
             ref keys => return Err(build_ambiguous_name_error(&session, "keys", label, keys)),
         };
         let other_id = self.id.as_ref().is_some_and(|Bytes(id)| key.key_id != Some(format::hex(id)));
@@ -155,6 +156,7 @@ impl KeyCreate {
         {
             format!("it is not shared with {name}")
         } else {
+            require_own(&session, label, handle)?;
             self.closing.choice().check_existing_key(&session, label)?;
             let data = json!({ "label": label, "id": key.id, "skipped": true });
             return Ok(Some(Output::message(format!("{label} already exists; no key was created."), data)));

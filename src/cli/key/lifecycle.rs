@@ -20,7 +20,7 @@ use strongroom_model::object::attribute::{
 use strongroom_model::object::family::{KeyFamily, KeyVersion};
 use strongroom_model::object::{Value, validity};
 use strongroom_model::token::Handle;
-use strongroom_operations::key::find::{find_private_or_secret, find_unique_key};
+use strongroom_operations::key::find::{find_key_to_give_up, find_private_or_secret};
 use strongroom_operations::key::names::argument;
 use strongroom_operations::key::state::{
     KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now, format_date, read_attribute,
@@ -123,8 +123,8 @@ impl LifecycleCommand {
             }
             LifecycleCommand::Delete { key, class, with_public, yes, only } => {
                 let found = match class {
-                    Some(class) => find_unique_key(session, key, &[*class])?,
-                    None => find_private_or_secret(session, key)?,
+                    Some(class) => find_key_to_give_up(session, key, &[*class])?,
+                    None => find_key_to_give_up(session, key, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?,
                 };
                 delete_key(session, key, &only.select(session, found)?, *with_public, *yes || is_requesting)
             }

@@ -12,7 +12,8 @@ use std::path::PathBuf;
 use strongroom_base::format::hex;
 use strongroom_keyfile::read;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_SUSPENDED, Value};
-use strongroom_operations::key::find::find_unique_key;
+use strongroom_model::object::text;
+use strongroom_operations::key::find::{confirm_by_private_key, find_unique_key};
 use strongroom_operations::key::state::read_attribute;
 
 #[derive(clap::Args)]
@@ -65,6 +66,12 @@ impl Run for Wrap {
         let session = context.user_session()?;
         let key = find_unique_key(&session, &self.payload, &[CKO_PRIVATE_KEY, CKO_SECRET_KEY])?;
         let wrapping = find_unique_key(&session, &self.wrapping, &[CKO_PUBLIC_KEY, CKO_SECRET_KEY])?;
+        let wrapping = confirm_by_private_key(
+            &session,
+            &self.wrapping,
+            &vec![text(CKA_LABEL, &self.wrapping)],
+            wrapping,
+        )?;
         for (key, name) in [(key, &self.payload), (wrapping, &self.wrapping)] {
             if read_attribute(&session, key, CKA_STRONGROOM_SUSPENDED)
                 .is_ok_and(|value| value == Value::Bool(true))

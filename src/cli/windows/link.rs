@@ -7,25 +7,20 @@ use super::{machine, os_failure, win32};
 use crate::certificate::expiry_date;
 use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
-use cryptoki_sys::{
-    CKA_CLASS, CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID, CKA_VALUE, CKO_CERTIFICATE, CKO_PRIVATE_KEY,
-};
+use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID, CKO_PRIVATE_KEY};
 use serde_json::json;
-use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::path::PathBuf;
 use strongroom_base::error::printable;
 use strongroom_base::format::hex;
 use strongroom_base::notices::queue_notice;
-use strongroom_client::admin::Session;
 use strongroom_crypto::Hash;
 use strongroom_model::config::windows::PROVIDER;
 use strongroom_model::config::{Config, RemoteSlot};
-use strongroom_model::object::Value;
 use strongroom_model::x509::Certificate;
 use strongroom_model::x509::names::format_rfc4514;
 use strongroom_operations::certificate::bytes;
 use strongroom_operations::certificate::file::{self, DocumentKind};
-use strongroom_operations::certificate::validity::preference;
+use strongroom_operations::certificate::lookup::find_certificate_of_key;
 use strongroom_operations::key::find::find_unique_key;
 
 #[derive(clap::Args)]
@@ -40,17 +35,6 @@ pub(crate) struct LinkCertificate {
     machine: bool,
 }
 
-/// Returns the DER of the certificate in `file`. If no file is specified, returns the DER of every certificate in the
-/// token.
-fn load_candidate_certificates(session: &Session, file: Option<&Path>) -> Result<Vec<Vec<u8>>, Failure> {
-    if let Some(path) = file {
-        return Ok(vec![file::read_document(path, &[DocumentKind::Certificate])?.1]);
-    }
-    let all = vec![(CKA_CLASS, Value::Ulong(CKO_CERTIFICATE))];
-    let values = session.list(all, [CKA_VALUE], usize::MAX)?.0.into_iter().flatten().flatten();
-    Ok(values.filter_map(|value| value.bytes().map(<[u8]>::to_vec)).collect())
-}
-
 impl Run for LinkCertificate {
     fn run(&self, context: &mut Context) -> CommandResult {
         let session = context.user_session()?;
@@ -60,13 +44,13 @@ impl Run for LinkCertificate {
         };
         let (label, id) = (text(CKA_LABEL)?, text(CKA_UNIQUE_ID)?);
         let public_key_info = bytes(&session, key, CKA_PUBLIC_KEY_INFO)?;
-        let candidates = load_candidate_certificates(&session, self.certificate.as_deref())?;
-        let now = SystemTime::now();
-        let certificate = candidates
-            .iter()
-            .filter_map(|der| Certificate::parse_prefix(der))
+        let der = match &self.certificate {
+            Some(path) => Some(file::read_document(path, &[DocumentKind::Certificate])?.1),
+            None => find_certificate_of_key(&session, key)?,
+        };
+        let certificate = der
+            .and_then(|der| Certificate::parse_prefix(&der))
             .filter(|certificate| certificate.public_key_info == public_key_info)
-            .max_by_key(|certificate| preference(&certificate.der, now))
             .ok_or_else(|| self.no_certificate_error())?;
         win32::add_certificate(&certificate.der, (PROVIDER, &id), self.machine)
             .map_err(os_failure("store the certificate"))?;

@@ -7,7 +7,7 @@ use strongroom_base::error::Result;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::object::Template;
-use strongroom_model::token::Handle;
+use strongroom_model::token::{Handle, ObjectPage};
 use strongroom_protocol::admin::calls::{CallRequest, Calls};
 
 /// The maximum total length of the requests that await a response. They must fit into the sockets' buffers: the client
@@ -74,13 +74,36 @@ impl Connection {
         self.pipeline(groups, |[find]| self.receive(find)).into_iter().collect()
     }
 
+    /// Like [`Connection::pipeline_searches`], followed by a request for a page of a listing.
+    pub(super) fn pipeline_searches_and_page(
+        &self,
+        templates: Vec<Template>,
+        page_request: CallRequest,
+    ) -> Result<(Vec<Vec<Handle>>, ObjectPage)> {
+        let page_call = page_request.name;
+        let groups =
+            templates.into_iter().map(CallRequest::find).chain([page_request]).map(|request| [request]);
+        let mut found = Vec::new();
+        let mut page = ObjectPage::default();
+        let results = self.pipeline(groups, |[request]| {
+            if request.name == page_call {
+                page = self.receive(request)?;
+            } else {
+                found.push(self.receive(request)?);
+            }
+            Ok(())
+        });
+        results.into_iter().collect::<Result<()>>()?;
+        Ok((found, page))
+    }
+
     /// Sends groups of requests, and returns one result for each group. `receive` must read all responses of a group.
     ///
     /// A group that exceeds [`WINDOW_BYTES`] is sent alone, so only its last response may be long.
     fn pipeline<const N: usize, T>(
         &self,
         groups: impl Iterator<Item = [CallRequest; N]>,
-        receive: impl Fn(&[CallRequest; N]) -> Result<T>,
+        mut receive: impl FnMut(&[CallRequest; N]) -> Result<T>,
     ) -> Vec<Result<T>> {
         let length =
             |group: &[CallRequest; N]| group.iter().map(|request| request.frame.len()).sum::<usize>();

@@ -9,9 +9,9 @@ use strongroom_crypto::guarded::heap;
 use strongroom_model::Id;
 use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::{AttributeType, Template};
-use strongroom_model::token::{AttributeResults, Handle, UserListing};
+use strongroom_model::token::{AttributeResults, Handle, ObjectPage, UserListing};
 use strongroom_protocol::admin::attributes::read_display_name;
-use strongroom_protocol::admin::calls::{Calls, TypedCalls};
+use strongroom_protocol::admin::calls::{CallRequest, Calls, TypedCalls};
 
 /// A read-write session on a slot.
 pub enum Session {
@@ -94,6 +94,22 @@ impl Session {
         match self.connection() {
             Some(connection) => connection.pipeline_searches(templates.into_iter().collect()),
             None => templates.into_iter().map(|template| self.find(template)).collect(),
+        }
+    }
+
+    /// Like [`Session::find_each`]. In the same round trip, also reads attributes of up to `limit` token objects that
+    /// match `listed`.
+    pub fn find_each_and_list(
+        &self,
+        templates: Vec<Template>,
+        listed: Template,
+        kinds: Vec<AttributeType>,
+        limit: usize,
+    ) -> Result<(Vec<Vec<Handle>>, ObjectPage)> {
+        match self.connection() {
+            Some(connection) => connection
+                .pipeline_searches_and_page(templates, CallRequest::page(listed, kinds, Id::NONE, limit)),
+            None => Ok((self.find_each(templates)?, self.page(listed, kinds, Id::NONE, limit)?)),
         }
     }
 

@@ -16,6 +16,7 @@ pub mod restrictions;
 pub mod rules;
 pub mod search;
 pub mod session_copy;
+pub mod source;
 pub mod template;
 pub mod transport;
 pub mod trust;

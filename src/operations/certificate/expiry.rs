@@ -17,6 +17,7 @@ use strongroom_model::config::RemoteSlot;
 #[cfg(unix)]
 use strongroom_model::config::SlotConfig;
 use strongroom_model::object::attribute::{AttributeType, Value};
+use strongroom_model::object::source::ObjectSource;
 use strongroom_model::object::validity::end_of_day;
 use strongroom_model::x509::names::format_rfc4514;
 use strongroom_model::x509::{Certificate, CertificateHead};
@@ -120,8 +121,14 @@ pub struct ExpiringItem {
 }
 
 /// The attributes that [`build_certificate_items`] needs.
-pub const CERTIFICATE_ATTRIBUTES: [AttributeType; 4] =
-    [CKA_LABEL, CKA_UNIQUE_ID, CKA_VALUE, CKA_CERTIFICATE_TYPE];
+pub const CERTIFICATE_ATTRIBUTES: [AttributeType; 6] = [
+    CKA_LABEL,
+    CKA_UNIQUE_ID,
+    CKA_VALUE,
+    CKA_CERTIFICATE_TYPE,
+    ObjectSource::ATTRIBUTES[0],
+    ObjectSource::ATTRIBUTES[1],
+];
 
 /// Returns the bytes of the attribute at index `at` in a row of an object listing. The result is empty if the object
 /// does not have the attribute.
@@ -133,7 +140,7 @@ pub fn attribute_bytes_at(row: &[Result<Value, Error>], at: usize) -> &[u8] {
 ///
 /// A certificate is marked as replaced in either of two cases:
 /// * Its SubjectPublicKeyInfo is in `retired_keys`.
-/// * A valid certificate with the same key and subject expires later, and passes [`can_replace_certificate`].
+/// * A valid certificate with the same owner, key and subject expires later, and passes [`can_replace_certificate`].
 pub fn build_certificate_items(
     rows: &[Vec<Result<Value, Error>>],
     retired_keys: &[Vec<u8>],
@@ -152,12 +159,14 @@ pub fn build_certificate_items(
     let dated: Vec<_> = dated.collect();
     let mut current: HashMap<_, Vec<_>> = HashMap::new();
     for (row, identity, lifetime) in dated.iter().filter(|(.., lifetime)| lifetime.is_current(now)) {
-        current.entry(identity).or_default().push((attribute_bytes_at(row, 2), lifetime.end));
+        current.entry(identity).or_default().push((row, lifetime.end));
     }
     let items = dated.iter().map(|(row, identity @ (subject, key), lifetime)| {
         let [label, id] = [0, 1].map(|at| String::from_utf8_lossy(attribute_bytes_at(row, at)).into_owned());
-        let is_renewed = current.get(identity).into_iter().flatten().any(|(der, end)| {
-            *end > lifetime.end && can_replace_certificate(attribute_bytes_at(row, 2), der)
+        let is_renewed = current.get(identity).into_iter().flatten().any(|(new, end)| {
+            *end > lifetime.end
+                && ObjectSource::from_row(new).belongs_with(&ObjectSource::from_row(row))
+                && can_replace_certificate(attribute_bytes_at(row, 2), attribute_bytes_at(new, 2))
         });
         let is_replaced = is_renewed || retired_keys.iter().any(|retired| retired == key);
         let name = if label.is_empty() { subject.clone() } else { label };

@@ -3,7 +3,8 @@
 use super::validity::preference;
 use super::verify::is_signed_by;
 use crate::certificate::bytes;
-use crate::key::find::find_by_name;
+use crate::key::find::{NameMatches, find_by_name, find_namesakes};
+use crate::key::namesakes::{prefer_own, read_source};
 use cryptoki_sys::*;
 use der::asn1::OctetString;
 use der::oid::AssociatedOid;
@@ -19,6 +20,7 @@ use strongroom_model::object::attribute::{
     CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION, Value,
 };
 use strongroom_model::object::certificate::CertificateStatus;
+use strongroom_model::object::source::ObjectSource;
 use strongroom_model::token::Handle;
 use strongroom_model::x509::Certificate;
 use strongroom_model::x509::names::format_name;
@@ -38,13 +40,6 @@ pub struct StoredCertificate {
     parsed: Certificate,
     subject: Name,
     issuer: Name,
-}
-
-/// The names of an object's owner, and of the user who transferred it to them.
-#[derive(Clone, Default, PartialEq, Eq)]
-struct ObjectSource {
-    owner: Vec<u8>,
-    given_by: Vec<u8>,
 }
 
 impl StoredCertificate {
@@ -69,9 +64,7 @@ impl StoredCertificate {
         let stored = rows.iter().filter_map(|row| {
             let bytes = |at: usize| row.get(at)?.as_ref().ok()?.bytes().map(<[u8]>::to_vec);
             let label = String::from_utf8_lossy(&bytes(0).unwrap_or_default()).into_owned();
-            let source =
-                ObjectSource { owner: bytes(3).unwrap_or_default(), given_by: bytes(4).unwrap_or_default() };
-            StoredCertificate::parse(bytes(1)?, label, bytes(2)?, source)
+            StoredCertificate::parse(bytes(1)?, label, bytes(2)?, ObjectSource::from_row(row))
         });
         Ok(stored.collect())
     }
@@ -144,17 +137,24 @@ pub fn find_by_name_or_unambiguous_key(session: &Session, name: &str) -> Result<
 }
 
 fn find_certificate(session: &Session, name: &str, must_be_only: bool) -> Result<Handle, Failure> {
-    let named = find_by_name(session, name, &[CKO_CERTIFICATE])?;
+    let NameMatches { objects: named, is_undisputed } = find_namesakes(session, name, &[CKO_CERTIFICATE])?;
+    if is_undisputed || must_be_only && !named.is_empty() {
+        return select_only_certificate(name, &named);
+    }
+    let mut named = prefer_own(session, name, named)?;
     let mut keys: Vec<(Handle, _)> = Vec::new();
     for key in find_by_name(session, name, &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY])? {
         let info =
             read_public_key_info(session, key)?.filter(|info| keys.iter().all(|(_, other)| other != info));
         keys.extend(info.map(|info| (key, info)));
     }
-    if !named.is_empty() && (must_be_only || !is_name_taken_from_key(session, &named, &keys)?) {
+    let all = StoredCertificate::load_all(session)?;
+    if let [(handle, key)] = &keys[..] {
+        named = KeyCertificates::new(session, *handle)?.drop_foreign_namesakes(named, &all, key)?;
+    }
+    if !named.is_empty() {
         return select_only_certificate(name, &named);
     }
-    let all = StoredCertificate::load_all(session)?;
     match &keys[..] {
         [] => select_only_certificate(name, &named),
         [(_, key)] if must_be_only && all.iter().filter(|one| one.is_for_key(key)).count() > 1 => {
@@ -173,19 +173,6 @@ fn find_certificate(session: &Session, name: &str, must_be_only: bool) -> Result
     }
 }
 
-/// Returns whether only other users' certificates have the name of a key that has an authentic one.
-fn is_name_taken_from_key(
-    session: &Session,
-    named: &[Handle],
-    keys: &[(Handle, SubjectPublicKeyInfoOwned)],
-) -> Result<bool, Failure> {
-    let [(handle, key)] = keys else { return Ok(false) };
-    let ids = named.iter().map(|one| bytes(session, *one, CKA_UNIQUE_ID)).collect::<Result<Vec<_>, _>>()?;
-    let (judge, all) = (KeyCertificates::new(session, *handle)?, StoredCertificate::load_all(session)?);
-    Ok(!all.iter().any(|one| ids.contains(&one.unique_id) && judge.is_own(one))
-        && all.iter().any(|one| one.is_for_key(key) && judge.is_authentic(one)))
-}
-
 fn read_public_key_info(
     session: &Session,
     key: Handle,
@@ -202,21 +189,59 @@ struct KeyCertificates<'a> {
 
 impl KeyCertificates<'_> {
     fn new(session: &Session, key: Handle) -> Result<KeyCertificates<'_>, Failure> {
-        let (owner, given_by) =
-            (bytes(session, key, CKA_STRONGROOM_OWNER)?, bytes(session, key, CKA_STRONGROOM_GIVEN_BY)?);
         let caller = session.current_user()?.map(|user| user.name);
-        Ok(KeyCertificates { session, key: ObjectSource { owner, given_by }, caller })
+        Ok(KeyCertificates { session, key: read_source(session, key)?, caller })
     }
 
     /// Returns whether the key's owner or the caller has stored the certificate, or it was transferred with the key.
     fn is_own(&self, StoredCertificate { source, .. }: &StoredCertificate) -> bool {
-        let is_callers = self.caller.as_ref().is_some_and(|name| name.as_bytes() == source.owner);
-        *source == self.key || source.given_by.is_empty() && (source.owner == self.key.owner || is_callers)
+        source.belongs_with(&self.key) || self.caller.as_ref().is_some_and(|name| source.is_stored_by(name))
+    }
+
+    /// Drops other users' certificates from those that have the name of `key`, if the key has an authentic one.
+    fn drop_foreign_namesakes(
+        &self,
+        named: Vec<Handle>,
+        all: &[StoredCertificate],
+        key: &SubjectPublicKeyInfoOwned,
+    ) -> Result<Vec<Handle>, Failure> {
+        let has_authentic = all.iter().any(|one| one.is_for_key(key) && self.is_authentic(one));
+        let mut kept = Vec::new();
+        for certificate in named {
+            let id = bytes(self.session, certificate, CKA_UNIQUE_ID)?;
+            if all.iter().any(|one| one.unique_id == id && self.is_own(one)) {
+                kept.push(certificate);
+            } else if !has_authentic {
+                warn_of_foreign_certificate(&id, "check it");
+                kept.push(certificate);
+            }
+        }
+        Ok(kept)
     }
 
     fn is_authentic(&self, certificate: &StoredCertificate) -> bool {
         self.is_own(certificate)
             || certificate.verify_with(self.session, &certificate.parsed.public_key_info) == Some(true)
+    }
+
+    /// Any user can certify an issuer's key with a CA of their own. If several users offer an issuer for `issued`, keeps
+    /// the certificates of whoever stored the chain so far, and those that the issuer has signed itself.
+    fn drop_disputed_issuers(&self, issuers: &mut Vec<&StoredCertificate>, issued: &StoredCertificate) {
+        if issuers.iter().all(|one| one.source == issuers[0].source) {
+            return;
+        }
+        let is_known =
+            |one: &&StoredCertificate| self.is_authentic(one) || one.source.belongs_with(&issued.source);
+        let fate = if issuers.iter().any(is_known) { "it is ignored" } else { "check the chain" };
+        for other in issuers.iter().filter(|one| !is_known(one)) {
+            queue_notice(format!(
+                "Warning: the issuer's certificate {} was {}; {fate}.",
+                other.label, other.source
+            ));
+        }
+        if issuers.iter().any(is_known) {
+            issuers.retain(is_known);
+        }
     }
 
     /// Returns the best certificate for `key`. One that is not authentic comes last, and with a warning.
@@ -231,14 +256,25 @@ impl KeyCertificates<'_> {
         let best = *candidates.last()?;
         let chosen = candidates.into_iter().rfind(|one| self.is_authentic(one)).unwrap_or(best);
         if !self.is_authentic(best) {
-            let (id, fate) = (
-                String::from_utf8_lossy(&best.unique_id),
+            warn_of_foreign_certificate(
+                &best.unique_id,
                 if std::ptr::eq(best, chosen) { "check it" } else { "it is ignored" },
             );
-            queue_notice(format!("Warning: the certificate {id} for this key is from another user; {fate}."));
         }
         Some(chosen)
     }
+}
+
+fn warn_of_foreign_certificate(id: &[u8], fate: &str) {
+    let id = String::from_utf8_lossy(id);
+    queue_notice(format!("Warning: the certificate {id} for this key is from another user; {fate}."));
+}
+
+/// Returns the best certificate of a key, as DER.
+pub fn find_certificate_of_key(session: &Session, key: Handle) -> Result<Option<Vec<u8>>, Failure> {
+    let Some(public_key) = read_public_key_info(session, key)? else { return Ok(None) };
+    let all = StoredCertificate::load_all(session)?;
+    Ok(KeyCertificates::new(session, key)?.find_preferred(&all, &public_key).map(|found| found.der.clone()))
 }
 
 /// Returns the certificates that may name the issuer of what this key signs: those that `is_suitable` accepts, and that
@@ -333,12 +369,18 @@ fn list_version_keys(session: &Session, key: Handle) -> Result<Vec<SubjectPublic
 
 /// Builds the certificate chain, as DER, from `leaf` up to a self-signed root. Prints a warning if an issuer's
 /// certificate is missing from the token.
-pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> {
+pub fn chain(session: &Session, leaf: Handle) -> Result<Vec<Vec<u8>>, Failure> {
+    let judge = KeyCertificates::new(session, leaf)?;
     let (all, now) = (StoredCertificate::load_all(session)?, SystemTime::now());
-    let mut last = StoredCertificate::parse(leaf, String::new(), Vec::new(), ObjectSource::default())
-        .ok_or_else(|| {
-            Failure::new("The certificate cannot be parsed, so its issuer is unknown.").hint("omit --chain.")
-        })?;
+    let mut last = StoredCertificate::parse(
+        bytes(session, leaf, CKA_VALUE)?,
+        String::new(),
+        Vec::new(),
+        judge.key.clone(),
+    )
+    .ok_or_else(|| {
+        Failure::new("The certificate cannot be parsed, so its issuer is unknown.").hint("omit --chain.")
+    })?;
     let mut chain = vec![last.der.clone()];
     loop {
         let mut issuers: Vec<_> = all.iter().filter(|one| one.has_issued(session, &last)).collect();
@@ -348,6 +390,7 @@ pub fn chain(session: &Session, leaf: Vec<u8>) -> Result<Vec<Vec<u8>>, Failure> 
         // Skip issuers that are already in the chain, because CAs that cross-certify each other would cause an endless
         // loop.
         issuers.retain(|one| !chain.contains(&one.der));
+        judge.drop_disputed_issuers(&mut issuers, &last);
         let is_valid =
             |one: &StoredCertificate| CertificateStatus::of(&one.der, now) == CertificateStatus::Valid;
         let is_new_key = |one: &StoredCertificate| {

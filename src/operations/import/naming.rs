@@ -1,6 +1,7 @@
 //! Chooses the labels and `CKA_ID`s of imported objects.
 
 use super::{ImportPlanner, find_stored};
+use crate::key::namesakes::select_own;
 use crate::key::state::AttributeReader;
 use crate::parameters::Bytes;
 use cryptoki_sys::*;
@@ -40,14 +41,22 @@ impl ImportPlanner<'_> {
         if let Some(Bytes(id)) = &self.options.id {
             return self.stored_id_or(id, class, std::slice::from_ref(&validated_key.search_attribute));
         }
-        self.default_key_id(validated_key)
+        self.default_key_id(class, validated_key)
     }
 
-    pub(super) fn default_key_id(&self, validated_key: &ValidatedPublicKey) -> Result<Vec<u8>, Failure> {
+    /// A new object of `new_class` joins its key pair's `CKA_ID`. Another user's public key names no private key.
+    pub(super) fn default_key_id(
+        &self,
+        new_class: u64,
+        validated_key: &ValidatedPublicKey,
+    ) -> Result<Vec<u8>, Failure> {
         for class in [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY] {
-            for found in
-                find_stored(self.session, class, std::slice::from_ref(&validated_key.search_attribute))?
-            {
+            let mut stored =
+                find_stored(self.session, class, std::slice::from_ref(&validated_key.search_attribute))?;
+            if class == CKO_PUBLIC_KEY && new_class == CKO_PRIVATE_KEY {
+                stored = select_own(self.session, &stored)?;
+            }
+            for found in stored {
                 let id = AttributeReader { session: self.session, key: found }.bytes(CKA_ID);
                 if !id.is_empty() {
                     return Ok(id);

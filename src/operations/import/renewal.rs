@@ -95,7 +95,7 @@ impl Renewal {
         for found in find_stored(session, CKO_CERTIFICATE, &same_key_terms)? {
             let value = AttributeReader { session, key: found }.bytes(CKA_VALUE);
             if value == der {
-                plan.stored_copy = Some(found);
+                plan.stored_copy.get_or_insert(found);
                 continue;
             }
             let old = Certificate::parse_prefix(&value);
@@ -227,9 +227,10 @@ impl Renewal {
                 }
             }
         }
-        if let Some(first) = self.replaced.first() {
-            let label = label_of(session, *first);
-            notes.push(match session.destroy(&*self.replaced) {
+        // One at a time, so that another user's certificate does not keep the importer's own in place.
+        for old in &self.replaced {
+            let label = label_of(session, *old);
+            notes.push(match session.destroy([*old]) {
                 Ok(()) => {
                     format!("The new certificate replaces the certificate {label} (--beside keeps both).")
                 }

@@ -2,6 +2,7 @@
 //! comparing check values.
 
 use super::{ImportPlanner, find_stored, label_of, search_template};
+use crate::key::namesakes::require_own;
 use crate::key::state::AttributeReader;
 use crate::parameters::Bytes;
 use cryptoki_sys::*;
@@ -62,16 +63,20 @@ impl ImportPlanner<'_> {
             let versions = session.versions(key).unwrap_or_default();
             let mut candidates = std::iter::once(key).chain(versions);
             if let Some(same) = candidates.find(|key| check_value_of(*key) == check_value) {
+                // A check value has only 24 bits, so another user can make a key that matches.
+                require_own(session, label, key)?;
                 return Ok(Some(label_of(session, same)));
             }
         }
         if !id.is_empty() {
             terms.push((CKA_ID, Value::Bytes(id.to_vec())));
         }
-        let Some(other) = find_stored(session, CKO_SECRET_KEY, &terms)?.pop().map(check_value_of) else {
+        let Some(key) = find_stored(session, CKO_SECRET_KEY, &terms)?.first().copied() else {
             self.absent_templates.push(search_template(CKO_SECRET_KEY, &terms));
             return Ok(None);
         };
+        require_own(session, label, key)?;
+        let other = check_value_of(key);
         if other.is_empty() {
             self.notes
                 .push(format!("{label} has no check value, so only its label and length were compared."));

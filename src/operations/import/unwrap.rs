@@ -2,6 +2,7 @@
 
 use super::{ImportPlanner, already_exists_error, find_stored, label_of, search_template};
 use crate::import::ImportSettings;
+use crate::key::namesakes::{require_own, select_own};
 use crate::key::state::AttributeReader;
 use crate::key::template;
 use crate::parameters::Bytes;
@@ -50,7 +51,11 @@ pub fn plan_unwrap(
                 .as_ref()
                 .map(|Bytes(id)| planner.stored_id_or(id, CKO_SECRET_KEY, &same))
                 .transpose()?;
-            let present = !find_stored(session, CKO_SECRET_KEY, &same)?.is_empty();
+            let existing = find_stored(session, CKO_SECRET_KEY, &same)?;
+            if let Some(key) = existing.first() {
+                require_own(session, &label, *key)?;
+            }
+            let present = !existing.is_empty();
             UnwrapPlan {
                 absent: vec![search_template(CKO_SECRET_KEY, &same)],
                 label,
@@ -67,7 +72,9 @@ pub fn plan_unwrap(
                 std::slice::from_ref(&validated_key.search_attribute),
             );
             let existing = find_stored(session, CKO_PRIVATE_KEY, term)?;
-            let lacking = find_stored(session, CKO_PUBLIC_KEY, term)?.is_empty();
+            let public_keys = find_stored(session, CKO_PUBLIC_KEY, term)?;
+            let lacking = public_keys.is_empty()
+                || existing.is_empty() && select_own(session, &public_keys)?.is_empty();
             let base = [
                 ImportPlanner::base_template(CKO_PUBLIC_KEY, validated_key.key_type, &label, &id),
                 validated_key.attributes,

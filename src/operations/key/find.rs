@@ -1,6 +1,8 @@
 //! Finds keys by their label or id, for all commands that name one.
 
 use super::names;
+use super::namesakes::{NAMESAKE_ATTRIBUTES, are_undisputed, is_own, prefer_own, read_source, select_own};
+use super::state::{AttributeReader, read_bytes_attribute};
 use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
 use strongroom_base::format;
@@ -20,6 +22,9 @@ const MIN_BARE_ID_BYTES: usize = 8;
 
 /// The maximum number of key IDs listed in the error for an ambiguous key name.
 const MAX_LISTED_IDS: usize = 5;
+
+/// A label that more objects have counts as disputed.
+const MAX_EXAMINED_NAMESAKES: usize = 16;
 
 /// Formats a CKA_ID so that commands accept it as a key name.
 pub fn format_id_as_name(id: &[u8]) -> String {
@@ -43,21 +48,103 @@ pub fn for_each_class(terms: &[(AttributeType, Value)], classes: &[u64]) -> Vec<
     classes.iter().map(|class| [terms, &[(CKA_CLASS, Value::Ulong(*class))]].concat()).collect()
 }
 
-/// Finds the keys of these classes whose label or unique ID is `name`. If there are none, tries the names that `key
-/// list` shows for unlabelled or unprintable keys, and finally `CKA_ID` in hex.
-pub fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+/// The objects that a name may mean.
+pub struct NameMatches {
+    pub objects: Vec<Handle>,
+    /// Whether the name is a unique ID, or a label that no other user has given to an object of any class.
+    pub is_undisputed: bool,
+}
+
+/// Finds the objects of these classes with the unique ID `name`, or else with that label. Another user's label hides
+/// no key that has the name in another way.
+pub fn find_by_id_or_label(session: &Session, name: &str, classes: &[u64]) -> Result<NameMatches, Failure> {
     let templates = [CKA_UNIQUE_ID, CKA_LABEL].map(|kind| for_each_class(&[text(kind, name)], classes));
-    let mut found = session.find_each(templates.concat())?.concat();
-    if found.is_empty() {
-        found = names::find_unlabelled(session, name, classes)?;
+    let label = vec![text(CKA_LABEL, name)];
+    let (found, namesakes) = session.find_each_and_list(
+        templates.concat(),
+        label,
+        NAMESAKE_ATTRIBUTES.into(),
+        MAX_EXAMINED_NAMESAKES,
+    )?;
+    let (with_id, with_label) = found.split_at(classes.len());
+    if with_id.iter().any(|objects| !objects.is_empty()) {
+        return Ok(NameMatches { objects: with_id.concat(), is_undisputed: true });
     }
-    if found.is_empty() {
-        found = names::find_by_printed_label(session, name, classes)?;
+    let mut objects = with_label.concat();
+    let is_undisputed = !objects.is_empty() && are_undisputed(session, &namesakes)?;
+    if !objects.is_empty() && !is_undisputed && select_own(session, &objects)?.is_empty() {
+        let mut others = find_by_other_name(session, name, classes)?;
+        others.retain(|other| !objects.contains(other));
+        objects.append(&mut others);
     }
-    if let Some(id) = parse_name_as_id(name).filter(|_| found.is_empty()) {
-        found = session.find_each(for_each_class(&[(CKA_ID, Value::Bytes(id))], classes))?.concat();
+    Ok(NameMatches { objects, is_undisputed })
+}
+
+/// Finds the unlabelled keys that `key list` shows as `name`, and those with `name` as their `CKA_ID` in hex.
+fn find_by_other_name(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+    let mut found = names::find_unlabelled(session, name, classes)?;
+    if let Some(id) = parse_name_as_id(name) {
+        let mut with_id = session.find_each(for_each_class(&[(CKA_ID, Value::Bytes(id))], classes))?.concat();
+        with_id.retain(|key| !found.contains(key));
+        found.append(&mut with_id);
     }
     Ok(found)
+}
+
+/// Like [`find_by_id_or_label`]. If there is no such object, tries the other names that `key list` shows.
+pub fn find_namesakes(session: &Session, name: &str, classes: &[u64]) -> Result<NameMatches, Failure> {
+    let mut found = find_by_id_or_label(session, name, classes)?;
+    if found.objects.is_empty() {
+        found.objects = find_by_other_name(session, name, classes)?;
+    }
+    if found.objects.is_empty() {
+        found.objects = names::find_by_printed_label(session, name, classes)?;
+    }
+    Ok(found)
+}
+
+/// Like [`find_namesakes`], but leaves out other users' objects if the caller has stored one.
+pub fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
+    let NameMatches { objects, is_undisputed } = find_namesakes(session, name, classes)?;
+    if is_undisputed { Ok(objects) } else { prefer_own(session, name, objects) }
+}
+
+/// Returns the key that verifies, encrypts or wraps for `name`. That is `key`, which has this name, unless it is another
+/// user's and a different private key has the name too. `terms` is a search for the name.
+pub fn confirm_by_private_key(
+    session: &Session,
+    name: &str,
+    terms: &Template,
+    key: Handle,
+) -> Result<Handle, Failure> {
+    if session.current_user()?.is_none()
+        || is_own(session, key)?
+        || read_bytes_attribute(session, key, CKA_UNIQUE_ID)? == name.as_bytes()
+    {
+        return Ok(key);
+    }
+    let searches =
+        [terms, &vec![text(CKA_UNIQUE_ID, name)]].map(|terms| for_each_class(terms, &[CKO_PRIVATE_KEY]));
+    let mut private_keys = session.find_each(searches.concat())?.concat();
+    private_keys.extend(find_by_other_name(session, name, &[CKO_PRIVATE_KEY])?);
+    let public_value = |key| AttributeReader { session, key }.bytes(CKA_PUBLIC_KEY_INFO);
+    let mut candidates = vec![key];
+    for private in private_keys {
+        if !candidates.contains(&private)
+            && public_value(private) != public_value(key)
+            && !read_source(session, key)?.belongs_with(&read_source(session, private)?)
+        {
+            candidates.push(private);
+        }
+    }
+    match prefer_own(session, name, candidates)?[..] {
+        [only] if only == key => Ok(key),
+        [private] => find_paired_key(session, private, CKO_PUBLIC_KEY)?.ok_or_else(|| {
+            failure!("Your key {name} has no public key in the token.")
+                .hint("write it to a file with `strongroom key export`, and import that.")
+        }),
+        ref keys => Err(build_ambiguous_name_error(session, "keys", name, keys)),
+    }
 }
 
 /// Builds the error for a name that matches several keys, with advice on resolving it. `what` is "keys" or "key pairs".
@@ -67,7 +154,11 @@ pub fn build_ambiguous_name_error(session: &Session, what: &str, name: &str, key
     for key in keys.iter().take(MAX_LISTED_IDS) {
         let values = session.attributes(*key, [CKA_UNIQUE_ID, CKA_CLASS]);
         if let Ok([Ok(Value::Bytes(id)), Ok(Value::Ulong(of_key))]) = values.as_deref() {
-            failure = failure.because(format!("id {}", String::from_utf8_lossy(id)));
+            let source = match (is_own(session, *key), read_source(session, *key)) {
+                (Ok(false), Ok(source)) => format!(", {source}"),
+                _ => String::new(),
+            };
+            failure = failure.because(format!("id {}{source}", String::from_utf8_lossy(id)));
             // The error's advice depends on the key class. Use the advice for private keys if any matching key is
             // private.
             class = if class == CKO_PRIVATE_KEY { class } else { *of_key };
@@ -87,7 +178,21 @@ pub fn build_ambiguous_name_error(session: &Session, what: &str, name: &str, key
 
 /// Finds the only key of these classes with this label or id.
 pub fn find_unique_key(session: &Session, key: &str, classes: &[u64]) -> Result<Handle, Failure> {
-    let found = find_by_name(session, key, classes)?;
+    select_only_key(session, key, classes, &find_by_name(session, key, classes)?)
+}
+
+/// Like [`find_unique_key`], for a command that gives a key up. Another user's key of that name may be the one that is
+/// meant, so the caller's own is not preferred.
+pub fn find_key_to_give_up(session: &Session, key: &str, classes: &[u64]) -> Result<Handle, Failure> {
+    select_only_key(session, key, classes, &find_namesakes(session, key, classes)?.objects)
+}
+
+fn select_only_key(
+    session: &Session,
+    key: &str,
+    classes: &[u64],
+    found: &[Handle],
+) -> Result<Handle, Failure> {
     let words: Vec<_> =
         KEY_CLASSES.iter().filter(|(_, class)| classes.contains(class)).map(|(word, _)| *word).collect();
     match found[..] {
@@ -106,7 +211,7 @@ pub fn find_unique_key(session: &Session, key: &str, classes: &[u64]) -> Result<
             };
             Err(failure!("There is no {} key {key} that you can see.", words.join(" or ")).hint(next))
         }
-        _ => Err(build_ambiguous_name_error(session, "keys", key, &found)),
+        _ => Err(build_ambiguous_name_error(session, "keys", key, found)),
     }
 }
 

@@ -1,6 +1,8 @@
 //! Display names for keys whose label is missing or cannot be typed. Java gives its keys only a CKA_ID, and puts the
 //! label on the matching certificate. Go programs may pad a label with zero bytes.
 
+use super::find::for_each_class;
+use super::namesakes::select_own;
 use cryptoki_sys::*;
 use std::collections::HashMap;
 use std::path::Path;
@@ -35,35 +37,34 @@ pub fn display_name_when_active(session: &Session, key: Handle) -> Result<String
 }
 
 /// Finds unlabelled keys by display name: first by the label of their certificate, then by their `CKA_ID` as text.
+/// Another user's certificate counts only if the caller has none of that name, and hides no key.
 pub(crate) fn find_unlabelled(
     session: &Session,
     name: &str,
     classes: &[u64],
 ) -> Result<Vec<Handle>, Failure> {
-    let mut ids = Vec::new();
-    for certificate in find_certificates(session, (CKA_LABEL, name.as_bytes()))? {
-        ids.push(read_bytes(session, certificate, CKA_ID));
+    let certificates = find_certificates(session, (CKA_LABEL, name.as_bytes()))?;
+    let id_of = |certificate: &Handle| read_bytes(session, *certificate, CKA_ID);
+    let own = select_own(session, &certificates)?;
+    let found = find_unlabelled_by_ids(session, own.iter().map(id_of).collect(), classes)?;
+    if !found.is_empty() {
+        return Ok(found);
     }
-    ids.sort();
-    ids.dedup();
-    let mut found = Vec::new();
-    for id in ids {
-        found.extend(find_unlabelled_by_id(session, id, classes)?);
-    }
-    if found.is_empty() {
-        find_unlabelled_by_id(session, name.as_bytes().to_vec(), classes)
-    } else {
-        Ok(found)
-    }
+    let others = certificates.iter().filter(|one| !own.contains(one)).map(id_of);
+    find_unlabelled_by_ids(session, others.chain([name.into()]).collect(), classes)
 }
 
-/// Finds the keys with this CKA_ID that have no label.
-fn find_unlabelled_by_id(session: &Session, id: Vec<u8>, classes: &[u64]) -> Result<Vec<Handle>, Failure> {
-    let mut found = Vec::new();
-    for class in classes.iter().filter(|_| !id.is_empty()) {
-        let template = vec![(CKA_ID, Value::Bytes(id.clone())), (CKA_CLASS, Value::Ulong(*class))];
-        found.extend(session.find(template)?);
-    }
+/// Finds the keys with one of these CKA_IDs that have no label.
+fn find_unlabelled_by_ids(
+    session: &Session,
+    mut ids: Vec<Vec<u8>>,
+    classes: &[u64],
+) -> Result<Vec<Handle>, Failure> {
+    ids.retain(|id| !id.is_empty());
+    ids.sort();
+    ids.dedup();
+    let templates = ids.into_iter().flat_map(|id| for_each_class(&[(CKA_ID, Value::Bytes(id))], classes));
+    let mut found = session.find_each(templates)?.concat();
     found.retain(|key| read_bytes(session, *key, CKA_LABEL).is_empty());
     Ok(found)
 }

@@ -10,6 +10,7 @@ use super::contents::{self, BackupContents};
 use super::notices::RestoreNotices;
 use crate::backup::restore::BackupInput;
 use crate::objects::sharing;
+use crate::records::object::{decode_or_empty, public_object_creator, source_with_owner};
 use cryptoki_sys::*;
 use std::collections::BTreeMap;
 use strongroom_base::error::Result;
@@ -62,10 +63,14 @@ impl KeyPairVersion {
         self.has_same_attribute_value(change, object, if is_indexed { value } else { CKA_ID })
     }
 
-    /// Returns the object in the backup that supplies this version's public key, label and `CKA_ID`. A public key is
-    /// preferred to a certificate.
+    /// Returns the object in the backup that supplies this version's public key, label and `CKA_ID`. The owner's
+    /// objects come first, and among them a public key comes before a certificate.
     fn reference_object(&self) -> Option<&Object> {
-        self.in_backup.values().min_by_key(|object| object.class() != CKO_PUBLIC_KEY)
+        self.in_backup.values().min_by_key(|object| {
+            let source = source_with_owner(public_object_creator(object), object);
+            let owner = &self.private.owner;
+            (source.owner() != owner, !source.is_stored_by(owner), object.class() != CKO_PUBLIC_KEY)
+        })
     }
 
     /// Returns whether a public key or certificate in the current token belongs to this version of the key pair. A
@@ -269,7 +274,7 @@ pub(super) fn update_for_restored_keys(
             {
                 return Ok(());
             }
-            let object = Object::decode(&read_state.check.decrypt_body(&row.record)?)?;
+            let object = decode_or_empty(&read_state.check.decrypt_body(&row.record)?);
             for one in pairs.iter_mut().flat_map(|pair| pair.pending.iter_mut().chain([&mut pair.active])) {
                 if !version::is_retired(&object) && one.matches_public_object(change, &object)? {
                     one.in_backup.insert(header.id, object.clone());

@@ -17,7 +17,7 @@ use crate::objects::rotation::{
 use crate::objects::sharing::SharingChange;
 use crate::objects::versions::certificate_search_template;
 use crate::policy::{Operation, attacks};
-use crate::records::object::DecryptedObject;
+use crate::records::object::{DecryptedObject, source_of};
 use crate::transaction::WriteDurability;
 use crate::{Access, MAX_WRITE_ATTEMPTS, Token};
 use cryptoki_sys::*;
@@ -216,12 +216,13 @@ impl Token {
         let Some(term) = private_key_search_attribute(certificate).filter(|(kind, _)| *kind != CKA_ID) else {
             return Ok(());
         };
-        for key in self.find(access, &vec![(CKA_TOKEN, Value::Bool(true)), term])? {
-            let (_, key) = self.resolve_handle(access, key)?;
-            let own = key.object().bytes(CKA_ID);
-            if key.key_type().is_some() && !own.is_empty() {
-                certificate.set(CKA_ID, Value::Bytes(own.to_vec()));
-                return Ok(());
+        // The private key comes first, because any user can store its public key under another id.
+        for class in [CKO_PRIVATE_KEY, CKO_PUBLIC_KEY] {
+            let keys = self.find_and_decrypt_token_objects(access, class, Some(&term))?;
+            if let Some(id) = keys.iter().map(|one| one.key.object().bytes(CKA_ID)).find(|id| !id.is_empty())
+            {
+                certificate.set(CKA_ID, Value::Bytes(id.to_vec()));
+                break;
             }
         }
         Ok(())
@@ -287,14 +288,22 @@ impl Token {
         Ok(KeyPairObjects { key, others })
     }
 
-    /// Returns an unused label for the pending version of a key labelled `label`.
+    /// Returns a label for the pending version of a key labelled `label`. Only the caller's own objects can take one, or
+    /// another user could keep the label that a script expects.
     pub(crate) fn pending_version_label(&self, access: Access<'_>, label: &[u8]) -> Result<Vec<u8>> {
         if label.is_empty() {
             return Ok(Vec::new());
         }
         let mut candidate = [label, b".next"].concat();
         for number in 2.. {
-            if self.find(access, &vec![(CKA_LABEL, Value::Bytes(candidate.clone()))])?.is_empty() {
+            let found = self.find(access, &vec![(CKA_LABEL, Value::Bytes(candidate.clone()))])?;
+            // A search returns the caller's own objects first.
+            let Some(first) = found.first() else { break };
+            let (stored, _) = self.resolve_to_describe(access, *first)?;
+            if stored
+                .zip(access.login)
+                .is_some_and(|(stored, login)| !source_of(&stored).is_stored_by(&login.user))
+            {
                 break;
             }
             candidate = [label, format!(".next-{number}").as_bytes()].concat();

@@ -18,7 +18,7 @@
 use crate::objects::handles::BUILT_IN_OBJECTS_SESSION;
 use crate::objects::{profile, restrictions, sharing};
 use crate::policy::{self, Operation};
-use crate::records::object::DecryptedObject;
+use crate::records::object::{DecryptedObject, owner_of, source_of};
 use crate::records::shared_cache::CachedRecord;
 use crate::records::user_keys::SELF_WRAPPED_DATA_KEY_LENGTH;
 use crate::{Access, MAX_WRITE_ATTEMPTS, Token};
@@ -31,7 +31,7 @@ use std::time::SystemTime;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::time::unix_seconds;
 use strongroom_model::mechanism::Key;
-use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_MADE_AT, CKA_STRONGROOM_OWNER};
+use strongroom_model::object::attribute::{AttributeType, CKA_STRONGROOM_MADE_AT};
 use strongroom_model::object::{Object, Template, Value, rules, search, version};
 use strongroom_model::token::Handle;
 use strongroom_model::{Id, x509};
@@ -308,10 +308,9 @@ pub(super) fn matches_readable_attributes(
 impl SearchResultGroup {
     fn of(cached: &CachedRecord, access: Access<'_>) -> SearchResultGroup {
         let Some(login) = access.login else { return SearchResultGroup::Own };
-        let DecryptedObject { header, key, .. } = &cached.opened;
-        match header.owner {
-            Id::NONE if key.object().bytes(CKA_STRONGROOM_OWNER) == login.user.0 => SearchResultGroup::Own,
-            Id::NONE => SearchResultGroup::Public,
+        match cached.opened.header.owner {
+            Id::NONE if source_of(&cached.opened).is_stored_by(&login.user) => SearchResultGroup::Own,
+            Id::NONE if owner_of(&cached.opened) != login.user => SearchResultGroup::Public,
             owner if owner == login.user && cached.has_own_data_key => SearchResultGroup::Own,
             _ => SearchResultGroup::GivenOrShared,
         }

@@ -35,7 +35,6 @@ use crate::{Access, Login, MAX_WRITE_ATTEMPTS, Token};
 use cryptoki_sys::*;
 use std::sync::Arc;
 use strongroom_base::error::{Error, Result};
-use strongroom_model::Id;
 use strongroom_model::approval::acts;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::attribute::{
@@ -43,8 +42,8 @@ use strongroom_model::object::attribute::{
     CKA_STRONGROOM_SHARED_WITH,
 };
 use strongroom_model::object::{Object, Template, Value};
-use strongroom_model::recipe;
 use strongroom_model::token::{Handle, Role};
+use strongroom_model::{Id, recipe};
 use strongroom_store::{ReadRecords, RecordHeader, RecordKind, WriteTransaction};
 
 /// Formats the attribute names in a template for the audit log.

@@ -8,8 +8,7 @@ use std::collections::HashSet;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Template, Value, search};
-use strongroom_store::BucketCheck;
-use strongroom_store::{ReadRecords, RecordKind, Store};
+use strongroom_store::{BucketCheck, ReadRecords, RecordKind, Store};
 
 const PROFILES: &[(CK_PROFILE_ID, &str)] = &[
     (CKP_BASELINE_PROVIDER, "baseline provider"),

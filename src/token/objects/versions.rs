@@ -5,7 +5,7 @@
 //! version applies only to that version.
 
 use crate::policy::{self, Operation};
-use crate::records::object::DecryptedObject;
+use crate::records::object::{DecryptedObject, owner_of, source_of, source_with_owner};
 use crate::{Access, Token};
 use cryptoki_sys::*;
 use strongroom_base::error::Result;
@@ -122,8 +122,8 @@ impl Token {
         Ok(family.iter().map(|one| self.handle_of(one)).collect())
     }
 
-    /// Returns a key's pending versions (created but not yet activated), newest last. These are the versions that are
-    /// newer than `object` and not retired.
+    /// Returns a key's pending versions (created but not yet activated), which are newer than `object` and not retired.
+    /// The one to activate is last: the newest that the caller has created, or else the newest that they were given.
     pub(super) fn pending_versions_of(
         &self,
         access: Access<'_>,
@@ -133,6 +133,7 @@ impl Token {
         // A retired version, too, has the later ones as its successors.
         let family = KeyFamily::of([KeyVersion { is_marked_retired: false, ..KeyVersion::of(object) }]);
         later.retain(|one| family.is_pending(KeyVersion::of(one.key.object())));
+        later.sort_by_key(|one| source_of(one).is_stored_by(&owner_of(one)));
         Ok(later)
     }
 
@@ -174,7 +175,7 @@ impl Token {
         let same = |kind| (kind, Value::Bytes(object.bytes(kind).to_vec()));
         let wanted =
             vec![(CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)), (CKA_TOKEN, Value::Bool(true)), same(value)];
-        let mut public_keys = self.find_own_objects(access, &wanted)?;
+        let mut public_keys = self.find_own_objects(access, private, &wanted)?;
         public_keys.retain(|public_key| public_key.key.key_type() == private.key_type());
         public_keys.sort_by_key(|public_key| public_key.key.object().bytes(CKA_ID) != object.bytes(CKA_ID));
         Ok(public_keys)
@@ -201,13 +202,19 @@ impl Token {
         Ok(public_keys.iter().map(|public_key| self.handle_of(public_key)).collect())
     }
 
-    /// Returns the matching objects that the caller may rotate.
-    fn find_own_objects(&self, access: Access<'_>, template: &Template) -> Result<Vec<DecryptedObject>> {
+    /// Returns the matching objects that the caller may rotate, except those that were transferred apart from `private`.
+    fn find_own_objects(
+        &self,
+        access: Access<'_>,
+        private: &Key,
+        template: &Template,
+    ) -> Result<Vec<DecryptedObject>> {
         let mut own = Vec::new();
         for handle in self.find(access, template)? {
             let (found, key) = self.resolve_handle(access, handle)?;
             own.extend(found.filter(|found| {
                 policy::check_object_permission(access, Operation::Rotate, &key, Some(found)).is_ok()
+                    && source_of(found).belongs_with(&source_with_owner(owner_of(found), private.object()))
             }));
         }
         Ok(own)
@@ -235,7 +242,7 @@ impl Token {
         for version in versions.filter(|version| version.key.class() == CKO_PRIVATE_KEY) {
             belongings.extend(self.find_public_keys(access, &version.key)?);
             if let Some(certificates) = certificate_search_template(&version.key) {
-                belongings.extend(self.find_own_objects(access, &certificates)?);
+                belongings.extend(self.find_own_objects(access, &version.key, &certificates)?);
             }
         }
         Ok(belongings)

@@ -1,12 +1,15 @@
 //! Stored objects in decrypted form, and lookups of their owner and key versions.
 
 use std::sync::Arc;
-use strongroom_base::error::{Error, Result};
+use strongroom_base::error::{Error, Result, without_error_logging};
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::mechanism::Key;
 use strongroom_model::object::Object;
-use strongroom_model::object::attribute::{CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES};
+use strongroom_model::object::attribute::{
+    CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SERIES,
+};
+use strongroom_model::object::source::ObjectSource;
 use strongroom_store::{IndexTerm, ReadRecords, Record, RecordHeader, RecordKind, RecordRow};
 
 /// A stored token object in decrypted form.
@@ -41,7 +44,13 @@ pub(crate) fn record_owner(record: &Record, open: impl FnOnce(&Record) -> Result
     if record.header.owner != Id::NONE {
         return Ok(record.header.owner);
     }
-    Ok(public_object_creator(&Object::decode(&open(record)?)?))
+    Ok(public_object_creator(&decode_or_empty(&open(record)?)))
+}
+
+/// Decodes a public object for a restore. One that cannot be decoded is unusable, and must not stop the others, so it
+/// counts as having no attributes.
+pub(crate) fn decode_or_empty(body: &[u8]) -> Object {
+    without_error_logging(|| Object::decode(body)).unwrap_or_else(|_| Object::new(Vec::new()))
 }
 
 /// Returns the user who created a public object, or `Id::NONE` if it names none.
@@ -67,6 +76,14 @@ pub(crate) fn owner_of(opened: &DecryptedObject) -> Id {
         Id::NONE => public_object_creator(opened.key.object()),
         owner => owner,
     }
+}
+
+pub(crate) fn source_of(opened: &DecryptedObject) -> ObjectSource<Id> {
+    source_with_owner(owner_of(opened), opened.key.object())
+}
+
+pub(crate) fn source_with_owner(owner: Id, object: &Object) -> ObjectSource<Id> {
+    ObjectSource::new(owner, object.bytes(CKA_STRONGROOM_GIVEN_BY).try_into().ok().map(Id))
 }
 
 /// Returns all scopes (partitions) of the blind search index: one for each user, and `Id::NONE` for public objects.

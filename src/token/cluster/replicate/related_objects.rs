@@ -11,8 +11,7 @@ use crate::objects::rotation::retire_object;
 use crate::objects::rotation::undecrypted::{PrivateKeyRecord, is_retired, version_headers};
 use crate::policy::{self, Operation};
 use crate::record_import::ImportOutcome;
-use crate::records::object::DecryptedObject;
-use crate::records::object::owner_of;
+use crate::records::object::{DecryptedObject, owner_of, source_of};
 use crate::transaction::WriteDurability;
 use crate::{Access, Token};
 use cryptoki_sys::*;
@@ -234,8 +233,11 @@ fn has_outdated_name(
 
 /// Returns whether certificate `new` is a renewal of `old`, where both belong to the same key. A renewal is valid now,
 /// has the same subject, and was not issued before `old`. CA certificates from different issuers are
-/// cross-certificates, and do not replace each other.
+/// cross-certificates, and do not replace each other. Another user's certificate renews nothing.
 fn is_renewal_of(new: &DecryptedObject, old: &DecryptedObject) -> bool {
+    if !source_of(new).belongs_with(&source_of(old)) {
+        return false;
+    }
     let (new, old) = (new.key.object(), old.key.object());
     let not_before =
         |object: &Object| x509::validity_period(object.bytes(CKA_VALUE)).map(|[not_before, _]| not_before);
