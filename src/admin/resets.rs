@@ -22,7 +22,10 @@ impl Execute<RequestReset> for Host<'_> {
 
 impl Execute<ApproveReset> for Host<'_> {
     fn execute(&mut self, request: ApproveReset) -> CommandResult {
-        run_reset_operation(self, &request.user, Token::approve_reset, |user| match user.part {
+        let approve = |token: &Token, access: Access<'_>, name: &str| {
+            token.approve_reset(access, name, request.requester.as_deref())
+        };
+        run_reset_operation(self, &request.user, approve, |user| match user.part {
             Some(ShareholderStatus::Shareholder) => {
                 "Approved: the officer is now in the reset quorum for passwords set from now on."
             }

@@ -18,6 +18,9 @@ pub(crate) enum ResetCommand {
     Approve {
         /// The name of the user or the new officer.
         name: String,
+        /// Approve only if this officer has made the request. The requester gains access to the user's keys.
+        #[arg(long, value_name = "OFFICER")]
+        requester: Option<String>,
     },
     /// Cancel a request.
     Cancel {
@@ -32,7 +35,9 @@ impl Run for ResetCommand {
     fn run(&self, context: &mut Context) -> CommandResult {
         match self {
             ResetCommand::Request { name } => context.administer(RequestReset { user: name.clone() }),
-            ResetCommand::Approve { name } => context.administer(ApproveReset { user: name.clone() }),
+            ResetCommand::Approve { name, requester } => {
+                context.administer(ApproveReset { user: name.clone(), requester: requester.clone() })
+            }
             ResetCommand::Cancel { name } => context.administer(CancelReset { user: name.clone() }),
             ResetCommand::List => context.administer(ListResets {}),
         }

@@ -179,7 +179,7 @@ fn user_samples() -> Vec<Sample> {
         sample(EnableSecondFactor { current: current(), key, secret }),
         sample(DisableSecondFactor { current: current() }),
         sample(RequestReset { user: user() }),
-        sample(ApproveReset { user: user() }),
+        sample(ApproveReset { user: user(), requester: Some("so".into()) }),
         sample(CancelReset { user: user() }),
         sample(ListResets {}),
     ]

@@ -195,7 +195,10 @@ fn reset_under_quorum_policy_needs_approval_and_keeps_keys() {
         "an officer must not approve their own request"
     );
     assert_eq!(module.init_pin(session, b"another-pin"), Err(CKR_ACTION_PROHIBITED));
-    stdout_of_success(&run_as_officer(&config, "eve", &["reset", "approve", "user"]));
+    let approve =
+        |requester| run_as_officer(&config, "eve", &["reset", "approve", "user", "--requester", requester]);
+    assert!(!approve("user").status.success());
+    stdout_of_success(&approve("so"));
     let list = stdout_of_success(&run_as_officer(&config, "eve", &["reset", "list"]));
     assert!(list.contains("so, eve"), "{list}");
     assert!(

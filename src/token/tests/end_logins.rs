@@ -27,7 +27,7 @@ fn log_in_officer_with_reset_approval(token: &Token, policy: ResetPolicy) -> Arc
     let so = login(token, Role::Officer, "so");
     if policy == QUORUM {
         token.request_reset(read_write_access(&so), "alice").unwrap();
-        token.approve_reset(read_write_access(&login(token, Role::Officer, "other")), "alice").unwrap();
+        token.approve_reset(read_write_access(&login(token, Role::Officer, "other")), "alice", None).unwrap();
     }
     so
 }

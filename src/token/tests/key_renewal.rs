@@ -179,7 +179,7 @@ fn quorum_reset_still_works_after_key_renewal() {
     replace_temporary_password(&token, &log_in_crypto_user(&token, "alice"), b"pw-alice");
     let (so, other) = (log_in_named_officer(&token, "so"), log_in_named_officer(&token, "other"));
     token.request_reset(read_write_access(&so), "alice").unwrap();
-    token.approve_reset(read_write_access(&other), "alice").unwrap();
+    token.approve_reset(read_write_access(&other), "alice", None).unwrap();
     token.reset_password(read_write_access(&so), "alice", b"pw-alice").unwrap();
     let alice = log_in_crypto_user(&token, "alice");
     assert_eq!(token.find(read_write_access(&alice), &label_template("hers")).unwrap().len(), 1);

@@ -423,7 +423,7 @@ fn copied_officer_does_not_join_destination_reset_quorum() {
         .unwrap();
     shareholders::replace_temporary_officer_password(&clones.original, "third");
     clones.original.request_reset(read_write_access(&source_officer), "third").unwrap();
-    clones.original.approve_reset(read_write_access(&first), "third").unwrap();
+    clones.original.approve_reset(read_write_access(&first), "third", None).unwrap();
     assert_eq!(
         shareholders::shareholder_status(&clones.original, "third"),
         Some(ShareholderStatus::Shareholder)

@@ -214,14 +214,14 @@ fn quorum_reset_preserves_objects() {
     };
     assert_eq!(reset(&first_process, &so), prohibited, "no reset was requested");
     assert_eq!(
-        second_process.approve_reset(read_write_access(&other), "alice").err(),
+        second_process.approve_reset(read_write_access(&other), "alice", None).err(),
         prohibited,
         "no reset was requested"
     );
     first_process.request_reset(read_write_access(&so), "alice").unwrap();
     assert_eq!(reset(&first_process, &so), prohibited, "only one of two approvals");
     assert_eq!(
-        first_process.approve_reset(read_write_access(&so), "alice").err(),
+        first_process.approve_reset(read_write_access(&so), "alice", None).err(),
         prohibited,
         "an officer cannot approve their own request"
     );
@@ -230,8 +230,8 @@ fn quorum_reset_preserves_objects() {
         fixture.open_token().log_in(Role::User, Some("alice"), b"pw-alice").is_ok(),
         "the old password works until the reset is complete"
     );
-    second_process.approve_reset(read_write_access(&other), "alice").unwrap();
-    second_process.approve_reset(read_write_access(&other), "alice").unwrap();
+    second_process.approve_reset(read_write_access(&other), "alice", None).unwrap();
+    second_process.approve_reset(read_write_access(&other), "alice", None).unwrap();
     let pending = second_process.pending_resets(read_write_access(&other)).unwrap().remove(0);
     assert_eq!((pending.user.as_str(), pending.officer.as_str(), pending.needed), ("alice", "so", 2));
     assert_eq!(pending.approved, ["so", "other"]);
@@ -263,12 +263,12 @@ fn cancelled_replaced_or_expired_reset_request_is_rejected() {
     let prohibited = Some(Error::ActionProhibited);
     let finish = || token.reset_password(read_write_access(&so), "alice", b"new-password").err();
     token.request_reset(read_write_access(&so), "alice").unwrap();
-    token.approve_reset(read_write_access(&other), "alice").unwrap();
+    token.approve_reset(read_write_access(&other), "alice", None).unwrap();
     token.cancel_reset(read_write_access(&other), "alice").unwrap();
     assert_eq!(finish(), prohibited, "the request was cancelled");
     // An approval of one password reset request is not valid for a request with a different nonce.
     token.request_reset(read_write_access(&so), "alice").unwrap();
-    token.approve_reset(read_write_access(&other), "alice").unwrap();
+    token.approve_reset(read_write_access(&other), "alice", None).unwrap();
     let id = token.store().unwrap().user_named("alice").unwrap().unwrap().header.id;
     let change = |f: &dyn Fn(&mut User)| {
         let changed = token.store().unwrap().write(|change| {
@@ -302,18 +302,18 @@ fn new_officer_gets_a_share_at_the_users_next_password_change() {
     token.set_pin(read_write_access(&late), b"pw-late", b"pw-late").unwrap();
     let late = login(&token, Role::Officer, "late");
     token.request_reset(read_write_access(&so), "late").unwrap();
-    token.approve_reset(read_write_access(&other), "late").unwrap();
+    token.approve_reset(read_write_access(&other), "late", None).unwrap();
     token.request_reset(read_write_access(&so), "alice").unwrap();
     let prohibited = Some(Error::ActionProhibited);
     assert_eq!(
-        token.approve_reset(read_write_access(&late), "alice").err(),
+        token.approve_reset(read_write_access(&late), "alice", None).err(),
         prohibited,
         "the new officer has no share yet"
     );
     let alice = login(&token, Role::User, "alice");
     token.set_pin(read_write_access(&alice), b"pw-alice", b"her-own-new").unwrap();
     token.request_reset(read_write_access(&so), "alice").unwrap();
-    token.approve_reset(read_write_access(&late), "alice").unwrap();
+    token.approve_reset(read_write_access(&late), "alice", None).unwrap();
     token.reset_password(read_write_access(&so), "alice", b"pw-alice").unwrap();
     // Resetting an officer's password makes that officer's Shamir shares undecryptable, so they no longer help to
     // recover users' keys.
@@ -410,4 +410,17 @@ fn user_lookup_is_constant_and_listing_is_linear_in_user_count() {
     assert!(lookup.is_within(3, lookup_among_4), "{lookup:?} against {lookup_among_4:?}");
     assert_eq!(lookup.cipher_calls, 1, "only the user's own record is decrypted");
     assert!(listing.is_within(6, listing_of_2_004), "{listing:?} against {listing_of_2_004:?}");
+}
+
+#[test]
+fn an_approval_for_one_officer_does_not_go_to_another_who_replaced_the_request() {
+    let fixture = TokenFixture::with_policy(ResetPolicy::Quorum { threshold: 2 }, &["other", "third"]);
+    let token = fixture.open_token();
+    let so = token.log_in(Role::Officer, None, OFFICER_PIN).unwrap();
+    let [other, third] = ["other", "third"].map(|name| login(&token, Role::Officer, name));
+    let approve = || token.approve_reset(read_write_access(&other), "alice", Some("so"));
+    token.request_reset(read_write_access(&third), "alice").unwrap();
+    assert_eq!(approve(), Err(Error::ActionProhibited));
+    token.request_reset(read_write_access(&so), "alice").unwrap();
+    assert_eq!(approve(), Ok(()));
 }

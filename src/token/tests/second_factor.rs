@@ -112,7 +112,7 @@ fn reset_by_a_quorum_removes_the_factor_and_keeps_the_objects() {
         Err(Error::ActionProhibited)
     );
     token.request_reset(read_write_access(&so), "alice").unwrap();
-    token.approve_reset(read_write_access(&carol), "alice").unwrap();
+    token.approve_reset(read_write_access(&carol), "alice", None).unwrap();
     token.reset_password(read_write_access(&so), "alice", b"temporary").unwrap();
     let (store, login) =
         (token.store().unwrap(), token.log_in(Role::User, Some("alice"), b"temporary").unwrap());

@@ -57,7 +57,7 @@ fn single_officer_cannot_form_a_quorum() {
         token.request_reset(read_write_access(&so), name).unwrap();
         for by in new_officers.iter().chain([&so]) {
             assert_eq!(
-                token.approve_reset(read_write_access(by), name).err(),
+                token.approve_reset(read_write_access(by), name, None).err(),
                 ACTION_PROHIBITED_ERROR,
                 "{name} by {}",
                 by.name
@@ -67,10 +67,10 @@ fn single_officer_cannot_form_a_quorum() {
     // The officer `so` and the two new officers try to approve eve for the reset quorum. Only the approval of `so`
     // counts, because the other two are not in the quorum yet.
     token.request_reset(read_write_access(&new_officers[0]), "eve").unwrap();
-    token.approve_reset(read_write_access(&so), "eve").unwrap();
-    assert_eq!(token.approve_reset(read_write_access(&so), "eve").err(), ACTION_PROHIBITED_ERROR);
+    token.approve_reset(read_write_access(&so), "eve", None).unwrap();
+    assert_eq!(token.approve_reset(read_write_access(&so), "eve", None).err(), ACTION_PROHIBITED_ERROR);
     assert_eq!(
-        token.approve_reset(read_write_access(&new_officers[1]), "eve").err(),
+        token.approve_reset(read_write_access(&new_officers[1]), "eve", None).err(),
         ACTION_PROHIBITED_ERROR
     );
     assert_eq!(shareholder_status(&token, "eve"), Some(ShareholderStatus::AwaitingApproval));
@@ -93,7 +93,7 @@ fn single_officer_cannot_form_a_quorum() {
     // Resetting alice's password through the API also fails, because no second quorum officer approves it.
     token.request_reset(read_write_access(&so), "alice").unwrap();
     assert_eq!(
-        token.approve_reset(read_write_access(&new_officers[1]), "alice").err(),
+        token.approve_reset(read_write_access(&new_officers[1]), "alice", None).err(),
         ACTION_PROHIBITED_ERROR,
         "no share"
     );
@@ -119,7 +119,7 @@ fn key_recovery_needs_the_full_threshold() {
     );
     let eve = create_officer(&token, &other, "eve");
     token.request_reset(read_write_access(&so), "eve").unwrap();
-    token.approve_reset(read_write_access(&other), "eve").unwrap();
+    token.approve_reset(read_write_access(&other), "eve", None).unwrap();
     assert_eq!(shareholder_status(&token, "eve"), Some(ShareholderStatus::AwaitingApproval), "two of three");
     let pending = token.pending_resets(read_write_access(&third)).unwrap().remove(0);
     assert!(pending.shareholder && pending.user == "eve" && pending.approved == ["so", "other"]);
@@ -127,7 +127,7 @@ fn key_recovery_needs_the_full_threshold() {
     assert_eq!(decryptable_with_passwords_of(&fixture, &[SO, OTHER, (Role::Officer, "eve")]), (0, 2));
     // The third approval adds eve to the reset quorum. Her own keys do not change, and from now on she receives a
     // Shamir share whenever a user's password is set.
-    token.approve_reset(read_write_access(&third), "eve").unwrap();
+    token.approve_reset(read_write_access(&third), "eve", None).unwrap();
     assert_eq!(shareholder_status(&token, "eve"), Some(ShareholderStatus::Shareholder));
     assert!(eve.keys.public == log_in_named_officer(&token, "eve").keys.public);
     change_alices_password(&token);
@@ -142,7 +142,7 @@ fn deleting_or_resetting_an_officer_cancels_their_approvals() {
     let token = fixture.open_token();
     let so = log_in_named_officer(&token, "so");
     let approve = |by: &str, whom: &str| {
-        token.approve_reset(read_write_access(&log_in_named_officer(&token, by)), whom)
+        token.approve_reset(read_write_access(&log_in_named_officer(&token, by)), whom, None)
     };
     create_officer(&token, &so, "eve");
     for leaving in ["third", "fourth"] {

@@ -82,7 +82,8 @@ requests! {
 
     RequestReset as "request_reset" { user as "user": String } -> Output, "reset request", ManageUsers, Changes;
 
-    ApproveReset as "approve_reset" { user as "user": String } -> Output, "reset approve", ManageUsers, Changes;
+    ApproveReset as "approve_reset" { user as "user": String, requester as "requester": Option<String> }
+        -> Output, "reset approve", ManageUsers, Changes;
 
     CancelReset as "cancel_reset" { user as "user": String } -> Output, "reset cancel", ManageUsers, Changes;
 

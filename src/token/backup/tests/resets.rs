@@ -26,7 +26,7 @@ fn quorum_can_reset_password_of_user_restored_with_force() {
     log_in_user(&token, "alice");
     let (admin, carol) = (log_in_officer(&token), log_in_second_officer(&token));
     token.request_reset(read_write_access(&admin), "alice").unwrap();
-    token.approve_reset(read_write_access(&carol), "alice").unwrap();
+    token.approve_reset(read_write_access(&carol), "alice", None).unwrap();
     token.reset_password(read_write_access(&admin), "alice", b"forgot-the-old").unwrap();
     let alice = token.log_in(Role::User, Some("alice"), b"forgot-the-old").unwrap();
     assert_eq!(count_by_label(&token, &alice, "hers"), 1);
@@ -39,7 +39,7 @@ fn pending_reset_request_is_not_restored() {
     let token = fixture.token_fixture.open_token();
     let (admin, carol) = (log_in_officer(&token), log_in_second_officer(&token));
     token.request_reset(read_write_access(&admin), "alice").unwrap();
-    token.approve_reset(read_write_access(&carol), "alice").unwrap();
+    token.approve_reset(read_write_access(&carol), "alice", None).unwrap();
     let file = fixture.back_up(&token);
     token.cancel_reset(read_write_access(&carol), "alice").unwrap();
     let refuses = |token: &Token| {
