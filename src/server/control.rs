@@ -46,6 +46,18 @@ pub struct ServiceState {
     pub slots: Vec<SlotState>,
     /// The programs that a drain is waiting for. Empty if there is no drain.
     pub running: Vec<RunningWork>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub openings: Vec<KeyOpening>,
+}
+
+/// A closed key that is open for one client or account.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct KeyOpening {
+    pub slot: u64,
+    pub key: String,
+    pub client: String,
+    /// A Unix time.
+    pub until: u64,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -124,7 +136,24 @@ impl Server {
             draining: self.drain.since().is_some(),
             slots: self.host_states().iter().map(SlotState::of).collect(),
             running: self.find_running_work(Duration::ZERO),
+            openings: self.list_openings(),
         }
+    }
+
+    fn list_openings(&self) -> Vec<KeyOpening> {
+        let mut openings = Vec::new();
+        for token in self.tokens().iter() {
+            let slot = token.config().id;
+            for (key, opening) in token.list_all_openings() {
+                openings.push(KeyOpening {
+                    slot,
+                    key: key.to_string(),
+                    client: opening.client,
+                    until: opening.until,
+                });
+            }
+        }
+        openings
     }
 
     /// Sends clients to other hosts, and waits for a limited time until their operations have ended.

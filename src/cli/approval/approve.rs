@@ -110,6 +110,9 @@ pub(crate) fn sign_request(
         return Ok(SignedRequest { request: (*request).clone(), rejected_hosts: Vec::new() });
     }
     print_stderr(describe_statements(&holders)?);
+    if dealing.is_some() {
+        warn_of_unregistered_files(context, &signers);
+    }
     let holders = approve::without_restarted_hosts(holders);
     let mut tasks = prepare_tasks(&signers, &holders, dealing.as_ref())?;
     let summary = dealing.as_ref().map(|dealing| &dealing.summary);
@@ -143,6 +146,18 @@ pub(crate) fn sign_request(
     accepted.into_iter().for_each(AcceptedHosts::remember);
     let request = send_approvals(context, id, tasks, holders.len() > 1)?;
     Ok(SignedRequest { request, rejected_hosts })
+}
+
+/// A removed key file keeps working for a key that cannot spare it, so its holder may not notice the removal.
+fn warn_of_unregistered_files(context: &mut Context, signers: &[Signer]) {
+    let Ok(registered) = context.session().and_then(|session| Ok(session.approvers()?)) else { return };
+    for key in signers.iter().map(Signer::public).filter(|key| registered.iter().all(|one| one.key != **key))
+    {
+        print_stderr(format!(
+            "Warning: an officer has removed or replaced your key file {}. Unless you know why, do not approve.\n",
+            key.fingerprint()
+        ));
+    }
 }
 
 fn check_new_approvers(

@@ -64,7 +64,11 @@ pub(crate) fn check_slots(
         if opens {
             findings.extend(check_seals(name("seals"), token));
             findings.extend(crate::doctor::two_person::describe_reset_policy(name("reset policy"), token));
-            findings.extend(super::two_person::check_two_person_control(name, token));
+            findings.extend(super::two_person::check_two_person_control(
+                name,
+                token,
+                &context.config()?.service.socket,
+            ));
             if !quick {
                 findings.push(records::check_record_integrity(name("records"), token));
             }

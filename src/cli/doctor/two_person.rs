@@ -2,18 +2,29 @@
 //! bypassed approval, and who can reset a password.
 
 use super::Finding;
+use crate::host::control::send_control_request;
+use std::path::Path;
 use strongroom_model::config::ResetPolicy;
-use strongroom_protocol::admin::wording::format_count;
+use strongroom_protocol::admin::wording::{format_count, format_timestamp};
+use strongroom_server::control::ControlCommand;
 use strongroom_token::{KeyMargin, Token};
 
 /// The maximum number of keys that one finding names.
 const MAX_LISTED_KEYS: usize = 10;
 
 /// Returns nothing for a token that has never used two-person control.
-pub(super) fn check_two_person_control(name: impl Fn(&str) -> String, token: &Token) -> Vec<Finding> {
+pub(super) fn check_two_person_control(
+    name: impl Fn(&str) -> String,
+    token: &Token,
+    socket: &Path,
+) -> Vec<Finding> {
     let mut findings = Vec::from_iter(check_quorum(name("quorum"), token));
     match token.closed_key_margins() {
-        Ok(keys) => findings.extend(check_closed_keys(&name("closed keys"), &keys)),
+        Ok(keys) if keys.is_empty() => {}
+        Ok(keys) => {
+            findings.extend(check_closed_keys(&name("closed keys"), &keys));
+            findings.extend(list_openings(&name("open key"), token, socket));
+        }
         Err(error) => {
             findings.push(Finding::error(name("closed keys"), error.cause(), "Run `strongroom verify`."))
         }
@@ -26,6 +37,25 @@ pub(super) fn check_two_person_control(name: impl Fn(&str) -> String, token: &To
         )
     }));
     findings
+}
+
+/// Asks this host's service, which answers only root and its own account.
+fn list_openings(check: &str, token: &Token, socket: &Path) -> Vec<Finding> {
+    let Ok(Some(state)) = send_control_request(socket, ControlCommand::Show) else { return Vec::new() };
+    let openings = state.openings.iter().filter(|opening| opening.slot == token.config().id);
+    openings
+        .map(|opening| {
+            Finding::ok(
+                check,
+                format!(
+                    "{} is open for {} until {}",
+                    opening.key,
+                    opening.client,
+                    format_timestamp(opening.until)
+                ),
+            )
+        })
+        .collect()
 }
 
 fn check_quorum(check: String, token: &Token) -> Option<Finding> {
@@ -64,7 +94,7 @@ fn check_closed_keys(check: &str, keys: &[KeyMargin]) -> Vec<Finding> {
     .into_iter()
     .flatten()
     .collect();
-    if findings.is_empty() && !keys.is_empty() {
+    if findings.is_empty() {
         findings.push(Finding::ok(
             check,
             format!("{}, each with a spare approver", format_count(keys.len(), "key")),

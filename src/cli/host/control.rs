@@ -193,7 +193,7 @@ fn describe_slot(slot: &SlotState) -> Option<String> {
 
 /// Returns the service's state after the command, or `None` if the service is too old for it, or does not accept it from
 /// this account.
-pub(super) fn send_control_request(
+pub(crate) fn send_control_request(
     socket: &Path,
     command: ControlCommand,
 ) -> std::io::Result<Option<ServiceState>> {

@@ -220,6 +220,31 @@ fn audit_details_prove_who_signed_what() {
     assert!(verify_audit_details(&details).unwrap_err().contains("missing"));
 }
 
+#[test]
+fn an_audit_log_shows_approvals_that_were_used_twice() {
+    use crate::audit::chain::ChainVerifier;
+    use crate::audit::{AuditEntry, AuditTip, Event};
+    let mut chain = ChainVerifier::for_complete_log(String::new(), None);
+    let mut tip = AuditTip::default();
+    for sequence in 1..=2 {
+        let previous = strongroom_base::format::hex(&tip.hash);
+        let event = Event::ApprovalUsed.name().into();
+        let entry = AuditEntry {
+            sequence,
+            previous,
+            event,
+            details: details_signed_by(&[1, 2]),
+            ..AuditEntry::default()
+        };
+        let line = entry.to_json_line().unwrap();
+        tip = tip.advance(&line);
+        chain.verify_line(&line);
+    }
+    let report = chain.finish(Some(tip));
+    assert_eq!((report.approved_acts, report.faults.len()), (1, 0));
+    assert_eq!(report.reused_approvals, ["entry 2 uses the approvals that entry 1 has spent"]);
+}
+
 /// Overwrites, inserts or removes one byte.
 fn mutate(original: &[u8], (at, byte, how): (prop::sample::Index, u8, u8)) -> Vec<u8> {
     let (mut bytes, at) = (original.to_vec(), at.index(original.len()));

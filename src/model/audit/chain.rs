@@ -6,7 +6,7 @@
 //! with only the public key, without the token.
 
 use super::{AuditEntry, AuditTip, Event, hash_line};
-use crate::approval::verify_audit_details;
+use crate::approval::{STATEMENT_DETAIL, verify_audit_details};
 use std::collections::BTreeMap;
 use std::io::BufRead;
 use strongroom_base::error::Result;
@@ -49,6 +49,8 @@ pub struct AuditChainReport {
     pub approved_acts: u64,
     /// One message per problem, up to a hundred. Empty if the log is intact.
     pub faults: Vec<String>,
+    /// One message per approval that was used again, up to a hundred. The log itself is intact, so these stop no backup.
+    pub reused_approvals: Vec<String>,
 }
 
 /// Verifies audit lines in order, each against its predecessor.
@@ -65,6 +67,8 @@ pub struct ChainVerifier {
     pruned: u64,
     /// Whether the previous line was unreadable, so that its hash is unknown.
     previous_unreadable: bool,
+    /// The entry in which each approved statement, given by its hash, was first used.
+    used_statements: BTreeMap<[u8; 32], u64>,
     report: AuditChainReport,
 }
 
@@ -79,6 +83,7 @@ impl ChainVerifier {
             is_complete_log: true,
             pruned: 0,
             previous_unreadable: false,
+            used_statements: BTreeMap::new(),
             report,
         }
     }
@@ -92,6 +97,7 @@ impl ChainVerifier {
             is_complete_log: false,
             pruned: 0,
             previous_unreadable: false,
+            used_statements: BTreeMap::new(),
             report,
         }
     }
@@ -192,10 +198,21 @@ impl ChainVerifier {
 
     fn check_approvals(&mut self, entry: &AuditEntry) {
         match verify_audit_details(&entry.details) {
-            Ok(_) => self.report.approved_acts += 1,
+            Ok(_) => self.count_approved_act(entry),
             Err(fault) => {
                 self.report_fault(format!("entry {} records an approved act, but {fault}", entry.sequence))
             }
+        }
+    }
+
+    fn count_approved_act(&mut self, entry: &AuditEntry) {
+        let statement = hash_line(entry.details[STATEMENT_DETAIL].as_bytes());
+        let first = *self.used_statements.entry(statement).or_insert(entry.sequence);
+        if first == entry.sequence {
+            self.report.approved_acts += 1;
+        } else if self.report.reused_approvals.len() < MAX_REPORTED_FAULTS {
+            let fault = format!("entry {} uses the approvals that entry {first} has spent", entry.sequence);
+            self.report.reused_approvals.push(fault);
         }
     }
 

@@ -207,6 +207,13 @@ impl Token {
             .collect())
     }
 
+    /// Describes all openings in this process, each with its key's id, for the host's operator.
+    pub fn list_all_openings(&self) -> Vec<(Id, OpeningView)> {
+        let open = self.openings.read().open.clone();
+        let running = open.iter().filter(|opening| opening.end_reason().is_none());
+        running.map(|opening| (opening.revision.key_id(), opening.describe())).collect()
+    }
+
     /// Returns the number of keys that are open in this process, for any client.
     pub fn open_key_count(&self) -> usize {
         let openings = self.openings.read();

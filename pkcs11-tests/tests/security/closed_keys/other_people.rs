@@ -20,6 +20,7 @@ fn approvers_accept_each_key_file_that_an_officer_has_put_behind_a_name() {
         let refusal = command().args(incomplete).expect_failure();
         assert_contains(&refusal, "you have not accepted them");
         assert_contains(&refusal, "YOUR OWN KEY FILE");
+        assert_contains(&refusal, "removed or replaced your key file");
     }
     substitutes.command(&office.local, TWO, &words("key open root -- true")).expect_failure();
 
@@ -63,6 +64,7 @@ fn an_opening_ends_with_its_approver_its_requester_or_its_client() {
     office.approvers.open_key(&client, TWO, &["root"]);
     office.local.run(&words("approver remove dave"));
     client.run(&sign);
+    assert_contains(&combined_output(&office.local.command(&["doctor"]).run()), "is open for");
     office.local.run(&words("client revoke desk"));
     pkcs11_tests::wait::wait_until("the third opening's end", || {
         office.local.run(&words("audit list --event key-closed")).matches("revoked").count() == 3

@@ -78,7 +78,16 @@ strongroom_base::records! {
 
 impl From<AuditChainReport> for AuditVerdict {
     fn from(report: AuditChainReport) -> AuditVerdict {
-        let AuditChainReport { entries, first, tip, checkpoints, signed, approved_acts, faults } = report;
+        let AuditChainReport {
+            entries,
+            first,
+            tip,
+            checkpoints,
+            signed,
+            approved_acts,
+            faults,
+            reused_approvals,
+        } = report;
         let approved_acts = Some(approved_acts).filter(|count| *count > 0);
         AuditVerdict {
             entries,
@@ -87,7 +96,7 @@ impl From<AuditChainReport> for AuditVerdict {
             checkpoints,
             signed,
             approved_acts,
-            faults,
+            faults: [faults, reused_approvals].concat(),
             continues: None,
         }
     }
