@@ -291,7 +291,8 @@ impl Token {
             &contents.header,
             &options,
         );
-        let restored = self.write(&store, WriteDurability::AsConfigured, |change| {
+        // A member leaves its cluster, so it needs no majority.
+        let restored = self.write(&store, WriteDurability::OnDisk, |change| {
             check_login_valid(change, officer)?;
             let member = change.member_id().is_some();
             check_cluster_mode(cluster, member, member)?;

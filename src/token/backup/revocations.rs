@@ -4,7 +4,7 @@ use super::contents::{BackupContents, BackupReadState};
 use crate::objects::trusted;
 use crate::records::client::raise_logout_counters;
 use crate::records::marks::{Mark, is_mark};
-use crate::records::object::list_index_scopes;
+use crate::records::object::{decode_or_empty, list_index_scopes};
 use crate::records::user::{ReadUsers, User};
 use cryptoki_sys::{CKA_CLASS, CKA_TRUSTED, CKO_DATA};
 use std::collections::BTreeSet;
@@ -52,7 +52,7 @@ impl DistrustedObjects {
         if header.kind != RecordKind::Object || header.owner != Id::NONE || is_data() {
             return Ok(());
         }
-        if !Object::decode(&read_state.check.decrypt_body(&row.record)?)?.flag(CKA_TRUSTED) {
+        if !decode_or_empty(&read_state.check.decrypt_body(&row.record)?).flag(CKA_TRUSTED) {
             self.0.remove(&header.id);
             return Ok(());
         }
@@ -117,7 +117,7 @@ pub(super) fn relock_users(change: &mut WriteTransaction<'_>, locked: &[User]) -
     }
 }
 
-/// The users whom an officer locked after the backup was made, and never explicitly unlocked. A
+/// The users whom an officer locked after the backup was made, and has not unlocked with the backup's password. A
 /// restore brings back the password that the officer wanted to block. So these users must be locked again, even if a
 /// password reset or a deletion has ended the lock since.
 pub(super) struct UsersLockedSinceBackup {
@@ -131,12 +131,14 @@ impl UsersLockedSinceBackup {
         let mut users = BTreeSet::new();
         for (id, then) in &backup.accounts {
             let mark = Mark::Lock(*id);
-            if !mark.is_on(store)? {
+            let present = store.salvage_user(*id);
+            // `user unlock` vouches for the present password, and not for an earlier one.
+            if !mark.is_on(store)? && present.as_ref().is_none_or(|now| now.kdf_params == then.kdf_params) {
                 continue;
             }
             // The marks alone do not decide: a migrated one is younger than its lock, and a backup may have another history.
             let marks_differ = mark.read(store)? != mark.find_in(&backup.logout_counters);
-            let is_newer = match store.salvage_user(*id) {
+            let is_newer = match present {
                 Some(User { last_lock: time @ Some(1..), .. }) => {
                     time > then.last_lock || marks_differ && time != then.last_lock
                 }

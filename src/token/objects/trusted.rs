@@ -20,7 +20,7 @@ use crate::objects::sharing;
 use crate::policy::{self, Operation, attacks};
 use crate::records::login::check_login_valid;
 use crate::records::marks::Mark;
-use crate::records::object::DecryptedObject;
+use crate::records::object::{DecryptedObject, decode_or_empty};
 use crate::records::user::ReadUsers;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, Token};
@@ -117,7 +117,7 @@ pub(crate) fn apply_trust(
 pub(crate) fn withdraw_trust(change: &mut WriteTransaction<'_>, id: Id, owner: Id) -> Result<()> {
     if owner == Id::NONE {
         let record = change.load(RecordKind::Object, id)?.ok_or(Error::GeneralError)?;
-        let mut object = Object::decode(&change.decrypt_body(&record, BodyKey::Seal)?)?;
+        let mut object = decode_or_empty(&change.decrypt_body(&record, BodyKey::Seal)?);
         if !object.flag(CKA_TRUSTED) {
             return Ok(());
         }
@@ -194,9 +194,9 @@ impl Token {
         if has_changed {
             record_trust(change, found.header.id, after.flag(CKA_TRUSTED))?;
         }
-        // Repeating a withdrawal reaches the copies that an earlier release has missed.
+        // Copies can be trusted although this object is not: after a restore, or a withdrawal by an earlier release.
         let withdraws = login.role == Role::Officer && changes.contains(&(CKA_TRUSTED, Value::Bool(false)));
-        if has_changed || withdraws && Mark::Distrust(found.header.id).is_on(change)? {
+        if has_changed || withdraws {
             record_trust_in_content(change, after)?;
         }
         if !extends_trust(Some(login), Some(found.key.object()), after) {
