@@ -14,3 +14,11 @@ pub fn from_hex(text: &str) -> Option<Vec<u8>> {
 pub fn parse_hex(text: &str) -> Option<Vec<u8>> {
     from_hex(&text.strip_prefix("0x").unwrap_or(text).replace(':', ""))
 }
+
+/// Encodes a length or a count as a little-endian `u32`.
+///
+/// A greater number becomes `u32::MAX`, which no decoder takes for a shorter value. Nothing that long is ever stored,
+/// because SQLite refuses a value of 2 GiB.
+pub fn length_prefix(length: usize) -> [u8; 4] {
+    u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes()
+}

@@ -11,12 +11,14 @@
 //! Under the configured prefix and the token's id, the etcd keys are `m/ID` for members, `e/ID` for epochs and `r/ID`
 //! for all other records. `status/` and the keys of a join are directly under the configured prefix. Member and epoch
 //! records belong to no epoch, so that every member can read them, whichever epoch secrets it has.
+#![deny(clippy::cast_possible_truncation)]
 
 use super::etcd_client::KeyChange;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::thread::Builder;
 use strongroom_base::error::Result;
+use strongroom_base::format::length_prefix;
 use strongroom_base::released_words::Cause;
 use strongroom_crypto::Secret;
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey, Signed, verify_all};
@@ -170,7 +172,7 @@ pub(crate) struct MemberSigner {
 
 fn build_signed_message(token: Id, key: &[u8], tail: &[u8], has_epoch_number: bool) -> Vec<u8> {
     let begin = SIGNATURE_PREFIXES[usize::from(has_epoch_number)];
-    [begin, &token.0, &(key.len() as u32).to_le_bytes(), key, tail].concat()
+    [begin, &token.0, &length_prefix(key.len()), key, tail].concat()
 }
 
 /// Returns whether the value under this etcd key is encrypted independently of the epoch (cluster key generation). That

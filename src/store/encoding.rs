@@ -1,7 +1,9 @@
 //! Binary encoding of encrypted records, for backups and for replication between hosts.
+#![deny(clippy::cast_possible_truncation)]
 
 use super::{Id, Record, RecordHeader, RecordKind, RecordRow, encryption};
 use strongroom_base::error::Result;
+use strongroom_base::format::length_prefix;
 
 impl RecordHeader {
     /// Serialises the header into the 65 bytes that are authenticated with the record's body.
@@ -36,12 +38,12 @@ impl RecordRow {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = self.record.header.to_bytes().to_vec();
         append_length_prefixed(&mut out, &self.record.body);
-        out.extend_from_slice(&encode_length(self.keys.len()));
+        out.extend_from_slice(&length_prefix(self.keys.len()));
         for (holder, wrapped) in &self.keys {
             out.extend_from_slice(&holder.0);
             append_length_prefixed(&mut out, wrapped);
         }
-        out.extend_from_slice(&encode_length(self.terms.len()));
+        out.extend_from_slice(&length_prefix(self.terms.len()));
         self.terms.iter().for_each(|term| out.extend_from_slice(term));
         out
     }
@@ -78,13 +80,8 @@ impl RecordRow {
     }
 }
 
-/// Encodes a length prefix. Four bytes suffice: SQLite stores nothing over 2 GiB.
-fn encode_length(bytes: usize) -> [u8; 4] {
-    (bytes as u32).to_le_bytes()
-}
-
 fn append_length_prefixed(out: &mut Vec<u8>, bytes: &[u8]) {
-    out.extend_from_slice(&encode_length(bytes.len()));
+    out.extend_from_slice(&length_prefix(bytes.len()));
     out.extend_from_slice(bytes);
 }
 
@@ -107,5 +104,43 @@ impl<'a> Cursor<'a> {
         let (taken, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
         Some(taken)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::KeyRing;
+    use proptest::prelude::*;
+
+    prop_compose! {
+        fn any_row()(
+            kind in prop::sample::select(&RecordKind::ALL[..]),
+            ids in any::<[[u8; 16]; 3]>(),
+            (version, epoch, flags) in any::<(u64, u32, u32)>(),
+            body in prop::collection::vec(any::<u8>(), 0..600),
+            keys in prop::collection::vec((any::<[u8; 16]>().prop_map(Id), any::<Vec<u8>>()), 0..3),
+            terms in prop::collection::vec(any::<[u8; 16]>(), 0..300),
+        ) -> RecordRow {
+            let [id, author, owner] = ids.map(Id);
+            let header = RecordHeader { kind, id, version, epoch, author, owner, flags };
+            RecordRow { record: Record { header, body }, keys, terms }
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn rows_round_trip(rows in prop::collection::vec(any_row(), 0..3)) {
+            prop_assert_eq!(RecordRow::decode_all(&RecordRow::encode_all(&rows)), Some(rows));
+        }
+
+        #[test]
+        fn key_rings_round_trip(epochs: Vec<(u32, [u8; 32])>) {
+            let mut ring = KeyRing::random().unwrap();
+            ring.epochs.extend(epochs.iter().map(|(number, secret)| (*number, secret[..].into())));
+            prop_assert!(KeyRing::decode(&ring.encode()) == Some(ring));
+        }
     }
 }

@@ -4,6 +4,7 @@
 //! HMAC(base key, "record" || salt) and the nonce is zero: every salt gives a fresh key, so no key and nonce pair
 //! repeats. The associated data is the token id and all header fields; for an audit line, it is the token id, "audit"
 //! and the sequence number (u64 LE). A private object restored by an officer is encrypted twice: see `restored.rs`.
+#![deny(clippy::cast_possible_truncation)]
 
 use super::account_generation::AccountGeneration;
 use super::key_ring::{CachedRing, KeyRing};

@@ -7,6 +7,7 @@
 //!
 //! A process that has the file open picks up a new ring on its next transaction, or when it reads a record of an
 //! unknown epoch.
+#![deny(clippy::cast_possible_truncation)]
 
 use super::connection::{read_meta, sql_error};
 use super::encryption::{self, StoreKeys};

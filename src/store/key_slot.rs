@@ -6,6 +6,7 @@
 //! (u32) and passes (u32), nonce (12), the file key under AES-256-GCM (48; associated data: the token id and all bytes
 //! before the nonce), and HMAC-SHA-256 under a key derived from the file key (32). The HMAC lets a process that opened
 //! one slot detect tampering with, or forgery of, any other.
+#![deny(clippy::cast_possible_truncation)]
 
 use super::connection::{read_meta, sql_error};
 use super::provider::{self, SealProvider};

@@ -14,6 +14,7 @@ mod active_versions;
 mod compare;
 mod contents;
 mod create;
+pub(crate) mod decoders;
 mod details;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -35,6 +36,7 @@ mod versions;
 
 pub use contents::{BackupContents, verify_backup_file};
 pub use create::{BackupDestination, CreatedBackup, StagedBackup};
+pub use decoders::UndecodableRecord;
 pub use details::RestoredObject;
 pub use notices::{RestoreNotices, RestoredKeyNotice};
 pub use restore::{

@@ -424,6 +424,11 @@ impl Token {
         let access = Access { login: Some(&host), write: false, session: 0 };
         policy::may_manage(access, policy::Operation::CheckState)?;
         let mut report = store.verify_with_progress(progress)?;
+        if report.faults.is_empty() {
+            report
+                .faults
+                .extend(backup::decoders::find_undecodable_records(&store)?.iter().map(ToString::to_string));
+        }
         if host::load_host_identity(&store).is_err() {
             report.faults.push("this host's identity key (appliance user, AU) was altered".to_owned());
         }

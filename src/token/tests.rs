@@ -12,6 +12,7 @@ mod formats;
 mod host;
 mod key_versions;
 mod resumable_logins;
+mod stored_types;
 mod tampering;
 mod trusted_copies;
 
@@ -77,7 +78,7 @@ impl TokenFixture {
                     == Some(ShareholderStatus::AwaitingApproval)
                 {
                     let other = shareholders::log_in_named_officer(&token, others.next().unwrap());
-                    token.approve_reset(read_write_access(&other), name).unwrap();
+                    token.approve_reset(read_write_access(&other), name, None).unwrap();
                 }
             }
         }

@@ -48,12 +48,19 @@ impl Run for BackupVerify {
                 .map(|contents| describe_contents(&contents, "not checked: only a host can compare the two")),
         };
         progress.finish();
-        described.map_err(failed)
+        described.map_err(failed)?
     }
 }
 
 /// `over` says whether the backup could be restored over the present token.
-fn describe_contents(contents: &BackupContents, over: &str) -> Output {
+fn describe_contents(contents: &BackupContents, over: &str) -> CommandResult {
+    for record in &contents.undecodable {
+        if record.may_stop_restore() {
+            return Err(failure!("The backup failed verification: {record}.")
+                .hint("if a newer release has made it, use that release. Otherwise use an earlier backup."));
+        }
+        queue_notice(format!("Warning: {record}. It stays unusable, and everything else can be restored."));
+    }
     let (header, counts) = (&contents.header, &contents.counts);
     for key in &contents.unreadable {
         queue_notice(format!("Warning: after a restore: {}", describe_unreadable_restrictions(key)));
@@ -66,10 +73,10 @@ fn describe_contents(contents: &BackupContents, over: &str) -> Output {
         "other_objects": counts.other_objects, "shares": counts.shares,
         "members": counts.members, "audit_entries": counts.entries, "audit_key": contents.fingerprint(), "over_the_present_token": over,
     });
-    match counts.auditors {
+    Ok(match counts.auditors {
         0 => Output::record(record),
         auditors => Output::record(record).with("auditors", auditors.into()),
-    }
+    })
 }
 
 /// Builds the CLI error for a backup file that cannot be used. `consequence` completes the message, for example "no

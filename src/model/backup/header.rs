@@ -5,6 +5,7 @@
 //!
 //! The age format was not suitable: it has no plaintext metadata, and does not allow a passphrase alongside other
 //! recipients.
+#![deny(clippy::cast_possible_truncation)]
 
 use super::recipients::{MAX_RECIPIENTS, RecipientSlot};
 use crate::Id;

@@ -10,9 +10,11 @@
 //! | 7 | nested attributes in this same encoding. Other lists use the index, from 0, as the attribute type |
 //!
 //! CKA_UNIQUE_ID is the record's ID. In a public object, CKA_STRONGROOM_OWNER is the ID of the user who created it.
+#![deny(clippy::cast_possible_truncation)]
 
 use super::{AttributeType, Object, Template, Value};
 use strongroom_base::error::{Error, Result};
+use strongroom_base::format::length_prefix;
 use strongroom_crypto::Secret;
 
 /// The maximum nesting depth of templates. Anything deeper is corruption or an attack.
@@ -60,12 +62,12 @@ pub(super) fn encode(entries: Vec<(AttributeType, ValueRef<'_>)>) -> Secret {
 }
 
 fn append_entries(entries: &[(AttributeType, ValueRef<'_>)], out: &mut Vec<u8>) {
-    out.extend_from_slice(&(entries.len() as u32).to_le_bytes());
+    out.extend_from_slice(&length_prefix(entries.len()));
     for (kind, value) in entries {
         let mut append = |tag: u8, body: &[u8]| {
             out.extend_from_slice(&kind.to_le_bytes());
             out.push(tag);
-            out.extend_from_slice(&(body_length(*value) as u32).to_le_bytes());
+            out.extend_from_slice(&length_prefix(body_length(*value)));
             out.extend_from_slice(body);
         };
         match value {

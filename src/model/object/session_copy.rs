@@ -3,6 +3,7 @@
 //! Such a copy has attributes of its own, but no secret values. It refers to its original, and is joined with it for each
 //! use ([`join_session_copy`](super::material::join_session_copy)). So however it is copied, changed, sealed or restored,
 //! it cannot outlive its original, or be less restricted.
+#![deny(clippy::cast_possible_truncation)]
 
 use super::restrictions::copy_stricter_restrictions;
 use super::{AttributeType, Object, Value, attribute, version};

@@ -5,6 +5,7 @@
 //! check that every covered act makes in its own transaction.
 //!
 //! An act that lacks approval, or is only being requested, has no effect.
+#![deny(clippy::cast_possible_truncation)]
 
 mod authority;
 mod catch_up;

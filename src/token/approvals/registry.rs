@@ -13,6 +13,7 @@ use crate::records::REGISTRY_ID;
 use crate::records::marks::Mark;
 use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::approval::{Approver, ApproverKey, Fingerprint, MAX_APPROVERS};
 use strongroom_model::object::closed::Dealing;
@@ -60,7 +61,14 @@ impl Registry {
 
     /// Decrypts the record, which may come from a backup of this token.
     pub(crate) fn from_record(records: &impl ReadRecords, record: &Record) -> Result<Registry> {
-        let body = records.decrypt_body(record, BodyKey::Data(&records.derived_secret(KEY_LABEL)))?;
+        Registry::decode(record, |label| {
+            records.decrypt_body(record, BodyKey::Data(&records.derived_secret(label)))
+        })
+    }
+
+    /// `decrypt` gets the label of the derived key that protects the record.
+    pub(crate) fn decode(record: &Record, decrypt: impl FnOnce(&[u8]) -> Result<Secret>) -> Result<Registry> {
+        let body = decrypt(KEY_LABEL)?;
         let registry =
             decode::<Registry>(&body, MAX_ITEMS).ok().filter(|_| is_registry_record(&record.header));
         let registry = registry

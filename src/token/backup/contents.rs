@@ -2,6 +2,7 @@
 //! hash chain and signatures.
 
 use super::compare::LogComparator;
+use super::decoders::{self, UndecodableRecord};
 use super::key_slots::unlock;
 use super::rows;
 use crate::Token;
@@ -75,6 +76,7 @@ pub struct BackupContents {
     pub audit_key: Option<[u8; 32]>,
     /// The keys whose restrictions cannot be read. They are restored under the strictest ones.
     pub unreadable: Vec<Id>,
+    pub undecodable: Vec<UndecodableRecord>,
     pub(super) accounts: BTreeMap<Id, User>,
     /// The logout counter (incremented to invalidate all of a user's logins) of each user, including deleted users.
     pub(super) logout_counters: Vec<(Id, u64)>,
@@ -143,6 +145,7 @@ pub(super) fn read_and_verify_backup(
         counts: BackupCounts::default(),
         audit_key: None,
         unreadable: Vec::new(),
+        undecodable: Vec::new(),
         accounts: BTreeMap::new(),
         logout_counters: Vec::new(),
     };
@@ -152,8 +155,16 @@ pub(super) fn read_and_verify_backup(
         on_row(&read_state, &row)?;
         progress(stream.bytes_read(), stream.total);
     }
-    let BackupReadState { check, chain, counts, audit_key, unreadable, accounts, logout_counters } =
-        read_state;
+    let BackupReadState {
+        check,
+        chain,
+        counts,
+        audit_key,
+        unreadable,
+        undecodable,
+        accounts,
+        logout_counters,
+    } = read_state;
     check.finish()?;
     let AuditChainReport { faults, .. } = chain.finish(Some(tip));
     match faults.first() {
@@ -166,6 +177,7 @@ pub(super) fn read_and_verify_backup(
             counts,
             audit_key,
             unreadable,
+            undecodable,
             accounts,
             logout_counters,
         }),
@@ -179,6 +191,7 @@ pub(super) struct BackupReadState {
     counts: BackupCounts,
     audit_key: Option<[u8; 32]>,
     unreadable: Vec<Id>,
+    undecodable: Vec<UndecodableRecord>,
     pub accounts: BTreeMap<Id, User>,
     logout_counters: Vec<(Id, u64)>,
 }
@@ -191,6 +204,12 @@ impl BackupReadState {
             }
             ExportedRow::Record(row) => {
                 self.check.add_record_to_digest(row)?;
+                self.undecodable.extend(decoders::check_record(identity.token, &row.record, |label| {
+                    match label {
+                        Some(label) => self.check.decrypt_with_derived_key(&row.record, label),
+                        None => self.check.decrypt_body(&row.record),
+                    }
+                }));
                 self.tally_record(identity, row)
             }
             ExportedRow::Line(sequence, body) => {

@@ -1,14 +1,13 @@
 //! Reports what a single-user or single-key restore brought back. A restore can reinstate something that was revoked
 //! since the backup (a share, an officer's trust, a password), so the operator is shown the details.
 
-use crate::records::object::record_owner;
+use crate::records::object::{decode_or_empty, record_owner};
 use crate::records::user::ReadUsers;
 use cryptoki_sys::*;
 use serde::Serialize;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
-use strongroom_model::object::Object;
 use strongroom_model::object::restrictions::Restrictions;
 use strongroom_model::token::KMS_STORE_APPLICATION;
 use strongroom_store::{BodyKey, ReadRecords, RecordKind, WriteTransaction};
@@ -56,7 +55,7 @@ impl RestoreDetails {
         let is_private = record.header.owner != Id::NONE;
         let trusted = match is_private {
             true => change.has_term(id, owner, &(CKA_TRUSTED, vec![1]))?,
-            false => Object::decode(&change.decrypt_body(&record, BodyKey::Seal)?)?.flag(CKA_TRUSTED),
+            false => decode_or_empty(&change.decrypt_body(&record, BodyKey::Seal)?).flag(CKA_TRUSTED),
         };
         let grantees = users.map_or_else(|| change.grantees(id), |users| Ok(users.to_vec()))?;
         let mut shared_with = Vec::new();

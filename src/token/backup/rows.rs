@@ -7,6 +7,7 @@
 //! | 4, identity | token id (16 bytes), the token's secrets, the `state` row |
 //!
 //! Variable-length values are prefixed with their length (u32 LE), unless they end the payload.
+#![deny(clippy::cast_possible_truncation)]
 
 use super::stream::{StreamDecryptor, StreamEncryptor};
 use strongroom_base::error::{Error, Result};

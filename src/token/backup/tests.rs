@@ -10,6 +10,7 @@ mod older_builds;
 mod resets;
 mod restores;
 mod schedules;
+mod undecodable_records;
 mod unreadable_restrictions;
 
 use super::super::tests::reset::{OfflineAttacker, QUORUM, fixture_with_objects};

@@ -4,6 +4,7 @@
 //! Each epoch has one record (kind `Epoch`), which holds the secret encrypted with HPKE to each current member. The
 //! host that starts an epoch first writes the record to etcd, which accepts only one per epoch number (`epochs` in the
 //! replication crate). Every member, including that host, then reads the secret from the record.
+#![deny(clippy::cast_possible_truncation)]
 
 use crate::approvals::Authority;
 use crate::audit::{Event, PendingAuditEntry};

@@ -5,6 +5,7 @@
 //! an HPKE ciphertext that only the new host can decrypt; it holds the token's secrets, its id and the current members.
 //! HPKE does not authenticate the sender, so both sides then compare a confirmation code derived from these secrets.
 //! An officer can also approve a host in advance (see `invitations`).
+#![deny(clippy::cast_possible_truncation)]
 
 use crate::approvals::Authority;
 use crate::audit::{Event, PendingAuditEntry};
@@ -23,7 +24,7 @@ use crate::{Access, Token};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use strongroom_base::error::{Error, Result, without_error_logging};
-use strongroom_base::format::hex;
+use strongroom_base::format::{hex, length_prefix};
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey};
 use strongroom_crypto::hash::Hmac;
 use strongroom_crypto::{Hash, Secret, derive, hpke};
@@ -362,7 +363,7 @@ pub(super) fn encrypt_approval(
     let format = if rules.is_empty() { &[] } else { RESPONSE_FORMAT_2 };
     records.extend(rules);
     let (records, ring) = (RecordRow::encode_all(&records), store.ring().encode());
-    let length = (ring.len() as u32).to_le_bytes();
+    let length = length_prefix(ring.len());
     let plain = Secret::from([&store.token_id().0[..], format, &length, &ring, &records].concat());
     hpke::seal(&request.response_key, JOIN_APPROVAL_HPKE_INFO, request.fingerprint().as_bytes(), &plain)
         .map_err(|_| Error::PublicKeyInvalid)

@@ -10,6 +10,7 @@
 use crate::records::directory::is_directory_record;
 use crate::records::issuer::Issuer;
 use strongroom_base::error::{Error, Result};
+use strongroom_crypto::Secret;
 use strongroom_model::Id;
 use strongroom_model::object::{Object, Value};
 use strongroom_protocol::admin::requests::{decode, encode};
@@ -19,7 +20,7 @@ use strongroom_store::{
 };
 
 /// The reserved owner id of client records.
-const CLIENT_OWNER: Id = Id([0xfe; 16]);
+pub(crate) const CLIENT_OWNER: Id = Id([0xfe; 16]);
 /// The reserved owner id of logout counters: empty records, one per user whose logins were ever ended. The record id is
 /// the user id with all bits inverted, and the record version is the count.
 pub(super) const LOGOUT_COUNTER_OWNER: Id = Id([0xfd; 16]);
@@ -91,10 +92,18 @@ impl Client {
     }
 
     fn decrypt(records: &impl ReadRecords, record: &Record) -> Result<Client> {
-        let fields = Object::decode(
-            &records
-                .decrypt_body(record, BodyKey::Data(&records.derived_secret(RECORD_KEY_DERIVATION_LABEL)))?,
-        )?;
+        let decrypt =
+            |label: &[u8]| records.decrypt_body(record, BodyKey::Data(&records.derived_secret(label)));
+        Client::decode(record, records.token_id(), decrypt)
+    }
+
+    /// `decrypt` gets the label of the derived key that protects the record.
+    pub(crate) fn decode(
+        record: &Record,
+        token: Id,
+        decrypt: impl FnOnce(&[u8]) -> Result<Secret>,
+    ) -> Result<Client> {
+        let fields = Object::decode(&decrypt(RECORD_KEY_DERIVATION_LABEL)?)?;
         let (users, []) = fields.bytes(USERS_FIELD).as_chunks() else {
             return Err(Error::DeviceError.because("a client's record cannot be decoded"));
         };
@@ -110,7 +119,7 @@ impl Client {
             period: fields.number(PERIOD_FIELD),
             renews: fields.number(RENEWS_FIELD).is_some(),
             officer_changes: record.header.strictness(),
-            invited_by: Some(invited_by).filter(|host| ![Id::NONE, records.token_id()].contains(host)),
+            invited_by: Some(invited_by).filter(|host| ![Id::NONE, token].contains(host)),
             issuer: fields.get(ISSUER_FIELD).and_then(|field| decode(field.bytes()?, MAX_ISSUER_ITEMS).ok()),
             credential_digest: fields.bytes(CREDENTIAL_DIGEST_FIELD).to_vec(),
             ticket_secret: fields.bytes(TICKET_SECRET_FIELD).to_vec(),

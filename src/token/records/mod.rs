@@ -1,5 +1,6 @@
 //! The stored records of users, clients, the host and the token itself, and their keys. This module holds data only and
 //! makes no access decisions.
+#![deny(clippy::cast_possible_truncation)]
 
 pub mod client;
 pub mod directory;

@@ -323,7 +323,7 @@ impl User {
 
     /// Applies an officer's lock. Unlike a lockout after wrong passwords, it also ends the user's logins.
     pub(crate) fn lock_by_officer(&mut self) {
-        let now = since_epoch().as_millis() as u64;
+        let now = u64::try_from(since_epoch().as_millis()).unwrap_or(u64::MAX);
         self.lock_by_officer_at(now.max(self.last_lock.unwrap_or_default() + 1));
     }
 

@@ -2,6 +2,7 @@
 //!
 //! All three structures here use the encoding of objects, with field numbers in place of attribute types. A dealing or a
 //! share may come from the network.
+#![deny(clippy::cast_possible_truncation)]
 
 use super::{CKA_STRONGROOM_DEALING, KeyApprovers, MAX_APPROVERS};
 use crate::Id;
