@@ -8,13 +8,15 @@
 //! * `search` finds the shortest sequence that shows a mismatch.
 //!
 //! `invariants` covers what this model does not predict: certificates, every kind of restore, account locks and AWS
-//! KMS. `two_person` has its own model, of approvers and closed keys.
+//! KMS. `two_person` has its own model, of approvers and closed keys. `other_people` checks that what one person does
+//! never decides for another.
 
 pub mod commands;
 pub mod driver;
 pub mod environment;
 pub mod invariants;
 pub mod model;
+pub mod other_people;
 pub mod rules;
 pub mod search;
 pub mod statements;

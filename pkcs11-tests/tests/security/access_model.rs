@@ -3,7 +3,8 @@
 //! small model predicts what each user may do (`src/model_based/model.rs`, which is the file to review).
 //!
 //! A second kind of sequence adds certificates, restores, locks and AWS KMS, and checks the invariants of
-//! `src/model_based/invariants/checks.rs` after each step.
+//! `src/model_based/invariants/checks.rs` after each step. A third checks that what one person does never decides for
+//! another (`src/model_based/other_people`).
 //!
 //! A failure prints the shortest sequence that reproduces it, as shell commands. `PROMISES=10` runs ten times as many
 //! sequences, and `PROMISES_SEED` is the seed of the first. To skip known bugs, name their rules in
@@ -15,6 +16,9 @@ use pkcs11_tests::model_based::environment::TemplateTokens;
 use pkcs11_tests::model_based::invariants::scenarios::SCENARIOS;
 use pkcs11_tests::model_based::invariants::{self, Runner, Template};
 use pkcs11_tests::model_based::model::{Model, TokenRelation};
+use pkcs11_tests::model_based::other_people::{
+    self, DividedKey, LockedAccounts, PlantedCertificates, TrustedCopies,
+};
 use pkcs11_tests::model_based::rules::Rule;
 use pkcs11_tests::model_based::search::{self, search};
 use pkcs11_tests::model_based::user;
@@ -105,4 +109,39 @@ fn invariants_hold_in_fixed_scenarios() {
         }
     }
     assert!(failed.is_empty(), "these scenarios violate an invariant: {failed:#?}");
+}
+
+#[test]
+fn nobody_changes_another_owners_versions_of_a_key_pair() {
+    other_people::search(&DividedKey::new("P-256"), "role_program", 2);
+}
+
+#[test]
+fn nobody_changes_another_owners_versions_of_a_secret_key() {
+    other_people::search(&DividedKey::new("AES-256"), "role_program", 2);
+}
+
+#[test]
+fn nobody_wraps_with_a_copy_of_a_distrusted_public_key() {
+    other_people::search(&TrustedCopies::of_public_key(), "role_program", 2);
+}
+
+#[test]
+fn nobody_wraps_with_a_copy_of_a_distrusted_secret_key() {
+    other_people::search(&TrustedCopies::of_secret_key(), "role_program", 2);
+}
+
+#[test]
+fn nobody_chooses_the_certificate_of_another_owners_key() {
+    other_people::search(&PlantedCertificates::default(), "role_program", 2);
+}
+
+#[test]
+fn nobody_is_silently_unlocked_by_a_restore() {
+    other_people::search(&LockedAccounts::on_one_host(), "role_program", 2);
+}
+
+#[test]
+fn nobody_is_unlocked_by_a_merge() {
+    other_people::search(&LockedAccounts::in_cluster(), "role_program", 1);
 }

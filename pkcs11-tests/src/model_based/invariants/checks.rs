@@ -25,6 +25,20 @@ pub enum Invariant {
     LockEndsLogins,
     /// A locked account stays locked until `user unlock` or `user set-password` is run.
     LockHolds,
+    /// If a key's versions have different owners, no command of one owner changes a version of the other.
+    OwnersAreIndependent,
+    /// A restore gives each version the state that follows from the backup and from its own owner's commands.
+    RestoreFollowsOwner,
+    /// `key list` shows each version's state among the versions of its owner.
+    ListShowsTrueStates,
+    /// Neither a key nor its copies wrap after an officer has withdrawn the trust.
+    WithdrawalReachesCopies,
+    /// A certificate that another user has stored never supplies the issuer, or the limit of the validity.
+    IssuerIsOwners,
+    /// Such a certificate is never exported in place of the owner's. If the owner has none, the export warns or fails.
+    ExportIsOwners,
+    /// A command that succeeds does what it was asked to do.
+    CommandTakesEffect,
     /// A command that applies to the token's state succeeds.
     CommandSucceeds,
 }
@@ -38,11 +52,11 @@ pub struct Violation {
 pub type CheckResult<T = ()> = Result<T, Violation>;
 
 impl Invariant {
-    pub(super) fn build_violation(self, detail: String) -> Violation {
+    pub(crate) fn build_violation(self, detail: String) -> Violation {
         Violation { invariant: self, detail }
     }
 
-    pub(super) fn require(self, holds: bool, detail: impl FnOnce() -> String) -> CheckResult {
+    pub(crate) fn require(self, holds: bool, detail: impl FnOnce() -> String) -> CheckResult {
         if holds { Ok(()) } else { Err(self.build_violation(detail())) }
     }
 }

@@ -11,10 +11,10 @@ mod kms;
 pub mod program;
 mod runner;
 pub mod scenarios;
-mod state;
+pub(super) mod state;
 
 pub use action::{Action, Backup, Restore, TestKey};
-pub use checks::{Invariant, Violation};
+pub use checks::{CheckResult, Invariant, Violation};
 pub use runner::{Runner, Template};
 
 use super::search::{shrink, try_seeds};

@@ -2,14 +2,19 @@
 
 use serde_json::Value;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Version {
     /// The key version's CKA_UNIQUE_ID.
     pub id: String,
     pub label: String,
+    pub owner: String,
     pub number: u64,
     pub retired: bool,
     pub suspended: bool,
+    /// CKA_START_DATE as YYYYMMDD, or empty.
+    pub start_date: String,
+    /// CKA_END_DATE as YYYYMMDD, or empty.
+    pub end_date: String,
     /// Whether signing or encrypting with this version succeeded when the state was read.
     pub works: bool,
     /// CKA_ID, in hex.
@@ -51,9 +56,12 @@ impl KeyState {
         let version = |one: &Value| Version {
             id: text(&one["id"]),
             label: text(&one["label"]),
+            owner: text(&one["owner"]),
             number: one["number"].as_u64().expect("a number"),
             retired: one["retired"] == true,
             suspended: one["suspended"] == true,
+            start_date: text(&one["start_date"]),
+            end_date: text(&one["end_date"]),
             works: one["works"] == true,
             key_id: text(&one["key_id"]),
             point: text(&one["point"]),
