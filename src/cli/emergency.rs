@@ -25,7 +25,7 @@ pub(crate) struct Emergency {
 enum Remedy {
     /// Turn off an officers' quorum whose key files are lost, or that one officer has invented.
     QuorumOff,
-    /// Destroy one version of a closed key without its approvers.
+    /// Destroy one version of a closed key without its approvers, or this host's damaged record of any key.
     DestroyKey {
         /// The key's ID, as `key info` or `doctor` shows it.
         #[arg(value_parser = parse_id)]
@@ -59,6 +59,18 @@ impl Run for Emergency {
                 )?;
                 let done = "The quorum is off. Remove the approvers that you do not trust, and set it again.";
                 (token.force_quorum_off(officer.access()), "quorum-off", done.to_owned())
+            }
+            Remedy::DestroyKey { id } if token.has_damaged_object(id)? => {
+                let officer = context.log_in_officer(false)?;
+                let effect = "This removes a damaged record from this host. If somebody has edited the file, that can bring \
+                              back keys that were suspended, unshared or deleted.";
+                self.confirm(effect, "its ID", &id.to_string())?;
+                let next = match token.member_id()? {
+                    Some(_) => "`strongroom cluster resync`".to_owned(),
+                    None => format!("`strongroom backup restore FILE --only-key {id}`"),
+                };
+                let done = format!("Removed the damaged record {id}. To get its object back, run {next}.");
+                (token.discard_damaged_object(officer.access(), id), "destroy-key", done)
             }
             Remedy::DestroyKey { id } => {
                 let officer = context.log_in_officer(false)?;

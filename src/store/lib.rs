@@ -19,6 +19,7 @@ mod change;
 mod change_log;
 mod connection;
 mod connector;
+mod damaged_objects;
 mod digest;
 mod digest_snapshot;
 mod encoding;

@@ -1,5 +1,5 @@
-//! `strongroom emergency`: the remedies for lost key files, an invented quorum, and an officer who locks all others
-//! or removes the approvers whom a key needs.
+//! `strongroom emergency`: the remedies for lost key files, a damaged key, an invented quorum, and an officer who locks
+//! all others or removes the approvers whom a key needs.
 //!
 //! They are for whoever has the token file and the seal key, and so could ignore the token's rules anyway. A service
 //! never carries them out. None reveals a key, and each is audited and counted.
@@ -9,9 +9,11 @@ use crate::approvals::{Registry, limit_readmission};
 use crate::audit::{AuditPrincipal, Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
 use crate::objects::closed;
+use crate::objects::restrictions::is_restrictions_record;
 use crate::policy::Operation;
 use crate::records::login::check_login_valid;
 use crate::records::marks::Mark;
+use crate::records::object::list_index_scopes;
 use crate::records::user::{ReadUsers, build_no_such_user_error};
 use crate::transaction::WriteDurability;
 use crate::{Access, Token};
@@ -52,6 +54,25 @@ impl Token {
             closed::record_generation(change, &load_closed_key(change, id)?)?;
             change.remove(RecordKind::Object, id)?;
             Ok(PendingAuditEntry::of(Event::Destroy).object(id))
+        })
+    }
+
+    /// Returns whether a user's or a public object has this id, and is damaged. Restrictions and the other records that
+    /// take a right away do not count: dropping one would give it back.
+    pub fn has_damaged_object(&self, id: Id) -> Result<bool> {
+        let store = self.store()?;
+        let Some(header) = store.find_damaged_object(id)? else { return Ok(false) };
+        Ok(!is_restrictions_record(id) && list_index_scopes(&*store)?.contains(&header.owner))
+    }
+
+    /// Removes such an object from this host, so that the keys in its bucket work again. Requires an officer.
+    pub fn discard_damaged_object(&self, access: Access<'_>, id: Id) -> Result<()> {
+        if !self.has_damaged_object(id)? {
+            return Err(Error::ArgumentsBad.because(format_args!("there is no damaged object {id}")));
+        }
+        self.write_remedy_as_officer("destroy-key", access, |change| {
+            change.discard_damaged_object(id)?;
+            Ok(PendingAuditEntry::of(Event::Destroy).object(id).detail("damaged", "true"))
         })
     }
 

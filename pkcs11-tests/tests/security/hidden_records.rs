@@ -3,7 +3,7 @@
 
 use pkcs11_tests::approvers::Approvers;
 use pkcs11_tests::cheap_config;
-use pkcs11_tests::cli::{assert_contains, words};
+use pkcs11_tests::cli::{RunCommand, assert_contains, words};
 use pkcs11_tests::network::{Host, enroll};
 use pkcs11_tests::officer::Machine;
 use rusqlite::Connection;
@@ -78,5 +78,33 @@ fn older_rows_revive_no_key() {
         repair_sums(&file);
         assert_contains(&local.run_expecting_failure(&sign), "altered");
         client.run_expecting_failure(&sign);
+    }
+}
+
+#[test]
+fn an_officer_frees_the_keys_beside_a_damaged_record() {
+    let (_directory, config) = cheap_config();
+    let local = Machine::at(&config);
+    let run = |line: &str| {
+        local.command(&words(line)).env("STRONGROOM_BACKUP_PASSPHRASE", "a-long-passphrase").expect_success()
+    };
+    for line in ["init", "key create k", "backup create --out backup"] {
+        run(line);
+    }
+    // The halves of a pair share a bucket.
+    let public = local.run_for_json(&words("key info k --class public"));
+    let id = public["id"].as_str().unwrap();
+    let discard = format!("emergency destroy-key {id} --confirm {id}");
+    assert_contains(&local.run_expecting_failure(&words(&discard)), "nothing was changed");
+    let file = Connection::open(local.path("token.db")).unwrap();
+    assert_eq!(file.execute("UPDATE records SET body = x'00' WHERE id = unhex(?, '-')", [id]), Ok(1));
+
+    let sign = "crypto sign k --data text --out signature";
+    local.run_expecting_failure(&words(sign));
+    assert_contains(&local.run_expecting_failure(&["verify"]), "emergency destroy-key");
+    let restore = format!("backup restore backup --only-key {id}");
+    for line in [&discard, sign, &restore, "verify", "crypto verify k --data text --signature-file signature"]
+    {
+        run(line);
     }
 }
