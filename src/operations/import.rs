@@ -318,7 +318,7 @@ impl<'a> ImportPlanner<'a> {
             (CKA_VALUE, Value::Bytes(der.to_vec())),
         ];
         let value = &terms[1];
-        if let Some(existing) = self.find_existing_certificate(&certificate, &terms, &id)? {
+        if let Some(existing) = self.find_existing_certificate(&certificate, &renewal, &terms, &id)? {
             self.known_certificates.push(existing.clone());
             self.existing_public_labels.push(existing);
             self.link_to_key(&terms, &id)?;

@@ -167,4 +167,56 @@ fn another_users_certificate_neither_extends_a_chain_nor_hides_an_expiry() {
     );
     token.other("certificate import later.pem --label later --beside");
     assert_contains(&token.refusal("expiring"), "root");
+    token.owner("certificate import later.pem");
+    token.owner("expiring");
+}
+
+#[test]
+fn a_certificate_is_ambiguous_if_several_users_have_a_key_of_its_name() {
+    let token = Token::new();
+    token.owner("key create root");
+    token.other("key create root");
+    token.other("certificate self-sign root --ca --subject CN=Planted --out planted.pem");
+    token.other("certificate import planted.pem --label root");
+    assert_contains(
+        &token.local.run_expecting_failure(&words("certificate export root --user so")),
+        "2 keys are named",
+    );
+}
+
+#[test]
+fn the_giver_of_a_key_does_not_supply_its_next_version() {
+    let token = Token::new();
+    for line in ["key create k", "key rotate k", "key transfer k --only --to user"] {
+        token.other(line);
+    }
+    token.owner("key rotate k --retire-now");
+    for line in ["key rotate k.next --retire-now", "key transfer k.next --to user"] {
+        token.other(line);
+    }
+    token.owner("key rotate k");
+    token.owner("key rotate k --finish");
+    assert!(token.info("k")["given_by"].is_null());
+}
+
+#[test]
+fn the_owner_of_another_version_does_not_resume_a_deleted_one() {
+    let token = Token::new();
+    let back_up = |line: &str| {
+        token
+            .local
+            .command(&words(line))
+            .env("STRONGROOM_BACKUP_PASSPHRASE", "a-long-passphrase")
+            .expect_success()
+    };
+    for line in ["key create k", "key rotate k", "key transfer k.next --to mal"] {
+        token.owner(line);
+    }
+    back_up("backup create --out backup");
+    token.owner("key suspend k");
+    token.owner("key delete k --yes");
+    token.other("key suspend k.next");
+    token.other("key resume k.next");
+    back_up("backup restore backup --force");
+    assert_eq!(token.info("k")["state"], "suspended");
 }

@@ -4,7 +4,7 @@ use super::validity::preference;
 use super::verify::is_signed_by;
 use crate::certificate::bytes;
 use crate::key::find::{NameMatches, find_by_name, find_namesakes};
-use crate::key::namesakes::{prefer_own, read_source};
+use crate::key::namesakes::{prefer_own, read_source, select_own};
 use cryptoki_sys::*;
 use der::asn1::OctetString;
 use der::oid::AssociatedOid;
@@ -151,6 +151,13 @@ fn find_certificate(session: &Session, name: &str, must_be_only: bool) -> Result
     let all = StoredCertificate::load_all(session)?;
     if let [(handle, key)] = &keys[..] {
         named = KeyCertificates::new(session, *handle)?.drop_foreign_namesakes(named, &all, key)?;
+    } else {
+        let sources =
+            keys.iter().map(|(key, _)| read_source(session, *key)).collect::<Result<Vec<_>, _>>()?;
+        // If several users have a key of this name, nothing says whose certificate is meant.
+        if sources.iter().any(|source| *source != sources[0]) {
+            named = select_own(session, &named)?;
+        }
     }
     if !named.is_empty() {
         return select_only_certificate(name, &named);

@@ -3,6 +3,7 @@
 //! Any user can store a copy of a public key or a certificate, under names of their choice. Such a copy must not keep the
 //! importer from storing their own.
 
+use super::renewal::Renewal;
 use super::{ImportPlanner, find_stored, label_of, search_template};
 use crate::key::namesakes::{read_source, select_own};
 use crate::key::state::AttributeReader;
@@ -62,6 +63,7 @@ impl ImportPlanner<'_> {
     pub(super) fn find_existing_certificate(
         &mut self,
         certificate: &Certificate,
+        renewal: &Renewal,
         terms: &[AttributeEntry],
         id: &[u8],
     ) -> Result<Option<String>, Failure> {
@@ -71,6 +73,9 @@ impl ImportPlanner<'_> {
             |key: &ValidatedPublicKey| self.processed_keys.iter().any(|(info, ..)| *info == key.info);
         let is_key_new = self.has_new_key && key.as_ref().is_some_and(is_imported);
         self.find_existing_label(CKO_CERTIFICATE, terms, |copy| {
+            if renewal.needs_own_copy() {
+                return Ok(false);
+            }
             let Some(key) = &key else { return Ok(true) };
             let fits = !certificate.is_ca() && AttributeReader { session, key: copy }.bytes(CKA_ID) == id;
             match find_stored(session, CKO_PRIVATE_KEY, std::slice::from_ref(&key.search_attribute))?.first()

@@ -6,6 +6,7 @@
 
 use super::{find_stored, label_of};
 use crate::key::names;
+use crate::key::namesakes::{is_own, select_own};
 use crate::key::state::{self, AttributeReader};
 use cryptoki_sys::*;
 use std::time::SystemTime;
@@ -123,11 +124,23 @@ impl Renewal {
             if is_replaced { &mut plan.replaced } else { &mut plan.kept }.push(found);
         }
         plan.inherited_label = labels.first().map(|label| strip_validity_suffix(label).to_owned());
+        // Another user's copy of the renewal does not replace the importer's certificate.
+        if let Some(copy) = plan.stored_copy
+            && !select_own(session, &plan.replaced)?.is_empty()
+            && !is_own(session, copy)?
+        {
+            plan.stored_copy = None;
+        }
         if plan.stored_copy.is_some() && !plan.has_become_valid(session) {
             plan.replaced.clear();
         }
         plan.check_service_validates_dates(session)?;
         Ok(plan)
+    }
+
+    /// Returns whether the importer must store the certificate, whoever else has, to replace one of their own.
+    pub(super) fn needs_own_copy(&self) -> bool {
+        self.stored_copy.is_none() && !self.replaced.is_empty()
     }
 
     /// Returns whether the imported certificate is already stored with a not-yet-valid label suffix, and has since

@@ -381,11 +381,19 @@ impl RotationStateComparison<'_> {
         let suspended: Vec<Id> = current.iter().copied().filter(is_compromised).collect();
         let is_changed = before.active.map(|one| one.id) != active.map(|one| one.id);
         restrictions::update_except(change, self.series, foreign, |key_restrictions, author| {
-            let recorded = active.and_then(|active| key_restrictions.seen_from(active.id).active());
+            // These differ if the restore has reunited versions that had different owners.
+            let recorded: Vec<_> = unretired_versions
+                .iter()
+                .map(|id| id.0)
+                .chain(active.map(|one| one.id))
+                .map(|id| key_restrictions.seen_from(id).active())
+                .collect();
             // A key that was never rotated needs no active version in its restrictions record: version 1 is implied.
-            let is_implied = !is_changed && recorded.is_none() && active.is_some_and(|one| one.number == 1);
+            let is_implied = !is_changed
+                && recorded.iter().all(Option::is_none)
+                && active.is_some_and(|one| one.number == 1);
             match active {
-                Some(active) if !is_implied && recorded != Some(active) => {
+                Some(active) if !is_implied && recorded.iter().any(|one| *one != Some(active)) => {
                     key_restrictions.record_restored_active_version(
                         author,
                         active,

@@ -66,7 +66,7 @@ impl RestoreDetails {
         let store = (CKA_APPLICATION, KMS_STORE_APPLICATION.as_bytes().to_vec());
         self.kms_credentials |= is_private && users.is_none() && change.has_term(id, owner, &store)?;
         let in_place = key_restrictions
-            .and_then(Restrictions::active_version_id)
+            .and_then(|restrictions| restrictions.seen_from(id.0).active_version_id())
             .map(Id)
             .filter(|in_place| *in_place != id);
         self.objects.push(RestoredObject {

@@ -274,6 +274,7 @@ impl Token {
             self.require_keys_approval(change, login, seen, &acts::KEY_DELETE, |act| act)?;
             for object in seen {
                 let id = object.load_unchanged_record(change)?.ok_or(Error::ObjectHandleInvalid)?.header.id;
+                restrictions::prepare_deletion(change, object)?;
                 change.remove(RecordKind::Object, id)?;
                 change.audit(access.login, PendingAuditEntry::of(Event::Destroy).object(id))?;
             }

@@ -160,16 +160,38 @@ pub(crate) fn update_for_owner(
 ) -> Result<()> {
     let object = found.key.object();
     let Some(series) = first_version_id(object, found.header.id) else { return Ok(()) };
-    // A first version from a backup may lack the attribute.
-    let has_other_versions = !object.bytes(CKA_STRONGROOM_SERIES).is_empty()
-        || load_for_series(change, series)?.is_some_and(|restrictions| restrictions.was_rotated());
-    let mut foreign = Vec::new();
-    if has_other_versions {
-        for header in load_version_headers(change, &list_index_scopes(change)?, series)? {
-            foreign.extend((find_owner(change, &header) != Some(owner_of(found))).then_some(header.id));
-        }
-    }
+    let foreign = find_foreign_versions(change, found, series)?;
     update_except(change, series, &foreign, edit)
+}
+
+/// Returns the versions of `found`'s key that another user owns, or has deleted.
+fn find_foreign_versions(
+    change: &WriteTransaction<'_>,
+    found: &DecryptedObject,
+    series: Id,
+) -> Result<Vec<Id>> {
+    let restrictions = load_for_series(change, series)?.unwrap_or_default();
+    // A first version from a backup may lack the attribute.
+    if found.key.object().bytes(CKA_STRONGROOM_SERIES).is_empty() && !restrictions.was_rotated() {
+        return Ok(Vec::new());
+    }
+    let owner = owner_of(found);
+    let headers = load_version_headers(change, &list_index_scopes(change)?, series)?;
+    let existing =
+        headers.iter().filter(|header| find_owner(change, header) != Some(owner)).map(|header| header.id);
+    let deleted = restrictions.versions_deleted_by_others(owner.0).map(Id);
+    Ok(existing.chain(deleted.filter(|id| headers.iter().all(|header| header.id != *id))).collect())
+}
+
+/// Keeps the owners of a key's other versions from deciding about `found` while it is deleted.
+pub(super) fn prepare_deletion(change: &mut WriteTransaction<'_>, found: &DecryptedObject) -> Result<()> {
+    let Some(series) = first_version_id(found.key.object(), found.header.id) else { return Ok(()) };
+    if find_foreign_versions(change, found, series)?.is_empty() {
+        return Ok(());
+    }
+    update(change, series, |restrictions, author| {
+        restrictions.record_last_owner(author, found.header.id.0, owner_of(found).0)
+    })
 }
 
 /// Like [`update`], but changes nothing for the versions in `foreign`.

@@ -14,7 +14,7 @@ mod without_active;
 use crate::audit::{Event, PendingAuditEntry, format_audit_timestamp};
 use crate::audit_log::WriteAuditLog;
 use crate::objects::sharing::{self, SharingChange};
-use crate::objects::versions::is_pending_successor_of;
+use crate::objects::versions::{belongs_with_key, is_pending_successor_of};
 use crate::objects::{closed, restrictions};
 use crate::policy::{self, Operation, attacks};
 use crate::records::object::DecryptedObject;
@@ -248,7 +248,9 @@ impl Token {
             };
         }
         let family = self.find_own_key_versions(access, key.object())?;
-        let is_pending = |other: &&DecryptedObject| is_pending_successor_of(other.key.object(), key.object());
+        let is_pending = |other: &&DecryptedObject| {
+            is_pending_successor_of(other.key.object(), key.object()) && belongs_with_key(other, key.object())
+        };
         match (activation, family.iter().rfind(is_pending)) {
             // Fail if a secret key already has a pending version. That version is never activated automatically, so
             // reporting success would hide the fact that the key was not rotated.

@@ -32,6 +32,11 @@ pub(super) fn is_pending_successor_of(key: &Object, earlier: &Object) -> bool {
     KeyFamily::of([earlier, key].map(KeyVersion::of)).is_pending(KeyVersion::of(key))
 }
 
+/// Returns whether the owner of `key` and of `found` has stored `found`, or has received both from the same user.
+pub(super) fn belongs_with_key(found: &DecryptedObject, key: &Object) -> bool {
+    source_of(found).belongs_with(&source_with_owner(owner_of(found), key))
+}
+
 impl Token {
     /// Returns all existing versions of a key that the caller can see, oldest first.
     pub(crate) fn find_key_versions(
@@ -123,7 +128,7 @@ impl Token {
     }
 
     /// Returns a key's pending versions (created but not yet activated), which are newer than `object` and not retired.
-    /// The one to activate is last: the newest that the caller has created, or else the newest that they were given.
+    /// The newest is last. One that was transferred apart from `object` does not count.
     pub(super) fn pending_versions_of(
         &self,
         access: Access<'_>,
@@ -133,7 +138,7 @@ impl Token {
         // A retired version, too, has the later ones as its successors.
         let family = KeyFamily::of([KeyVersion { is_marked_retired: false, ..KeyVersion::of(object) }]);
         later.retain(|one| family.is_pending(KeyVersion::of(one.key.object())));
-        later.sort_by_key(|one| source_of(one).is_stored_by(&owner_of(one)));
+        later.retain(|one| belongs_with_key(one, object));
         Ok(later)
     }
 
@@ -146,9 +151,11 @@ impl Token {
 
     /// Returns the key that this pending version will replace, if any.
     pub fn find_predecessor(&self, access: Access<'_>, key: Handle) -> Result<Option<Handle>> {
-        let (_, key) = self.resolve_handle(access, key)?;
-
-        let before = |one: &&DecryptedObject| is_pending_successor_of(key.object(), one.key.object());
+        let (found, key) = self.resolve_handle(access, key)?;
+        let before = |one: &&DecryptedObject| {
+            is_pending_successor_of(key.object(), one.key.object())
+                && found.as_ref().is_none_or(|found| belongs_with_key(found, one.key.object()))
+        };
         Ok(self
             .find_own_key_versions(access, key.object())?
             .iter()
@@ -214,7 +221,7 @@ impl Token {
             let (found, key) = self.resolve_handle(access, handle)?;
             own.extend(found.filter(|found| {
                 policy::check_object_permission(access, Operation::Rotate, &key, Some(found)).is_ok()
-                    && source_of(found).belongs_with(&source_with_owner(owner_of(found), private.object()))
+                    && belongs_with_key(found, private.object())
             }));
         }
         Ok(own)

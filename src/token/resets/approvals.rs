@@ -155,10 +155,11 @@ impl Token {
     pub fn approve_reset(&self, access: Access<'_>, name: &str, requester: Option<&str>) -> Result<()> {
         let officer = Self::require_officer(access, Operation::ManageUsers)?;
         self.update_reset_request(officer, name, Event::ResetApproved, |change, user, threshold| {
-if let Some((expected, request)) = requester.zip(user.request.as_ref())
- && change.user_named(expected)?.is_none_or(|expected| expected.header.id != request.officer) {
- return Err(build_prohibited_error(name, &format!("the request is not from {expected}")));
- }
+            if let Some((expected, request)) = requester.zip(user.request.as_ref())
+                && change.user_named(expected)?.is_none_or(|expected| expected.header.id != request.officer)
+            {
+                return Err(build_prohibited_error(name, &format!("the request is not from {expected}")));
+            }
             if user.role == Role::Officer {
                 return approvals::approve_new_shareholder(change, officer, user, threshold);
             }

@@ -3,7 +3,9 @@
 use super::encoding::UNREADABLE_MARKER;
 use super::legacy_attributes::WRITTEN_TO_VERSIONS_MARKER;
 use super::{RawId, RestrictionStatement, RestrictionTarget, Restrictions, StatementAuthor, WILDCARD_ID};
-use crate::object::attribute::{CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION};
+use crate::object::attribute::{
+    CKA_STRONGROOM_OWNER, CKA_STRONGROOM_RETIRED, CKA_STRONGROOM_SERIES, CKA_STRONGROOM_VERSION,
+};
 use std::collections::BTreeSet;
 
 impl Restrictions {
@@ -28,6 +30,18 @@ impl Restrictions {
                 self.add_statement(writer, subject, &value, markers);
             }
         }
+    }
+
+    /// Remembers whose version is being deleted, because a restore may bring it back.
+    pub fn record_last_owner(&mut self, writer: StatementAuthor, version: RawId, owner: RawId) {
+        self.set_for_version(writer, CKA_STRONGROOM_OWNER, WILDCARD_ID, version, &owner);
+    }
+
+    /// Returns the versions whose recorded last owner is not `user`.
+    pub fn versions_deleted_by_others(&self, user: RawId) -> impl Iterator<Item = RawId> {
+        let is_foreign =
+            move |one: &&RestrictionStatement| one.subject.kind == CKA_STRONGROOM_OWNER && one.value != user;
+        self.statements.iter().filter(is_foreign).map(|one| one.subject.version)
     }
 
     /// Returns whether the key was rotated while its versions had different owners, who then each have an active version.
