@@ -1,13 +1,14 @@
 //! The administration protocol: the command's typed calls and administrative requests, which the service executes.
 //!
 //! Every response must be a well-formed CBOR map, and every report one that the command can read. A request that fails
-//! must not change a record.
+//! must not change a record. After an input that has changed something, a backup of the token must verify and restore.
 
 use crate::fixture::{APPROVERS, PASSWORD, key_approvers};
 use crate::mock_host::{self, Script};
 use crate::requests::Sample;
+use crate::restore_check::assert_restorable;
 use crate::service::{self, Client, RAW_STREAM, key};
-use crate::{frame, join_messages, read_frame};
+use crate::{attribute_calls, frame, join_messages, read_frame};
 use cryptoki_sys::*;
 use std::io::{Read, Write};
 use strongroom_base::codec::{DecodeLimits, Field, Fields, Reader, Writer};
@@ -53,7 +54,7 @@ pub fn run(input: &[u8]) {
     if WITHHELD_ARGUMENTS.iter().any(|name| input.windows(name.len()).any(|part| part == name.as_bytes())) {
         return;
     }
-    service::connect(|client| {
+    service::connect_and_check(assert_restorable, |client| {
         client.stream.write_all(&[ADMIN_PROTOCOL_BYTE]).unwrap();
         if login == RAW_STREAM {
             return client.send_raw(input);
@@ -77,6 +78,9 @@ fn send(client: &mut Client, message: &[u8]) -> Option<()> {
         [ADMINISTER, request @ ..] => {
             let (name, arguments) = request.split_at(request.iter().position(|byte| *byte == b' ')?);
             administer(client, str::from_utf8(name).ok()?, &arguments[1..]).map(drop)
+        }
+        [attribute_calls::MARKER, ..] => {
+            attribute_calls::expand(message).iter().try_for_each(|request| call(client, request).map(drop))
         }
         _ => call(client, message).map(drop),
     }
@@ -172,7 +176,8 @@ fn login_request(role: Role, name: &str) -> Vec<u8> {
     encode(&[("call", &call), ("role", &role), ("name", &name), ("password", &password)])
 }
 
-/// Records the requests that the client sends for each workload, and adds the administrative ones.
+/// Records the requests that the client sends for each workload, and adds the administrative ones and those
+/// for each attribute.
 pub fn seeds() -> Vec<Vec<u8>> {
     let record = |workload: &Workload| {
         let script = mock_host::play(Script::default(), |slot| workload(&Session::connect(slot).unwrap()));
@@ -182,7 +187,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
     conversations.extend(administrative_conversations());
     let logins =
         conversations.iter().flat_map(|messages| [0, 1, 2].map(|login| join_messages(login, messages)));
-    logins.chain([[vec![RAW_STREAM], frame(&open_request()), frame(&conversations[0][0])].concat()]).collect()
+    let attributes = attribute_calls::seeds().into_iter().map(|messages| join_messages(1, &messages));
+    let raw = [vec![RAW_STREAM], frame(&open_request()), frame(&conversations[0][0])].concat();
+    logins.chain(attributes).chain([raw]).collect()
 }
 
 /// Returns each request by itself, and sequences in which one request prepares the next.

@@ -21,7 +21,8 @@ use strongroom_token::{Access, Login, Token};
 
 /// The password of every account.
 pub const PASSWORD: &[u8] = b"password";
-pub const KEY_LABELS: [&str; 7] = ["aes", "generic", "rsa", "rsa-public", "ec", "ec-public", "closed"];
+pub const KEY_LABELS: [&str; 8] =
+    ["aes", "generic", "rsa", "rsa-public", "ec", "ec-public", "closed", "aes-public"];
 pub const APPROVER_NAMES: [&str; 3] = ["anna", "ben", "cleo"];
 
 /// The keys of [`APPROVER_NAMES`]. Any two of them open the key `closed`.
@@ -44,6 +45,19 @@ impl Fixture {
             fs::rename(unfinished, &original).unwrap();
         }
         let fixture = Fixture { original, config: slot_config(&scratch_directory().join("token")) };
+        fixture.reset();
+        fixture
+    }
+
+    /// Makes a change that every reset keeps, but only in this process.
+    pub fn with_change(self, change: fn(&Token)) -> Fixture {
+        let token = Token::new(self.config.clone());
+        change(&token);
+        token.close();
+        let original = scratch_directory().join("original");
+        recreate_directory(&original);
+        fs::rename(self.config.path.parent().unwrap(), &original).unwrap();
+        let fixture = Fixture { original, ..self };
         fixture.reset();
         fixture
     }
@@ -120,6 +134,9 @@ fn create_keys(session: &Session) {
     let aes = template("aes", &[CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY], length());
     let aes = session.generate_key(find(CKM_AES_KEY_GEN), aes).unwrap();
     session.share(aes, vec!["bob".to_owned()]).unwrap();
+    let mut not_private = template("aes-public", &[CKA_ENCRYPT, CKA_DECRYPT], length());
+    not_private.push((CKA_PRIVATE, Value::Bool(false)));
+    session.generate_key(find(CKM_AES_KEY_GEN), not_private).unwrap();
     let generic = template("generic", &[CKA_SIGN, CKA_VERIFY, CKA_DERIVE, CKA_EXTRACTABLE], length());
     session.generate_key(find(CKM_GENERIC_SECRET_KEY_GEN), generic).unwrap();
     let closed = [template("closed", &[CKA_ENCRYPT], length()), key_approvers().to_attributes()].concat();

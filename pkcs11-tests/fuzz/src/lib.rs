@@ -9,6 +9,7 @@
 
 pub mod admin;
 pub mod approvals;
+mod attribute_calls;
 pub mod backup;
 pub mod cluster;
 pub mod command;
@@ -22,6 +23,7 @@ pub mod p11_kit;
 pub mod pkcs12;
 mod requests;
 pub mod responses;
+mod restore_check;
 pub mod sealed;
 mod service;
 pub mod xks;

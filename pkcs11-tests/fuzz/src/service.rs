@@ -3,6 +3,7 @@
 //! Handles differ from one connection to the next, so inputs contain placeholders, which [`Client`] replaces.
 
 use crate::fixture::{Fixture, KEY_LABELS, PASSWORD, access, scratch_directory};
+use crate::restore_check::schedule_backups;
 use crate::split_messages;
 use cryptoki_sys::CKA_LABEL;
 use std::io::{Read, Write};
@@ -17,6 +18,7 @@ use strongroom_model::object::text;
 use strongroom_model::token::Role;
 use strongroom_server::Server;
 use strongroom_server::control::ControlCommand;
+use strongroom_token::Token;
 use strongroom_token::audit::AuditProcess;
 
 /// The placeholder for the session that is open when the input begins.
@@ -45,7 +47,8 @@ struct Service {
 static SERVICE: LazyLock<Service> = LazyLock::new(|| {
     // The token is named after the executable, so that the three targets can run at the same time.
     let executable = std::env::current_exe().unwrap();
-    let fixture = Fixture::new(executable.file_name().unwrap().to_str().unwrap(), |_| {});
+    let fixture =
+        Fixture::new(executable.file_name().unwrap().to_str().unwrap(), |_| {}).with_change(schedule_backups);
     // Nothing listens at this socket. The default would name that of a real service.
     let socket = scratch_directory().join("no-service");
     let service = ServiceConfig { socket, request_mib: 1, memory_mib: Some(64), ..ServiceConfig::default() };
@@ -123,6 +126,11 @@ pub fn digest() -> ([u8; 32], u64) {
 
 /// Runs one connection. Then checks that the token is intact if it was changed, and resets it.
 pub fn connect(converse: impl FnOnce(&mut Client)) {
+    connect_and_check(|_| {}, converse);
+}
+
+/// Like [`connect`], with a further check of a token that was changed.
+pub fn connect_and_check(check: fn(&Token), converse: impl FnOnce(&mut Client)) {
     let Service { fixture, server, initial_digest, connections, .. } = &*SERVICE;
     let (stream, served) = UnixStream::pair().unwrap();
     let thread = std::thread::spawn(|| server.serve_local_client(served));
@@ -135,6 +143,7 @@ pub fn connect(converse: impl FnOnce(&mut Client)) {
     let is_changed = client.needs_reset || digest() != *initial_digest;
     if is_changed || connections.fetch_add(1, Ordering::Relaxed) >= MAX_CONNECTIONS_PER_TOKEN {
         assert_eq!(token.verify(&mut |_, _| {}).unwrap().faults, Vec::<String>::new());
+        check(token);
         server.control(ControlCommand::UndoDrain, &AuditProcess::of(0, 0));
         token.close();
         fixture.reset();
