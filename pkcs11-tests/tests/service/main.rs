@@ -8,6 +8,7 @@ mod admin_hosts;
 mod admin_quorum;
 mod admin_transport;
 mod admin_users;
+mod attribute_values;
 mod batches;
 mod client_lifetime;
 mod command_defaults;
