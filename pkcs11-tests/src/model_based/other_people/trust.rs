@@ -89,7 +89,10 @@ impl Subject for TrustedCopies {
                 DeleteOriginal,
                 restore(rng),
             ];
-            steps.insert(2 + rng.next_below(steps.len() - 1), rng.choose(&choices));
+            let step = rng.choose(&choices);
+            // An earlier deletion would leave no trust to withdraw.
+            let earliest = if step == DeleteOriginal { steps.len() - 1 } else { 2 };
+            steps.insert(earliest + rng.next_below(steps.len() + 1 - earliest), step);
         }
         steps
     }

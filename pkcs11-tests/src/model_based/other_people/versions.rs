@@ -260,7 +260,10 @@ impl DividedKey {
             is_revived && self.changes_by_owners_of(before).any(|(_, change)| change == Change::RetireNow);
         // A retirement writes an end date of its own, which hides the one that the owner has set.
         let was_hidden = |end_date: &String| {
-            let sets_it = |(author, change)| matches!(change, Change::SetValidity(validity) if validity.dates(author)[1] == *end_date);
+            let sets_it = |(author, change)| match change {
+                Change::SetValidity(validity) => validity.dates(author)[1] == *end_date,
+                _ => false,
+            };
             before.retired && (*end_date == saved.end_date || self.changes_by_owners_of(before).any(sets_it))
         };
         self.require_state(invariant, before, |now| {
