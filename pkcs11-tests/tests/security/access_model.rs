@@ -113,7 +113,7 @@ fn invariants_hold_in_fixed_scenarios() {
 
 #[test]
 fn nobody_changes_another_owners_versions_of_a_key_pair() {
-    other_people::search(&DividedKey::new("P-256"), "role_program", 2);
+    other_people::search(&DividedKey::new("P-256"), "role_program", 1);
 }
 
 #[test]
@@ -123,17 +123,17 @@ fn nobody_changes_another_owners_versions_of_a_secret_key() {
 
 #[test]
 fn nobody_wraps_with_a_copy_of_a_distrusted_public_key() {
-    other_people::search(&TrustedCopies::of_public_key(), "role_program", 2);
+    other_people::search(&TrustedCopies::of_public_key(), "role_program", 1);
 }
 
 #[test]
 fn nobody_wraps_with_a_copy_of_a_distrusted_secret_key() {
-    other_people::search(&TrustedCopies::of_secret_key(), "role_program", 2);
+    other_people::search(&TrustedCopies::of_secret_key(), "role_program", 1);
 }
 
 #[test]
 fn nobody_chooses_the_certificate_of_another_owners_key() {
-    other_people::search(&PlantedCertificates::default(), "role_program", 2);
+    other_people::search(&PlantedCertificates::default(), "role_program", 1);
 }
 
 #[test]

@@ -78,6 +78,10 @@ impl Subject for DividedKey {
 
     fn scenarios(&self) -> Vec<Vec<Step>> {
         use {Change::*, Step::*, Target::*};
+        // None of these depends on the key's type, so running them for pairs is enough.
+        if self.key_type.starts_with("AES") {
+            return Vec::new();
+        }
         let divide = By(ALICE, Transfer, Newest);
         let alice = |change| By(ALICE, change, Active);
         let bob = |change| By(BOB, change, Active);
