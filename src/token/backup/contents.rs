@@ -5,6 +5,7 @@ use super::compare::LogComparator;
 use super::decoders::{self, UndecodableRecord};
 use super::key_slots::unlock;
 use super::rows;
+use super::versions::ObjectSelector;
 use crate::Token;
 use crate::approvals::is_registry_record;
 use crate::audit::AuditTip;
@@ -111,7 +112,27 @@ pub fn verify_backup_file(
     secrets: &BackupSecret,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<BackupContents> {
-    read_and_verify_backup(path, secrets, progress, &mut |_, _| Ok(()))
+    let mut contents = read_and_verify_backup(path, secrets, progress, &mut |_, _| Ok(()))?;
+    drop_deleted_keys(&mut contents.unreadable, path, secrets)?;
+    Ok(contents)
+}
+
+/// Restrictions outlive their key. Keeps those of `keys` of which the backup has a version.
+fn drop_deleted_keys(keys: &mut Vec<Id>, path: &Path, secrets: &BackupSecret) -> Result<()> {
+    if keys.is_empty() {
+        return Ok(());
+    }
+    let mut deleted = keys.clone();
+    read_and_verify_backup(path, secrets, &mut |_, _| {}, &mut |read_state, row| {
+        if let ExportedRow::Record(row) = row
+            && row.record.header.kind == RecordKind::Object
+        {
+            deleted.retain(|key| !ObjectSelector::Versions(*key).matches(&read_state.check, row));
+        }
+        Ok(())
+    })?;
+    keys.retain(|key| !deleted.contains(key));
+    Ok(())
 }
 
 /// Reads and verifies an entire backup.
@@ -274,9 +295,10 @@ impl Token {
             Some(Ok(store)) => LogComparator::new(store).ok(),
             _ => None,
         };
-        let contents = read_and_verify_backup(path, secrets, progress, &mut |read_state, row| {
+        let mut contents = read_and_verify_backup(path, secrets, progress, &mut |read_state, row| {
             comparator.as_mut().map_or(Ok(()), |comparator| comparator.process_row(read_state, row))
         })?;
+        drop_deleted_keys(&mut contents.unreadable, path, secrets)?;
         let unusable = || Err("the current token cannot be used".to_owned());
         let restorable_over_current = match (&store, comparator) {
             (None, _) => None,
