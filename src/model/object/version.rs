@@ -85,6 +85,9 @@ pub fn retire(object: &Object) -> Object {
             old.set(usage, Value::Bool(false));
         }
     }
+    if needs_data_usage_when_retired(object) {
+        old.set(CKA_VERIFY, Value::Bool(true));
+    }
     // A retired wrapping key still protects the keys that were wrapped with it. From now on, it may itself be wrapped
     // only by a trusted key.
     if object.class() == CKO_SECRET_KEY && object.flag(CKA_WRAP) && object.flag(CKA_SENSITIVE) {
@@ -96,6 +99,21 @@ pub fn retire(object: &Object) -> Object {
         add_version_suffix(&mut old, number(object));
     }
     old
+}
+
+/// A secret key that has processed data may not begin to derive or unwrap by losing that usage, because its earlier results
+/// and its copies would reveal those keys. CKA_VERIFY keeps the rules in force, and gives less than the lost usage did.
+fn needs_data_usage_when_retired(key: &Object) -> bool {
+    if key.class() != CKO_SECRET_KEY {
+        return false;
+    }
+    let derives = key.flag(CKA_DERIVE) && key.is_hidden();
+    if key.key_type().is_some_and(super::rules::is_without_cipher) {
+        return derives && key.flag(CKA_SIGN);
+    }
+    (derives || key.flag(CKA_UNWRAP))
+        && (key.flag(CKA_SIGN) || key.flag(CKA_ENCRYPT))
+        && !key.flag(CKA_DECRYPT)
 }
 
 /// Like [`retire`], for a rotation that activates the new version at once. A secret key keeps its CKA_ID, because

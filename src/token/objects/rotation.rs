@@ -287,6 +287,11 @@ impl Token {
                     || version::is_retired_key_in_grace_period(other.key.object())
             };
             for other in family.into_iter().filter(|other| other.header.id != old_id && is_usable(other)) {
+                attacks::check_attribute_change(
+                    self.relaxed_rules(),
+                    other.key.object(),
+                    &version::retire(other.key.object()),
+                )?;
                 replaced.extend(self.unretired_public_keys(access, &other.key)?);
                 replaced.push(other);
             }

@@ -83,9 +83,7 @@ fn has_any_usage(object: &impl KeyAttributes, uses: &[AttributeType]) -> bool {
 /// Returns whether any mechanism encrypts or wraps with this key type. This is false for MAC and derivation secrets,
 /// whatever their usage flags say (pkcs11-tool requests every usage for an ECDH result).
 fn has_cipher_mechanisms(object: &impl KeyAttributes) -> bool {
-    !object.key_type().is_some_and(|kind| {
-        matches!(kind, CKK_GENERIC_SECRET | CKK_HKDF) || rules::HMAC_KEY_TYPES.contains(&kind)
-    })
+    !object.key_type().is_some_and(rules::is_without_cipher)
 }
 
 /// Returns whether a secret key may both wrap or unwrap keys and process data (encrypt, decrypt, sign or verify). Such

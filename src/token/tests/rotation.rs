@@ -439,3 +439,24 @@ fn rotation_is_atomic_with_concurrent_changes() {
     }
     assert!(token.verify(&mut |_, _| {}).unwrap().faults.is_empty());
 }
+
+#[test]
+fn retirement_keeps_the_key_rules_for_every_set_of_usages() {
+    let usages = [CKA_ENCRYPT, CKA_DECRYPT, CKA_SIGN, CKA_VERIFY, CKA_WRAP, CKA_UNWRAP, CKA_DERIVE];
+    let mut refused = Vec::new();
+    for key_type in [CKK_AES, CKK_GENERIC_SECRET] {
+        for set in 0..1 << usages.len() {
+            let mut key = make_aes_key("k", true);
+            key.set(CKA_KEY_TYPE, Value::Ulong(key_type));
+            key.set(CKA_SENSITIVE, Value::Bool(true));
+            for (bit, usage) in usages.iter().enumerate() {
+                key.set(*usage, Value::Bool(set >> bit & 1 == 1));
+            }
+            let retired = strongroom_model::object::version::retire(&key);
+            if crate::policy::attacks::check_attribute_change(Default::default(), &key, &retired).is_err() {
+                refused.push(Vec::from_iter(usages.into_iter().filter(|usage| key.flag(*usage))));
+            }
+        }
+    }
+    assert_eq!(refused, [[CKA_WRAP, CKA_DERIVE]], "a rotation refuses these");
+}

@@ -207,6 +207,11 @@ pub fn check_readable(object: &Object, kind: AttributeType) -> Result<()> {
     if rule.has(SECRET_MATERIAL) { material::check_revealable(object) } else { Ok(()) }
 }
 
+/// Returns whether a key type is that of a MAC or derivation secret, with which no mechanism encrypts or wraps.
+pub fn is_without_cipher(key_type: u64) -> bool {
+    matches!(key_type, CKK_GENERIC_SECRET | CKK_HKDF) || HMAC_KEY_TYPES.contains(&key_type)
+}
+
 /// Returns whether an attribute of this object is secret key material, whether or not the key is currently sensitive or
 /// non-extractable.
 pub fn is_key_material(object: &Object, kind: AttributeType) -> bool {
