@@ -64,6 +64,9 @@ const USAGE_KINDS: [&[AttributeType]; 3] =
 /// The smallest block of an HMAC, in bytes. HMAC replaces a longer key with its digest.
 pub const MIN_HMAC_BLOCK_SIZE: u64 = 64;
 
+/// The length of an RSA pre-master secret in TLS 1.2, in bytes.
+const PRE_MASTER_SECRET_LENGTH: u64 = 48;
+
 /// Returns the bit mask of the requirements that a key does not meet, or `None` if it cannot be a parent.
 pub fn unmet_requirements(key: &Key) -> Option<u64> {
     if !matches!(key.class(), CKO_PRIVATE_KEY | CKO_SECRET_KEY) {
@@ -114,11 +117,13 @@ fn has_one_authenticated_mechanism(key: &Key) -> bool {
 
 fn hides(key: &Key, template: AttributeType) -> bool {
     let object = key.object();
-    let fixes_length = matches!(
-        object.get(template),
-        Some(Value::Template(imposed)) if imposed.iter().any(|(kind, _)| *kind == CKA_VALUE_LEN)
-    );
-    fixes_length
+    let Some(Value::Template(imposed)) = object.get(template) else { return false };
+    let Some((_, length)) = imposed.iter().find(|(kind, _)| *kind == CKA_VALUE_LEN) else { return false };
+    // TLS shows whether such a secret begins like a version. Over many related agreements, those bits add up.
+    let may_be_pre_master_secret = template == CKA_DERIVE_TEMPLATE
+        && *length == Value::Ulong(PRE_MASTER_SECRET_LENGTH)
+        && !object.template_fixes(template, CKA_DERIVE, false);
+    !may_be_pre_master_secret
         && object.template_fixes(template, CKA_SENSITIVE, true)
         && object.template_fixes(template, CKA_EXTRACTABLE, false)
 }

@@ -45,16 +45,28 @@ pub(crate) fn check_keys(check: String, token: &Token) -> impl Iterator<Item = F
 
 /// Names each key, however many there are, because each needs a command of its own.
 fn check_transport_keys(check: String, token: &Token) -> Option<Finding> {
-    let keys = token.find_unlimited_transport_keys().ok()?;
+    let (keys, unexamined) =
+        match (token.find_unlimited_transport_keys(), token.count_private_rsa_public_keys()) {
+            (Ok(keys), Ok(unexamined)) => (keys, unexamined),
+            (Err(error), _) | (_, Err(error)) => {
+                return Some(Finding::error(check, error.cause(), "Run `strongroom verify`."));
+            }
+        };
+    if keys.is_empty() {
+        let found = "some RSA pairs are visible only to their owners, who check for transport keys of 0.5.0 or earlier: \
+                     `strongroom key info` shows those with the use unwrap alone, and no allowed mechanisms";
+        return (unexamined > 0).then(|| Finding::none(check, found));
+    }
     let names: Vec<_> = keys.iter().map(|key| format!("{} ({})", key.label, key.id)).collect();
     let found = format!(
         "these look like transport keys of 0.5.0 or earlier, which reveal a wrapped file's key to whoever has the file \
          and the owner's PIN: {}",
         names.join(", ")
     );
-    let next = "The owner imports any file that still waits, and runs `strongroom key delete ID --with-public`. \
-     `strongroom key transport create` makes a safe key.";
-    (!keys.is_empty()).then(|| Finding::warning(check, found, next))
+    let next = "The owner runs `strongroom key info ID`. If the key only unwraps, lists no allowed mechanisms, and is no \
+     program's own, they import any file that still waits, and run `strongroom key delete ID --with-public` for all these \
+     IDs. `strongroom key transport create` makes a safe key.";
+    Some(Finding::warning(check, found, next))
 }
 
 /// Warns about key versions that have been pending for more than a week, because their rotation was probably forgotten.

@@ -16,6 +16,7 @@ pub fn allowed_mechanisms() -> AttributeEntry {
 /// A program's own pair can look the same, so this may only lead to a warning.
 pub fn resembles_unlimited_key(public: &Object) -> bool {
     public.flag(CKA_LOCAL)
+        && (3072..=4096).contains(&(public.bytes(CKA_MODULUS).len() * 8))
         && !public.flag(CKA_ENCRYPT)
         && !public.flag(CKA_VERIFY)
         && public.get(CKA_ALLOWED_MECHANISMS).is_none()

@@ -32,7 +32,7 @@ impl Token {
         ];
         let mut found = Vec::new();
         for handle in self.find(anonymous, &wanted)? {
-            let (_, public) = self.resolve_handle(anonymous, handle)?;
+            let (_, public) = self.resolve_to_describe(anonymous, handle)?;
             let public = public.object();
             if !transport::resembles_unlimited_key(public) {
                 continue;
@@ -49,5 +49,14 @@ impl Token {
         found.sort();
         found.dedup();
         Ok(found)
+    }
+
+    /// Counts the RSA public keys with CKA_PRIVATE, which [`Token::find_unlimited_transport_keys`] cannot examine.
+    pub fn count_private_rsa_public_keys(&self) -> Result<usize> {
+        let store = self.refresh_and_get_store()?;
+        let mut scopes = list_scopes_with_private_keys(&store)?;
+        scopes.retain(|scope| *scope != Id::NONE);
+        let wanted = vec![(CKA_CLASS, Value::Ulong(CKO_PUBLIC_KEY)), (CKA_KEY_TYPE, Value::Ulong(CKK_RSA))];
+        Ok(store.find_ids(RecordKind::Object, &scopes, &search::search_terms_for_template(&wanted))?.len())
     }
 }

@@ -85,6 +85,14 @@ fn key_info_checks_the_recipes_of_private_keys() {
     assert_needs(ec(&[yes(CKA_DERIVE), hiding(CKA_DERIVE_TEMPLATE)]), "");
     let any_length = imposing(CKA_DERIVE_TEMPLATE, vec![yes(CKA_SENSITIVE), no(CKA_EXTRACTABLE)]);
     assert_needs(ec(&[yes(CKA_DERIVE), any_length]), "fixes its length");
+    let of_48_bytes = |derive| {
+        imposing(
+            CKA_DERIVE_TEMPLATE,
+            vec![yes(CKA_SENSITIVE), no(CKA_EXTRACTABLE), number(CKA_VALUE_LEN, 48), derive],
+        )
+    };
+    assert_needs(ec(&[yes(CKA_DERIVE), of_48_bytes(yes(CKA_DERIVE))]), "hides the secret");
+    assert_needs(ec(&[yes(CKA_DERIVE), of_48_bytes(no(CKA_DERIVE))]), "");
     assert_eq!(ec(&[no(CKA_DERIVE)]), None);
     let edwards = bytes(CKA_EC_PARAMS, ED25519);
     assert_eq!(program.recipe_needs(CKM_EC_EDWARDS_KEY_PAIR_GEN, edwards, &[yes(CKA_DERIVE)]), None);

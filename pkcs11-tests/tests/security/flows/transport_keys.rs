@@ -109,4 +109,7 @@ fn doctor_names_each_earlier_transport_key_until_its_advice_is_followed() {
         run(&["key", "delete", id, "--with-public", "--yes"]);
     }
     assert_eq!(doctor_on_transport_keys(), "");
+
+    program.generate_unwrapping_pair("private", &[&dates[..], &[yes(CKA_PRIVATE)]].concat());
+    assert!(doctor_on_transport_keys().contains("visible only to their owners"));
 }
