@@ -103,7 +103,7 @@ fn an_officer_frees_the_keys_beside_a_damaged_record() {
     local.run_expecting_failure(&words(sign));
     assert_contains(&local.run_expecting_failure(&["verify"]), "emergency destroy-key");
     let restore = format!("backup restore backup --only-key {id}");
-    for line in [&discard, sign, &restore, "verify", "crypto verify k --data text --signature-file signature"]
+    for line in [&discard, sign, &restore, "verify", "crypto verify k --data text --signature-path signature"]
     {
         run(line);
     }

@@ -67,8 +67,8 @@ fn a_name_means_the_callers_own_key() {
         token.other(handover);
         token.owner("key create k");
         token.owner("crypto sign k --data text --out genuine");
-        token.owner("crypto verify k --data text --signature-file genuine");
-        token.refusal("crypto verify k --data text --signature-file forged");
+        token.owner("crypto verify k --data text --signature-path genuine");
+        token.refusal("crypto verify k --data text --signature-path forged");
         token.owner("key suspend k");
         let info = token.info("k");
         assert!(
@@ -88,8 +88,8 @@ fn a_label_does_not_take_over_an_id() {
         token.other(&format!("key create {name} --share-with user"));
         assert_eq!(token.info(name)["label"], "mine");
         token.owner(&format!("crypto sign {name} --data text --out signature"));
-        token.owner("crypto verify mine --data text --signature-file signature");
-        token.owner(&format!("crypto verify {name} --data text --signature-file signature"));
+        token.owner("crypto verify mine --data text --signature-path signature");
+        token.owner(&format!("crypto verify {name} --data text --signature-path signature"));
     }
 }
 
@@ -100,7 +100,7 @@ fn another_users_public_key_does_not_stand_in_for_a_missing_one() {
     token.owner("key delete k --class public --yes");
     token.other("key create k --type RSA-2048");
     token.other("crypto sign k --data text --out forged");
-    for line in ["crypto encrypt k --data text", "crypto verify k --data text --signature-file forged"] {
+    for line in ["crypto encrypt k --data text", "crypto verify k --data text --signature-path forged"] {
         assert_contains(&token.refusal(line), "has no public key");
     }
 }
@@ -109,7 +109,7 @@ fn another_users_public_key_does_not_stand_in_for_a_missing_one() {
 fn a_transferred_key_counts_as_existing_only_once_it_is_adopted() {
     let token = Token::new();
     token.openssl("rand -out secret 32");
-    let import = "key import secret secret --key-type-class aes --label k --skip-existing";
+    let import = "key import secret secret --key-type aes --label k --skip-existing";
     token.other(import);
     token.other("key transfer k --to user");
     token.local.run(&words("user delete mal --yes"));

@@ -64,6 +64,9 @@ fn an_opening_ends_with_its_approver_its_requester_or_its_client() {
     office.approvers.open_key(&client, TWO, &["root"]);
     office.local.run(&words("approver remove dave"));
     client.run(&sign);
+    let config = std::fs::read_to_string(&office.local.config).expect("the configuration");
+    std::fs::write(&office.local.config, format!("{config}\n[service]\nsocket = {:?}\n", host.socket()))
+        .expect("a socket");
     assert_contains(&combined_output(&office.local.command(&["doctor"]).run()), "is open for");
     office.local.run(&words("client revoke desk"));
     pkcs11_tests::wait::wait_until("the third opening's end", || {
