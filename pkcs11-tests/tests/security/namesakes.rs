@@ -112,7 +112,7 @@ fn a_transferred_key_counts_as_existing_only_once_it_is_adopted() {
     let import = "key import secret secret --key-type aes --label k --skip-existing";
     token.other(import);
     token.other("key transfer k --to user");
-    token.local.run(&words("user delete mal --yes"));
+    token.local.run(&words("user delete mal"));
     let lines = [import, "key create k --type AES-256 --skip-existing"];
     for line in lines {
         assert_contains(&token.refusal(line), "key transfer k --to user");

@@ -415,8 +415,8 @@ pub(crate) fn format_notice_lines(notices: &RestoreNotices) -> Vec<String> {
     }
     for name in unlocked {
         lines.push(format!(
-            "Warning: the officer {name} was locked after the backup, and has the password of that time again, because \
-             no other officer could log in. It may have been stolen: change it now."
+            "Warning: {name} was locked after the backup, and can log in with the password of that time again. It may \
+             have been stolen: change it now."
         ));
     }
     lines.extend(unreadable.iter().map(strongroom_token::describe_unreadable_restrictions));

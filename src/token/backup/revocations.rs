@@ -117,11 +117,13 @@ pub(super) fn relock_users(change: &mut WriteTransaction<'_>, locked: &[User]) -
     }
 }
 
-/// The users whom an officer locked after the backup was made, and has not unlocked with the backup's password. A
+/// The users whom an officer locked after the backup was made, and never explicitly unlocked. A
 /// restore brings back the password that the officer wanted to block. So these users must be locked again, even if a
 /// password reset or a deletion has ended the lock since.
 pub(super) struct UsersLockedSinceBackup {
     users: BTreeSet<Id>,
+    /// Those who were unlocked since, perhaps with another password than the backup's.
+    doubtful: BTreeSet<Id>,
     /// The officers who could log in before the restore. One whom it brings back may have been deleted for a reason.
     present_officers: BTreeSet<Id>,
 }
@@ -129,11 +131,12 @@ pub(super) struct UsersLockedSinceBackup {
 impl UsersLockedSinceBackup {
     pub(super) fn read(store: &impl ReadRecords, backup: &BackupContents) -> Result<UsersLockedSinceBackup> {
         let mut users = BTreeSet::new();
+        let mut doubtful = BTreeSet::new();
         for (id, then) in &backup.accounts {
             let mark = Mark::Lock(*id);
             let present = store.salvage_user(*id);
-            // `user unlock` vouches for the present password, and not for an earlier one.
-            if !mark.is_on(store)? && present.as_ref().is_none_or(|now| now.kdf_params == then.kdf_params) {
+            let is_on = mark.is_on(store)?;
+            if !is_on && present.as_ref().is_some_and(|now| now.kdf_params == then.kdf_params) {
                 continue;
             }
             // The marks alone do not decide: a migrated one is younger than its lock, and a backup may have another history.
@@ -146,18 +149,20 @@ impl UsersLockedSinceBackup {
                 Some(now) => marks_differ && now.kdf_params != then.kdf_params,
                 None => marks_differ,
             };
-            users.extend(is_newer.then_some(*id));
+            let group = if is_on { &mut users } else { &mut doubtful };
+            group.extend(is_newer.then_some(*id));
         }
         let officers =
             store.salvage_users()?.filter(|user| user.role == Role::Officer && !user.is_locked_by_officer());
         Ok(UsersLockedSinceBackup {
             users,
+            doubtful,
             present_officers: officers.map(|officer| officer.header.id).collect(),
         })
     }
 
     /// Relocks the users for which `is_restored` is true. If that would leave no officer to log in, their officers stay
-    /// unlocked, and their names are returned.
+    /// unlocked, and their names are returned, with those of the doubtful users.
     pub(crate) fn apply(
         &self,
         change: &mut WriteTransaction<'_>,
@@ -169,11 +174,11 @@ impl UsersLockedSinceBackup {
             .salvage_users()?
             .any(|user| self.present_officers.contains(&user.header.id) && remains(&user));
         let mut unlocked = Vec::new();
-        for id in self.users.iter().copied().filter(is_affected) {
+        for id in self.users.union(&self.doubtful).copied().filter(|id| is_restored(*id)) {
             let Some(mut user) = change.user(id)?.filter(|user| !user.is_locked_by_officer()) else {
                 continue;
             };
-            if user.role == Role::Officer && !has_other_officer {
+            if self.doubtful.contains(&id) || user.role == Role::Officer && !has_other_officer {
                 unlocked.push(user.name);
             } else {
                 user.lock_by_officer();

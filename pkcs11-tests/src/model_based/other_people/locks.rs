@@ -45,6 +45,8 @@ pub struct LockedAccounts {
     stolen: BTreeSet<(User, usize)>,
     /// The accounts that were ever locked, which a restore may lock again as a precaution.
     suspected: BTreeSet<User>,
+    /// The accounts whose last lock ended with `user unlock`. As in every release, a restore does not lock them again.
+    cleared: BTreeSet<User>,
 }
 
 impl Subject for LockedAccounts {
@@ -161,11 +163,13 @@ impl LockedAccounts {
                 account.is_locked = true;
                 self.stolen.insert((user, account.password));
                 self.suspected.insert(user);
+                self.cleared.remove(user);
                 Some("lock")
             }
             Step::Unlock(_) if account.is_locked => {
                 account.is_locked = false;
                 self.stolen.remove(&(user, account.password));
+                self.cleared.insert(user);
                 Some("unlock")
             }
             Step::SetPassword(_) => {
@@ -196,7 +200,7 @@ impl LockedAccounts {
 
     fn check_restore(&mut self, trial: &mut Trial<'_>, scope: Scope, output: &str) -> CheckResult {
         let before = self.clone();
-        let is_warned_of = |user: User| output.contains(&format!("Warning: the officer {user} "));
+        let is_warned_of = |user: User| output.contains(&format!("Warning: {user} was locked"));
         self.accounts.retain(|user, _| !scope.includes(user));
         for user in ACCOUNTS {
             match before.in_backup.get(user).filter(|_| scope.includes(user)) {
@@ -211,7 +215,7 @@ impl LockedAccounts {
         });
         for (user, account) in self.accounts.iter().filter(|(user, _)| scope.includes(user)) {
             let was_locked = before.accounts.get(user).is_some_and(|account| account.is_locked);
-            let is_excused = is_warned_of(user) && !has_safe_officer;
+            let is_excused = is_warned_of(user) && (!has_safe_officer || self.cleared.contains(user));
             let must_be_locked = was_locked || self.stolen.contains(&(user, account.password)) && !is_excused;
             Invariant::LockHolds.require(account.is_locked || !must_be_locked, || {
                 format!("{user} logs in with a password that was locked")
