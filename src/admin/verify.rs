@@ -23,7 +23,7 @@ impl Execute<VerifyToken> for Host<'_> {
         }
         let failure = failure!("The token's file was altered or damaged: {sentence}.").hint(
             "restore the token from a backup; the items listed above are unavailable, and a few others may be. \
-             If only single objects were altered, and by accident, `strongroom emergency destroy-key ID` frees the others.",
+             If only single objects were altered, and by accident, `strongroom emergency destroy-key ID --damaged` frees the others.",
         );
         let listed = report.faults.iter().take(MAX_LISTED_FAULTS).map(|fault| format!("FAULT  {fault}"));
         let rest = (faults > MAX_LISTED_FAULTS).then(|| format!("and {} more", faults - MAX_LISTED_FAULTS));

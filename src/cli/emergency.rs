@@ -3,7 +3,7 @@
 
 use crate::context::{Context, Run};
 use crate::identity::read_officer_credential;
-use crate::output::{CommandResult, Failure, failure, usage};
+use crate::output::{CommandResult, Failure, Output, failure, usage};
 use crate::prompt;
 use serde_json::json;
 use strongroom_base::error::{Error, printable};
@@ -30,6 +30,9 @@ enum Remedy {
         /// The key's ID, as `key info` or `doctor` shows it.
         #[arg(value_parser = parse_id)]
         id: Id,
+        /// Remove only this host's record of the object, and only if `verify` reports it as altered.
+        #[arg(long)]
+        damaged: bool,
     },
     /// Let one version of a closed key accept its removed approvers again, until `key set-approvers`.
     Readmit {
@@ -60,19 +63,8 @@ impl Run for Emergency {
                 let done = "The quorum is off. Remove the approvers that you do not trust, and set it again.";
                 (token.force_quorum_off(officer.access()), "quorum-off", done.to_owned())
             }
-            Remedy::DestroyKey { id } if token.has_damaged_object(id)? => {
-                let officer = context.log_in_officer(false)?;
-                let effect = "This removes a damaged record from this host. If somebody has edited the file, that can bring \
-                              back keys that were suspended, unshared or deleted.";
-                self.confirm(effect, "its ID", &id.to_string())?;
-                let next = match token.member_id()? {
-                    Some(_) => "`strongroom cluster resync`".to_owned(),
-                    None => format!("`strongroom backup restore FILE --only-key {id}`"),
-                };
-                let done = format!("Removed the damaged record {id}. To get its object back, run {next}.");
-                (token.discard_damaged_object(officer.access(), id), "destroy-key", done)
-            }
-            Remedy::DestroyKey { id } => {
+            Remedy::DestroyKey { id, damaged: true } => return self.remove_damaged_record(context, id),
+            Remedy::DestroyKey { id, damaged: false } => {
                 let officer = context.log_in_officer(false)?;
                 let effect = format!("This destroys a closed key of {} for good.", find_owner(token, id)?);
                 self.confirm(&effect, "its ID", &id.to_string())?;
@@ -120,6 +112,29 @@ fn find_owner(token: &Token, id: Id) -> Result<String, Failure> {
 }
 
 impl Emergency {
+    /// This concerns no other host, so it waits for no confirmation.
+    fn remove_damaged_record(&self, context: &mut Context, id: Id) -> CommandResult {
+        let token = context.require_ready_token()?;
+        let officer = context.log_in_officer(false)?;
+        let effect = "This removes a damaged record from this host. If somebody has edited the file, that can bring back \
+                      keys that were suspended, unshared or deleted.";
+        self.confirm(effect, "its ID", &id.to_string())?;
+        match token.discard_damaged_object(officer.access(), id) {
+            Ok(()) | Err(Error::Pending) => {}
+            Err(Error::ArgumentsBad | Error::DeviceError) => {
+                return Err(failure!("{id} is not a damaged record that can be removed by itself; nothing was changed.")
+                    .hint("if `strongroom verify` names it, restore the whole token, or replace this host of the cluster."));
+            }
+            Err(other) => return Err(other.into()),
+        }
+        let next = match token.member_id()? {
+            Some(_) => "`strongroom cluster resync`".to_owned(),
+            None => format!("`strongroom backup restore FILE --only-version {id}`"),
+        };
+        let done = format!("Removed the damaged record {id}. To get its object back, run {next}.");
+        Ok(Output::message(done, json!({ "act": "destroy-key" })))
+    }
+
     /// Fails unless the officer types `expected`, which `what` names.
     fn confirm(&self, effect: &str, what: &str, expected: &str) -> Result<(), Failure> {
         let expected = printable(expected.trim());

@@ -59,7 +59,7 @@ impl Token {
 
     /// Returns whether a user's or a public object has this id, and is damaged. Restrictions and the other records that
     /// take a right away do not count: dropping one would give it back.
-    pub fn has_damaged_object(&self, id: Id) -> Result<bool> {
+    fn has_damaged_object(&self, id: Id) -> Result<bool> {
         let store = self.store()?;
         let Some(header) = store.find_damaged_object(id)? else { return Ok(false) };
         Ok(!is_restrictions_record(id) && list_index_scopes(&*store)?.contains(&header.owner))
@@ -68,7 +68,9 @@ impl Token {
     /// Removes such an object from this host, so that the keys in its bucket work again. Requires an officer.
     pub fn discard_damaged_object(&self, access: Access<'_>, id: Id) -> Result<()> {
         if !self.has_damaged_object(id)? {
-            return Err(Error::ArgumentsBad.because(format_args!("there is no damaged object {id}")));
+            return Err(
+                Error::ArgumentsBad.because(format_args!("{id} is intact, absent, or no user's object"))
+            );
         }
         self.write_remedy_as_officer("destroy-key", access, |change| {
             change.discard_damaged_object(id)?;

@@ -94,7 +94,7 @@ fn an_officer_frees_the_keys_beside_a_damaged_record() {
     // The halves of a pair share a bucket.
     let public = local.run_for_json(&words("key info k --class public"));
     let id = public["id"].as_str().unwrap();
-    let discard = format!("emergency destroy-key {id} --confirm {id}");
+    let discard = format!("emergency destroy-key {id} --damaged --confirm {id}");
     assert_contains(&local.run_expecting_failure(&words(&discard)), "nothing was changed");
     let file = Connection::open(local.path("token.db")).unwrap();
     assert_eq!(file.execute("UPDATE records SET body = x'00' WHERE id = unhex(?, '-')", [id]), Ok(1));
@@ -102,7 +102,7 @@ fn an_officer_frees_the_keys_beside_a_damaged_record() {
     let sign = "crypto sign k --data text --out signature";
     local.run_expecting_failure(&words(sign));
     assert_contains(&local.run_expecting_failure(&["verify"]), "emergency destroy-key");
-    let restore = format!("backup restore backup --only-key {id}");
+    let restore = format!("backup restore backup --only-version {id}");
     for line in [&discard, sign, &restore, "verify", "crypto verify k --data text --signature-path signature"]
     {
         run(line);

@@ -107,7 +107,7 @@ impl Execute<VerifyCluster> for Host<'_> {
             false => {
                 "`strongroom cluster status` shows whether this host is in sync; `strongroom cluster resync` \
                  reads all records again and sends those that etcd lacks. If this host has the correct data, run \
-                 the resync on the other members too."
+                 the resync on the other members too. If a record is damaged, follow `strongroom verify` first."
             }
         };
         let shown = Output::rows_with_table("findings", Vec::<()>::new(), findings).render_text();
