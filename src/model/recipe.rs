@@ -42,7 +42,7 @@ impl RecipeRequirement {
             RecipeRequirement::UnwrapAlone => "no usage besides CKA_UNWRAP",
             RecipeRequirement::OneMechanism => "one authenticated mechanism in CKA_ALLOWED_MECHANISMS",
             RecipeRequirement::DeriveTemplateHides => {
-                "a CKA_DERIVE_TEMPLATE that hides the secret and fixes its length"
+                "a CKA_DERIVE_TEMPLATE that hides the secret and fixes its length (at 48 bytes, without CKA_DERIVE)"
             }
             RecipeRequirement::DecapsulateTemplateHides => {
                 "a CKA_DECAPSULATE_TEMPLATE that hides the secret and fixes its length"
