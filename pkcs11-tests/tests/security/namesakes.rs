@@ -201,6 +201,11 @@ fn the_giver_of_a_key_does_not_supply_its_next_version() {
 
 #[test]
 fn the_owner_of_another_version_does_not_resume_a_deleted_one() {
+    assert_stays_suspended_after("key delete k --yes --user user");
+    assert_stays_suspended_after("user delete user --destroy-objects");
+}
+
+fn assert_stays_suspended_after(deletion: &str) {
     let token = Token::new();
     let back_up = |line: &str| {
         token
@@ -214,7 +219,7 @@ fn the_owner_of_another_version_does_not_resume_a_deleted_one() {
     }
     back_up("backup create --out backup");
     token.owner("key suspend k");
-    token.owner("key delete k --yes");
+    token.local.run(&words(deletion));
     token.other("key suspend k.next");
     token.other("key resume k.next");
     back_up("backup restore backup --force");

@@ -126,7 +126,7 @@ impl Renewal {
         plan.inherited_label = labels.first().map(|label| strip_validity_suffix(label).to_owned());
         // Another user's copy of the renewal does not replace the importer's certificate.
         if let Some(copy) = plan.stored_copy
-            && !select_own(session, &plan.replaced)?.is_empty()
+            && !select_own(session, &[&plan.replaced[..], &plan.kept].concat())?.is_empty()
             && !is_own(session, copy)?
         {
             plan.stored_copy = None;
@@ -138,9 +138,9 @@ impl Renewal {
         Ok(plan)
     }
 
-    /// Returns whether the importer must store the certificate, whoever else has, to replace one of their own.
+    /// Returns whether the importer must store the certificate, whoever else has, because their own come first.
     pub(super) fn needs_own_copy(&self) -> bool {
-        self.stored_copy.is_none() && !self.replaced.is_empty()
+        self.stored_copy.is_none() && !(self.replaced.is_empty() && self.kept.is_empty())
     }
 
     /// Returns whether the imported certificate is already stored with a not-yet-valid label suffix, and has since

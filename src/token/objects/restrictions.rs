@@ -160,33 +160,53 @@ pub(crate) fn update_for_owner(
 ) -> Result<()> {
     let object = found.key.object();
     let Some(series) = first_version_id(object, found.header.id) else { return Ok(()) };
-    let foreign = find_foreign_versions(change, found, series)?;
-    update_except(change, series, &foreign, edit)
+    let owner = owner_of(found);
+    let DividedKey { own, foreign } = DividedKey::load(change, found, series)?.unwrap_or_default();
+    update_except(change, series, &foreign, |restrictions, author| {
+        own.iter().for_each(|version| restrictions.record_last_owner(author, version.0, owner.0));
+        edit(restrictions, author);
+    })
 }
 
-/// Returns the versions of `found`'s key that another user owns, or has deleted.
-fn find_foreign_versions(
-    change: &WriteTransaction<'_>,
-    found: &DecryptedObject,
-    series: Id,
-) -> Result<Vec<Id>> {
-    let restrictions = load_for_series(change, series)?.unwrap_or_default();
-    // A first version from a backup may lack the attribute.
-    if found.key.object().bytes(CKA_STRONGROOM_SERIES).is_empty() && !restrictions.was_rotated() {
-        return Ok(Vec::new());
+/// The versions of a key that has, or has had, several owners at once.
+#[derive(Default)]
+struct DividedKey {
+    own: Vec<Id>,
+    /// It includes the deleted versions whose last owner is known.
+    foreign: Vec<Id>,
+}
+
+impl DividedKey {
+    /// Sorts the versions from the point of view of `found`'s owner. Returns `None` if nobody else is involved.
+    fn load(
+        change: &WriteTransaction<'_>,
+        found: &DecryptedObject,
+        series: Id,
+    ) -> Result<Option<DividedKey>> {
+        let restrictions = load_for_series(change, series)?.unwrap_or_default();
+        // A first version from a backup may lack the attribute.
+        if found.key.object().bytes(CKA_STRONGROOM_SERIES).is_empty() && !restrictions.was_rotated() {
+            return Ok(None);
+        }
+        let owner = owner_of(found);
+        let mut own = Vec::new();
+        let mut foreign: Vec<Id> = restrictions.versions_of_others(owner.0).map(Id).collect();
+        for header in load_version_headers(change, &list_index_scopes(change)?, series)? {
+            let group = if find_owner(change, &header) == Some(owner) { &mut own } else { &mut foreign };
+            group.push(header.id);
+        }
+        if foreign.is_empty() {
+            return Ok(None);
+        }
+        foreign.retain(|version| !own.contains(version));
+        Ok(Some(DividedKey { own, foreign }))
     }
-    let owner = owner_of(found);
-    let headers = load_version_headers(change, &list_index_scopes(change)?, series)?;
-    let existing =
-        headers.iter().filter(|header| find_owner(change, header) != Some(owner)).map(|header| header.id);
-    let deleted = restrictions.versions_deleted_by_others(owner.0).map(Id);
-    Ok(existing.chain(deleted.filter(|id| headers.iter().all(|header| header.id != *id))).collect())
 }
 
 /// Keeps the owners of a key's other versions from deciding about `found` while it is deleted.
 pub(super) fn prepare_deletion(change: &mut WriteTransaction<'_>, found: &DecryptedObject) -> Result<()> {
     let Some(series) = first_version_id(found.key.object(), found.header.id) else { return Ok(()) };
-    if find_foreign_versions(change, found, series)?.is_empty() {
+    if DividedKey::load(change, found, series)?.is_none() {
         return Ok(());
     }
     update(change, series, |restrictions, author| {

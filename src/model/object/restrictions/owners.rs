@@ -32,13 +32,16 @@ impl Restrictions {
         }
     }
 
-    /// Remembers whose version is being deleted, because a restore may bring it back.
+    /// Remembers whose a version is, for the time in which it is deleted: a restore may bring it back.
     pub fn record_last_owner(&mut self, writer: StatementAuthor, version: RawId, owner: RawId) {
-        self.set_for_version(writer, CKA_STRONGROOM_OWNER, WILDCARD_ID, version, &owner);
+        let subject = RestrictionTarget { kind: CKA_STRONGROOM_OWNER, user: WILDCARD_ID, version };
+        if !self.statements_for(subject).map(|one| &one.value[..]).eq([&owner[..]]) {
+            self.set_for_version(writer, CKA_STRONGROOM_OWNER, WILDCARD_ID, version, &owner);
+        }
     }
 
     /// Returns the versions whose recorded last owner is not `user`.
-    pub fn versions_deleted_by_others(&self, user: RawId) -> impl Iterator<Item = RawId> {
+    pub fn versions_of_others(&self, user: RawId) -> impl Iterator<Item = RawId> {
         let is_foreign =
             move |one: &&RestrictionStatement| one.subject.kind == CKA_STRONGROOM_OWNER && one.value != user;
         self.statements.iter().filter(is_foreign).map(|one| one.subject.version)
