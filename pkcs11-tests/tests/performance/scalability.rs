@@ -13,7 +13,7 @@ use pkcs11_tests::cli::{self, RunCommand};
 use pkcs11_tests::keys::{Attribute, bytes, number, template, yes};
 use pkcs11_tests::role;
 use pkcs11_tests::service::Service;
-use pkcs11_tests::targets::{PerformanceTargets, Target, milliseconds};
+use pkcs11_tests::targets::{PerformanceTargets, Target, milliseconds, thread_cpu_time};
 use pkcs11_tests::{Module, PIN, Profile, RW, SO_PIN, call, cheap_config, module_profile, tool_path};
 use std::collections::HashSet;
 use std::io::Read;
@@ -293,6 +293,26 @@ fn listings_and_searches_scale_linearly() {
     }
 }
 
+/// Returns the mean CPU time of the first C_EncryptInit with a key that a search has found. That call authenticates the
+/// key's bucket, so the sample is small enough for most of its keys to have a bucket of their own.
+fn measure_first_use(module: &Module, config: &Path, keys: usize) -> Duration {
+    const SAMPLE_SIZE: u32 = 200;
+    module.initialize(config).expect("C_Initialize");
+    module.user();
+    let mut total = Duration::ZERO;
+    for sample in 0..SAMPLE_SIZE {
+        let session = module.session(RW).expect("session");
+        let label = format!("key-{}", keys * sample as usize / SAMPLE_SIZE as usize);
+        let key = module.find(session, &[bytes(CKA_LABEL, label.as_bytes())]).expect("a search")[0];
+        let mut ecb = CK_MECHANISM { mechanism: CKM_AES_ECB, pParameter: null_mut(), ulParameterLen: 0 };
+        let start = thread_cpu_time();
+        assert_eq!(call!(module, C_EncryptInit, session, &mut ecb, key), CKR_OK);
+        total += thread_cpu_time() - start;
+    }
+    assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
+    total / SAMPLE_SIZE
+}
+
 #[test]
 #[ignore = "makes a very large token: ci/bench search"]
 fn searches_of_a_very_large_token_at_a_service() {
@@ -306,6 +326,7 @@ fn searches_of_a_very_large_token_at_a_service() {
     generate_keys(&module, 0..keys);
     println!("created {keys} keys in {:?}", start.elapsed());
     assert_eq!(call!(module, C_Finalize, null_mut()), CKR_OK);
+    println!("processor time of a key's first use: {:?}", measure_first_use(&module, &config, keys));
     let [searches, list] = measure_through_service(&module, &config, keys);
     println!("processor time of the service: {searches:?} for both large searches, {list:?} for key list");
 }
