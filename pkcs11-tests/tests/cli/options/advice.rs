@@ -13,10 +13,11 @@ use std::sync::LazyLock;
 const PARSED_MARKER: &str = "The configuration can only be selected when interactive mode starts";
 
 /// Valid sample values for placeholders such as `DATE` in suggested command lines.
-const PLACEHOLDER_VALUES: [(&str, &str); 6] = [
+const PLACEHOLDER_VALUES: [(&str, &str); 7] = [
     ("ADDRESS", "127.0.0.1:1"),
     ("DATE", "2030-01-01"),
     ("TIME", "1h"),
+    ("ID", "00000000-0000-0000-0000-000000000001"),
     ("NUMBER", "1"),
     ("N", "1"),
     ("CO|CU", "CO"),
