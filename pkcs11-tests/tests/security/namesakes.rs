@@ -44,6 +44,14 @@ impl Token {
         self.local.run_for_json(&words(&format!("key info {key} --user user")))
     }
 
+    #[track_caller]
+    fn with_passphrase(&self, line: &str) {
+        self.local
+            .command(&words(line))
+            .env("STRONGROOM_BACKUP_PASSPHRASE", "a-long-passphrase")
+            .expect_success();
+    }
+
     fn openssl(&self, line: &str) {
         Command::new("openssl").args(words(line)).current_dir(self.directory.path()).expect_success();
     }
@@ -207,21 +215,31 @@ fn the_owner_of_another_version_does_not_resume_a_deleted_one() {
 
 fn assert_stays_suspended_after(deletion: &str) {
     let token = Token::new();
-    let back_up = |line: &str| {
-        token
-            .local
-            .command(&words(line))
-            .env("STRONGROOM_BACKUP_PASSPHRASE", "a-long-passphrase")
-            .expect_success()
-    };
     for line in ["key create k", "key rotate k", "key transfer k.next --to mal"] {
         token.owner(line);
     }
-    back_up("backup create --out backup");
+    token.with_passphrase("backup create --out backup");
     token.owner("key suspend k");
     token.local.run(&words(deletion));
     token.other("key suspend k.next");
     token.other("key resume k.next");
-    back_up("backup restore backup --force");
+    token.with_passphrase("backup restore backup --force");
+    assert_eq!(token.info("k")["state"], "suspended");
+}
+
+#[test]
+fn the_giver_of_a_version_does_not_resume_it_while_it_is_deleted() {
+    let token = Token::new();
+    token.local.run(&words("user create third"));
+    for line in ["key create k", "key rotate k --retire-now", "key rotate k", "key transfer k.v1 --to third"]
+    {
+        token.other(line);
+    }
+    token.other("key suspend k");
+    token.other("key transfer k --only --to user");
+    token.with_passphrase("backup create --out backup");
+    token.local.run(&words("user delete user --destroy-objects"));
+    token.other("key resume k.next");
+    token.with_passphrase("backup restore backup --force");
     assert_eq!(token.info("k")["state"], "suspended");
 }

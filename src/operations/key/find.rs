@@ -91,7 +91,8 @@ fn find_by_other_name(session: &Session, name: &str, classes: &[u64]) -> Result<
     Ok(found)
 }
 
-/// Like [`find_by_id_or_label`]. If there is no such object, tries the other names that `key list` shows.
+/// Like [`find_by_id_or_label`]. If there is no such object, tries the other names that `key list` shows. Labels that
+/// only print as `name` come last, because another user could hide a CKA_ID with one.
 pub fn find_namesakes(session: &Session, name: &str, classes: &[u64]) -> Result<NameMatches, Failure> {
     let mut found = find_by_id_or_label(session, name, classes)?;
     if found.objects.is_empty() {

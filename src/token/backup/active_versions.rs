@@ -54,10 +54,7 @@ impl KeyRotationState {
         // A statement exempts only the versions that existed when it was made.
         let oldest = own.keys().min_by_key(|id| (!self.versions.contains_key(id), number(**id)));
         part.active = oldest.map(|id| {
-            self.restrictions
-                .seen_from(id.0)
-                .active()
-                .unwrap_or(ActiveVersion { number: number(*id), id: id.0 })
+            self.restrictions.active_for(id.0).unwrap_or(ActiveVersion { number: number(*id), id: id.0 })
         });
         part
     }
@@ -386,7 +383,7 @@ impl RotationStateComparison<'_> {
                 .iter()
                 .map(|id| id.0)
                 .chain(active.map(|one| one.id))
-                .map(|id| key_restrictions.seen_from(id).active())
+                .map(|id| key_restrictions.active_for(id))
                 .collect();
             // A key that was never rotated needs no active version in its restrictions record: version 1 is implied.
             let is_implied = !is_changed

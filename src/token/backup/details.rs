@@ -66,8 +66,8 @@ impl RestoreDetails {
         let store = (CKA_APPLICATION, KMS_STORE_APPLICATION.as_bytes().to_vec());
         self.kms_credentials |= is_private && users.is_none() && change.has_term(id, owner, &store)?;
         let in_place = key_restrictions
-            .and_then(|restrictions| restrictions.seen_from(id.0).active_version_id())
-            .map(Id)
+            .and_then(|restrictions| restrictions.active_for(id.0))
+            .map(|active| Id(active.id))
             .filter(|in_place| *in_place != id);
         self.objects.push(RestoredObject {
             id: id.to_string(),

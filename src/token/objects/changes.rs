@@ -370,9 +370,15 @@ impl Token {
                 }
                 write_next_revision(change, login, &found, object, request.sharing_changes)?;
             }
-            others
-                .iter()
-                .try_for_each(|other| write_related_object(change, login, other, request, was_unreadable))
+            for other in &others {
+                write_related_object(change, login, other, request, was_unreadable)?;
+            }
+            match request.sharing_changes {
+                [.., SharingChange::TransferTo(owner)] => {
+                    restrictions::record_versions_of(change, &found, *owner)
+                }
+                _ => Ok(()),
+            }
         });
         // A pending change is in effect on this host, so the cached keys are outdated then too.
         if !matches!(written, Ok(()) | Err(Error::Pending)) {

@@ -28,7 +28,7 @@ use crate::audit_log::WriteAuditLog;
 use crate::objects::sharing::SharingChange;
 use crate::policy::{self, Operation, attacks};
 use crate::records::login::check_login_valid;
-use crate::records::object::DecryptedObject;
+use crate::records::object::{DecryptedObject, owner_of};
 use crate::records::user_keys;
 use crate::transaction::WriteDurability;
 use crate::{Access, Login, MAX_WRITE_ATTEMPTS, Token};
@@ -274,7 +274,7 @@ impl Token {
             self.require_keys_approval(change, login, seen, &acts::KEY_DELETE, |act| act)?;
             for object in seen {
                 let id = object.load_unchanged_record(change)?.ok_or(Error::ObjectHandleInvalid)?.header.id;
-                restrictions::prepare_deletion(change, object)?;
+                restrictions::record_versions_of(change, object, owner_of(object))?;
                 change.remove(RecordKind::Object, id)?;
                 change.audit(access.login, PendingAuditEntry::of(Event::Destroy).object(id))?;
             }
@@ -282,7 +282,7 @@ impl Token {
         })
     }
 
-    /// Returns whether the caller created the object, as opposed to receiving it from another user.
+    /// Returns whether the caller created or adopted the object, as opposed to receiving it from another user.
     pub fn is_created_by_caller(&self, access: Access<'_>, handle: Handle) -> Result<bool> {
         let login = access.login.ok_or(Error::UserNotLoggedIn)?;
         let Some(found) = self.resolve_handle(access, handle)?.0 else { return Ok(true) };

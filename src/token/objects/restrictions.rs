@@ -161,7 +161,7 @@ pub(crate) fn update_for_owner(
     let object = found.key.object();
     let Some(series) = first_version_id(object, found.header.id) else { return Ok(()) };
     let owner = owner_of(found);
-    let DividedKey { own, foreign } = DividedKey::load(change, found, series)?.unwrap_or_default();
+    let DividedKey { own, foreign } = DividedKey::load(change, object, series, owner)?.unwrap_or_default();
     update_except(change, series, &foreign, |restrictions, author| {
         own.iter().for_each(|version| restrictions.record_last_owner(author, version.0, owner.0));
         edit(restrictions, author);
@@ -177,18 +177,18 @@ struct DividedKey {
 }
 
 impl DividedKey {
-    /// Sorts the versions from the point of view of `found`'s owner. Returns `None` if nobody else is involved.
+    /// Sorts the versions from the point of view of `owner`. Returns `None` if nobody else is involved.
     fn load(
         change: &WriteTransaction<'_>,
-        found: &DecryptedObject,
+        object: &Object,
         series: Id,
+        owner: Id,
     ) -> Result<Option<DividedKey>> {
         let restrictions = load_for_series(change, series)?.unwrap_or_default();
         // A first version from a backup may lack the attribute.
-        if found.key.object().bytes(CKA_STRONGROOM_SERIES).is_empty() && !restrictions.was_rotated() {
+        if object.bytes(CKA_STRONGROOM_SERIES).is_empty() && !restrictions.was_rotated() {
             return Ok(None);
         }
-        let owner = owner_of(found);
         let mut own = Vec::new();
         let mut foreign: Vec<Id> = restrictions.versions_of_others(owner.0).map(Id).collect();
         for header in load_version_headers(change, &list_index_scopes(change)?, series)? {
@@ -203,14 +203,20 @@ impl DividedKey {
     }
 }
 
-/// Keeps the owners of a key's other versions from deciding about `found` while it is deleted.
-pub(super) fn prepare_deletion(change: &mut WriteTransaction<'_>, found: &DecryptedObject) -> Result<()> {
-    let Some(series) = first_version_id(found.key.object(), found.header.id) else { return Ok(()) };
-    if DividedKey::load(change, found, series)?.is_none() {
+/// Records which versions of `found`'s key belong to `owner`, if others belong to somebody else. Then the other owners
+/// do not decide about these versions while they are deleted.
+pub(super) fn record_versions_of(
+    change: &mut WriteTransaction<'_>,
+    found: &DecryptedObject,
+    owner: Id,
+) -> Result<()> {
+    let object = found.key.object();
+    let Some(series) = first_version_id(object, found.header.id) else { return Ok(()) };
+    let Some(DividedKey { own, .. }) = DividedKey::load(change, object, series, owner)? else {
         return Ok(());
-    }
+    };
     update(change, series, |restrictions, author| {
-        restrictions.record_last_owner(author, found.header.id.0, owner_of(found).0)
+        own.iter().for_each(|version| restrictions.record_last_owner(author, version.0, owner.0));
     })
 }
 

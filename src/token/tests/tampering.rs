@@ -263,4 +263,8 @@ fn search_returns_callers_own_objects_first() {
         .map(|one| there.is_created_by_caller(read_write_access(&alice), *one).unwrap())
         .collect::<Vec<_>>();
     assert_eq!((found[0], own), (hers, vec![true, false, false, false, false, false]));
+    let given =
+        found[1..].iter().find(|key| there.transfer(read_write_access(&alice), **key, "alice").is_ok());
+    let adopted = *given.expect("a key that was transferred to her");
+    assert!(there.is_created_by_caller(read_write_access(&alice), adopted).unwrap());
 }

@@ -64,7 +64,7 @@ impl Client for P11KitClient {
         }
     }
 
-    /// The format of a template has no room for bytes.
+    /// The format of a template cannot carry bytes.
     fn can_send(&self, kind: AttributeType, value: &Value) -> bool {
         match wire_format(kind) {
             AttributeShape::Template => value.with_c_bytes(<[u8]>::is_empty),

@@ -160,7 +160,13 @@ impl Restrictions {
 
     /// Returns the key's active version, or `None` if no rotation or restore has recorded one.
     pub fn active(&self) -> Option<ActiveVersion> {
-        self.active_record().map(|record| ActiveVersion { number: record.number, id: record.version })
+        self.active_for(WILDCARD_ID)
+    }
+
+    /// Returns the active version of the owner of `version`.
+    pub fn active_for(&self, version: RawId) -> Option<ActiveVersion> {
+        self.active_record_for(version)
+            .map(|record| ActiveVersion { number: record.number, id: record.version })
     }
 
     /// Returns the version number below which all versions were retired as compromised.

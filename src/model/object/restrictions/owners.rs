@@ -53,20 +53,6 @@ impl Restrictions {
         rotations.any(|one| one.subject.version != WILDCARD_ID || !one.except.is_empty())
     }
 
-    /// Returns a copy whose active version is that of the owner of `version`. It must not be stored.
-    pub fn seen_from(&self, version: RawId) -> Restrictions {
-        let subject = RestrictionTarget::for_all_versions(CKA_STRONGROOM_VERSION, WILDCARD_ID);
-        let binding = self.statements_for(RestrictionTarget { version, ..subject });
-        let mut view = self.clone();
-        view.clear_active_version();
-        view.statements.extend(binding.map(|one| RestrictionStatement {
-            subject,
-            except: Vec::new(),
-            ..one.clone()
-        }));
-        view
-    }
-
     /// Like [`Restrictions::compromised_below`], but leaves out what the owners of other versions have retired.
     pub fn compromised_below_for(&self, version: RawId) -> u64 {
         if !self.is_divided() {

@@ -37,10 +37,8 @@ impl Token {
         let Some(series) = found.and(Id::parse(&version::series(key.object()))) else { return Ok(false) };
         let store = self.store()?;
         let id = KeyVersion::of(key.object()).id;
-        let active = recorded_active_version(
-            &load_for_series(&*store, series)?.unwrap_or_default().seen_from(id),
-            series,
-        );
+        let recorded = load_for_series(&*store, series)?.and_then(|restrictions| restrictions.active_for(id));
+        let active = recorded.unwrap_or(ActiveVersion { number: 1, id: series.0 });
         if active.id == id {
             return Ok(false);
         }
