@@ -123,7 +123,7 @@ impl Emergency {
             Ok(()) | Err(Error::Pending) => {}
             Err(Error::ArgumentsBad | Error::DeviceError) => {
                 return Err(failure!("{id} is not a damaged record that can be removed by itself; nothing was changed.")
-                    .hint("if `strongroom verify` names it, restore the whole token, or replace this host of the cluster."));
+                    .hint("if `strongroom verify` names it, restore a backup to a new location, or replace this host of the cluster."));
             }
             Err(other) => return Err(other.into()),
         }

@@ -243,3 +243,20 @@ fn the_giver_of_a_version_does_not_resume_it_while_it_is_deleted() {
     token.with_passphrase("backup restore backup --force");
     assert_eq!(token.info("k")["state"], "suspended");
 }
+
+#[test]
+fn the_recipient_of_a_version_does_not_resume_those_of_a_deleted_giver() {
+    for last_change in ["key info k", "key rotate k --retire-now"] {
+        let token = Token::new();
+        for line in
+            ["key create k", "key rotate k", "key suspend k", "key transfer k.next --to mal", last_change]
+        {
+            token.owner(line);
+        }
+        token.with_passphrase("backup create --out backup");
+        token.local.run(&words("user delete user --destroy-objects"));
+        token.other("key resume k.next");
+        token.with_passphrase("backup restore backup --only-user user");
+        assert_eq!(token.info("k")["state"], "suspended", "{last_change}");
+    }
+}

@@ -6,7 +6,7 @@
 //! changes to one version ([`Token::limit_changes_to_one_version`]).
 
 use super::rotation::{self, rewrite_object};
-use super::sharing::{self, SharingChange};
+use super::sharing::{self, SharingChange, find_recipient};
 use super::{format_attribute_names, restrictions};
 use crate::audit::{Event, PendingAuditEntry};
 use crate::audit_log::WriteAuditLog;
@@ -144,7 +144,7 @@ fn write_next_revision(
     mut object: Object,
     sharing_changes: &[SharingChange],
 ) -> Result<()> {
-    if let [.., SharingChange::TransferTo(owner)] = sharing_changes {
+    if let Some(owner) = find_recipient(sharing_changes) {
         object.set(CKA_STRONGROOM_GIVEN_BY, Value::Bytes(login.user.0.to_vec()));
         if found.header.owner == Id::NONE {
             object.set(CKA_STRONGROOM_OWNER, Value::Bytes(owner.0.to_vec()));
@@ -320,7 +320,7 @@ impl Token {
         }
         match request.sharing_changes {
             [] if restriction_changes.is_empty() => others.clear(),
-            [.., SharingChange::TransferTo(_)] => {
+            changes if find_recipient(changes).is_some() => {
                 others.extend(self.find_related_objects(access, others.iter().chain([&found]))?);
             }
             _ => {}
@@ -373,12 +373,10 @@ impl Token {
             for other in &others {
                 write_related_object(change, login, other, request, was_unreadable)?;
             }
-            match request.sharing_changes {
-                [.., SharingChange::TransferTo(owner)] => {
-                    restrictions::record_versions_of(change, &found, *owner)
-                }
-                _ => Ok(()),
+            if let Some(recipient) = find_recipient(request.sharing_changes) {
+                restrictions::record_versions_of(change, &found, recipient)?;
             }
+            Ok(())
         });
         // A pending change is in effect on this host, so the cached keys are outdated then too.
         if !matches!(written, Ok(()) | Err(Error::Pending)) {

@@ -189,6 +189,15 @@ impl DividedKey {
         if object.bytes(CKA_STRONGROOM_SERIES).is_empty() && !restrictions.was_rotated() {
             return Ok(None);
         }
+        DividedKey::sort(change, &restrictions, series, owner)
+    }
+
+    fn sort(
+        change: &WriteTransaction<'_>,
+        restrictions: &Restrictions,
+        series: Id,
+        owner: Id,
+    ) -> Result<Option<DividedKey>> {
         let mut own = Vec::new();
         let mut foreign: Vec<Id> = restrictions.versions_of_others(owner.0).map(Id).collect();
         for header in load_version_headers(change, &list_index_scopes(change)?, series)? {
@@ -201,6 +210,12 @@ impl DividedKey {
         foreign.retain(|version| !own.contains(version));
         Ok(Some(DividedKey { own, foreign }))
     }
+
+    fn record(self, change: &mut WriteTransaction<'_>, series: Id, owner: Id) -> Result<()> {
+        update(change, series, |restrictions, author| {
+            self.own.iter().for_each(|version| restrictions.record_last_owner(author, version.0, owner.0));
+        })
+    }
 }
 
 /// Records which versions of `found`'s key belong to `owner`, if others belong to somebody else. Then the other owners
@@ -212,12 +227,20 @@ pub(super) fn record_versions_of(
 ) -> Result<()> {
     let object = found.key.object();
     let Some(series) = first_version_id(object, found.header.id) else { return Ok(()) };
-    let Some(DividedKey { own, .. }) = DividedKey::load(change, object, series, owner)? else {
-        return Ok(());
-    };
-    update(change, series, |restrictions, author| {
-        own.iter().for_each(|version| restrictions.record_last_owner(author, version.0, owner.0));
-    })
+    DividedKey::load(change, object, series, owner)?.map_or(Ok(()), |key| key.record(change, series, owner))
+}
+
+/// Like [`record_versions_of`] for all keys of a user, without decrypting them. Skips damaged records.
+pub(super) fn record_all_versions_of(change: &mut WriteTransaction<'_>, owner: Id) -> Result<()> {
+    for header in change.find(RecordKind::Object, &[RESTRICTIONS_OWNER], &[])? {
+        if let Ok(Some((_, record))) = RestrictionsRecord::load(change, header.id)
+            && record.restrictions.was_rotated()
+            && let Some(key) = DividedKey::sort(change, &record.restrictions, record.series, owner)?
+        {
+            key.record(change, record.series, owner)?;
+        }
+    }
+    Ok(())
 }
 
 /// Like [`update`], but changes nothing for the versions in `foreign`.

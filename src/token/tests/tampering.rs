@@ -7,6 +7,10 @@ use super::*;
 use crate::records::user::{ReadUsers, User};
 use crate::records::user_keys::{KdfParams, UserKeys};
 use strongroom_model::config::ResetPolicy;
+use strongroom_model::object::attribute::{
+    CKA_STRONGROOM_GIVEN_BY, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH,
+};
+use strongroom_model::object::text;
 use strongroom_store::RecordKind;
 
 /// What the attacker changes in a user's record.
@@ -267,4 +271,20 @@ fn search_returns_callers_own_objects_first() {
         found[1..].iter().find(|key| there.transfer(read_write_access(&alice), **key, "alice").is_ok());
     let adopted = *given.expect("a key that was transferred to her");
     assert!(there.is_created_by_caller(read_write_access(&alice), adopted).unwrap());
+}
+
+#[test]
+fn a_transfer_names_its_giver_in_any_order_of_the_template() {
+    let fixture = TokenFixture::new();
+    let token = fixture.open_token();
+    let (alice, bob) = (login(&token, Role::User, "alice"), login(&token, Role::User, "bob"));
+    let mut changes = vec![text(CKA_STRONGROOM_OWNER, "alice"), text(CKA_STRONGROOM_SHARED_WITH, "bob")];
+    for label in ["first", "last"] {
+        let key = insert_object(&token, read_write_access(&bob), make_aes_key(label, true)).unwrap();
+        token.modify(read_write_access(&bob), key, changes.clone()).unwrap();
+        let hers = token.find(read_write_access(&alice), &label_template(label)).unwrap()[0];
+        let giver = token.attributes(read_write_access(&alice), hers, &[CKA_STRONGROOM_GIVEN_BY]).unwrap();
+        assert_eq!(giver, [Ok(Value::Bytes(b"bob".to_vec()))], "{label}");
+        changes.reverse();
+    }
 }
