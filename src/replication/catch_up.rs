@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_store::{ReadRecords, RecordKind, ReplicationPosition};
+use strongroom_store::{OutboxPriority, ReadRecords, RecordKind, ReplicationPosition};
 
 impl Replica<'_> {
     /// Reads and applies the changes in etcd since the last revision that this host has applied. `progress` receives
@@ -155,11 +155,14 @@ impl Replica<'_> {
         let store = &self.member.store;
         let removed = store.list_tombstones(RecordKind::Member)?;
         let first = [store.list(RecordKind::Member)?, store.list(RecordKind::Epoch)?, removed].concat();
-        let all = first.iter().map(|header| header.id).chain(store.all_ids()?);
-        let missing: Vec<Id> = all.filter(|id| !seen.contains(id)).collect();
+        let first = first.iter().map(|header| (header.id, OutboxPriority::Urgent));
+        let all = first.chain(store.all_ids()?.into_iter().map(|id| (id, OutboxPriority::Bulk)));
+        let missing: Vec<_> = all.filter(|(id, _)| !seen.contains(id)).collect();
         if missing.is_empty() {
             return Ok(());
         }
-        self.member.write(|change| missing.iter().try_for_each(|id| change.add_to_outbox(*id)))
+        self.member.write(|change| {
+            missing.iter().try_for_each(|(id, priority)| change.add_to_outbox(*id, *priority))
+        })
     }
 }

@@ -15,6 +15,8 @@ use strongroom_model::Id;
 
 /// The maximum number of records that are rolled back. It bounds the time for which replication pauses.
 const MAX_ROLLED_BACK_RECORDS: usize = 16_384;
+/// The same during re-encryption, which keeps thousands of records in transit.
+const MAX_ROLLED_BACK_WHILE_REENCRYPTING: usize = 256;
 /// The number of records that one request reads from etcd, whose default limit is 128 operations.
 const READ_BATCH_RECORDS: usize = 64;
 /// A computation is followed by a pause this many times as long, which leaves most of the time to replication.
@@ -49,7 +51,10 @@ impl Replica<'_> {
             return None;
         }
         let (store, changed) = (&self.member.store, self.records_changed_after(revision));
-        let snapshot = without_error_logging(|| store.digest_without(&changed, MAX_ROLLED_BACK_RECORDS));
+        let is_reencrypting = store.ring().epochs.len() > 1;
+        let limit =
+            if is_reencrypting { MAX_ROLLED_BACK_WHILE_REENCRYPTING } else { MAX_ROLLED_BACK_RECORDS };
+        let snapshot = without_error_logging(|| store.digest_without(&changed, limit));
         let mut snapshot = snapshot.ok()??;
         for headers in snapshot.removed_records().to_vec().chunks(READ_BATCH_RECORDS) {
             let keys = headers.iter().map(|header| self.member.etcd_keys.key_for_header(header)).collect();

@@ -12,26 +12,16 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
+use strongroom_store::OutboxPriority;
 use strongroom_store::sync_lock::{self, MemberSyncState};
-use strongroom_store::{RecordHeader, RecordKind};
-use strongroom_token::approvals::is_registry_record;
-use strongroom_token::records::client::is_client_record;
 use strongroom_token::replica::majority::{QuorumReachability, quorum_reachability};
-use strongroom_token::{Member, Token, is_restrictions_record};
+use strongroom_token::{Member, Token};
 use tokio::time::{sleep, timeout_at};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The minimum time between two statuses that a host publishes early, to confirm a revocation.
 pub(crate) const MIN_CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Returns whether this record may revoke access, so that its author may be waiting for this host's confirmation.
-pub(crate) fn may_revoke_access(header: &RecordHeader) -> bool {
-    matches!(header.content_kind(), RecordKind::Gone | RecordKind::User)
-        || is_client_record(header)
-        || is_registry_record(header)
-        || is_restrictions_record(header.id)
-}
 
 /// Implements `MajorityWriter::await_confirmations`.
 pub(crate) fn await_confirmations(
@@ -78,7 +68,7 @@ async fn poll_statuses(
 async fn await_own_changes(own: &Membership<'_>) -> Result<Option<i64>> {
     let mark = own.store.outbox_mark()?;
     loop {
-        let is_sent = own.store.count_unreplicated_up_to(mark)? == 0;
+        let is_sent = !own.store.has_unreplicated_up_to(mark, OutboxPriority::Normal)?;
         match quorum_reachability(own.token.path()) {
             QuorumReachability::Unreachable(_) => return Ok(None),
             _ if is_sent => return Ok(EtcdWitness::load(&own.store)?.map(|newest| newest.revision)),

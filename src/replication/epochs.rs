@@ -1,35 +1,17 @@
-//! Re-encryption after a new epoch (cluster key generation) has begun. `token::cluster::epochs` explains epochs.
-//!
-//! A host first obtains the new epoch's secret, and re-encrypts its local records. Then it re-encrypts the values in
-//! etcd that still use an earlier epoch. Finally it discards the earlier secrets. All this happens in small steps
-//! between other work. A host that is interrupted starts over, and skips the records that are already re-encrypted.
+//! Begins a new epoch: for an officer's command, to complete a removal, or to replace an epoch that is unsafe.
+//! `token::cluster::epochs` explains epochs, and `reencryption` moves the records to the new one.
 
 use super::error::ReplicationError;
 use super::etcd_client::EtcdClient;
-use super::membership::Membership;
-use super::pages::Paginator;
-use super::receive::queue_record_for_resend;
 use super::replica::Replica;
-use super::{block_on, recognition, wire};
+use super::run::AgentHooks;
+use super::{block_on, recognition};
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::config::ClusterConfig;
-use strongroom_store::{OutboxMark, ReencryptCursor};
-use strongroom_token::audit::{Event, PendingAuditEntry};
-use strongroom_token::cluster::epochs;
-use strongroom_token::{Access, Token, WriteAuditLog};
+use strongroom_token::{Access, Token};
 
-/// The number of records that are re-encrypted in one transaction.
-const REENCRYPT_BATCH_SIZE: usize = 64;
-/// The number of etcd values that one step of a cluster key rotation checks for encryption under an old key.
-const SCAN_PAGE_SIZE: i64 = 500;
-/// The minimum time for which the old and the new epoch (cluster key generation) are both valid. Values that were in
-/// transit during the key rotation are then still accepted.
-const OLD_EPOCH_ACCEPTANCE_PERIOD: Duration = Duration::from_secs(3);
-/// The delay between successive members' scans of etcd for values that need re-encrypting after a cluster key rotation.
-/// The member that started the rotation scans first, so later members usually find nothing to do.
-const SCAN_STAGGER_DELAY: Duration = Duration::from_secs(2);
 /// The maximum number of attempts to start a new epoch (cluster key generation). An attempt fails if another host
 /// starts one at the same time.
 const MAX_ROTATE_ATTEMPTS: usize = 16;
@@ -39,97 +21,69 @@ const UNFINISHED_REMOVAL_DELAY: Duration = Duration::from_secs(3);
 /// How often the replication loop checks for removals that another process has made on this host.
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(900);
 
-/// This host's progress in re-encrypting records for the current epoch (cluster key generation).
-#[derive(Default)]
-pub(crate) struct EpochTransition {
-    epoch: u32,
-    phase: TransitionPhase,
-    last_removal_check: Option<Instant>,
-    /// When the loop first found a removal whose new epoch has not begun.
-    unfinished_since: Option<Instant>,
+/// How long the other hosts leave the new epoch to the one that has made the removal.
+const FOREIGN_REMOVAL_DELAY: Duration = Duration::from_secs(30);
+
+/// Why the replication loop begins an epoch without an officer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EpochCause {
+    /// A `cluster remove` on this host was interrupted, or could not reach etcd.
+    OwnRemoval,
+    /// The host that has removed a member is down, or has forgotten that.
+    ForeignRemoval,
+    Conflict,
 }
 
-#[derive(Default)]
-enum TransitionPhase {
-    /// The host is re-encrypting the records in its token file. `mark` is the scan position. `found` says whether this
-    /// pass has found a record under an old cluster key.
-    ScanFile { mark: ReencryptCursor, found: bool },
-    /// The host is scanning etcd for values that are encrypted under an old cluster key.
-    ///
-    /// * `pages`: the pages that remain to be read.
-    /// * `not_before`: the earliest time at which the scan may start.
-    /// * `sent_before`: the local changes that must be sent before it starts.
-    /// * `found`: whether this pass has found such a value.
-    ScanEtcd { pages: Paginator, not_before: Instant, sent_before: OutboxMark, found: bool },
-    #[default]
-    Done,
-}
-
-impl TransitionPhase {
-    fn start_file_scan() -> TransitionPhase {
-        TransitionPhase::ScanFile { mark: ReencryptCursor::default(), found: false }
-    }
-
-    /// Starts a new scan of etcd for values under an old cluster key. The scan begins after the delay `after`.
-    fn start_etcd_scan(host: &Replica<'_>, after: Duration) -> Result<TransitionPhase> {
-        let pages = Paginator::new(host.member.etcd_keys.records_prefix(), SCAN_PAGE_SIZE);
-        let (not_before, sent_before) = (Instant::now() + after, host.member.store.outbox_mark()?);
-        Ok(TransitionPhase::ScanEtcd { pages, not_before, sent_before, found: false })
-    }
-}
-
-impl EpochTransition {
-    /// Performs the next step of re-encrypting records after a cluster key rotation. Returns whether another step can
-    /// follow immediately.
-    pub(crate) async fn step(
-        &mut self,
-        host: &mut Replica<'_>,
-        client: &mut EtcdClient,
-    ) -> std::result::Result<bool, ReplicationError> {
-        self.finish_removal(host, client).await?;
-        let store = &host.member.store;
-        if store.ring().epochs.len() < 2 {
-            return Ok(false);
+impl EpochCause {
+    fn find(host: &Replica<'_>, agent: &impl AgentHooks) -> Result<Option<EpochCause>> {
+        let token = host.member.token;
+        if token.has_unfinished_removal()? {
+            return Ok(Some(EpochCause::OwnRemoval));
         }
-        let current = store.ring().current_epoch();
-        if std::mem::replace(&mut self.epoch, current) != current {
-            self.phase = TransitionPhase::start_file_scan();
-        }
-        if let TransitionPhase::ScanEtcd { not_before, sent_before, .. } = &self.phase
-            && (*not_before > Instant::now() || store.count_unreplicated_up_to(*sent_before)? > 0)
-        {
-            return Ok(false);
-        }
-        self.phase = match std::mem::replace(&mut self.phase, TransitionPhase::start_file_scan()) {
-            TransitionPhase::ScanFile { mark, found } => reencrypt_token_file_batch(host, mark, found)?,
-            TransitionPhase::ScanEtcd { pages, found, .. } => {
-                scan_etcd_page_for_old_epochs(host, client, pages, found).await?
-            }
-            TransitionPhase::Done => TransitionPhase::start_file_scan(),
+        let cause = match host.has_epoch_conflict() {
+            true => Some(EpochCause::Conflict),
+            false => token.has_removed_member_in_epoch()?.then_some(EpochCause::ForeignRemoval),
         };
-        Ok(!matches!(self.phase, TransitionPhase::Done))
+        // A reverted host lists removed members again, and would give them the secret.
+        Ok(cause.filter(|_| agent.knows_all_removals()))
     }
+}
 
-    /// Starts the new epoch for a `cluster remove` that was interrupted, or could not reach etcd.
-    async fn finish_removal(
+/// Begins the epochs that no command is going to begin.
+#[derive(Default)]
+pub(crate) struct EpochStarter {
+    last_check: Option<Instant>,
+    /// The present cause, and when it was first found.
+    cause: Option<(EpochCause, Instant)>,
+}
+
+impl EpochStarter {
+    pub(crate) async fn begin_if_due(
         &mut self,
         host: &mut Replica<'_>,
         client: &mut EtcdClient,
+        agent: &impl AgentHooks,
     ) -> std::result::Result<(), ReplicationError> {
-        if self.last_removal_check.is_some_and(|at| at.elapsed() < REMOVAL_CHECK_INTERVAL) {
+        if self.last_check.is_some_and(|at| at.elapsed() < REMOVAL_CHECK_INTERVAL) {
             return Ok(());
         }
-        self.last_removal_check = Some(Instant::now());
-        let token = host.member.token;
+        self.last_check = Some(Instant::now());
         host.revoke_removed_members()?;
-        if !token.has_unfinished_removal()? {
-            self.unfinished_since = None;
-        } else if self.unfinished_since.get_or_insert_with(Instant::now).elapsed() >= UNFINISHED_REMOVAL_DELAY
-        {
+        let found = EpochCause::find(host, agent)?;
+        self.cause.take_if(|(earlier, _)| Some(*earlier) != found);
+        let Some(cause) = found else { return Ok(()) };
+        let (delay, outcome) = match cause {
+            EpochCause::OwnRemoval => (UNFINISHED_REMOVAL_DELAY, "completes the removal of a member"),
+            EpochCause::ForeignRemoval => (FOREIGN_REMOVAL_DELAY, "completes the removal of a member"),
+            EpochCause::Conflict => (UNFINISHED_REMOVAL_DELAY, "replaces the one that began twice"),
+        };
+        let (_, since) = self.cause.get_or_insert((cause, Instant::now()));
+        if since.elapsed() >= delay {
             recognition::refresh_members_and_check_recognised(host, client).await?;
             let anonymous = Access { login: None, write: true, session: 0 };
-            let epoch = begin_epoch(host, client, anonymous, || Ok(!token.has_unfinished_removal()?)).await?;
-            log::info!("cluster: epoch {epoch} completes the removal of a member");
+            let is_done = |host: &Replica<'_>| Ok(EpochCause::find(host, agent)?.is_none());
+            let epoch = begin_epoch(host, client, anonymous, is_done).await?;
+            log::info!("cluster: epoch {epoch} {outcome}");
         }
         Ok(())
     }
@@ -149,91 +103,6 @@ impl Replica<'_> {
     }
 }
 
-fn reencrypt_token_file_batch(
-    host: &Replica<'_>,
-    mark: ReencryptCursor,
-    found: bool,
-) -> Result<TransitionPhase> {
-    match host.member.write(|change| change.reencrypt_batch(mark, REENCRYPT_BATCH_SIZE))? {
-        Some(mark) => Ok(TransitionPhase::ScanFile { mark, found: true }),
-        None if found => Ok(TransitionPhase::start_file_scan()),
-        None => {
-            let current = host.member.store.ring().current_epoch();
-            log::info!(
-                "cluster: all records in this token file are now encrypted with the key of epoch {current}"
-            );
-            TransitionPhase::start_etcd_scan(
-                host,
-                SCAN_STAGGER_DELAY * count_members_scanning_first(&host.member)?,
-            )
-        }
-    }
-}
-
-/// Returns how many members take their turn before this host to scan etcd after a cluster key rotation.
-fn count_members_scanning_first(member: &Membership<'_>) -> Result<u32> {
-    let first = epochs::current_epoch_author(&member.store)?;
-    let members: Vec<Id> = member.signers.keys().copied().collect();
-    let at = |id: Id| members.iter().position(|member| *member == id).unwrap_or_default();
-    let (own, first) = (at(member.signer.id), first.map_or(0, at));
-    let count = members.len().max(1);
-    Ok(((own + count - first) % count) as u32)
-}
-
-async fn scan_etcd_page_for_old_epochs(
-    host: &mut Replica<'_>,
-    client: &mut EtcdClient,
-    mut pages: Paginator,
-    mut found: bool,
-) -> std::result::Result<TransitionPhase, ReplicationError> {
-    let member = &host.member;
-    let values = pages.next_page(client).await?.map(|page| page.values).unwrap_or_default();
-    let old = values.iter().filter(|kv| !wire::is_current_epoch(&member.store, &kv.key, &kv.value));
-    let mut again = Vec::new();
-    for kv in old {
-        let Some(id) = member.etcd_keys.parse_record_id(&kv.key) else { continue };
-        if member.unpack_record(&kv.key, &kv.value).is_ok() || member.store.contains(id)? {
-            again.push(id);
-        }
-    }
-    found |= !again.is_empty();
-    if !again.is_empty() {
-        member.write(|change| again.iter().try_for_each(|id| queue_record_for_resend(change, *id)))?;
-    }
-    Ok(match found {
-        _ if pages.has_more() => TransitionPhase::ScanEtcd {
-            pages,
-            not_before: Instant::now(),
-            sent_before: OutboxMark::default(),
-            found,
-        },
-        true => TransitionPhase::start_etcd_scan(host, OLD_EPOCH_ACCEPTANCE_PERIOD)?,
-        false => discard_earlier_epochs(host)?,
-    })
-}
-
-/// Discards the secrets of earlier epochs (cluster key generations). Called once all records on this host and in etcd
-/// use the current epoch.
-fn discard_earlier_epochs(host: &mut Replica<'_>) -> Result<TransitionPhase> {
-    let gone = host.member.write(|change| {
-        let gone = change.drop_old_epochs()?;
-        for number in &gone {
-            change.append_audit_entry(PendingAuditEntry::of(Event::EpochEnded).detail("epoch", number))?;
-        }
-        Ok(gone)
-    })?;
-    if gone.is_empty() {
-        // The old secrets are still needed, because a local process has just written a record under an old cluster key.
-        // Scan the token file again.
-        return Ok(TransitionPhase::start_file_scan());
-    }
-    host.member.store.refresh()?;
-    host.etcd.compaction.schedule(host.etcd.position.revision);
-    let current = host.member.store.ring().current_epoch();
-    log::info!("cluster: all records now belong to epoch {current}; earlier epochs are closed");
-    Ok(TransitionPhase::Done)
-}
-
 /// Rotates the cluster key by starting a new epoch (key generation), and returns the epoch's number. If `remove` names
 /// a member, first removes that member from the cluster. An interrupted call can be completed by repeating it.
 pub fn rotate_epoch(
@@ -242,6 +111,7 @@ pub fn rotate_epoch(
     access: Access<'_>,
     remove: Option<Id>,
 ) -> std::result::Result<u32, ReplicationError> {
+    access.login.ok_or(Error::UserNotLoggedIn)?;
     let mut host = Replica::new(token, &config.prefix)?;
     block_on(async {
         let mut client = EtcdClient::connect(config).await?;
@@ -252,7 +122,8 @@ pub fn rotate_epoch(
             token.remove_member(access, member)?;
             host.revoke_member(member)?;
         }
-        let is_done = || remove.map_or(Ok(false), |member| token.is_excluded_from_epoch(member));
+        let is_done =
+            |_: &Replica<'_>| remove.map_or(Ok(false), |member| token.is_excluded_from_epoch(member));
         begin_epoch(&mut host, &mut client, access, is_done).await
     })?
 }
@@ -263,7 +134,7 @@ async fn begin_epoch(
     host: &mut Replica<'_>,
     client: &mut EtcdClient,
     access: Access<'_>,
-    is_done: impl Fn() -> Result<bool>,
+    is_done: impl Fn(&Replica<'_>) -> Result<bool>,
 ) -> std::result::Result<u32, ReplicationError> {
     let token = host.member.token;
     // Hosts that see the new cluster key must already know the current members. So write the membership changes to
@@ -272,7 +143,7 @@ async fn begin_epoch(
     for _ in 0..MAX_ROTATE_ATTEMPTS {
         host.read_members(client).await?;
         host.check_still_member_with_current_key()?;
-        if is_done()? {
+        if is_done(host)? {
             return Ok(host.member.store.ring().current_epoch());
         }
         let new = token.propose_epoch(access)?;

@@ -10,6 +10,8 @@ use strongroom_model::Id;
 
 /// How long etcd may take to rewrite its database. It sends nothing in the meantime.
 const DEFRAGMENT_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long etcd may take to read its whole database.
+const HASH_TIMEOUT: Duration = Duration::from_secs(30);
 const ALARM_GET: i32 = 0;
 const ALARM_DEACTIVATE: i32 = 2;
 const ALARM_NO_SPACE: i32 = 1;
@@ -120,7 +122,10 @@ impl EtcdClient {
 
     /// Returns the connected voter's checksum up to a revision.
     pub async fn hash_at(&mut self, revision: i64) -> Result<KeyValueHash> {
-        self.call("/etcdserverpb.Maintenance/HashKV", HashRequest { revision }).await
+        let call = self.unary("/etcdserverpb.Maintenance/HashKV", HashRequest { revision });
+        let response = tokio::time::timeout(HASH_TIMEOUT, call).await;
+        let response = response.map_err(|_| EtcdError::Unavailable("hashing timed out".into()))??;
+        response.map_err(|status| super::etcd_errors::to_etcd_error(&status))
     }
 
     pub async fn alarms(&mut self) -> Result<Vec<EtcdAlarm>> {

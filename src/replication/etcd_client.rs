@@ -287,7 +287,7 @@ impl EtcdClient {
     }
 
     /// Returns etcd's current revision, by a linearizable read of a key that need not exist.
-    pub(crate) async fn read_revision(&mut self, key: &[u8]) -> Result<i64> {
+    pub async fn read_revision(&mut self, key: &[u8]) -> Result<i64> {
         let response = self.range(RangeRequest { key: key.to_vec(), ..RangeRequest::default() }).await?;
         let no_header = || EtcdError::Unavailable("its response has no header".into());
         response.header.map(|header| header.revision).ok_or_else(no_header)

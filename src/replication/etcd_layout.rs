@@ -25,6 +25,8 @@ use strongroom_model::Id;
 use strongroom_store::create_directory;
 use tokio::net::{UnixListener, UnixStream};
 
+/// The quota of a managed etcd. History and a new epoch can each double the 2 GiB that objects may take.
+pub const QUOTA_BYTES: i64 = 8 << 30;
 /// etcd's client URL, relative to its working directory.
 pub const CLIENT_URL: &str = "unix://client:0";
 

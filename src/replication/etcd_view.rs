@@ -2,6 +2,7 @@
 
 use super::compaction::CompactionSchedule;
 use super::directory::DirectoryProgress;
+use super::epoch_conflict::EpochConflict;
 use super::restore_detection::EtcdWitness;
 use super::wire::ValueRejection;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -46,6 +47,9 @@ pub(crate) struct EtcdView {
     pub(crate) missing_epoch: Option<u32>,
     /// Whether an officer on another member has removed this host from the cluster.
     pub removed: bool,
+    pub(crate) epoch_conflict: EpochConflict,
+    /// Whether a managed etcd is so full that only urgent records are sent.
+    pub(crate) takes_only_urgent_records: bool,
     pub(crate) compaction: CompactionSchedule,
     pub(crate) directory: DirectoryProgress,
 }
@@ -68,6 +72,8 @@ impl EtcdView {
             needs_full_resync: false,
             missing_epoch: None,
             removed: false,
+            epoch_conflict: EpochConflict::default(),
+            takes_only_urgent_records: false,
             compaction: CompactionSchedule::default(),
             directory: DirectoryProgress::default(),
         })

@@ -3,6 +3,7 @@
 use super::checkpoint::{Checkpoint, format_digest};
 use super::etcd_messages::KeyValue;
 use super::membership::Membership;
+use super::reencryption::ReencryptionProgress;
 use super::versions::FEATURE_LEVEL;
 use super::wire;
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,8 @@ pub struct HostStatus {
     /// counts its records that still use an earlier epoch.
     pub epoch: u32,
     pub stale: u64,
+    /// Whether the members that follow this one should leave re-encryption to it. Missing before release 0.6.0.
+    pub is_reencrypting: Option<bool>,
     /// The security policy settings from the host's configuration file, as text.
     pub policy: String,
     /// The number of entries in the host's audit log. `audit_head` is the hash of the last one.
@@ -62,6 +65,15 @@ impl HostStatus {
 
     /// Collects this host's status from its token file and configuration.
     pub fn collect(token: &Token, store: &Store) -> Result<HostStatus> {
+        HostStatus::collect_during(ReencryptionProgress::default(), token, store)
+    }
+
+    pub(crate) fn collect_during(
+        progress: ReencryptionProgress,
+        token: &Token,
+        store: &Store,
+    ) -> Result<HostStatus> {
+        let epoch = store.ring().current_epoch();
         let (digest, records) = store.digest_summary()?;
         let log = store.audit_log_end()?.tip;
         Ok(HostStatus {
@@ -70,8 +82,13 @@ impl HostStatus {
             records,
             digest: format_digest(&digest),
             pending: store.count_unreplicated()?,
-            epoch: store.ring().current_epoch(),
-            stale: store.records_needing_reencryption()?,
+            epoch,
+            stale: if progress.epoch == epoch {
+                progress.remaining
+            } else {
+                store.records_needing_reencryption()?
+            },
+            is_reencrypting: Some(progress.is_working),
             policy: token.format_policy_settings(),
             audit_entries: log.sequence,
             audit_head: hex(&log.hash),

@@ -16,13 +16,14 @@
 //! | `direct_write` | sends one change to etcd from the caller's thread, when no process replicates the token |
 //! | `receive`, `send` | apply other members' records; send this host's records |
 //! | `replica` | the state that these work on: `membership` (identity and keys), `etcd_view` (progress in etcd) and `report` |
-//! | `wire` | the format of keys and values in etcd (`store::merge` resolves conflicts between versions of a record) |
+//! | `wire`, `rejection` | the format of keys and values in etcd (`store::merge` resolves conflicts between versions of a record) |
 //! | `catch_up`, `pages` | read the changes since this host was last connected, page by page |
 //! | `restore_detection` | detects that etcd was restored from an older snapshot |
 //! | `join`, `epochs` | admit new hosts; rotate the cluster's keys, which locks out a removed host |
+//! | `reencryption`, `epoch_conflict` | move all records to a new epoch; track an epoch that has begun twice |
 //! | `directory` | signs the member lists that remote clients follow; a removed host's last signature |
 //! | `member_records` | member records and removals that hosts with a managed etcd send each other directly |
-//! | `compaction`, `quota_monitor` | discard old values from etcd; warn before etcd is full |
+//! | `compaction`, `quota_monitor`, `etcd_space` | discard old values from etcd; warn before it is full; reserve space in a managed one |
 //! | `status`, `host_status`, `peer_monitor` | publish, read and evaluate each member's status |
 //! | `checkpoint`, `divergence`, `lag` | the digest at a past revision; whether a member differs; how far it lags |
 //! | `confirmation` | finds the members that have not applied a revocation yet |
@@ -51,6 +52,7 @@ mod connection;
 mod convergence_tests;
 mod direct_write;
 mod directory;
+mod epoch_conflict;
 pub mod epochs;
 mod error;
 mod etcd_admin;
@@ -59,6 +61,7 @@ mod etcd_errors;
 pub mod etcd_layout;
 mod etcd_messages;
 mod etcd_sockets;
+mod etcd_space;
 mod etcd_view;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -74,6 +77,8 @@ mod peer_monitor;
 mod quota_monitor;
 mod receive;
 mod recognition;
+mod reencryption;
+mod rejection;
 mod replica;
 mod report;
 mod restore_detection;

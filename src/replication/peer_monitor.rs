@@ -52,6 +52,7 @@ struct PeerState {
     /// entry.
     audit: (u64, String),
     public: MemberSyncStatus,
+    status: HostStatus,
 }
 
 /// One reading of both clocks.
@@ -74,6 +75,7 @@ impl PeerState {
             divergence: DivergenceCheck::default(),
             logged: MemberSyncState::Unheard,
             audit: (0, String::new()),
+            status: HostStatus::default(),
             public: MemberSyncStatus { id: id.to_string(), since: time, ..MemberSyncStatus::default() },
         }
     }
@@ -91,6 +93,7 @@ impl PeerState {
             !is_first || clock.is_some_and(|clock| clock.abs_diff(time) < LAG_TOLERANCE.as_secs());
         (self.revision, self.last_update, self.public.heard) = (revision, now, time);
         self.public.status_time = clock;
+        self.status.clone_from(status);
         self.public.build =
             Some((status.version.chars().take(MAX_VERSION_LENGTH).collect(), status.feature_level));
         if let Some(checkpoint) = status.exact_digest() {
@@ -239,6 +242,12 @@ impl PeerMonitor {
                 before.0, now.0
             )
         })
+    }
+
+    /// Returns the members that keep publishing their status, each with its state and its last status.
+    pub(crate) fn running_members(&self) -> impl Iterator<Item = (Id, MemberSyncState, &HostStatus)> {
+        let all = self.peers.iter().map(|(id, peer)| (*id, peer.public.standing, &peer.status));
+        all.filter(|(_, state, _)| !matches!(state, MemberSyncState::Silent | MemberSyncState::Unheard))
     }
 
     /// Returns the members' states, for other processes on this host to read.

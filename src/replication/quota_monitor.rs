@@ -1,4 +1,4 @@
-//! Warns before etcd's database reaches its quota, after which no host can change anything. The usual cause is that
+//! Warns before an external etcd reaches its quota, after which no host can change anything. The usual cause is that
 //! etcd's history is never compacted, so it keeps every status that the hosts ever published.
 //!
 //! The replicating process runs the checks, and publishes the warnings in its state for other processes.

@@ -8,7 +8,6 @@
 //! * It is skipped if it may become valid later. That covers an unknown signer, an unknown cluster key, and a newer
 //!   format. A later full resync reads it again.
 
-use super::confirmation::may_revoke_access;
 use super::etcd_client::KeyChange;
 use super::etcd_messages::KeyValue;
 use super::replica::Replica;
@@ -16,10 +15,11 @@ use super::wire::{self, ValueRejection};
 use strongroom_base::error::{Result, printable};
 use strongroom_model::Id;
 use strongroom_store::merge::{MergeOutcome, resolve_conflict, resolve_conflict_with_unreplicated};
-use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
+use strongroom_store::{OutboxPriority, ReadRecords, RecordHeader, RecordKind, RecordRow, WriteTransaction};
 use strongroom_token::WriteAuditLog;
 use strongroom_token::accounts::reconciliation;
 use strongroom_token::audit::{Event, PendingAuditEntry};
+use strongroom_token::cluster::capacity::is_urgent_record;
 use strongroom_token::cluster::{epochs, members};
 use strongroom_token::records::member::Member;
 
@@ -138,7 +138,7 @@ impl Replica<'_> {
         }
         self.report.owes_confirmation |= incoming
             .iter()
-            .any(|one| one.record.as_ref().is_ok_and(|row| may_revoke_access(&row.record.header)));
+            .any(|one| one.record.as_ref().is_ok_and(|row| is_urgent_record(&row.record.header)));
         self.report.metrics.lost_conflicts += discarded.len() as u64;
         for id in discarded {
             log::warn!("cluster: a local change to {id} lost a conflict with another member's change");
@@ -189,6 +189,10 @@ impl Replica<'_> {
         rejection: &ValueRejection,
         signer: Option<&[u8]>,
     ) {
+        if let ValueRejection::ConflictingEpoch { epoch, signer } = rejection {
+            self.etcd.has_skipped_values = true;
+            return self.record_epoch_conflict(*epoch, *signer);
+        }
         // Every removal leaves such values behind, and the host may write a few more before it learns of its removal.
         // They are no alarm until the members have re-encrypted everything.
         if let ValueRejection::RemovedSigner(id) = rejection
@@ -277,7 +281,14 @@ fn changes_trust_or_epoch(header: &RecordHeader) -> bool {
 pub(crate) fn queue_record_for_resend(change: &mut WriteTransaction<'_>, id: Id) -> Result<()> {
     // An older build may have stored a malformed record. Two hosts would reject and resend it to each other forever.
     match change.full_record(id)? {
-        Some(row) if members::is_replicable(change, &row.record) => change.add_to_outbox(id),
+        Some(row) if members::is_replicable(change, &row.record) => {
+            let header = &row.record.header;
+            let is_needed_first = header.kind == RecordKind::Member || changes_trust_or_epoch(header);
+            change.add_to_outbox(
+                id,
+                if is_needed_first { OutboxPriority::Urgent } else { OutboxPriority::Bulk },
+            )
+        }
         _ => Ok(()),
     }
 }
@@ -303,6 +314,8 @@ fn merge_record(
         Some(local) if change.is_awaiting_replication(id)? => {
             resolve_conflict_with_unreplicated(local, remote)
         }
+        // A new epoch brings every record again.
+        Some(local) if local == remote => return countersign_member_record(change, incoming).map(|()| false),
         local => resolve_conflict(local.as_ref(), remote),
     };
     match verdict {
@@ -312,7 +325,8 @@ fn merge_record(
         }
         MergeOutcome::KeepLocal => {
             reconciliation::merge_discarded_version(change, remote)?;
-            change.add_to_outbox(id).map(|()| false)
+            let priority = local.map_or(OutboxPriority::Normal, |local| choose_priority(&local, remote));
+            change.add_to_outbox(id, priority).map(|()| false)
         }
         MergeOutcome::KindMismatch => Ok(false),
         MergeOutcome::TakeRemote => {
@@ -335,11 +349,27 @@ fn merge_record(
     }
 }
 
+/// Returns the priority of a local record that wins against the one in etcd.
+fn choose_priority(local: &RecordRow, remote: &RecordRow) -> OutboxPriority {
+    let (local, remote) = (&local.record.header, &remote.record.header);
+    if local.epoch > remote.epoch && *local == (RecordHeader { epoch: local.epoch, ..*remote }) {
+        OutboxPriority::Bulk
+    } else if is_urgent_record(local) {
+        OutboxPriority::Urgent
+    } else {
+        OutboxPriority::Normal
+    }
+}
+
 /// If another member's membership record is signed only by that member, queues it to be resent with this host's
 /// signature. Hosts that do not know the new member yet would reject the self-signed record.
 fn countersign_member_record(change: &mut WriteTransaction<'_>, incoming: &IncomingRecord) -> Result<()> {
     let of_another = change.member_id() != Some(incoming.id);
-    if incoming.is_self_signed && of_another { change.add_to_outbox(incoming.id) } else { Ok(()) }
+    if incoming.is_self_signed && of_another {
+        change.add_to_outbox(incoming.id, OutboxPriority::Urgent)
+    } else {
+        Ok(())
+    }
 }
 
 /// For tests that pass records from host to host without etcd.

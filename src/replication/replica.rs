@@ -61,6 +61,12 @@ impl<'a> Replica<'a> {
         Ok(())
     }
 
+    /// Returns why this host may lack changes although it has read all of etcd, as a clause.
+    pub(crate) fn find_doubt(&self) -> Option<String> {
+        let gap = "its etcd lacks revisions that other members have applied";
+        self.describe_epoch_conflict().or_else(|| self.report.metrics.has_revision_gap.then(|| gap.into()))
+    }
+
     /// Fails if this host was removed from the cluster, or lacks the secret of the current epoch (cluster key
     /// generation).
     pub(crate) fn check_still_member_with_current_key(&self) -> std::result::Result<(), ReplicationError> {

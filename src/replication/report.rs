@@ -2,6 +2,7 @@
 
 use super::lag::SendLag;
 use super::peer_monitor::PeerMonitor;
+use super::reencryption::ReencryptionProgress;
 use std::time::{Duration, Instant};
 use strongroom_base::error::printable;
 use strongroom_store::sync_lock::ReplicationStatus;
@@ -25,6 +26,9 @@ pub struct ReplicationMetrics {
     pub(crate) cluster_revision: i64,
     /// etcd's current revision. It also increases for values that are not records.
     pub etcd_revision: i64,
+    /// Whether a running member has applied a revision that the managed etcd has not reached. That cannot happen while
+    /// its members have one history.
+    pub has_revision_gap: bool,
     /// The number of active warnings about etcd's storage: its database is nearly full, or its history is not being
     /// compacted.
     pub etcd_warnings: usize,
@@ -57,6 +61,7 @@ pub(crate) struct ReplicationReport {
     pub metrics: ReplicationMetrics,
     pub(crate) peers: PeerMonitor,
     pub(crate) send_lag: SendLag,
+    pub(crate) reencryption: ReencryptionProgress,
     /// The earliest time at which this host computes another checkpoint for its status.
     pub(crate) next_checkpoint: Instant,
     /// Whether a revocation has arrived, which this host should confirm without delay.
@@ -80,6 +85,7 @@ impl Default for ReplicationReport {
             metrics: ReplicationMetrics::default(),
             peers: PeerMonitor::default(),
             send_lag: SendLag::default(),
+            reencryption: ReencryptionProgress::default(),
             next_checkpoint: Instant::now(),
             owes_confirmation: false,
             since: None,

@@ -4,12 +4,14 @@
 use super::commit_watch::CommitWatch;
 use super::confirmation::MIN_CONFIRMATION_INTERVAL;
 use super::directory::leave_cluster;
-use super::epochs::EpochTransition;
+use super::epochs::EpochStarter;
 use super::error::ReplicationError;
 use super::etcd_client::{EtcdClient, EtcdError, KeyChange};
+use super::etcd_space::EtcdSpace;
 use super::host_status::HostStatus;
 use super::name_lookup::LookupMode;
 use super::quota_monitor::QuotaMonitor;
+use super::reencryption::Reencryption;
 use super::replica::Replica;
 use super::sync_tracker::SyncTracker;
 use super::{ReplicationMetrics, block_on, status};
@@ -19,11 +21,11 @@ use std::pin::Pin;
 use std::time::{Duration, Instant};
 use strongroom_base::error::{Error, Result};
 use strongroom_model::config::ClusterConfig;
-use strongroom_store::OutboxMark;
 use strongroom_store::sync_lock::{self, AgentLock, DISK_FULL_ERROR, SyncLock};
 use strongroom_store::sync_time::{
     boot_clock, read_request_time, revoke_lease, was_revoked_since, write_sync_time,
 };
+use strongroom_store::{OutboxMark, OutboxPriority};
 use strongroom_token::Token;
 use tokio::time::{MissedTickBehavior, sleep};
 
@@ -77,6 +79,11 @@ pub trait AgentHooks {
     fn lacks_member_records(&self) -> bool {
         false
     }
+    /// Returns whether every other member has just listed the same members as this host.
+    fn knows_all_removals(&self) -> bool {
+        false
+    }
+
     /// Completes when the process is to stop.
     fn stopped(&self) -> impl Future<Output = ()>;
 }
@@ -173,12 +180,14 @@ pub(crate) async fn replicate(
     host.resume_from_previous_process()?;
     sync_lock.publish_status(&host.report.condition)?;
     let commit_watch = CommitWatch::new(token.path());
-    let (transition, quota_monitor) = (EpochTransition::default(), QuotaMonitor::default());
+
     let mut state = ReplicationLoop {
         host,
         is_excluded: false,
-        transition,
-        quota_monitor,
+        epoch_starter: EpochStarter::default(),
+        reencryption: Reencryption::default(),
+        quota_monitor: QuotaMonitor::default(),
+        etcd_space: EtcdSpace::default(),
         sync_tracker: SyncTracker::new(0),
         doubt_changed_at: Duration::ZERO,
         queued_at_catch_up: OutboxMark::default(),
@@ -275,7 +284,9 @@ struct ReplicationLoop<'a, A> {
     /// Whether the last connection ended with an error that reconnecting cannot fix: `Removed`, `NotRecognised`,
     /// `WrongEpoch` or `WrongCluster`.
     is_excluded: bool,
-    transition: EpochTransition,
+    epoch_starter: EpochStarter,
+    reencryption: Reencryption,
+    etcd_space: EtcdSpace,
     quota_monitor: QuotaMonitor,
     sync_tracker: SyncTracker,
     /// When a doubt last began or ended, on the boot clock.
@@ -346,8 +357,10 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
             // Send one batch per iteration, so that a host that writes continuously still receives changes.
             self.host.check_still_member_with_current_key()?;
             self.host.sign_member_list(self.agent);
+            self.etcd_space.check(&mut self.host, client).await?;
             let more = self.host.send_outbox(client, MAX_CONFLICT_TIME).await?;
-            let has_epoch_work = self.transition.step(&mut self.host, client).await?;
+            self.epoch_starter.begin_if_due(&mut self.host, client, self.agent).await?;
+            let has_epoch_work = self.reencryption.step(&mut self.host, client).await?;
             if self.host.etcd.needs_full_resync {
                 self.catch_up_with_progress(client).await?;
                 continue;
@@ -365,7 +378,11 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
             let host = &mut self.host;
             // Under a steady load the outbox is never empty, so it is enough that the older changes have left it.
             if host.report.metrics.complete_in.is_none()
-                && (!more || host.member.store.count_unreplicated_up_to(self.queued_at_catch_up)? == 0)
+                && (!more
+                    || !host
+                        .member
+                        .store
+                        .has_unreplicated_up_to(self.queued_at_catch_up, OutboxPriority::Bulk)?)
             {
                 host.report.metrics.complete_in = Some(host.etcd.position.etcd_cluster_id);
             }
@@ -404,15 +421,17 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
                 }
                 changes = watch.next() => self.apply_watched_changes(changes?)?,
                 () = self.commit_watch.wait_for_commit() => {}
-                () = wait_for_end_of_doubt(self.agent), if is_in_doubt => {}
-                () = std::future::ready(()), if more || has_epoch_work => {}
+                () = wait_for_end_of_doubt(self.agent), if is_in_doubt && self.agent.doubt().is_some() => {}
+                // Yielding lets the connection deliver what the watch has received.
+                () = tokio::task::yield_now(), if more || has_epoch_work => {}
             }
         }
     }
 
-    /// Copies the agent's doubt into the status. Revokes the lease when a doubt begins, and again when it ends.
+    /// Copies the present doubt into the status. Revokes the lease when a doubt begins, and again when it ends.
     fn update_doubt(&mut self) {
-        let (doubt, condition) = (self.agent.doubt(), &mut self.host.report.condition);
+        let doubt = self.host.find_doubt().or_else(|| self.agent.doubt());
+        let condition = &mut self.host.report.condition;
         if doubt.is_some() != condition.doubt.is_some() {
             self.doubt_changed_at = boot_clock();
             // If this fails, other processes learn of the doubt from the status.
@@ -492,7 +511,9 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
         self.host.etcd.compaction.compact(client, revision).await?;
         self.exchange_statuses(client, published).await?;
         status::compare_digests(&mut self.host, client, self.sync_tracker.applied_revision()).await;
-        self.quota_monitor.check(&mut self.host, client).await?;
+        if self.config.managed().is_none() {
+            self.quota_monitor.check(&mut self.host, client).await?;
+        }
         if let Some(request) = self.sync_lock.pending_resync_request() {
             self.host.request_full_resync("requested by `strongroom cluster resync`");
             self.catch_up_with_progress(client).await?;

@@ -14,9 +14,10 @@ use strongroom_model::Id;
 use strongroom_store::merge::{MergeOutcome, resolve_conflict_with_unreplicated};
 use strongroom_store::{ReadRecords, RecordHeader, RecordKind, RecordRow};
 use strongroom_token::accounts::reconciliation;
+use strongroom_token::cluster::capacity::is_urgent_record;
 
 /// The maximum number of records in one transaction. etcd's default limit is 128 operations.
-const MAX_BATCH_RECORDS: usize = 64;
+pub(crate) const MAX_BATCH_RECORDS: usize = 64;
 /// The maximum size of one transaction, in bytes. etcd's default limit is 1.5 MiB.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 /// How long this host may send batches back to back before it reads other members' changes.
@@ -40,7 +41,7 @@ struct SentBatch {
 }
 
 impl Replica<'_> {
-    /// Sends the oldest records from the outbox (the queue of unsent changes) to etcd. Returns whether more may be
+    /// Sends the next records from the outbox (the queue of unsent changes) to etcd. Returns whether more may be
     /// waiting. The records of a conflicting batch are sent one by one, until `conflict_time` has passed.
     pub(crate) async fn send_outbox(
         &mut self,
@@ -85,7 +86,7 @@ impl Replica<'_> {
         Ok(more)
     }
 
-    /// Encodes the oldest unsent records as the next etcd transaction, skipping those that are `in_flight`. Returns
+    /// Encodes the first unsent records as the next etcd transaction, skipping those that are `in_flight`. Returns
     /// `None` if there is nothing to send.
     fn prepare_batch(&mut self, in_flight: &[RecordRow]) -> Result<Option<OutgoingBatch>> {
         loop {
@@ -113,7 +114,11 @@ impl Replica<'_> {
         self.etcd.unsendable.retain(|id, tried| self.member.store.header(*id) == Ok(Some(*tried)));
         let mut bytes = 0;
         let in_flight: HashSet<Id> = in_flight.iter().map(|row| row.record.header.id).collect();
-        let waits = |id| !in_flight.contains(&id) && !self.etcd.unsendable.contains_key(&id);
+        let waits = |header: &RecordHeader| {
+            !in_flight.contains(&header.id)
+                && !self.etcd.unsendable.contains_key(&header.id)
+                && (!self.etcd.takes_only_urgent_records || is_urgent_record(header))
+        };
         let waiting = self.member.store.list_unreplicated_records(MAX_BATCH_RECORDS, waits)?.into_iter();
         let batch: Vec<RecordRow> = waiting
             .take_while(|row| {
@@ -239,6 +244,20 @@ impl Replica<'_> {
         Err(EtcdError::Unavailable(format!("cannot send record {id}: it keeps changing in etcd")).into())
     }
 
+    /// Returns whether a rejected value can never become valid for this host.
+    pub(crate) fn may_overwrite(&self, rejection: &ValueRejection) -> bool {
+        match rejection {
+            ValueRejection::Invalid(_) | ValueRejection::RemovedSigner(_) => true,
+            // Its author sends it again if it is newer, but can compare the two only in a later epoch.
+            ValueRejection::ConflictingEpoch { epoch, .. } => {
+                *epoch < self.member.store.ring().current_epoch()
+            }
+            ValueRejection::UnknownSigner(_)
+            | ValueRejection::NewerFormat
+            | ValueRejection::UnknownEpoch(_) => false,
+        }
+    }
+
     /// Resolves a conflict between a local record and the value in etcd. Returns true if the local record need not be
     /// sent again.
     fn resolve_conflict(&mut self, local: &RecordRow, key: &[u8], stored: KeyValue) -> Result<bool> {
@@ -260,8 +279,7 @@ impl Replica<'_> {
                 self.apply_changes(vec![seen])?;
                 Ok(true)
             }
-            // The value in etcd was not written by a current member, so let the next attempt overwrite it.
-            Err(refusal @ (ValueRejection::Invalid(_) | ValueRejection::RemovedSigner(_))) => {
+            Err(refusal) if self.may_overwrite(&refusal) => {
                 self.report_rejection(key, stored.mod_revision, &refusal, stored.value.get(..16));
                 self.etcd.record_revisions.insert(id, stored.mod_revision);
                 Ok(false)

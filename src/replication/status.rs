@@ -135,7 +135,7 @@ pub(crate) async fn publish_host_status(
         last_error: rejection
             .as_ref()
             .map_or(host.report.condition.last_error.clone(), ReplicationError::to_string),
-        ..HostStatus::collect(host.member.token, &host.member.store)?
+        ..HostStatus::collect_during(host.report.reencryption, host.member.token, &host.member.store)?
     };
     if last.is_none()
         && let Some((_, before)) = HostStatus::find_published(&host.member, &all.kvs, host.member.signer.id)
@@ -146,6 +146,7 @@ pub(crate) async fn publish_host_status(
              contain it: its file was rolled back",
             before.audit_entries
         );
+        host.member.token.cancel_requests_and_invitations()?;
     }
     observe_peers(host, &all, &now)?;
     host.accept_leaving_signatures(&all.kvs);
@@ -198,6 +199,9 @@ pub(crate) async fn compare_digests(host: &mut Replica<'_>, client: &mut EtcdCli
         let began = Instant::now();
         let is_equal = host.digest_at(client, checkpoint.revision).await.map(|own| own == checkpoint.digest);
         let now = Moment { now: Instant::now(), time: strongroom_base::time::unix_now() };
+        if is_equal == Some(true) && !host.has_epoch_conflict() {
+            host.etcd.epoch_conflict.members.remove(&member);
+        }
         host.report.peers.record_comparison(member, is_equal, began.elapsed(), now);
     }
 }
@@ -230,6 +234,17 @@ fn observe_peers(
         }
     }
     host.report.condition.members = host.report.peers.member_states();
+    for unread in peer_statuses.iter().filter(|peer| peer.status.is_none()) {
+        let key = host.member.etcd_keys.status_key(unread.id);
+        all.kvs
+            .iter()
+            .filter(|kv| kv.key == key)
+            .for_each(|status| host.check_status_for_epoch_conflict(status));
+    }
+    // An operator may have copied the values of an external etcd into one with other revisions.
+    let revision = host.report.metrics.etcd_revision;
+    host.report.metrics.has_revision_gap = host.member.token.config().managed_etcd().is_some()
+        && host.report.peers.running_members().any(|(.., status)| status.revision > revision);
     Ok(())
 }
 

@@ -14,12 +14,11 @@
 #![deny(clippy::cast_possible_truncation)]
 
 use super::etcd_client::KeyChange;
+pub(crate) use super::rejection::ValueRejection;
 use std::collections::BTreeMap;
-use std::fmt;
 use std::thread::Builder;
 use strongroom_base::error::Result;
 use strongroom_base::format::length_prefix;
-use strongroom_base::released_words::Cause;
 use strongroom_crypto::Secret;
 use strongroom_crypto::ed25519::{PrivateKey, PublicKey, Signed, verify_all};
 use strongroom_model::Id;
@@ -37,42 +36,6 @@ const SIGNATURE_LENGTH: usize = 64;
 const MIN_SIGNATURES_FOR_BATCH_VERIFY: usize = 4;
 /// The minimum number of signatures that are verified on two threads.
 const MIN_SIGNATURES_FOR_PARALLEL_VERIFY: usize = 200;
-
-/// The reason why a value from etcd is rejected.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ValueRejection {
-    /// The value is corrupt or forged: no member wrote this value under this etcd key.
-    Invalid(&'static str),
-    /// This host does not know the signer as a member. The signer's member record may still arrive.
-    UnknownSigner(Id),
-    /// Signed by a host that was removed.
-    RemovedSigner(Id),
-    /// Signed and encrypted by a member, but in a format that this version does not know.
-    NewerFormat,
-    /// A member signed the value, but encrypted it under an epoch (cluster key generation) whose secret this host has
-    /// not received.
-    UnknownEpoch(u32),
-}
-
-impl fmt::Display for ValueRejection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            ValueRejection::Invalid(reason) => write!(f, "{reason}"),
-            ValueRejection::UnknownSigner(id) => {
-                write!(f, "signed by {id}, {}", Cause::UnknownSigner(&id.to_string()).words())
-            }
-            ValueRejection::RemovedSigner(id) => {
-                write!(f, "signed by {id}, who was removed from this cluster")
-            }
-            ValueRejection::NewerFormat => {
-                write!(f, "the value is in a format that this version does not support")
-            }
-            ValueRejection::UnknownEpoch(epoch) => {
-                write!(f, "the value is from epoch {epoch}, whose key this host does not have")
-            }
-        }
-    }
-}
 
 /// Builds and parses the etcd keys of one token.
 #[derive(Clone)]
@@ -312,13 +275,18 @@ fn verify_and_decrypt_with_batch_result(
     if public.is_none() && store.has_tombstone(signer).unwrap_or(false) {
         return Err(ValueRejection::RemovedSigner(signer));
     }
+    // Another thread may add an epoch after the decryption has failed.
+    let ring = store.ring();
     // Decrypt before checking that the signer is known. A value from another cluster then gets the decryption error,
     // which is more helpful than "unknown signer".
     let Some((plain, has_epoch_number)) = decrypt_value(store, key, tail) else {
-        let later = epoch_number(tail).filter(|number| *number > store.ring().current_epoch());
-        return Err(match later.filter(|_| public.is_some_and(|public| is_signed(public, true))) {
-            Some(number) => ValueRejection::UnknownEpoch(number),
-            None => ValueRejection::Invalid(
+        let epoch = epoch_number(tail).filter(|_| public.is_some_and(|public| is_signed(public, true)));
+        return Err(match epoch {
+            Some(epoch) if epoch > ring.current_epoch() => ValueRejection::UnknownEpoch(epoch),
+            Some(epoch) if ring.epochs.contains_key(&epoch) => {
+                ValueRejection::ConflictingEpoch { epoch, signer }
+            }
+            _ => ValueRejection::Invalid(
                 "the value cannot be decrypted: it was altered, belongs to a closed epoch, or comes from another \
                  cluster or etcd key",
             ),

@@ -36,6 +36,7 @@ mod location;
 pub mod merge;
 mod new_file;
 mod opening;
+mod outbox;
 pub mod process_lock;
 mod provider;
 mod read_records;
@@ -76,6 +77,7 @@ pub use key_ring::{KeyRing, ReencryptCursor};
 pub use key_slot::{KeySlotKey, UnlockedKeySlot};
 pub use location::report_setup_error;
 pub use new_file::{create_directory, create_file};
+pub use outbox::{OutboxMark, OutboxPriority};
 pub use provider::{
     SealProvider, check_key_material, explain_kubernetes_mode, forbidden_mode_bits, passphrase,
 };
@@ -84,7 +86,7 @@ pub use read_records::{BucketCheck, ReadRecords};
 use reader::ReadConnection;
 pub use record::{BodyKey, IndexTerm, Record, RecordHeader, RecordKind};
 use record::{HEADER_COLUMNS, read_header_from_row};
-pub use replica::{OutboxMark, ReplicationOutcome, ReplicationPosition};
+pub use replica::{ReplicationOutcome, ReplicationPosition};
 pub use reserve::free_disk_space;
 use rusqlite::Connection;
 pub use seals::{SealInfo, SealRotation, SealState};

@@ -116,6 +116,7 @@ impl WriteTransaction<'_> {
             self.connection.execute(query, []).map_err(sql_error)?;
         }
         self.member = None;
+        self.pending.clear();
         Ok(())
     }
 
@@ -201,16 +202,6 @@ impl WriteTransaction<'_> {
         self.insert_record_row(&header, &body)
     }
 
-    /// Adds a record to the outbox for replication, unless it is already there.
-    pub fn add_to_outbox(&mut self, id: Id) -> Result<()> {
-        let mut statement = self
-            .connection
-            .prepare_cached("INSERT OR IGNORE INTO outbox (id) VALUES (?)")
-            .map_err(sql_error)?;
-        statement.execute([id.0]).map_err(sql_error)?;
-        Ok(())
-    }
-
     /// Removes a record from the replication queue (outbox) after `expected` was sent. If the record has changed
     /// locally since then, it stays queued.
     pub fn mark_replicated(&mut self, expected: &RecordRow) -> Result<()> {
@@ -267,20 +258,14 @@ impl WriteTransaction<'_> {
         if self.member.is_none() || !self.outgoing {
             return Ok(());
         }
-        self.check_record_size(header.kind, header.id)?;
+        self.check_record_size(&header)?;
         let mut forget =
             self.connection.prepare_cached("DELETE FROM overruled WHERE id = ?").map_err(sql_error)?;
         forget.execute([header.id.0]).map_err(sql_error)?;
-        self.add_to_outbox(header.id)?;
         self.pending.push(header);
         Ok(())
     }
 }
-
-/// A position in the queue of changes awaiting replication (the outbox), used to wait for all changes queued up to that
-/// point. The default value represents an empty queue.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OutboxMark(i64);
 
 /// The replication status of a set of local changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -325,11 +310,11 @@ impl Store {
         Ok(ReplicationPosition { etcd_cluster_id: u64::from_le_bytes(*etcd_cluster_id), revision })
     }
 
-    /// Returns up to `limit` of the oldest unreplicated records whose ids pass the `include` filter.
+    /// Returns the next `limit` unreplicated records whose headers pass the `include` filter.
     pub fn list_unreplicated_records(
         &self,
         limit: usize,
-        include: impl Fn(Id) -> bool,
+        include: impl Fn(&RecordHeader) -> bool,
     ) -> Result<Vec<RecordRow>> {
         self.read(|connection| {
             let mut out = Vec::new();
@@ -343,54 +328,11 @@ impl Store {
                 && let Some(row) = rows.next().map_err(sql_error)?
             {
                 let id = row.get(0).map(Id).map_err(sql_error)?;
-                if include(id) {
+                if load_header_by_id(connection, id)?.is_some_and(|header| include(&header)) {
                     out.extend(load_verified_row_by_id(connection, &self.keys, id)?);
                 }
             }
             Ok(out)
-        })
-    }
-
-    /// Returns the number of records not yet replicated.
-    pub fn count_unreplicated(&self) -> Result<u64> {
-        self.count_unreplicated_up_to(OutboxMark(i64::MAX))
-    }
-
-    /// Returns the ids of the oldest and the newest record in the outbox. They may be one record, or none.
-    pub fn outbox_ends(&self) -> Result<Vec<Id>> {
-        let query = "SELECT id FROM outbox \
-                     WHERE number IN ((SELECT min(number) FROM outbox), (SELECT max(number) FROM outbox))";
-        self.read(|connection| change::query_ids(connection, query, []))
-    }
-
-    /// Returns the position of the newest entry in the replication queue (outbox).
-    pub fn outbox_mark(&self) -> Result<OutboxMark> {
-        self.read(|connection| {
-            let last = "SELECT coalesce(max(number), 0) FROM outbox";
-            Ok(OutboxMark(connection.query_row(last, [], |row| row.get(0)).map_err(sql_error)?))
-        })
-    }
-
-    /// Returns the range of the outbox's sequence numbers, or `None` if it is empty.
-    pub fn outbox_range(&self) -> Result<Option<std::ops::Range<i64>>> {
-        self.read(|connection| {
-            let bounds = "SELECT (SELECT min(number) FROM outbox), (SELECT max(number) + 1 FROM outbox)";
-            let mut bounds = connection.prepare_cached(bounds).map_err(sql_error)?;
-            let bounds = bounds.query_row([], |row| Ok(Option::zip(row.get(0)?, row.get(1)?)));
-            Ok(bounds.map_err(sql_error)?.map(|(start, end)| start..end))
-        })
-    }
-
-    /// Counts the records that were queued for replication at or before `mark` and have not been replicated yet. Later
-    /// writes are not counted, so the count reaches zero even under continuous load.
-    pub fn count_unreplicated_up_to(&self, mark: OutboxMark) -> Result<u64> {
-        self.read(|connection| {
-            if member_id(connection)?.is_none() {
-                return Ok(0);
-            }
-            let count = "SELECT count(*) FROM outbox WHERE number <= ?";
-            let count = connection.query_row(count, [mark.0], |row| row.get::<_, i64>(0));
-            Ok(count.map_err(sql_error)? as u64)
         })
     }
 

@@ -111,7 +111,7 @@ impl WriteTransaction<'_> {
         let bumped = self.with_new_version(&row, header.version + 1, header.restore_count())?;
         self.mark_modified(header.kind, id)?;
         // The second encryption adds a few bytes, which must not let a large object block an officer.
-        self.check_record_size(header.kind, id)?;
+        self.check_record_size(&header)?;
         self.insert_record_row(&bumped.record.header, &bumped.record.body)?;
         self.note_record_size(header.kind, id)
     }

@@ -39,6 +39,8 @@ pub struct ReplicationStatus {
     pub last_error: String,
     /// Warnings that etcd is running out of storage, each with the action that its operator must take.
     pub etcd_warnings: Vec<String>,
+    /// Whether the rest of a managed etcd is reserved for withdrawals and re-encryption.
+    pub is_etcd_full: bool,
     /// Number of records from etcd that were rejected since this process started.
     pub refused: u64,
     /// The current or most recent etcd endpoint.

@@ -2,6 +2,7 @@
 
 use crate::audit::syslog;
 use crate::audit_log::WriteAuditLog;
+use crate::cluster::capacity::is_urgent_record;
 use crate::replica::majority::{PendingWrite, QuorumReachability, quorum_reachability};
 use crate::replica::write_fence::check_not_fenced;
 use crate::{Token, write_tokens};
@@ -59,9 +60,12 @@ impl Token {
         let commit =
             if durable == WriteDurability::InOrder { CommitMode::Ordered } else { CommitMode::Durable };
         let refusing_cluster = self.config.cluster.as_ref().filter(|_| durable.is_refusable());
+        let status = refusing_cluster.and_then(|_| sync_lock::read_status(self.path()));
+        let is_etcd_full = status.is_some_and(|status| status.is_etcd_full);
         let f = |change: &mut WriteTransaction<'_>| {
+            change.set_urgent_records(is_urgent_record);
             if let Some(limit) = refusing_cluster.and_then(ClusterConfig::max_request_bytes) {
-                change.limit_record_size(limit);
+                change.limit_record_size(limit, is_etcd_full);
             }
             let result = f(change)?;
             if durable.is_refusable() {

@@ -51,7 +51,10 @@ pub fn collect_write_tokens<T>(f: impl FnOnce() -> T) -> (T, Vec<u8>) {
 pub(super) fn record_change(result: &WriteEffects) {
     COLLECTED_TOKENS.with_borrow_mut(|write_tokens| match &mut **write_tokens {
         Some(write_tokens) if result.changed_standalone => write_tokens.extend(STANDALONE_WRITE_TOKEN),
-        Some(write_tokens) => write_tokens.extend(result.pending.iter().flat_map(encode_write_token)),
+        // A client keeps only its latest tokens, which must therefore cover its earlier changes.
+        Some(write_tokens) => {
+            write_tokens.extend(result.pending.iter().chain(&result.overtaken).flat_map(encode_write_token))
+        }
         None => {}
     });
 }

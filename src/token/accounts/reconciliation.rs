@@ -45,7 +45,9 @@ use strongroom_model::Id;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::object::Object;
 use strongroom_model::token::Role;
-use strongroom_store::{BodyKey, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction};
+use strongroom_store::{
+    BodyKey, OutboxPriority, ReadRecords, RecordHeader, RecordKind, RecordRow, Store, WriteTransaction,
+};
 
 /// Accessors for tests.
 impl Login {
@@ -131,7 +133,11 @@ pub fn merge_discarded_version(change: &mut WriteTransaction<'_>, discarded: &Re
         return Ok(());
     }
     if other.content_kind() == RecordKind::Object {
-        return if restrictions::merge(change, discarded)? { change.add_to_outbox(other.id) } else { Ok(()) };
+        return if restrictions::merge(change, discarded)? {
+            change.add_to_outbox(other.id, OutboxPriority::Urgent)
+        } else {
+            Ok(())
+        };
     }
     let Ok(body) = change.decrypt_body(&discarded.record, BodyKey::Seal) else {
         log::warn!(
@@ -157,7 +163,7 @@ pub fn merge_discarded_version(change: &mut WriteTransaction<'_>, discarded: &Re
         }
         user.save(change)?;
     }
-    change.add_to_outbox(other.id)
+    change.add_to_outbox(other.id, OutboxPriority::Urgent)
 }
 
 impl Token {

@@ -267,7 +267,13 @@ impl Token {
         if epoch >= store.ring().current_epoch() {
             return store.has_tombstone(member);
         }
-        // A host that did not know of the removal may have started the current epoch.
+        self.has_removed_member_in_epoch()
+    }
+
+    /// Returns whether the current epoch's secret was given to a host that is now removed. A host that did not know of
+    /// the removal may have started the epoch.
+    pub fn has_removed_member_in_epoch(&self) -> Result<bool> {
+        let store = self.store()?;
         for recipient in load_current_epoch_record(&store)?.iter().flat_map(|record| record.secrets.keys()) {
             if store.has_tombstone(*recipient)? {
                 return Ok(true);
@@ -279,10 +285,10 @@ impl Token {
     /// Generates the secret for the next epoch (cluster key generation) and encrypts it for each member. Fails with
     /// `ActionProhibited` if this host is not a member.
     ///
-    /// Requires an officer. Only an unfinished removal, which an officer has already ordered, needs no login.
+    /// A login must be an officer's. Replication has none, when it completes a removal or replaces an unsafe epoch.
     pub fn propose_epoch(&self, access: Access<'_>) -> Result<ProposedEpoch> {
         let store = self.store()?;
-        if access.login.is_some() || !self.has_unfinished_removal()? {
+        if access.login.is_some() {
             let officer = Self::require_officer(access, Operation::ManageMembers)?;
             store.write(|change| check_login_valid(change, officer))?;
         }

@@ -160,6 +160,11 @@ fn save(change: &mut WriteTransaction<'_>, invitations: &[HostInvitation]) -> Re
     change.set_local_value(INVITATIONS_ROW_NAME, &user_keys::wrap(&key, &change.token_id().0, &json)?)
 }
 
+pub(super) fn cancel_unused(change: &mut WriteTransaction<'_>) -> Result<()> {
+    let (used, unused): (Vec<_>, Vec<_>) = load(change)?.into_iter().partition(|one| one.used_by.is_some());
+    if unused.is_empty() { Ok(()) } else { save(change, &used) }
+}
+
 /// Stores an invitation, and replaces an unused one for the same name.
 pub(super) fn issue(
     change: &mut WriteTransaction<'_>,

@@ -302,3 +302,28 @@ fn restricting_a_key_or_locking_a_user_raises_conflict_precedence() {
     token.unlock_user(read_write_access(&officer), "bob").unwrap();
     assert_eq!(flags(RecordKind::User), locked + 1);
 }
+
+#[test]
+fn withdrawals_overtake_changes_and_those_overtake_a_resynchronisation() {
+    let fixture = TokenFixture::new();
+    let token = found_test_cluster(&fixture);
+    let store = token.store().unwrap();
+    let alice = token.log_in(Role::User, None, b"alice:pw-alice").unwrap();
+    let insert = |label| insert_object(&token, read_write_access(&alice), make_aes_key(label, true)).unwrap();
+    let doomed = insert("doomed");
+    drain_outbox(&token);
+    let all = store.all_ids().unwrap();
+    let priority = strongroom_store::OutboxPriority::Bulk;
+    store.write(|change| all.iter().try_for_each(|id| change.add_to_outbox(*id, priority))).unwrap();
+    let mark = store.outbox_mark().unwrap();
+    let (_, creation) = crate::write_tokens::collect_write_tokens(|| insert("new"));
+    let ((), deletion) = crate::write_tokens::collect_write_tokens(|| {
+        token.destroy(read_write_access(&alice), doomed).unwrap()
+    });
+
+    let next = store.list_unreplicated_records(2, |_| true).unwrap();
+    assert_eq!(next[0].record.header.kind, RecordKind::Gone);
+    assert!(!all.contains(&next[1].record.header.id));
+    assert_eq!(store.count_unreplicated_up_to(mark).unwrap(), all.len() as u64);
+    assert!(deletion.ends_with(&creation), "a client that waits for the deletion must also get its new key");
+}

@@ -1,0 +1,98 @@
+//! Reserves most of a managed etcd's quota for withdrawals and re-encryption.
+//!
+//! Above the capacity, hosts refuse new objects. Objects that a host has accepted earlier, as during a partition, are held
+//! back well below the quota.
+
+use super::error::ReplicationResult;
+use super::etcd_client::EtcdClient;
+use super::etcd_layout::{EtcdLayout, QUOTA_BYTES, connect_socket};
+use super::replica::Replica;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+/// The bytes in use, history included, from which etcd is full.
+const CAPACITY_BYTES: i64 = 2 << 30;
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const FULL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The size is also checked whenever this host has received one of so many parts of the capacity.
+const CHECKS_PER_CAPACITY: i64 = 64;
+const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(crate) struct EtcdSpace {
+    quota: Option<i64>,
+    next_check: Option<Instant>,
+    /// The bytes that the connection had received at the last check. The watch brings every write.
+    received_bytes: u64,
+    /// A clause that names the largest owner, and when it was made.
+    largest_owner: Option<(String, Instant)>,
+}
+
+impl EtcdSpace {
+    /// Updates the host's state and warnings, if a check is due.
+    pub(crate) async fn check(
+        &mut self,
+        host: &mut Replica<'_>,
+        client: &mut EtcdClient,
+    ) -> ReplicationResult<()> {
+        let Some(managed) = host.member.token.config().managed_etcd() else { return Ok(()) };
+        let received = client.traffic.bytes_received().abs_diff(self.received_bytes);
+        if self.next_check > Some(Instant::now()) && received < (self.capacity() / CHECKS_PER_CAPACITY) as u64
+        {
+            return Ok(());
+        }
+        if self.quota.is_none() {
+            self.quota =
+                tokio::time::timeout(METRICS_TIMEOUT, read_quota(&managed.token)).await.ok().flatten();
+        }
+        let used = client.member_status().await?.size_in_use;
+        let is_full = used >= self.capacity();
+        let warning = (used >= self.capacity() / 4 * 3).then(|| self.describe(host, used));
+        if let Some(warning) = &warning {
+            if host.report.condition.etcd_warnings.is_empty()
+                || is_full && !host.report.condition.is_etcd_full
+            {
+                log::warn!("cluster: {warning}");
+            }
+            host.etcd.compaction.schedule(host.report.metrics.etcd_revision);
+        }
+        self.next_check =
+            Some(Instant::now() + if warning.is_some() { FULL_CHECK_INTERVAL } else { IDLE_CHECK_INTERVAL });
+        self.received_bytes = client.traffic.bytes_received();
+        host.etcd.takes_only_urgent_records = used >= self.quota.unwrap_or(QUOTA_BYTES) / 3 * 2;
+        host.report.condition.is_etcd_full = is_full;
+        host.report.metrics.etcd_warnings = warning.iter().len();
+        host.report.condition.etcd_warnings = Vec::from_iter(warning);
+        Ok(())
+    }
+
+    fn capacity(&self) -> i64 {
+        CAPACITY_BYTES.min(self.quota.unwrap_or(QUOTA_BYTES) / 2)
+    }
+
+    fn describe(&mut self, host: &Replica<'_>, used: i64) -> String {
+        let capacity = self.capacity();
+        self.largest_owner.take_if(|(_, found)| found.elapsed() > IDLE_CHECK_INTERVAL);
+        let (owner, _) = self.largest_owner.get_or_insert_with(|| {
+            let owner = host.member.token.find_largest_owner().ok().flatten();
+            let clause = owner.map(|(name, percent)| {
+                format!("; the largest owner is {name}, with about {percent}% of the objects' bytes")
+            });
+            (clause.unwrap_or_default(), Instant::now())
+        });
+        let state = if used >= capacity { "full, and takes no new objects" } else { "nearly full" };
+        format!("etcd is {state}: it uses {} of {} MiB{owner}", used >> 20, capacity >> 20)
+    }
+}
+
+/// Asks this host's etcd for its quota, because the configured program may be a script that sets another. Before
+/// version 3.6, only the metrics have it.
+async fn read_quota(token: &Path) -> Option<i64> {
+    let mut stream = connect_socket(&EtcdLayout::of_token(token).client_socket()).await.ok()?;
+    stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n").await.ok()?;
+    let mut page = String::new();
+    stream.take(4 << 20).read_to_string(&mut page).await.ok()?;
+    let value = page.lines().find_map(|line| line.strip_prefix("etcd_server_quota_backend_bytes "))?;
+    value.parse::<f64>().ok().filter(|bytes| *bytes > 0.0).map(|bytes| bytes as i64)
+}
