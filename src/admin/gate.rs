@@ -5,6 +5,7 @@ use crate::Failure;
 use strongroom_base::error::Error;
 use strongroom_model::Id;
 use strongroom_protocol::admin::requests::{RequestKind, Right};
+use strongroom_protocol::notice::REFUSAL_CAUSES;
 use strongroom_server::administration::ServiceConnection;
 use strongroom_token::policy::Operation;
 use strongroom_token::{RecentRequests, Refusal, RequestTrace, Requirement, Token};
@@ -13,10 +14,8 @@ use strongroom_token::{RecentRequests, Refusal, RequestTrace, Requirement, Token
 pub(crate) fn admit(connection: &ServiceConnection<'_>, kind: &RequestKind) -> Result<(), Failure> {
     // The service declines new requests by itself. This ends a stream, whose client may have been revoked elsewhere.
     if connection.is_host_too_stale() {
-        return Err(Failure::new(
-            "The host has been out of sync with its cluster for longer than its max_staleness.",
-        )
-        .hint("run `cluster status` on that host to see the cause."));
+        return Err(Failure::new(format!("The host refuses calls, because {REFUSAL_CAUSES}."))
+            .hint("run `cluster status` on that host to see the cause."));
     }
     let login = connection.session.current_login()?;
     let admission = connection.token.admit_request(login.as_ref(), kind.name, requirement(kind.right))?;

@@ -77,7 +77,9 @@ impl HostHealth {
         let mut hosts = session.hosts().map_err(ConnectError::Refused)?;
         if selector.is_behind(index) {
             hosts.is_partitioned = true;
-            hosts.stale_reason.get_or_insert_with(|| "it has an older member list than this client".into());
+            hosts.stale_reason.get_or_insert_with(|| {
+                "it has an older member list than this client; if it was reverted to before `strongroom cluster create`, repeat that there".into()
+            });
         }
         Ok(HostHealth {
             hosts,

@@ -22,6 +22,7 @@ use strongroom_model::Id;
 use strongroom_model::config::{ClusterConfig, SlotConfig};
 use strongroom_replication::etcd_client::EtcdClient;
 use strongroom_replication::{AgentHooks, ReplicationMetrics, run_with_lock};
+use strongroom_server::disk_monitor::DiskMonitor;
 use strongroom_server::host_connections::{HostConnection, HostConnectionHook, HostProtocol};
 use strongroom_server::listeners::build_runtime;
 use strongroom_server::readiness::{NotReady, Readiness};
@@ -74,7 +75,11 @@ impl Drop for PanicGuard {
 
 impl Daemon {
     /// Starts the daemon of a slot. Returns `None` unless the slot has a managed etcd and its token is in a cluster.
-    pub fn start(slot: &SlotConfig, on_failure: &FailureCallback) -> Result<Option<Daemon>, Failure> {
+    pub fn start(
+        slot: &SlotConfig,
+        disk: Arc<DiskMonitor>,
+        on_failure: &FailureCallback,
+    ) -> Result<Option<Daemon>, Failure> {
         let (Some(cluster), Some(managed)) = (&slot.cluster, slot.managed_etcd()) else { return Ok(None) };
         let token: &'static Token = Box::leak(Box::new(Token::new(slot.clone())));
         let failed = |cause: &dyn std::fmt::Display| {
@@ -95,7 +100,7 @@ impl Daemon {
         let control = bind_socket(&layout.control_socket()).map_err(io_failed)?;
         let (publish, report) = watch::channel(HostReport::default());
         let (etcd, supervisor) = Supervisor::new(managed.clone(), token, member, publish);
-        let peers = Peers::start(token, report).map_err(token_failed)?;
+        let peers = Peers::start(token, disk, report).map_err(token_failed)?;
         let (cluster, metrics) = (cluster.clone(), Arc::default());
         let state =
             Arc::new(DaemonState { token, member, cluster, peers: peers.clone(), supervisor, metrics });
@@ -171,6 +176,11 @@ impl DaemonState {
 
     pub fn replication_metrics(&self) -> ReplicationMetrics {
         *self.metrics.lock()
+    }
+
+    /// Returns why this host must leave its clients to another member, as a clause.
+    pub fn find_reason_to_yield(&self) -> Option<&'static str> {
+        self.peers.find_reason_to_yield()
     }
 
     /// Adds the reasons why this host could not take over from another one that stops now.
@@ -341,6 +351,10 @@ impl AgentHooks for Hooks {
 
     fn lacks_member_records(&self) -> bool {
         self.peers.has_outdated_list()
+    }
+
+    fn knows_all_removals(&self) -> bool {
+        self.peers.have_same_members()
     }
 
     fn on_lock_wait(&self, reason: &str) {

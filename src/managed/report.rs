@@ -57,6 +57,13 @@ pub struct HostReport {
     pub lacks_space: bool,
     /// Whether the host was reverted to a snapshot, and has not received the newer state yet.
     pub is_reverted: bool,
+    /// Whether the host has not been fresh since it found that it was reverted, or that its etcd had diverged.
+    pub has_forgotten: bool,
+    pub has_hung_disk: bool,
+    /// Whether the host's etcd runs, but has not responded yet. It does so once it has a leader.
+    pub is_starting: bool,
+    /// Whether the host has long been unable to compare its etcd with the other voters.
+    pub is_unverified: bool,
     /// The members whose records the host must receive before it is fresh.
     pub awaited: Vec<String>,
     /// Whether this generation's etcd has received the host's records. Release 0.4.0 does not report it.
@@ -77,6 +84,25 @@ impl HostReport {
     /// Returns whether the host's etcd responds, and has a vote.
     pub(crate) fn is_voter(&self) -> bool {
         matches!(self.etcd, EtcdState::Follower | EtcdState::Leader)
+    }
+
+    /// Reports an etcd as down that may still answer from memory.
+    pub(crate) fn mark_stalled(&mut self, problem: &str) {
+        if self.etcd != EtcdState::Absent {
+            self.etcd = EtcdState::Down;
+        }
+        self.has_leader = false;
+        self.is_starting = false;
+        self.problem = Some(problem.into());
+    }
+
+    /// Returns why clients are better served by another host, as a clause.
+    pub(crate) fn find_impairment(&self) -> Option<&'static str> {
+        if self.is_reverted || self.has_forgotten {
+            Some("it has lost changes that another member has")
+        } else {
+            self.has_hung_disk.then_some("its disk hangs")
+        }
     }
 
     /// Returns whether etcd may be waiting for a member that this host can no longer run.

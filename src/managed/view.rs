@@ -140,6 +140,11 @@ impl HostView {
         self.report.as_ref().filter(|_| self.responds)
     }
 
+    /// Returns whether the host responds, and its disk completes writes.
+    pub fn is_working(&self) -> bool {
+        self.responds && !self.report.as_ref().is_some_and(|report| report.has_hung_disk)
+    }
+
     /// Returns the number of the host's member list, or 0 if it does not tell.
     pub fn list_number(&self) -> u64 {
         self.current_report().map_or(0, |report| report.list_number)

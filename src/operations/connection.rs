@@ -6,6 +6,7 @@ use strongroom_client::admin::ConnectError;
 use strongroom_client::transport::tls::TlsAuthError;
 use strongroom_model::config::RemoteSlot;
 use strongroom_protocol::admin::report::{Failure, failure};
+use strongroom_protocol::notice::REFUSAL_CAUSES;
 
 const ENROL_AGAIN_ADVICE: &str =
     "enrol this client again: ask an officer to run `client invite`, on their own client or on a host.";
@@ -19,8 +20,7 @@ pub fn build_connection_error(slot: &RemoteSlot, cause: &ConnectError) -> Failur
                 .hint(ENROL_AGAIN_ADVICE)
         }
         ConnectError::TooStale => failure!(
-            "The token of slot {id} cannot be used at {address}: a host refuses calls once it has been out of sync with \
-             its cluster for longer than its max_staleness."
+            "The token of slot {id} cannot be used at {address}: the host refuses calls, because {REFUSAL_CAUSES}."
         )
         .hint("run `cluster status` on each host to see the cause."),
         ConnectError::NoService(error) if slot.uses_tls() => {

@@ -65,7 +65,8 @@ pub struct Directory {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirectoryResponse {
     pub notice: HostNotice,
-    /// The number of the member list that the host's records give. `None` outside a cluster, and before release 0.5.0.
+    /// The number of the member list that the host's records give. `None` or 0 outside a cluster, and `None` before
+    /// release 0.5.0.
     pub list_number: Option<u64>,
     /// The part of the host's directory that the client asked for.
     pub directory: Directory,
@@ -133,7 +134,8 @@ impl Directory {
 impl DirectoryResponse {
     /// Whether the host lacks the member list with this number, as after it was reverted to a snapshot.
     pub fn is_behind(&self, number: u64) -> bool {
-        self.list_number.is_some_and(|own| own < number)
+        let is_standalone = self.notice.directory_digest == 0;
+        self.list_number.or(is_standalone.then_some(0)).is_some_and(|own| own < number)
     }
 
     /// Appends the response to `start`, such as a frame header.

@@ -10,9 +10,12 @@ pub enum Availability {
     Draining = 2,
     /// The host may have missed changes, such as a suspension.
     Stale = 3,
-    /// The host has been stale for longer than `max_staleness`, and refuses calls.
+    /// The host refuses calls, for one of the [`REFUSAL_CAUSES`].
     Refusing = 4,
 }
+
+/// Why a host is [`Availability::Refusing`], as a clause. A notice does not say which.
+pub const REFUSAL_CAUSES: &str = "it was reverted, its disk hangs, or it has been out of sync with its cluster for longer than its max_staleness";
 
 impl Availability {
     /// Decodes the wire value. A state that a later release added counts as `Stale`.

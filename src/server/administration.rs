@@ -22,7 +22,7 @@ pub struct ServiceConnection<'a> {
 }
 
 impl ServiceConnection<'_> {
-    /// Whether the host refuses remote clients, because it has been out of sync for longer than its `max_staleness`.
+    /// Whether the host refuses remote clients.
     pub fn is_host_too_stale(&self) -> bool {
         let notice = self.caller.enrolled.as_ref().map(|enrolled| self.server.notice(enrolled.slot));
         notice.is_some_and(|notice| notice.availability == Availability::Refusing)

@@ -202,7 +202,8 @@ impl Server {
         let notice = HostNotice { directory_digest: cached.digest, ..self.notice(token.config().id) };
         let response = DirectoryResponse {
             notice,
-            list_number: cached.list_number,
+            // Outside a cluster, this host has no list. So it is behind for a client that has one.
+            list_number: cached.list_number.or((number > 0).then_some(0)),
             directory: cached.directory.after(number),
         };
         frame::end(response.encode(frame::begin())).ok_or(Error::HostMemory)

@@ -122,6 +122,11 @@ impl ConnectionActivity {
             .is_some_and(|began| began < draining_since || now >= began + LONG_CALL_DURATION)
     }
 
+    /// Returns how long the present call has been running, or zero if there is none.
+    pub(crate) fn call_duration(&self, now: Duration) -> Duration {
+        self.running_call.get().map_or(Duration::ZERO, |began| now.saturating_sub(began))
+    }
+
     pub(crate) fn has_multi_part_operation(&self) -> bool {
         self.library().is_some_and(|library| library.count_multi_part_operations() > 0)
     }

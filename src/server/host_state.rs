@@ -3,11 +3,12 @@
 //! The state is cached together with the time until which it holds, so a call costs one clock read. The caller that
 //! finds it expired renews it. No background thread has to run on time for the answer to be right.
 
+use crate::disk_monitor::DiskMonitor;
 use crate::drain::DrainSwitch;
 use parking_lot::Mutex;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use strongroom_protocol::notice::{Availability, HostNotice};
 use strongroom_store::sync_time::boot_clock;
@@ -19,7 +20,12 @@ const FRESH_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How soon a host that is stale or refusing notices that it has caught up.
 const STALE_RECHECK_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Returns why a stale host must leave its clients to another member, as a clause. It must not block.
+pub type RefusalCheck = Box<dyn Fn() -> Option<&'static str> + Send + Sync>;
+
 pub(crate) struct ServingState {
+    pub(crate) disk: Arc<DiskMonitor>,
+    pub(crate) refusal_check: OnceLock<RefusalCheck>,
     token: &'static Token,
     max_staleness: Option<Duration>,
     pub(crate) drain: Arc<DrainSwitch>,
@@ -38,7 +44,16 @@ impl ServingState {
         drain: Arc<DrainSwitch>,
     ) -> ServingState {
         let (cached, directory_digest) = (AtomicU64::new(0), AtomicU64::new(0));
-        ServingState { token, max_staleness, drain, cached, last_check: Mutex::new(None), directory_digest }
+        ServingState {
+            disk: DiskMonitor::of_token(token.path()),
+            refusal_check: OnceLock::new(),
+            token,
+            max_staleness,
+            drain,
+            cached,
+            last_check: Mutex::new(None),
+            directory_digest,
+        }
     }
 
     pub(crate) fn slot(&self) -> u64 {
@@ -67,11 +82,18 @@ impl ServingState {
 
     /// Tells a client why it is refused.
     pub(crate) fn refusal(&self) -> String {
+        if let Some(reason) = self.find_reason_to_yield() {
+            return format!("the host refuses remote clients, because {reason}");
+        }
         let limit = self.max_staleness.unwrap_or_default().as_secs();
         format!(
             "the host refuses remote clients, because it has not been in sync with its cluster within the last \
              {limit} s (max_staleness)"
         )
+    }
+
+    pub(crate) fn find_reason_to_yield(&self) -> Option<&'static str> {
+        self.refusal_check.get()?()
     }
 
     fn cached_at(&self, now: Duration) -> Option<Availability> {
@@ -90,7 +112,12 @@ impl ServingState {
         // An agent of build 02bb76b leaves no time behind when it loses etcd.
         let remembered = last_check.as_ref().filter(|last| last.is_member).and_then(|last| last.synced_at);
         freshness.synced_at = freshness.synced_at.max(remembered);
-        let (availability, until) = classify(&freshness, self.max_staleness, now);
+        let (availability, until) = match classify(&freshness, self.max_staleness, now) {
+            (Availability::Stale, until) if self.find_reason_to_yield().is_some() => {
+                (Availability::Refusing, until)
+            }
+            state => state,
+        };
         let before = self.cached.swap((until.as_millis() as u64) << 8 | availability as u64, Relaxed);
         let before = last_check.is_some().then(|| Availability::from_byte(before as u8));
         self.log_change(before, availability, &freshness);

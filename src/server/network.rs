@@ -4,6 +4,7 @@
 //! It also answers the unauthenticated health probe with one byte, the host's availability.
 
 use crate::host_connections::{HostConnection, HostConnectionHook, HostProtocol};
+use crate::host_state::ServingState;
 use crate::listeners::{self, ConnectionAdmission, HANDSHAKE_TIMEOUT};
 use crate::pending_connections::{PendingConnection, ReadLimitedStream};
 use crate::supervision::classify_bind_failure;
@@ -42,6 +43,8 @@ use tokio_rustls::server::{StartHandshake, TlsStream};
 
 /// How long a rejected connection stays open, so that the peer can read the reason.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longer than a client waits, because it takes a closed connection for an answer.
+const HEALTH_PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum length of an enrolment request, in bytes.
 const MAX_ENROLMENT_REQUEST_LENGTH: usize = 1024;
 /// The maximum number of bytes that a peer may send before it has authenticated. A handshake takes 1 KiB, or 3 KiB with
@@ -123,7 +126,8 @@ enum RemoteParty {
 enum HandshakeOutcome<'a> {
     Caller(RemoteParty),
     Enrolment(&'static Token, EnrolmentCode, IdentityKey, Box<TlsStream<&'a mut LimitedTcpStream>>),
-    /// The connection needs no further response, as after a health check.
+    HealthProbe(&'a mut TcpStream),
+    /// The connection needs no further response.
     Finished,
 }
 
@@ -144,6 +148,10 @@ async fn identify_client(
             let sent = frame::write(&mut tls, &response);
             pending.within(HANDSHAKE_TIMEOUT, sent).await.transpose().map(|_| None)
         }
+        Some(HandshakeOutcome::HealthProbe(socket)) => {
+            let answered = pending.within(HEALTH_PROBE_TIMEOUT, answer_health_probe(server, socket));
+            answered.await.transpose().map(|_| None)
+        }
         Some(HandshakeOutcome::Finished) | None => Ok(None),
     }
 }
@@ -155,7 +163,7 @@ async fn handshake<'a>(
 ) -> io::Result<HandshakeOutcome<'a>> {
     let mut first = [0];
     if wire.stream.peek(&mut first).await? == 0 || first == [STATUS_REQUEST_BYTE] {
-        return answer_health_probe(server, &mut wire.stream).await.map(|()| HandshakeOutcome::Finished);
+        return Ok(HandshakeOutcome::HealthProbe(&mut wire.stream));
     }
     wire.stream.set_nodelay(true)?;
     let hello = LazyConfigAcceptor::new(Acceptor::default(), wire).await?;
@@ -182,6 +190,12 @@ async fn handshake<'a>(
     }
     match read_anonymous_request(&mut tls).await? {
         AnonymousRequest::Enrol(code, key) => {
+            // A reverted host may have forgotten that the line was used or revoked.
+            if let Some(reason) =
+                server.host_state(token.config().id).and_then(ServingState::find_reason_to_yield)
+            {
+                return Err(io::Error::other(format!("this host enrols no client, because {reason}")));
+            }
             Ok(HandshakeOutcome::Enrolment(token, code, key, Box::new(tls)))
         }
         AnonymousRequest::Identify => {
@@ -389,11 +403,19 @@ impl ClientCertVerifier for HandshakeVerifier {
 /// as it has a choice, and lets its calls finish.
 const OLDER_CLIENT_DELAY: Duration = Duration::from_millis(300);
 
+const HUNG_DISK_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 pub(crate) async fn answer_health_probe(server: &Server, socket: &mut TcpStream) -> io::Result<()> {
     // The probe of an older library has one byte, and the current one has two.
     let length = socket.read(&mut [0; 2]).await?;
     if length == 0 {
         return Ok(());
+    }
+    // A client probes while it waits for a call, and every release gives that up only if no answer comes.
+    while server.host_states().iter().all(|state| state.disk.check_for_hang()) {
+        if tokio::time::timeout(HUNG_DISK_POLL_INTERVAL, socket.read(&mut [0])).await.is_ok() {
+            return Ok(());
+        }
     }
     // The probe names no slot. If the best state is wrong for the client's token, its first request corrects that.
     let states = server.host_states().iter().map(|state| state.notice(boot_clock()).availability);

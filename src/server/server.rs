@@ -16,6 +16,8 @@ use super::quota::{self, CallPermit};
 use super::readiness::{NotReady, Readiness};
 use super::renewals::RenewalQueue;
 use super::{admin, p11_kit, peer};
+use crate::disk_monitor::DiskMonitor;
+use crate::host_state::RefusalCheck;
 use cryptoki_sys::{CK_RV, CKR_OK};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, recv};
@@ -117,6 +119,7 @@ impl Server {
         if let Some(listen) = server.config.listen {
             std::thread::spawn(move || server.watch_directories(listen, server.config.advertise.as_ref()));
             std::thread::spawn(move || server.watch_revocations());
+            std::thread::spawn(move || server.watch_stuck_calls());
             for token in server.tokens() {
                 std::thread::spawn(move || server.renewals[&token.config().id].run(token));
             }
@@ -130,6 +133,17 @@ impl Server {
     /// Installs the executor of administrative requests. Without one, the service does not know them.
     pub fn set_administration(&self, administration: impl Administration + 'static) {
         self.administration.get_or_init(|| Box::new(administration));
+    }
+
+    pub fn disk_monitor(&self, slot: u64) -> Option<Arc<DiskMonitor>> {
+        self.host_state(slot).map(|state| Arc::clone(&state.disk))
+    }
+
+    /// Installs what a slot's managed cluster knows about better hosts.
+    pub fn set_refusal_check(&self, slot: u64, check: RefusalCheck) {
+        if let Some(state) = self.host_state(slot) {
+            state.refusal_check.get_or_init(|| check);
+        }
     }
 
     pub fn tokens(&self) -> &[Token] {
@@ -382,6 +396,25 @@ impl Server {
         Ok(())
     }
 
+    /// Runs forever, and disconnects the remote calls that wait for a hung disk. A client does not notice them while its
+    /// other threads get responses. This loop must not touch the disk, and so logs nothing.
+    fn watch_stuck_calls(&self) -> ! {
+        loop {
+            std::thread::sleep(STUCK_CALL_POLL_INTERVAL);
+            for state in &self.host_states {
+                for (_, socket, activity) in self.clients.enrolled_connections_for_slot(state.slot()) {
+                    let waited = activity.call_duration(boot_clock());
+                    if waited >= STUCK_CALL_POLL_INTERVAL
+                        && state.disk.check_for_hang()
+                        && state.disk.hang_duration() >= Some(MAX_WAIT_FOR_HUNG_DISK)
+                    {
+                        let _ = socket.shutdown(Shutdown::Both);
+                    }
+                }
+            }
+        }
+    }
+
     /// Runs forever, ending logins that exceed the configured maximum age.
     fn expire_logins(&self, max_age: Duration) -> ! {
         loop {
@@ -411,6 +444,9 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a new connection waits for its client's renewal, so that its first request shows the new date.
 const RENEWAL_WAIT: Duration = Duration::from_secs(1);
 
+const STUCK_CALL_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// It equals the time that a client gives a paused host, if it has no other.
+const MAX_WAIT_FOR_HUNG_DISK: Duration = Duration::from_secs(20);
 /// How often the service checks for expired logins.
 const LOGIN_EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -78,9 +78,11 @@ fn build_host_json<'a>(view: &ClusterView, host: &'a HostView) -> HostJson<'a> {
     let mut members = view.etcd_members.iter().flatten();
     let member = members.find(|member| member.host.as_ref() == Some(&host.id));
     let has_no_role = member.is_none() && view.etcd_members.is_some();
-    let is_down = host.current_report().is_some_and(|report| {
-        report.etcd == EtcdState::Down || (report.etcd == EtcdState::Absent && !has_no_role)
-    });
+    let awaits_leader = !view.has_quorum && host.current_report().is_some_and(|report| report.is_starting);
+    let is_down = !awaits_leader
+        && host.current_report().is_some_and(|report| {
+            report.etcd == EtcdState::Down || (report.etcd == EtcdState::Absent && !has_no_role)
+        });
     let role = match member {
         Some(member) if member.is_learner => "learner",
         Some(_) => "voter",
@@ -89,6 +91,7 @@ fn build_host_json<'a>(view: &ClusterView, host: &'a HostView) -> HostJson<'a> {
     };
     let state = match host.current_report().map(|report| (report.etcd, report.has_leader)) {
         None => "no response",
+        _ if awaits_leader => "no leader",
         Some((EtcdState::Absent, _)) if !is_down => "not needed",
         Some((EtcdState::Absent | EtcdState::Down, _)) => "down",
         Some((EtcdState::Unknown, _)) => "not known",
@@ -145,6 +148,8 @@ fn advise_on_lost_quorum(view: &ClusterView) -> String {
             "{} has a newer member list: follow the advice of `strongroom cluster status` on that host.",
             newer.name
         )
+    } else if let Some(names) = name_hosts(view, |report| report.has_hung_disk) {
+        format!("Repair the disk of {names}, and start any host that is down.")
     } else if !silent.iter().all(is_alive) {
         format!(
             "Start the hosts that are down, or repair the network. If they have moved, run `strongroom cluster \
@@ -206,10 +211,14 @@ fn list_host_problems(view: &ClusterView) -> Vec<String> {
         if !host.responds {
             problems.push(format!("{name} does not respond at {address}{}", reason.unwrap_or_default()));
             if let Some(names) = awaiting {
-                problems.push(format!(
-                    "{name} may have newer records than {names}: start it. Only if it is lost for good, run \
-                     `strongroom cluster remove {name}`, which gives up those records"
-                ));
+                let mut problem = format!("{name} may have newer records than {names}: start it");
+                // Without a quorum, the advice on that names the command.
+                if view.has_quorum {
+                    problem += &format!(
+                        ". Only if it is lost for good, run `strongroom cluster remove {name}`, which gives up those records"
+                    );
+                }
+                problems.push(problem);
             }
             continue;
         }
@@ -226,6 +235,15 @@ fn list_host_problems(view: &ClusterView) -> Vec<String> {
         if let Some(names) = awaiting.filter(|_| host.report.as_ref().is_some_and(is_blocking)) {
             problems.push(format!("{name} keeps {names} stale: repair its etcd, or upgrade it"));
         }
+    }
+    if let Some(names) = name_hosts(view, |report| report.lacks_space) {
+        problems.push(format!("the disk of {names} has less than 128 MiB free: free some space"));
+    }
+    if let Some(names) = name_hosts(view, |report| report.is_unverified) {
+        problems.push(format!(
+            "etcd on {names} cannot be shown to agree with a majority: if this lasts while all voters are up, run \
+             `strongroom cluster recover --force`"
+        ));
     }
     problems.extend(
         view.cut_links()
@@ -247,7 +265,7 @@ pub fn list_critical_problems(view: &ClusterView) -> Vec<String> {
     let leaders =
         name_hosts(view, |report| report.etcd == EtcdState::Leader).filter(|_| view.has_two_leaders());
     let split = leaders.map(|names| {
-        format!("etcd has two leaders ({names}): if this lasts for a minute, run `strongroom cluster recover --force`")
+        format!("etcd has two leaders ({names}): if their disks work and this lasts for a minute, run `strongroom cluster recover --force`")
     });
     copies.chain(split).collect()
 }

@@ -166,7 +166,7 @@ impl<'a> ManagedCluster<'a> {
     /// Gives etcd a moment to promote the hosts that can become voters, and returns the view afterwards.
     pub(super) fn wait_for_voters(&self) -> Result<ClusterView, Failure> {
         self.poll_view(PROMOTION_TIMEOUT, |view| {
-            let responding = view.hosts().filter(|host| host.responds).count();
+            let responding = view.hosts().filter(|host| host.is_working()).count();
             view.has_quorum && view.live_voters().count() >= voter_target(responding)
         })
     }
@@ -196,7 +196,7 @@ fn has_only_members(view: &ClusterView) -> bool {
 
 /// The removed host's connections are closed at once, so its vote cannot help to remove it.
 fn plan_removal(view: &ClusterView, removed: Id, had_quorum: bool) -> RemovalStep {
-    let remaining = view.hosts().filter(|host| host.responds && host.id != removed.to_string());
+    let remaining = view.hosts().filter(|host| host.is_working() && host.id != removed.to_string());
     let votes = remaining.filter(|host| view.voters().any(|voter| voter.host.as_ref() == Some(&host.id)));
     if 2 * votes.count() > view.voters().count() {
         RemovalStep::WaitForEtcd

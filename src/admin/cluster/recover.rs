@@ -51,6 +51,9 @@ impl Execute<RecoverCluster> for Host<'_> {
             )
             .hint("run `strongroom cluster status` on that host, and recover there if it is needed."));
         }
+        for warning in token.freshness().agent.into_iter().flat_map(|agent| agent.etcd_warnings) {
+            self.notice(format!("Warning: {warning}. A new etcd gets the same objects, so delete some."));
+        }
         token.begin_cluster_recovery(self.access(), &ids)?;
         cluster.announce_removals()?;
         cluster.replace_etcd()?;

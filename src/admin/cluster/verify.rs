@@ -8,6 +8,7 @@ use strongroom_protocol::admin::requests::cluster::VerifyCluster;
 use strongroom_replication::compare::{ComparisonFinding, RecordDifference, compare_with_etcd};
 use strongroom_replication::status::{ClusterObserver, ClusterOverview};
 use strongroom_store::sync_lock::MemberSyncState;
+use strongroom_token::replica::freshness::StaleReason;
 
 #[derive(Serialize)]
 struct FindingRow {
@@ -100,6 +101,9 @@ impl Execute<VerifyCluster> for Host<'_> {
             return Ok(Output::message(sentence, data));
         }
         let next = match all_refused && !findings.is_empty() {
+            _ if matches!(self.token.freshness().stale_reason, Some(StaleReason::InDoubt(_))) => {
+                "this host is stale: follow the advice of `strongroom cluster status` first."
+            }
             true => {
                 "find out who writes to etcd besides the members; a member that has the record overwrites the \
                  altered copy."

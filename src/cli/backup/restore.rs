@@ -13,6 +13,7 @@ use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_admin::clients::hosts::{build_trust_line, format_trust_command};
 use strongroom_base::error::Error;
+use strongroom_base::notices::queue_notice;
 use strongroom_keyfile::pem;
 use strongroom_model::backup::{BackupFile, parse_id};
 use strongroom_model::config::ServiceConfig;
@@ -120,11 +121,17 @@ impl Run for Restore {
             false => None,
         };
         let access = officer.as_ref().map_or(ANONYMOUS_ACCESS, |officer| officer.access());
+        let leaves_cluster = self.new_cluster && officer.is_some() && token.member_id()?.is_some();
         let mut progress = Progress::new("bytes");
         let on_progress = &mut |done, all| progress.update(done, all);
         let restored = token.restore_backup(access, file, &secret, scope, options, on_progress);
         progress.finish();
         let restored = restored.map_err(failed)?;
+        if leaves_cluster {
+            queue_notice(
+                "This host has left its cluster. Restart its service or agent. If other members remain, run `strongroom cluster remove NAME` on one of them.".into(),
+            );
+        }
         let named = !restored.created_token && !matches!(scope, RestoreScope::Whole);
         Ok(match (named, self.merge) {
             (true, _) => returned(&restored, scope, &made, token.path()),

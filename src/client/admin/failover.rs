@@ -21,7 +21,7 @@ use strongroom_base::AllocationCheck;
 use strongroom_base::codec::{DecodeError, Field};
 use strongroom_base::error::{Error, Result};
 use strongroom_protocol::admin::calls::{CallEffect, CallRequest};
-use strongroom_protocol::notice::Availability;
+use strongroom_protocol::notice::{Availability, REFUSAL_CAUSES};
 
 /// How long a session that cannot move waits for the other hosts to turn stale too. When etcd fails, they do so at
 /// slightly different times.
@@ -251,10 +251,7 @@ impl FailoverSession {
         if availability == Availability::Refusing {
             return match self.move_to_better_host()? {
                 true => Ok(()),
-                false => {
-                    Err(self
-                        .close("it has been out of sync with its cluster for longer than its max_staleness"))
-                }
+                false => Err(self.close(REFUSAL_CAUSES)),
             };
         }
         if availability != Availability::Stale

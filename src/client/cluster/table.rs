@@ -189,6 +189,11 @@ impl HostTable {
     /// Records a response on an authenticated connection. A host of an older release sends no notice.
     pub(super) fn record_response(&mut self, host: HostIndex, notice: Option<HostNotice>, now: Instant) {
         self.hosts[host].state.record_response(notice.map(|notice| notice.availability).into(), now);
+        // A host without a directory is in no cluster, as after a revert to the time before it.
+        if self.trusted.number > 0 && notice.is_some_and(|notice| notice.directory_digest == 0) {
+            self.hosts[host].state.set_behind(true, now);
+            self.unread_directories.insert(host);
+        }
         if notice.is_some_and(|notice| !self.is_known_digest(notice.directory_digest)) {
             self.unread_directories.insert(host);
         }

@@ -179,6 +179,14 @@ impl LoadBalancer {
         if may_be_outdated && options.tolerance != Tolerance::Any && selector.recheck_disconnected(host) {
             return Err(CallError::ApplicationEnded);
         }
+        // A host that is behind may call itself fresh, and would then not decline.
+        if may_be_outdated
+            && options.tolerance != Tolerance::Any
+            && selector.is_behind(host)
+            && selector.must_leave(host)
+        {
+            return Err(CallError::Declined(Availability::Stale));
+        }
         let batch =
             RequestBatch { messages, count, accepted: self.accepted_availability(view, options.tolerance) };
         if view.standing != Standing::Fresh {

@@ -28,7 +28,7 @@ use strongroom_model::config::RemoteSlot;
 use strongroom_model::object::Template;
 use strongroom_protocol::function::{Class, Function, OperationStep, Retry};
 use strongroom_protocol::native::{MessageWriter, Request};
-use strongroom_protocol::notice::Availability;
+use strongroom_protocol::notice::{Availability, REFUSAL_CAUSES};
 use strongroom_protocol::response::Response;
 
 /// A slot whose token is accessed through a server.
@@ -392,8 +392,7 @@ impl Slot {
         };
         if availability == Availability::Refusing && !has_other_host() {
             return Err(Error::DeviceError.because(format_args!(
-                "{} refuses calls, because it has been out of sync with its cluster for longer than its max_staleness, \
-                 and no other host is available",
+                "{} refuses calls, because {REFUSAL_CAUSES}, and no other host is available",
                 selector.address(host)
             )));
         }

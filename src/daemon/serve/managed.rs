@@ -27,9 +27,17 @@ pub fn require_listen_address(config: &Config) -> Result<(), Failure> {
 }
 
 pub(super) fn start_daemons(server: &Server, on_failure: &FailureCallback) -> Result<Vec<Daemon>, Failure> {
-    let started =
-        server.tokens().iter().filter_map(|token| Daemon::start(token.config(), on_failure).transpose());
-    started.collect::<Result<_, _>>()
+    let mut daemons = Vec::new();
+    for slot in server.tokens().iter().map(|token| token.config()) {
+        if let Some(disk) = server.disk_monitor(slot.id)
+            && let Some(daemon) = Daemon::start(slot, disk, on_failure)?
+        {
+            let state = Arc::clone(daemon.state());
+            server.set_refusal_check(slot.id, Box::new(move || state.find_reason_to_yield()));
+            daemons.push(daemon);
+        }
+    }
+    Ok(daemons)
 }
 
 /// Serves the service's metrics at `address`, with those of its first cluster. The cluster metrics have no label for the
@@ -99,6 +107,8 @@ impl MetricsSource for ClusterMetrics {
             "Voting members of etcd that are running",
             view.live_voters().count() as i64,
         );
+        let low_on_space = view.current_reports().filter(|report| report.lacks_space).count();
+        gauge("members_low_on_space", "Members whose disk has less than 128 MiB free", low_on_space as i64);
         let cloned = view.hosts().filter_map(|host| view.copies_of(host));
         gauge("cloned_members", "Members that two processes are running as", cloned.count() as i64);
         gauge(

@@ -366,6 +366,7 @@ impl LocalMember {
                 .as_ref()
                 .map(|program| program.version.to_string())
                 .unwrap_or_default(),
+            is_starting: self.running.as_ref().is_some_and(|running| !running.has_responded),
             is_confined: self.config.confine,
             lacks_space: !self.has_space(),
             is_reverted: self.backlog().is_reverted,

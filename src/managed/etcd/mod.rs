@@ -7,6 +7,7 @@
 //! | `plan` | pure functions that choose the next change of membership |
 //! | `leader` | carries out the plan on the host whose etcd leads |
 //! | `healing`, `hashes` | find an etcd that has split or has lost its majority, and a voter with wrong contents |
+//! | `progress` | finds a voter that answers, but applies no entries |
 //! | `maintenance` | defragmentation and the NOSPACE alarm |
 //! | `local` | this host's etcd member: when it starts, restarts and discards its data |
 //! | `state` | the state file and the data directory |
@@ -24,6 +25,7 @@ mod plan;
 mod plan_tests;
 mod process;
 mod program;
+mod progress;
 mod sandbox;
 mod state;
 mod supervisor;

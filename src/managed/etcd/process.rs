@@ -12,6 +12,7 @@ use std::process::{Child, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strongroom_model::Id;
+use strongroom_replication::etcd_layout::QUOTA_BYTES;
 use tokio::sync::oneshot;
 
 /// How long etcd may take to exit after SIGTERM. It would wait several seconds for open watches, although all that it
@@ -58,6 +59,7 @@ fn arguments(own: Id, bootstrap: &Bootstrap) -> Vec<String> {
         format!("--advertise-client-urls={CLIENT_URL}"),
         format!("--initial-cluster={}", members.join(",")),
         format!("--initial-cluster-state={state}"),
+        format!("--quota-backend-bytes={QUOTA_BYTES}"),
     ];
     if let Bootstrap::Found(Generation { number, nonce }) = bootstrap {
         // etcd derives its cluster ID from this.

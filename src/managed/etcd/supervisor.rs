@@ -8,6 +8,7 @@ use super::leader::{ClusterFacts, Leader, confirmed_members};
 use super::local::LocalMember;
 use super::maintenance::Maintenance;
 use super::plan::Hosts;
+use super::progress::ProgressCheck;
 use crate::peer::Peers;
 use crate::report::{EtcdState, Generation, HostReport};
 use parking_lot::Mutex;
@@ -103,6 +104,9 @@ impl Supervisor {
             voter: None,
             replication,
             previous_etcd: None,
+            progress: ProgressCheck::default(),
+            is_stalled: false,
+            has_forgotten: false,
             checks: GenerationChecks::default(),
             membership_problem: None,
             started_at: Instant::now(),
@@ -155,6 +159,10 @@ struct Rounds {
     /// The cluster ID of the previous generation's etcd, which replication may still report for a moment.
     previous_etcd: Option<u64>,
     checks: GenerationChecks,
+    progress: ProgressCheck,
+    is_stalled: bool,
+    /// See [`HostReport::has_forgotten`].
+    has_forgotten: bool,
 }
 
 impl Rounds {
@@ -182,7 +190,15 @@ impl Rounds {
     }
 
     async fn run_round(&mut self) {
+        // Any step could wait for the disk, and so stop the relay, which tells the other hosts about it.
+        if self.peers.own_report().has_hung_disk {
+            return;
+        }
         let problem = self.supervise().await.err();
+        self.is_stalled = match self.local.connection() {
+            Some((client, status)) => self.progress.is_stalled(client, status).await,
+            None => false,
+        };
         let can_start = problem.is_none();
         self.publish(problem);
         if self.peers.is_removed() {
@@ -256,6 +272,13 @@ impl Rounds {
             self.previous_etcd = complete_in;
         }
         report.has_sent_records = Some(complete_in.is_some() && complete_in != self.previous_etcd);
+        if self.is_stalled && report.is_voter() {
+            report.mark_stalled("etcd applies no changes. Check the disk of its data.");
+        }
+        self.has_forgotten =
+            report.is_reverted || self.has_forgotten && self.token.freshness().stale_reason.is_some();
+        report.has_forgotten = self.has_forgotten;
+        report.is_unverified = self.checks.is_unverified();
         report.sees_two_leaders = self.sees_two_leaders();
         report.defragmenting_member = self.leader.defragmenting;
         report.wants_defragmentation =

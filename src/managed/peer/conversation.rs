@@ -225,6 +225,8 @@ impl Conversation {
             Some(_) => {}
         }
         state.list_number = update.list_number;
+        state.reported_at = Some(Instant::now());
+        state.members.clone_from(&update.members);
         let previous = state.report.replace(report.clone());
         drop(state);
         if previous != update.report {

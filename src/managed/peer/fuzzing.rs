@@ -11,6 +11,7 @@ use std::fmt::Debug;
 use strongroom_base::codec::Field;
 use strongroom_base::text::needs_escape;
 use strongroom_protocol::directory::IdentityKey;
+use strongroom_server::disk_monitor::DiskMonitor;
 use strongroom_token::Token;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
@@ -92,7 +93,7 @@ impl Endpoint {
             ..HostReport::default()
         };
         let entered = idle.enter();
-        let relay = Relay::new(token, watch::channel(report).1).unwrap();
+        let relay = Relay::new(token, DiskMonitor::of_token(token.path()), watch::channel(report).1).unwrap();
         drop(entered);
         Endpoint {
             conversation: Conversation::new(&relay, other, [127, 0, 0, 1].into()),

@@ -6,6 +6,7 @@ use crate::report::HostReport;
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
+use strongroom_model::Id;
 use strongroom_model::config::Address;
 use strongroom_protocol::directory::MemberAddress;
 use strongroom_token::Member;
@@ -20,6 +21,9 @@ pub(super) const MAX_INBOUND_TUNNELS: usize = 128;
 const MAX_INBOUND_EXCHANGES: usize = 8;
 /// How long dialling must have failed before it is reported. After a start or a join, the first attempts often do.
 const DIAL_GRACE_PERIOD: Duration = Duration::from_secs(4);
+
+/// Members report every second.
+const MAX_REPORT_AGE: Duration = Duration::from_secs(3);
 
 pub(super) struct PeerLink {
     pub member: Member,
@@ -57,6 +61,9 @@ pub(super) struct LinkState {
     pub list_number: u64,
     /// The member's last report.
     pub report: Option<HostReport>,
+    pub reported_at: Option<Instant>,
+    /// The members that it listed with that report, in ascending order.
+    pub members: Vec<Id>,
     /// When the member last sent an update on a connection of its own.
     pub last_inbound: Option<Instant>,
     /// Why the last attempt to reach the member failed.
@@ -74,6 +81,12 @@ pub(super) struct LinkState {
 impl LinkState {
     pub(super) fn responds(&self) -> bool {
         self.connected_to.is_some() || self.inbound_exchanges > 0
+    }
+
+    /// Returns the report of a member that responds. Also checks its age, because this host's relay may be stuck.
+    pub(super) fn recent_report(&self) -> Option<&HostReport> {
+        let is_recent = self.reported_at.is_some_and(|time| time.elapsed() < MAX_REPORT_AGE);
+        self.report.as_ref().filter(|_| is_recent && self.responds())
     }
 
     /// Returns whether the member keeps failing to answer at its published address.

@@ -43,6 +43,7 @@ use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_model::config::Address;
+use strongroom_server::disk_monitor::DiskMonitor;
 use strongroom_token::Token;
 use tokio::sync::watch;
 
@@ -87,8 +88,12 @@ pub(crate) enum Quarantine {
 impl Peers {
     /// Starts the relay on the current runtime, where it runs until that shuts down. On a removed host, it completes the
     /// departure. Fails with `ActionProhibited` if the token has never been a member of a cluster.
-    pub fn start(token: &'static Token, own_report: watch::Receiver<HostReport>) -> Result<Peers> {
-        let relay = Relay::new(token, own_report)?;
+    pub fn start(
+        token: &'static Token,
+        disk: Arc<DiskMonitor>,
+        own_report: watch::Receiver<HostReport>,
+    ) -> Result<Peers> {
+        let relay = Relay::new(token, disk, own_report)?;
         tokio::spawn(Arc::clone(&relay).follow_token());
         tokio::spawn(sockets::maintain(Arc::clone(&relay)));
         tokio::spawn(counters::maintain(Arc::clone(&relay)));
@@ -138,6 +143,25 @@ impl Peers {
             let (state, id) = (link.state.lock(), link.member.id.to_string());
             let is_running = state.responds() || silent_lists.iter().any(|silent| !silent.contains(&id));
             state.last_inbound.is_some() || !is_running
+        })
+    }
+
+    /// Returns why this host must leave its clients to another member, as a clause. The last host that responds never must.
+    pub(crate) fn find_reason_to_yield(&self) -> Option<&'static str> {
+        let reason = self.0.report().find_impairment()?;
+        let is_sound = |report: &HostReport| report.find_impairment().is_none();
+        self.0
+            .member_links()
+            .any(|link| link.state.lock().recent_report().is_some_and(is_sound))
+            .then_some(reason)
+    }
+
+    /// Returns whether all members respond, and list the same members as this host.
+    pub(crate) fn have_same_members(&self) -> bool {
+        let roster = self.0.roster();
+        self.0.member_links().all(|link| {
+            let state = link.state.lock();
+            state.recent_report().is_some() && state.members.iter().eq(roster.members.keys())
         })
     }
 

@@ -18,6 +18,7 @@ use strongroom_model::Id;
 use strongroom_protocol::directory::MemberAddress;
 use strongroom_protocol::trust::TrustedHosts;
 use strongroom_replication::member_records;
+use strongroom_server::disk_monitor::DiskMonitor;
 use strongroom_token::Token;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
@@ -31,6 +32,7 @@ const LEAVING_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Relay {
     token: &'static Token,
     pub layout: EtcdLayout,
+    pub disk: Arc<DiskMonitor>,
     /// The runtime that carries the members' traffic. Handshakes of incoming connections run elsewhere.
     pub runtime: Handle,
     pub own_report: watch::Receiver<HostReport>,
@@ -55,7 +57,11 @@ pub(super) struct Relay {
 }
 
 impl Relay {
-    pub(super) fn new(token: &'static Token, own_report: watch::Receiver<HostReport>) -> Result<Arc<Relay>> {
+    pub(super) fn new(
+        token: &'static Token,
+        disk: Arc<DiskMonitor>,
+        own_report: watch::Receiver<HostReport>,
+    ) -> Result<Arc<Relay>> {
         let (layout, roster, mut run) = (EtcdLayout::of_token(token.path()), Roster::load(token)?, [0; 8]);
         strongroom_crypto::random::fill(&mut run)?;
         let relay = Arc::new(Relay {
@@ -64,6 +70,7 @@ impl Relay {
             started_at: Instant::now(),
             counters: Mutex::new(Counters::load(&layout, roster.own)),
             layout,
+            disk,
             runtime: Handle::current(),
             own_report,
             roster: Mutex::new(Arc::new(roster)),
@@ -102,7 +109,14 @@ impl Relay {
 
     /// Returns the supervisor's report, completed by what the relay knows.
     pub(super) fn report(&self) -> HostReport {
+        // The supervisor publishes a revert before it acknowledges the witnesses, so the order matters.
+        let has_witness = !self.counters.lock().witnesses.is_empty();
         let (mut report, mut silent) = (self.own_report.borrow().clone(), Vec::new());
+        report.has_forgotten |= has_witness;
+        report.has_hung_disk = self.disk.check_for_hang();
+        if report.has_hung_disk {
+            report.mark_stalled("The host's disk hangs. Repair it, or turn the host off.");
+        }
         for link in self.member_links() {
             let (state, id) = (link.state.lock(), || link.member.id.to_string());
             report.copies.extend(state.connections.find_copies(Instant::now()).map(|copies| (id(), copies)));
@@ -195,6 +209,10 @@ impl Relay {
         let _guard = self.membership_lock.lock().await;
         let known = self.roster();
         let load = move |token: &Token| {
+            // A restore can make the token leave its cluster.
+            if token.member_id()?.is_none() {
+                return Ok(known.identity.is_some().then(|| known.after_leaving()));
+            }
             let is_unchanged = token.is_directory_current(&known.stamp)?;
             (!is_unchanged).then(|| Roster::load(token)).transpose()
         };

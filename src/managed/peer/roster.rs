@@ -50,6 +50,19 @@ impl Roster {
         })
     }
 
+    /// Returns the roster of a token that no longer belongs to any cluster.
+    pub(super) fn after_leaving(&self) -> Roster {
+        Roster {
+            stamp: self.stamp.clone(),
+            own: self.own,
+            identity: None,
+            members: BTreeMap::new(),
+            list: self.list.clone(),
+            directory: self.directory.clone(),
+            leaving: None,
+        }
+    }
+
     pub(super) fn is_removed(&self) -> bool {
         !self.members.contains_key(&self.own)
     }

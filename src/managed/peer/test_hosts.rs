@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use strongroom_model::Id;
 use strongroom_model::config::{Address, SlotConfig};
 use strongroom_model::token::Role;
+use strongroom_server::disk_monitor::DiskMonitor;
 use strongroom_server::host_connections::{HostConnection, HostProtocol, load_certified_host_key};
 use strongroom_server::pending_connections::{PendingConnections, ReadLimitedStream};
 use strongroom_store::ReadRecords;
@@ -179,7 +180,10 @@ impl Host {
                 }
             });
         }
-        let peers = self.peers.get_or_init(|| Peers::start(self.token, self.report.subscribe()).unwrap());
+        let peers = self.peers.get_or_init(|| {
+            Peers::start(self.token, DiskMonitor::of_token(self.token.path()), self.report.subscribe())
+                .unwrap()
+        });
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         self.started.send_replace(listener.local_addr().ok());
         tokio::spawn(listen(listener, peers.clone()));

@@ -18,6 +18,8 @@ use strongroom_store::{sync_lock, sync_time};
 
 /// How long the reports must show two etcds in one generation. A deposed leader steps down sooner.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(4);
+/// A leader that is stuck does not step down, but its host finds that out sooner.
+const TWO_LEADERS_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long a delivery must stay [likely](Delivery::Likely). Replication notices a lost quorum sooner.
 const DELIVERY_PERIOD: Duration = Duration::from_secs(6);
 /// How long each surviving etcd member is read before the supervisor founds a generation.
@@ -35,6 +37,10 @@ pub(super) struct GenerationChecks {
 }
 
 impl GenerationChecks {
+    pub(super) fn is_unverified(&self) -> bool {
+        self.hashes.is_inconclusive()
+    }
+
     /// Restarts the checks that only a working voter makes.
     pub(super) fn forget_divergence(&mut self) {
         (self.hashes, self.outnumbered) = <_>::default();
@@ -50,6 +56,7 @@ impl Rounds {
         if let Some(Quarantine::Reverted(witnesses)) = self.peers.quarantine() {
             self.checks.sending.clear();
             self.distrust_member()?;
+            self.token.cancel_requests_and_invitations()?;
             self.local.update_backlog(|backlog| {
                 backlog.awaited.extend(witnesses.iter().map(Id::to_string));
                 backlog.is_reverted = true;
@@ -73,6 +80,7 @@ impl Rounds {
 
     /// Gives up this host's etcd member, and whatever the host has concluded from it.
     pub(super) fn distrust_member(&mut self) -> Result<()> {
+        self.has_forgotten = true;
         let stored = self.local.distrust();
         self.members.send_replace(Vec::new());
         sync_time::revoke_lease(self.token.path())?;
@@ -89,9 +97,14 @@ impl Rounds {
         }
         let is_replicating = self.report.borrow().has_sent_records == Some(true);
         let (mut pending, is_reverted) = (self.hosts(), self.local.backlog().is_reverted);
+        let failed = self.list_failed_members();
         pending.retain(|id, report| {
             let may_predate_revert = is_reverted && *id != self.own;
-            let delivery = healing::judge_delivery(report.as_ref(), may_predate_revert, is_replicating);
+            let delivery = match healing::judge_delivery(report.as_ref(), may_predate_revert, is_replicating)
+            {
+                Delivery::Pending if failed.contains(id) => Delivery::Likely,
+                delivery => delivery,
+            };
             let timer = self.checks.sending.entry(*id).or_default();
             let lasted = timer.observe(delivery == Delivery::Likely, Instant::now());
             delivery != Delivery::Complete && lasted <= DELIVERY_PERIOD
@@ -100,6 +113,21 @@ impl Rounds {
             backlog.awaited.retain(|member| pending.keys().any(|id| id.to_string() == *member));
             backlog.is_reverted &= !backlog.awaited.is_empty() || pending.contains_key(&self.own);
         })
+    }
+
+    /// Returns the members that cannot send their records: their disk hangs or is full, or they have not followed into this
+    /// generation. Like hosts that are down, they are not awaited, unless they have proved a revert.
+    fn list_failed_members(&self) -> Vec<Id> {
+        let peers = self.peers.list();
+        let own = self.peers.own_report();
+        let reports = || peers.iter().flat_map(|peer| &peer.report).chain([&own]);
+        let is_witness =
+            |id: &Id| reports().any(|report| report.is_reverted && report.awaited.contains(&id.to_string()));
+        let has_failed = |report: &HostReport| {
+            report.has_hung_disk || report.lacks_space || report.generation < self.local.generation()
+        };
+        let failed = peers.iter().filter(|peer| peer.report.as_ref().is_some_and(has_failed));
+        failed.map(|peer| peer.id).filter(|id| !is_witness(id)).collect()
     }
 
     pub(super) fn is_founding_due(&mut self) -> bool {
@@ -141,8 +169,10 @@ impl Rounds {
         self.members.send_replace(Vec::new());
         let (own, is_joining) = (self.own.to_string(), self.local.generation().is_none());
         for peer in self.peers.list().into_iter().filter(|peer| peer.responds) {
-            let awaited = peer.report.unwrap_or_default().awaited.into_iter().filter(|member| *member != own);
-            self.local.await_members(awaited.chain((!is_joining).then(|| peer.id.to_string())));
+            let report = peer.report.unwrap_or_default();
+            let sender = (!is_joining && !report.has_hung_disk).then(|| peer.id.to_string());
+            self.local
+                .await_members(report.awaited.into_iter().filter(|member| *member != own).chain(sender));
         }
     }
 
@@ -158,11 +188,10 @@ impl Rounds {
 
     /// Returns why this voter cannot be part of the cluster's etcd, if that is so.
     pub(super) fn find_divergence(&mut self, hosts: &Hosts, members: &[EtcdMember]) -> Option<&'static str> {
-        let version = self.report.borrow().etcd_version.clone();
         let voters = members.iter().filter(|member| !member.is_learner).count();
-        // Versions of etcd differ in what they hash.
-        let sockets = self.client_sockets(|report| report.is_voter() && report.etcd_version == version);
-        if self.checks.hashes.has_diverged(voters, sockets) {
+        let sockets = self.client_sockets(HostReport::is_voter);
+        let is_suspect = self.replication.lock().has_revision_gap;
+        if self.checks.hashes.has_diverged(voters, sockets, is_suspect) {
             return Some("has other contents than the majority");
         }
         let lasted = self.checks.outnumbered.observe(healing::is_outnumbered(hosts, members), Instant::now());
@@ -171,6 +200,6 @@ impl Rounds {
 
     pub(super) fn sees_two_leaders(&mut self) -> bool {
         let has_two_leaders = healing::has_two_leaders(&self.hosts());
-        self.checks.two_leaders.observe(has_two_leaders, Instant::now()) > SPLIT_TIMEOUT
+        self.checks.two_leaders.observe(has_two_leaders, Instant::now()) > TWO_LEADERS_TIMEOUT
     }
 }
