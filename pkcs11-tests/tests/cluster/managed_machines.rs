@@ -3,7 +3,9 @@
 
 use crate::support::managed_cluster::{fill_disk, free_disk, leader_first};
 use crate::support::virtual_machines::NetworkStart::{Early, Late};
-use crate::support::virtual_machines::{CloneAddress, VirtualMachines, etcd_row, set_service_option};
+use crate::support::virtual_machines::{
+    CloneAddress, ETCD_DATABASE, VirtualMachines, etcd_row, set_service_option, tests_in_namespaces,
+};
 use crate::support::{A, B, C};
 use pkcs11_tests::cli::{RunCommand, combined_output};
 use pkcs11_tests::managed::{ManagedHost, poll_slowly};
@@ -17,27 +19,6 @@ use strongroom_model::Id;
 
 /// How long a test watches for a false alarm. The slowest alarm, that of a clone, takes about 10 seconds.
 const OBSERVATION_PERIOD: Duration = Duration::from_secs(13);
-const ETCD_DATABASE: &str = "token.etcd/work/data/member/snap/db";
-
-/// Makes each function a test, which gets a cluster of so many hosts in namespaces of its own.
-macro_rules! tests_in_namespaces {
-    ($($name:ident: $host_count:literal,)*) => {$(
-        mod $name {
-            #[test]
-            fn in_namespaces() {
-                crate::support::managed_network::run_in_namespaces(concat!(stringify!($name), "::role_test"));
-            }
-
-            #[test]
-            #[ignore = "a role of the cluster's tests"]
-            fn role_test() {
-                let mut cluster = super::VirtualMachines::start($host_count);
-                super::$name(&mut cluster);
-                cluster.verify();
-            }
-        }
-    )*};
-}
 
 tests_in_namespaces! {
     first_host_reverted_to_before_the_joins_leads_no_second_cluster: 1,

@@ -3,11 +3,13 @@
 //!
 //! `SOAK_SEED` determines a history's events, but not their timing. `SOAK_EVENTS` sets their number. Further histories,
 //! with the following seeds, start until `SOAK_SECONDS` have passed. With `SOAK_WORKLOAD=1`, each history runs under a
-//! [`Workload`] of nginx and Java.
+//! [`Workload`] of nginx and Java. `SOAK_HEALING=1` adds the events in which a client works while the cluster heals, and
+//! `SOAK_HEALING=2` also frozen disks, which need root.
 
 use crate::support::A;
 use crate::support::managed_network::run_in_namespaces;
 use crate::support::virtual_machines::NetworkStart::{Early, Late};
+use crate::support::virtual_machines::healing::attach_freezable_disk;
 use crate::support::virtual_machines::{CloneAddress, MAX_MEMBERS, Snapshot, VirtualMachines};
 use crate::support::workload::{ClientImpact, Workload};
 use pkcs11_tests::seeded_rng::{SeededRng, env_setting};
@@ -34,6 +36,9 @@ enum Event {
     Reset,
     NewEpoch,
     NewGeneration,
+    RevertUnderClient,
+    EpochTwice,
+    FreezeDisk,
 }
 
 /// Each event with its weight, and the numbers of members to which that weight applies.
@@ -54,6 +59,11 @@ const EVENTS: [(Event, usize, RangeInclusive<usize>); 14] = [
     (Event::NewGeneration, 1, 1..=MAX_MEMBERS),
 ];
 
+/// Each event with the value of `SOAK_HEALING` from which it occurs. They need three members.
+const HEALING_EVENTS: [(Event, u64); 3] =
+    [(Event::RevertUnderClient, 1), (Event::EpochTwice, 1), (Event::FreezeDisk, 2)];
+const HEALING_EVENT_WEIGHT: usize = 5;
+
 #[test]
 fn random_histories_lose_no_key_and_leave_one_cluster() {
     run_in_namespaces("role_histories");
@@ -64,18 +74,24 @@ fn random_histories_lose_no_key_and_leave_one_cluster() {
 fn role_histories() {
     let (since, event_count) = (Instant::now(), env_setting("SOAK_EVENTS", DEFAULT_EVENT_COUNT));
     let workload_setting = env_setting("SOAK_WORKLOAD", 0);
+    let healing = env_setting("SOAK_HEALING", 0);
     for seed in env_setting("SOAK_SEED", DEFAULT_SEED).. {
         println!(
-            "To replay: SOAK_SEED={seed} SOAK_EVENTS={event_count} SOAK_WORKLOAD={workload_setting} TEST_ETCD={} \
+            "To replay: SOAK_SEED={seed} SOAK_EVENTS={event_count} SOAK_WORKLOAD={workload_setting} SOAK_HEALING={healing} TEST_ETCD={} \
              ci/cargo test --workspace --test cluster managed_model:: -- --nocapture",
             pkcs11_tests::managed::etcd_program().display()
         );
-        let (mut cluster, mut rng) = (VirtualMachines::start(1), SeededRng(seed));
+        let mut rng = SeededRng(seed);
+        let mut cluster = if healing == 2 {
+            VirtualMachines::start_with(1, attach_freezable_disk)
+        } else {
+            VirtualMachines::start(1)
+        };
         // Before the first snapshot, so that a reverted host still has the client and its keys.
         let mut workload = (workload_setting != 0).then(|| Workload::start(&cluster));
         let mut snapshots = vec![cluster.take_snapshot(A)];
         for _ in 0..event_count {
-            let impact = run_random_event(&mut cluster, &mut snapshots, &mut rng);
+            let impact = run_random_event(&mut cluster, &mut snapshots, &mut rng, healing);
             workload.iter_mut().for_each(|workload| workload.check_event(&cluster, impact));
         }
         cluster.verify();
@@ -91,9 +107,12 @@ fn run_random_event(
     cluster: &mut VirtualMachines,
     snapshots: &mut Vec<Snapshot>,
     rng: &mut SeededRng,
+    healing: u64,
 ) -> ClientImpact {
     let mut members = cluster.members.clone();
-    let possible = EVENTS.into_iter().filter(|(_, _, sizes)| sizes.contains(&members.len()));
+    let added = HEALING_EVENTS.into_iter().filter(|(_, level)| *level <= healing);
+    let added = added.map(|(event, _)| (event, HEALING_EVENT_WEIGHT, 3..=MAX_MEMBERS));
+    let possible = EVENTS.into_iter().chain(added).filter(|(_, _, sizes)| sizes.contains(&members.len()));
     let event = rng.choose(&Vec::from_iter(possible.flat_map(|(event, weight, _)| vec![event; weight])));
     (1..members.len()).for_each(|index| members.swap(index, rng.next_below(index + 1)));
     let host = members[0];
@@ -135,6 +154,12 @@ fn run_random_event(
                 impact = ClientImpact::AllHostsRestart;
             }
         }
+        Event::RevertUnderClient => cluster.revert_under_client(&members[..=rng.next_below(2)], members[2]),
+        Event::EpochTwice => {
+            cluster.begin_epoch_twice(host, [&["cluster", "rotate"]; 2]);
+            impact = ClientImpact::AllHostsRestart;
+        }
+        Event::FreezeDisk => cluster.freeze_disk(host, rng.choose(&[false, true])),
         Event::NewEpoch => cluster.run(host, &["cluster", "rotate"]),
         Event::NewGeneration => cluster.run(host, &["cluster", "recover", "--force"]),
     }

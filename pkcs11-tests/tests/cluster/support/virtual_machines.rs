@@ -5,6 +5,8 @@
 //! 2. No host that could know better signs with a withdrawn key while it calls itself fresh.
 //! 3. One cluster is left.
 
+pub mod healing;
+
 use super::A;
 use super::managed_cluster::{assert_healthy, attach_disk, print_statuses};
 use super::managed_network::Network;
@@ -20,6 +22,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 pub const MAX_MEMBERS: usize = 4;
+pub const ETCD_DATABASE: &str = "token.etcd/work/data/member/snap/db";
 /// The index of the machine that runs clones.
 const SPARE: usize = MAX_MEMBERS;
 /// The index of the network namespace for a remote client.
@@ -27,13 +30,34 @@ pub const CLIENT: usize = SPARE + 1;
 /// Each machine has its own loopback interface.
 const METRICS_ADDRESS: &str = "127.0.0.1:9465";
 /// How long a host may call itself fresh after it could have known better.
-const STALENESS_BOUND: Duration = Duration::from_secs(5);
+pub const STALENESS_BOUND: Duration = Duration::from_secs(5);
 /// How long the cluster may take to heal after a reverted host has reached another.
 const HEALING_BOUND: Duration = Duration::from_secs(60);
 /// A revert by less than about 3 seconds need not be detected.
-const MIN_SNAPSHOT_AGE: Duration = Duration::from_secs(6);
+pub const MIN_SNAPSHOT_AGE: Duration = Duration::from_secs(6);
 /// How long a late network stays down, which is enough for an election among the reverted hosts.
 const NETWORK_DELAY: Duration = Duration::from_secs(4);
+
+/// Makes each function a test, which gets a cluster of so many hosts in namespaces of its own.
+macro_rules! tests_in_namespaces {
+    ($($name:ident: $host_count:literal,)*) => {$(
+        mod $name {
+            #[test]
+            fn in_namespaces() {
+                crate::support::managed_network::run_in_namespaces(concat!(stringify!($name), "::role_test"));
+            }
+
+            #[test]
+            #[ignore = "a role of the cluster's tests"]
+            fn role_test() {
+                let mut cluster = super::VirtualMachines::start($host_count);
+                super::$name(&mut cluster);
+                cluster.verify();
+            }
+        }
+    )*};
+}
+pub(crate) use tests_in_namespaces;
 
 pub struct Snapshot {
     pub host: usize,
@@ -73,6 +97,11 @@ pub struct VirtualMachines {
 impl VirtualMachines {
     /// Must run within [`run_in_namespaces`](super::managed_network::run_in_namespaces).
     pub fn start(member_count: usize) -> VirtualMachines {
+        VirtualMachines::start_with(member_count, |host| attach_disk(host))
+    }
+
+    /// Like [`VirtualMachines::start`]. `prepare` gives each machine its disk.
+    pub fn start_with(member_count: usize, prepare: impl Fn(&mut ManagedHost)) -> VirtualMachines {
         let network = Network::new(CLIENT + 1);
         let mut cluster = VirtualMachines {
             hosts: (0..=SPARE).map(|host| network.new_host(host)).collect(),
@@ -83,7 +112,7 @@ impl VirtualMachines {
             label_count: 0,
             started_at: Instant::now(),
         };
-        cluster.hosts.iter().for_each(attach_disk);
+        cluster.hosts.iter_mut().for_each(prepare);
         cluster.install(A).create();
         (1..member_count).for_each(|host| cluster.install(host).join(&cluster.hosts[A]));
         cluster.members.extend(1..member_count);
@@ -401,7 +430,7 @@ impl VirtualMachines {
     }
 
     /// Asks for the freshness first, so a host that catches up between the two questions passes.
-    fn assert_stale_or_refusing(&self, host: usize, key: &str) {
+    pub fn assert_stale_or_refusing(&self, host: usize, key: &str) {
         let name = &self.hosts[host].name;
         assert!(
             !(self.is_fresh(host) && self.signs(host, key)),
