@@ -57,7 +57,7 @@ pub struct HostReport {
     pub lacks_space: bool,
     /// Whether the host was reverted to a snapshot, and has not received the newer state yet.
     pub is_reverted: bool,
-    /// Whether the host has not been fresh since it found that it was reverted, or that its etcd had diverged.
+    /// Whether the host has not been fresh since it found that it was reverted.
     pub has_forgotten: bool,
     pub has_hung_disk: bool,
     /// Whether the host's etcd runs, but has not responded yet. It does so once it has a leader.
@@ -99,7 +99,7 @@ impl HostReport {
     /// Returns why clients are better served by another host, as a clause.
     pub(crate) fn find_impairment(&self) -> Option<&'static str> {
         if self.is_reverted || self.has_forgotten {
-            Some("it has lost changes that another member has")
+            Some("it was reverted, and another member was not")
         } else {
             self.has_hung_disk.then_some("its disk hangs")
         }

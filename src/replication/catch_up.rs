@@ -17,6 +17,7 @@ use std::time::Duration;
 use strongroom_base::error::Result;
 use strongroom_model::Id;
 use strongroom_store::{OutboxPriority, ReadRecords, RecordKind, ReplicationPosition};
+use strongroom_token::cluster::capacity::is_urgent_record;
 
 impl Replica<'_> {
     /// Reads and applies the changes in etcd since the last revision that this host has applied. `progress` receives
@@ -154,9 +155,20 @@ impl Replica<'_> {
         // Members, epochs and removals go first, because a host that was away needs them to verify and decrypt the rest.
         let store = &self.member.store;
         let removed = store.list_tombstones(RecordKind::Member)?;
-        let first = [store.list(RecordKind::Member)?, store.list(RecordKind::Epoch)?, removed].concat();
+        let first = [
+            store.list(RecordKind::Member)?,
+            store.list(RecordKind::Epoch)?,
+            removed,
+            store.list(RecordKind::User)?,
+        ]
+        .concat();
         let first = first.iter().map(|header| (header.id, OutboxPriority::Urgent));
-        let all = first.chain(store.all_ids()?.into_iter().map(|id| (id, OutboxPriority::Bulk)));
+        // Earlier withdrawals precede the keys, but may be too many to precede new changes.
+        let mut rest =
+            [store.list(RecordKind::Token)?, store.list(RecordKind::Object)?, store.list(RecordKind::Gone)?]
+                .concat();
+        rest.sort_by_key(|header| !is_urgent_record(header));
+        let all = first.chain(rest.iter().map(|header| (header.id, OutboxPriority::Bulk)));
         let missing: Vec<_> = all.filter(|(id, _)| !seen.contains(id)).collect();
         if missing.is_empty() {
             return Ok(());

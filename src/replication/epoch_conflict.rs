@@ -8,9 +8,14 @@ use super::etcd_messages::KeyValue;
 use super::replica::Replica;
 use super::wire::{self, ValueRejection};
 use std::collections::BTreeSet;
+use strongroom_base::error::Result;
 use strongroom_model::Id;
+use strongroom_store::{ReadRecords, Store};
 
-#[derive(Default)]
+/// The row of the token file that holds the epoch (u32 LE) and the members' ids. The evidence in etcd is overwritten.
+const ROW_NAME: &str = "epoch-conflict";
+
+#[derive(Default, PartialEq, Eq)]
 pub(crate) struct EpochConflict {
     /// The latest epoch that has two secrets, or 0.
     pub epoch: u32,
@@ -18,7 +23,26 @@ pub(crate) struct EpochConflict {
     pub members: BTreeSet<Id>,
 }
 
+impl EpochConflict {
+    pub(crate) fn load(store: &Store) -> Result<EpochConflict> {
+        let row = store.local_value(ROW_NAME)?.unwrap_or_default();
+        let Some((epoch, members)) = row.split_first_chunk() else { return Ok(EpochConflict::default()) };
+        let members = members.as_chunks().0.iter().copied().map(Id).collect();
+        Ok(EpochConflict { epoch: u32::from_le_bytes(*epoch), members })
+    }
+}
+
 impl Replica<'_> {
+    pub(crate) fn save_epoch_conflict(&self) -> Result<()> {
+        let conflict = &self.etcd.epoch_conflict;
+        if conflict.epoch == 0 || *conflict == EpochConflict::load(&self.member.store)? {
+            return Ok(());
+        }
+        let members = conflict.members.iter().flat_map(|member| member.0);
+        let row = Vec::from_iter(conflict.epoch.to_le_bytes().into_iter().chain(members));
+        self.member.write(|change| change.set_local_value(ROW_NAME, &row))
+    }
+
     /// Returns whether the current epoch has two secrets.
     pub(crate) fn has_epoch_conflict(&self) -> bool {
         self.etcd.epoch_conflict.epoch == self.member.store.ring().current_epoch()

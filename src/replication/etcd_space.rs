@@ -23,6 +23,8 @@ const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct EtcdSpace {
     quota: Option<i64>,
     next_check: Option<Instant>,
+    /// The revision of the last compaction that was scheduled.
+    compacted: i64,
     /// The bytes that the connection had received at the last check. The watch brings every write.
     received_bytes: u64,
     /// A clause that names the largest owner, and when it was made.
@@ -55,7 +57,7 @@ impl EtcdSpace {
             {
                 log::warn!("cluster: {warning}");
             }
-            host.etcd.compaction.schedule(host.report.metrics.etcd_revision);
+            self.discard_history(host);
         }
         self.next_check =
             Some(Instant::now() + if warning.is_some() { FULL_CHECK_INTERVAL } else { IDLE_CHECK_INTERVAL });
@@ -65,6 +67,14 @@ impl EtcdSpace {
         host.report.metrics.etcd_warnings = warning.iter().len();
         host.report.condition.etcd_warnings = Vec::from_iter(warning);
         Ok(())
+    }
+
+    /// Schedules a compaction of what this host and the members in sync have applied, if that is more than before.
+    fn discard_history(&mut self, host: &mut Replica<'_>) {
+        let applied = host.report.peers.slowest_revision().min(host.etcd.position.revision);
+        if std::mem::replace(&mut self.compacted, applied) != applied {
+            host.etcd.compaction.schedule(applied);
+        }
     }
 
     fn capacity(&self) -> i64 {

@@ -72,7 +72,7 @@ impl EtcdView {
             needs_full_resync: false,
             missing_epoch: None,
             removed: false,
-            epoch_conflict: EpochConflict::default(),
+            epoch_conflict: EpochConflict::load(store)?,
             takes_only_urgent_records: false,
             compaction: CompactionSchedule::default(),
             directory: DirectoryProgress::default(),

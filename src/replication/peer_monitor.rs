@@ -250,6 +250,12 @@ impl PeerMonitor {
         all.filter(|(_, state, _)| !matches!(state, MemberSyncState::Silent | MemberSyncState::Unheard))
     }
 
+    /// Returns the revision that all members in sync have applied. One that is behind must not hold the others up.
+    pub(crate) fn slowest_revision(&self) -> i64 {
+        let in_sync = self.running_members().filter(|(_, state, _)| *state == MemberSyncState::InSync);
+        in_sync.map(|(.., status)| status.revision).min().unwrap_or(i64::MAX)
+    }
+
     /// Returns the members' states, for other processes on this host to read.
     pub(crate) fn member_states(&self) -> Vec<MemberSyncStatus> {
         self.peers.values().map(|state| state.public.clone()).collect()

@@ -17,7 +17,6 @@ use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 use strongroom_base::error::Result;
 use strongroom_model::Id;
-use strongroom_store::sync_lock::MemberSyncState;
 use strongroom_store::{OutboxMark, OutboxPriority, ReencryptCursor};
 use strongroom_token::WriteAuditLog;
 use strongroom_token::audit::{Event, PendingAuditEntry};
@@ -203,11 +202,8 @@ impl EtcdScan {
         Ok(true)
     }
 
-    /// A member that is behind anyway does not count, or it could keep the earlier epoch open.
     fn is_ahead_of_members(&mut self, host: &Replica<'_>) -> bool {
-        let members =
-            host.report.peers.running_members().filter(|(_, state, _)| *state == MemberSyncState::InSync);
-        let applied = members.map(|(.., status)| status.revision).min().unwrap_or(i64::MAX);
+        let applied = host.report.peers.slowest_revision();
         self.unapplied.retain(|(revision, _)| *revision > applied);
         self.unapplied.iter().map(|(_, bytes)| bytes).sum::<usize>() > MAX_UNAPPLIED_BYTES
     }

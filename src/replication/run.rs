@@ -333,7 +333,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
                 Err(ReplicationError::Etcd(fault @ EtcdError::Compacted)) => {
                     // Request a full resync only if the host was already in sync. Otherwise the compaction happened
                     // during a full resync that has just finished, and a second one is unnecessary.
-                    if self.host.report.condition.connected {
+                    if self.host.report.condition.connected && self.sync_tracker.has_watched {
                         self.host.request_full_resync(fault.to_string());
                     }
                 }
@@ -378,6 +378,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
             let host = &mut self.host;
             // Under a steady load the outbox is never empty, so it is enough that the older changes have left it.
             if host.report.metrics.complete_in.is_none()
+                && !host.etcd.takes_only_urgent_records
                 && (!more
                     || !host
                         .member
@@ -507,6 +508,7 @@ impl<A: AgentHooks> ReplicationLoop<'_, A> {
     ) -> std::result::Result<(), ReplicationError> {
         let position = self.host.etcd.position;
         self.host.save_position(position)?;
+        self.host.save_epoch_conflict()?;
         let revision = self.host.report.metrics.etcd_revision;
         self.host.etcd.compaction.compact(client, revision).await?;
         self.exchange_statuses(client, published).await?;

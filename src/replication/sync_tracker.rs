@@ -32,6 +32,8 @@ pub(crate) struct SyncTracker {
     synced_at: Duration,
     /// When the last read began.
     pub(crate) last_read: Duration,
+    /// Whether the watch has delivered anything since the catch-up.
+    pub(crate) has_watched: bool,
 }
 
 impl SyncTracker {
@@ -57,6 +59,7 @@ impl SyncTracker {
 
     /// Records that the watch has delivered, and this host has applied, all changes up to `revision`.
     pub(crate) fn record_applied(&mut self, revision: i64) {
+        self.has_watched |= revision > 0;
         self.applied = self.applied.max(revision);
         self.reads_without_progress = 0;
     }

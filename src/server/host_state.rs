@@ -6,8 +6,8 @@
 use crate::disk_monitor::DiskMonitor;
 use crate::drain::DrainSwitch;
 use parking_lot::Mutex;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use strongroom_protocol::notice::{Availability, HostNotice};
@@ -35,6 +35,8 @@ pub(crate) struct ServingState {
     /// What the last check found. The lock also makes concurrent callers share one check.
     last_check: Mutex<Option<Freshness>>,
     directory_digest: AtomicU64,
+    /// From the last check, for callers that must not wait for the next.
+    has_live_peer: AtomicBool,
 }
 
 impl ServingState {
@@ -47,6 +49,7 @@ impl ServingState {
         ServingState {
             disk: DiskMonitor::of_token(token.path()),
             refusal_check: OnceLock::new(),
+            has_live_peer: AtomicBool::new(false),
             token,
             max_staleness,
             drain,
@@ -96,6 +99,12 @@ impl ServingState {
         self.refusal_check.get()?()
     }
 
+    /// Returns whether the disk hangs, and clients probably have another host. Never blocks.
+    pub(crate) fn should_fail_over(&self) -> bool {
+        self.disk.check_for_hang()
+            && (self.has_live_peer.load(Relaxed) || self.find_reason_to_yield().is_some())
+    }
+
     fn cached_at(&self, now: Duration) -> Option<Availability> {
         let cached = self.cached.load(Relaxed);
         (now < Duration::from_millis(cached >> 8)).then(|| Availability::from_byte(cached as u8))
@@ -120,8 +129,11 @@ impl ServingState {
         };
         let before = self.cached.swap((until.as_millis() as u64) << 8 | availability as u64, Relaxed);
         let before = last_check.is_some().then(|| Availability::from_byte(before as u8));
+        self.has_live_peer.store(freshness.has_live_peer, Relaxed);
+        *last_check = Some(freshness.clone());
+        // The log may be on a disk that hangs.
+        drop(last_check);
         self.log_change(before, availability, &freshness);
-        *last_check = Some(freshness);
         availability
     }
 

@@ -412,7 +412,7 @@ pub(crate) async fn answer_health_probe(server: &Server, socket: &mut TcpStream)
         return Ok(());
     }
     // A client probes while it waits for a call, and every release gives that up only if no answer comes.
-    while server.host_states().iter().all(|state| state.disk.check_for_hang()) {
+    while server.host_states().iter().all(ServingState::should_fail_over) {
         if tokio::time::timeout(HUNG_DISK_POLL_INTERVAL, socket.read(&mut [0])).await.is_ok() {
             return Ok(());
         }

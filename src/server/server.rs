@@ -405,8 +405,8 @@ impl Server {
                 for (_, socket, activity) in self.clients.enrolled_connections_for_slot(state.slot()) {
                     let waited = activity.call_duration(boot_clock());
                     if waited >= STUCK_CALL_POLL_INTERVAL
-                        && state.disk.check_for_hang()
-                        && state.disk.hang_duration() >= Some(MAX_WAIT_FOR_HUNG_DISK)
+                        && (state.should_fail_over()
+                            || state.disk.hang_duration() >= Some(MAX_WAIT_FOR_HUNG_DISK))
                     {
                         let _ = socket.shutdown(Shutdown::Both);
                     }

@@ -25,6 +25,7 @@ pub fn spawn_deleted_wal_watcher(tokens: &'static [Token]) {
     let watch = move || {
         loop {
             std::thread::sleep(POLL_INTERVAL);
+            strongroom_store::reopen_if_stuck_read_only();
             if strongroom_store::is_sole_user_of_unlinked_wal() {
                 let stores =
                     tokens.iter().filter(|token| token.file_exists()).filter_map(|token| token.store().ok());

@@ -11,6 +11,7 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension};
 use std::cell::Cell;
 use std::fmt::Display;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use strongroom_base::error::{Error, Result};
 use strongroom_base::lock::{Rank, RwLock};
@@ -56,6 +57,22 @@ pub(crate) fn disk_full_error(reason: impl Display) -> Error {
     if EXPECTS_FULL_DISK.get() { Error::DeviceMemory } else { Error::DeviceMemory.because(reason) }
 }
 
+/// Whether SQLite has called a file read-only since [`reopen_if_stuck_read_only`] last looked.
+static WAS_WRITE_REFUSED: AtomicBool = AtomicBool::new(false);
+
+/// Makes all stores of this process open their files again, if SQLite has refused a write.
+///
+/// All connections to a file share one mapping of its WAL index. If the first was opened on a full disk, that mapping is
+/// read-only for as long as any of them stays open.
+pub fn reopen_if_stuck_read_only() {
+    if WAS_WRITE_REFUSED.swap(false, Ordering::Relaxed) {
+        let _gate = FORK_LOCK.write();
+        if !vfs::is_only_user_of_unlinked_wal(|_| true) {
+            vfs::revoke_descriptors();
+        }
+    }
+}
+
 /// Converts a SQLite error to a PKCS#11 error, and logs the reason.
 pub(crate) fn sql_error(error: rusqlite::Error) -> Error {
     if let Some(refused) = vfs::last_wal_conflict() {
@@ -63,7 +80,10 @@ pub(crate) fn sql_error(error: rusqlite::Error) -> Error {
     }
     let mapped = match error.sqlite_error_code() {
         Some(ErrorCode::DiskFull) => Error::DeviceMemory,
-        Some(ErrorCode::ReadOnly) => Error::TokenWriteProtected,
+        Some(ErrorCode::ReadOnly) => {
+            WAS_WRITE_REFUSED.store(true, Ordering::Relaxed);
+            Error::TokenWriteProtected
+        }
         Some(ErrorCode::OutOfMemory) => Error::HostMemory,
         Some(ErrorCode::DatabaseBusy) => Error::FunctionFailed,
         // This error means that there is no disk space for the WAL index.

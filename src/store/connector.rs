@@ -271,10 +271,7 @@ impl Connector {
     fn open_reader_with_shared_index(&self) -> Result<Option<ReadConnection>> {
         // `readonly_shm=1` stops SQLite from creating a WAL index file, which other users' processes might lack
         // permission to write.
-        // All connections of a process share one mapping. If only a full disk keeps this process from writing, a read-only
-        // mapping would outlast that.
-        let parameter = if self.read_only() { "readonly_shm=1" } else { "readonly_shm=0" };
-        let file = build_sqlite_uri(&self.resolved_path, parameter);
+        let file = build_sqlite_uri(&self.resolved_path, "readonly_shm=1");
         let connection = self.connect(&file, OpenFlags::SQLITE_OPEN_READ_ONLY, None)?;
         let reader = ReadConnection::with_shared_index(&self.resolved_path, connection);
         Ok(reader.read(|_| Ok(())).is_some().then_some(reader))

@@ -65,7 +65,7 @@ pub use auditor_records::AUDITOR_OWNER;
 pub use bulk_read::skip_if_tampered;
 pub use busy::{other_processes_using, with_short_busy_timeout};
 pub use change::{WriteEffects, WriteTransaction};
-pub use connection::{FORK_LOCK, without_disk_full_logging};
+pub use connection::{FORK_LOCK, reopen_if_stuck_read_only, without_disk_full_logging};
 use connector::Connector;
 pub use digest_snapshot::DigestSnapshot;
 use encryption::StoreKeys;

@@ -109,7 +109,7 @@ impl WriteTransaction<'_> {
     /// unreplicated changes.
     pub fn leave_cluster(&mut self) -> Result<()> {
         for query in [
-            "DELETE FROM meta WHERE name IN ('peer', 'position', 'witness')",
+            "DELETE FROM meta WHERE name IN ('peer', 'position', 'witness', 'epoch-conflict')",
             "DELETE FROM outbox",
             "DELETE FROM overruled",
         ] {

@@ -232,7 +232,7 @@ fn etcd_without_a_quorum_is_not_down_and_stops_when_its_host_leaves() {
             .run();
         cli::combined_output(&output)
     };
-    back_up("backup create --out");
+    assert_contains(&back_up("backup create --json --out"), "\"data\"");
     assert_contains(&back_up("backup restore --new-cluster --force"), "has left its cluster");
     wait_until("the host stops its etcd", || a.etcd_process().is_none());
 }

@@ -14,6 +14,7 @@ use strongroom_base::failure::Failure;
 use strongroom_model::Id;
 use strongroom_replication::etcd_client::EtcdMember;
 use strongroom_replication::salvage::salvage_changes;
+use strongroom_store::sync_lock::MemberSyncState;
 use strongroom_store::{sync_lock, sync_time};
 
 /// How long the reports must show two etcds in one generation. A deposed leader steps down sooner.
@@ -56,11 +57,11 @@ impl Rounds {
         if let Some(Quarantine::Reverted(witnesses)) = self.peers.quarantine() {
             self.checks.sending.clear();
             self.distrust_member()?;
-            self.token.cancel_requests_and_invitations()?;
             self.local.update_backlog(|backlog| {
                 backlog.awaited.extend(witnesses.iter().map(Id::to_string));
                 backlog.is_reverted = true;
             })?;
+            self.token.cancel_requests_and_invitations()?;
             log::warn!(
                 "cluster: this host was reverted to an earlier state, and is stale until it has caught up"
             );
@@ -80,7 +81,6 @@ impl Rounds {
 
     /// Gives up this host's etcd member, and whatever the host has concluded from it.
     pub(super) fn distrust_member(&mut self) -> Result<()> {
-        self.has_forgotten = true;
         let stored = self.local.distrust();
         self.members.send_replace(Vec::new());
         sync_time::revoke_lease(self.token.path())?;
@@ -123,10 +123,21 @@ impl Rounds {
         let reports = || peers.iter().flat_map(|peer| &peer.report).chain([&own]);
         let is_witness =
             |id: &Id| reports().any(|report| report.is_reverted && report.awaited.contains(&id.to_string()));
-        let has_failed = |report: &HostReport| {
-            report.has_hung_disk || report.lacks_space || report.generation < self.local.generation()
+        let seen = sync_lock::read_status(self.token.path()).unwrap_or_default().members;
+        let is_silent = |id: Id| {
+            seen.iter().any(|one| {
+                one.id == id.to_string()
+                    && matches!(one.standing, MemberSyncState::Silent | MemberSyncState::Unheard)
+            })
         };
-        let failed = peers.iter().filter(|peer| peer.report.as_ref().is_some_and(has_failed));
+        let has_failed = |id: Id, report: &HostReport| {
+            report.has_hung_disk
+                || report.lacks_space && is_silent(id)
+                || report.generation < self.local.generation()
+        };
+        let failed = peers
+            .iter()
+            .filter(|peer| peer.report.as_ref().is_some_and(|report| has_failed(peer.id, report)));
         failed.map(|peer| peer.id).filter(|id| !is_witness(id)).collect()
     }
 
