@@ -20,7 +20,7 @@ pub fn protect_memory() -> Result<(), Failure> {
 
 /// Starts a thread that closes the tokens' SQLite `-wal` and `-shm` files if they get deleted, so that all processes
 /// can switch to new ones. This is needed because the service is non-dumpable: other processes cannot reopen its
-/// deleted files through /proc, as they normally would.
+/// deleted files through /proc, as they normally would. The thread also reopens files that a full disk has left read-only.
 pub fn spawn_deleted_wal_watcher(tokens: &'static [Token]) {
     let watch = move || {
         loop {

@@ -9,6 +9,7 @@ use pkcs11_tests::seeded_rng::env_setting;
 use pkcs11_tests::targets::process_cpu_time;
 use pkcs11_tests::wait::wait_until;
 use pkcs11_tests::{RW, call, module_path};
+use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::Command;
@@ -109,6 +110,21 @@ fn start_large_cluster(token: &DiskImage, program: Option<PathBuf>) -> [ManagedH
     hosts.iter_mut().for_each(|host| host.program.clone_from(&program));
     hosts[0].restore_disk(token);
     form_cluster(&hosts);
+    // Copying a large token takes longer than one wait may.
+    let count_missing = |status: &Value| {
+        let counts = Vec::from_iter(
+            status["members"].as_array()?.iter().filter_map(|member| member["records"].as_u64()),
+        );
+        Some(counts.iter().max()? - counts.iter().min()?)
+    };
+    let mut missing = u64::MAX;
+    while missing > 0 {
+        std::thread::sleep(Duration::from_secs(2));
+        let status = hosts[0].wait_for_status("the copies grow", |status| {
+            count_missing(status).is_some_and(|now| now < missing)
+        });
+        missing = count_missing(&status).expect("a count");
+    }
     wait_until_converged(&hosts.each_ref());
     hosts[0].wait_for_status("three hosts vote", |status| status["managed_etcd"]["live_voters"] == 3);
     hosts

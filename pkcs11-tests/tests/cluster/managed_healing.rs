@@ -226,13 +226,14 @@ fn etcd_without_a_quorum_is_not_down_and_stops_when_its_host_leaves() {
 
     let back_up = |line: &str| {
         let mut command = a.command(&words(line));
-        let output = command
-            .arg(a.directory().join("backup"))
-            .env("STRONGROOM_BACKUP_PASSPHRASE", "a-long-passphrase")
-            .run();
-        cli::combined_output(&output)
+        cli::combined_output(
+            &command
+                .current_dir(a.directory())
+                .env("STRONGROOM_BACKUP_PASSPHRASE", "a-long-passphrase")
+                .run(),
+        )
     };
-    assert_contains(&back_up("backup create --json --out"), "\"data\"");
-    assert_contains(&back_up("backup restore --new-cluster --force"), "has left its cluster");
+    assert_contains(&back_up("backup create --out backup"), "encrypted for");
+    assert_contains(&back_up("backup restore backup --new-cluster --force"), "has left its cluster");
     wait_until("the host stops its etcd", || a.etcd_process().is_none());
 }
