@@ -121,8 +121,10 @@ codes! {
         "The token's file is damaged, was altered, or cannot be read.",
         "Run `strongroom verify` to find out what is damaged, and restore it from a backup on its host.";
     DeviceMemory = CKR_DEVICE_MEMORY:
-        "The disk or the memory is full, or the object is too large for the cluster. Nothing was changed.",
-        "Free some space on the token's disk or make the object smaller, then try again.";
+        "The disk, the memory or the cluster's etcd is full, or the object is too large for the cluster. Nothing \
+         was changed.",
+        "Free some space on the token's disk or make the object smaller, then try again. In a cluster, \
+         `strongroom cluster status` shows whether etcd is full.";
     DeviceRemoved = CKR_DEVICE_REMOVED:
         "The token's file is gone, or the service that hosts the token has stopped.",
         "Put the file back, or start the service again. `strongroom doctor` shows which file or service is \

@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 /// The bytes in use, history included, from which etcd is full.
 const CAPACITY_BYTES: i64 = 2 << 30;
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-const FULL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The size is also checked whenever this host has received one of so many parts of the capacity.
 const CHECKS_PER_CAPACITY: i64 = 64;
 const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -40,8 +40,8 @@ impl EtcdSpace {
     ) -> ReplicationResult<()> {
         let Some(managed) = host.member.token.config().managed_etcd() else { return Ok(()) };
         let received = client.traffic.bytes_received().abs_diff(self.received_bytes);
-        if self.next_check > Some(Instant::now()) && received < (self.capacity() / CHECKS_PER_CAPACITY) as u64
-        {
+        let is_growing = received >= (self.capacity() / CHECKS_PER_CAPACITY) as u64;
+        if self.next_check > Some(Instant::now()) && !is_growing {
             return Ok(());
         }
         if self.quota.is_none() {
@@ -59,8 +59,10 @@ impl EtcdSpace {
             }
             self.discard_history(host);
         }
-        self.next_check =
-            Some(Instant::now() + if warning.is_some() { FULL_CHECK_INTERVAL } else { IDLE_CHECK_INTERVAL });
+        // etcd's size lags behind its writes, so the last check of a burst can be too low.
+        let interval =
+            if warning.is_some() || is_growing { BUSY_CHECK_INTERVAL } else { IDLE_CHECK_INTERVAL };
+        self.next_check = Some(Instant::now() + interval);
         self.received_bytes = client.traffic.bytes_received();
         host.etcd.takes_only_urgent_records = used >= self.quota.unwrap_or(QUOTA_BYTES) / 3 * 2;
         host.report.condition.is_etcd_full = is_full;

@@ -348,6 +348,7 @@ pub(crate) fn unpack_record_with_batch_result(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use strongroom_base::released_words::Cause;
     use strongroom_model::config::SlotConfig;
     use strongroom_store::{BodyKey, RecordHeader};
 

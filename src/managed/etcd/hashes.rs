@@ -75,7 +75,7 @@ async fn compare(sockets: &[PathBuf]) -> Option<Vec<Agreement>> {
 }
 
 /// A voter that answers a linearisable read has applied all earlier entries. With one history, the other's revision and
-/// compaction therefore lie between this voter's before and after.
+/// compaction are therefore between this voter's earlier and later values.
 async fn compare_pair(own: &mut EtcdClient, other: &mut EtcdClient) -> Option<Agreement> {
     let revisions = [read_revision(own).await?, read_revision(other).await?, read_revision(own).await?];
     if !revisions.is_sorted() {

@@ -42,7 +42,9 @@ pub(super) async fn maintain(relay: Arc<Relay>) {
     let (mut entrances, mut was_serving, mut has_failed) = (BTreeMap::new(), false, false);
     loop {
         let own = own_report.borrow_and_update().clone();
-        let result = update_entrances(&relay, &own, &mut entrances);
+        // Creating or deleting a socket on a hung disk would block the thread that reports the hang.
+        let result =
+            if relay.disk.check_for_hang() { Ok(()) } else { update_entrances(&relay, &own, &mut entrances) };
         if let Some(error) = result.as_ref().err().filter(|_| !has_failed) {
             log::warn!(
                 "cluster: a socket in {} cannot be created: {error}",
