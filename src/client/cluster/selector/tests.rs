@@ -12,8 +12,11 @@ use strongroom_protocol::trust::TrustedHosts;
 
 const ALL_REPLACED: [(u64, &str, &str); 3] = [(5, "abd", "ab"), (7, "ade", "ad"), (9, "def", "de")];
 
+/// Starts members of a cluster. Without a directory they would be standalone hosts.
 fn start<const COUNT: usize>(names: &[u8; COUNT]) -> [MockHost; COUNT] {
-    names.map(MockHost::start)
+    let hosts = names.map(MockHost::start);
+    hosts.iter().for_each(|host| host.behavior().directory = directory(&[(1, "a", "a")]));
+    hosts
 }
 
 fn slot_of(hosts: &[MockHost]) -> RemoteSlot {

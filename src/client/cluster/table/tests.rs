@@ -294,6 +294,8 @@ fn changed_identity_file_is_adopted_unless_it_is_older() {
 #[test]
 fn each_new_digest_makes_one_directory_request_due() {
     let mut process = Process::first();
+    // Only a client without a member list expects no directory.
+    process.table.trusted.number = 0;
     let mut notice = |directory_digest| {
         let notice = HostNotice { availability: Availability::Fresh, directory_digest };
         process.table.record_response(1, Some(notice), process.now);
@@ -303,4 +305,13 @@ fn each_new_digest_makes_one_directory_request_due() {
         due
     };
     assert_eq!([0, 7, 7, 8, 7].map(&mut notice), [0, 0b10, 0, 0b10, 0].map(HostSet));
+}
+
+#[test]
+fn host_that_lacks_the_directory_is_behind() {
+    let mut process = Process::first();
+    let notice = HostNotice { availability: Availability::Fresh, directory_digest: 0 };
+    process.table.record_response(1, Some(notice), process.now);
+    assert!(process.table.hosts[1].state.is_behind());
+    assert_eq!(process.table.due_directories(process.now), HostSet(0b10));
 }
