@@ -173,6 +173,9 @@ fn check_replays_by_removed_host_are_rejected(hosts: &TestCluster, everything: &
 
 /// Destroys a key, rotates the cluster key, and waits until etcd's history has been compacted.
 fn destroy_rotate_and_compact(hosts: &TestCluster) {
+    if !hosts.etcd.lets_hosts_compact() {
+        hosts.etcd.etcdctl(&["user", "grant-role", pkcs11_tests::etcd::USER, "root"]);
+    }
     let revision = hosts.status(A)["revision"].as_u64().expect("a revision");
     assert!(hosts.etcd.has_revision("strongroom/", revision));
     let user = hosts.user(A);
