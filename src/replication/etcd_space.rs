@@ -79,8 +79,9 @@ impl EtcdSpace {
         }
     }
 
+    /// The quota limits etcd's file, which can double when a compaction copies the pages that it changes.
     fn capacity(&self) -> i64 {
-        CAPACITY_BYTES.min(self.quota.unwrap_or(QUOTA_BYTES) / 2)
+        CAPACITY_BYTES.min(self.quota.unwrap_or(QUOTA_BYTES) / 4)
     }
 
     fn describe(&mut self, host: &Replica<'_>, used: i64) -> String {
