@@ -60,8 +60,8 @@ impl EtcdSpace {
             self.discard_history(host);
         }
         // etcd's size lags behind its writes, so the last check of a burst can be too low.
-        let interval =
-            if warning.is_some() || is_growing { BUSY_CHECK_INTERVAL } else { IDLE_CHECK_INTERVAL };
+        let is_busy = warning.is_some() || is_growing || self.quota.is_none();
+        let interval = if is_busy { BUSY_CHECK_INTERVAL } else { IDLE_CHECK_INTERVAL };
         self.next_check = Some(Instant::now() + interval);
         self.received_bytes = client.traffic.bytes_received();
         host.etcd.takes_only_urgent_records = used >= self.quota.unwrap_or(QUOTA_BYTES) / 3 * 2;

@@ -8,7 +8,7 @@ use pkcs11_tests::network::load_module_copy;
 use pkcs11_tests::seeded_rng::env_setting;
 use pkcs11_tests::targets::process_cpu_time;
 use pkcs11_tests::wait::wait_until;
-use pkcs11_tests::{RW, call, module_path};
+use pkcs11_tests::{RW, SO_PIN, call, module_path};
 use serde_json::Value;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
@@ -35,8 +35,12 @@ fn a_user_cannot_fill_etcd_so_far_that_a_lock_is_lost() {
     a.create_key("site");
     let program = load_module_copy(&module_path(), &a.config);
     let session = program.user();
-    let object = [number(CKA_CLASS, CKO_DATA), yes(CKA_TOKEN), bytes(CKA_VALUE, &vec![7; 1 << 19])];
-    assert_eq!((0..200).find_map(|_| program.create(session, &object).err()), Some(CKR_DEVICE_MEMORY));
+    let data = [number(CKA_CLASS, CKO_DATA), yes(CKA_TOKEN)];
+    let create = |index: u8| {
+        let rest = [bytes(CKA_PRIVATE, &[index % 2]), bytes(CKA_VALUE, &vec![7; 1 << 19])];
+        program.create(session, &[&data[..], &rest].concat())
+    };
+    assert_eq!((0..200).find_map(|index| create(index).err()), Some(CKR_DEVICE_MEMORY));
     b.wait_for_status("it names the owner", |status| {
         status["problems"].to_string().contains("largest owner is user")
     });
@@ -46,8 +50,16 @@ fn a_user_cannot_fill_etcd_so_far_that_a_lock_is_lost() {
     wait_until_converged(&hosts.each_ref());
     assert_contains(&c.run_expecting_failure(&words("crypto sign site --data text")), "locked");
     b.run(&words("user delete user --destroy-objects"));
+    // Public objects outlast their creator.
+    let officer = load_module_copy(&module_path(), &b.config);
+    let session = officer.session(RW).expect("a session");
+    officer.login(session, CKU_SO, SO_PIN).expect("an officer's login");
+    let public = officer.find(session, &data).expect("a search");
+    assert!(!public.is_empty());
+    public.into_iter().for_each(|object| officer.destroy(session, object).expect("a deletion"));
     b.run(&words("user create user"));
-    wait_until("etcd takes new objects", || b.command(&words("key create again")).run().status.success());
+    b.wait_for_status("etcd has space", |status| !status["problems"].to_string().contains("largest owner"));
+    b.create_key("again");
 }
 
 #[test]

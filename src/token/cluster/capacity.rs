@@ -25,8 +25,10 @@ impl Token {
         let store = self.store()?;
         let sample = store.sample_objects_by_size(SAMPLE_SIZE)?;
         let mut counts = BTreeMap::new();
-        for header in sample.iter().filter(|header| !is_urgent_record(header)) {
-            *counts.entry(find_owner(&*store, header).unwrap_or_default()).or_insert(0) += 1;
+        // A large object is in the sample several times.
+        for hits in sample.chunk_by(|one, next| one.id == next.id).filter(|hits| !is_urgent_record(&hits[0]))
+        {
+            *counts.entry(find_owner(&*store, &hits[0]).unwrap_or_default()).or_insert(0) += hits.len();
         }
         let Some((owner, count)) = counts.into_iter().max_by_key(|(_, count)| *count) else {
             return Ok(None);
