@@ -155,18 +155,15 @@ impl Replica<'_> {
         // Members, epochs and removals go first, because a host that was away needs them to verify and decrypt the rest.
         let store = &self.member.store;
         let removed = store.list_tombstones(RecordKind::Member)?;
-        let first = [
-            store.list(RecordKind::Member)?,
-            store.list(RecordKind::Epoch)?,
-            removed,
-            store.list(RecordKind::User)?,
-        ]
-        .concat();
+        let first_kinds = [RecordKind::Member, RecordKind::Epoch, RecordKind::User];
+        let [members, epochs, users] = first_kinds.map(|kind| store.list(kind));
+        let first = [members?, epochs?, removed, users?].concat();
         let first = first.iter().map(|header| (header.id, OutboxPriority::Urgent));
+        let mut rest = Vec::new();
+        for kind in RecordKind::ALL.into_iter().filter(|kind| !first_kinds.contains(kind)) {
+            rest.extend(store.list(kind)?);
+        }
         // Earlier withdrawals precede the keys, but may be too many to precede new changes.
-        let mut rest =
-            [store.list(RecordKind::Token)?, store.list(RecordKind::Object)?, store.list(RecordKind::Gone)?]
-                .concat();
         rest.sort_by_key(|header| !is_urgent_record(header));
         let all = first.chain(rest.iter().map(|header| (header.id, OutboxPriority::Bulk)));
         let missing: Vec<_> = all.filter(|(id, _)| !seen.contains(id)).collect();

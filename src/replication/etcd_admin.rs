@@ -102,19 +102,17 @@ impl EtcdClient {
     /// Returns the free space in the connected member's database to the file system. The member serves no other
     /// requests in the meantime.
     pub async fn defragment(&mut self) -> Result<()> {
-        let call = self.unary::<_, AckResponse>("/etcdserverpb.Maintenance/Defragment", EmptyRequest {});
-        let response = tokio::time::timeout(DEFRAGMENT_TIMEOUT, call).await;
-        let response = response.map_err(|_| EtcdError::Unavailable("defragmentation timed out".into()))??;
-        response.map(drop).map_err(|status| super::etcd_errors::to_etcd_error(&status))
+        let method = "/etcdserverpb.Maintenance/Defragment";
+        self.call_slow_method::<_, AckResponse>(method, EmptyRequest {}, DEFRAGMENT_TIMEOUT).await.map(drop)
     }
 
     /// Discards the history before a revision, and waits until the connected member has deleted it from its database.
     pub async fn compact_physically(&mut self, revision: i64) -> Result<()> {
         let request = PhysicalCompactionRequest { revision, is_physical: true };
-        let call = self.unary::<_, AckResponse>("/etcdserverpb.KV/Compact", request);
-        let response = tokio::time::timeout(DEFRAGMENT_TIMEOUT, call).await;
-        let response = response.map_err(|_| EtcdError::Unavailable("compaction timed out".into()))??;
-        match response.map_err(|status| super::etcd_errors::to_etcd_error(&status)) {
+        match self
+            .call_slow_method::<_, AckResponse>("/etcdserverpb.KV/Compact", request, DEFRAGMENT_TIMEOUT)
+            .await
+        {
             Ok(_) | Err(EtcdError::Compacted) => Ok(()),
             Err(error) => Err(error),
         }
@@ -122,10 +120,8 @@ impl EtcdClient {
 
     /// Returns the connected voter's checksum up to a revision.
     pub async fn hash_at(&mut self, revision: i64) -> Result<KeyValueHash> {
-        let call = self.unary("/etcdserverpb.Maintenance/HashKV", HashRequest { revision });
-        let response = tokio::time::timeout(HASH_TIMEOUT, call).await;
-        let response = response.map_err(|_| EtcdError::Unavailable("hashing timed out".into()))??;
-        response.map_err(|status| super::etcd_errors::to_etcd_error(&status))
+        self.call_slow_method("/etcdserverpb.Maintenance/HashKV", HashRequest { revision }, HASH_TIMEOUT)
+            .await
     }
 
     pub async fn alarms(&mut self) -> Result<Vec<EtcdAlarm>> {
@@ -139,6 +135,21 @@ impl EtcdClient {
 
     async fn call_for_member(&mut self, path: &'static str, id: u64) -> Result<()> {
         self.call::<_, AckResponse>(path, MemberRequest { id }).await.map(drop)
+    }
+
+    async fn call_slow_method<Request, Response>(
+        &mut self,
+        method: &'static str,
+        request: Request,
+        limit: Duration,
+    ) -> Result<Response>
+    where
+        Request: prost::Message + 'static,
+        Response: prost::Message + Default + 'static,
+    {
+        let response = tokio::time::timeout(limit, self.unary(method, request)).await;
+        let response = response.map_err(|_| EtcdError::Unavailable(format!("{method} timed out")))??;
+        response.map_err(|status| super::etcd_errors::to_etcd_error(&status))
     }
 
     async fn call_alarm(&mut self, request: AlarmRequest) -> Result<Vec<EtcdAlarm>> {

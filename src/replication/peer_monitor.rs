@@ -247,7 +247,7 @@ impl PeerMonitor {
     /// Returns the members that keep publishing their status, each with its state and its last status.
     pub(crate) fn running_members(&self) -> impl Iterator<Item = (Id, MemberSyncState, &HostStatus)> {
         let all = self.peers.iter().map(|(id, peer)| (*id, peer.public.standing, &peer.status));
-        all.filter(|(_, state, _)| !matches!(state, MemberSyncState::Silent | MemberSyncState::Unheard))
+        all.filter(|(_, state, _)| state.is_alive())
     }
 
     /// Returns the revision that all members in sync have applied. One that is behind must not hold the others up.

@@ -101,6 +101,13 @@ pub enum MemberSyncState {
     Unheard,
 }
 
+impl MemberSyncState {
+    /// Returns whether the member has sent something lately.
+    pub fn is_alive(self) -> bool {
+        !matches!(self, MemberSyncState::Silent | MemberSyncState::Unheard)
+    }
+}
+
 /// The lock held by the process that replicates a token. Released on drop, or by the kernel when the process exits.
 pub struct SyncLock {
     lock: Option<ProcessLock>,

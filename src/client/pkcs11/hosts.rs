@@ -175,17 +175,15 @@ impl LoadBalancer {
             Destination::Application(id) => (host_index_of_application(id), Some(id)),
         };
         let mut view = selector.view(host);
-        let may_be_outdated = matches!(view.standing, Standing::Legacy | Standing::Stale);
-        if may_be_outdated && options.tolerance != Tolerance::Any && selector.recheck_disconnected(host) {
-            return Err(CallError::ApplicationEnded);
-        }
-        // A host that is behind may call itself fresh, and would then not decline.
-        if may_be_outdated
-            && options.tolerance != Tolerance::Any
-            && selector.is_behind(host)
-            && selector.must_leave(host)
+        if matches!(view.standing, Standing::Legacy | Standing::Stale) && options.tolerance != Tolerance::Any
         {
-            return Err(CallError::Declined(Availability::Stale));
+            if selector.recheck_disconnected(host) {
+                return Err(CallError::ApplicationEnded);
+            }
+            // A host that is behind may call itself fresh, and would then not decline.
+            if selector.is_behind(host) && selector.must_leave(host) {
+                return Err(CallError::Declined(Availability::Stale));
+            }
         }
         let batch =
             RequestBatch { messages, count, accepted: self.accepted_availability(view, options.tolerance) };

@@ -7,7 +7,7 @@
 use crate::Token;
 use crate::records::login::seconds_since_boot;
 use strongroom_base::time::unix_now;
-use strongroom_store::sync_lock::{self, MemberSyncState, MemberSyncStatus};
+use strongroom_store::sync_lock::{self, MemberSyncStatus};
 
 /// Clocks that differ by no more than this many seconds count as equal. A status takes a few seconds to be read.
 const CLOCK_TOLERANCE_SECONDS: u64 = 30;
@@ -34,10 +34,7 @@ impl ClusterTime {
         let round = |time: u64| if time.abs_diff(own) <= CLOCK_TOLERANCE_SECONDS { own } else { time };
         let mut clocks: Vec<u64> = others.map(round).chain([own]).collect();
         clocks.sort_unstable();
-        let is_awaited = |member: &MemberSyncStatus| {
-            member.boot_time.is_none()
-                && !matches!(member.standing, MemberSyncState::Silent | MemberSyncState::Unheard)
-        };
+        let is_awaited = |member: &MemberSyncStatus| member.boot_time.is_none() && member.standing.is_alive();
         // A majority of the clocks is not enough if they disagree: the missing ones may decide.
         let (earliest, latest) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
         let agreeing = clocks.iter().filter(|time| **time == own).count();
@@ -71,6 +68,7 @@ impl Token {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use strongroom_store::sync_lock::MemberSyncState;
 
     const NOW: u64 = 1_000_000;
     const DAY: u64 = 86_400;

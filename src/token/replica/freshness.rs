@@ -9,7 +9,7 @@ use std::fmt;
 use std::time::Duration;
 use strongroom_base::error::{Error, printable, without_error_logging};
 use strongroom_base::released_words::Cause;
-use strongroom_store::sync_lock::{self, DISK_FULL_ERROR, MemberSyncState, ReplicationStatus};
+use strongroom_store::sync_lock::{self, DISK_FULL_ERROR, ReplicationStatus};
 use strongroom_store::sync_time::{self, boot_clock};
 
 /// How long a host stays fresh after it was last in sync. Clients are promised 5 s. A healthy host confirms its state
@@ -161,8 +161,7 @@ impl Token {
             _ => sync_time::read_sync_time(self.path()),
         };
         let mut peers = status.iter().flat_map(|status| &status.members);
-        let has_live_peer =
-            peers.any(|peer| !matches!(peer.standing, MemberSyncState::Silent | MemberSyncState::Unheard));
+        let has_live_peer = peers.any(|peer| peer.standing.is_alive());
         let is_in_doubt = status.as_ref().is_some_and(|status| status.doubt.is_some());
         let is_fresh = !is_in_doubt && synced_at.is_some_and(|time| self.is_lease_valid(time, STALE_AFTER));
         if !is_fresh && status.is_none() && !self.may_be_member() {

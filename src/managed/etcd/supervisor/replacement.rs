@@ -14,7 +14,6 @@ use strongroom_base::failure::Failure;
 use strongroom_model::Id;
 use strongroom_replication::etcd_client::EtcdMember;
 use strongroom_replication::salvage::salvage_changes;
-use strongroom_store::sync_lock::MemberSyncState;
 use strongroom_store::{sync_lock, sync_time};
 
 /// How long the reports must show two etcds in one generation. A deposed leader steps down sooner.
@@ -124,12 +123,7 @@ impl Rounds {
         let is_witness =
             |id: &Id| reports().any(|report| report.is_reverted && report.awaited.contains(&id.to_string()));
         let seen = sync_lock::read_status(self.token.path()).unwrap_or_default().members;
-        let is_silent = |id: Id| {
-            seen.iter().any(|one| {
-                one.id == id.to_string()
-                    && matches!(one.standing, MemberSyncState::Silent | MemberSyncState::Unheard)
-            })
-        };
+        let is_silent = |id: Id| seen.iter().any(|one| one.id == id.to_string() && !one.standing.is_alive());
         let has_failed = |id: Id, report: &HostReport| {
             report.has_hung_disk
                 || report.lacks_space && is_silent(id)
