@@ -39,6 +39,14 @@ pub struct HostNotice {
 }
 
 impl HostNotice {
+    /// The digest of a host that seems to have lost its directory. Clients before 0.6.0 take no notice of the digest 0,
+    /// but ask for this directory, and so find that the host is behind.
+    pub const LOST_DIRECTORY_DIGEST: u64 = 1;
+
+    pub fn has_directory(&self) -> bool {
+        self.directory_digest > HostNotice::LOST_DIRECTORY_DIGEST
+    }
+
     /// Encodes the availability as one byte, and then the digest as a little-endian word.
     pub fn encode(&self) -> [u8; 9] {
         let mut bytes = [self.availability as u8; 9];

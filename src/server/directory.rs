@@ -131,6 +131,14 @@ impl Server {
         Ok(cached)
     }
 
+    /// Sets the digests before the first client connects, which would take a host without one for standalone.
+    pub(crate) fn load_directories(&self) {
+        for token in self.tokens().iter().filter(|token| token.file_exists()) {
+            // `watch_directories` tries again.
+            let _ = without_error_logging(|| self.current_directory(token));
+        }
+    }
+
     /// Runs forever: keeps the digests in the notices up to date, and publishes this service's address.
     pub(crate) fn watch_directories(&self, listen: SocketAddr, advertise: Option<&Address>) -> ! {
         let start = |token| {

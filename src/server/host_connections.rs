@@ -6,6 +6,7 @@ use crate::pending_connections::{PendingConnection, ReadLimitedStream};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use strongroom_model::Id;
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::server::ClientHello;
 use tokio_rustls::server::StartHandshake;
@@ -36,6 +37,11 @@ pub struct HostConnection {
     /// Counts the connection as unauthenticated until it is dropped.
     pub pending: PendingConnection,
     pub hello: HostHello,
+}
+
+/// Returns the server name (SNI) that asks for a member of a token's cluster.
+pub fn peer_server_name(token: Id, member: Id) -> String {
+    format!("m{member}.t{token}")
 }
 
 impl HostProtocol {

@@ -5,20 +5,25 @@
 
 use crate::disk_monitor::DiskMonitor;
 use crate::drain::DrainSwitch;
+use crate::host_connections::peer_server_name;
 use parking_lot::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use strongroom_base::error::{Result, without_error_logging};
 use strongroom_protocol::notice::{Availability, HostNotice};
+use strongroom_store::ReadRecords;
 use strongroom_store::sync_time::boot_clock;
 use strongroom_token::Token;
-use strongroom_token::replica::freshness::{Freshness, STALE_AFTER};
+use strongroom_token::replica::freshness::{Freshness, STALE_AFTER, StaleReason};
 
 /// How long the state is cached at most while the host is fresh.
 const FRESH_RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How soon a host that is stale or refusing notices that it has caught up.
 const STALE_RECHECK_INTERVAL: Duration = Duration::from_millis(50);
+const FORGOTTEN_MEMBERSHIP: &str = "it belongs to no cluster, but is dialled as a member; if it was reverted to before \
+                                    `strongroom cluster create`, repeat that command";
 
 /// Returns why a stale host must leave its clients to another member, as a clause. It must not block.
 pub type RefusalCheck = Box<dyn Fn() -> Option<&'static str> + Send + Sync>;
@@ -37,6 +42,8 @@ pub(crate) struct ServingState {
     directory_digest: AtomicU64,
     /// From the last check, for callers that must not wait for the next.
     has_live_peer: AtomicBool,
+    /// When somebody last took this standalone host for a member, on the boot clock.
+    dialled_as_member_at: Mutex<Option<Duration>>,
 }
 
 impl ServingState {
@@ -50,6 +57,7 @@ impl ServingState {
             disk: DiskMonitor::of_token(token.path()),
             refusal_check: OnceLock::new(),
             has_live_peer: AtomicBool::new(false),
+            dialled_as_member_at: Mutex::new(None),
             token,
             max_staleness,
             drain,
@@ -67,13 +75,31 @@ impl ServingState {
         self.directory_digest.store(digest, Relaxed);
     }
 
+    /// Members keep dialling a host that was reverted to before `cluster create`. Running programs of 0.4.0 and 0.5.0
+    /// leave it only if it calls itself stale. It cannot authenticate those members, so this never causes a refusal.
+    pub(crate) fn record_peer_connection(&self, server_name: &str) {
+        let is_standalone = self.directory_digest.load(Relaxed) == 0;
+        if is_standalone && without_error_logging(|| self.has_server_name(server_name)) == Ok(true) {
+            *self.dialled_as_member_at.lock() = Some(boot_clock());
+        }
+    }
+
+    fn has_server_name(&self, name: &str) -> Result<bool> {
+        let token = self.token.store()?.token_id();
+        Ok(self.token.host_identity()?.is_some_and(|own| name == peer_server_name(token, own.id)))
+    }
+
     /// Returns the host's state at `now`, the present time on the boot clock.
     pub(crate) fn notice(&self, now: Duration) -> HostNotice {
         let availability = match self.cached_at(now).unwrap_or_else(|| self.check()) {
             Availability::Fresh if self.drain.since().is_some() => Availability::Draining,
             availability => availability,
         };
-        HostNotice { availability, directory_digest: self.directory_digest.load(Relaxed) }
+        let directory_digest = match self.directory_digest.load(Relaxed) {
+            0 if availability == Availability::Stale => HostNotice::LOST_DIRECTORY_DIGEST,
+            digest => digest,
+        };
+        HostNotice { availability, directory_digest }
     }
 
     /// Returns the present state, and what it is based on.
@@ -121,6 +147,9 @@ impl ServingState {
         // An agent of build 02bb76b leaves no time behind when it loses etcd.
         let remembered = last_check.as_ref().filter(|last| last.is_member).and_then(|last| last.synced_at);
         freshness.synced_at = freshness.synced_at.max(remembered);
+        if !freshness.is_member && self.dialled_as_member_at.lock().is_some_and(|at| now < at + STALE_AFTER) {
+            freshness.stale_reason = Some(StaleReason::InDoubt(FORGOTTEN_MEMBERSHIP.into()));
+        }
         let (availability, until) = match classify(&freshness, self.max_staleness, now) {
             (Availability::Stale, until) if self.find_reason_to_yield().is_some() => {
                 (Availability::Refusing, until)
@@ -184,7 +213,6 @@ pub(crate) fn availability_name(availability: Availability) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use strongroom_token::replica::freshness::StaleReason;
 
     #[test]
     fn no_state_is_cached_beyond_its_end() {

@@ -92,6 +92,9 @@ pub async fn serve_remote_clients(
                 }),
                 Ok(Some(RemoteParty::Host(protocol, accepted))) => {
                     let server_name = accepted.client_hello().server_name().map(str::to_owned);
+                    if let (HostProtocol::Peer, Some(name)) = (protocol, &server_name) {
+                        server.host_states().iter().for_each(|state| state.record_peer_connection(name));
+                    }
                     let hello = StartHandshake::from_parts(*accepted, wire);
                     if let Some(hook) = hook {
                         hook(HostConnection { protocol, server_name, from, pending, hello });

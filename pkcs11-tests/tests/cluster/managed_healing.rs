@@ -12,7 +12,7 @@ use pkcs11_tests::cli::{self, RunCommand, assert_contains, words};
 use pkcs11_tests::formats::earlier_release;
 use pkcs11_tests::keys::bytes;
 use pkcs11_tests::managed::{ManagedHost, form_cluster, start_cluster, wait_until_converged};
-use pkcs11_tests::network::load_client_module;
+use pkcs11_tests::network::{load_client_module, load_module_copy};
 use pkcs11_tests::wait::wait_until;
 use serde_json::Value;
 use std::time::{Duration, Instant};
@@ -171,6 +171,16 @@ fn role_mixed_releases() {
 
 #[test]
 fn clients_avoid_a_host_that_is_reverted_to_before_its_cluster() {
+    revert_to_before_the_cluster(&[]);
+}
+
+#[test]
+#[ignore = "needs TEST_EARLIER_RELEASES"]
+fn older_builds_avoid_a_host_that_is_reverted_to_before_its_cluster() {
+    revert_to_before_the_cluster(&["45dcdc83", "656116e"]);
+}
+
+fn revert_to_before_the_cluster(earlier_commits: &[&str]) {
     let hosts = ["hsm-a", "hsm-b", "hsm-c"].map(ManagedHost::new);
     let [a, b, _] = &hosts;
     set_service_option(a, "listen", &a.address);
@@ -193,18 +203,34 @@ fn clients_avoid_a_host_that_is_reverted_to_before_its_cluster() {
     cli::run_for_json(&client, &["client", "update"]);
     let program = load_client_module(&client);
     let session = program.user();
+    let earlier_programs = Vec::from_iter(earlier_commits.iter().map(|commit| {
+        let program = load_module_copy(&earlier_release(commit).join("libstrongroom.so"), &client);
+        let session = program.user();
+        (program, session)
+    }));
+    let assert_programs_are_current = |earlier_count: usize| {
+        let gone = [bytes(cryptoki_sys::CKA_LABEL, b"gone")];
+        let since = Instant::now();
+        while since.elapsed() < 2 * STALENESS_BOUND {
+            cli::strongroom(&client, &words("crypto sign gone --data text")).expect_failure();
+            assert_eq!(program.find(session, &gone), Ok(Vec::new()));
+            for ((program, session), commit) in
+                earlier_programs.iter().zip(earlier_commits).take(earlier_count)
+            {
+                assert_eq!(program.find(*session, &gone), Ok(Vec::new()), "{commit}");
+            }
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    };
 
     a.restore_disk(&image);
     std::fs::write(&a.config, config).expect("write the configuration");
     a.start();
-    // Once the others are stale too, only the reverted host calls itself fresh.
+    wait_until("the host notices the members", || a.run(&["host", "status"]).contains("dialled as a member"));
+    assert_programs_are_current(2);
+    // Now all hosts are stale, and 0.4.0 does not compare their member lists.
     hosts[C].kill();
-    let since = Instant::now();
-    while since.elapsed() < 2 * STALENESS_BOUND {
-        cli::strongroom(&client, &words("crypto sign gone --data text")).expect_failure();
-        assert_eq!(program.find(session, &[bytes(cryptoki_sys::CKA_LABEL, b"gone")]), Ok(Vec::new()));
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    assert_programs_are_current(1);
     assert_contains(&cli::strongroom(&client, &["client", "status"]).expect_failure(), "cluster create");
     hosts[C].start();
     a.stop();

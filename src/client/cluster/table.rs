@@ -190,7 +190,7 @@ impl HostTable {
     pub(super) fn record_response(&mut self, host: HostIndex, notice: Option<HostNotice>, now: Instant) {
         self.hosts[host].state.record_response(notice.map(|notice| notice.availability).into(), now);
         // A host without a directory is in no cluster, as after a revert to the time before it.
-        if self.trusted.number > 0 && notice.is_some_and(|notice| notice.directory_digest == 0) {
+        if self.trusted.number > 0 && notice.is_some_and(|notice| !notice.has_directory()) {
             self.hosts[host].state.set_behind(true, now);
             self.unread_directories.insert(host);
         }

@@ -1,11 +1,10 @@
 //! Tells `cluster migrate` whether another host already runs the managed etcd.
 
-use super::roster::server_name;
 use super::tls::connect_anonymous;
 use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_model::config::Address;
-use strongroom_server::host_connections::HostProtocol;
+use strongroom_server::host_connections::{HostProtocol, peer_server_name};
 use strongroom_server::listeners::build_runtime;
 use tokio::task::JoinSet;
 
@@ -18,8 +17,10 @@ pub fn find_managed_host(token: Id, addresses: &[Address]) -> Result<Option<Addr
     let runtime = build_runtime();
     let runtime = runtime.map_err(|error| Error::GeneralError.because(error))?;
     let found = runtime.block_on(async {
-        let mut probes: JoinSet<_> =
-            addresses.iter().map(|address| probe(address.clone(), server_name(token, Id::NONE))).collect();
+        let mut probes: JoinSet<_> = addresses
+            .iter()
+            .map(|address| probe(address.clone(), peer_server_name(token, Id::NONE)))
+            .collect();
         while let Some(probed) = probes.join_next().await {
             if let Ok(Some(address)) = probed {
                 return Some(address);

@@ -7,7 +7,7 @@ use strongroom_base::error::{Error, Result};
 use strongroom_model::Id;
 use strongroom_protocol::directory::{Directory, SignedMemberList};
 use strongroom_protocol::trust::TrustedHosts;
-use strongroom_server::host_connections::load_certified_host_key;
+use strongroom_server::host_connections::{load_certified_host_key, peer_server_name};
 use strongroom_token::cluster::directory::DirectoryStamp;
 use strongroom_token::{Member, Token};
 
@@ -23,11 +23,6 @@ pub(super) struct Roster {
     pub directory: Directory,
     /// While this host is leaving: its signature of the list of the remaining members.
     pub leaving: Option<SignedMemberList>,
-}
-
-/// Returns the server name (SNI) that asks for a member of a token's cluster.
-pub(super) fn server_name(token: Id, member: Id) -> String {
-    format!("m{member}.t{token}")
 }
 
 impl Roster {
@@ -69,7 +64,7 @@ impl Roster {
 
     /// Returns the server name (SNI) with which this host asks for a member.
     pub(super) fn server_name(&self, member: Id) -> String {
-        server_name(self.directory.token, member)
+        peer_server_name(self.directory.token, member)
     }
 
     /// Returns whether a server name asks for this token, and if so, whether it also asks for this member.
