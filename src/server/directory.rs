@@ -2,6 +2,7 @@
 //! directory requests (docs/internals/protocol.md).
 
 use crate::Server;
+use crate::host_connections::peer_server_name;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::{File, TryLockError};
@@ -17,6 +18,7 @@ use strongroom_model::config::Address;
 use strongroom_protocol::admin::frame;
 use strongroom_protocol::directory::{DIRECTORY_REQUEST_BYTE, Directory, DirectoryResponse};
 use strongroom_protocol::notice::HostNotice;
+use strongroom_store::ReadRecords;
 use strongroom_token::Token;
 use strongroom_token::cluster::directory::DirectoryStamp;
 use strongroom_token::records::host::HostIdentity;
@@ -126,17 +128,14 @@ impl Server {
         let list_number =
             token.member_id()?.map(|_| token.member_list()).transpose()?.map(|list| list.number);
         let cached = Arc::new(CachedDirectory { stamp, list_number, digest: directory.digest(), directory });
-        self.host_state(slot).into_iter().for_each(|state| state.set_directory_digest(cached.digest));
+        if let Some(state) = self.host_state(slot) {
+            state.set_directory_digest(cached.digest);
+            let standalone = if list_number.is_none() { token.host_identity()? } else { None };
+            let token_id = token.store()?.token_id();
+            *state.standalone_server_name.lock() = standalone.map(|own| peer_server_name(token_id, own.id));
+        }
         cache.insert(slot, Arc::clone(&cached));
         Ok(cached)
-    }
-
-    /// Sets the digests before the first client connects, which would take a host without one for standalone.
-    pub(crate) fn load_directories(&self) {
-        for token in self.tokens().iter().filter(|token| token.file_exists()) {
-            // `watch_directories` tries again.
-            let _ = without_error_logging(|| self.current_directory(token));
-        }
     }
 
     /// Runs forever: keeps the digests in the notices up to date, and publishes this service's address.
@@ -186,6 +185,10 @@ impl Server {
         let mut first = [0];
         if !stream.has_alpn() {
             return stream.read_exact(&mut first).map(|()| Some(first[0]));
+        }
+        if self.host_state(token.config().id).is_some_and(|state| !state.has_directory_digest()) {
+            // Without its digest, a member that has just started would seem standalone. Calls report an unusable token.
+            let _ = without_error_logging(|| self.current_directory(token));
         }
         for _ in 0..MAX_REQUESTS_PER_CONNECTION {
             match stream.read_exact(&mut first) {

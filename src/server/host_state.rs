@@ -5,15 +5,12 @@
 
 use crate::disk_monitor::DiskMonitor;
 use crate::drain::DrainSwitch;
-use crate::host_connections::peer_server_name;
 use parking_lot::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use strongroom_base::error::{Result, without_error_logging};
 use strongroom_protocol::notice::{Availability, HostNotice};
-use strongroom_store::ReadRecords;
 use strongroom_store::sync_time::boot_clock;
 use strongroom_token::Token;
 use strongroom_token::replica::freshness::{Freshness, STALE_AFTER, StaleReason};
@@ -42,6 +39,8 @@ pub(crate) struct ServingState {
     directory_digest: AtomicU64,
     /// From the last check, for callers that must not wait for the next.
     has_live_peer: AtomicBool,
+    /// Outside a cluster, the server name under which members would dial this host.
+    pub(crate) standalone_server_name: Mutex<Option<String>>,
     /// When somebody last took this standalone host for a member, on the boot clock.
     dialled_as_member_at: Mutex<Option<Duration>>,
 }
@@ -57,6 +56,7 @@ impl ServingState {
             disk: DiskMonitor::of_token(token.path()),
             refusal_check: OnceLock::new(),
             has_live_peer: AtomicBool::new(false),
+            standalone_server_name: Mutex::new(None),
             dialled_as_member_at: Mutex::new(None),
             token,
             max_staleness,
@@ -71,6 +71,10 @@ impl ServingState {
         self.token.config().id
     }
 
+    pub(crate) fn has_directory_digest(&self) -> bool {
+        self.directory_digest.load(Relaxed) != 0
+    }
+
     pub(crate) fn set_directory_digest(&self, digest: u64) {
         self.directory_digest.store(digest, Relaxed);
     }
@@ -78,15 +82,9 @@ impl ServingState {
     /// Members keep dialling a host that was reverted to before `cluster create`. Running programs of 0.4.0 and 0.5.0
     /// leave it only if it calls itself stale. It cannot authenticate those members, so this never causes a refusal.
     pub(crate) fn record_peer_connection(&self, server_name: &str) {
-        let is_standalone = self.directory_digest.load(Relaxed) == 0;
-        if is_standalone && without_error_logging(|| self.has_server_name(server_name)) == Ok(true) {
+        if self.standalone_server_name.lock().as_deref() == Some(server_name) {
             *self.dialled_as_member_at.lock() = Some(boot_clock());
         }
-    }
-
-    fn has_server_name(&self, name: &str) -> Result<bool> {
-        let token = self.token.store()?.token_id();
-        Ok(self.token.host_identity()?.is_some_and(|own| name == peer_server_name(token, own.id)))
     }
 
     /// Returns the host's state at `now`, the present time on the boot clock.

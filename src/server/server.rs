@@ -117,7 +117,6 @@ impl Server {
         };
         let server: &'static Server = Box::leak(Box::new(server));
         if let Some(listen) = server.config.listen {
-            server.load_directories();
             std::thread::spawn(move || server.watch_directories(listen, server.config.advertise.as_ref()));
             std::thread::spawn(move || server.watch_revocations());
             std::thread::spawn(move || server.watch_stuck_calls());

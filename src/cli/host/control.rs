@@ -183,10 +183,10 @@ impl Run for ShowService {
 fn describe_slot(slot: &SlotState) -> Option<String> {
     let state = format!("Slot {} is {}", slot.slot, slot.state);
     match (&slot.reason, slot.seconds_since_sync) {
-        (Some(reason), Some(seconds)) => {
+        (Some(reason), Some(seconds)) if slot.in_cluster => {
             Some(format!("{state}: {reason}. It was last in sync {seconds} s ago."))
         }
-        (Some(reason), None) => Some(format!("{state}: {reason}.")),
+        (Some(reason), _) => Some(format!("{state}: {reason}.")),
         (None, _) => (slot.in_cluster || slot.state != "fresh").then(|| format!("{state}.")),
     }
 }
