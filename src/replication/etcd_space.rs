@@ -17,6 +17,7 @@ const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The size is also checked whenever this host has received one of so many parts of the capacity.
 const CHECKS_PER_CAPACITY: i64 = 64;
+const LARGEST_OWNER_LIFETIME: Duration = Duration::from_secs(15);
 const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
@@ -58,6 +59,8 @@ impl EtcdSpace {
                 log::warn!("cluster: {warning}");
             }
             self.discard_history(host);
+        } else {
+            self.largest_owner = None;
         }
         // etcd's size lags behind its writes, so the last check of a burst can be too low.
         let is_busy = warning.is_some() || is_growing || self.quota.is_none();
@@ -86,7 +89,7 @@ impl EtcdSpace {
 
     fn describe(&mut self, host: &Replica<'_>, used: i64) -> String {
         let capacity = self.capacity();
-        self.largest_owner.take_if(|(_, found)| found.elapsed() > IDLE_CHECK_INTERVAL);
+        self.largest_owner.take_if(|(_, found)| found.elapsed() > LARGEST_OWNER_LIFETIME);
         let (owner, _) = self.largest_owner.get_or_insert_with(|| {
             let owner = host.member.token.find_largest_owner().ok().flatten();
             let clause = owner.map(|(name, percent)| {

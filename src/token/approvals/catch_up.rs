@@ -30,7 +30,8 @@ fn must_catch_up(records: &impl ReadRecords, member: Option<Id>) -> Result<bool>
 fn build_behind_error(reason: impl Display) -> Error {
     Error::TokenWriteProtected.because(format_args!(
         "this host is out of sync with its cluster ({reason}), so it cannot tell whose approval this needs; nothing was \
-         changed. Use a host that `strongroom cluster status` shows in sync; if the cluster has lost its majority for good, run `strongroom cluster recover` first"
+         changed. Use a host that `strongroom cluster status` shows in sync; if the cluster has lost its majority for \
+         good, follow docs/how-to/recover-cluster.md, which saves the token's files before `strongroom cluster recover`"
     ))
 }
 
