@@ -364,8 +364,9 @@ impl Etcd {
         let leader = self.leader().unwrap_or(0);
         let post = |call: &str, token: &str, data: serde_json::Value| {
             let mut curl = Command::new("curl");
-            curl.current_dir(&self.directory).args(["--silent", "--fail", "--noproxy", "*"]);
-            curl.args(["--parallel", "--parallel-max", "300"]);
+            curl.current_dir(&self.directory).args(["--no-progress-meter", "--fail", "--noproxy", "*"]);
+            // On a busy machine, etcd lets some of so many requests time out.
+            curl.args(["--parallel", "--parallel-max", "300", "--retry", "5"]);
             curl.args(["--cacert", "ca.pem", "--cert", "nameless.pem", "--key", "host.key"]);
             curl.args(["--header", &format!("Authorization: {token}"), "--data", &data.to_string()]);
             run(curl.arg(format!("{}/v3/{call}", self.endpoints()[leader]))).stdout
