@@ -18,7 +18,6 @@ use strongroom_model::config::Address;
 use strongroom_protocol::admin::frame;
 use strongroom_protocol::directory::{DIRECTORY_REQUEST_BYTE, Directory, DirectoryResponse};
 use strongroom_protocol::notice::HostNotice;
-use strongroom_store::ReadRecords;
 use strongroom_token::Token;
 use strongroom_token::cluster::directory::DirectoryStamp;
 use strongroom_token::records::host::HostIdentity;
@@ -40,6 +39,7 @@ struct CachedDirectory {
     stamp: DirectoryStamp,
     directory: Directory,
     digest: u64,
+    member: Option<Id>,
     list_number: Option<u64>,
 }
 
@@ -73,10 +73,13 @@ impl AddressPublisher<'_> {
     /// Publishes the address once. Does so again only if the directory has lost it, or has received one from before this
     /// service started, as after a revert to a snapshot. So two services cannot overwrite each other's address in a loop,
     /// even if the lock does not work.
-    fn publish_if_due(&mut self, directory: &Directory) -> Result<()> {
-        let Some(id) = self.token.member_id()? else { return Ok(()) };
-        let listed =
-            directory.addresses.iter().find(|address| HostIdentity::from_public_key(address.host).id == id);
+    fn publish_if_due(&mut self, cached: &CachedDirectory) -> Result<()> {
+        let Some(id) = cached.member else { return Ok(()) };
+        let listed = cached
+            .directory
+            .addresses
+            .iter()
+            .find(|address| HostIdentity::from_public_key(address.host).id == id);
         let version = listed.map(|address| address.version);
         let has_changed = std::mem::replace(&mut self.listed_version, version) != version;
         let was_lost = has_changed && version.is_none_or(|version| version <= self.started_at);
@@ -125,14 +128,14 @@ impl Server {
             return Ok(Arc::clone(cached));
         }
         let (stamp, directory) = (token.directory_stamp()?, token.directory()?);
-        let list_number =
-            token.member_id()?.map(|_| token.member_list()).transpose()?.map(|list| list.number);
-        let cached = Arc::new(CachedDirectory { stamp, list_number, digest: directory.digest(), directory });
+        let member = token.member_id()?;
+        let list_number = member.map(|_| token.member_list()).transpose()?.map(|list| list.number);
+        let cached =
+            Arc::new(CachedDirectory { stamp, member, list_number, digest: directory.digest(), directory });
         if let Some(state) = self.host_state(slot) {
             state.set_directory_digest(cached.digest);
-            let standalone = if list_number.is_none() { token.host_identity()? } else { None };
-            let token_id = token.store()?.token_id();
-            *state.standalone_server_name.lock() = standalone.map(|own| peer_server_name(token_id, own.id));
+            *state.standalone_server_name.lock() =
+                cached.stamp.standalone_host.map(|own| peer_server_name(cached.directory.token, own));
         }
         cache.insert(slot, Arc::clone(&cached));
         Ok(cached)
@@ -165,7 +168,7 @@ impl Server {
                 // Calls report an unusable token, so this loop need not repeat it.
                 let refreshed = without_error_logging(|| {
                     let cached = self.current_directory(publisher.token)?;
-                    publisher.publish_if_due(&cached.directory)
+                    publisher.publish_if_due(&cached)
                 });
                 if refreshed.is_err() {
                     *due = Instant::now() + RETRY_INTERVAL;
@@ -186,7 +189,7 @@ impl Server {
         if !stream.has_alpn() {
             return stream.read_exact(&mut first).map(|()| Some(first[0]));
         }
-        if self.host_state(token.config().id).is_some_and(|state| !state.has_directory_digest()) {
+        if !self.directories.0.lock().contains_key(&token.config().id) {
             // Without its digest, a member that has just started would seem standalone. Calls report an unusable token.
             let _ = without_error_logging(|| self.current_directory(token));
         }

@@ -71,10 +71,6 @@ impl ServingState {
         self.token.config().id
     }
 
-    pub(crate) fn has_directory_digest(&self) -> bool {
-        self.directory_digest.load(Relaxed) != 0
-    }
-
     pub(crate) fn set_directory_digest(&self, digest: u64) {
         self.directory_digest.store(digest, Relaxed);
     }

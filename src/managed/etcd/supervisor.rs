@@ -191,7 +191,7 @@ impl Rounds {
 
     async fn run_round(&mut self) {
         // Any step could wait for the disk, and so stop the relay, which tells the other hosts about it.
-        if self.peers.own_report().has_hung_disk {
+        if self.peers.has_hung_disk() {
             return;
         }
         let problem = self.supervise().await.err();

@@ -115,6 +115,10 @@ impl Peers {
         self.0.roster().is_removed()
     }
 
+    pub(crate) fn has_hung_disk(&self) -> bool {
+        self.0.disk.check_for_hang()
+    }
+
     /// Returns this host's report, as the other members get it.
     pub(crate) fn own_report(&self) -> HostReport {
         self.0.report()

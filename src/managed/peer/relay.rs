@@ -209,12 +209,14 @@ impl Relay {
         let _guard = self.membership_lock.lock().await;
         let known = self.roster();
         let load = move |token: &Token| {
+            if token.is_directory_current(&known.stamp)? {
+                return Ok(None);
+            }
             // A restore can make the token leave its cluster.
             if token.member_id()?.is_none() {
                 return Ok(known.identity.is_some().then(|| known.after_leaving()));
             }
-            let is_unchanged = token.is_directory_current(&known.stamp)?;
-            (!is_unchanged).then(|| Roster::load(token)).transpose()
+            Roster::load(token).map(Some)
         };
         self.with_token(load).await?.into_iter().for_each(|roster| self.set_roster(roster));
         Ok(())

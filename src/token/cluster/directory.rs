@@ -13,6 +13,8 @@ use crate::records::host::{self, HostIdentity};
 use crate::records::member::load_members;
 use crate::transaction::WriteDurability;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use strongroom_base::error::{Error, Result};
 use strongroom_base::time::unix_now;
 use strongroom_crypto::ed25519::PrivateKey;
@@ -33,6 +35,10 @@ pub struct DirectoryStamp {
     /// This host's list number, if it stores a later list. It may then lack only the tombstone of a member that it never
     /// knew, whose arrival changes none of the headers. A token has too many tombstones to read them at every check.
     outdated_number: Option<u64>,
+    /// Outside a cluster, this host's id, which changes with its key.
+    pub standalone_host: Option<Id>,
+    /// The token file's data version when the stamp was last found current, or 0.
+    checked_version: Arc<AtomicI64>,
 }
 
 /// The present and former members, according to this host's records.
@@ -182,19 +188,41 @@ impl Token {
     pub fn directory_stamp(&self) -> Result<DirectoryStamp> {
         let (headers, store) = (self.list_directory_headers()?, self.store()?);
         if store.member_id()?.is_none() {
-            return Ok(DirectoryStamp { headers, outdated_number: None });
+            let standalone_host = self.find_standalone_host()?;
+            return Ok(DirectoryStamp { headers, standalone_host, ..DirectoryStamp::default() });
         }
         let number = MemberHistory::load(&*store)?.present.number;
         let is_outdated =
             list_signatures(&directory::load_entries(&*store)?).any(|(list, _)| list.number > number);
-        Ok(DirectoryStamp { headers, outdated_number: is_outdated.then_some(number) })
+        Ok(DirectoryStamp {
+            headers,
+            outdated_number: is_outdated.then_some(number),
+            ..DirectoryStamp::default()
+        })
     }
 
     /// Returns whether the directory and the member list are as they were when `stamp` was taken. If the tombstone of an
     /// unknown member arrives before any later list, it shows only with the next record of the directory.
     pub fn is_directory_current(&self, stamp: &DirectoryStamp) -> Result<bool> {
+        let version = self.store()?.data_version()?;
+        if stamp.checked_version.load(Relaxed) == version {
+            return Ok(true);
+        }
         let number = stamp.outdated_number.map(|_| self.member_list()).transpose()?.map(|list| list.number);
-        Ok(number == stamp.outdated_number && self.list_directory_headers()? == stamp.headers)
+        let is_current = number == stamp.outdated_number
+            && self.list_directory_headers()? == stamp.headers
+            && self.find_standalone_host()? == stamp.standalone_host;
+        if is_current {
+            stamp.checked_version.store(version, Relaxed);
+        }
+        Ok(is_current)
+    }
+
+    fn find_standalone_host(&self) -> Result<Option<Id>> {
+        if self.member_id()?.is_some() {
+            return Ok(None);
+        }
+        Ok(self.host_identity()?.map(|identity| identity.id))
     }
 
     fn list_directory_headers(&self) -> Result<Vec<RecordHeader>> {

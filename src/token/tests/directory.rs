@@ -153,6 +153,7 @@ fn address_is_written_only_when_it_changes_and_a_clone_starts_without_a_director
     let mut versions = Vec::new();
     for (address, expected_records) in [("one:1", 1), ("one:1", 0), ("one:2", 1)] {
         let stamp = one.directory_stamp().unwrap();
+        assert!(one.is_directory_current(&stamp).unwrap());
         one.publish_address(&Address::tls(address).unwrap(), false).unwrap();
         assert_eq!(drain_outbox(&one).len(), expected_records);
         assert_eq!(one.is_directory_current(&stamp).unwrap(), expected_records == 0);
