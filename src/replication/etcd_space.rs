@@ -23,6 +23,8 @@ const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Default)]
 pub(crate) struct EtcdSpace {
     quota: Option<i64>,
+    /// When the quota was last requested, and the pause before the next request if it is still unknown.
+    quota_request: Option<(Instant, Duration)>,
     next_check: Option<Instant>,
     /// The revision of the last compaction that was scheduled.
     compacted: i64,
@@ -45,10 +47,7 @@ impl EtcdSpace {
         if self.next_check > Some(Instant::now()) && !is_growing {
             return Ok(());
         }
-        if self.quota.is_none() {
-            self.quota =
-                tokio::time::timeout(METRICS_TIMEOUT, read_quota(&managed.token)).await.ok().flatten();
-        }
+        self.request_quota_if_due(&managed.token).await;
         let used = client.member_status().await?.size_in_use;
         let is_full = used >= self.capacity();
         let warning = (used >= self.capacity() / 4 * 3).then(|| self.describe(host, used));
@@ -72,6 +71,16 @@ impl EtcdSpace {
         host.report.metrics.etcd_warnings = warning.iter().len();
         host.report.condition.etcd_warnings = Vec::from_iter(warning);
         Ok(())
+    }
+
+    /// Replication waits meanwhile, so the pause doubles with each failure.
+    async fn request_quota_if_due(&mut self, token: &Path) {
+        if self.quota.is_some() || self.quota_request.is_some_and(|(time, pause)| time.elapsed() < pause) {
+            return;
+        }
+        self.quota = tokio::time::timeout(METRICS_TIMEOUT, read_quota(token)).await.ok().flatten();
+        let pause = self.quota_request.map_or(BUSY_CHECK_INTERVAL, |(_, pause)| 2 * pause);
+        self.quota_request = Some((Instant::now(), pause.min(IDLE_CHECK_INTERVAL)));
     }
 
     /// Schedules a compaction of what this host and the members in sync have applied, if that is more than before.
