@@ -161,6 +161,7 @@ fn compute_bucket_contents(
     modified: &[(RecordKind, Id, DigestSum)],
 ) -> Result<BucketContents> {
     let mut contents = BucketContents::new();
+    let mut reader = digest::ElementReader::new(connection)?;
     let query = format!("SELECT {HEADER_COLUMNS}, body, element FROM records WHERE bucket = ?");
     let mut statement = connection.prepare_cached(&query).map_err(sql_error)?;
     let mut rows = statement.query([bucket]).map_err(sql_error)?;
@@ -171,11 +172,7 @@ fn compute_bucket_contents(
         }
         let element = match known.get(&(header.kind, header.id)) {
             Some(element) if row.get(8).ok() == Some(*element) => *element,
-            _ => digest::compute_element(
-                connection,
-                keys,
-                &Record { header, body: row.get(7).map_err(sql_error)? },
-            )?,
+            _ => reader.compute_element(keys, &Record { header, body: row.get(7).map_err(sql_error)? })?,
         };
         contents.insert((header.kind, header.id), element);
     }
