@@ -34,8 +34,7 @@ fn epochs_may_arrive_in_any_order_and_altered_values_still_count() {
     let (first, mut returning) = (&hosts.tokens[0], open_replica(&hosts.tokens[2]));
     let second_epoch = begin_epoch(&hosts);
     first.create_user(access_for_login(&hosts.log_in_officer(0)), "carol", Role::User, b"pw-0").unwrap();
-    let unsent =
-        first.store().unwrap().list_unreplicated_records(100, |header| header.id != second_epoch).unwrap();
+    let unsent = first.store().unwrap().list_unreplicated_records(100, |id| id != second_epoch).unwrap();
     let mut ids = unsent.iter().map(|row| row.record.header.id);
     let user = ids.find(|id| !returning.member.store.contains(*id).unwrap()).unwrap();
     let [early, value, mut altered] = [user; 3].map(|id| encode(first, id));

@@ -114,13 +114,16 @@ impl Replica<'_> {
         self.etcd.unsendable.retain(|id, tried| self.member.store.header(*id) == Ok(Some(*tried)));
         let mut bytes = 0;
         let in_flight: HashSet<Id> = in_flight.iter().map(|row| row.record.header.id).collect();
-        let waits = |header: &RecordHeader| {
-            !in_flight.contains(&header.id)
-                && !self.etcd.unsendable.contains_key(&header.id)
-                && (!self.etcd.takes_only_urgent_records || is_urgent_record(header))
+        let waits = |id| !in_flight.contains(&id) && !self.etcd.unsendable.contains_key(&id);
+        let store = &self.member.store;
+        let waiting = if self.etcd.takes_only_urgent_records {
+            let is_due = |header: &RecordHeader| waits(header.id) && is_urgent_record(header);
+            store.list_unreplicated_records_by_header(MAX_BATCH_RECORDS, is_due)?
+        } else {
+            store.list_unreplicated_records(MAX_BATCH_RECORDS, waits)?
         };
-        let waiting = self.member.store.list_unreplicated_records(MAX_BATCH_RECORDS, waits)?.into_iter();
         let batch: Vec<RecordRow> = waiting
+            .into_iter()
             .take_while(|row| {
                 let first = bytes == 0;
                 bytes += row.record.body.len() + 200 + 100 * row.keys.len() + 16 * row.terms.len();

@@ -310,11 +310,30 @@ impl Store {
         Ok(ReplicationPosition { etcd_cluster_id: u64::from_le_bytes(*etcd_cluster_id), revision })
     }
 
-    /// Returns the next `limit` unreplicated records whose headers pass the `include` filter.
+    /// Returns the next `limit` unreplicated records whose ids pass the `include` filter.
     pub fn list_unreplicated_records(
         &self,
         limit: usize,
+        include: impl Fn(Id) -> bool,
+    ) -> Result<Vec<RecordRow>> {
+        self.read_outbox(limit, |_, id| Ok(include(id)))
+    }
+
+    /// Like [`Store::list_unreplicated_records`], but reads each record's header for the filter.
+    pub fn list_unreplicated_records_by_header(
+        &self,
+        limit: usize,
         include: impl Fn(&RecordHeader) -> bool,
+    ) -> Result<Vec<RecordRow>> {
+        self.read_outbox(limit, |connection, id| {
+            Ok(load_header_by_id(connection, id)?.is_some_and(|header| include(&header)))
+        })
+    }
+
+    fn read_outbox(
+        &self,
+        limit: usize,
+        include: impl Fn(&Connection, Id) -> Result<bool>,
     ) -> Result<Vec<RecordRow>> {
         self.read(|connection| {
             let mut out = Vec::new();
@@ -328,7 +347,7 @@ impl Store {
                 && let Some(row) = rows.next().map_err(sql_error)?
             {
                 let id = row.get(0).map(Id).map_err(sql_error)?;
-                if load_header_by_id(connection, id)?.is_some_and(|header| include(&header)) {
+                if include(connection, id)? {
                     out.extend(load_verified_row_by_id(connection, &self.keys, id)?);
                 }
             }
