@@ -92,11 +92,23 @@ struct ProxyState {
 
 impl RecordingProxy {
     pub fn in_front_of(host: &Host) -> RecordingProxy {
-        let proxy = RecordingProxy { address: address(), state: Arc::default() };
-        let listener = TcpListener::bind(&proxy.address).expect("a port");
-        let (host, state) = (host.address.clone(), Arc::clone(&proxy.state));
+        RecordingProxy::start(&address(), &host.address, |_| true)
+    }
+
+    /// Forwards the connections of clients from `listen` to `host`, and closes those of other members.
+    pub fn for_clients_only(listen: &str, host: &str) -> RecordingProxy {
+        RecordingProxy::start(listen, host, |client| {
+            let mut hello = [0; 4096];
+            client.peek(&mut hello).is_ok() && !String::from_utf8_lossy(&hello).contains("strongroom-peer/")
+        })
+    }
+
+    fn start(listen: &str, host: &str, is_admitted: fn(&TcpStream) -> bool) -> RecordingProxy {
+        let proxy = RecordingProxy { address: listen.to_owned(), state: Arc::default() };
+        let listener = TcpListener::bind(listen).expect("a port");
+        let (host, state) = (host.to_owned(), Arc::clone(&proxy.state));
         std::thread::spawn(move || {
-            for (number, client) in listener.incoming().flatten().enumerate() {
+            for (number, client) in listener.incoming().flatten().filter(is_admitted).enumerate() {
                 state.lock().expect("lock the capture state").connections += 1;
                 let Ok(upstream) = TcpStream::connect(&host) else { continue };
                 let copy = |stream: &TcpStream| stream.try_clone().expect("a copy");

@@ -12,7 +12,7 @@ use pkcs11_tests::cli::{self, RunCommand, assert_contains, words};
 use pkcs11_tests::formats::earlier_release;
 use pkcs11_tests::keys::bytes;
 use pkcs11_tests::managed::{ManagedHost, form_cluster, start_cluster, wait_until_converged};
-use pkcs11_tests::network::{load_client_module, load_module_copy};
+use pkcs11_tests::network::{self, RecordingProxy, load_client_module, load_module_copy};
 use pkcs11_tests::wait::wait_until;
 use serde_json::Value;
 use std::time::{Duration, Instant};
@@ -171,16 +171,28 @@ fn role_mixed_releases() {
 
 #[test]
 fn clients_avoid_a_host_that_is_reverted_to_before_its_cluster() {
-    revert_to_before_the_cluster(&[]);
+    revert_to_before_the_cluster(&[], DialledBy::Everybody);
+}
+
+#[test]
+fn clients_avoid_a_standalone_host_that_calls_itself_fresh() {
+    revert_to_before_the_cluster(&[], DialledBy::Clients);
 }
 
 #[test]
 #[ignore = "needs TEST_EARLIER_RELEASES"]
 fn older_builds_avoid_a_host_that_is_reverted_to_before_its_cluster() {
-    revert_to_before_the_cluster(&["45dcdc83", "656116e"]);
+    revert_to_before_the_cluster(&["45dcdc83", "656116e"], DialledBy::Everybody);
 }
 
-fn revert_to_before_the_cluster(earlier_commits: &[&str]) {
+/// Who reaches the reverted host. It learns of the revert only from members.
+#[derive(Clone, Copy, PartialEq)]
+enum DialledBy {
+    Everybody,
+    Clients,
+}
+
+fn revert_to_before_the_cluster(earlier_commits: &[&str], dialled_by: DialledBy) {
     let hosts = ["hsm-a", "hsm-b", "hsm-c"].map(ManagedHost::new);
     let [a, b, _] = &hosts;
     set_service_option(a, "listen", &a.address);
@@ -208,14 +220,16 @@ fn revert_to_before_the_cluster(earlier_commits: &[&str]) {
         let session = program.user();
         (program, session)
     }));
-    let assert_programs_are_current = |earlier_count: usize| {
+    let assert_programs_are_current = |exempt_commits: &[&str]| {
         let gone = [bytes(cryptoki_sys::CKA_LABEL, b"gone")];
         let since = Instant::now();
         while since.elapsed() < 2 * STALENESS_BOUND {
             cli::strongroom(&client, &words("crypto sign gone --data text")).expect_failure();
             assert_eq!(program.find(session, &gone), Ok(Vec::new()));
-            for ((program, session), commit) in
-                earlier_programs.iter().zip(earlier_commits).take(earlier_count)
+            for ((program, session), commit) in earlier_programs
+                .iter()
+                .zip(earlier_commits)
+                .filter(|(_, commit)| !exempt_commits.contains(commit))
             {
                 assert_eq!(program.find(*session, &gone), Ok(Vec::new()), "{commit}");
             }
@@ -225,13 +239,23 @@ fn revert_to_before_the_cluster(earlier_commits: &[&str]) {
 
     a.restore_disk(&image);
     std::fs::write(&a.config, config).expect("write the configuration");
+    if dialled_by == DialledBy::Clients {
+        let hidden = network::address();
+        set_service_option(a, "listen", &hidden);
+        RecordingProxy::for_clients_only(&a.address, &hidden);
+    }
     a.start();
-    wait_until("the host notices the members", || a.run(&["host", "status"]).contains("dialled as a member"));
-    assert_programs_are_current(2);
-    // Now all hosts are stale, and 0.4.0 does not compare their member lists.
+    let has_noticed = || a.run(&["host", "status"]).contains("dialled as a member");
+    wait_until("the host notices the members", || dialled_by == DialledBy::Clients || has_noticed());
+    assert_programs_are_current(&[]);
+    // Now the members are stale, and 0.4.0 does not compare their member lists.
     hosts[C].kill();
-    assert_programs_are_current(1);
+    assert_programs_are_current(&["656116e"]);
     assert_contains(&cli::strongroom(&client, &["client", "status"]).expect_failure(), "cluster create");
+    if dialled_by == DialledBy::Clients {
+        assert!(!has_noticed());
+        return;
+    }
     hosts[C].start();
     a.stop();
     a.create();
