@@ -33,7 +33,28 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The verified directory of each slot.
 #[derive(Default)]
-pub(crate) struct DirectoryCache(Mutex<BTreeMap<u64, Arc<CachedDirectory>>>);
+pub(crate) struct DirectoryCache(Mutex<BTreeMap<u64, Arc<SlotDirectory>>>);
+
+impl DirectoryCache {
+    fn of_token(&self, token: &Token) -> Arc<SlotDirectory> {
+        Arc::clone(self.0.lock().entry(token.config().id).or_default())
+    }
+}
+
+#[derive(Default)]
+struct SlotDirectory {
+    /// Every new connection reads this, so it is never locked while the token is read.
+    latest: Mutex<Option<Arc<CachedDirectory>>>,
+    /// Keeps an older directory from replacing a newer one.
+    reload_lock: Mutex<()>,
+}
+
+impl SlotDirectory {
+    fn find_current(&self, token: &Token) -> Result<Option<Arc<CachedDirectory>>> {
+        let Some(latest) = self.latest.lock().clone() else { return Ok(None) };
+        Ok(token.is_directory_current(&latest.stamp)?.then_some(latest))
+    }
+}
 
 struct CachedDirectory {
     stamp: DirectoryStamp,
@@ -113,31 +134,25 @@ impl AddressPublisher<'_> {
 impl Server {
     /// Returns a token's directory. It is verified again only if its records have changed.
     fn current_directory(&self, token: &Token) -> Result<Arc<CachedDirectory>> {
-        let slot = token.config().id;
-        let cached = self.directories.0.lock().get(&slot).cloned();
-        if let Some(cached) = cached
-            && token.is_directory_current(&cached.stamp)?
-        {
+        let cache = self.directories.of_token(token);
+        if let Some(cached) = cache.find_current(token)? {
             return Ok(cached);
         }
-        // Holding the lock keeps an older directory from replacing a newer one.
-        let mut cache = self.directories.0.lock();
-        if let Some(cached) = cache.get(&slot)
-            && token.is_directory_current(&cached.stamp)?
-        {
-            return Ok(Arc::clone(cached));
+        let _guard = cache.reload_lock.lock();
+        if let Some(cached) = cache.find_current(token)? {
+            return Ok(cached);
         }
         let (stamp, directory) = (token.directory_stamp()?, token.directory()?);
         let member = token.member_id()?;
         let list_number = member.map(|_| token.member_list()).transpose()?.map(|list| list.number);
         let cached =
             Arc::new(CachedDirectory { stamp, member, list_number, digest: directory.digest(), directory });
-        if let Some(state) = self.host_state(slot) {
+        if let Some(state) = self.host_state(token.config().id) {
             state.set_directory_digest(cached.digest);
             *state.standalone_server_name.lock() =
                 cached.stamp.standalone_host.map(|own| peer_server_name(cached.directory.token, own));
         }
-        cache.insert(slot, Arc::clone(&cached));
+        *cache.latest.lock() = Some(Arc::clone(&cached));
         Ok(cached)
     }
 
@@ -189,7 +204,7 @@ impl Server {
         if !stream.has_alpn() {
             return stream.read_exact(&mut first).map(|()| Some(first[0]));
         }
-        if !self.directories.0.lock().contains_key(&token.config().id) {
+        if self.directories.of_token(token).latest.lock().is_none() {
             // Without its digest, a member that has just started would seem standalone. Calls report an unusable token.
             let _ = without_error_logging(|| self.current_directory(token));
         }
