@@ -161,7 +161,7 @@ fn compute_bucket_contents(
     modified: &[(RecordKind, Id, DigestSum)],
 ) -> Result<BucketContents> {
     let mut contents = BucketContents::new();
-    let mut reader = digest::ElementReader::new(connection)?;
+    let mut reader = digest::AttachmentReader::new(connection)?;
     let query = format!("SELECT {HEADER_COLUMNS}, body, element FROM records WHERE bucket = ?");
     let mut statement = connection.prepare_cached(&query).map_err(sql_error)?;
     let mut rows = statement.query([bucket]).map_err(sql_error)?;
