@@ -52,7 +52,7 @@ pub fn write_new(path: &Path, contents: FileSensitivity, bytes: &[u8]) -> Result
 pub fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let path = real_path(path)?;
     let temporary = create_hidden(&path, FileSensitivity::Secret)?;
-    if !system::inherit(temporary.as_file(), &path.metadata()?, false)? {
+    if !system::inherit(temporary.as_file(), &path, false)? {
         return Err(io::Error::other("it belongs to another account, or has several names"));
     }
     let mut file = PendingFile::Temporary(temporary, path);
@@ -92,6 +92,16 @@ pub fn is_same_file(one: &Path, other: &Path) -> bool {
         canonical(path).ok().or_else(|| Some(canonical(parent_directory(path)).ok()?.join(path.file_name()?)))
     };
     resolved(one).is_some_and(|one| Some(one) == resolved(other))
+}
+
+/// Returns whether `path` is the pipe or the file to which standard output leads, as `/dev/stdout` is.
+pub fn is_standard_output(path: &Path) -> bool {
+    #[cfg(unix)]
+    if let (Ok(file), Ok(output)) = (path.metadata(), std::fs::metadata("/dev/stdout")) {
+        use std::os::unix::fs::MetadataExt;
+        return (file.dev(), file.ino()) == (output.dev(), output.ino());
+    }
+    path == "/dev/stdout"
 }
 
 pub enum PendingFile {
@@ -147,9 +157,7 @@ impl PendingFile {
         let Ok(temporary) = create_hidden(&path, initially) else {
             return open_in_place();
         };
-        if let Some(before) = before
-            && !system::inherit(temporary.as_file(), &before, is_narrowed)?
-        {
+        if before.is_some() && !system::inherit(temporary.as_file(), &path, is_narrowed)? {
             return open_in_place();
         }
         Ok(PendingFile::Temporary(temporary, path))
@@ -222,28 +230,7 @@ pub fn append_and_sync(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// Replaces a file that other accounts read, and keeps their access.
 pub fn replace_content(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut draft = PendingFile::new(path)?;
-    #[cfg(unix)]
-    if let PendingFile::Temporary(temporary, target) = &draft {
-        copy_access_attributes(target, temporary.as_file())?;
-    }
     draft.write_all(content).and_then(|()| draft.commit())
-}
-
-/// Copies a file's access control list and its SELinux label.
-#[cfg(unix)]
-fn copy_access_attributes(from: &Path, to: &File) -> io::Result<()> {
-    use rustix::fs::{XattrFlags, fgetxattr, fsetxattr, getxattr};
-    /// The kernel's limit for the value of an extended attribute.
-    const MAX_VALUE_LENGTH: usize = 64 << 10;
-    let (mut wanted, mut present) = (vec![0; MAX_VALUE_LENGTH], vec![0; MAX_VALUE_LENGTH]);
-    for name in ["system.posix_acl_access", "security.selinux"] {
-        let Ok(length) = getxattr(from, name, &mut wanted[..]) else { continue };
-        let value = &wanted[..length];
-        if !fgetxattr(to, name, &mut present[..]).is_ok_and(|length| present[..length] == *value) {
-            fsetxattr(to, name, value, XattrFlags::empty())?;
-        }
-    }
-    Ok(())
 }
 
 /// Creates a hidden file in the directory of `beside`. It is removed on drop, unless it gets another name.

@@ -3,8 +3,11 @@
 pub use std::os::unix::fs::FileExt;
 pub use strongroom_base::real_path::real_path;
 
-use rustix::fs::{AtFlags, CWD, OFlags, linkat};
-use rustix::process::geteuid;
+use rustix::fs::{
+    AtFlags, CWD, Mode, OFlags, XattrFlags, fgetxattr, fremovexattr, fsetxattr, getxattr, linkat,
+};
+use rustix::io::Errno;
+use rustix::process::{geteuid, umask};
 use std::fs::{DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -23,6 +26,13 @@ pub const END_OF_INPUT: &str = "Ctrl-D";
 /// The environment variable for the temporary directory.
 pub const TEMP_DIR_VARIABLE: &str = "TMPDIR";
 
+/// Takes the owner's bits out of the umask, because a directory that is created under `umask 177` cannot be entered. Call
+/// it before any thread starts.
+pub fn keep_own_permissions() {
+    let others = Mode::RWXG | Mode::RWXO;
+    umask(umask(others) & others);
+}
+
 /// Returns options for writing a file that only its owner can read.
 pub fn private_file() -> OpenOptions {
     let mut options = OpenOptions::new();
@@ -30,17 +40,42 @@ pub fn private_file() -> OpenOptions {
     options
 }
 
-/// Gives a temporary file the owner and permissions of the file that it will replace. Returns false if this account is
-/// not allowed to set that owner. With `is_private`, only the owner's permissions are kept.
-pub fn inherit(temporary: &File, before: &Metadata, is_private: bool) -> io::Result<bool> {
+/// Gives a temporary file the owner, permissions, access control list and SELinux label of the file that it will replace.
+/// Returns false if this account is not allowed to. With `is_private`, only the owner's permissions are kept.
+pub fn inherit(temporary: &File, replaced: &Path, is_private: bool) -> io::Result<bool> {
+    let before = replaced.metadata()?;
     let own = temporary.metadata()?;
     if (own.uid(), own.gid()) != (before.uid(), before.gid())
         && fchown(temporary, Some(before.uid()), Some(before.gid())).is_err()
     {
         return Ok(false);
     }
+    // With a list, the mode's group bits are its mask. So the list comes first, and a private file's list has no effect.
+    let lists: &[&str] = if is_private { &[] } else { &["system.posix_acl_access", "system.nfs4_acl"] };
+    if lists
+        .iter()
+        .chain(&["security.selinux"])
+        .any(|name| copy_extended_attribute(replaced, temporary, name).is_err())
+    {
+        return Ok(false);
+    }
     let kept = if is_private { 0o700 } else { 0o777 };
     temporary.set_permissions(Permissions::from_mode(before.mode() & kept)).map(|()| true)
+}
+
+/// Removes the attribute if `from` has none, because a new file inherits its directory's default list.
+fn copy_extended_attribute(from: &Path, to: &File, name: &str) -> Result<(), Errno> {
+    /// The kernel's limit for the value of an extended attribute.
+    const MAX_VALUE_LENGTH: usize = 64 << 10;
+    let mut wanted = vec![0; MAX_VALUE_LENGTH];
+    let mut present = vec![0; MAX_VALUE_LENGTH];
+    match (getxattr(from, name, &mut wanted[..]), fgetxattr(to, name, &mut present[..])) {
+        (Ok(length), Ok(present_length)) if wanted[..length] == present[..present_length] => Ok(()),
+        (Ok(length), _) => fsetxattr(to, name, &wanted[..length], XattrFlags::empty()),
+        (Err(Errno::NODATA), Ok(_)) => fremovexattr(to, name),
+        (Err(Errno::NODATA | Errno::NOTSUP), _) => Ok(()),
+        (Err(error), _) => Err(error),
+    }
 }
 
 /// Whether a regular file is open to other accounts. With `allows_group`, its group does not count.

@@ -24,7 +24,7 @@ pub fn private_file() -> OpenOptions {
 }
 
 /// Does nothing, because [`replace`] preserves the file's ACL.
-pub fn inherit(_: &File, _: &Metadata, _: bool) -> io::Result<bool> {
+pub fn inherit(_: &File, _: &Path, _: bool) -> io::Result<bool> {
     Ok(true)
 }
 

@@ -31,6 +31,14 @@ pub fn create_directory(directory: &Path, owner_from: Option<&Path>) -> Result<(
     }
     let flags = (OFlags::DIRECTORY | OFlags::NOFOLLOW).bits().cast_signed();
     if let Ok(created) = OpenOptions::new().read(true).custom_flags(flags).open(directory) {
+        // A program's umask, such as 177, may have taken away the owner's own permissions.
+        if let Ok(mode) = created.metadata().map(|created| created.mode())
+            && mode & 0o700 != 0o700
+        {
+            created
+                .set_permissions(Permissions::from_mode(mode | 0o700))
+                .map_err(|e| io_error(directory, &e))?;
+        }
         copy_owner(&created, owner_from);
     }
     grant_group_access(directory);
