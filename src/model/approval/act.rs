@@ -126,7 +126,9 @@ impl Display for Act {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.kind.name)?;
         for (position, (name, value)) in self.arguments().enumerate() {
-            write!(f, "{} {name} {value}", if position == 0 { ':' } else { ',' })?;
+            // The value of `how` is a clause.
+            let colon = if name == "how" { ":" } else { "" };
+            write!(f, "{} {name}{colon} {value}", if position == 0 { ':' } else { ',' })?;
         }
         Ok(())
     }

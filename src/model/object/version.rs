@@ -58,10 +58,13 @@ pub fn clear_expired_end_date(object: &Object, today: [u8; 8]) -> Object {
     object
 }
 
-/// Whether a key's end date may be set to `date`. The end date of a retired version can only be moved earlier.
+/// Whether a key's end date may be set to `date`. The end date of a retired version can only be moved earlier,
+/// except by the approvers of a closed key: a former root signs revocation lists for as long as its certificates live.
 pub(crate) fn can_set_end_date(object: &Object, date: &Value) -> bool {
-    let last = end_date(object).filter(|_| is_retired(object));
-    last.is_none_or(|last| matches!(date, Value::Date(Some(date)) if *date <= last))
+    if !is_retired(object) || object.is_closed() {
+        return true;
+    }
+    end_date(object).is_none_or(|last| matches!(date, Value::Date(Some(date)) if *date <= last))
 }
 
 /// Whether a newer version replaced this key.

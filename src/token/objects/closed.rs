@@ -98,6 +98,35 @@ fn find_registered<'a>(
     approvers.keys().iter().map(find).collect()
 }
 
+impl PendingAuditEntry {
+    /// Records for whom a new key is closed, if one of these objects is. Several keys are separated by spaces.
+    pub(super) fn with_key_approvers<'a>(
+        self,
+        records: &impl ReadRecords,
+        objects: impl IntoIterator<Item = &'a Object>,
+    ) -> Result<PendingAuditEntry> {
+        let closed = objects.into_iter().filter(|object| object.is_closed());
+        let groups = closed.map(|key| Ok(Dealing::of(key)?.approvers)).collect::<Result<Vec<_>>>()?;
+        if groups.is_empty() {
+            return Ok(self);
+        }
+        let registry = Registry::load(records)?;
+        let list = |describe: &dyn Fn(&ApproverKey) -> String| {
+            let lists =
+                groups.iter().map(|group| Vec::from_iter(group.keys().iter().map(describe)).join(","));
+            Vec::from_iter(lists).join(" ")
+        };
+        let needs: Vec<_> = groups.iter().map(|group| group.needs().to_string()).collect();
+        Ok(self
+            .detail("needs", needs.join(" "))
+            .detail(
+                "approvers",
+                list(&|key| registry.with_key(key).map(|one| one.name.clone()).unwrap_or_default()),
+            )
+            .detail("fingerprints", list(&|key| key.fingerprint().to_string())))
+    }
+}
+
 const ADD_APPROVER_ADVICE: &str = "an officer registers it with `strongroom approver add`";
 
 /// Replaces a new key that names approvers with its stored form.
@@ -218,11 +247,11 @@ impl Token {
             Mark::KeyGeneration(header.id).raise(change, Dealing::of(&closed)?.generation.into())?;
             // The former approvers' shares must not stay in the WAL.
             change.purge_overwritten_data();
-            let names: Vec<_> = named.iter().map(|approver| approver.name.as_str()).collect();
             let entry = PendingAuditEntry::of(Event::Modify).object(header.id);
             let entry =
                 entry.detail("attributes", "CKA_STRONGROOM_APPROVERS CKA_STRONGROOM_APPROVALS_NEEDED");
-            change.audit(Some(login), entry.detail("needs", needs).detail("approvers", names.join(",")))?;
+            let entry = entry.with_key_approvers(change, [&closed])?;
+            change.audit(Some(login), entry)?;
             Ok(approved.statement.nonce)
         });
         self.lock_handles_for_change().evict(found.header.id);

@@ -107,7 +107,7 @@ impl Token {
                 // On a retried request, the newly generated key material is discarded, so its public key hash must not
                 // be logged. The audit entry of the first attempt has the correct hash.
                 let new = stored.clone().filter(|_| !is_already_applied).map(|(_, object, _)| object);
-                let note = note().with_public_key_hashes(new);
+                let note = note().with_public_key_hashes(new.clone()).with_key_approvers(change, new)?;
                 // Audit a retried request too: this write ensures that what the first attempt created is on disk.
                 change.audit(access.login, stored.fold(note, |note, (id, ..)| note.object(id)))?;
                 if is_already_applied {

@@ -390,7 +390,8 @@ pub(crate) fn check_exported_record(backup: &ExportVerifier, record: &Record) ->
 pub fn describe_unreadable_restrictions(key: impl std::fmt::Display) -> String {
     format!(
         "The restrictions of key {key} cannot be read, so it is suspended, unshared and unextractable. Its owner runs \
-         `strongroom key resume {key}`, and then checks its dates and sharing."
+         `strongroom key resume {key}`, and then checks its dates and sharing. If the owner was deleted, an officer \
+         deletes it with C_DestroyObject."
     )
 }
 

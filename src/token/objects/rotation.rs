@@ -353,6 +353,7 @@ impl Token {
         };
         self.write(&*self.store()?, WriteDurability::AsConfigured, |change| {
             self.require_rotation_approval(change, login, old, replaced, activation)?;
+            let audit_entry = audit_entry.with_key_approvers(change, [old.key.object()])?;
             change.audit(access.login, audit_entry)?;
             record_succession(change, old, new, *id, Some(activation))?;
             let number = version::number(old.key.object());

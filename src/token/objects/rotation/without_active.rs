@@ -142,6 +142,7 @@ impl Token {
         let activation = Activation::Immediate { compromised };
         self.write(&store, WriteDurability::AsConfigured, |change| {
             self.require_rotation_approval(change, login, old, &orphans, activation)?;
+            let audit_entry = audit_entry.with_key_approvers(change, [old.key.object()])?;
             change.audit(access.login, audit_entry)?;
             record_succession(change, old, new, *id, Some(activation))?;
             let deleted = key_restrictions.active().map_or(number - 1, |active| active.number);
