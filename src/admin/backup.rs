@@ -98,7 +98,12 @@ impl Execute<ListBackups> for Host<'_> {
 
 impl Execute<ClassifyBackups> for Host<'_> {
     fn execute(&mut self, request: ClassifyBackups) -> Result<Vec<BackupOrigin>, Failure> {
-        let origins = self.token.classify_backups(&request.sources);
-        origins.map_err(|error| crate::wording::build_unusable_token_error(self.token, error))
+        // A damaged token is when backups are needed.
+        Ok(self.token.classify_backups(&request.sources).unwrap_or_else(|_| {
+            self.notice(
+                "The token cannot be read, so it is unknown whether the intact backups are its own.".into(),
+            );
+            Vec::new()
+        }))
     }
 }

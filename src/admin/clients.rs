@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::time::Duration;
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_crypto::random;
 use strongroom_model::approval::acts::format_seconds;
 use strongroom_model::config::Address;
@@ -45,8 +46,8 @@ impl Execute<InviteClient> for Host<'_> {
         token.invite_client(self.access(), name, &request.users, lifetime, &invitation.code).map_err(
             |error| match error {
                 Error::ActionProhibited => failure!("A client named {name} already exists.")
-                    .hint(format!("to extend its access, run `strongroom serve renew {name} --for TIME`; with --renew, it then renews \
-                         itself. For another machine, choose another name, or run `strongroom serve revoke {name}` first.")),
+                    .hint(hint!("to extend its access, run `strongroom serve renew {name} --for TIME`; with --renew, it then renews \
+                         itself. For another machine, choose another name, or run `strongroom serve revoke {name}` first.", name)),
                 Error::ArgumentsBad => {
                     usage!("The invitation for {name} could not be created.")
                         .hint("correct the name or --users.")
@@ -78,8 +79,9 @@ impl Execute<RenewClient> for Host<'_> {
             token.renew_client(self.access(), name, period, request.renews).map_err(|error| match error {
                 Error::ArgumentsBad => failure!("There is no enrolled client {name}.")
                     .hint("run `strongroom serve clients` to list the clients."),
-                Error::ActionProhibited => failure!("Several clients are called {name}.").hint(format!(
-                    "run `strongroom serve revoke {name}`, and enrol each of them under its own name."
+                Error::ActionProhibited => failure!("Several clients are called {name}.").hint(hint!(
+                    "run `strongroom serve revoke {name}`, and enrol each of them under its own name.",
+                    name
                 )),
                 Error::TemplateIncomplete => usage!("No period is stored for {name}.")
                     .hint("specify how long it has access with --for."),

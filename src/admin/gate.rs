@@ -3,6 +3,7 @@
 
 use crate::Failure;
 use strongroom_base::error::Error;
+use strongroom_base::hint::Hint;
 use strongroom_model::Id;
 use strongroom_protocol::admin::requests::{RequestKind, Right};
 use strongroom_protocol::notice::REFUSAL_CAUSES;
@@ -116,7 +117,7 @@ fn explain(
         }
     };
     let code = if refusal == Refusal::NoLogin { Error::UserNotLoggedIn } else { Error::ActionProhibited };
-    let mut problem = Failure::new(message).hint(advice);
+    let mut problem = Failure::new(message).hint(Hint::from(advice));
     problem.pkcs11_error = Some(code.name());
     problem
 }

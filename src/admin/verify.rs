@@ -1,6 +1,6 @@
 //! The request of `strongroom verify`.
 
-use crate::wording::build_unusable_token_error;
+use crate::wording::{advise_on_damaged_token, build_unusable_token_error};
 use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
 use strongroom_protocol::admin::requests::backup::VerifyToken;
@@ -22,8 +22,9 @@ impl Execute<VerifyToken> for Host<'_> {
             ));
         }
         let failure = failure!("The token's file was altered or damaged: {sentence}.").hint(
-            "restore the token from a backup; the items listed above are unavailable, and a few others may be. \
-             If only single objects were altered, and by accident, `strongroom emergency destroy-key ID --damaged` frees the others.",
+            advise_on_damaged_token(token)
+                + " If only single objects were altered, and by accident, `strongroom emergency \
+             destroy-key ID --damaged` frees the keys beside them instead.",
         );
         let listed = report.faults.iter().take(MAX_LISTED_FAULTS).map(|fault| format!("FAULT  {fault}"));
         let rest = (faults > MAX_LISTED_FAULTS).then(|| format!("and {} more", faults - MAX_LISTED_FAULTS));

@@ -1,7 +1,10 @@
 //! Error messages that several requests share.
 
 use crate::{Failure, failure};
+use std::path::Path;
 use strongroom_base::error::{Error, without_error_logging};
+use strongroom_base::hint::{Hint, hint};
+use strongroom_base::path::quoted;
 
 /// Converts the error of a change to an account. `unchanged` starts the message, for example "alice was not deleted".
 pub fn map_change_error(error: Error, unchanged: &str, min_password_length: usize) -> Failure {
@@ -22,11 +25,45 @@ pub fn advise_on_incomplete_token(token: &strongroom_token::Token) -> Option<&'s
     without_error_logging(|| token.awaits_first_sync()).then_some(WAIT_FOR_FIRST_SYNC)
 }
 
+/// Returns the way out for a token whose file is damaged. A restore over it is none, because that has to read it.
+pub fn advise_on_damaged_token(token: &strongroom_token::Token) -> Hint {
+    if let Some(advice) = advise_on_incomplete_token(token) {
+        return advice.into();
+    }
+    let first = hint!(
+        "on the token's host, stop the programs that use it, and move its files aside: `{shell}`. ",
+        shell = format_move_aside(token.path())
+    );
+    first
+        + match token.config().cluster {
+            Some(_) => {
+                "Then let this host join again, with a line from `strongroom cluster invite NAME --replace` on another \
+            member. If there is none, run `strongroom backup restore FILE --new-cluster`."
+            }
+            None => {
+                "Then run `strongroom backup restore FILE`, which needs no login, and repeat the later changes, above \
+            all locks, suspensions and deletions."
+            }
+        }
+}
+
+/// Returns a shell command that moves a token's files into a new directory beside them.
+pub fn format_move_aside(token: &Path) -> String {
+    let mut aside = token.with_file_name("previous-token");
+    for number in 2.. {
+        if !aside.exists() {
+            break;
+        }
+        aside.set_file_name(format!("previous-token-{number}"));
+    }
+    format!("mkdir {aside} && mv {}* {aside}", quoted(token), aside = quoted(&aside))
+}
+
 /// Builds the error for a token that cannot be opened or read. The token logs the underlying cause separately.
 pub fn build_unusable_token_error(token: &strongroom_token::Token, error: Error) -> Failure {
     let next = match error {
-        Error::DeviceError => advise_on_incomplete_token(token).unwrap_or(error.remedy()),
-        _ => "run `strongroom doctor` to check the token's file and seal key.",
+        Error::DeviceError => advise_on_damaged_token(token),
+        _ => "run `strongroom doctor` to check the token's file and seal key.".into(),
     };
     failure!("The token {} cannot be used.", token.path().display()).hint(next)
 }

@@ -2,7 +2,7 @@
 
 use crate::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use crate::error::Error;
-use crate::hint::Hint;
+use crate::hint::{Advice, Hint};
 use crate::output::Output;
 
 /// Creates a [`Failure`] from a format string.
@@ -38,6 +38,8 @@ pub struct Failure {
     pub replaces_message: bool,
     /// Whether a request was not executed, because the service is too old for it.
     pub is_unsupported: bool,
+    /// Whether a host has sent it, so that its message and causes have the released names of commands.
+    pub is_from_host: bool,
 }
 
 impl Failure {
@@ -51,6 +53,7 @@ impl Failure {
             output: None,
             replaces_message: false,
             is_unsupported: false,
+            is_from_host: false,
         }
     }
 
@@ -78,9 +81,9 @@ impl Failure {
         self
     }
 
-    /// Says what to do next, in the markup of [`Hint::parse`].
-    pub fn hint(self, markup: impl AsRef<str>) -> Failure {
-        Failure { hint: Some(Hint::parse(markup.as_ref())), ..self }
+    /// Says what to do next.
+    pub fn hint(self, advice: impl Advice) -> Failure {
+        Failure { hint: Some(advice.into()), ..self }
     }
 
     /// Adds output that is printed before the message.
@@ -152,6 +155,7 @@ impl Field for Failure {
             replaces_message: fields.take::<bool>("replaces_message")? && output.is_some(),
             output,
             is_unsupported: false,
+            is_from_host: true,
         })
     }
 }

@@ -1,6 +1,7 @@
 //! The output of a successful command, and its layout as a table or as text.
 
 use crate::codec::{DecodeError, DecodeResult, Field, Fields, Reader, Writer};
+use crate::hint::Hint;
 use crate::text::{printable, printable_lines};
 use serde::Serialize;
 use serde_json::Value;
@@ -19,13 +20,18 @@ enum Layout {
     Record,
     /// A table of the rows in this JSON field, with their field names as headings.
     Rows(String),
+    /// Prints this other output, whose data differs from the JSON.
+    Other(Box<Output>),
     /// Sentences, which may suggest commands.
-    Message(String),
+    Message(Hint),
     Text(String),
     Bytes(Vec<u8>),
     /// Prints nothing, even with --json.
     Silent,
 }
+
+/// Given a field's name and its value, returns what the cell shows.
+pub type CellWording<'a> = &'a dyn Fn(&str, String) -> String;
 
 fn to_json_value(value: impl Serialize) -> Value {
     // Serialisation fails only for maps with non-string keys, and no command's output has such a map.
@@ -51,19 +57,26 @@ impl Output {
         rows: Vec<T>,
         table_rows: Vec<P>,
     ) -> Output {
-        let shown = Output::rows(name, table_rows).render_text();
-        Output { layout: Layout::Bytes(shown), ..Output::rows(name, rows) }
+        Output::rows(name, rows).shown_as(Output::rows(name, table_rows))
+    }
+
+    /// Shows `other`, except with --json.
+    pub fn shown_as(self, other: Output) -> Output {
+        Output { layout: Layout::Other(Box::new(other)), ..self }
     }
 
     /// Shows a message, or `value` with --json.
-    pub fn message(sentence: impl Into<String>, value: impl Serialize) -> Output {
+    pub fn message(sentence: impl Into<Hint>, value: impl Serialize) -> Output {
         Output { data: to_json_value(value), layout: Layout::Message(sentence.into()) }
     }
 
     /// Appends a line to the human-readable message.
-    pub fn append_line(mut self, sentence: impl Into<String>) -> Output {
-        if let Layout::Message(text) | Layout::Text(text) = &mut self.layout {
-            *text += &format!("\n{}", sentence.into());
+    pub fn append_line(mut self, sentence: impl Into<Hint>) -> Output {
+        let line = Hint::from("\n") + sentence;
+        match &mut self.layout {
+            Layout::Message(message) => *message += line,
+            Layout::Text(text) => *text += &line.to_string(),
+            _ => {}
         }
         self
     }
@@ -113,18 +126,19 @@ impl Output {
 
     /// Renders the output in its human-readable form.
     pub fn render_text(&self) -> Vec<u8> {
-        self.render_text_with(|message| message)
+        self.render_text_with(Hint::to_string, &|_, cell| cell)
     }
 
-    /// Like [`Output::render_text`], but lets `edit` adapt a message to the place where it is shown.
-    pub fn render_text_with(&self, edit: impl FnOnce(String) -> String) -> Vec<u8> {
+    /// Like [`Output::render_text`], but adapts messages and cells to the place where it is shown.
+    pub fn render_text_with(&self, render: fn(&Hint) -> String, word: CellWording<'_>) -> Vec<u8> {
         let text = match &self.layout {
-            Layout::Record => record(&self.data),
+            Layout::Record => record(&self.data, word),
             Layout::Rows(name) => match self.data[name].as_array() {
-                Some(rows) if !rows.is_empty() => render_table(rows),
+                Some(rows) if !rows.is_empty() => render_table(rows, word),
                 _ => format!("No {}.", name.replace('_', " ")),
             },
-            Layout::Message(text) => edit(text.trim_end().into()),
+            Layout::Other(other) => return other.render_text_with(render, word),
+            Layout::Message(message) => render(message).trim_end().into(),
             Layout::Text(text) => text.trim_end().into(),
             Layout::Bytes(bytes) => return bytes.clone(),
             Layout::Silent => return Vec::new(),
@@ -176,18 +190,21 @@ fn align_columns(rows: &[Vec<String>]) -> String {
     text
 }
 
-fn record(value: &Value) -> String {
+fn record(value: &Value, word: CellWording<'_>) -> String {
     let fields = value.as_object().into_iter().flatten();
     align_columns(
-        &fields.map(|(field, value)| vec![format_heading(field), format_cell(value)]).collect::<Vec<_>>(),
+        &fields
+            .map(|(field, value)| vec![format_heading(field), word(field, format_cell(value))])
+            .collect::<Vec<_>>(),
     )
 }
 
-fn render_table(rows: &[Value]) -> String {
+fn render_table(rows: &[Value], word: CellWording<'_>) -> String {
     let first = rows.first().and_then(Value::as_object).into_iter();
     let head = first.map(|first| first.keys().map(|field| format_heading(field).to_uppercase()).collect());
-    let cells =
-        |row: &Value| row.as_object().into_iter().flatten().map(|(_, value)| format_cell(value)).collect();
+    let cells = |row: &Value| {
+        row.as_object().into_iter().flatten().map(|(field, value)| word(field, format_cell(value))).collect()
+    };
     align_columns(&head.chain(rows.iter().map(cells)).collect::<Vec<_>>())
 }
 
@@ -197,7 +214,8 @@ impl Field for Output {
         let (layout, text) = match &self.layout {
             Layout::Record => ("record", String::new()),
             Layout::Rows(name) => ("rows", name.clone()),
-            Layout::Message(text) => ("message", text.clone()),
+            Layout::Other(other) => ("formatted", String::from_utf8_lossy(&other.render_text()).into_owned()),
+            Layout::Message(message) => ("message", message.to_string()),
             Layout::Text(text) => ("text", text.clone()),
             Layout::Bytes(bytes) => ("formatted", String::from_utf8_lossy(bytes).into_owned()),
             Layout::Silent => ("silent", String::new()),
@@ -214,7 +232,7 @@ impl Field for Output {
         let layout = match &*fields.take::<String>("layout")? {
             "record" => Layout::Record,
             "rows" => Layout::Rows(text),
-            "message" => Layout::Message(text),
+            "message" => Layout::Message(Hint::parse(&text)),
             "text" => Layout::Text(text),
             "formatted" => Layout::Bytes(printable_lines(&text).as_bytes().to_vec()),
             "silent" => Layout::Silent,

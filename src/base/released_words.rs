@@ -9,6 +9,8 @@ pub enum Cause<'a> {
     NoApprovalNeeded,
     DiskFull,
     WeakRsaKey,
+    /// A file cannot be opened, which says nothing about its contents.
+    UnopenedFile,
     /// A host does not know the member with this ID.
     UnknownSigner(&'a str),
 }
@@ -20,6 +22,7 @@ impl Cause<'_> {
             Cause::ApprovalNeeded => "this needs approval",
             Cause::NoApprovalNeeded => "this needs no approval, so it cannot be requested",
             Cause::DiskFull => "the disk is full",
+            Cause::UnopenedFile => "unable to open database file",
             Cause::WeakRsaKey => "weak_rsa_keys",
             Cause::UnknownSigner(_) => "who is not a member of this cluster",
         }
@@ -32,6 +35,9 @@ impl Cause<'_> {
             Cause::ApprovalNeeded | Cause::NoApprovalNeeded => message
                 .strip_prefix("CKR_ACTION_PROHIBITED: ")
                 .is_some_and(|reason| reason.starts_with(words)),
+            Cause::UnopenedFile => [words, "Too many open files", "File name too long"]
+                .iter()
+                .any(|words| message.contains(words)),
             Cause::WeakRsaKey => message.contains(words),
             Cause::UnknownSigner(id) => message.contains(&format!("signed by {id}, {words}")),
         }

@@ -25,6 +25,7 @@ use crate::output::{CommandResult, Failure, FailureText};
 use crate::progress::Progress;
 use std::path::{Path, PathBuf};
 use strongroom_base::notices::queue_notice;
+use strongroom_base::text::printable;
 use strongroom_model::backup::{BackupOrigin, BackupSource, assign_origins, collect_sources};
 use strongroom_protocol::admin::backup_listing::{describe_backups, read_backup_directory};
 use strongroom_protocol::admin::requests::backup::{ClassifyBackups, ListBackups};
@@ -81,10 +82,34 @@ pub(crate) struct List {
     /// The same as --folder.
     #[arg(hide = true, conflicts_with = "folder")]
     place: Option<PathBuf>,
+    /// Fail if a backup is damaged, or if there is none.
+    #[arg(long)]
+    check: bool,
 }
 
 impl Run for List {
     fn run(&self, context: &mut Context) -> CommandResult {
+        let output = self.list(context)?;
+        let rows = output.data()["backups"].as_array().map_or(&[][..], Vec::as_slice);
+        let damaged = rows.iter().filter(|row| row["state"] == "damaged" || row["state"] == "no backup");
+        let names: Vec<_> = damaged.filter_map(|row| row["file"].as_str().map(printable)).collect();
+        let problem = match names.is_empty() {
+            false => format!("These files cannot be restored: {}.", names.join(", ")),
+            true if self.check && rows.is_empty() => "There is no backup.".into(),
+            true => return Ok(output),
+        };
+        if self.check {
+            return Err(Failure::new(problem)
+                .hint("make a new one with `strongroom backup create`.")
+                .with_output(output));
+        }
+        queue_notice(format!("{problem} With --check, that fails the command."));
+        Ok(output)
+    }
+}
+
+impl List {
+    fn list(&self, context: &mut Context) -> CommandResult {
         if let Some(folder) = self.folder.as_deref().or(self.place.as_deref()) {
             return list_own_directory(context, folder);
         }

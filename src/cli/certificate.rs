@@ -71,6 +71,9 @@ pub(crate) enum CertificateCommand {
         /// Create a CA certificate, whose key may sign other certificates.
         #[arg(long)]
         ca: bool,
+        /// Write the certificate without its signature, for `certificate sign --from-unsigned`. The key may be closed.
+        #[arg(long)]
+        unsigned: bool,
     },
     /// Issue a certificate for a request, with a CA key in the token.
     ///
@@ -147,8 +150,8 @@ impl Run for CertificateCommand {
         }
         match self {
             CertificateCommand::Request(options) => return self_signed::request(context, options),
-            CertificateCommand::SelfSign { options, days, ca } => {
-                return self_signed::self_sign(context, options, *days, *ca);
+            CertificateCommand::SelfSign { options, days, ca, unsigned } => {
+                return self_signed::self_sign(context, options, *days, *ca, *unsigned);
             }
             CertificateCommand::Sign(options) => return sign::sign(context, options),
             CertificateCommand::Show { certificate } => return show::show(context, certificate),

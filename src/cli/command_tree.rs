@@ -75,8 +75,11 @@ pub(crate) fn current_name(line: &str) -> String {
     }
 }
 
-/// Gives the command that has failed its current name in the message.
+/// Gives the command that has failed its current name in a host's message.
 pub(crate) fn rename_in(failure: Failure, command: &str) -> Failure {
+    if !failure.is_from_host {
+        return failure;
+    }
     let message = failure.message.replace(&format!("`{command}`"), &format!("`{}`", current_name(command)));
     Failure { message, ..failure }
 }

@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use strongroom_base::codec::Field;
 use strongroom_base::error::Error;
-use strongroom_base::notices::queue_notice;
+use strongroom_base::notices::queue_reason;
 use strongroom_client::admin::{Session, retry_while_hung};
 use strongroom_crypto::Secret;
 use strongroom_model::config::{Config, Durability, RemoteSlot};
@@ -66,6 +66,8 @@ pub(crate) struct Context {
     pub(crate) interactive: bool,
     /// The name of the running command, such as `user delete`.
     pub(crate) command: String,
+    /// The files that the running command's arguments name, each after its argument's name.
+    pub(crate) input_files: Vec<(String, PathBuf)>,
     /// Whether the command runs under `approval request`. It must then write no file, and ask for no new secret.
     pub(crate) is_requesting: bool,
     /// The remote sessions whose hosts know of that.
@@ -110,6 +112,7 @@ impl Context {
             options,
             interactive: false,
             command: String::new(),
+            input_files: Vec::new(),
             is_requesting: false,
             requesting_sessions: Vec::new(),
             config: None,
@@ -408,7 +411,7 @@ impl Context {
 
 /// Queues the notices of a report, and returns its result.
 pub(crate) fn accept_report<T>(report: Report<T>) -> Result<T, Failure> {
-    report.notices.into_iter().for_each(queue_notice);
+    report.notices.into_iter().for_each(queue_reason);
     report.result
 }
 

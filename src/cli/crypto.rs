@@ -3,36 +3,35 @@
 
 mod batch;
 mod key_choice;
+mod streams;
 
 use crate::context::{Context, Run};
-use crate::output::{self, CommandResult, Failure, Output, failure, reasons, usage};
+use crate::ignored;
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::parameters::Parameters;
-use crate::protected_files::open_output;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use batch::ListOptions;
 #[cfg(feature = "fuzzing")]
 pub(crate) use batch::fuzzing;
 use key_choice::KeyChoice;
 use serde_json::{Value as Json, json};
-use std::io::{self, IsTerminal, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::rc::Rc;
+use streams::{InputOptions, OutputSink, decode_base64_argument, read_input_file};
 use strongroom_base::error::Error;
 use strongroom_base::format;
-use strongroom_base::warning::print_stderr;
+use strongroom_base::hint::hint;
+use strongroom_base::notices::{queue_notice, take_reasons};
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
-use strongroom_files::output::{FileSensitivity, PendingFile, build_write_error, is_same_file};
-use strongroom_files::system::{self, END_OF_INPUT};
+use strongroom_files::output::FileSensitivity;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_model::token::Role;
 use strongroom_operations::crypto::default_mechanism::{FoundKey, InputKind, MechanismChoice};
-use strongroom_operations::crypto::input::{InputSource, build_input_read_error};
+use strongroom_operations::crypto::input::InputSource;
 use strongroom_operations::crypto::signature::{self, SignatureFormat};
 use strongroom_operations::crypto::task::{self, CryptoTask, KeyUser, append_to_buffer};
-use strongroom_operations::crypto::versions;
+use strongroom_operations::crypto::{base64_text, versions};
 use strongroom_operations::key::names::argument;
 use strongroom_operations::parameters::find_mechanism;
 
@@ -65,7 +64,7 @@ pub(crate) enum CryptoCommand {
         /// Accept an ECDSA signature only in this format [default: either].
         #[arg(long, value_enum)]
         signature_format: Option<FormatArgument>,
-        /// A file with the signature, as `crypto sign --out` writes it.
+        /// A file with the signature, as `crypto sign` writes or prints it.
         #[arg(value_name = "SIGNATURE", conflicts_with_all = ["signature", "signature_path"])]
         signature_file: Option<PathBuf>,
         /// The signature in base64.
@@ -79,8 +78,12 @@ pub(crate) enum CryptoCommand {
     Encrypt(OperationOptions),
     /// Decrypt the output of `crypto encrypt`, including that of earlier versions of the key.
     ///
+    /// The ciphertext may be binary, or base64 as it was printed. A mode without authentication, such as aes-ctr, cannot
+    /// tell which it is, and needs --base64 for the latter.
+    ///
     /// Only its owner can read the --out file. To let a group read it, create the file first, with mode 640. On Windows,
     /// the file has the permissions of its folder.
+    #[command(mut_arg("base64", |option| option.help("Decode the ciphertext from base64").requires(clap::builder::Resettable::Reset)))]
     Decrypt(OperationOptions),
     /// Hash a file. Needs no login and no key.
     #[command(alias = "digest")]
@@ -104,7 +107,7 @@ pub(crate) struct OperationOptions {
     data: InputOptions,
     #[command(flatten)]
     parameters: Parameters,
-    /// Write the result into this file [default: standard output].
+    /// Write the result into this file, in binary [default: standard output, with signatures and ciphertexts in base64].
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
 }
@@ -141,15 +144,17 @@ impl OperationOptions {
         FoundKey::new(session, key)
     }
 
-    /// Prepares a cryptographic operation: opens the input and builds the mechanism parameters. If `found` is `None`,
+    /// Prepares a cryptographic operation: builds the mechanism parameters. If `found` is `None`,
     /// also logs in and looks up the key.
     fn prepare_task(
         &self,
         context: &mut Context,
         purpose: Purpose,
         (usage, found): (MechanismChoice, Option<FoundKey>),
+        source: InputSource,
     ) -> Result<CryptoTask, Failure> {
-        let (mechanism, mut source) = (usage.mechanism, usage.prehash_input(self.data.open()?)?);
+        let mechanism = usage.mechanism;
+        let mut source = usage.prehash_input(source)?;
         signature::check_digest_length(mechanism, source.length())?;
         let session = context.session()?;
         let token_ivs = purpose == Purpose::Encrypt && session.rules()?.token_ivs;
@@ -161,18 +166,63 @@ impl OperationOptions {
     fn encrypt(&self, context: &mut Context) -> CommandResult {
         let usage = self.choose_mechanism(context, Purpose::Encrypt)?;
         let mechanism = usage.0.mechanism;
-        let task = self.prepare_task(context, Purpose::Encrypt, usage)?;
-        let mut sink = OutputSink::new(self, FileSensitivity::Public, context)?;
+        let task = self.prepare_task(context, Purpose::Encrypt, usage, self.data.open()?)?;
+        let mut sink = OutputSink::new(self, FileSensitivity::Public, true, context)?;
         task.run(context, &mut |part| sink.write(part))?;
         sink.finish("ciphertext", self.build_json_fields(mechanism, "ciphertext"), "")
     }
 
+    /// Opens the ciphertext. Also returns its reading as base64, if that is to be tried after the raw bytes.
+    fn open_ciphertext(&self, mechanism: &Mechanism) -> Result<(InputSource, Option<InputSource>), Failure> {
+        let mut source = self.data.open()?;
+        if self.data.base64 && self.data.data.is_some() {
+            return Ok((source, None));
+        }
+        if !source.looks_like_base64() {
+            ignored::warn_unless_used(false, "--base64", "the input is binary");
+            return Ok((source, None));
+        }
+        if !self.data.base64 && !versions::is_authenticated(mechanism) {
+            queue_notice(format!(
+                "Warning: the input looks like base64, but was taken as binary, because {} cannot tell which is \
+                 right. If `crypto encrypt` printed it, add --base64.",
+                mechanism.name
+            ));
+            return Ok((source, None));
+        }
+        let damaged = "The input is text, but not valid base64: it may be truncated, or contain other text.";
+        match source.decode_base64()? {
+            Some(decoded) if self.data.base64 => Ok((decoded, None)),
+            Some(decoded) => Ok((source, Some(decoded))),
+            None if self.data.base64 => Err(Failure::new(damaged).hint("copy the whole ciphertext again.")),
+            None => {
+                queue_notice(damaged.into());
+                Ok((source, None))
+            }
+        }
+    }
+
     fn decrypt(&self, context: &mut Context) -> CommandResult {
-        let usage = self.choose_mechanism(context, Purpose::Decrypt)?;
-        let mechanism = usage.0.mechanism;
-        let task = self.prepare_task(context, Purpose::Decrypt, usage)?;
-        let mut sink = OutputSink::new(self, FileSensitivity::Plaintext, context)?;
-        let version = task.decrypt_with_any_version(context, &mut |part| sink.write(part))?;
+        let (usage, found) = self.choose_mechanism(context, Purpose::Decrypt)?;
+        let mechanism = usage.mechanism;
+        let (source, decoded) = self.open_ciphertext(mechanism)?;
+        let task = self.prepare_task(context, Purpose::Decrypt, (usage, found), source)?;
+        let mut sink = OutputSink::new(
+            self,
+            FileSensitivity::Plaintext,
+            versions::is_authenticated(mechanism),
+            context,
+        )?;
+        let version = match (task.decrypt_with_any_version(context, &mut |part| sink.write(part)), decoded) {
+            (Err(failure), Some(decoded))
+                if sink.length == 0 && failure.pkcs11_error != Some(Error::PinIncorrect.name()) =>
+            {
+                take_reasons();
+                let task = self.prepare_task(context, Purpose::Decrypt, (usage, None), decoded)?;
+                task.decrypt_with_any_version(context, &mut |part| sink.write(part))?
+            }
+            (decrypted, _) => decrypted?,
+        };
         let mut fields = self.build_json_fields(mechanism, "plaintext");
         if let Some(version) = version {
             fields["version"] = version.into();
@@ -185,7 +235,9 @@ impl OperationOptions {
         let mechanism = usage.0.mechanism;
         format.check_applies_to(mechanism)?;
         let mut raw = Vec::new();
-        self.prepare_task(context, Purpose::Sign, usage)?.run(context, &mut append_to_buffer(&mut raw))?;
+        let task = self.prepare_task(context, Purpose::Sign, usage, self.data.open()?)?;
+        let mut sink = OutputSink::new(self, FileSensitivity::Public, false, context)?;
+        task.run(context, &mut append_to_buffer(&mut raw))?;
         let (result, remark) = match (format, signature::is_ecdsa(mechanism)) {
             (SignatureFormat::Der, _) => (signature::to_der(&raw), ""),
             (SignatureFormat::Raw, true) => (
@@ -194,7 +246,6 @@ impl OperationOptions {
             ),
             (SignatureFormat::Raw, false) => (raw, ""),
         };
-        let mut sink = OutputSink::new(self, FileSensitivity::Public, context)?;
         sink.write(&result)?;
         sink.finish("signature", self.build_json_fields(mechanism, "signature"), remark)
     }
@@ -214,8 +265,27 @@ fn verify(
     let usage = work.choose_mechanism(context, Purpose::Verify)?;
     let mechanism = usage.0.mechanism;
     format.map(|format| format.check_applies_to(mechanism)).transpose()?;
-    let mut task = work.prepare_task(context, Purpose::Verify, usage)?;
-    let (session, is_pipe) = (Rc::clone(&task.session), task.source.length().is_none());
+    let mut task = work.prepare_task(context, Purpose::Verify, usage, work.data.open()?)?;
+    let Some(decoded) = base64_text::decode(supplied) else {
+        return verify_signature(context, work, &mut task, supplied, format);
+    };
+    task.source.spool_to_temporary_file()?;
+    verify_signature(context, work, &mut task, supplied, format).or_else(|_| {
+        take_reasons();
+        verify_signature(context, work, &mut task, &decoded, format)
+    })
+}
+
+fn verify_signature(
+    context: &mut Context,
+    work: &OperationOptions,
+    task: &mut CryptoTask,
+    supplied: &[u8],
+    format: Option<SignatureFormat>,
+) -> CommandResult {
+    let mechanism = task.mechanism;
+    let session = Rc::clone(&task.session);
+    let is_pipe = task.source.length().is_none();
     let decoded = signature::decode(supplied, format, mechanism, task.profile.curve)?;
     let signature = &decoded.raw;
     match task.verify(context, task.key, signature)? {
@@ -237,14 +307,15 @@ fn verify(
         Err(error @ Error::SignatureInvalid) if !is_pipe => {
             for other in versions::list_other_versions(&session, task.key)? {
                 if matches!(task.verify(context, other, signature), Ok(Ok(()))) {
-                    reasons();
+                    take_reasons();
                     let (name, code) = (versions::version_label_or_id(&session, other)?, error.name());
                     return Err(failure!(
                         "The signature was created by {name}, another version of this key. ({code})"
                     )
-                    .hint(format!(
-                        "`strongroom crypto verify {} FILE SIGNATURE` verifies it with that version. Do not trust \
-                         the signature if that version was stolen.", argument(&name)
+                    .hint(hint!(
+                        "`strongroom crypto verify {name} FILE SIGNATURE` verifies it with that version. Do not trust \
+                         the signature if that version was stolen.",
+                        name = argument(&name)
                     )));
                 }
             }
@@ -327,130 +398,5 @@ impl FormatArgument {
             FormatArgument::Raw => SignatureFormat::Raw,
             FormatArgument::Der => SignatureFormat::Der,
         }
-    }
-}
-
-#[derive(clap::Args)]
-pub(crate) struct InputOptions {
-    /// The input file [default: standard input].
-    #[arg(value_name = "FILE", conflicts_with_all = ["data", "data_path"])]
-    file: Option<PathBuf>,
-    /// The data as text.
-    #[arg(long, value_name = "TEXT")]
-    data: Option<String>,
-    /// A file with the data, as an option instead of FILE.
-    #[arg(long, value_name = "FILE", conflicts_with = "data")]
-    data_path: Option<PathBuf>,
-    /// Decode the value of --data, or each digest of --digests, from base64.
-    #[arg(long, requires = "data")]
-    base64: bool,
-}
-
-pub(crate) fn decode_base64_argument(text: &str) -> Result<Vec<u8>, Failure> {
-    STANDARD.decode(text.trim()).map_err(|e| usage!("The input is not valid base64: {e}."))
-}
-
-pub(crate) fn read_input_file(path: &Path) -> Result<Vec<u8>, Failure> {
-    std::fs::read(path).map_err(|error| build_input_read_error(&path.display().to_string(), &error))
-}
-
-impl InputOptions {
-    /// Returns whether the input comes from this file.
-    fn reads(&self, file: &Path) -> bool {
-        let input = self.file.as_deref().or(self.data_path.as_deref()).unwrap_or(Path::new("/dev/stdin"));
-        self.data.is_none() && is_same_file(input, file)
-    }
-
-    pub(crate) fn open(&self) -> Result<InputSource, Failure> {
-        match (&self.data, self.file.as_ref().or(self.data_path.as_ref())) {
-            (Some(text), _) if self.base64 => decode_base64_argument(text).map(InputSource::from),
-            (Some(text), _) => Ok(InputSource::from(text.clone().into_bytes())),
-            (None, Some(path)) => InputSource::open_file(path),
-            (None, None) => {
-                if io::stdin().is_terminal() {
-                    print_stderr(format!(
-                        "Type the data, and end it with {END_OF_INPUT} on a line of its own.\n"
-                    ));
-                }
-                InputSource::new("Standard input".to_owned(), system::standard_input())
-            }
-        }
-    }
-}
-
-/// The maximum number of bytes buffered before output is streamed.
-const MAX_BUFFERED_OUTPUT_BYTES: usize = 12 << 20;
-
-pub(crate) struct OutputSink<'a> {
-    file: Option<(&'a Path, PendingFile)>,
-    /// Output that has not been printed yet. When base64 is streamed, it starts with the bytes that did not fill a
-    /// 3-byte group.
-    buffer: Vec<u8>,
-    /// Whether standard output is base64-encoded.
-    as_text: bool,
-    /// Whether `--json` is set. The result is then buffered completely instead of streamed.
-    as_json: bool,
-    /// Whether a non-empty file is being overwritten.
-    overwrites_file: bool,
-    length: u64,
-}
-
-impl<'a> OutputSink<'a> {
-    pub(crate) fn new(
-        work: &'a OperationOptions,
-        contents: FileSensitivity,
-        context: &mut Context,
-    ) -> Result<OutputSink<'a>, Failure> {
-        let (out, as_json) = (work.out.as_deref(), context.options.json);
-        let open =
-            |path| open_output(context, path, contents, work.data.reads(path)).map(|draft| (path, draft));
-        // Print public results (signatures and ciphertexts) in base64, and secret results (plaintexts) as raw bytes.
-        let as_text = matches!(contents, FileSensitivity::Public);
-        // Do not report overwriting an empty file, such as one created by `mktemp`, because no data is lost.
-        let before = out.and_then(|path| path.metadata().ok());
-        let overwrites_file = before.is_some_and(|before| before.is_file() && before.len() > 0);
-        let file = out.map(open).transpose()?;
-        Ok(OutputSink { file, buffer: Vec::new(), as_text, as_json, overwrites_file, length: 0 })
-    }
-
-    pub(crate) fn write(&mut self, part: &[u8]) -> Result<(), Failure> {
-        self.length += part.len() as u64;
-        if let Some((path, file)) = &mut self.file {
-            return file.write_all(part).map_err(|error| build_write_error(path, &error));
-        }
-        self.buffer.extend_from_slice(part);
-        if self.as_json || self.buffer.len() <= MAX_BUFFERED_OUTPUT_BYTES {
-            return Ok(());
-        }
-        // Chunks can be base64-encoded separately if each is a multiple of 3 bytes.
-        let rest = if self.as_text { self.buffer.len() / 3 * 3 } else { self.buffer.len() };
-        let rest = self.buffer.split_off(rest);
-        let ready = std::mem::replace(&mut self.buffer, rest);
-        output::print_part(&if self.as_text { STANDARD.encode(ready).into_bytes() } else { ready })
-    }
-
-    /// Finishes writing the result and returns the command's output. `name` is the kind of result, such as `signature`;
-    /// it is also the result's key in the JSON `fields`. `remark` is appended to the message "… was written to FILE".
-    pub(crate) fn finish(self, name: &str, mut fields: Json, remark: &str) -> CommandResult {
-        let length = self.length;
-        if let Some((path, file)) = self.file {
-            file.commit().map_err(|error| build_write_error(path, &error))?;
-            let path = path.display().to_string();
-            let sentence = format!("The {name} was written to {path}{remark}.");
-            let finish = Output::message(sentence, json!({ "file": path, "bytes": length }));
-            return Ok(match self.overwrites_file {
-                true => {
-                    finish.append_line("The existing file was overwritten.").with("overwritten", true.into())
-                }
-                false => finish,
-            });
-        }
-        if self.as_json {
-            fields[name] = STANDARD.encode(&self.buffer).into();
-        }
-        Ok(match self.as_text {
-            true => Output::message(STANDARD.encode(self.buffer), fields),
-            false => Output::bytes(self.buffer, fields),
-        })
     }
 }

@@ -7,6 +7,7 @@ use crate::output::{CommandResult, Failure, Output, failure, usage};
 use crate::prompt;
 use serde_json::json;
 use strongroom_base::error::{Error, printable};
+use strongroom_base::hint::{Hint, hint};
 use strongroom_base::warning::print_stderr;
 use strongroom_model::Id;
 use strongroom_protocol::admin::confirmation::Confirmation;
@@ -61,7 +62,7 @@ impl Run for Emergency {
                     &label,
                 )?;
                 let done = "The quorum is off. Remove the approvers that you do not trust, and set it again.";
-                (token.force_quorum_off(officer.access()), "quorum-off", done.to_owned())
+                (token.force_quorum_off(officer.access()), "quorum-off", Hint::from(done))
             }
             Remedy::DestroyKey { id, damaged: true } => return self.remove_damaged_record(context, id),
             Remedy::DestroyKey { id, damaged: false } => {
@@ -71,7 +72,7 @@ impl Run for Emergency {
                 (
                     token.force_destruction(officer.access(), id),
                     "destroy-key",
-                    format!("Destroyed the closed key {id}."),
+                    format!("Destroyed the closed key {id}.").into(),
                 )
             }
             Remedy::Readmit { id } => {
@@ -82,12 +83,12 @@ impl Run for Emergency {
                 );
                 self.confirm(&effect, "its ID", &id.to_string())?;
                 let done = "The key accepts the approvers who were removed so far. Have its owner run `strongroom key set-approvers` now.";
-                (token.force_readmission(officer.access(), id), "readmit", done.to_owned())
+                (token.force_readmission(officer.access(), id), "readmit", Hint::from(done))
             }
             Remedy::Unlock => {
                 let (name, credential) = read_officer_credential(context)?;
                 self.confirm(&format!("This overrides the lock of {name}."), "the token's label", &label)?;
-                (token.force_unlock(&name, &credential), "unlock", format!("{name} is unlocked."))
+                (token.force_unlock(&name, &credential), "unlock", format!("{name} is unlocked.").into())
             }
         };
         let confirmation =
@@ -105,8 +106,9 @@ impl Run for Emergency {
 
 fn find_owner(token: &Token, id: Id) -> Result<String, Failure> {
     let key = token.closed_key_margins()?.into_iter().find(|key| key.id == id).ok_or_else(|| {
-        failure!("There is no closed key {id}; nothing was changed.")
-            .hint("ask its owner for the ID that `strongroom key info` shows.")
+        failure!("There is no closed key {id}; nothing was changed.").hint(
+            "ask its owner for the ID that `strongroom key info` shows. For a damaged record, add --damaged.",
+        )
     })?;
     Ok(key.owner)
 }
@@ -128,10 +130,10 @@ impl Emergency {
             Err(other) => return Err(other.into()),
         }
         let next = match token.member_id()? {
-            Some(_) => "`strongroom cluster resync`".to_owned(),
-            None => format!("`strongroom backup restore FILE --only-version {id}`"),
+            Some(_) => "`strongroom cluster resync`".into(),
+            None => hint!("`strongroom backup restore FILE --only-version {id}`", id),
         };
-        let done = format!("Removed the damaged record {id}. To get its object back, run {next}.");
+        let done = hint!("Removed the damaged record {id}. To get its object back, run ", id) + next + ".";
         Ok(Output::message(done, json!({ "act": "destroy-key" })))
     }
 
@@ -146,7 +148,11 @@ impl Emergency {
             }
             None => {
                 return Err(usage!("{effect} There is no terminal to confirm on; nothing was changed.")
-                    .hint(format!("run the command again with --confirm and {what}, {expected}.")));
+                    .hint(hint!(
+                        "run the command again with --confirm and {what}, {expected}.",
+                        what,
+                        expected
+                    )));
             }
         };
         match typed.trim() == expected {

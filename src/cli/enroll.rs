@@ -14,6 +14,7 @@ use std::fmt;
 use std::io::{IsTerminal, Read};
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_base::pasted::decode_pasted_bytes;
 use strongroom_base::warning::print_stderr;
@@ -219,10 +220,14 @@ impl Enroll {
         if id != 0 && context.options.slot.is_none() {
             options += &format!(" --slot {id}");
         }
-        let sentence = format!(
-            "This machine is a client of the token at {}: slot {id} in {config}.\nIts key is in {key}. Programs must be able \
+        let sentence = hint!(
+            "This machine is a client of the token at {hosts}: slot {id} in {config}.\nIts key is in {key}. Programs must be able \
              to read that file when they start.\nNext: `strongroom client status{options}` shows the hosts.",
-            slot.display_addresses()
+            id,
+            config,
+            key,
+            options,
+            hosts = slot.display_addresses()
         );
         let hosts: Vec<String> = slot.service.iter().map(ToString::to_string).collect();
         let response = Output::message(
@@ -283,9 +288,11 @@ fn redeem_invitation(line: &EnrolmentLine, slot: &RemoteSlot) -> Result<ClientId
             Failure::new("This enrolment line has expired.").hint(another)
         }
         _ if cause.tls_auth_error() == Some(TlsAuthError::UnknownHost) => {
-            build_connection_error(&slot, &cause).hint(format!(
+            build_connection_error(&slot, &cause).hint(hint!(
                 "include the address of the host that printed the enrolment line. If its key was renewed, \
-             {another}{or_typo}"
+             {another}{or_typo}",
+                another,
+                or_typo
             ))
         }
         cause => build_connection_error(&slot, &cause),

@@ -17,6 +17,6 @@ pub fn render_output(output: &Output) -> Vec<u8> {
 pub fn render_failure(failure: &Failure, notices: &[String]) -> String {
     output::set_slot_is_remote(true);
     assert_eq!(failure.render_json(notices)["error_code"], 1);
-    notices.iter().cloned().for_each(strongroom_base::notices::queue_notice);
+    notices.iter().cloned().for_each(strongroom_base::notices::queue_reason);
     output::render_failure(failure, &output::reasons())
 }

@@ -71,7 +71,8 @@ pub(crate) struct Drain {
 
 /// Log a user out of all programs, which must then enter the PIN again.
 ///
-/// For root, the account that the service runs as, and officers.
+/// It needs a running service, and is for root, the account that the service runs as, and officers. Without a service,
+/// run `user lock` and then `user unlock`.
 #[derive(clap::Args)]
 pub(crate) struct Logout {
     /// The user's name.

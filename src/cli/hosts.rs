@@ -6,6 +6,7 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::{ConnectError, Connection, Placement, Session};
 use strongroom_client::cluster::{Affinity, HostSelector, LearnedMembers};
@@ -155,7 +156,7 @@ impl HostsReport {
             }),
             Err(_) if self.is_obsolete(host) => Some(
                 Failure::new("No member of the cluster responds at this address, and all respond at others.")
-                    .hint(format!("delete the address from `service` of slot {}, unless a new host will get it.", self.slot.id)),
+                    .hint(hint!("delete the address from `service` of slot {id}, unless a new host will get it.", id = self.slot.id)),
             ),
             Err(cause) => Some(build_connection_error(&self.slot.with_single_address(&host.address), cause)),
         }

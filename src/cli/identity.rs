@@ -24,6 +24,7 @@ use crate::output::{Failure, failure, usage};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_base::text::read_small;
 use strongroom_base::warning::print_stderr;
@@ -198,7 +199,8 @@ pub(crate) fn prompt_password(prompt: &str, alternatives: &str) -> Result<Secret
     }
     let typed = rpassword::prompt_password(format!("{prompt}: "));
     typed.map(|typed| Secret::from(typed.into_bytes())).map_err(|e| {
-        failure!("There is no terminal for this prompt: {prompt} ({e}).").hint(format!("set {alternatives}."))
+        failure!("There is no terminal for this prompt: {prompt} ({e}).")
+            .hint(hint!("set {alternatives}.", alternatives))
     })
 }
 

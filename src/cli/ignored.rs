@@ -10,6 +10,7 @@ use clap::parser::ValueSource;
 use clap::{ArgAction, ArgMatches, Command};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::sync::Mutex;
 use strongroom_base::lock::locked;
 use strongroom_base::warning::print_stderr;
@@ -25,6 +26,8 @@ pub(crate) struct CommandLine {
     /// Options that the user typed before a subcommand that also accepts them, formatted as `--name=value`. They are
     /// collected because clap does not pass them on to the subcommand.
     pub(crate) misplaced: Vec<OsString>,
+    /// The files that the arguments name, except for `--out`, each after its argument's name.
+    pub(crate) input_files: Vec<(String, PathBuf)>,
 }
 
 impl CommandLine {
@@ -46,6 +49,15 @@ impl CommandLine {
                 let values: Vec<OsString> = raw.into_iter().flatten().map(Into::into).collect();
                 if subcommand.is_some() && !names.is_empty() && !argument.is_global_set() {
                     inherited.extend(argument.get_long().map(|long| (long, values.clone())));
+                }
+                if name.ends_with("-fd") {
+                    line.input_files.extend(
+                        values.iter().map(|number| (name.clone(), PathBuf::from("/dev/fd").join(number))),
+                    );
+                } else if name != "--out"
+                    && let Ok(Some(paths)) = matches.try_get_many::<PathBuf>(id)
+                {
+                    line.input_files.extend(paths.map(|path| (name.clone(), path.clone())));
                 }
                 line.arguments.insert(name, values);
             }
@@ -196,7 +208,7 @@ const IGNORED_OPTION_RULES: &[IgnoredOptionRule] = &[
         reason: "it applies only with --merge",
     },
     IgnoredOptionRule {
-        commands: &["crypto sign", "crypto verify", "crypto encrypt", "crypto decrypt", "crypto hash"],
+        commands: &["crypto sign", "crypto verify", "crypto encrypt", "crypto hash"],
         options: &["--base64"],
         applies: |line| {
             let may_have_digests = line.command == "crypto verify" && line.has_argument("--files-from");

@@ -13,6 +13,7 @@ use clap::ValueEnum;
 use cryptoki_sys::CKU_SO;
 use serde_json::json;
 use strongroom_base::error::Error;
+use strongroom_base::hint::Hint;
 use strongroom_base::warning::print_stderr;
 use strongroom_crypto::Secret;
 use strongroom_model::config::{ResetPolicy, SlotConfig};
@@ -208,11 +209,12 @@ impl Run for Init {
         new.create(context, |_| Ok(()))?;
         let token = context.require_ready_token()?;
         let sentence = format!(
-            "The token {} is ready: {user} owns and uses keys, the officer {officer} manages users.\n{}\nNext:\n{}",
+            "The token {} is ready: {user} owns and uses keys, the officer {officer} manages users.\n{}\nNext:",
             new.label,
             wording::format_seal_advice(&slot.seal),
-            NEXT_STEPS.lines().map(|line| format!("  {line}\n")).collect::<String>()
         );
+        let sentence =
+            NEXT_STEPS.lines().map(Hint::indented).fold(Hint::from(sentence), |all, step| all + step);
         let next: Vec<_> = NEXT_STEPS.lines().collect();
         let data = json!({
             "label": new.label, "officer": officer, "user": user, "serial": token.info()?.serial, "next": next,

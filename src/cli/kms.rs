@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::path::PathBuf;
 use strongroom_base::error::Error;
+use strongroom_base::hint::{Hint, hint};
 use strongroom_files::output::{FileSensitivity, write_new};
 use strongroom_model::key_store::KeyStoreSettings;
 use strongroom_model::object::attribute::CKA_STRONGROOM_APPROVERS;
@@ -175,7 +176,7 @@ fn create_key_store(
         if other.name == name || other.settings.prefix == settings.prefix {
             let other = other.name;
             return Err(failure!("The key store {other} already uses this name or prefix.")
-                .hint(format!("choose another name or prefix, or delete that store with `strongroom kms delete-store {other}`.")));
+                .hint(hint!("choose another name or prefix, or delete that store with `strongroom kms delete-store {other}`.", other)));
         }
     }
     let region = settings.region.clone();
@@ -183,9 +184,11 @@ fn create_key_store(
     let file = generate_credentials(&view, &mut store, out.clone())?;
     let display_path = file.display();
     Ok(Output::message(
-        format!(
+        hint!(
             "Created the key store {name}. Its credentials are in {display_path}: upload that file in the KMS console, \
-             then delete it.\nNext: `strongroom kms add-key {name} KEY_ID`, and `strongroom kms serve`."
+             then delete it.\nNext: `strongroom kms add-key {name} KEY_ID`, and `strongroom kms serve`.",
+            name,
+            display_path
         ),
         json!({
             "store": name,
@@ -215,9 +218,11 @@ fn rotate_credentials(
     let file = generate_credentials(&view, &mut store, out.clone())?;
     let (newest, display_path) = (&store.settings.credentials[0], file.display());
     Ok(Output::message(
-        format!(
+        hint!(
             "{display_path} has new credentials for KMS (update-custom-key-store). The previous ones stay valid.\nWhen \
-             KMS has the new ones: `strongroom kms rotate-credentials {name} --end-old`."
+             KMS has the new ones: `strongroom kms rotate-credentials {name} --end-old`.",
+            display_path,
+            name
         ),
         json!({ "store": name, "access_key_id": newest, "file": file }),
     ))
@@ -229,7 +234,7 @@ fn check_key_suitability(
     view: &LoggedInUserSession,
     key: Handle,
     name: &str,
-) -> Result<Option<(&'static str, String)>, Failure> {
+) -> Result<Option<(&'static str, Hint)>, Failure> {
     let versions = view.token.key_version_handles(view.access(), key)?;
     let Some(active) = view.select_encryption_version(versions.into_iter().rev())? else {
         let next = "ask its owner to share the active version, or to finish the rotation.";
@@ -270,9 +275,9 @@ fn check_key_suitability(
         return Ok(Some((reason, "omit --key to generate a new one.".into())));
     }
     let dates = || {
-        format!(
-            "change the key's dates with `strongroom key set-validity {} --from DATE --until DATE`.",
-            names::argument(name)
+        hint!(
+            "change the key's dates with `strongroom key set-validity {name} --from DATE --until DATE`.",
+            name = names::argument(name)
         )
     };
     Ok(match state::compute_key_state(&attributes(&state::STATE_ATTRIBUTES)?, state::date_days_from_now(0)) {

@@ -178,12 +178,13 @@ impl Arguments {
         output::standard_words::begin_command(&self.line.command);
         context.check_member_option()?;
         context.command.clone_from(&self.line.command);
+        context.input_files.clone_from(&self.line.input_files);
         let outcome = match &self.request {
             Some(request) => request.record(self, context),
             None => crate::approval::request::run_command(self, context),
         };
         #[cfg(unix)]
-        let outcome = outcome.map_err(|failure| context.explain_incomplete_token(failure));
+        let outcome = outcome.map_err(|failure| context.correct_report_of_damage(failure));
         let outcome = outcome.map_err(|failure| command_tree::rename_in(failure, &self.line.command));
         output::set_slot_is_remote(context.has_loaded_remote_slot());
         context.end_command();
@@ -313,6 +314,8 @@ pub fn run(build: BuildInfo) -> ExitCode {
     BUILD_INFO.get_or_init(|| build);
     #[cfg(unix)]
     strongroom_replication::register();
+    #[cfg(unix)]
+    strongroom_files::system::keep_own_permissions();
     #[cfg(unix)]
     strongroom_store::assume_descriptors_stay_open();
     output::install_collecting_logger();

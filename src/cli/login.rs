@@ -7,6 +7,7 @@ use crate::identity::{RoleName, TerminalLogin};
 use crate::output::{CommandResult, Failure, Output, failure};
 use serde_json::json;
 use std::time::Duration;
+use strongroom_base::hint::hint;
 
 /// The maximum duration of a terminal login: a working day.
 const MAX_LOGIN_DURATION: Duration = Duration::from_secs(12 * 3600);
@@ -60,8 +61,11 @@ impl Run for LogIn {
             self.time,
         )?;
         let time = humantime::format_duration(self.time);
-        let sentence = format!(
-            "This terminal is logged in as {name} ({role}) for {time}, or until `strongroom logout`."
+        let sentence = hint!(
+            "This terminal is logged in as {name} ({role}) for {time}, or until `strongroom logout`.",
+            name,
+            role,
+            time
         );
         Ok(Output::message(sentence, data))
     }

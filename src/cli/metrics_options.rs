@@ -2,6 +2,7 @@
 
 use crate::output::{Failure, usage};
 use std::net::SocketAddr;
+use strongroom_base::hint::hint;
 use strongroom_model::config::parse_listen_address;
 
 #[derive(clap::Args)]
@@ -21,8 +22,9 @@ impl MetricsOptions {
         let Some(address) = self.metrics else { return Ok(configured) };
         if !address.ip().is_loopback() && !self.metrics_from_network {
             let port = address.port();
-            return Err(usage!("{address} can be reached from other machines.").hint(format!(
-                "choose a loopback address, such as 127.0.0.1:{port}, or add --metrics-from-network."
+            return Err(usage!("{address} can be reached from other machines.").hint(hint!(
+                "choose a loopback address, such as 127.0.0.1:{port}, or add --metrics-from-network.",
+                port
             )));
         }
         Ok(Some(address))

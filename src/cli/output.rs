@@ -20,9 +20,8 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use strongroom_base::failure::format_line;
-use strongroom_base::hint::Hint;
 use strongroom_base::lock::locked;
-use strongroom_base::notices::{queue_notice, take_notices};
+use strongroom_base::notices::{QueuedNotice, queue_reason, take_notices, take_reasons};
 use strongroom_base::text::{escape_json, needs_escape, printable};
 use strongroom_base::warning::print_stderr;
 
@@ -47,7 +46,9 @@ impl FailureText for Failure {
     }
 
     fn to_single_line(&self) -> String {
-        render_line(self, &reasons())
+        let mut reasons: Vec<_> = take_reasons().iter().map(render_cause).collect();
+        reasons.dedup();
+        render_line(self, &reasons)
     }
 
     fn render_json(&self, reasons: &[String]) -> Value {
@@ -65,14 +66,18 @@ impl FailureText for Failure {
     }
 }
 
+fn render_causes(failure: &Failure) -> impl Iterator<Item = String> {
+    failure.causes.iter().map(|cause| if failure.is_from_host { render_cause(cause) } else { cause.clone() })
+}
+
 fn render_line(failure: &Failure, reasons: &[String]) -> String {
-    let causes: Vec<_> = failure.causes.iter().map(render_cause).chain(reasons.iter().cloned()).collect();
+    let causes: Vec<_> = render_causes(failure).chain(reasons.iter().cloned()).collect();
     format_line(&failure.message, &causes, failure.hint.clone().map(render_hint))
 }
 
 pub(crate) fn render_failure(failure: &Failure, reasons: &[String]) -> String {
     let mut text = format!("strongroom: {}\n", escape_typed_words(failure.message.clone()));
-    for cause in failure.causes.iter().map(render_cause).chain(reasons.iter().cloned()) {
+    for cause in render_causes(failure).chain(reasons.iter().cloned()) {
         text += &format!("  {}\n", escape_typed_words(cause).trim_end().replace('\n', "\n  "));
     }
     if let Some(hint) = failure.hint.clone().map(render_hint) {
@@ -84,8 +89,11 @@ pub(crate) fn render_failure(failure: &Failure, reasons: &[String]) -> String {
 
 /// Renders an output as text, with its suggested commands adapted to this invocation.
 pub(crate) fn render_for_terminal(output: &Output) -> Vec<u8> {
-    let text = output.render_text_with(|message| render_hint(Hint::parse(&escape_typed_words(message))));
-    standard_words::translate(text)
+    let text = output.render_text_with(
+        |message| escape_typed_words(render_hint(message.clone())),
+        &standard_words::translate_cell,
+    );
+    standard_words::translate_host_table(text)
 }
 
 /// Shows the outcome of a command, and returns the exit code.
@@ -194,7 +202,8 @@ pub(crate) fn supports_colour() -> bool {
 pub(crate) fn reasons() -> Vec<String> {
     let mut reasons = take_notices();
     reasons.dedup();
-    reasons.iter().map(render_cause).collect()
+    let render = |QueuedNotice { text, is_reason }| if is_reason { render_cause(text) } else { text };
+    reasons.into_iter().map(render).collect()
 }
 
 struct CollectingLogger;
@@ -211,7 +220,7 @@ impl log::Log for CollectingLogger {
             if strongroom_admin::add_to_report(record) | strongroom_daemon::service_log::write(record) {
                 return;
             }
-            queue_notice(record.args().to_string());
+            queue_reason(record.args().to_string());
         }
     }
     fn flush(&self) {}
@@ -223,8 +232,8 @@ pub(crate) fn install_collecting_logger() {
     log::set_max_level(log::LevelFilter::Warn);
 }
 
-/// The arguments of the running command that contain a line break, longest first.
-static BROKEN_WORDS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+/// The arguments of the running command that contain a line break or a backtick, longest first.
+static UNUSUAL_WORDS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 pub(crate) fn set_typed_words(words: &[OsString]) {
     let words = words.iter().map(|word| word.to_string_lossy());
@@ -233,13 +242,18 @@ pub(crate) fn set_typed_words(words: &[OsString]) {
         Some((option, value)) if option.starts_with("--") => value.to_owned(),
         _ => word.into_owned(),
     });
-    let mut broken: Vec<_> =
-        values.filter(|value| value.contains('\n') && !value.trim().is_empty()).collect();
-    broken.sort_by_key(|value| std::cmp::Reverse(value.len()));
-    *locked(&BROKEN_WORDS) = broken;
+    let mut unusual: Vec<_> =
+        values.filter(|value| value.contains(['\n', '`']) && !value.trim().is_empty()).collect();
+    unusual.sort_by_key(|value| std::cmp::Reverse(value.len()));
+    *locked(&UNUSUAL_WORDS) = unusual;
 }
 
 /// Escapes the line breaks of each argument that `text` repeats.
 fn escape_typed_words(text: String) -> String {
-    locked(&BROKEN_WORDS).iter().fold(text, |text, word| text.replace(word, &printable(word)))
+    locked(&UNUSUAL_WORDS).iter().fold(text, |text, word| text.replace(word, &printable(word)))
+}
+
+/// Returns whether this looks like a command only because a host has repeated one of the user's arguments.
+fn is_within_typed_word(command: &str) -> bool {
+    locked(&UNUSUAL_WORDS).iter().any(|word| word.contains(command))
 }

@@ -1,4 +1,4 @@
-//! Keeps a command's output from overwriting the configuration, a token or a key.
+//! Keeps a command's output from overwriting its own input, the configuration, a token or a key.
 
 use crate::context::Context;
 use crate::output::{Failure, failure};
@@ -7,14 +7,31 @@ use strongroom_files::output::{FileSensitivity, PendingFile, build_write_error, 
 use strongroom_files::system::real_path;
 use strongroom_model::config::Config;
 
-/// Rejects an output path that is the configuration file, or a token, seal key or client key file of any slot.
-/// Overwriting such a file would destroy keys or lock the user out.
-pub(crate) fn reject_protected_output_path(context: &mut Context, path: &Path) -> Result<(), Failure> {
-    match list_protected_files(context)?.into_iter().find(|(protected, _)| is_same_file(path, protected)) {
-        Some((_, what)) => Err(failure!("{} is {what}, and was not overwritten.", path.display())
-            .hint("specify another file with --out.")),
-        None => Ok(()),
+/// The arguments of `crypto` whose file a result may replace, if that file can be made from the result again.
+const DATA_ARGUMENTS: [&str; 4] = ["file", "--data-path", "--digests", "--files-from"];
+
+/// Rejects an output path that is an input of the command, the configuration file, or a token, seal key or client key
+/// file of any slot. With `replaces_data`, it may be the input that the result can restore.
+pub(crate) fn reject_protected_output_path(
+    context: &mut Context,
+    path: &Path,
+    replaces_data: bool,
+) -> Result<(), Failure> {
+    let is_output = |file: &Path| is_same_file(path, file);
+    if let Some((_, what)) = list_protected_files(context)?.into_iter().find(|(file, _)| is_output(file)) {
+        return Err(failure!("{} is {what}, and was not overwritten.", path.display())
+            .hint("specify another file with --out."));
     }
+    let named = context.input_files.iter().map(|(argument, file)| (argument.as_str(), file.as_path()));
+    let mut inputs = named.chain([("file", Path::new("/dev/stdin"))]);
+    let is_lost =
+        |(argument, file)| !(replaces_data && DATA_ARGUMENTS.contains(&argument)) && is_output(file);
+    if path.is_file() && inputs.any(is_lost) { Err(build_lost_input_error(path)) } else { Ok(()) }
+}
+
+pub(crate) fn build_lost_input_error(path: &Path) -> Failure {
+    failure!("{} is also an input, and was not overwritten: the result cannot restore it.", path.display())
+        .hint("specify another file with --out.")
 }
 
 /// Returns the files that must not be overwritten, each with a description: the configuration file and the files of all
@@ -23,6 +40,7 @@ fn list_protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>,
     let mut files = Vec::new();
     let mut add = |path: Option<&Path>, what: String| files.extend(path.map(|path| (path.to_owned(), what)));
     add(context.options.config.clone().or_else(Config::default_path).as_deref(), "the configuration".into());
+    add(std::env::var_os("STRONGROOM_APPROVER_KEY").as_deref().map(Path::new), "an approver's key".into());
     let config = context.config()?;
     for slot in &config.slots {
         let id = slot.id;
@@ -43,14 +61,13 @@ fn list_protected_files(context: &mut Context) -> Result<Vec<(PathBuf, String)>,
     Ok(files)
 }
 
-/// Starts writing the `--out` file, unless [`reject_protected_output_path`] rejects it. `is_input` says
-/// whether the command reads that file too.
+/// Starts writing the `--out` file, unless [`reject_protected_output_path`] rejects it.
 pub(crate) fn open_output(
     context: &mut Context,
     path: &Path,
     contents: FileSensitivity,
-    is_input: bool,
+    replaces_data: bool,
 ) -> Result<PendingFile, Failure> {
-    reject_protected_output_path(context, path)?;
-    PendingFile::with_contents(path, contents, is_input).map_err(|error| build_write_error(path, &error))
+    reject_protected_output_path(context, path, replaces_data)?;
+    PendingFile::with_contents(path, contents, replaces_data).map_err(|error| build_write_error(path, &error))
 }

@@ -137,7 +137,12 @@ pub(crate) fn add_suggestion(error: &mut Error, line: &[String]) {
         .iter()
         .map(String::as_str)
         .filter(|word| Some(released_name(word)) != group.map(released_name));
-    let after = line.iter().skip(at + 1).map(String::as_str);
+    let merged = match (group, line.get(at + 1)) {
+        (None, Some(next)) => merge_noun_and_verb(&description, &typed, next),
+        _ => None,
+    };
+    let after = line.iter().skip(at + if merged.is_some() { 2 } else { 1 }).map(String::as_str);
+    let command = merged.unwrap_or(command);
     let words = before.chain(command.split(' ')).chain(after);
     let Ok(whole) = shlex::try_join(words) else { return };
     error.remove(ContextKind::SuggestedSubcommand);
@@ -146,6 +151,18 @@ pub(crate) fn add_suggestion(error: &mut Error, line: &[String]) {
         whole.replace("client join --update", "client update").replace("client join --trust", "client trust");
     let tip = format!("perhaps `strongroom {whole}`");
     error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+}
+
+/// Returns the command that two words name together, such as `keys list` or `list users`.
+fn merge_noun_and_verb(root: &clap::Command, first: &str, second: &str) -> Option<String> {
+    [(first, second), (second, first)].into_iter().find_map(|(noun, verb)| {
+        let group = root.find_subcommand(if noun == "log" { "audit" } else { noun.trim_end_matches('s') })?;
+        let command = format!("{} {}", group.get_name(), if verb == "ls" { "list" } else { verb });
+        match SUGGESTIONS.iter().find(|(typed, _)| *typed == command) {
+            Some((_, suggested)) => Some(suggested.to_string()),
+            None => group.find_subcommand(command.split_once(' ')?.1).map(|_| command),
+        }
+    })
 }
 
 /// Returns the current name of the command that clap finds most similar, if that is a former name.
@@ -186,6 +203,10 @@ mod tests {
         for (typed, suggested) in [
             ("sign web contract.pdf", "crypto sign web contract.pdf"),
             ("--slot 1 key sign web --out s", "--slot 1 crypto sign web --out s"),
+            ("keys list", "key list"),
+            ("keys create web", "key create web"),
+            ("users add bob", "user create bob"),
+            ("list users", "user list"),
             ("serve revok web1", "client revoke web1"),
             ("quorom list", "approval list"),
             ("approval aprove 1", "approval sign 1"),

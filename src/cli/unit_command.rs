@@ -11,6 +11,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, ValueEnum};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
+use strongroom_base::hint::hint;
 use strongroom_daemon::systemd::{UnitSource, reject_control_characters};
 use strongroom_model::config::Config;
 
@@ -114,7 +115,7 @@ impl UnitCommand {
                 let what = format!(
                     "--{name}-fd cannot be used in a unit: the service will not have that descriptor."
                 );
-                return Err(Failure::usage(what).hint(format!("use --{name}-file.")));
+                return Err(Failure::usage(what).hint(hint!("use --{name}-file.", name)));
             }
         }
         user.iter().try_for_each(|user| self.add_value("user", user))?;

@@ -10,6 +10,7 @@ use const_oid::ObjectIdentifier;
 use const_oid::db::{DB, rfc5911, rfc5912};
 use std::path::Path;
 use strongroom_base::failure::Failure;
+use strongroom_base::hint::hint;
 use strongroom_base::path::quoted;
 use strongroom_crypto::der::{GENERALIZED_TIME, INTEGER, OCTET_STRING, OID, SEQUENCE, UTC_TIME};
 use strongroom_crypto::{Curve, Edwards, Montgomery, Secret, dh, ml_dsa, ml_kem, slh_dsa};
@@ -228,9 +229,11 @@ fn diagnose_curve(path: &Path, parameters: Option<&Element<'_>>, is_private: boo
         Some((Element { tag: SEQUENCE, .. }, _)) => {
             let (what, options) = if is_private { ("key", "") } else { ("public key", "-pubin -pubout ") };
             let file = quoted(path);
-            import_error(path, &format!("its {what} has explicit curve parameters instead of a named curve")).hint(format!(
+            import_error(path, &format!("its {what} has explicit curve parameters instead of a named curve")).hint(hint!(
                 "`openssl pkey {options}-in {file} -ec_param_enc named_curve -out new.pem` converts it to a named \
-                 curve."
+                 curve.",
+                options,
+                file
             ))
         }
         _ => import_error(path, "its EC key does not name its curve")
@@ -270,10 +273,10 @@ fn diagnose_integer_sequence(path: &Path, fields: &[Element<'_>]) -> Option<Fail
         [_, 1] if significant_bytes(&fields[1])[0] % 2 == 1 => {
             let what = "it is Diffie-Hellman parameters, or an RSA public key with a tiny exponent: the two look the same in \
              DER";
-            import_error(path, what).hint(format!(
-                "if it is an RSA public key, convert it with `openssl rsa -RSAPublicKey_in -inform DER -in {} \
+            import_error(path, what).hint(hint!(
+                "if it is an RSA public key, convert it with `openssl rsa -RSAPublicKey_in -inform DER -in {path} \
                  -pubout -out new.pem`.",
-                quoted(path)
+                path = quoted(path)
             ))
         }
         [p, ..] if p >= 32 && fields.len() <= 5 => {

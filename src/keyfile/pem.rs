@@ -6,6 +6,7 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use pem::{EncodeConfig, LineEnding, Pem};
 use std::path::Path;
 use strongroom_base::failure::{Failure, failure};
+use strongroom_base::notices::note_skipped;
 use strongroom_crypto::pkcs8::{self, PublicKey};
 use strongroom_crypto::{Edwards, Secret};
 use strongroom_model::config;
@@ -84,6 +85,16 @@ fn ends_within_begin_marker(text: &str) -> bool {
     text.lines().last().is_some_and(|line| line.len() > MARKER_DASHES.len() && BEGIN_MARKER.starts_with(line))
 }
 
+/// Names the blocks of a file that `is_used` rejects. It gets each block's index.
+pub fn note_unused_blocks(path: &Path, blocks: &[Pem], is_used: impl Fn(usize) -> bool) {
+    for (index, block) in blocks.iter().enumerate().filter(|(index, _)| !is_used(*index)) {
+        note_skipped(
+            path.display(),
+            format_args!("PEM block {} of {} ({})", index + 1, blocks.len(), block.tag()),
+        );
+    }
+}
+
 pub fn encode(tag: &str, der: Vec<u8>) -> String {
     pem::encode_config(&Pem::new(tag, der), EncodeConfig::new().set_line_ending(LineEnding::LF))
 }
@@ -106,8 +117,9 @@ pub fn encode_ed25519_public_key(key: &[u8; 32]) -> String {
 pub fn read_ed25519_public_key(path: &Path) -> Result<[u8; 32], Failure> {
     let bytes = std::fs::read(path).map_err(|e| failure!("{}: {e}.", path.display()))?;
     let blocks = blocks(&bytes).unwrap_or_default();
-    let found = blocks.iter().find(|block| block.tag() == "PUBLIC KEY");
-    let key = match found.and_then(|block| pkcs8::decode_public(block.contents())) {
+    let found = blocks.iter().position(|block| block.tag() == "PUBLIC KEY");
+    note_unused_blocks(path, &blocks, |index| found.is_none_or(|found| found == index));
+    let key = match found.and_then(|index| pkcs8::decode_public(blocks[index].contents())) {
         Some(PublicKey::Edwards(Edwards::Ed25519, key)) => key.try_into().ok(),
         _ => None,
     };

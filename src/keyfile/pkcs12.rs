@@ -8,6 +8,8 @@ use crate::validation::{extract_public_key_info, validate_private_key, validate_
 use cryptoki_sys::CKK_AES;
 use std::path::Path;
 use strongroom_base::failure::Failure;
+use strongroom_base::hint::{Hint, hint};
+use strongroom_base::notices::note_skipped;
 use strongroom_base::path::quoted;
 use strongroom_crypto::der::{DerReader, INTEGER, OCTET_STRING, OID, SEQUENCE};
 use strongroom_crypto::{Secret, pkcs8};
@@ -70,11 +72,12 @@ struct Bag {
 
 /// Returns advice on converting a PKCS#12 file to PEM with `openssl`. The suggested command writes to a new file,
 /// because `openssl` would otherwise overwrite its input while reading it.
-fn conversion_advice(path: &Path) -> String {
+fn conversion_advice(path: &Path) -> Hint {
     let command = "openssl pkcs12 -provider legacy -provider default -nodes -in";
-    format!(
-        "extract the contents with `{command} {} -out new.pem`; import new.pem, then delete it.",
-        quoted(path)
+    hint!(
+        "extract the contents with `{command} {path} -out new.pem`; import new.pem, then delete it.",
+        command,
+        path = quoted(path)
     )
 }
 
@@ -251,7 +254,13 @@ pub(crate) fn items(path: &Path, file: &[u8], password: &Secret) -> Result<Vec<K
             }
             CERTIFICATE_BAG => KeyFileContent::Certificate(bag.value.to_vec()),
             SECRET_BAG => parse_secret_key(path, &bag.value)?,
-            _ => continue,
+            _ => {
+                note_skipped(
+                    path.display(),
+                    "a bag that is neither a key nor a certificate, such as a revocation list",
+                );
+                continue;
+            }
         };
         items.push(KeyFileItem { kind, name: bag.name.clone() });
     }

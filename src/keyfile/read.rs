@@ -11,6 +11,7 @@ use std::io::Read;
 use std::path::Path;
 use strongroom_base::failure::{Failure, failure};
 use strongroom_base::format::parse_hex;
+use strongroom_base::notices::note_skipped;
 use strongroom_crypto::Secret;
 use strongroom_crypto::der::{DerReader, OCTET_STRING, OID, SEQUENCE};
 use strongroom_crypto::pkcs8::{self, PrivateKey};
@@ -261,13 +262,14 @@ fn parse_pem_block(
         "OPENSSH PRIVATE KEY" => Some(unnamed_item(ssh::parse_openssh_private_key(path, der, passwords)?)),
         // Also try PKCS#7, because some CAs deliver it with the label CERTIFICATE (RFC 7468 §8).
         "CERTIFICATE" | "X509 CERTIFICATE" => {
-            parse_certificate(der).map(unnamed_item).or_else(|| parse_pkcs7(der))
+            parse_certificate(der).map(unnamed_item).or_else(|| parse_pkcs7(path, der))
         }
-        // OpenSSL appends trust settings to the certificate. They are ignored.
+        // OpenSSL appends trust settings to the certificate.
         "TRUSTED CERTIFICATE" => {
+            note_skipped(path.display(), "the certificate's trust settings");
             Certificate::parse_prefix(der).map(|found| unnamed_item(KeyFileContent::Certificate(found.der)))
         }
-        "PKCS7" | "CMS" | "PKCS #7 SIGNED DATA" => parse_pkcs7(der),
+        "PKCS7" | "CMS" | "PKCS #7 SIGNED DATA" => parse_pkcs7(path, der),
         "PKCS12" => return parse_pkcs12(path, der, passwords),
         other => return Err(unsupported_formats::unsupported_pem_block_error(path, other)),
     };
@@ -317,16 +319,24 @@ fn parse_unlabelled_pkcs1_public(der: &[u8]) -> Option<KeyFileContent> {
 }
 
 /// Extracts the certificates from PKCS#7 signed data (RFC 5652 §5.1) in BER or DER. Returns `None` if it has none.
-fn parse_pkcs7(bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
+fn parse_pkcs7(path: &Path, bytes: &[u8]) -> Option<Vec<KeyFileItem>> {
     const CERTIFICATES: u8 = 0xa0;
     let [kind, content] = ber::split_first_element(bytes).ok()?.0.children()?[..] else { return None };
     if kind.whole.strip_prefix(PKCS7_OID)? != SIGNED_DATA {
         return None;
     }
     let fields = content.children()?.first()?.children()?;
-    let [_version, _digests, _content, certificates, .., signers] = fields[..] else { return None };
+    let [_version, _digests, _content, certificates, ref revocation_lists @ .., signers] = fields[..] else {
+        return None;
+    };
     if certificates.tag != CERTIFICATES || signers.tag != ber::SET {
         return None;
+    }
+    if revocation_lists.iter().any(|lists| !lists.contents.is_empty()) {
+        note_skipped(path.display(), "its revocation lists");
+    }
+    if certificates.children()?.iter().any(|choice| choice.tag != SEQUENCE) {
+        note_skipped(path.display(), "its attribute certificates");
     }
     // Keep only X.509 certificates, which are tagged SEQUENCE. The other CertificateChoices are attribute certificates,
     // which contain no key.
@@ -368,7 +378,7 @@ fn parse_der(
     if pkcs12::is_pkcs12(der) {
         return parse_pkcs12(path, der, passwords);
     }
-    parse_pkcs7(bytes)
+    parse_pkcs7(path, bytes)
         .or_else(|| parse_certificate_chain(bytes))
         .ok_or_else(|| diagnosis::diagnose_rejected_der(path, bytes, None))
 }

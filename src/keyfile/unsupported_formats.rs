@@ -6,6 +6,7 @@ use crate::pem;
 use crate::read::{SUPPORTED_KEYS_ADVICE, import_error, looks_like_hex_or_base64};
 use std::path::Path;
 use strongroom_base::failure::Failure;
+use strongroom_base::hint::{Hint, hint};
 use strongroom_base::path::quoted;
 
 /// How a file format is detected.
@@ -244,8 +245,10 @@ const UNSUPPORTED_FORMATS: &[UnsupportedFormat] = &[
 ];
 
 fn unsupported_format_error(path: &Path, form: &UnsupportedFormat) -> Failure {
-    import_error(path, &format!("it is {}", form.description))
-        .hint(form.advice.replace("FILE", &quoted(path)))
+    import_error(path, &format!("it is {}", form.description)).hint(match form.advice.contains("FILE") {
+        true => Hint::from(form.advice.replace("FILE", &quoted(path))),
+        false => form.advice.into(),
+    })
 }
 
 fn find_format_error(path: &Path, is_match: impl Fn(&FormatDetector) -> bool) -> Option<Failure> {
@@ -280,9 +283,9 @@ pub(crate) fn unknown_format_error(path: &Path, bytes: &[u8]) -> Failure {
     }
     let failure = import_error(path, "this is neither PEM nor DER");
     match matches!(bytes.len(), 16 | 24 | 32) || looks_like_hex_or_base64(bytes) {
-        true => failure.hint(format!(
-            "if the file holds a secret key, run `strongroom key import secret {} --key-type aes`.",
-            quoted(path)
+        true => failure.hint(hint!(
+            "if the file holds a secret key, run `strongroom key import secret {path} --key-type aes`.",
+            path = quoted(path)
         )),
         false => failure,
     }
@@ -318,8 +321,9 @@ pub(crate) fn invalid_pem_error(path: &Path, text: &[u8]) -> Failure {
 /// Returns the error for a private key that is encrypted with an unsupported scheme, such as PBES1.
 pub(crate) fn unsupported_encryption_error(path: &Path, what: &str) -> Failure {
     let command = "openssl pkcs8 -topk8 -provider legacy -provider default -in";
-    import_error(path, what).hint(format!(
-        "run `{command} {} -out new.pem`, which re-encrypts the key, and import new.pem.",
-        quoted(path)
+    import_error(path, what).hint(hint!(
+        "run `{command} {path} -out new.pem`, which re-encrypts the key, and import new.pem.",
+        command,
+        path = quoted(path)
     ))
 }

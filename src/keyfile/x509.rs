@@ -16,17 +16,17 @@ use x509_cert::time::Validity;
 
 /// A TBSCertificate (RFC 5280 §4.1).
 #[derive(Sequence)]
-struct TbsCertificate {
+pub struct TbsCertificate {
     #[asn1(context_specific = "0")]
-    version: Version,
-    serial_number: SerialNumber,
-    signature: AlgorithmIdentifierOwned,
-    issuer: Name,
-    validity: Validity,
-    subject: Name,
-    key: SubjectPublicKeyInfoOwned,
+    pub version: Version,
+    pub serial_number: SerialNumber,
+    pub signature: AlgorithmIdentifierOwned,
+    pub issuer: Name,
+    pub validity: Validity,
+    pub subject: Name,
+    pub key: SubjectPublicKeyInfoOwned,
     #[asn1(context_specific = "3")]
-    extensions: Extensions,
+    pub extensions: Extensions,
 }
 
 /// The signed outer structure that certificates and certificate requests have in common.

@@ -2,9 +2,11 @@
 
 pub mod expiry;
 pub mod file;
+pub mod limits;
 pub mod lookup;
 pub mod request;
 pub mod signer;
+pub mod unsigned;
 pub mod validity;
 pub mod verify;
 

@@ -16,6 +16,7 @@ use crate::parameters::Bytes;
 use cryptoki_sys::*;
 use renewal::{FinishedRotation, Renewal};
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_base::notices::has_logged;
 use strongroom_base::released_words::Cause;
 use strongroom_client::admin::Session;
@@ -358,8 +359,9 @@ fn map_object_creation_error(error: Error) -> ImportError {
         return error.into();
     }
     let option = AllowSwitch::WeakRsaKeys.name();
-    let next = format!(
-        "generate a new key; or set `{option} = true` in the token's [slot.allow], and import it again."
+    let next = hint!(
+        "generate a new key; or set `{option} = true` in the token's [slot.allow], and import it again.",
+        option
     );
     Failure::new("The RSA key is weak; nothing was imported.").hint(next).into()
 }

@@ -5,6 +5,7 @@ use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
 use std::time::Duration;
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_managed::control::ControlClient;
 use strongroom_model::Id;
 use strongroom_model::config::{Address, resolve_host_name};
@@ -61,8 +62,9 @@ fn invite(
         host.notice(format!("No member is called {name}, so none was removed."));
     }
     if token.members()?.iter().any(|member| member.name == existing) {
-        return Err(failure!("A member is already called {existing}; nothing was changed.").hint(format!(
-            "choose another name. If that host is gone for good, run `strongroom cluster invite {name} --replace`."
+        return Err(failure!("A member is already called {existing}; nothing was changed.").hint(hint!(
+            "choose another name. If that host is gone for good, run `strongroom cluster invite {name} --replace`.",
+            name
         )));
     }
     let open = token.open_invitations()?;

@@ -4,6 +4,7 @@
 use super::{build_replication_error, map_not_a_member_error};
 use crate::{Failure, failure};
 use std::time::{Duration, Instant};
+use strongroom_base::hint::{Hint, hint};
 use strongroom_managed::control::{ClusterView, ControlClient, ControlError, HostView};
 use strongroom_managed::etcd::voter_target;
 use strongroom_managed::layout::EtcdLayout;
@@ -258,22 +259,23 @@ pub(super) fn advise_recovery(view: &ClusterView) -> String {
 fn build_no_quorum_error(view: &ClusterView, removed: Id) -> Failure {
     let silent: Vec<&str> = list_silent_hosts(view, Some(removed)).iter().map(|host| &*host.name).collect();
     failure!("etcd has no quorum, and there is no response from {}.", silent.join(", "))
-        .hint(format!("start the hosts that are down. {}", advise_recovery(view)))
+        .hint(hint!("start the hosts that are down. {recovery}", recovery = advise_recovery(view)))
 }
 
 fn build_reconfiguration_error(view: &ClusterView) -> Failure {
     let (state, option) =
         if view.has_quorum { ("still lists a removed host", " --force") } else { ("has no quorum", "") };
-    failure!("etcd {state}.").hint(format!(
+    failure!("etcd {state}.").hint(hint!(
         "`strongroom cluster status` shows each host's etcd. If it does not recover, run `strongroom cluster \
-         recover{option}`."
+         recover{option}`.",
+        option
     ))
 }
 
 pub fn build_control_error(error: ControlError) -> Failure {
     match error {
         ControlError::NotRunning => Failure::new("This host's service, which runs etcd, is not running.")
-            .hint(format!("{START_SERVICE_ADVICE}, and repeat this command.")),
+            .hint(Hint::from(START_SERVICE_ADVICE) + ", and repeat this command."),
         ControlError::Failed(reason) => Failure::new("This host's service did not complete a request.")
             .because(reason)
             .hint("read the service's log, and repeat this command."),

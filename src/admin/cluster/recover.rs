@@ -11,6 +11,7 @@ use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
 use std::time::Duration;
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_managed::control::{ClusterView, HostView};
 use strongroom_model::Id;
 use strongroom_model::config::resolve_host_name;
@@ -108,7 +109,7 @@ impl Host<'_> {
         let command = format_recover_command(view);
         if let Some(host) = view.hosts().find(|host| host.responds && is_named(host)) {
             return Err(failure!("{} responds, so it is not lost; nothing was changed.", host.name)
-                .hint(format!("run {command}. You can remove {} afterwards.", host.name)));
+                .hint(hint!("run {command}. You can remove {name} afterwards.", command, name = host.name)));
         }
         let lost = list_silent_hosts(view, None);
         if !lost.iter().all(|host| is_named(host)) {
@@ -117,7 +118,10 @@ impl Host<'_> {
                 "There is no response from {}, and a recovery removes every such host; nothing was changed.",
                 names.join(", ")
             )
-            .hint(format!("start the hosts that are down, which loses nothing. {}", advise_recovery(view))));
+            .hint(hint!(
+                "start the hosts that are down, which loses nothing. {recovery}",
+                recovery = advise_recovery(view)
+            )));
         }
         // An interrupted recovery has already removed some of the named hosts.
         for name in request.remove.iter().filter(|name| !lost.iter().any(|host| is_called(host, name))) {

@@ -11,6 +11,7 @@ use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_managed::control::ClusterView;
 use strongroom_model::Id;
 use strongroom_model::config::{ClusterConfig, resolve_host_name};
@@ -83,8 +84,9 @@ pub fn replace_members(
         return Err(Failure::new(
             "--replace combines two acts, and the officers' quorum approves one at a time; nothing was changed.",
         )
-        .hint(format!(
-            "begin with `strongroom quorum request cluster remove {name}`, and then admit the new host without --replace."
+        .hint(hint!(
+            "begin with `strongroom quorum request cluster remove {name}`, and then admit the new host without --replace.",
+            name
         )));
     }
     if let Some(cluster) = ManagedCluster::of(token, etcd).filter(|_| !ids.is_empty()) {
@@ -93,8 +95,9 @@ pub fn replace_members(
         let view = cluster.view_after_grace_period(responds)?;
         if responds(&view) {
             return Err(failure!("{name} still responds, so it was not replaced; nothing was changed.")
-                .hint(format!(
-                    "invite the new host under another name, or first run `strongroom cluster remove {name}`."
+                .hint(hint!(
+                    "invite the new host under another name, or first run `strongroom cluster remove {name}`.",
+                    name
                 )));
         }
         ids.iter().try_for_each(|id| require_removable(&view, *id))?;

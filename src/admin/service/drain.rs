@@ -102,7 +102,7 @@ fn wait(
 }
 
 fn report(sentence: &str, state: &ServiceState) -> Output {
-    Output::message(sentence, json!({ "draining": state.draining, "running": state.running }))
+    Output::message(sentence.to_owned(), json!({ "draining": state.draining, "running": state.running }))
 }
 
 /// Names the first few programs with their unfinished work.

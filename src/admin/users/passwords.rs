@@ -8,6 +8,7 @@ use crate::connections::{fetch_connected_clients, parse_client_list};
 use crate::{CommandResult, Execute, Failure, Host, Output, failure};
 use serde_json::json;
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_crypto::Secret;
 use strongroom_model::config::ResetPolicy;
 use strongroom_model::token::Role;
@@ -43,9 +44,10 @@ impl Execute<SetPassword> for Host<'_> {
 
 impl Execute<PreviewChangePassword> for Host<'_> {
     fn execute(&mut self, _: PreviewChangePassword) -> Result<PasswordChangePreview, Failure> {
-        let user = self.token.user(&self.acting()?.user.to_string())?;
+        let login = self.acting()?;
+        let user = self.token.user(&login.user.to_string())?;
         let ends_logins = user.is_some_and(|user| user.has_temporary_password);
-        let programs = ends_logins.then(|| list_programs_using_token(self)).flatten();
+        let programs = ends_logins.then(|| list_programs_using_token(self, &login.name)).flatten();
         Ok(PasswordChangePreview { ends_logins, programs })
     }
 }
@@ -97,16 +99,17 @@ fn check_destruction(host: &Host<'_>, name: &str, has_consent: bool) -> Result<b
         "The reset policy is \"destroys\": if an officer sets a new password, {name} loses all private \
          objects; nothing was changed."
     )
-    .hint(format!(
+    .hint(hint!(
         "`strongroom user unlock {name}` unlocks the user and keeps the objects; --destroy-objects proceeds with \
-         the reset."
+         the reset.",
+        name
     )))
 }
 
 /// Builds the output of a password change, including whether the user's running programs were logged out (`ended`).
 /// `command` is the subcommand to suggest repeating with `--end-logins`.
 fn build_output(host: &Host<'_>, sentence: String, name: &str, ended: bool, command: &str) -> Output {
-    let programs = ended.then(|| list_programs_using_token(host)).flatten().unwrap_or_default();
+    let programs = ended.then(|| list_programs_using_token(host, name)).flatten().unwrap_or_default();
     let logins = match (ended, programs.join(", ")) {
         (true, programs) if programs.is_empty() => format!("{name} is logged out of all other programs."),
         (true, programs) => format!(
@@ -128,7 +131,7 @@ const SERVICE_PROCESS_NAME: &str = "strongroom";
 
 /// Lists the programs that use the token, such as `nginx (process 812)`: other processes that have its file open,
 /// programs connected to the service, and enrolled remote clients. Returns `None` if the caller may not know them.
-pub(super) fn list_programs_using_token(host: &Host<'_>) -> Option<Vec<String>> {
+pub(super) fn list_programs_using_token(host: &Host<'_>, user: &str) -> Option<Vec<String>> {
     if !may_know_programs(host) {
         return None;
     }
@@ -151,8 +154,14 @@ pub(super) fn list_programs_using_token(host: &Host<'_>) -> Option<Vec<String>> 
     let command = host.caller().map_or_else(std::process::id, |caller| caller.process.pid);
     let here = connected.into_iter().filter(|client| !client.is_remote && client.process != command);
     all.extend(here.map(|client| (client.program, client.process)));
-    // List every enrolled client, because its programs may be connected to another host, where we cannot see them.
-    let clients = host.token.clients().unwrap_or_default();
+    // List every client that the user may use, because its programs may be connected to another host, where we cannot see them.
+    let mut clients = host.token.clients().unwrap_or_default();
+    if let Ok(Some(user)) = host.token.user(user) {
+        clients.retain(|client| {
+            client.users.is_empty()
+                || host.token.allowed_user_names(client).is_ok_and(|names| names.contains(&user.name))
+        });
+    }
     let clients = clients.into_iter().map(|client| format!("programs on {}", client.name));
     Some(
         all.into_iter().map(|(name, process)| format!("{name} (process {process})")).chain(clients).collect(),

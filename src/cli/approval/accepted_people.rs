@@ -5,6 +5,7 @@
 
 use crate::output::{Failure, failure};
 use crate::prompt;
+use strongroom_base::hint::hint;
 use strongroom_base::warning::print_stderr;
 use strongroom_model::approval::{Act, Fingerprint};
 use strongroom_model::object::closed::DealingSummary;
@@ -46,8 +47,9 @@ pub(super) fn accept_approvers(
             return Err(failure!(
                 "{name} would get a share, and you have not accepted them; nothing was signed."
             )
-            .hint(format!(
-                "ask them for their fingerprint, and if it is the same, add --accept-approver {key}."
+            .hint(hint!(
+                "ask them for their fingerprint, and if it is the same, add --accept-approver {key}.",
+                key
             )));
         }
     }

@@ -3,6 +3,7 @@
 use crate::context::{Context, TargetHost};
 use crate::output::{Failure, failure, usage};
 use strongroom_base::error::printable;
+use strongroom_base::hint::Hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_model::Id;
 use strongroom_protocol::admin::requests::approvals::{ListRequests, RequestList, RequestView};
@@ -71,6 +72,6 @@ pub(crate) fn find_request<'a>(
             .because(
                 "a request ends when it expires, is carried out or is cancelled, and when the quorum changes",
             )
-            .hint(format!("{ADVICE} On a host, it shows only that host's."))),
+            .hint(Hint::from(ADVICE) + " On a host, it shows only that host's.")),
     }
 }

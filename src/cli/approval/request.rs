@@ -6,10 +6,12 @@
 use crate::Arguments;
 use crate::command_tree::current_name;
 use crate::context::{Context, Run};
-use crate::output::{self, CommandResult, Failure, failure, quoted, usage};
+use crate::output::{CommandResult, Failure, failure, quoted, usage};
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
+use strongroom_base::hint::hint;
+use strongroom_base::notices::{queue_reason, take_reasons};
 use strongroom_base::released_words::Cause;
 use strongroom_model::approval::acts;
 use strongroom_protocol::admin::requests::approvals::MAX_REQUEST_LIFETIME;
@@ -65,18 +67,18 @@ impl AskApproval {
         let needs_no_approval =
             outcome.as_ref().err().is_none_or(|failure| has_reason(failure, Cause::NoApprovalNeeded));
         // Whatever the command has logged about the act's failure is void if that has become a request.
-        let reasons = output::reasons();
+        let reasons = take_reasons();
         match context.finish_requesting(self.lifetime)? {
             Some(request) if command == "init" => {
                 Ok(request.describe_as_new().append_line("That command is the program that calls C_InitToken."))
             }
             Some(request) => Ok(request.describe_as_new()),
             None if needs_no_approval => Err(failure!(
-                "This `{}` needs no approval, so no request was made; nothing was changed.", name_as_typed(arguments)
+                "This `{}` needs no approval, so no request was made; nothing was changed.", current_name(&name_as_typed(arguments))
             )
             .hint("run it without `approval request`. `strongroom approval policy` shows whether the officers have a quorum.")),
             None => {
-                reasons.into_iter().for_each(strongroom_base::notices::queue_notice);
+                reasons.into_iter().for_each(queue_reason);
                 outcome
             }
         }
@@ -140,11 +142,11 @@ fn explain_missing_approval(arguments: &Arguments, refusal: &Failure) -> Failure
     let command = &*arguments.line.command;
     let failure = if acts::is_requestable(command) {
         let line: Vec<_> = arguments.words.iter().map(|word| quoted(Path::new(word))).collect();
-        let command = name_as_typed(arguments);
-        failure!("`{command}` needs approval, and was not carried out.").hint(format!(
-            "unless you have done so, run `strongroom approval request {}`. Repeat this command when the request is \
+        let command = current_name(&name_as_typed(arguments));
+        failure!("`{command}` needs approval, and was not carried out.").hint(hint!(
+            "unless you have done so, run `strongroom approval request {line}`. Repeat this command when the request is \
              approved.",
-            line.join(" ")
+            line = line.join(" ")
         ))
     } else {
         // The act is only one step of this command, so earlier steps may have taken effect.

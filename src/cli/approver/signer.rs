@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::rc::Rc;
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_crypto::Secret;
 use strongroom_keyfile::ssh_signature::unpack_signature;
 use strongroom_model::approval::{
@@ -156,8 +157,10 @@ fn sign_with_ssh_keygen(key: &Path, text: &str) -> Result<Vec<u8>, Failure> {
         std::fs::write(directory.path().join("statement"), text).map(|()| directory)
     };
     let directory = write().map_err(|error| {
-        failure!("The statement cannot be written to a temporary file: {error}.")
-            .hint(format!("set {} to a writable directory.", strongroom_files::system::TEMP_DIR_VARIABLE))
+        failure!("The statement cannot be written to a temporary file: {error}.").hint(hint!(
+            "set {temp_dir_variable} to a writable directory.",
+            temp_dir_variable = strongroom_files::system::TEMP_DIR_VARIABLE
+        ))
     })?;
     let mut command = Command::new("ssh-keygen");
     command

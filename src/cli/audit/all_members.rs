@@ -6,7 +6,7 @@ use serde::Serialize;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::{Error, printable};
-use strongroom_base::notices::queue_notice;
+use strongroom_base::notices::queue_reason;
 use strongroom_protocol::admin::requests::AdminRequest;
 
 /// What the members have answered.
@@ -126,7 +126,7 @@ impl<T> MemberAnswers<T> {
 
     /// Returns `output`, or a failure that names the members that it lacks. `shown` is the failure's output.
     fn finish(self, output: Output, shown: impl FnOnce(Output) -> Output) -> CommandResult {
-        self.notices.into_iter().for_each(queue_notice);
+        self.notices.into_iter().for_each(queue_reason);
         if self.failed.is_empty() {
             return Ok(output.with("failed", json!([])));
         }

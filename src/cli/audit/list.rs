@@ -7,6 +7,7 @@ use crate::output::{CommandResult, Failure, Output, check_written, failure};
 use serde_json::Value;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, LineWriter, Seek, Write};
+use strongroom_base::hint::hint;
 use strongroom_base::text::escape_json;
 use strongroom_files::system::TEMP_DIR_VARIABLE;
 use strongroom_model::approval::abridge_audit_detail;
@@ -123,8 +124,9 @@ impl SpooledLog {
 }
 
 fn build_spool_error(error: io::Error) -> Failure {
-    failure!("The entries cannot be kept in a temporary file: {error}.").hint(format!(
-        "select fewer with --since or --last, or set {TEMP_DIR_VARIABLE} to a directory with more space."
+    failure!("The entries cannot be kept in a temporary file: {error}.").hint(hint!(
+        "select fewer with --since or --last, or set {TEMP_DIR_VARIABLE} to a directory with more space.",
+        TEMP_DIR_VARIABLE
     ))
 }
 

@@ -5,21 +5,23 @@ use super::local::{ANONYMOUS_ACCESS, resolve_backup_path};
 use super::secrets::BackupSecretOptions;
 use crate::backup::restore;
 use crate::context::{Context, Run};
-use crate::output::{CommandResult, Failure, Output, failure, format_timestamp, quoted, usage};
+use crate::output::{CommandResult, Failure, Output, failure, format_timestamp, usage};
 use crate::progress::Progress;
 use crate::wording::format_count;
 use serde::Serialize;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_admin::clients::hosts::{build_trust_line, format_trust_command};
-use strongroom_base::error::Error;
+use strongroom_admin::wording::{advise_on_damaged_token, format_move_aside};
+use strongroom_base::error::{Error, without_error_logging};
+use strongroom_base::hint::{Hint, hint};
 use strongroom_base::notices::queue_notice;
 use strongroom_keyfile::pem;
-use strongroom_model::backup::{BackupFile, parse_id};
+use strongroom_model::backup::{BackupFile, BackupSecret, parse_id};
 use strongroom_model::config::ServiceConfig;
 use strongroom_token::backup::{
     ClusterRestoreMode, MergeCounts, RestoreNotices, RestoreOptions, RestoreOutcome, RestoreScope,
-    RestoredKeyNotice, RestoredObject,
+    RestoredKeyNotice, RestoredObject, verify_backup_file,
 };
 use strongroom_token::{Client, Token};
 
@@ -66,8 +68,9 @@ impl Run for Restore {
         let token = context.token()?;
         let file = &resolve_backup_path(token, &self.file);
         let id = |id: &String| {
-            let wrong =
-                || usage!("{id} is not a valid object ID.").hint("specify the object's CKA_UNIQUE_ID.");
+            let wrong = || {
+                usage!("{id} is not a valid object ID.").hint("specify the ID that `key delete` printed. `strongroom audit list --event destroy` has it too, and a pair has two.")
+            };
             parse_id(id).ok_or_else(wrong)
         };
         let scope = match (&self.only_user, &self.only_key, &self.only_version) {
@@ -115,7 +118,7 @@ impl Run for Restore {
                 token
                     .check_ready()
                     .and_then(|()| token.users().map(drop))
-                    .map_err(|_| build_unusable_token_error(token.path()))?;
+                    .map_err(|_| build_unusable_token_error(token))?;
                 Some(context.log_in_officer(false)?)
             }
             false => None,
@@ -126,7 +129,15 @@ impl Run for Restore {
         let on_progress = &mut |done, all| progress.update(done, all);
         let restored = token.restore_backup(access, file, &secret, scope, options, on_progress);
         progress.finish();
-        let restored = restored.map_err(failed)?;
+        let restored = restored.map_err(|error| match error {
+            // Either of the two may be the damaged one.
+            Error::DeviceError | Error::EncryptedDataInvalid if is_restorable(file, &secret) => match officer
+            {
+                Some(_) => build_unusable_token_error(token).because("The backup is intact."),
+                None => refused().hint("the backup is intact: check the token's directory and its disk."),
+            },
+            other => failed(other),
+        })?;
         if leaves_cluster {
             queue_notice(
                 "This host has left its cluster. Restart its service or agent. If other members remain, run `strongroom cluster remove NAME` on one of them.".into(),
@@ -154,45 +165,46 @@ fn is_backup_of_another_token(token: &Token, id: &str) -> bool {
 }
 
 fn build_token_mismatch_error(backup: &Path, token: &Path) -> Failure {
-    let (files, aside) = (quoted(token), quoted(&token.with_file_name("previous-token")));
     failure!(
         "{} is a backup of a different token than {}, and an existing token is never overwritten by another; \
          nothing was restored.",
         backup.display(),
         token.display()
     )
-    .hint(format!(
+    .hint(hint!(
         "a restore creates the token itself, and needs no `init`. If no program uses the existing token, move it \
-         aside and run this command again: `mkdir {aside} && mv {files}* {aside}`. To keep both tokens, restore \
-         into another [[slot]]."
+         aside and run this command again: `{shell}`. To keep both tokens, restore \
+         into another [[slot]].",
+        shell = format_move_aside(token)
     ))
 }
 
-/// Builds the error for restoring over an existing token that cannot be opened. Such a restore is impossible, because
-/// it requires an officer to log in to that token.
-fn build_unusable_token_error(path: &Path) -> Failure {
-    failure!("The existing token {} cannot be used; nothing was restored.", path.display()).hint(format!(
-        "if it cannot be recovered, move its files away (`{0}`, `{0}-wal`, `{0}-shm`) and run this command again; \
-         no login is needed then. `strongroom doctor` may suggest an alternative.",
-        path.display()
-    ))
+/// Builds the error for an existing token that cannot be read, so that nothing can be restored over it.
+fn build_unusable_token_error(token: &Token) -> Failure {
+    failure!("The existing token {} cannot be used; nothing was restored.", token.path().display())
+        .hint(advise_on_damaged_token(token))
+}
+
+fn is_restorable(backup: &Path, secret: &BackupSecret) -> bool {
+    let contents = without_error_logging(|| verify_backup_file(backup, secret, &mut |_, _| {}));
+    contents.is_ok_and(|contents| !contents.undecodable.iter().any(|record| record.may_stop_restore()))
 }
 
 fn build_full_restore_output(restored: RestoreOutcome, path: impl std::fmt::Display) -> Output {
     let RestoreOutcome { created_token: new, users, objects, skipped: left_out, notices, .. } = restored;
     let where_to = if new { format!("a new token, {path}") } else { format!("the token {path}") };
-    let mut sentence = format!(
+    let mut sentence = Hint::from(format!(
         "Restored {} and {} to {where_to}.",
         format_count(users, "user"),
         format_count(objects, "object")
-    );
+    ));
     if left_out > 0 {
-        sentence += &format!(
+        sentence += format!(
             "\n{left_out} objects were skipped: they now have a different owner or different data keys."
         );
     }
     for line in restore::format_notice_lines(&notices) {
-        sentence += &format!("\n{line}");
+        sentence += Hint::from("\n") + line;
     }
     sentence += "\nNext: `strongroom verify`; the passwords from the time of the backup are valid.";
     let data = json!({ "new": new, "users": users, "objects": objects, "left_out": left_out });
@@ -209,7 +221,7 @@ fn returned(restored: &RestoreOutcome, what: RestoreScope<'_>, made: &str, path:
     let RestoreOutcome { users, objects, skipped: left_out, merged, details: returned, notices, .. } =
         restored;
     let day = made.get(..10).unwrap_or(made);
-    let mut lines = vec![match what {
+    let mut lines = vec![Hint::from(match what {
         RestoreScope::User(name) => {
             format!(
                 "Restored {name} and {} to the token {}, as of {day}.",
@@ -222,56 +234,67 @@ fn returned(restored: &RestoreOutcome, what: RestoreScope<'_>, made: &str, path:
             format_count(objects, "object"),
             path.display()
         ),
-    }];
+    })];
     let is_notable = |object: &&RestoredObject| {
         object.trusted || object.suspended || object.in_place.is_some() || !object.shared_with.is_empty()
     };
     let descriptions = returned.objects.iter().filter(is_notable);
     let descriptions: Vec<String> = descriptions.map(describe_object).collect();
-    lines.extend(descriptions.iter().take(MAX_LISTED_OBJECTS).cloned());
+    lines.extend(descriptions.iter().take(MAX_LISTED_OBJECTS).cloned().map(Hint::from));
     if descriptions.len() > MAX_LISTED_OBJECTS {
-        lines.push(format!("… and {} more: --json lists them all.", descriptions.len() - MAX_LISTED_OBJECTS));
+        lines.push(
+            format!("… and {} more: --json lists them all.", descriptions.len() - MAX_LISTED_OBJECTS).into(),
+        );
     }
     if *left_out > 0 {
-        lines.push(format!(
-            "{left_out} objects were skipped: they now have a different owner or different data keys."
-        ));
+        lines.push(
+            format!(
+                "{left_out} objects were skipped: they now have a different owner or different data keys."
+            )
+            .into(),
+        );
     }
     lines.extend(restore::format_notice_lines(notices));
     if returned.needs_former_password {
         let owner = returned.objects.first().map_or("", |object| object.owner.as_str());
-        lines.push(format!(
+        lines.push(hint!(
             "{owner}'s account keys have changed since the backup; the restored objects must be unlocked with the \
-             password of {day}: `strongroom user former-password --user {owner}`."
+             password of {day}: `strongroom user former-password --user {owner}`.",
+            owner,
+            day
         ));
     }
     if returned.without_reset {
-        lines.push("No officer can reset the password until the user changes it.".to_owned());
+        lines.push("No officer can reset the password until the user changes it.".into());
     }
     if returned.kms_credentials {
-        lines.push(format!(
+        lines.push(hint!(
             "The AWS KMS credentials are those of {day}, even if they were revoked since; later ones are gone. \
              `strongroom kms rotate-credentials STORE` creates new ones for KMS; running it again with --end-old \
-             then revokes the others."
+             then revokes the others.",
+            day
         ));
     }
     if merged.pending {
         lines.push(
-            "The cluster has not confirmed the restore yet: check with `strongroom cluster status`."
-                .to_owned(),
+            "The cluster has not confirmed the restore yet: check with `strongroom cluster status`.".into(),
         );
     }
     lines.push(match what {
         RestoreScope::User(name) => {
-            format!("Next: `strongroom verify`; the password of {name} is the one that was valid on {day}.")
+            hint!(
+                "Next: `strongroom verify`; the password of {name} is the one that was valid on {day}.",
+                name,
+                day
+            )
         }
-        _ => "Next: `strongroom verify`.".to_owned(),
+        _ => "Next: `strongroom verify`.".into(),
     });
     let data = json!({
         "new": false, "users": users, "objects": objects, "left_out": left_out, "as_on": made, "returned": returned,
         "merged": merged,
     });
-    restore::add_notice_fields(Output::message(lines.join("\n"), data), notices)
+    restore::add_notice_fields(Output::message(Hint::from_lines(lines), data), notices)
 }
 
 fn describe_object(object: &RestoredObject) -> String {
@@ -289,11 +312,11 @@ fn describe_object(object: &RestoredObject) -> String {
 fn merged(restored: RestoreOutcome) -> Output {
     let RestoreOutcome { users, objects, skipped: left_out, merged, notices, .. } = restored;
     let MergeCounts { same, updated, newer, destroyed, unknown, removed, pending } = merged;
-    let mut sentence = format!(
+    let mut sentence = Hint::from(format!(
         "Restored {} and {} to the cluster.",
         format_count(users, "user"),
         format_count(objects, "object")
-    );
+    ));
     let left = [
         (updated, "records were older in the cluster, and were updated from the backup."),
         (same, "already match the backup."),
@@ -313,10 +336,10 @@ fn merged(restored: RestoreOutcome) -> Output {
         (removed, "that the backup records as destroyed were also removed here."),
     ];
     for (count, what) in left.iter().filter(|(count, _)| *count > 0) {
-        sentence += &format!("\n{count} {what}");
+        sentence += format!("\n{count} {what}");
     }
     for line in format_notice_lines(&notices) {
-        sentence += &format!("\n{line}");
+        sentence += Hint::from("\n") + line;
     }
     sentence += match pending {
         true => {
@@ -374,11 +397,14 @@ pub(super) fn add_restored_clients(
     let line = build_trust_line(token, service)?;
     let command = format_trust_command(&line);
     let text = match clients.iter().map(RestoredClient::describe).collect::<Vec<_>>().join("\n") {
-        none if none.is_empty() => "The backup has no enrolled clients.".to_owned(),
-        list => format!(
+        none if none.is_empty() => "The backup has no enrolled clients.".into(),
+        list => hint!(
             "These clients are enrolled, as of {made}:\n{list}\nIf one was revoked after that time, revoke it again \
              before you start the service: `strongroom client revoke NAME`.\nThen run this line, which is not secret, \
-             on each client. Its programs must log in again.\n{command}"
+             on each client. Its programs must log in again.\n{command}",
+            made,
+            list,
+            command
         ),
     };
     Ok(output
@@ -397,7 +423,7 @@ pub(crate) fn add_notice_fields(output: Output, notices: &RestoreNotices) -> Out
         .fold(output, |output, (name, list)| output.with(name, json!(list)))
 }
 
-pub(crate) fn format_notice_lines(notices: &RestoreNotices) -> Vec<String> {
+pub(crate) fn format_notice_lines(notices: &RestoreNotices) -> Vec<Hint> {
     let RestoreNotices { keys, dropped, locked, untrusted, unreadable, unlocked } = notices;
     // A key is unusable after the restore if it is suspended or has no active version. List all such keys, even if
     // there are more than `MAX_LISTED_OBJECTS`.
@@ -407,31 +433,37 @@ pub(crate) fn format_notice_lines(notices: &RestoreNotices) -> Vec<String> {
         unusable.iter().chain(working.iter().take(MAX_LISTED_OBJECTS)).map(|key| describe_key(key)).collect();
     if working.len() > MAX_LISTED_OBJECTS {
         let more = working.len() - MAX_LISTED_OBJECTS;
-        lines.push(format!("{more} more keys have a different active version: --json lists them all."));
+        lines
+            .push(format!("{more} more keys have a different active version: --json lists them all.").into());
     }
     if !dropped.is_empty() {
         lines.push(format!(
             "These objects were removed because they are not in the backup: {}. Only a later backup can restore \
              them, or recover data encrypted with any of those keys.",
             format_id_list(dropped)
-        ));
+        ).into());
     }
     for name in locked {
-        lines.push(format!("{name} stays locked. The password restored from the backup may have been stolen: replace it with \
-         `strongroom user set-password {name}`, or keep it with `strongroom user unlock {name}`."));
+        lines.push(hint!("{name} stays locked. The password restored from the backup may have been stolen: replace it with \
+         `strongroom user set-password {name}`, or keep it with `strongroom user unlock {name}`.", name));
     }
     for name in unlocked {
         lines.push(format!(
             "Warning: {name} was locked after the backup, and can log in with the password of that time again. It may \
              have been stolen: change it now."
-        ));
+        ).into());
     }
-    lines.extend(unreadable.iter().map(strongroom_token::describe_unreadable_restrictions));
+    lines.extend(
+        unreadable.iter().map(|id| Hint::parse(&strongroom_token::describe_unreadable_restrictions(id))),
+    );
     if !untrusted.is_empty() {
-        lines.push(format!(
-            "These keys stay untrusted, because an officer has revoked their trust: {}.",
-            format_id_list(untrusted)
-        ));
+        lines.push(
+            format!(
+                "These keys stay untrusted, because an officer has revoked their trust: {}.",
+                format_id_list(untrusted)
+            )
+            .into(),
+        );
     }
     lines
 }
@@ -445,23 +477,25 @@ fn format_id_list(ids: &[String]) -> String {
     }
 }
 
-fn describe_key(RestoredKeyNotice { key, label, active, previous, suspended }: &RestoredKeyNotice) -> String {
+fn describe_key(RestoredKeyNotice { key, label, active, previous, suspended }: &RestoredKeyNotice) -> Hint {
     let name = label.as_ref().map_or_else(|| key.clone(), |label| format!("{label:?} ({key})"));
     let Some(active) = active else {
-        return format!(
+        return hint!(
             "Key {name} has no active version: only retired versions are left. To create one, its owner runs \
-             `strongroom key rotate KEY.vN` on the newest retired version."
+             `strongroom key rotate KEY.vN` on the newest retired version.",
+            name
         );
     };
     let previous = previous.as_ref().filter(|previous| *previous != active);
     let instead = previous.map_or_else(String::new, |previous| format!(", instead of {previous}"));
-    let mut line = format!("Key {name}: version {active} is active{instead}.");
+    let mut line = hint!("Key {name}: version {active} is active{instead}.", name, active, instead);
     if !suspended.is_empty() {
-        line += &format!(
-            " It was rotated with --retire-now after the backup and may be stolen, so this restore suspended {}. Its owner \
+        line += hint!(
+            " It was rotated with --retire-now after the backup and may be stolen, so this restore suspended {suspended}. Its owner \
              replaces it with `strongroom key rotate {active} --retire-now`, and then runs `strongroom key resume` on the \
              new version.",
-            suspended.join(", ")
+            active,
+            suspended = suspended.join(", ")
         );
     }
     line

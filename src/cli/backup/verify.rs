@@ -36,14 +36,23 @@ impl Run for BackupVerify {
         let mut progress = Progress::new("bytes");
         let on_progress = &mut |done, all| progress.update(done, all);
         let described = match token {
-            Some(token) => token.verify_backup(file, &secret, on_progress).map(|verified| {
-                let over = match verified.restorable_over_current {
-                    None => "there is none".to_owned(),
-                    Some(Ok(())) => "would be accepted".to_owned(),
-                    Some(Err(reason)) => format!("refused: {reason}"),
-                };
-                describe_contents(&verified.contents, &over)
-            }),
+            Some(token) => token
+                .verify_backup(file, &secret, on_progress)
+                .map(|verified| {
+                    let over = match verified.restorable_over_current {
+                        None => "there is none".to_owned(),
+                        Some(Ok(())) => "would be accepted".to_owned(),
+                        Some(Err(reason)) => format!("refused: {reason}"),
+                    };
+                    describe_contents(&verified.contents, &over)
+                })
+                .or_else(|error| match error {
+                    // The damage may be the token's.
+                    Error::DeviceError => verify_backup_file(file, &secret, on_progress).map(|contents| {
+                        describe_contents(&contents, "refused: the current token cannot be used")
+                    }),
+                    other => Err(other),
+                }),
             None => verify_backup_file(file, &secret, on_progress)
                 .map(|contents| describe_contents(&contents, "not checked: only a host can compare the two")),
         };

@@ -8,6 +8,8 @@ use serde_json::{Value as Json, json};
 use std::io::Write;
 use std::path::PathBuf;
 use strongroom_files::output::{FileSensitivity, build_write_error};
+use strongroom_keyfile::pem;
+use strongroom_operations::certificate::unsigned::{PEM_LABEL, UnsignedCertificate};
 
 /// The output options for a certificate or a request.
 #[derive(clap::Args)]
@@ -28,7 +30,7 @@ impl DocumentOutput {
     /// Fails if the output file exists and `--force` is not set. Call this before signing, so that a certificate is not
     /// issued and then lost.
     pub(crate) fn check_can_write(&self, context: &mut Context) -> Result<(), Failure> {
-        self.path.iter().try_for_each(|path| reject_protected_output_path(context, path))?;
+        self.path.iter().try_for_each(|path| reject_protected_output_path(context, path, false))?;
         match &self.path {
             Some(path) if !self.force && path.is_file() => {
                 Err(failure!("{} already exists, and was not overwritten.", path.display())
@@ -36,6 +38,21 @@ impl DocumentOutput {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Writes a certificate that `key` is to sign later.
+    pub(super) fn write_unsigned(
+        &self,
+        context: &mut Context,
+        key: &str,
+        certificate: &UnsignedCertificate,
+    ) -> CommandResult {
+        let text = pem::encode(PEM_LABEL, certificate.der.clone());
+        let output =
+            self.write(context, "unsigned certificate", &text, json!({ "key": key, "pem": text }))?;
+        let next = "Next: each approver reads it and its digest with `strongroom certificate show FILE`. Then \
+            `strongroom certificate sign KEY FILE --from-unsigned` signs it.";
+        Ok(output.with("digest", certificate.digest().into()).append_line(next))
     }
 
     /// Writes the PEM `text` to the `--out` file, or else to standard output. `what` names the document in messages.

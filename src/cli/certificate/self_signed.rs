@@ -160,6 +160,7 @@ pub(crate) fn self_sign(
     options: &SubjectOptions,
     days: u64,
     ca: bool,
+    is_unsigned: bool,
 ) -> CommandResult {
     let signer = options.open_signer(context)?;
     let current = lookup::find_certificate_to_renew(&signer.session, signer.key)?;
@@ -199,6 +200,10 @@ pub(crate) fn self_sign(
         validity: Validity::from_now(Duration::from_secs(days * 24 * 3600)).map_err(map_encoding_error)?,
         extensions,
     };
-    let der = signer.sign_certificate(context, content)?;
+    let certificate = signer.prepare_certificate(content)?;
+    if is_unsigned {
+        return options.out.write_unsigned(context, &options.key, &certificate);
+    }
+    let der = signer.sign_der(context, &certificate.fields)?;
     options.write_pem(context, "CERTIFICATE", der)
 }

@@ -16,6 +16,7 @@ use strongroom_model::x509::names::{format_name, format_rfc4514};
 use strongroom_model::x509::{Certificate, has_unreadable_dates};
 use strongroom_operations::certificate::file::{self, DocumentKind};
 use strongroom_operations::certificate::request::{CertificateRequest, list_alternative_names};
+use strongroom_operations::certificate::unsigned::UnsignedCertificate;
 use strongroom_operations::certificate::{bytes, lookup, validity, verify};
 use x509_cert::ext::pkix::{KeyUsages, SubjectAltName};
 
@@ -130,8 +131,30 @@ struct RequestDetails {
     sha256: String,
 }
 
+fn describe_unsigned(der: Vec<u8>) -> Option<Output> {
+    let unsigned = UnsignedCertificate::parse_untrusted(der)?;
+    let sha256 = hex(&Hash::Sha256.digest(&unsigned.der));
+    let output = Output::record(CertificateDetails {
+        state: "unsigned",
+        sha256,
+        ..describe_certificate(&unsigned.preview.der)?
+    });
+    Some(
+        output
+            .with("public_key_sha256", hex(&Hash::Sha256.digest(&unsigned.preview.public_key_info)).into())
+            .with("extensions", unsigned.describe_extensions().into())
+            .with("digest", unsigned.digest().into()),
+    )
+}
+
 fn show_file(path: &Path) -> CommandResult {
-    let (kind, der) = file::read_document(path, &[DocumentKind::Certificate, DocumentKind::Request])?;
+    let (kind, der) = file::read_document(
+        path,
+        &[DocumentKind::Certificate, DocumentKind::Request, DocumentKind::Unsigned],
+    )?;
+    if kind == DocumentKind::Unsigned {
+        return describe_unsigned(der).ok_or_else(|| file::build_malformed_error(path, kind));
+    }
     if kind == DocumentKind::Certificate {
         return describe_certificate(&der)
             .map(Output::record)

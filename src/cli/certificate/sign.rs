@@ -13,19 +13,23 @@ use der::{Decode, Encode};
 use serde_json::json;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
-use strongroom_base::notices::queue_notice;
+use strongroom_base::hint::hint;
+use strongroom_base::notices::{note_skipped, queue_notice};
+use strongroom_base::text::printable;
 use strongroom_base::time::since_epoch;
 use strongroom_keyfile::pem;
 use strongroom_keyfile::x509::CertificateFields;
 use strongroom_model::x509::Certificate;
-use strongroom_model::x509::names::{parse_subject, validate_host};
+use strongroom_model::x509::names::{format_rfc4514, parse_subject, validate_host};
 use strongroom_operations::certificate::file::{self, DocumentKind};
+use strongroom_operations::certificate::limits::find_broken_limits;
 use strongroom_operations::certificate::lookup;
 use strongroom_operations::certificate::request::{self, CertificateRequest};
 use strongroom_operations::certificate::signer::{
-    CertificateSigner, build_alternative_names, build_extension, compute_key_identifier, map_encoding_error,
-    mark_critical_if_subject_empty,
+    CertificateSigner, build_alternative_names, build_crl_addresses, build_extension, build_issuer_addresses,
+    compute_key_identifier, map_encoding_error, mark_critical_if_subject_empty,
 };
+use strongroom_operations::certificate::unsigned::UnsignedCertificate;
 use strongroom_operations::certificate::validity::preference;
 use strongroom_operations::key::names::argument;
 use x509_cert::ext::Extensions;
@@ -33,7 +37,7 @@ use x509_cert::ext::pkix::{
     AuthorityKeyIdentifier, BasicConstraints, ExtendedKeyUsage, KeyUsage, KeyUsages, SubjectKeyIdentifier,
 };
 use x509_cert::name::Name;
-use x509_cert::time::Validity;
+use x509_cert::time::{Time, Validity};
 
 #[derive(clap::Args)]
 pub(crate) struct Sign {
@@ -41,7 +45,7 @@ pub(crate) struct Sign {
     key: String,
     /// The file with the request, PEM or DER, as `certificate request` or OpenSSL makes it.
     request: PathBuf,
-    /// The CA's certificate [default: the one in the token].
+    /// The CA's certificate, and any of its issuers' [default: the one in the token].
     #[arg(long, value_name = "FILE")]
     ca_certificate: Option<PathBuf>,
     /// The subject, such as "CN=www.example.org,O=Example" [default: the request's].
@@ -59,6 +63,18 @@ pub(crate) struct Sign {
     /// How many days it is valid; not longer than the CA's own certificate.
     #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u64).range(1..=36500))]
     days: u64,
+    /// Where the CA publishes its revocation list. May be repeated.
+    #[arg(long = "crl-url", value_name = "URL", value_parser = validate_url)]
+    crl_urls: Vec<String>,
+    /// Where the CA publishes its own certificate, in DER. May be repeated.
+    #[arg(long = "issuer-url", value_name = "URL", value_parser = validate_url)]
+    issuer_urls: Vec<String>,
+    /// Write the certificate without its signature, for approvers to read. The key may be closed.
+    #[arg(long)]
+    unsigned: bool,
+    /// REQUEST is a file that --unsigned has written: sign exactly that. Read it first, with `certificate show`.
+    #[arg(long, conflicts_with_all = ["unsigned", "subject", "hosts", "uses", "ca", "days", "crl_urls", "issuer_urls"])]
+    from_unsigned: bool,
     /// The signing mechanism, such as ecdsa-sha384 [default: depends on the key].
     #[arg(long, short, value_name = "NAME")]
     mechanism: Option<String>,
@@ -92,6 +108,18 @@ impl Use {
     }
 }
 
+fn validate_url(text: &str) -> Result<String, &'static str> {
+    let has_scheme = text.split_once("://").is_some_and(|(scheme, rest)| {
+        !scheme.is_empty() && scheme.bytes().all(|byte| byte.is_ascii_alphabetic()) && !rest.is_empty()
+    });
+    match has_scheme && text.bytes().all(|byte| byte.is_ascii_graphic()) {
+        true => Ok(text.to_owned()),
+        false => {
+            Err("expected an address such as http://pki.example.org/root.crl, in ASCII and without spaces")
+        }
+    }
+}
+
 /// Returns whether `certificate` is a CA certificate that matches the signer's key and permits certificate signing.
 fn is_ca_certificate_for(signer: &CertificateSigner, certificate: &Certificate) -> bool {
     let is_ca = matches!(certificate.decode_extension::<BasicConstraints>(), Ok(Some(basic)) if basic.ca);
@@ -107,31 +135,41 @@ fn not_after(certificate: &Certificate) -> Duration {
 
 impl Sign {
     /// Returns the CA's certificate from the `--ca-certificate` file. Without that option, returns the best CA
-    /// certificate in the token for the signer's key, as ranked by [`preference`].
-    fn find_issuer_certificate(&self, signer: &CertificateSigner) -> Result<Certificate, Failure> {
+    /// certificate in the token for the signer's key, as ranked by [`preference`]. Its known issuers follow it.
+    fn find_issuer_chain(&self, signer: &CertificateSigner) -> Result<Vec<Certificate>, Failure> {
         let is_suitable = |certificate: &Certificate| is_ca_certificate_for(signer, certificate);
+        let mut given = Vec::new();
         let certificates = match &self.ca_certificate {
             Some(path) => {
-                let (_, der) = file::read_document(path, &[DocumentKind::Certificate])?;
-                Vec::from_iter(Certificate::parse(&der).filter(is_suitable))
+                let documents = file::read_documents(path, &[DocumentKind::Certificate], usize::MAX)?;
+                given.extend(documents.iter().filter_map(|(_, der)| Certificate::parse(der)));
+                Vec::from_iter(given.iter().find(|one| is_suitable(one)).cloned())
             }
             None => lookup::find_issuer_certificates(&signer.session, signer.key, is_suitable)?,
         };
         let now = SystemTime::now();
         let best = certificates.into_iter().max_by_key(|certificate| preference(&certificate.der, now));
-        best.ok_or_else(|| match self.ca_certificate {
+        let issuer = best.ok_or_else(|| match self.ca_certificate {
             Some(_) => failure!("This is not a CA certificate for the key {}.", self.key)
                 .hint("specify the CA certificate that belongs to the key."),
             None => failure!(
                 "The token has no CA certificate for the key {} from you or its owner.",
                 self.key
             )
-            .hint(format!(
+            .hint(hint!(
                 "import a CA certificate with `strongroom certificate import FILE`, or create one with \
-                 `strongroom certificate self-sign {} --ca`.",
-                argument(&self.key)
+                 `strongroom certificate self-sign {key} --ca`.",
+                key = argument(&self.key)
             )),
-        })
+        })?;
+        let chain = lookup::chain_of_ca(&signer.session, signer.key, &issuer, &given)?;
+        for unused in given.iter().filter(|one| chain.iter().all(|used| used.der != one.der)) {
+            note_skipped(
+                "--ca-certificate",
+                format_args!("the certificate of {}", format_rfc4514(&unused.subject)),
+            );
+        }
+        Ok(chain)
     }
 
     /// Returns a validity of `--days` from now, capped at the CA certificate's expiry.
@@ -154,7 +192,9 @@ impl Sign {
                 format_date(not_after(issuer))
             ));
         }
-        Validity::from_now(wanted.min(left)).map_err(map_encoding_error)
+        let time =
+            |since_epoch| Time::try_from(SystemTime::UNIX_EPOCH + since_epoch).map_err(map_encoding_error);
+        Ok(Validity::new(time(now)?, time(now + wanted.min(left))?))
     }
 
     fn extensions(
@@ -173,19 +213,11 @@ impl Sign {
         if !self.ca && request.public_key.algorithm.oid == RSA_ENCRYPTION {
             usage |= KeyUsages::KeyEncipherment;
         }
-        let of_issuer = issuer.decode_extension::<SubjectKeyIdentifier>().ok().flatten();
-        let of_issuer =
-            of_issuer.map_or_else(|| compute_key_identifier(&signer.info), |found| Ok(found.0))?;
-        let authority = AuthorityKeyIdentifier {
-            key_identifier: Some(of_issuer),
-            authority_cert_issuer: None,
-            authority_cert_serial_number: None,
-        };
         let mut extensions = vec![
             build_extension(true, &basic)?,
             build_extension(true, &KeyUsage(usage))?,
             build_extension(false, &SubjectKeyIdentifier(compute_key_identifier(&request.public_key)?))?,
-            build_extension(false, &authority)?,
+            build_extension(false, &identify_authority(signer, issuer)?)?,
         ];
         if !self.ca {
             let uses = self.uses.iter().map(|one| one.extended_key_usage_oid()).collect();
@@ -211,19 +243,51 @@ impl Sign {
             );
         }
         extensions.extend(names.map(|names| mark_critical_if_subject_empty(names, subject)));
+        extensions.extend(build_crl_addresses(&self.crl_urls)?);
+        extensions.extend(build_issuer_addresses(&self.issuer_urls)?);
+        for name in request.list_extensions_missing_from(&extensions) {
+            note_skipped(self.request.display(), format_args!("the requested extension {name}"));
+        }
         Ok(extensions)
     }
+}
+
+fn identify_authority(
+    signer: &CertificateSigner,
+    issuer: &Certificate,
+) -> Result<AuthorityKeyIdentifier, Failure> {
+    let stated = issuer.decode_extension::<SubjectKeyIdentifier>().ok().flatten();
+    Ok(AuthorityKeyIdentifier {
+        key_identifier: Some(
+            stated.map_or_else(|| compute_key_identifier(&signer.info), |found| Ok(found.0))?,
+        ),
+        authority_cert_issuer: None,
+        authority_cert_serial_number: None,
+    })
 }
 
 fn format_date(time: Duration) -> String {
     format_timestamp(time.as_secs()).chars().take(10).collect()
 }
 
-pub(crate) fn sign(context: &mut Context, args: &Sign) -> CommandResult {
-    let request = CertificateRequest::read(&args.request)?;
+/// A certificate that is ready for its signature.
+struct Issuance {
+    signer: CertificateSigner,
+    certificate: UnsignedCertificate,
+    /// The issuer's certificate, and those above it. Empty for a root.
+    chain: Vec<Certificate>,
+}
+
+fn open_signer(context: &mut Context, args: &Sign) -> Result<CertificateSigner, Failure> {
     args.out.check_can_write(context)?;
-    let signer = CertificateSigner::new(context.user_session()?, &args.key, args.mechanism.as_deref())?;
-    let issuer = args.find_issuer_certificate(&signer)?;
+    CertificateSigner::new(context.user_session()?, &args.key, args.mechanism.as_deref())
+}
+
+fn prepare_from_request(context: &mut Context, args: &Sign) -> Result<Issuance, Failure> {
+    let request = CertificateRequest::read(&args.request)?;
+    let signer = open_signer(context, args)?;
+    let chain = args.find_issuer_chain(&signer)?;
+    let issuer = &chain[0];
     let limits = issuer.decode_extension::<BasicConstraints>().ok().flatten();
     if args.ca && limits.is_some_and(|basic| basic.path_len_constraint == Some(0)) {
         return Err(failure!("The CA of the key {} is not allowed to sign CA certificates.", args.key)
@@ -237,11 +301,57 @@ pub(crate) fn sign(context: &mut Context, args: &Sign) -> CommandResult {
                 .hint("give the CA a new certificate first.")
         })?,
         key: request.public_key.clone(),
-        validity: args.compute_validity(&issuer)?,
-        extensions: args.extensions(&request, &subject, &signer, &issuer)?,
+        validity: args.compute_validity(issuer)?,
+        extensions: args.extensions(&request, &subject, &signer, issuer)?,
         subject,
     };
-    let der = signer.sign_certificate(context, content)?;
+    Ok(Issuance { certificate: signer.prepare_certificate(content)?, signer, chain })
+}
+
+fn prepare_from_unsigned(context: &mut Context, args: &Sign) -> Result<Issuance, Failure> {
+    let certificate = UnsignedCertificate::read(&args.request)?;
+    let signer = open_signer(context, args)?;
+    let fields = &certificate.fields;
+    let authority = certificate.preview.decode_extension::<AuthorityKeyIdentifier>().ok().flatten();
+    let is_root = fields.issuer == fields.subject && authority.is_none();
+    let chain = if is_root { Vec::new() } else { args.find_issuer_chain(&signer)? };
+    let is_for_signer = match chain.first() {
+        Some(issuer) => {
+            format_rfc4514(&issuer.subject) == format_rfc4514(&certificate.preview.issuer)
+                && authority == Some(identify_authority(&signer, issuer)?)
+        }
+        None => fields.key == signer.info,
+    };
+    if !is_for_signer || fields.signature != signer.algorithm {
+        return Err(failure!(
+            "{} was made for another key, CA certificate or mechanism.",
+            args.request.display()
+        )
+        .hint("give the same KEY, --ca-certificate and --mechanism as with --unsigned."));
+    }
+    if not_after(&certificate.preview) < since_epoch() {
+        return Err(
+            failure!("{} has expired.", args.request.display()).hint("make a new one with --unsigned.")
+        );
+    }
+    Ok(Issuance { signer, certificate, chain })
+}
+
+pub(crate) fn sign(context: &mut Context, args: &Sign) -> CommandResult {
+    let Issuance { signer, certificate, chain } = match args.from_unsigned {
+        true => prepare_from_unsigned(context, args)?,
+        false => prepare_from_request(context, args)?,
+    };
+    for limit in find_broken_limits(&certificate, &chain) {
+        queue_notice(format!(
+            "Warning: verifiers may reject this certificate: the CA {}.",
+            printable(&limit)
+        ));
+    }
+    if args.unsigned {
+        return args.out.write_unsigned(context, &args.key, &certificate);
+    }
+    let der = signer.sign_der(context, &certificate.fields)?;
     let issued = show::IssuedSummary::of(&der).map_err(map_encoding_error)?;
     let text = pem::encode("CERTIFICATE", der);
     let output = args.out.write(context, "certificate", &text, json!({ "key": args.key, "pem": text }))?;

@@ -11,6 +11,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::thread;
 use std::time::{Duration, Instant};
+use strongroom_base::hint::Hint;
 use strongroom_managed::join::NamedHost;
 use strongroom_model::config::Address;
 
@@ -107,7 +108,7 @@ impl CheckRollout {
                 "wait for these hosts, or follow the advice of `strongroom cluster status` on a member.",
             ),
         };
-        failure.hint(self.hint.as_ref().map_or(next.to_owned(), |hint| format!("{next} {hint}")))
+        failure.hint(Hint::from(next) + self.hint.as_ref().map(|hint| format!(" {hint}")).unwrap_or_default())
     }
 }
 

@@ -10,6 +10,7 @@ use serde_json::json;
 use std::path::{Path, PathBuf};
 use strongroom_admin::cluster::{build_replication_error, name_or_hostname};
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_daemon::setup::map_invalid_name_error;
 use strongroom_keyfile::pem;
 use strongroom_model::backup::{BackupFile, parse_id};
@@ -70,11 +71,13 @@ impl Run for Clone {
             None => self.clone_from_cluster(context, &etcd, &slot, &name)?,
         }
         let info = context.require_ready_token()?.info()?;
-        let sentence = format!(
-            "{name} is the first member of a clone of token {}, under the prefix `{}` in its own etcd.\nNext: run \
+        let sentence = hint!(
+            "{name} is the first member of a clone of token {serial}, under the prefix `{prefix}` in its own etcd.\nNext: run \
              `strongroom agent` as a service on this host, then `strongroom cluster join` on the others; and keep \
              a copy of its seal key in a safe place.",
-            info.serial, etcd.prefix
+            name,
+            serial = info.serial,
+            prefix = etcd.prefix
         );
         Ok(Output::message(sentence, json!({ "name": name, "serial": info.serial })))
     }

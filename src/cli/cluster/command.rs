@@ -11,6 +11,7 @@ use serde_json::json;
 use strongroom_admin::cluster::managed_etcd::build_control_error;
 use strongroom_admin::cluster::{build_replication_error, map_not_a_member_error};
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_crypto::Secret;
 use strongroom_daemon::setup::parse_advertised_address;
@@ -145,10 +146,13 @@ pub(crate) fn activate_without_user(
         ),
         _ => "a second officer and the first crypto user".to_owned(),
     };
-    let sentence = format!(
+    let sentence = hint!(
         "The token {label} is active; its first officer is {officer}.\nNext: {first} \
-         (`strongroom user create NAME --role CO|CU`).\n{}",
-        wording::format_seal_advice(&slot.seal)
+         (`strongroom user create NAME --role CO|CU`).\n{seal_advice}",
+        label,
+        officer,
+        first,
+        seal_advice = wording::format_seal_advice(&slot.seal)
     );
     let data = json!({
         "label": label, "officer": officer, "serial": token.info()?.serial, "reset_policy": wording::describe_reset_policy(policy)

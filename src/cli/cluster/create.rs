@@ -11,6 +11,7 @@ use crate::{ignored, wording};
 use serde_json::json;
 use strongroom_admin::cluster::name_or_hostname;
 use strongroom_base::error::Error;
+use strongroom_base::hint::Hint;
 use strongroom_crypto::Secret;
 use strongroom_daemon::setup::{HostSetup, map_invalid_name_error};
 use strongroom_managed::layout::EtcdLayout;
@@ -77,15 +78,17 @@ impl Run for ClusterCreate {
         if !has_token {
             lines.extend([describe_users(token, &host)?, wording::format_seal_advice(&host.slot.seal)]);
         }
-        lines.extend([format!("The configuration is {}.", host.config_path().display()), started.describe()]);
-        lines.push("Next:".into());
-        lines.extend(next.iter().map(|(command, purpose)| format!("  {command}  # {purpose}")));
+        lines.push(format!("The configuration is {}.", host.config_path().display()));
+        let mut message = Hint::from_lines([lines.join("\n").into(), started.describe(), "Next:".into()]);
+        for (command, purpose) in next {
+            message += Hint::indented(command) + format!("  # {purpose}");
+        }
         let data = json!({
             "name": name, "peer": own.to_string(), "address": address.to_string(), "label": info.label,
             "serial": info.serial, "config": host.config_path().to_string_lossy(), "service": started.to_json(),
             "next": next.iter().map(|(command, _)| command).collect::<Vec<_>>(),
         });
-        Ok(Output::message(lines.join("\n"), data))
+        Ok(Output::message(message, data))
     }
 }
 

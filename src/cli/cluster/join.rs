@@ -11,6 +11,7 @@ use std::io::{ErrorKind, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::without_error_logging;
+use strongroom_base::hint::{Hint, hint};
 use strongroom_base::pasted::decode_pasted_bytes;
 use strongroom_base::text::read_small;
 use strongroom_crypto::Secret;
@@ -115,14 +116,15 @@ fn check_is_resumable(token: &Token, line: JoinLine) -> Result<String, Failure> 
         return Err(failure!(
             "A token already exists at {path}, and was removed from its cluster; nothing was changed."
         )
-        .hint(format!("to join as a new host, {start_afresh}. Then join with an unused line.")));
+        .hint(hint!("to join as a new host, {start_afresh}. Then join with an unused line.", start_afresh)));
     }
     if token.has_joined_with(&line.id()).unwrap_or(false) {
         return Ok(line.name);
     }
-    Err(failure!("A token already exists at {path}; nothing was changed.").hint(format!(
+    Err(failure!("A token already exists at {path}; nothing was changed.").hint(hint!(
         "if this host is a member already, `strongroom cluster status` shows it. Otherwise its keys cannot become part \
-         of the cluster by joining: {start_afresh}. Then run this command again."
+         of the cluster by joining: {start_afresh}. Then run this command again.",
+        start_afresh
     )))
 }
 
@@ -196,8 +198,9 @@ pub(super) fn redeem(
     };
     create(host).map_err(|failure| {
         let (_, advice) = failure.message_and_advice();
-        RedeemError::Local(failure.hint(format!(
-            "{advice} This host is a member already: run this command again, with the same line."
+        RedeemError::Local(failure.hint(hint!(
+            "{advice} This host is a member already: run this command again, with the same line.",
+            advice
         )))
     })
 }
@@ -228,7 +231,7 @@ fn start_service(context: &mut Context, host: &mut HostSetup, name: &str) -> Com
     let data = json!({ "name": name, "service": started.to_json() });
     if !started.is_running() {
         let sentence = format!("{name} is a member, and copies the token when its service starts.");
-        return Ok(Output::message(format!("{sentence}\n{}", started.describe()), data));
+        return Ok(Output::message(Hint::from_lines([sentence.into(), started.describe()]), data));
     }
     let (token, mut view) = (context.token()?, ClusterView::default());
     let control = ControlClient::of_token(token.path());
@@ -240,12 +243,12 @@ fn start_service(context: &mut Context, host: &mut HostSetup, name: &str) -> Com
     })?;
     let info = token.info()?;
     let (label, serial) = (info.label, info.serial);
-    let sentence = format!(
-        "{name} is a member of the cluster of token {label} and is in sync. {}\n{}\nNext: keep a copy of this host's \
-         seal key in a safe place.",
-        describe_tolerance(&view),
-        started.describe()
-    );
+    let sentence = Hint::from_lines([
+        hint!("{name} is a member of the cluster of token {label} and is in sync. ", name, label)
+            + describe_tolerance(&view),
+        started.describe(),
+        "Next: keep a copy of this host's seal key in a safe place.".into(),
+    ]);
     Ok(Output::message(sentence, data).with("serial", serial.into()).with("label", label.into()))
 }
 
@@ -273,13 +276,13 @@ fn check_role(view: &ClusterView) -> Result<(), String> {
     }
 }
 
-fn describe_tolerance(view: &ClusterView) -> String {
+fn describe_tolerance(view: &ClusterView) -> Hint {
     match (view.hosts().count(), view.tolerated_failures().unwrap_or(0)) {
         (2, _) => "Two hosts tolerate no failure: invite a third one.".into(),
         (hosts, 0) => {
-            format!("The {hosts} hosts tolerate no failure now; `strongroom cluster status` says why.")
+            hint!("The {hosts} hosts tolerate no failure now; `strongroom cluster status` says why.", hosts)
         }
-        (hosts, 1) => format!("The {hosts} hosts tolerate 1 failure."),
-        (hosts, failures) => format!("The {hosts} hosts tolerate {failures} failures."),
+        (hosts, 1) => format!("The {hosts} hosts tolerate 1 failure.").into(),
+        (hosts, failures) => format!("The {hosts} hosts tolerate {failures} failures.").into(),
     }
 }

@@ -1,6 +1,7 @@
 //! Explains why `strongroom cluster join LINE` was refused, and what to do next.
 
 use crate::output::{Failure, failure};
+use strongroom_base::hint::{Hint, hint};
 use strongroom_base::text::printable;
 use strongroom_managed::etcd::EtcdVersion;
 use strongroom_managed::join::{JoinError, JoinRefusal, Joiner};
@@ -10,9 +11,11 @@ use strongroom_token::cluster::invitations::InvitationRefusal;
 pub(super) fn explain_join_error(joiner: &Joiner<'_>, error: &JoinError, may_be_member: bool) -> Failure {
     let (name, (what, next)) = (&joiner.line.name, describe_join_error(joiner, error));
     match may_be_member {
-        false => failure!("{what} Nothing was changed.").hint(next),
-        true => failure!("{what} This host may be listed as a member already.").hint(format!(
-            "{next} If you give up instead, and a member lists this host, run \"strongroom cluster remove {name}\" there."
+        false => failure!("{what} Nothing was changed.").hint(Hint::from(next)),
+        true => failure!("{what} This host may be listed as a member already.").hint(hint!(
+            "{next} If you give up instead, and a member lists this host, run \"strongroom cluster remove {name}\" there.",
+            next,
+            name
         )),
     }
 }

@@ -14,6 +14,7 @@ use strongroom_admin::cluster::{
     build_replication_error, map_not_a_member_error, name_or_hostname, namesakes, removal,
 };
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_base::warning::print_stderr;
 use strongroom_daemon::setup::map_invalid_name_error;
@@ -88,7 +89,7 @@ pub(crate) fn etcd_config(context: &mut Context) -> Result<ClusterConfig, Failur
 pub(crate) fn external_etcd_config(
     context: &mut Context,
     command: &str,
-    instead: &str,
+    instead: &'static str,
 ) -> Result<ClusterConfig, Failure> {
     Some(etcd_config(context)?).filter(|etcd| etcd.managed().is_none()).ok_or_else(|| {
         failure!(
@@ -133,9 +134,10 @@ fn init_cluster(context: &mut Context, name: Option<String>) -> CommandResult {
             .hint("run `strongroom cluster list` to see the members."),
         other => map_invalid_name_error(other),
     })?;
-    let sentence = format!(
+    let sentence = hint!(
         "{name} is the first member of a new cluster.\nNext: `strongroom agent` on this host, as a service; \
-         then `strongroom cluster join` on the others."
+         then `strongroom cluster join` on the others.",
+        name
     );
     Ok(Output::message(
         sentence,
@@ -165,7 +167,11 @@ pub(crate) fn join_cluster(context: &mut Context, name: Option<String>, wait: u6
     let admitted = wait_until_admitted(&joined, &etcd_config, joining.request.member.id, wait);
     admitted.and_then(|()| Ok(joined.create_token(&slot)?)).map_err(|failure| {
         let (_, advice) = failure.message_and_advice();
-        failure.hint(format!("{}{advice}", describe_cleanup(joining.request.member.id)))
+        failure.hint(hint!(
+            "{cleanup}{advice}",
+            advice,
+            cleanup = describe_cleanup(joining.request.member.id)
+        ))
     })?;
     run_initial_sync(context, &etcd_config)
 }
@@ -224,10 +230,11 @@ fn run_initial_sync(context: &mut Context, etcd_config: &ClusterConfig) -> Comma
     let (own, info) = (token.member_id()?, token.info()?);
     let name = token.members()?.into_iter().find(|member| Some(member.id) == own);
     let name = name.map(|member| member.name).unwrap_or_default();
-    let sentence = format!(
-        "{name} is a member of the cluster of token {} and is in sync.\nNext: run `strongroom agent` on this \
+    let sentence = hint!(
+        "{name} is a member of the cluster of token {label} and is in sync.\nNext: run `strongroom agent` on this \
          host, as a service, and keep a copy of its seal key in a safe place.",
-        info.label
+        name,
+        label = info.label
     );
     Ok(Output::message(sentence, json!({ "name": name, "serial": info.serial })))
 }
@@ -374,7 +381,7 @@ pub(super) fn check_code(expected: &str, cleanup: &str) -> Result<(), Failure> {
     print_stderr("Approved. Enter the code that `cluster approve` showed: ");
     let first = read_line().ok_or_else(|| {
         Failure::new("No code was entered; nothing was created.")
-            .hint(format!("{cleanup}ask the officer for the confirmation code, and join again."))
+            .hint(hint!("{cleanup}ask the officer for the confirmation code, and join again.", cleanup))
     })?;
     let further = std::iter::from_fn(|| {
         print_stderr("That is not the expected code. Enter it again: ");
@@ -387,8 +394,9 @@ pub(super) fn check_code(expected: &str, cleanup: &str) -> Result<(), Failure> {
     {
         return Ok(());
     }
-    Err(Failure::new("The code does not match the response; nothing was created.").hint(format!(
+    Err(Failure::new("The code does not match the response; nothing was created.").hint(hint!(
         "{cleanup}join again. If you entered the code correctly, first find out who wrote to etcd: somebody tried to \
-         make this host join a token that they control."
+         make this host join a token that they control.",
+        cleanup
     )))
 }

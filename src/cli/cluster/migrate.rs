@@ -11,6 +11,7 @@ use serde_json::json;
 use strongroom_admin::cluster::managed_etcd::build_control_error;
 use strongroom_admin::cluster::{build_replication_error, map_not_a_member_error};
 use strongroom_base::error::Error;
+use strongroom_base::hint::{Hint, hint};
 use strongroom_daemon::setup::{HostSetup, WaitReason, find_own_member};
 use strongroom_managed::control::ControlClient;
 use strongroom_managed::peer;
@@ -70,7 +71,7 @@ impl Run for Migrate {
         let data = json!({ "name": own.name, "address": address.to_string(), "service": started.to_json() });
         if !started.is_running() {
             let sentence = format!("{} moves to the managed etcd when its service starts.", own.name);
-            return Ok(Output::message(format!("{sentence}\n{}", started.describe()), data));
+            return Ok(Output::message(Hint::from_lines([sentence.into(), started.describe()]), data));
         }
         if self.first {
             // A program that still has the old configuration may have taken the first request.
@@ -79,12 +80,11 @@ impl Run for Migrate {
         new_host::wait_until_fresh(context, &host)?;
         wait_until_sent(&host, token)?;
         let remaining = list_remaining_hosts(token)?;
-        let sentence = format!(
-            "{} uses the managed etcd, which has all its records.\n{}\n{}",
-            own.name,
+        let sentence = Hint::from_lines([
+            format!("{} uses the managed etcd, which has all its records.", own.name).into(),
             started.describe(),
-            describe_next_step(&remaining)
-        );
+            describe_next_step(&remaining),
+        ]);
         Ok(Output::message(sentence, data).with("remaining", remaining.into()))
     }
 }
@@ -152,16 +152,16 @@ fn list_remaining_hosts(token: &Token) -> Result<Vec<String>, Failure> {
     Ok(names)
 }
 
-fn describe_next_step(remaining: &[String]) -> String {
+fn describe_next_step(remaining: &[String]) -> Hint {
     let restart = "Next: restart the programs on this host that open the token's file themselves.";
     match remaining {
-        [] => format!(
-            "{restart} All hosts have moved: run `strongroom cluster verify` on each, then retire the old etcd."
+        [] => hint!(
+            "{restart} All hosts have moved: run `strongroom cluster verify` on each, then retire the old etcd.",
+            restart
         ),
         _ => format!(
             "{restart} Then run `cluster migrate` on {} without delay: hosts that have not moved see no changes from \
              those that have.",
-            remaining.join(", ")
-        ),
+            remaining.join(", ")).into(),
     }
 }

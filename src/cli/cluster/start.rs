@@ -15,6 +15,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use strongroom_admin::cluster::name_or_hostname;
+use strongroom_base::hint::hint;
 use strongroom_base::text::read_small;
 use strongroom_crypto::Secret;
 use strongroom_daemon::service_log::log_line;
@@ -133,10 +134,10 @@ impl Start {
                 "The token {} is not a member of a cluster; nothing was changed.",
                 token.path().display()
             )
-            .hint(format!(
-                "to start the cluster with this token, give it to the first host, {}. To join, start this host with \
+            .hint(hint!(
+                "to start the cluster with this token, give it to the first host, {name}. To join, start this host with \
                  an empty volume.",
-                first.name
+                name = first.name
             )));
         }
         host.check_address_family(&own.address)?;

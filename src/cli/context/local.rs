@@ -11,7 +11,9 @@ use strongroom_admin::Host;
 use strongroom_admin::wording::advise_on_incomplete_token;
 use strongroom_base::codec::Field;
 use strongroom_base::error::Error;
+use strongroom_base::notices::has_logged;
 use strongroom_base::real_path::real_path;
+use strongroom_base::released_words::Cause;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_model::config::SlotConfig;
@@ -129,14 +131,29 @@ impl Context {
         ))
     }
 
-    /// Corrects a report of damage if this host has joined a cluster, and only lacks the token's records.
-    pub(crate) fn explain_incomplete_token(&mut self, failure: Failure) -> Failure {
+    /// Corrects a report of damage if a file only failed to open, or if this host has joined a cluster and lacks the
+    /// token's records.
+    pub(crate) fn correct_report_of_damage(&mut self, failure: Failure) -> Failure {
+        if has_logged(|reason| reason.starts_with("CKR_") && Cause::UnopenedFile.is_stated_by(reason))
+            && !self.token_is_unreadable()
+        {
+            let message =
+                "One of the token's files cannot be opened. That does not mean that it is damaged.".into();
+            return Failure { message, ..failure }.hint(
+                "check the limit on open files (ulimit -n), that the token's path is shorter than 500 bytes, and the \
+                 permissions of its directory.",
+            );
+        }
         if failure.pkcs11_error != Some(Error::DeviceError.name()) || self.local_state.library.is_none() {
             return failure;
         }
         let Some(advice) = self.token().ok().and_then(advise_on_incomplete_token) else { return failure };
         let message = "This host joined a cluster, but has not received the token yet.".into();
         Failure { message, ..failure }.hint(advice)
+    }
+
+    fn token_is_unreadable(&mut self) -> bool {
+        self.slot().is_ok_and(|slot| permission_denied::diagnose_unreadable_token(&slot.path).is_some())
     }
 
     /// Fails if the slot has a token already, or one that cannot be read.

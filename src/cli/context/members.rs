@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use strongroom_base::error::printable;
+use strongroom_base::hint::hint;
 use strongroom_base::warning::print_stderr;
 use strongroom_client::admin::{ConnectError, Connection, Placement, Session, retry_while, retry_while_hung};
 use strongroom_client::cluster::{Affinity, HostSelector};
@@ -180,7 +181,8 @@ pub(super) fn connect_to_member(slot: &RemoteSlot, wanted: &str) -> Result<Rc<Se
         (None, _) => member.address.to_string(),
     };
     let hosts: Vec<_> = members.iter().map(describe).collect();
-    Err(Failure::new(what).hint(format!("pass one of these hosts to --member: {}.", hosts.join(", "))))
+    Err(Failure::new(what)
+        .hint(hint!("pass one of these hosts to --member: {hosts}.", hosts = hosts.join(", "))))
 }
 
 fn new_selector(slot: &RemoteSlot) -> Arc<HostSelector> {

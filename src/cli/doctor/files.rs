@@ -10,9 +10,10 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::time::SystemTime;
-use strongroom_admin::wording::advise_on_incomplete_token;
+use strongroom_admin::wording::{advise_on_damaged_token, advise_on_incomplete_token};
 use strongroom_base::error::Error;
 use strongroom_model::config::{PassphraseSource, SealConfig, SlotConfig};
+use strongroom_model::token::Role;
 use strongroom_store::{explain_kubernetes_mode, forbidden_mode_bits, free_disk_space};
 use strongroom_token::policy::defaults::skipped_defaults;
 use strongroom_token::{SealState, Token};
@@ -49,7 +50,7 @@ pub(crate) fn check_slots(
             continue;
         }
         if let Some((found, next)) = permission_denied::diagnose_unreadable_token(&slot.path) {
-            findings.push(Finding::error(name("token"), found, next));
+            findings.push(Finding::error(name("token"), found, next.to_string()));
             continue;
         }
         findings.extend(check_disk_space(name("disk"), &slot.path));
@@ -77,6 +78,7 @@ pub(crate) fn check_slots(
             findings.extend(super::cluster::check_etcd_space(name("etcd"), token));
             findings.extend(records::check_keys_hidden_from_java(name("Java"), token));
             findings.extend(records::check_certificates(name("certificates"), token, SystemTime::now()));
+            findings.extend(check_single_officer(name("officers"), token));
             findings.extend(check_near_lockout(name("passwords"), token, slot.max_failures));
             findings.extend(crate::doctor::records::unrestricted(name("clients"), token));
             findings.extend(crate::doctor::records::administering(name("officers' clients"), token));
@@ -273,6 +275,18 @@ fn check_seals(check: String, token: &Token) -> Option<Finding> {
     Some(Finding::warning(check, format!("left over from an interrupted rotation: {numbers}"), next))
 }
 
+/// Only another officer can reset an officer's password.
+fn check_single_officer(check: String, token: &Token) -> Option<Finding> {
+    let officers: Vec<_> =
+        token.users().ok()?.into_iter().filter(|user| user.role == Role::Officer).collect();
+    let [only] = &officers[..] else { return None };
+    let found = format!(
+        "{} is the only officer: if that password is lost, nobody can manage users or backups",
+        only.name
+    );
+    Some(Finding::warning(check, found, "Create a second one: `strongroom user create NAME --role CO`."))
+}
+
 /// Warns about users who are one failed attempt from lockout. pkcs11-provider refuses to log them in.
 fn check_near_lockout(check: String, token: &Token, max_failures: u32) -> Option<Finding> {
     let users = token.users().unwrap_or_default();
@@ -293,8 +307,11 @@ fn check_near_lockout(check: String, token: &Token, max_failures: u32) -> Option
 /// the end of its output.
 fn report_unusable_token(check: String, token: &Token, error: Error) -> Finding {
     let next = match error {
-        Error::DeviceError => advise_on_incomplete_token(token).unwrap_or(error.remedy()),
-        _ => "See the error below for the cause.",
+        Error::DeviceError => advise_on_incomplete_token(token).unwrap_or(error.remedy()).to_owned(),
+        _ => format!(
+            "See the error below for the cause. If the file or its seal key is lost for good: {}",
+            advise_on_damaged_token(token)
+        ),
     };
     Finding::error(check, format!("the token cannot be opened ({})", error.name()), next)
 }

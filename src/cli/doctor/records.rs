@@ -19,7 +19,7 @@ pub(crate) fn check_record_integrity(check: String, token: &Token) -> Finding {
     let mut progress = Progress::new("records");
     let report = token.verify(&mut |done, all| progress.update(done, all));
     progress.finish();
-    let next = "`strongroom verify` lists all faults; restore the token from a backup.";
+    let next = "`strongroom verify` lists all faults, and says how to recover.";
     match report {
         Ok(report) if report.faults.is_empty() => Finding::ok(
             check,

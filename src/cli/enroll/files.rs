@@ -14,6 +14,7 @@ use crate::output::{Failure, failure};
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
+use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_base::path::parent_directory;
 use strongroom_base::warning::print_stderr;
@@ -68,8 +69,9 @@ pub(crate) fn map_write_error(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| {
         let next = match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "free some disk space.".into(),
-            _ => format!(
-                "run this command as {ADMINISTRATOR}, or specify your own configuration file with --config."
+            _ => hint!(
+                "run this command as {ADMINISTRATOR}, or specify your own configuration file with --config.",
+                ADMINISTRATOR
             ),
         };
         failure!("{} cannot be written: {error}.", path.display()).hint(next)
@@ -133,7 +135,7 @@ impl EnrolmentPlan {
                 drop(trial);
                 append_and_sync(&file, &encode_like_file(&before, &addition)).map_err(|error| {
                     failure!("This machine is enrolled, but {} cannot be written: {error}.", file.display())
-                        .hint(format!("add these lines to the configuration file:\n{addition}"))
+                        .hint(hint!("add these lines to the configuration file:\n{addition}", addition))
                 })?;
                 Ok(WrittenFiles { slot, key, previous_key: None })
             }

@@ -56,7 +56,11 @@ impl ControlSocket {
             Ok(response) => response,
             // The service closed the connection without reading the name.
             Err(error) if error.kind() == ErrorKind::ConnectionReset => String::new(),
-            Err(error) => return Some(Err(build_no_response_error(&self.path, error))),
+            Err(error) => {
+                let next = "this command needs a service: start it, or name its socket with --socket. Without one, `strongroom \
+                    user lock NAME` and then `strongroom user unlock NAME` end that user's logins.";
+                return Some(Err(build_no_response_error(&self.path, error).hint(next)));
+            }
         };
         match response.parse() {
             Ok(count) => Some(describe_logout(context, name, count)),

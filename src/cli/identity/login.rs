@@ -9,6 +9,7 @@ use crate::context::{Context, LoggedIn, accept_report};
 use crate::output::{Failure, failure};
 use cryptoki_sys::CKF_WRITE_PROTECTED;
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_model::Id;
@@ -166,8 +167,8 @@ pub(crate) fn log_in(
         }
         Error::PinLocked if role == Role::Officer => build_locked_officer_error(&name),
         Error::PinLocked => failure!("{name} is locked, by too many wrong passwords or by an officer.")
-            .hint(format!("an officer can unlock the user: `strongroom user unlock {name}`; or set a new password: `strongroom \
-             user set-password {name}`.")),
+            .hint(hint!("an officer can unlock the user: `strongroom user unlock {name}`; or set a new password: `strongroom \
+             user set-password {name}`.", name)),
         other => other.into(),
     })?;
     let password = Some(password).filter(|_| !is_terminal_login);
@@ -192,9 +193,10 @@ fn build_locked_officer_error(name: &str) -> Failure {
         "{name} is locked, by too many wrong passwords or by an officer. If you connect through a service, wrong \
          passwords may have locked out only this client or account."
     )
-    .hint(format!(
+    .hint(hint!(
         "another officer can clear either lockout: `strongroom user unlock {name} --user OFFICER`. On a host, \
-         {name} can clear that of a client with the same command. `strongroom emergency unlock` clears any."
+         {name} can clear that of a client with the same command. `strongroom emergency unlock` clears any.",
+        name
     ))
 }
 
@@ -216,16 +218,23 @@ fn build_wrong_password_error(
     let max_failures = session.rules()?.max_failures;
     let is_named = is_named || !session.has_other_users(name, role).unwrap_or(false);
     Ok(failure!("The password of {name} is wrong; the attempt was counted.").hint(match (is_named, source) {
-        (true, Some(source)) => format!(
+        (true, Some(source)) => hint!(
             "the password came from {source}: unset that variable to be prompted; after {max_failures} \
-                 different wrong passwords the user is locked."
+                 different wrong passwords the user is locked.",
+            source,
+            max_failures
         ),
         (true, None) => {
-            format!("try again; after {max_failures} different wrong passwords the user is locked.")
+            hint!(
+                "try again; after {max_failures} different wrong passwords the user is locked.",
+                max_failures
+            )
         }
-        (false, _) => format!(
+        (false, _) => hint!(
             "if this is another user's password, specify that user with --user NAME; after {max_failures} \
-                 different wrong passwords {name} is locked."
+                 different wrong passwords {name} is locked.",
+            max_failures,
+            name
         ),
     }))
 }
@@ -256,7 +265,7 @@ impl UserLookup<'_> {
                 false => ("account", "the service's [[service.client]] entry"),
             };
             failure!("The service does not let this {who} log in as {}.", role_description(role))
-                .hint(format!("{list} lists the allowed users; specify one with --user NAME."))
+                .hint(hint!("{list} lists the allowed users; specify one with --user NAME.", list))
         })
     }
 
@@ -336,9 +345,10 @@ fn build_missing_factor_error(name: &str, key: Fingerprint) -> Failure {
         "{name} logs in with a second factor: the key file with the fingerprint {key}. The password was not tried, and \
          the attempt was not counted."
     )
-    .hint(format!(
+    .hint(hint!(
         "pass that file with --approver-key. If it is lost, an officer can remove the second factor with `strongroom user \
          set-password {name}`. Under the reset policy \"destroys\", that destroys a crypto user's private keys: to keep \
-         them, restore a backup from before the second factor on a host without a token."
+         them, restore a backup from before the second factor on a host without a token.",
+        name
     ))
 }

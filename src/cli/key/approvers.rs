@@ -6,6 +6,7 @@ use crate::output::{CommandResult, Failure, Output, failure};
 use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID};
 use serde_json::json;
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_client::admin::Session;
 use strongroom_model::approval::acts;
 use strongroom_model::object::attribute::CKA_STRONGROOM_VERSION;
@@ -144,9 +145,12 @@ impl SetApprovers {
         let (names, needs) = (self.approvers.join(","), self.needs);
         let advice = |name: &String| {
             let name = argument(name);
-            format!(
+            hint!(
                 "The version {name} keeps its approvers: `strongroom key set-approvers {name} --approvers {names} \
-                 --needs {needs}`."
+                 --needs {needs}`.",
+                name,
+                names,
+                needs
             )
         };
         Ok(unchanged

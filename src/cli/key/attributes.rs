@@ -2,7 +2,7 @@
 
 pub(crate) use strongroom_model::object::AttributeEntry;
 
-use super::versions::VersionScope;
+use super::versions::{OtherHalves, VersionScope, name_other_versions};
 use crate::context::{Context, LoggedIn, Run};
 use crate::mechanism::parse_key_type_name;
 use crate::output::{CommandResult, Failure, Output, failure, usage};
@@ -16,14 +16,16 @@ use strongroom_crypto::{Curve, der};
 use strongroom_model::Id;
 use strongroom_model::mechanism::all;
 use strongroom_model::object::attribute::{
-    AttributeType, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH, KNOWN_ATTRIBUTES,
+    AttributeType, CKA_STRONGROOM_AUDIT_USE, CKA_STRONGROOM_OWNER, CKA_STRONGROOM_SHARED_WITH,
+    KNOWN_ATTRIBUTES,
 };
 use strongroom_model::object::restrictions::is_restriction;
 use strongroom_model::object::{AttributeShape, Value};
-use strongroom_model::token::Role;
+use strongroom_model::token::{Handle, Role};
 use strongroom_operations::key::find::{KEY_CLASSES, find_by_name, find_unique_key, warn_duplicate_label};
 use strongroom_operations::key::names;
 use strongroom_operations::key::namesakes::read_source;
+use strongroom_operations::key::state::AttributeReader;
 use strongroom_operations::parameters::{find_mechanism as mechanism, hex};
 
 /// The DER tag of PrintableString (X.680 §8.6).
@@ -256,7 +258,7 @@ impl Run for SetAttribute {
         let for_all =
             is_restriction(wanted.0) || matches!(wanted.0, CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH);
         let selection = for_all.then(|| self.only.select(&session, key)).transpose()?;
-        session.modify(key, vec![wanted]).map_err(|error| match error {
+        session.modify(key, vec![wanted.clone()]).map_err(|error| match error {
             Error::ActionProhibited => {
                 failure!("{} may not be changed by {}.", self.key, user.name)
                     .hint("run `strongroom key info` to see the key's owner, and whether the key is modifiable.")
@@ -272,7 +274,8 @@ impl Run for SetAttribute {
             other => other.into(),
         })?;
         let (name, value) = (&self.name, &self.value);
-        if attribute_by_name(name).is_ok_and(|(kind, _)| kind == CKA_LABEL) {
+        name_unchanged_parts(&session, key, &wanted, for_all);
+        if wanted.0 == CKA_LABEL {
             warn_duplicate_label(&session, value)?;
         }
         let output = Output::message(
@@ -284,6 +287,28 @@ impl Run for SetAttribute {
             None => output,
         })
     }
+}
+
+/// Names the versions and the other half that did not get this value.
+fn name_unchanged_parts(
+    session: &Session,
+    key: Handle,
+    (kind, value): &AttributeEntry,
+    is_for_all_versions: bool,
+) {
+    if !is_for_all_versions {
+        name_other_versions(session, key);
+    }
+    let remark = match *kind {
+        CKA_LABEL | CKA_ID => {
+            " Programs still find it, and any certificate, by the former name. To rename it too, repeat this \
+            command with its ID and its --class."
+        }
+        CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH | CKA_STRONGROOM_AUDIT_USE => return,
+        _ => "",
+    };
+    let differs = |key| AttributeReader { session, key }.value(*kind).is_some_and(|other| other != *value);
+    OtherHalves::find(session, &[key], differs).report(remark);
 }
 
 impl SetAttribute {

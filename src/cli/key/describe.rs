@@ -305,12 +305,11 @@ pub(crate) fn show_key_info(context: &mut Context, session: &Session, key: Handl
         Some(approvers) => {
             let listed =
                 openings.as_ref().map(|known| Vec::from_iter(known.openings.iter().map(opening_to_json)));
-            let (text, output) = (output.render_text(), output.with("approvers", approvers.to_json()));
-            let output = output.with("openings", json!(listed));
-            Output::bytes(
-                text,
-                output.with("openings_unknown_at", json!(openings.map(|known| known.missing_hosts))).data(),
-            )
+            Output::record(output.data())
+                .with("approvers", approvers.to_json())
+                .with("openings", json!(listed))
+                .with("openings_unknown_at", json!(openings.map(|known| known.missing_hosts)))
+                .shown_as(output)
         }
         None => output,
     })

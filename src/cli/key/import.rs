@@ -24,7 +24,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use strongroom_base::error::Error;
 use strongroom_base::format::hex;
-use strongroom_base::notices::queue_notice;
+use strongroom_base::notices::{note_skipped, queue_notice};
 use strongroom_client::admin::Session;
 use strongroom_keyfile::read::{self, KeyFileContent, KeyFileItem};
 use strongroom_model::object::Value;
@@ -213,8 +213,14 @@ fn expand_directories(paths: &[PathBuf], extensions: &[&str]) -> Result<Vec<Path
             let extension = file.extension().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
             extensions.contains(&&*extension) && !file.is_dir()
         };
-        found.retain(fits);
         found.sort();
+        for skipped in found.extract_if(.., |file| !fits(file)) {
+            let what = match skipped.is_dir() {
+                true => "this subdirectory; name it to import its files",
+                false => "this file, because of its extension; name it to import it",
+            };
+            note_skipped(skipped.display(), what);
+        }
         if found.is_empty() {
             return Err(failure!(
                 "{}: the directory has no file with one of the extensions {}.",
@@ -321,8 +327,6 @@ fn import_each<T>(
 }
 
 fn output(noun: &str, rows: Vec<ImportRow>) -> Output {
-    // Print the notices only after all files have been processed. If they were printed earlier, the error for a later
-    // failed file would list them among its causes.
     rows.iter().flat_map(|row| row.notes.clone()).for_each(queue_notice);
     let finished: Vec<Json> = rows.iter().flat_map(|row| row.finished.clone()).collect();
     let with_dates = rows.iter().any(|row| row.dates.is_some());

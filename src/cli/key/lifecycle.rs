@@ -3,14 +3,16 @@
 use super::attributes;
 use super::refusal::explain_key_change_error;
 use super::rotate::Rotate;
-use super::versions::{SelectedVersions, VersionScope};
+use super::versions::{OtherHalves, SelectedVersions, VersionScope};
 use crate::confirmation::Confirmation;
-use crate::output::{self, CommandResult, Failure, Output, failure};
+use crate::output::{CommandResult, Failure, Output, failure};
 use crate::prompt;
 use cryptoki_sys::*;
 use serde::Serialize;
 use serde_json::json;
 use strongroom_base::error::{Error, printable};
+use strongroom_base::hint::{Hint, hint};
+use strongroom_base::notices::{queue_notice, queue_reason, take_reasons};
 use strongroom_client::admin::Session;
 use strongroom_model::Id;
 use strongroom_model::object::attribute::{
@@ -24,6 +26,7 @@ use strongroom_operations::key::find::{find_key_to_give_up, find_private_or_secr
 use strongroom_operations::key::names::argument;
 use strongroom_operations::key::state::{
     KeyState, STATE_ATTRIBUTES, compute_key_state, date_days_from_now, format_date, read_attribute,
+    read_text_attribute,
 };
 
 #[derive(clap::Subcommand)]
@@ -208,10 +211,7 @@ fn repeat_if_pending(session: &Session, change: impl Fn() -> Result<(), Error>) 
             change().map_err(|_| Error::Pending)?;
             // The first host's reason no longer applies.
             let outdated = |message: &String| message.starts_with(Error::Pending.name());
-            output::reasons()
-                .into_iter()
-                .filter(|message| !outdated(message))
-                .for_each(strongroom_base::notices::queue_notice);
+            take_reasons().into_iter().filter(|message| !outdated(message)).for_each(queue_reason);
             Ok(())
         }
         changed => changed,
@@ -233,9 +233,11 @@ fn set_suspended(session: &Session, key: &str, suspended: bool, only: VersionSco
         );
     }
     let confirmation = Confirmation::wait(&changed, || session.unconfirmed_members()).map_err(explain)?;
-    let sentence = format!(
-        "{key} is suspended: it cannot be used until you run `strongroom key resume {}`.",
-        argument(key)
+    OtherHalves::find(session, &selected.keys, |_| true).report(" A public key still verifies and encrypts.");
+    let sentence = hint!(
+        "{key} is suspended: it cannot be used until you run `strongroom key resume {quoted_key}`.",
+        key,
+        quoted_key = argument(key)
     );
     let output = selected.add_versions_to_output(confirmation.message(sentence, data));
     confirmation.finish(output)
@@ -273,9 +275,12 @@ fn set_validity(
                     .hint("specify both --from and --until.")
             }
             Error::AttributeReadOnly => failure!("Nothing was changed: a newer version has replaced {key}.")
-                .because("The end date of a replaced version can only be moved earlier."),
+                .because("The end date of a replaced version can only be moved earlier, unless the key has approvers."),
             other => explain_key_change_error(session, found, other, key),
         })?;
+    }
+    if !with_public {
+        OtherHalves::find(session, &selected.keys, |_| true).report(" --with-public includes public keys.");
     }
     let date = |kind| -> Result<String, Failure> {
         Ok(if let Value::Date(Some(date)) = read_attribute(session, found, kind)? {
@@ -329,9 +334,16 @@ fn delete_key(
         .partition(|row| selected.keys.contains(&row.handle));
     let is_public = read_attribute(session, selected.keys[0], CKA_CLASS)? == Value::Ulong(CKO_PUBLIC_KEY);
     let keys = [&selected.keys[..], &public_keys].concat();
+    let halves = OtherHalves::find(session, &selected.keys, |half| !public_keys.contains(&half));
+    let ids = keys
+        .iter()
+        .map(|key| read_text_attribute(session, *key, CKA_UNIQUE_ID))
+        .collect::<Result<Vec<_>, _>>()?;
     let deleted = repeat_if_pending(session, || session.destroy(&*keys));
     let confirmation = Confirmation::wait(&deleted, || session.unconfirmed_members())
         .map_err(|error| explain_key_change_error(session, selected.keys[0], error, key))?;
+    queue_notice(format!("Deleted IDs, which `backup restore --only-key` takes: {}.", ids.join(", ")));
+    halves.report("");
     let public = match public_keys.len() {
         0 => String::new(),
         1 => ", and its public key".to_owned(),
@@ -356,18 +368,17 @@ fn delete_key(
 
 /// Returns a note on which version is active after the key's active version was deleted on its own. Returns `None` if
 /// the active version was not deleted.
-fn describe_after_active_deletion(destroyed: &[VersionRow], remaining: &[VersionRow]) -> Option<String> {
+fn describe_after_active_deletion(destroyed: &[VersionRow], remaining: &[VersionRow]) -> Option<Hint> {
     let deleted = destroyed.iter().find(|row| !row.is_retired)?;
     match remaining.iter().find(|row| !row.is_retired) {
         Some(active) if active.version <= deleted.version => None,
         Some(pending) => Some(format!(
             "The pending version is active now, but keeps its label {} and its CKA_ID. Deleting it without \
              --only deletes all versions.",
-            printable(pending.name())
-        )),
-        None => Some(format!(
-            "The key has no active version now. `strongroom key rotate {}` creates one.",
-            argument(remaining.last()?.name())
+            printable(pending.name())).into()),
+        None => Some(hint!(
+            "The key has no active version now. `strongroom key rotate {name}` creates one.",
+            name = argument(remaining.last()?.name())
         )),
     }
 }

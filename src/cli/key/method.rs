@@ -2,6 +2,7 @@
 
 use crate::output::{Failure, failure};
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_crypto::Hash;
 use strongroom_model::mechanism::{Mechanism, Params};
 use strongroom_operations::key::names::argument;
@@ -60,10 +61,10 @@ pub(crate) fn build_not_allowed_error(error: Error, key: &str, other: &str, oper
             "{key} may not {operation}: its {operation} attribute is false, it also allows data operations such \
              as encrypt, or it is not currently usable. ({code})"
         )
-        .hint(format!(
-            "`strongroom key info {}` shows its usages, which were set at creation. Create a dedicated wrapping \
+        .hint(hint!(
+            "`strongroom key info {key}` shows its usages, which were set at creation. Create a dedicated wrapping \
              key with `--attributes wrap=true unwrap=true`.",
- argument(key)
+            key = argument(key)
         )),
         Error::KeyUnextractable => {
             failure!("{other} cannot be exported: its extractable attribute is false. ({code})")

@@ -17,12 +17,16 @@ use std::ffi::OsString;
 use std::process::Command;
 use std::time::Duration;
 use strongroom_base::error::printable;
+use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_base::warning::print_stderr;
+use strongroom_client::admin::Session;
 use strongroom_model::Id;
 use strongroom_model::approval::acts;
+use strongroom_model::object::attribute::{CKA_STRONGROOM_AUDIT_USE, Value};
 use strongroom_model::token::Handle;
 use strongroom_operations::key::find::find_private_or_secret;
+use strongroom_operations::key::state::AttributeReader;
 use strongroom_operations::parameters::{Bytes, hex};
 use strongroom_protocol::admin::requests::approvals::{CancelRequest, RequestView};
 use strongroom_protocol::admin::requests::openings::{
@@ -101,6 +105,7 @@ impl Run for Open {
             let key = find_key(context, &self.key)?;
             let mut opening = self.request(context, key)?;
             self.approve(context, key, &mut opening)?;
+            self.note_if_unaudited(&*context.session()?, key);
             return Ok(opening.describe(&self.key));
         };
         if context.options.identity.approver_key.is_empty() || context.interactive {
@@ -137,6 +142,15 @@ struct RequestedOpening {
 }
 
 impl Open {
+    fn note_if_unaudited(&self, session: &Session, key: Handle) {
+        let is_audited =
+            || AttributeReader { session, key }.value(CKA_STRONGROOM_AUDIT_USE) == Some(Value::Bool(true));
+        if self.uses.is_none() && self.digest.is_none() && !is_audited() {
+            queue_notice("The audit log will have only the number of uses. With --uses, or if the key has the attribute \
+                strongroom-audit-use, it records each.".into());
+        }
+    }
+
     /// Makes the request. Warns about the hosts that do not record it, and fails if none does.
     fn request(&self, context: &mut Context, key: Handle) -> Result<RequestedOpening, Failure> {
         // Hosts do not share a count.
@@ -262,11 +276,13 @@ impl RequestedOpening {
         let hosts: Vec<_> =
             hosts.filter(|host| !rejected_hosts.contains(&host.id)).map(|host| &host.name).collect();
         let text = match is_open {
-            true => format!("{key} is open. `strongroom key close {key}` closes it early."),
-            false => format!(
-                "Request {id} to open {key} waits for {}.\nEach of them runs: `strongroom quorum approve {id} \
+            true => hint!("{key} is open. `strongroom key close {key}` closes it early.", key),
+            false => hint!(
+                "Request {id} to open {key} waits for {missing}.\nEach of them runs: `strongroom quorum approve {id} \
                  --approver-key FILE`\nThe last approval opens the key.",
-                printable(&missing.join(", and for "))
+                id,
+                key,
+                missing = printable(&missing.join(", and for "))
             ),
         };
         Output::message(

@@ -2,6 +2,7 @@
 
 use crate::output::{Failure, failure};
 use strongroom_base::error::Error;
+use strongroom_base::hint::hint;
 use strongroom_client::admin::Session;
 use strongroom_model::object::attribute::{CKA_STRONGROOM_APPROVERS, CKA_STRONGROOM_OWNER};
 use strongroom_model::token::Handle;
@@ -30,14 +31,17 @@ pub(crate) fn explain_key_change_error(session: &Session, found: Handle, error: 
     match error {
         // An approved change can be refused too, for example by a stale host.
         Error::ActionProhibited if is_own() && is_closed() => {
-            failure!("The change to the closed key {key} was refused; nothing was changed.").hint(format!(
-                "if no reason is given, the key's attributes forbid it: run `strongroom key info {}`.",
-                argument(key)
+            failure!("The change to the closed key {key} was refused; nothing was changed.").hint(hint!(
+                "if no reason is given, the key's attributes forbid it: run `strongroom key info {key}`.",
+                key = argument(key)
             ))
         }
         Error::ActionProhibited if is_own() => {
             failure!("The attributes of {key} forbid this change, even for its owner; nothing was changed.")
-                .hint(format!("run `strongroom key info {}` to see what the key allows.", argument(key)))
+                .hint(hint!(
+                    "run `strongroom key info {key}` to see what the key allows.",
+                    key = argument(key)
+                ))
         }
         other => build_key_change_error(other, key),
     }

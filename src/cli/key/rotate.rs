@@ -2,15 +2,22 @@
 //! JSON, `key` is the new version and `old` the previous one.
 
 use super::refusal::build_key_change_error;
+use crate::certificate::expiry_date;
 use crate::output::{CommandResult, Failure, Output, failure};
 use crate::prompt;
 use serde_json::json;
+use std::time::SystemTime;
 use strongroom_base::error::Error;
 use strongroom_base::format::hex;
+use strongroom_base::hint::{Hint, hint};
+use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
+use strongroom_model::object::certificate::CertificateStatus;
 use strongroom_model::object::version::strip_version_suffix;
 use strongroom_model::rotation::{NewVersionState, RotationMode, RotationOutcome, RotationReport};
 use strongroom_model::token::Handle;
+use strongroom_model::x509::may_be_ca;
+use strongroom_operations::certificate::lookup::find_certificate_of_key;
 use strongroom_operations::key::approvers::read_approvers;
 use strongroom_operations::key::find::find_private_or_secret;
 use strongroom_operations::key::names::argument;
@@ -43,7 +50,31 @@ impl Rotate {
             // version stays active for now.
             _ => RotationMode::Routine { is_public_key_in_use: (!prompt::is_interactive()).then_some(true) },
         };
-        self.request_rotation(session, find_private_or_secret(session, &self.key)?, mode)
+        let key = find_private_or_secret(session, &self.key)?;
+        self.warn_if_ca(session, key);
+        self.request_rotation(session, key, mode)
+    }
+
+    /// Warns at every step, because importing a certificate can finish the rotation too.
+    fn warn_if_ca(&self, session: &Session, key: Handle) {
+        let Ok(Some(der)) = find_certificate_of_key(session, key) else { return };
+        if !may_be_ca(&der) || CertificateStatus::of(&der, SystemTime::now()) != CertificateStatus::Valid {
+            return;
+        }
+        let remedy = match read_approvers(session, key) {
+            _ if self.retire_now => ".",
+            Ok(Some(_)) => {
+                " after the next day, unless its approvers extend that: `strongroom approval request key \
+                set-validity KEY.vN --until DATE`."
+            }
+            _ => " after the next day. To keep it signing, create a separate key for the new CA instead.",
+        };
+        queue_notice(format!(
+            "Warning: {} has a CA certificate that is valid until {}. Once retired, this version signs no revocation \
+             list{remedy}",
+            self.key,
+            expiry_date(&der)
+        ));
     }
 
     fn request_rotation(&self, session: &Session, handle: Handle, mode: RotationMode) -> CommandResult {
@@ -69,28 +100,30 @@ impl Rotate {
             }
             RotationOutcome::KeyIsKmsCredential { store } => (
                 format!("AWS KMS uses this key to sign its requests to the key store {store}"),
-                format!("create new credentials with `strongroom kms rotate-credentials {store}`."),
+                hint!("create new credentials with `strongroom kms rotate-credentials {store}`.", store),
             ),
             RotationOutcome::KeyIsRetired => (
                 format!("{key} is a retired version"),
-                format!(
+                hint!(
                     "rotate the active version, or the newest one if none is active: `strongroom key versions \
-                     {key_argument}`."
+                     {key_argument}`.",
+                    key_argument
                 ),
             ),
             RotationOutcome::KeyIsPending { active } => (
                 format!("{key} is the pending version of {active}"),
-                format!("`strongroom key rotate {} --finish` activates it.", argument(&active)),
+                hint!("`strongroom key rotate {active} --finish` activates it.", active = argument(&active)),
             ),
             RotationOutcome::NoPendingVersion => (
                 format!("{key} has no pending version"),
-                format!("create a new version with `strongroom key rotate {key_argument}`."),
+                hint!("create a new version with `strongroom key rotate {key_argument}`.", key_argument),
             ),
             RotationOutcome::HasPendingVersion { pending } => (
                 format!("{key} has a pending version already, {pending}"),
-                format!(
+                hint!(
                     "`strongroom key rotate {key_argument} --finish` activates it. A script that rotates in one step \
-                     uses --retire-now."
+                     uses --retire-now.",
+                    key_argument
                 ),
             ),
         };
@@ -136,43 +169,50 @@ fn format_rotation_report(report: &RotationReport, is_closed: impl Fn() -> bool)
         output = output.append_line(describe_key_ids(report, replaces_active_version));
     }
     if report.is_suspended {
-        output = output.append_line(format!(
-            "The new version is suspended, like the old one. To resume it, run `strongroom key resume {}`.",
-            argument(&new.display_name)
+        output = output.append_line(hint!(
+            "The new version is suspended, like the old one. To resume it, run `strongroom key resume {display_name}`.",
+            display_name = argument(&new.display_name)
         ));
     }
     if report.replaces_expired_version {
         output = output.append_line("The old version has expired; the new one has no end date.");
     }
     if report.was_trusted {
-        output = output.append_line(format!(
+        output = output.append_line(hint!(
             "It is not trusted yet: it cannot wrap keys that require a trusted wrapping key until an officer runs \
-             `strongroom key set-attribute {} --name trusted --value true`.",
-            new.unique_id
+             `strongroom key set-attribute {unique_id} --name trusted --value true`.",
+            unique_id = new.unique_id
         ));
     }
     output
 }
 
 /// Says whether the new version is pending or active, and what the user has to do next.
-fn describe_new_version(report: &RotationReport, is_closed: impl Fn() -> bool) -> String {
+fn describe_new_version(report: &RotationReport, is_closed: impl Fn() -> bool) -> Hint {
     let (label, old, version) = (&report.new.display_name, &report.old.display_name, report.version);
-    let finish = format!("`strongroom key rotate {} --finish`", argument(old));
+    let finish = hint!("`strongroom key rotate {old} --finish`", old = argument(old));
     let pending = format!("Version {version}, {label}, is pending: programs still use {old}.");
     match report.state {
-        NewVersionState::Pending { .. } if report.is_key_pair && is_closed() => format!(
-            "{pending}\nIts activation needs approval too: `strongroom approval request key rotate {} --finish`.",
-            argument(old)
+        NewVersionState::Pending { .. } if report.is_key_pair && is_closed() => hint!(
+            "{pending}\nIts activation needs approval too: `strongroom approval request key rotate {old} --finish`.",
+            pending,
+            old = argument(old)
         ),
-        NewVersionState::Pending { has_certificate: true } => format!(
-            "{pending}\nThe token has a certificate for it, which another user imported, or which was not valid \
-             at import: `strongroom certificate list`. If that is the right one, {finish} activates both."
-        ),
+        NewVersionState::Pending { has_certificate: true } => {
+            hint!(
+                "{pending}\nThe token has a certificate for it, which another user imported, or which was not valid \
+             at import: `strongroom certificate list`. If that is the right one, ",
+                pending
+            ) + finish
+                + " activates both."
+        }
         NewVersionState::Pending { .. } if report.is_key_pair => {
-            format!("{pending}\nTo activate it, import a certificate for it, or run {finish}.")
+            hint!("{pending}\nTo activate it, import a certificate for it, or run ", pending) + finish + "."
         }
         NewVersionState::Pending { .. } => {
-            format!("{pending}\nWhen no program needs the data that {old} encrypted, {finish} activates it.")
+            hint!("{pending}\nWhen no program needs the data that {old} encrypted, ", pending, old)
+                + finish
+                + " activates it."
         }
         NewVersionState::Active { grace_period_end, .. } => {
             let old_use = match grace_period_end {
@@ -184,6 +224,7 @@ fn describe_new_version(report: &RotationReport, is_closed: impl Fn() -> bool) -
             format!(
                 "{label} is version {version} now. The previous version, {old}, is retired and {old_use}."
             )
+            .into()
         }
     }
 }

@@ -14,6 +14,8 @@ use serde_json::json;
 use std::path::PathBuf;
 use std::sync::Arc;
 use strongroom_base::format::hex;
+use strongroom_base::hint::hint;
+use strongroom_base::notices::note_skipped;
 use strongroom_crypto::Secret;
 use strongroom_crypto::pkcs8::{self, PublicKey};
 use strongroom_keyfile::read::{self, KeyFileContent, KeyFileItem};
@@ -93,10 +95,12 @@ impl Run for TransportCommand {
         let (_, id) = generate_pair(context, "rsa-pkcs-key-pair-gen", public, private)?;
         let last = attributes::format_value(&Value::Date(Some(last)));
         Ok(Output::message(
-            format!(
+            hint!(
                 "Created {label}; it is valid through {last} (UTC).\nNext: run `strongroom key transport export \
-                 {}`, and have the sender wrap the key with it.",
-                argument(label)
+                 {quoted_label}`, and have the sender wrap the key with it.",
+                label,
+                last,
+                quoted_label = argument(label)
             ),
             json!({ "label": label, "id": id, "end_date": last }),
         ))
@@ -136,7 +140,15 @@ impl WrapFor {
         let found = read::keys(&self.key, &mut self.password.password_source())?;
         let mut private = found.into_iter().filter_map(|item| match item.kind {
             KeyFileContent::Private(key) => Some(key),
-            _ => None,
+            other => {
+                let what = if matches!(other, KeyFileContent::Certificate(_)) {
+                    "a certificate"
+                } else {
+                    "another kind of key"
+                };
+                note_skipped(self.key.display(), what);
+                None
+            }
         });
         match (private.next(), private.next()) {
             (Some(key), None) => Ok(pkcs8::encode(&key)?),

@@ -1,16 +1,20 @@
 //! Selects the key versions to which a command applies, and lists them in its output.
 //!
 //! A command that names the active version applies to all versions. With `--only`, or if it names another version, it
-//! applies to that version alone.
+//! applies to that version alone. Whatever a command leaves of the key, it names.
 
 use crate::output::{Failure, Output};
-use cryptoki_sys::CKA_LABEL;
-use serde_json::Value;
-use strongroom_base::error::Error;
+use cryptoki_sys::{CKA_CLASS, CKA_LABEL, CKA_UNIQUE_ID, CKO_PRIVATE_KEY, CKO_PUBLIC_KEY};
+use serde_json::json;
+use strongroom_base::error::{Error, printable, without_error_logging};
+use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
+use strongroom_model::object::Value;
 use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use strongroom_model::token::Handle;
-use strongroom_operations::key::state::read_text_attribute;
+use strongroom_operations::crypto::versions::version_label_or_id;
+use strongroom_operations::key::find::find_paired_key;
+use strongroom_operations::key::state::{read_attribute, read_text_attribute};
 
 #[derive(Clone, Copy, clap::Args)]
 pub(crate) struct VersionScope {
@@ -52,8 +56,10 @@ impl VersionScope {
         let (mut labels, mut unselected) = (vec![label], Vec::new());
         for version in session.versions(key)? {
             if version != key {
-                let label = read_text_attribute(session, version, CKA_LABEL)?;
-                if keys.contains(&version) { &mut labels } else { &mut unselected }.push(label);
+                match keys.contains(&version) {
+                    true => labels.push(read_text_attribute(session, version, CKA_LABEL)?),
+                    false => unselected.push(version_label_or_id(session, version)?),
+                }
             }
         }
         Ok(SelectedVersions { keys, owner, labels, unselected })
@@ -68,19 +74,69 @@ impl SelectedVersions {
 
     /// Adds the labels of the selected versions to the JSON output.
     pub(crate) fn add_labels_to_output(&self, output: Output) -> Output {
-        output.with("versions", self.labels.iter().cloned().map(Value::String).collect())
+        let output = match self.unselected.is_empty() {
+            true => output,
+            false => output.with("unchanged_versions", json!(self.unselected)),
+        };
+        output.with("versions", json!(self.labels))
     }
 
     /// Adds the selected versions to the JSON output, and a line that says whether the command also changed the key's
     /// other versions.
     pub(crate) fn add_versions_to_output(&self, output: Output) -> Output {
-        let output = self.add_labels_to_output(output);
-        match (&self.labels[1..], &self.unselected[..]) {
-            ([], []) => output,
-            ([], unselected) => {
-                output.append_line(format!("These other versions are unchanged: {}.", unselected.join(", ")))
-            }
-            (others, _) => output.append_line(format!("The same applies to {}.", others.join(", "))),
+        let mut output = self.add_labels_to_output(output);
+        if self.labels.len() > 1 {
+            output = output
+                .append_line(format!("The same applies to {}.", printable(&self.labels[1..].join(", "))));
+        }
+        describe_unchanged_versions(&self.unselected).into_iter().fold(output, Output::append_line)
+    }
+}
+
+fn describe_unchanged_versions(names: &[String]) -> Option<String> {
+    (!names.is_empty())
+        .then(|| format!("These other versions are unchanged: {}.", printable(&names.join(", "))))
+}
+
+/// Names the other versions, after a change that reaches only one.
+pub(super) fn name_other_versions(session: &Session, key: Handle) {
+    let others = session.versions(key).unwrap_or_default().into_iter().filter(|version| *version != key);
+    let names: Vec<_> = others.filter_map(|version| version_label_or_id(session, version).ok()).collect();
+    describe_unchanged_versions(&names).into_iter().for_each(queue_notice);
+}
+
+/// The other halves of the key pairs that a command changes. Failing to find them fails no command.
+pub(super) struct OtherHalves(Vec<String>);
+
+impl OtherHalves {
+    /// Finds the halves of `keys` that `is_left` accepts.
+    pub(super) fn find(session: &Session, keys: &[Handle], is_left: impl Fn(Handle) -> bool) -> OtherHalves {
+        let describe = |key: Handle| -> Result<Vec<String>, Failure> {
+            let (class, halves) = match read_attribute(session, key, CKA_CLASS)? {
+                Value::Ulong(CKO_PRIVATE_KEY) => ("public", session.public_keys_of(key)?),
+                Value::Ulong(CKO_PUBLIC_KEY) => {
+                    ("private", Vec::from_iter(find_paired_key(session, key, CKO_PRIVATE_KEY)?))
+                }
+                _ => return Ok(Vec::new()),
+            };
+            let name = |half| {
+                let label = printable(&read_text_attribute(session, half, CKA_LABEL)?);
+                Ok(format!(
+                    "the {class} key {label} ({})",
+                    read_text_attribute(session, half, CKA_UNIQUE_ID)?
+                ))
+            };
+            halves.into_iter().filter(|half| is_left(*half)).map(name).collect()
+        };
+        OtherHalves(without_error_logging(|| {
+            keys.iter().flat_map(|key| describe(*key).unwrap_or_default()).collect()
+        }))
+    }
+
+    /// `remark` is empty, or further sentences with a space before them.
+    pub(super) fn report(self, remark: &str) {
+        if !self.0.is_empty() {
+            queue_notice(format!("Unchanged: {}.{remark}", self.0.join(", ")));
         }
     }
 }

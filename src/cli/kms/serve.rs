@@ -7,6 +7,7 @@ use crate::{ignored, metrics_options};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use strongroom_base::hint::hint;
 use strongroom_crypto::Secret;
 use strongroom_daemon::kms::{ProxySetup, unit};
 use strongroom_daemon::systemd::mark_as_config_error;
@@ -121,9 +122,9 @@ fn resolve_proxy_users(
             }
             (None, None) => {
                 let name = &user.name;
-                return Err(failure!("No password is configured for {name}.").hint(format!(
-                    "give the service the systemd credential {}, or set password_file in [[kms.user]].",
-                    unit::credential_name(name)
+                return Err(failure!("No password is configured for {name}.").hint(hint!(
+                    "give the service the systemd credential {name}, or set password_file in [[kms.user]].",
+                    name = unit::credential_name(name)
                 )));
             }
         };
@@ -151,7 +152,7 @@ impl LoginPasswordSource for ProxyPassword {
                 if mode & 0o077 != 0 {
                     let display_path = path.display();
                     return Err(failure!("Others can read the password in {display_path}.")
-                        .hint(format!("chmod 600 {display_path}")));
+                        .hint(hint!("chmod 600 {display_path}", display_path)));
                 }
                 Ok(crate::identity::password_from_file(path)?)
             }

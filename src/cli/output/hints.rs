@@ -65,7 +65,7 @@ pub(super) fn render_hint(hint: Hint) -> String {
     adapt(hint, IS_SLOT_REMOTE.load(Ordering::Relaxed), &locked(&TOKEN_OPTIONS)).to_string()
 }
 
-/// Renders a cause or a notice. It may be about any slot, so its commands get no options.
+/// Renders a host's cause or notice. It may be about any slot, so its commands get no options.
 pub(super) fn render_cause(cause: impl AsRef<str>) -> String {
     adapt(Hint::parse(cause.as_ref()), IS_SLOT_REMOTE.load(Ordering::Relaxed), &[]).to_string()
 }
@@ -73,6 +73,9 @@ pub(super) fn render_cause(cause: impl AsRef<str>) -> String {
 /// Gives commands their current names, marks those that must be typed on a host, and gives `options` to the others.
 fn adapt(mut hint: Hint, is_remote: bool, options: &[(&str, String)]) -> Hint {
     for part in &mut hint.0 {
+        if super::is_within_typed_word(&Hint(vec![part.clone()]).to_string()) {
+            continue;
+        }
         let HintPart::Command { arguments, form, is_on_host } = part else { continue };
         let is_short = *form == CommandForm::Short;
         // A single word may be an option of the configuration.
@@ -84,8 +87,9 @@ fn adapt(mut hint: Hint, is_remote: bool, options: &[(&str, String)]) -> Hint {
         if is_short || *is_on_host || OTHER_TOKEN_COMMANDS.iter().any(|other| arguments.starts_with(other)) {
             continue;
         }
+        let words = shlex::split(arguments).unwrap_or_default();
         for (name, value) in options.iter().rev() {
-            if !arguments.split([' ', '=']).any(|word| word == *name) {
+            if !words.iter().any(|word| word.split('=').next() == Some(name)) {
                 *arguments = format!("{name} {value} {arguments}");
             }
         }
@@ -93,10 +97,13 @@ fn adapt(mut hint: Hint, is_remote: bool, options: &[(&str, String)]) -> Hint {
     hint
 }
 
-/// Such a line keeps its released name, because that machine may be older.
+/// Such a line keeps its released name, because that machine may be older. Approvers need 0.5.0, so their line keeps it
+/// only for the scripts that look for it.
 fn is_for_another_machine(arguments: &str, form: CommandForm) -> bool {
+    let begins_with = |name| strip_command(arguments, name).is_some();
     form != CommandForm::Short
-        && ["enroll", "quorum approve"].iter().any(|name| strip_command(arguments, name).is_some())
+        && (begins_with("enroll")
+            || begins_with("quorum approve") && !super::standard_words::is_read_by_person())
 }
 
 fn needs_token_file(arguments: &str) -> bool {

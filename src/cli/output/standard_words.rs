@@ -1,6 +1,6 @@
 //! Shows the states in a table in standard words, if a person reads it. JSON and piped output keep the released ones.
 //!
-//! This works on the finished table, because hosts of every release send some tables as text.
+//! Cells are translated before they are laid out. Only the tables that hosts of every release send as text are parsed.
 
 use std::io::IsTerminal;
 use std::sync::Mutex;
@@ -43,22 +43,38 @@ const VOCABULARIES: &[Vocabulary] = &[
     },
     Vocabulary { commands: &["cluster status"], column: "ETCD ROLE", words: &[("not known", "unknown")] },
     Vocabulary { commands: &["cluster status"], column: "ETCD STATE", words: &[("not known", "unknown")] },
+    Vocabulary { commands: &["approver list"], column: "IN QUORUM", words: &[("IN QUORUM", "IN POLICY")] },
     Vocabulary { commands: &["doctor"], column: "STATE", words: &[("look", "warning"), ("wrong", "error")] },
 ];
 
-static IN_USE: Mutex<Vec<&Vocabulary>> = Mutex::new(Vec::new());
+/// The commands whose tables a host sends as text.
+const TEXT_TABLE_COMMANDS: [&str; 3] = ["approver list", "cluster status", "serve status"];
+
+/// The vocabularies of the running command, or `None` if no person reads its output.
+static IN_USE: Mutex<Option<Vec<&Vocabulary>>> = Mutex::new(None);
 
 pub(crate) fn begin_command(command: &str) {
     let is_meant = |name: &&str| crate::command_tree::strip_command(command, name).is_some();
-    let applies =
-        |words: &&Vocabulary| words.commands.iter().any(is_meant) && std::io::stdout().is_terminal();
-    *locked(&IN_USE) = VOCABULARIES.iter().filter(applies).collect();
+    let applies = |words: &&Vocabulary| words.commands.iter().any(is_meant);
+    *locked(&IN_USE) = std::io::stdout().is_terminal().then(|| VOCABULARIES.iter().filter(applies).collect());
 }
 
-pub(crate) fn translate(output: Vec<u8>) -> Vec<u8> {
+pub(super) fn is_read_by_person() -> bool {
+    locked(&IN_USE).is_some()
+}
+
+pub(super) fn translate_cell(field: &str, cell: String) -> String {
+    match locked(&IN_USE).iter().flatten().find(|words| words.column.eq_ignore_ascii_case(field)) {
+        Some(words) => words.standard_word(&cell).to_owned(),
+        None => cell,
+    }
+}
+
+pub(super) fn translate_host_table(output: Vec<u8>) -> Vec<u8> {
+    let is_text = |words: &&&Vocabulary| words.commands.iter().all(|name| TEXT_TABLE_COMMANDS.contains(name));
     let apply =
         |output: Vec<u8>, words: &&Vocabulary| words.apply(&String::from_utf8_lossy(&output)).into_bytes();
-    locked(&IN_USE).iter().fold(output, apply)
+    locked(&IN_USE).iter().flatten().filter(is_text).fold(output, apply)
 }
 
 impl Vocabulary {

@@ -10,6 +10,7 @@ use std::fs::{self, Permissions};
 use std::io::Result;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
+use strongroom_base::hint::hint;
 use strongroom_base::real_path::real_path;
 use strongroom_daemon::setup::lookup_group_id;
 use strongroom_model::backup::BACKUP_EXTENSION;
@@ -52,7 +53,7 @@ pub(crate) fn share_token_with_group(context: &mut Context, group: &str) -> Comm
     let seal = context.slot()?.seal.file().map(Path::to_owned);
     let gid = lookup_group_id(group).ok_or_else(|| {
         failure!("There is no group {group} on this host.")
-            .hint(format!("create the group with `groupadd {group}`."))
+            .hint(hint!("create the group with `groupadd {group}`.", group))
     })?;
     let file = real_path(token.path()).map_err(|e| failure!("{}: {e}.", token.path().display()))?;
     let directory = file.parent().unwrap_or(Path::new("/"));

@@ -4,6 +4,7 @@ use crate::context::{Context, build_unusable_token_error};
 use crate::output::{CommandResult, Output};
 use crate::{backup, wording};
 use serde::Serialize;
+use strongroom_base::hint::hint;
 use strongroom_model::config::Defaults;
 use strongroom_model::token::Role;
 
@@ -72,9 +73,9 @@ pub(crate) fn show_local_status(context: &mut Context) -> CommandResult {
         backups,
     };
     if !initialized {
-        let sentence = format!(
-            "There is no token yet at {}.\nNext: `strongroom init` creates it, with an officer and a user.",
-            slot.path.display()
+        let sentence = hint!(
+            "There is no token yet at {path}.\nNext: `strongroom init` creates it, with an officer and a user.",
+            path = slot.path.display()
         );
         return Ok(Output::message(sentence, description));
     }

@@ -9,6 +9,7 @@ use crate::output::{CommandResult, Failure, Output, failure};
 use serde_json::json;
 use std::io;
 use std::path::{Path, PathBuf};
+use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_base::path::parent_directory;
 use windows_sys::Win32::Foundation::{GENERIC_ALL, GENERIC_READ, GENERIC_WRITE};
@@ -60,7 +61,10 @@ impl Run for Grant {
         if let Ok(access) = EffectiveAccess::read(directory) {
             if self.revoke && access.readers.iter().any(|reader| reader.sid == account.sid) {
                 return Err(failure!("{} inherits its access to {}.", account.name, directory.display())
-                    .hint(format!("stop the inheritance: {}", access.repair_command())));
+                    .hint(hint!(
+                        "stop the inheritance: {repair_command}",
+                        repair_command = access.repair_command()
+                    )));
             }
             if let Some(exposure) = access.exposure() {
                 queue_notice(format!("Warning: {exposure}. `strongroom doctor` says how to restrict it."));

@@ -10,6 +10,7 @@ use crate::output::{CommandResult, Failure, Output, failure, usage};
 use serde_json::json;
 use std::io::{ErrorKind, Write};
 use strongroom_base::error::without_error_logging;
+use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_base::path::parent_directory;
 use strongroom_files::output::PendingFile;
@@ -113,8 +114,10 @@ fn verify_password(context: &mut Context, name: &str) -> Result<Zeroizing<String
 fn store_for_account(context: &mut Context, name: &str) -> CommandResult {
     let password = verify_password(context, name)?;
     win32::write_credential(CREDENTIAL_TARGET, name, &password).map_err(os_failure("store the password"))?;
-    let message =
-        format!("This account's programs log in as {name}, until `strongroom windows password --forget`.");
+    let message = hint!(
+        "This account's programs log in as {name}, until `strongroom windows password --forget`.",
+        name
+    );
     Ok(Output::message(message, json!({ "username": name, "credential": CREDENTIAL_TARGET })))
 }
 
@@ -144,10 +147,11 @@ fn store_for_machine(options: &Options, name: &str) -> CommandResult {
     if let Some(exposure) = EffectiveAccess::read(&file).ok().and_then(|access| access.exposure()) {
         queue_notice(format!("Warning: {exposure}. `strongroom doctor` says how to restrict it."));
     }
-    let message = format!(
-        "Services log in as {name}, with the password in {}.\nNext: `strongroom windows grant ACCOUNT` for each service that does \
+    let message = hint!(
+        "Services log in as {name}, with the password in {file}.\nNext: `strongroom windows grant ACCOUNT` for each service that does \
          not run as the system.",
-        file.display()
+        name,
+        file = file.display()
     );
     Ok(Output::message(message, json!({ "username": name, "file": file.display().to_string() })))
 }

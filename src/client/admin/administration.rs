@@ -4,6 +4,7 @@ use super::Connection;
 use super::failover::Interruption;
 use std::time::SystemTime;
 use strongroom_base::codec::Field;
+use strongroom_base::hint::hint;
 use strongroom_base::path::quoted;
 use strongroom_model::Id;
 use strongroom_protocol::admin::calls::CallRequest;
@@ -77,20 +78,27 @@ impl Connection {
         let member =
             address.host().map(|host| format!(" --member {}", quoted(host.as_ref()))).unwrap_or_default();
         let reader = if kind.right == Right::OwnAccount { ", as an officer or auditor," } else { "" };
-        let look_up = format!("`strongroom audit list --request {}{member}`{reader}", ticket.request_id());
+        let look_up = hint!(
+            "`strongroom audit list --request {id}{member}`{reader}",
+            id = ticket.request_id(),
+            member,
+            reader
+        );
         let has_steps = matches!(command, "cluster remove" | "cluster recover" | "cluster invite");
         let repeat = if has_steps { " If it did only some of its steps, run it again." } else { "" };
         let lost = format!("The connection to the service at {address} was lost");
-        match outcome {
+        let failure = match outcome {
             Outcome::NotExecuted => failure!("{lost}. `{command}` was not executed; nothing was changed.")
                 .hint("run the command again."),
             Outcome::Executed | Outcome::Reported(_) => {
                 failure!("{lost}. `{command}` was executed, but its report is gone.")
-                    .hint(format!("{look_up} shows what it did.{repeat}"))
+                    .hint(look_up + " shows what it did." + repeat)
             }
-            Outcome::Unknown => failure!("{lost}, and the outcome of `{command}` is unknown.").hint(format!(
-                "when that host is back, {look_up} lists an entry if the command was executed."
-            )),
-        }
+            Outcome::Unknown => failure!("{lost}, and the outcome of `{command}` is unknown.").hint(
+                hint!("when that host is back, ") + look_up + " lists an entry if the command was executed.",
+            ),
+        };
+        // It stands in for the host's report, and has the command's released name too.
+        Failure { is_from_host: true, ..failure }
     }
 }

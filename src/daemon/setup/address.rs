@@ -3,6 +3,7 @@
 use crate::setup::map_invalid_name_error;
 use std::io::ErrorKind;
 use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs};
+use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_model::config::Address;
 use strongroom_protocol::admin::report::{Failure, failure};
@@ -41,7 +42,7 @@ pub(super) fn check(name: &str, listen: SocketAddr, advertise: Option<&Address>)
     let address = advertise.cloned().or_else(|| default_address(listen, name));
     let address = address.filter(|_| !(is_by_name && is_localhost)).ok_or_else(|| {
         failure!("Other machines cannot reach this host by the name {name}; nothing was changed.")
-            .hint(format!("add {option}, with this host's IP address or DNS name."))
+            .hint(hint!("add {option}, with this host's IP address or DNS name.", option))
     })?;
     let resolved: Vec<_> = address.to_string().to_socket_addrs().into_iter().flatten().collect();
     let is_loopback = resolved.iter().all(|address| address.ip().is_loopback());
@@ -86,5 +87,5 @@ pub(super) fn check_family(
     Err(failure!(
         "Other machines would connect to {published} with {other}, but {listen} accepts only {own}."
     )
-    .hint(format!("{remedy}, or publish an {own} address.")))
+    .hint(hint!("{remedy}, or publish an {own} address.", remedy, own)))
 }

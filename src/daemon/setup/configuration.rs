@@ -8,6 +8,7 @@ use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use strongroom_base::hint::hint;
 use strongroom_base::path::parent_directory;
 use strongroom_files::configuration::{self, Changes, encode_replacement};
 use strongroom_files::output::replace_content;
@@ -99,7 +100,7 @@ impl ConfigFile {
             let option = if Some(file) == template { "--config-template" } else { "--config" };
             failure!("The configuration {} cannot be used; nothing was changed.", file.display())
                 .because(reason)
-                .hint(format!("correct the configuration, or specify another with {option}."))
+                .hint(hint!("correct the configuration, or specify another with {option}.", option))
         };
         let decode = |file: &Path, bytes: &[u8]| {
             let decoded =
@@ -265,7 +266,7 @@ impl ConfigFile {
             };
             failure!("{} cannot be written: {error}.", self.path.display())
                 .because(format!("It needs these lines:\n{}", added.join("\n")))
-                .hint(format!("{next}."))
+                .hint(hint!("{next}.", next))
         })
     }
 

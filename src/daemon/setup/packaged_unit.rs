@@ -10,6 +10,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use strongroom_base::hint::hint;
 use strongroom_base::path::{parent_directory, quoted};
 use strongroom_base::real_path::real_path;
 use strongroom_model::config::{Config, PassphraseSource, SealConfig, SlotConfig};
@@ -88,8 +89,10 @@ impl PackagedUnit {
                 return Err(failure!(
                     "The service runs as {user}, which does not own {directory}; nothing was changed."
                 )
-                .hint(format!(
-                    "run `install -d -m 700 -o {user} {directory}`, or set another `path` in the slot."
+                .hint(hint!(
+                    "run `install -d -m 700 -o {user} {directory}`, or set another `path` in the slot.",
+                    user,
+                    directory
                 )));
             }
             let files = slot.path.with_extension("*");
@@ -99,11 +102,13 @@ impl PackagedUnit {
                 slot.path.display(),
                 account.name
             )
-            .hint(format!(
-                "stop the programs that use the token, run `mv {} {SYSTEM_TOKEN_DIRECTORY}/ && chown -h {user}: {}`, correct \
+            .hint(hint!(
+                "stop the programs that use the token, run `mv {files} {SYSTEM_TOKEN_DIRECTORY}/ && chown -h {user}: {moved}`, correct \
                  `path` if the slot has one, and run this command again. To run the service yourself, use --no-start.",
-                files.display(),
-                moved.display()
+                SYSTEM_TOKEN_DIRECTORY,
+                user,
+                files = files.display(),
+                moved = moved.display()
             )));
         }
         if slot.seal == SealConfig::Passphrase(PassphraseSource::Environment) {

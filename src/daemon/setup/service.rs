@@ -18,6 +18,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use strongroom_base::hint::{Hint, hint};
 use strongroom_base::path::parent_directory;
 use strongroom_base::real_path::real_path;
 use strongroom_base::warning::print_stderr;
@@ -65,22 +66,25 @@ impl Started {
         !matches!(self, Started::No)
     }
 
-    pub fn describe(&self) -> String {
-        let units = "`strongroom serve --print-unit service` and `strongroom serve --print-unit socket`";
+    pub fn describe(&self) -> Hint {
+        let install = "install the systemd units that `strongroom serve --print-unit service` and `strongroom serve \
+                       --print-unit socket` print.";
         match self {
             Started::Unit => {
                 "The service runs as the systemd unit strongroom-serve, and starts at boot.".into()
             }
             Started::Running => "The service is running.".into(),
-            Started::Background { pid, log, .. } => format!(
-                "The service runs in the background as process {pid}, and logs to {}.\nIt does not start at boot. To \
-                 make it permanent, stop it with `kill {pid}`, and install the systemd units that {units} print.",
-                log.display()
-            ),
-            Started::No => format!(
-                "The service was not started. Run or restart `strongroom serve`, or install the systemd units that \
-                 {units} print."
-            ),
+            Started::Background { pid, log, .. } => {
+                hint!(
+                    "The service runs in the background as process {pid}, and logs to {log}.\nIt does not start at boot. To \
+                 make it permanent, stop it with `kill {pid}`, and ",
+                    pid,
+                    log = log.display()
+                ) + install
+            }
+            Started::No => {
+                hint!("The service was not started. Run or restart `strongroom serve`, or ") + install
+            }
         }
     }
 
@@ -256,9 +260,10 @@ impl HostSetup {
             }
             false => "",
         };
-        view.and_then(|view| view.this_host.report?.problem).into_iter().fold(failure, Failure::because).hint(format!(
-            "{reconnect}{log} and `strongroom cluster status` show more. The service keeps trying; run this command \
-             again to wait for it."
+        view.and_then(|view| view.this_host.report?.problem).into_iter().fold(failure, Failure::because).hint(Hint::from(reconnect) + hint!(
+            "{log} and `strongroom cluster status` show more. The service keeps trying; run this command \
+             again to wait for it.",
+            log
         ))
     }
 }

@@ -4,6 +4,7 @@ use super::Result;
 use crate::report::HostReport;
 use std::fmt;
 use strongroom_base::failure::{Failure, failure};
+use strongroom_base::hint::{Hint, hint};
 
 /// The minor versions of etcd 3 that the tests have run. Learners need 3.4.
 const SUPPORTED_MINOR_VERSIONS: std::ops::RangeInclusive<u16> = 4..=5;
@@ -55,8 +56,8 @@ impl EtcdVersion {
         self.major == other.major && matches!(self.minor.checked_sub(other.minor), Some(0 | 1))
     }
 
-    fn install_advice(self) -> String {
-        format!("Install etcd {}.{} on this host.", self.major, self.minor)
+    fn install_advice(self) -> Hint {
+        hint!("Install etcd {major}.{minor} on this host.", major = self.major, minor = self.minor)
     }
 }
 

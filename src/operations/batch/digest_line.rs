@@ -1,6 +1,7 @@
 //! Splits the lines that checksum tools print into their algorithm, digest and name.
 
 use crate::parameters::{self, hash_name};
+use strongroom_base::hint::hint;
 use strongroom_crypto::Hash;
 use strongroom_protocol::admin::report::{Failure, failure};
 
@@ -33,6 +34,13 @@ impl DigestLine<'_> {
     }
 }
 
+/// Returns the name in `DIGEST  NAME` or `DIGEST *NAME` as sha256sum reads it: with any spaces and quotes at its ends.
+pub(super) fn literal_name(line: &str, digest: &str) -> Option<String> {
+    let rest = line.strip_prefix('\\').unwrap_or(line).strip_prefix(digest)?;
+    let name = rest.strip_prefix("  ").or(rest.strip_prefix(" *"))?;
+    Some(if line.starts_with('\\') { unescape(name) } else { name.to_owned() })
+}
+
 /// Fails if a line names another algorithm than `expected`.
 pub fn check_algorithm(algorithm: &str, expected: Hash) -> Result<(), Failure> {
     // The usual names need no search, which would slow a batch down.
@@ -44,9 +52,9 @@ pub fn check_algorithm(algorithm: &str, expected: Hash) -> Result<(), Failure> {
     match parameters::hash(if name == "blake2b" { "blake2b512" } else { &name }) {
         Ok(hash) if hash == expected => Ok(()),
         Ok(hash) => Err(failure!("The line says {algorithm}, but --hash is {}.", hash_name(expected))
-            .hint(format!("use --hash {} for this line.", hash_name(hash)))),
+            .hint(hint!("use --hash {hash} for this line.", hash = hash_name(hash)))),
         Err(_) => Err(failure!("The line says {algorithm}, which is not a supported hash.")
-            .hint(format!("compute the digest with {}.", hash_name(expected)))),
+            .hint(hint!("compute the digest with {expected}.", expected = hash_name(expected)))),
     }
 }
 

@@ -1,11 +1,12 @@
 //! One input of a batch, and its name in the results.
 
-use crate::batch::digest_line::DigestLine;
+use crate::batch::digest_line::{DigestLine, literal_name};
 use crate::crypto::input::InputSource;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
+use strongroom_base::notices::note_skipped;
 use strongroom_base::text::{escape_json, needs_escape, printable};
 use strongroom_crypto::Hash;
 use strongroom_protocol::admin::report::Failure;
@@ -75,6 +76,24 @@ impl Subject {
             digest: Some(digest.to_owned()),
             name: (!name.is_empty()).then(|| unquote(&name)),
         }
+    }
+
+    /// Reads a line that another tool has written. Spaces and quotes at the ends of a name belong to it, unless only the
+    /// name without them is that of a file.
+    pub fn of_checksum_line(line: &str) -> Subject {
+        let mut subject = Subject::of_digest_line(line);
+        let parsed = DigestLine::parse(line);
+        let literal = literal_name(line, parsed.digest).unwrap_or(parsed.name);
+        match subject.name.as_deref() {
+            Some(name) if name == literal => {}
+            _ if Path::new(&literal).exists() => subject.name = Some(literal),
+            Some(name) if Path::new(name).exists() => {
+                note_skipped(name, "the spaces or quotes around this name")
+            }
+            Some(_) => subject.name = Some(literal),
+            None => {}
+        }
+        subject
     }
 
     /// Reads a name as `DIGEST  NAME`, if it has that form, unless only the whole names a file. Returns whether it did.

@@ -4,16 +4,18 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use der::{Decode, Header, Reader as _, SliceReader};
 use std::path::Path;
+use strongroom_base::notices::note_skipped;
 use strongroom_crypto::der::{DerReader, INTEGER, SEQUENCE};
 use strongroom_keyfile::pem;
-use strongroom_model::config;
 use strongroom_model::x509::{CertificateHead, has_unreadable_dates};
+use strongroom_model::{ber, config};
 use strongroom_protocol::admin::report::{Failure, failure};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum DocumentKind {
     Certificate,
     Request,
+    Unsigned,
 }
 
 impl DocumentKind {
@@ -21,14 +23,18 @@ impl DocumentKind {
         match self {
             DocumentKind::Certificate => "certificate",
             DocumentKind::Request => "certificate request (PKCS#10)",
+            DocumentKind::Unsigned => "certificate without a signature",
         }
     }
 
     /// Returns the kind of document that a PEM label denotes. Only the end of the label is compared, because legacy
     /// labels have a prefix, such as `NEW CERTIFICATE REQUEST` (RFC 7468 §5.1, §7).
     fn from_pem_label(label: &str) -> Option<DocumentKind> {
-        let kinds =
-            [("CERTIFICATE", DocumentKind::Certificate), ("CERTIFICATE REQUEST", DocumentKind::Request)];
+        let kinds = [
+            ("CERTIFICATE", DocumentKind::Certificate),
+            ("CERTIFICATE REQUEST", DocumentKind::Request),
+            (super::unsigned::PEM_LABEL, DocumentKind::Unsigned),
+        ];
         kinds.into_iter().find(|(end, _)| label.ends_with(end)).map(|(_, kind)| kind)
     }
 
@@ -43,6 +49,15 @@ impl DocumentKind {
 
 /// Reads a file in PEM, DER or plain base64, and returns the DER of the first document whose kind is in `wanted`.
 pub fn read_document(path: &Path, wanted: &[DocumentKind]) -> Result<(DocumentKind, Vec<u8>), Failure> {
+    Ok(read_documents(path, wanted, 1)?.swap_remove(0))
+}
+
+/// Like [`read_document`], for at least one document and at most `limit`. Names what else the file holds.
+pub fn read_documents(
+    path: &Path,
+    wanted: &[DocumentKind],
+    limit: usize,
+) -> Result<Vec<(DocumentKind, Vec<u8>)>, Failure> {
     let name = path.display();
     let bytes =
         std::fs::read(path).map_err(|error| failure!("{name}: {error}.").hint("specify a readable file."))?;
@@ -52,6 +67,7 @@ pub fn read_document(path: &Path, wanted: &[DocumentKind]) -> Result<(DocumentKi
         let nouns = wanted.iter().map(|kind| kind.display_name()).collect::<Vec<_>>().join(" or ");
         let next = match wanted {
             [DocumentKind::Request] => "create a certificate request with `strongroom certificate request`.",
+            [DocumentKind::Unsigned] => "specify the file that --unsigned has written.",
             _ => "specify a file in PEM or DER format.",
         };
         failure!("{name} contains {found}, not a {nouns}.").hint(next)
@@ -59,7 +75,7 @@ pub fn read_document(path: &Path, wanted: &[DocumentKind]) -> Result<(DocumentKi
     if bytes.trim_ascii().is_empty() {
         return Err(incomplete("is empty"));
     }
-    let documents = match pem::text(&bytes).filter(|_| DocumentKind::detect_from_der(&bytes).is_none()) {
+    let mut documents = match pem::text(&bytes).filter(|_| DocumentKind::detect_from_der(&bytes).is_none()) {
         Some(_) => {
             let blocks = pem::blocks(&bytes).ok_or_else(|| {
                 incomplete("is truncated or damaged: a PEM block has no END line, or is not base64")
@@ -71,6 +87,11 @@ pub fn read_document(path: &Path, wanted: &[DocumentKind]) -> Result<(DocumentKi
             if let Some(other) = blocks.first().filter(|_| documents.is_empty()) {
                 return Err(unexpected(&format!("a PEM block \"{}\"", other.tag())));
             }
+            let is_wanted = |index: &usize| {
+                DocumentKind::from_pem_label(blocks[*index].tag()).is_some_and(|kind| wanted.contains(&kind))
+            };
+            let used: Vec<_> = (0..blocks.len()).filter(is_wanted).take(limit).collect();
+            pem::note_unused_blocks(path, &blocks, |index| used.is_empty() || used.contains(&index));
             documents
         }
         None if b"-----BEGIN ".starts_with(bytes.trim_ascii()) => return Err(incomplete("is truncated")),
@@ -84,13 +105,22 @@ pub fn read_document(path: &Path, wanted: &[DocumentKind]) -> Result<(DocumentKi
     };
     let found =
         documents.first().map_or("something else".into(), |(kind, _)| format!("a {}", kind.display_name()));
-    match documents.into_iter().find(|(kind, _)| wanted.contains(kind)) {
-        Some((_, der)) if is_truncated(&der) => Err(incomplete("is truncated: lines are missing")),
-        Some((_, der)) if has_unreadable_dates(&der) => {
+    documents.retain(|(kind, _)| wanted.contains(kind));
+    documents.truncate(limit);
+    for (kind, der) in &documents {
+        if let Ok((_, rest)) = ber::split_first_element(der)
+            && !rest.trim_ascii().is_empty()
+        {
+            note_skipped(&name, format_args!("{} bytes after the {}", rest.len(), kind.display_name()));
+        }
+    }
+    match documents.first() {
+        Some((_, der)) if is_truncated(der) => Err(incomplete("is truncated: lines are missing")),
+        Some((_, der)) if has_unreadable_dates(der) => {
             Err(build_malformed_error(path, DocumentKind::Certificate)
                 .because("its validity dates cannot be read"))
         }
-        Some(document) => Ok(document),
+        Some(_) => Ok(documents),
         None => Err(unexpected(&found)),
     }
 }

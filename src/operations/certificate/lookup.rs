@@ -378,8 +378,7 @@ fn list_version_keys(session: &Session, key: Handle) -> Result<Vec<SubjectPublic
 /// certificate is missing from the token.
 pub fn chain(session: &Session, leaf: Handle) -> Result<Vec<Vec<u8>>, Failure> {
     let judge = KeyCertificates::new(session, leaf)?;
-    let (all, now) = (StoredCertificate::load_all(session)?, SystemTime::now());
-    let mut last = StoredCertificate::parse(
+    let leaf = StoredCertificate::parse(
         bytes(session, leaf, CKA_VALUE)?,
         String::new(),
         Vec::new(),
@@ -388,11 +387,50 @@ pub fn chain(session: &Session, leaf: Handle) -> Result<Vec<Vec<u8>>, Failure> {
     .ok_or_else(|| {
         Failure::new("The certificate cannot be parsed, so its issuer is unknown.").hint("omit --chain.")
     })?;
+    let (chain, missing) = follow_issuers(session, &judge, &StoredCertificate::load_all(session)?, leaf);
+    if let Some(issuer) = missing {
+        queue_notice(format!(
+            "The certificate chain is incomplete: the token has no certificate for the issuer {}.",
+            format_name(&issuer)
+        ));
+    }
+    Ok(chain)
+}
+
+/// Returns the certificate `ca` of `key`, and those above it that the token or `given` has.
+pub fn chain_of_ca(
+    session: &Session,
+    key: Handle,
+    ca: &Certificate,
+    given: &[Certificate],
+) -> Result<Vec<Certificate>, Failure> {
+    if ca.subject == ca.issuer {
+        return Ok(vec![ca.clone()]);
+    }
+    let judge = KeyCertificates::new(session, key)?;
+    let adopt = |one: &Certificate| {
+        StoredCertificate::parse(one.der.clone(), String::new(), Vec::new(), judge.key.clone())
+    };
+    let Some(first) = adopt(ca) else { return Ok(vec![ca.clone()]) };
+    let mut all = StoredCertificate::load_all(session)?;
+    all.extend(given.iter().filter_map(adopt));
+    let (chain, _) = follow_issuers(session, &judge, &all, first);
+    Ok(chain.iter().filter_map(|der| Certificate::parse(der)).collect())
+}
+
+/// Returns the chain from `last` upwards, and the issuer at which it breaks off.
+fn follow_issuers(
+    session: &Session,
+    judge: &KeyCertificates<'_>,
+    all: &[StoredCertificate],
+    mut last: StoredCertificate,
+) -> (Vec<Vec<u8>>, Option<Name>) {
+    let now = SystemTime::now();
     let mut chain = vec![last.der.clone()];
     loop {
         let mut issuers: Vec<_> = all.iter().filter(|one| one.has_issued(session, &last)).collect();
         if issuers.iter().any(|one| one.der == last.der) {
-            return Ok(chain);
+            return (chain, None);
         }
         // Skip issuers that are already in the chain, because CAs that cross-certify each other would cause an endless
         // loop.
@@ -414,11 +452,7 @@ pub fn chain(session: &Session, leaf: Handle) -> Result<Vec<Vec<u8>>, Failure> {
             (is_valid(one), one.parsed.is_ca(), extends_chain(one), is_root, preference(&one.der, now))
         };
         let Some(issuer) = issuers.into_iter().max_by_key(rank) else {
-            queue_notice(format!(
-                "The certificate chain is incomplete: the token has no certificate for the issuer {}.",
-                format_name(&last.issuer)
-            ));
-            return Ok(chain);
+            return (chain, Some(last.issuer));
         };
         chain.push(issuer.der.clone());
         last = issuer.clone();

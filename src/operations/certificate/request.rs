@@ -74,6 +74,16 @@ impl CertificateRequest {
         Some(names)
     }
 
+    /// Names the requested extensions that are not among those `issued`.
+    pub fn list_extensions_missing_from(&self, issued: &[Extension]) -> Vec<String> {
+        let is_issued = |one: &Extension| {
+            issued.iter().any(|other| other.extn_id == one.extn_id && other.extn_value == one.extn_value)
+        };
+        let requested =
+            self.extensions.iter().filter_map(|list| list.decode_as::<Extensions>().ok()).flatten();
+        requested.filter(|one| !is_issued(one)).map(|one| super::unsigned::name_extension(&one)).collect()
+    }
+
     pub fn describe_key(&self) -> String {
         verify::describe_key(&self.public_key.to_der().unwrap_or_default())
     }

@@ -1,5 +1,6 @@
 //! Signs certificates and certificate requests with a key in the token (RFC 5280, RFC 2986).
 
+use super::unsigned::UnsignedCertificate;
 use crate::certificate::{bytes, signer};
 use crate::crypto::default_mechanism::{self, MechanismChoice};
 use crate::crypto::task::KeyUser;
@@ -22,8 +23,11 @@ use strongroom_model::Purpose;
 use strongroom_model::mechanism::ParamShape;
 use strongroom_model::token::Handle;
 use strongroom_protocol::admin::report::{Failure, failure, usage};
-use x509_cert::ext::pkix::SubjectAltName;
-use x509_cert::ext::pkix::name::GeneralName;
+use x509_cert::ext::pkix::crl::dp::DistributionPoint;
+use x509_cert::ext::pkix::name::{DistributionPointName, GeneralName};
+use x509_cert::ext::pkix::{
+    AccessDescription, AuthorityInfoAccessSyntax, CrlDistributionPoints, SubjectAltName,
+};
 use x509_cert::ext::{Extension, ToExtension};
 use x509_cert::name::Name;
 use x509_cert::spki::{AlgorithmIdentifierOwned, SubjectPublicKeyInfoOwned};
@@ -35,7 +39,7 @@ pub struct CertificateSigner {
     pub info: SubjectPublicKeyInfoOwned,
     usage: MechanismChoice,
     /// The X.509 signature algorithm that corresponds to the signing mechanism in the `usage` field.
-    algorithm: AlgorithmIdentifierOwned,
+    pub algorithm: AlgorithmIdentifierOwned,
 }
 
 impl CertificateSigner {
@@ -73,14 +77,10 @@ impl CertificateSigner {
         SignedStructure::encode_der(&what, self.algorithm.clone(), &signature).map_err(map_encoding_error)
     }
 
-    /// Signs a certificate and returns its DER.
-    pub fn sign_certificate(
-        &self,
-        user: &mut dyn KeyUser,
-        content: CertificateFields,
-    ) -> Result<Vec<u8>, Failure> {
-        let statement = content.into_tbs_der(self.algorithm.clone())?;
-        self.sign_der(user, &Any::from_der(&statement).map_err(map_encoding_error)?)
+    /// Completes a certificate, except for its signature.
+    pub fn prepare_certificate(&self, content: CertificateFields) -> Result<UnsignedCertificate, Failure> {
+        Ok(UnsignedCertificate::parse(content.into_tbs_der(self.algorithm.clone())?)
+            .ok_or(Error::GeneralError)?)
     }
 }
 
@@ -106,6 +106,29 @@ pub fn build_alternative_names(hosts: &[String]) -> Result<Option<Extension>, Fa
     if names.is_empty() { Ok(None) } else { build_extension(false, &SubjectAltName(names)).map(Some) }
 }
 
+fn to_uri_name(url: &str) -> Result<GeneralName, Failure> {
+    Ia5String::new(url).map(GeneralName::UniformResourceIdentifier).map_err(map_encoding_error)
+}
+
+/// Builds the extension that says where the issuer publishes its revocation list (RFC 5280 §4.2.1.13).
+pub fn build_crl_addresses(urls: &[String]) -> Result<Option<Extension>, Failure> {
+    let point = |url: &String| {
+        let name = DistributionPointName::FullName(vec![to_uri_name(url)?]);
+        Ok(DistributionPoint { distribution_point: Some(name), reasons: None, crl_issuer: None })
+    };
+    let points = urls.iter().map(point).collect::<Result<_, Failure>>()?;
+    (!urls.is_empty()).then(|| build_extension(false, &CrlDistributionPoints(points))).transpose()
+}
+
+/// Builds the extension that says where the issuer publishes its certificate (RFC 5280 §4.2.2.1).
+pub fn build_issuer_addresses(urls: &[String]) -> Result<Option<Extension>, Failure> {
+    let access = |url: &String| {
+        Ok(AccessDescription { access_method: ID_AD_CA_ISSUERS, access_location: to_uri_name(url)? })
+    };
+    let accesses = urls.iter().map(access).collect::<Result<_, Failure>>()?;
+    (!urls.is_empty()).then(|| build_extension(false, &AuthorityInfoAccessSyntax(accesses))).transpose()
+}
+
 /// Marks the alternative names critical if the subject is empty (RFC 5280 §4.2.1.6).
 pub fn mark_critical_if_subject_empty(names: Extension, subject: &Name) -> Extension {
     Extension { critical: names.critical || subject.is_empty(), ..names }
@@ -128,7 +151,7 @@ struct PssParameters {
     salt_length: u8,
 }
 
-fn build_pss_identifier(hash: Hash) -> Option<AlgorithmIdentifierOwned> {
+pub(super) fn build_pss_identifier(hash: Hash) -> Option<AlgorithmIdentifierOwned> {
     // Reject hashes other than SHA-2, which CAs do not accept: `rsa_signature_oid` returns `None` for them. Then
     // extract the hash's AlgorithmIdentifier from its DigestInfo prefix, `SEQUENCE { identifier, OCTET STRING }`.
     rsa_signature_oid(hash)?;
@@ -140,7 +163,7 @@ fn build_pss_identifier(hash: Hash) -> Option<AlgorithmIdentifierOwned> {
     Some(AlgorithmIdentifierOwned { oid: ID_RSASSA_PSS, parameters })
 }
 
-fn rsa_signature_oid(hash: Hash) -> Option<ObjectIdentifier> {
+pub(super) fn rsa_signature_oid(hash: Hash) -> Option<ObjectIdentifier> {
     Some(match hash {
         Hash::Sha224 => SHA_224_WITH_RSA_ENCRYPTION,
         Hash::Sha256 => SHA_256_WITH_RSA_ENCRYPTION,
@@ -150,7 +173,7 @@ fn rsa_signature_oid(hash: Hash) -> Option<ObjectIdentifier> {
     })
 }
 
-fn ecdsa_signature_oid(hash: Hash) -> Option<ObjectIdentifier> {
+pub(super) fn ecdsa_signature_oid(hash: Hash) -> Option<ObjectIdentifier> {
     Some(match hash {
         Hash::Sha224 => ECDSA_WITH_SHA_224,
         Hash::Sha256 => ECDSA_WITH_SHA_256,

@@ -1,8 +1,10 @@
 //! The input of an operation. It is read in chunks, so a file may be larger than memory.
 
+use super::base64_text::{self, Base64Decoder};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
+use strongroom_base::hint::hint;
 use strongroom_crypto::hash::{Hash, HashContext};
 use strongroom_files::system::{self, FileExt, TEMP_DIR_VARIABLE};
 use strongroom_protocol::admin::report::{Failure, failure};
@@ -132,21 +134,59 @@ impl InputSource {
         if !matches!(self.from, InputData::Pipe(..)) {
             return Ok(());
         }
+        self.from = self.copy_to_temporary_file(<[u8]>::to_vec)?;
+        Ok(())
+    }
+
+    /// Returns whether the input begins like base64. It consumes nothing.
+    pub fn looks_like_base64(&self) -> bool {
+        const HEAD_LENGTH: usize = 256;
+        match &self.from {
+            InputData::Memory(data) | InputData::Pipe(data, _) => {
+                base64_text::may_begin(&data[..data.len().min(HEAD_LENGTH)])
+            }
+            InputData::File(file, start, end) => {
+                let mut head = vec![0; (end - start).min(HEAD_LENGTH as u64) as usize];
+                file.read_exact_at(&mut head, *start).is_ok() && base64_text::may_begin(&head)
+            }
+        }
+    }
+
+    /// Returns the decoded input, or `None` if it is not base64. This input can still be read afterwards.
+    pub fn decode_base64(&mut self) -> Result<Option<InputSource>, Failure> {
+        self.spool_to_temporary_file()?;
+        if let Some(text) = self.read_all(MAX_BUFFERED_INPUT_BYTES)? {
+            return Ok(base64_text::decode(&text).map(InputSource::from));
+        }
+        let mut decoder = Base64Decoder::default();
+        let mut is_valid = true;
+        let from = self.copy_to_temporary_file(|part| {
+            let bytes = decoder.decode(part);
+            is_valid &= bytes.is_some();
+            bytes.unwrap_or_default()
+        })?;
+        Ok((is_valid && decoder.is_complete()).then(|| InputSource { from, name: self.name.clone() }))
+    }
+
+    fn copy_to_temporary_file(
+        &mut self,
+        mut convert: impl FnMut(&[u8]) -> Vec<u8>,
+    ) -> Result<InputData, Failure> {
         let directory = std::env::temp_dir();
         let failed = |error: io::Error| {
             failure!("{}: {error}.", directory.display())
-                .hint(format!("give the data as a file (--data-path), or set {TEMP_DIR_VARIABLE} to a directory with enough free \
-                 space."))
+                .hint(hint!("give the data as a binary file (--data-path), or set {TEMP_DIR_VARIABLE} to a directory with enough free \
+                 space.", TEMP_DIR_VARIABLE))
         };
         let copy = tempfile::tempfile_in(&directory).map_err(failed)?;
         let mut length = 0;
-        self.for_each_chunk(MAX_BUFFERED_INPUT_BYTES, u64::MAX, |part| {
-            copy.write_all_at(part, length).map_err(failed)?;
+        self.for_each_chunk(1 << 20, u64::MAX, |part| {
+            let part = convert(part);
+            copy.write_all_at(&part, length).map_err(failed)?;
             length += part.len() as u64;
             Ok::<_, Failure>(())
         })?;
-        self.from = InputData::File(copy, 0, length);
-        Ok(())
+        Ok(InputData::File(copy, 0, length))
     }
 
     /// Passes the first `until` bytes of the input to `each`, in chunks of `limit` bytes; only the last chunk may be

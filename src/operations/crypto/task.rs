@@ -11,7 +11,9 @@ use crate::parameters::PreparedParams;
 use cryptoki_sys::*;
 use std::rc::Rc;
 use strongroom_base::error::Error;
-use strongroom_base::notices::{queue_notice, take_notices};
+use strongroom_base::hint::hint;
+use strongroom_base::notices::{has_logged, queue_notice, take_reasons};
+use strongroom_base::released_words::Cause;
 use strongroom_client::admin::{OperationInput, PipelinedOperation, Session};
 use strongroom_crypto::Secret;
 use strongroom_model::Purpose;
@@ -58,18 +60,26 @@ pub fn build_start_error(session: &Session, key: u64, error: Error) -> Failure {
         return error.into();
     }
     let values = session.attributes(key, state::STATE_ATTRIBUTES).unwrap_or_default();
-    let next = match state::compute_key_state(&values, state::date_days_from_now(0)) {
-        KeyState::Suspended => {
-            return Failure::from(error).hint(state::format_suspension_advice("KEY"));
+    let (condition, next) = match state::compute_key_state(&values, state::date_days_from_now(0)) {
+        KeyState::Suspended => ("is suspended", state::format_suspension_advice("KEY")),
+        KeyState::NotYetValid | KeyState::Expired => (
+            "is outside its validity period",
+            hint!(
+                "the key's owner can change its validity period: `strongroom key set-validity KEY --from DATE --until DATE`."
+            ),
+        ),
+        KeyState::Replaced => {
+            ("is a retired version", hint!("use the newer version: `strongroom key versions KEY`."))
         }
-        KeyState::NotYetValid | KeyState::Expired => {
-            "the key's owner can change its validity period: `strongroom key set-validity KEY --from DATE --until \
-             DATE`."
+        _ if has_logged(|reason| {
+            reason.split_once(": ").is_some_and(|(_, cause)| Cause::ClosedKey.is_stated_by(cause))
+        }) =>
+        {
+            ("is closed", hint!("have its approvers open it: see `strongroom key open --help`."))
         }
-        KeyState::Replaced => "use the newer version: `strongroom key versions KEY`.",
-        _ => return error.into(),
+        _ => ("may not be used for this operation", error.remedy().into()),
     };
-    Failure::from(error).hint(next)
+    Failure { message: format!("The key {condition}. ({error})"), ..error.into() }.hint(next)
 }
 
 /// The logged-in user, who is asked again if a key has `CKA_ALWAYS_AUTHENTICATE`.
@@ -250,7 +260,7 @@ impl CryptoTask {
             match self.decrypt(emit) {
                 Ok(()) => {
                     // Discard the errors that the library logged for the key versions that failed to decrypt.
-                    take_notices();
+                    take_reasons();
                     queue_notice(format!("The data was decrypted with {name}, another version of this key."));
                     return Ok(Some(name));
                 }
@@ -261,9 +271,9 @@ impl CryptoTask {
         let failure = Failure::from(error);
         Err(match untried.is_empty() {
             true => failure,
-            false => failure.hint(format!(
-                "the data may have been encrypted with one of these key versions, which were not tried: {}.",
-                untried.join(", ")
+            false => failure.hint(hint!(
+                "the data may have been encrypted with one of these key versions, which were not tried: {untried}.",
+                untried = untried.join(", ")
             )),
         })
     }

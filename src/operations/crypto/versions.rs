@@ -34,3 +34,9 @@ pub(crate) fn detects_wrong_key(mechanism: &Mechanism) -> bool {
         ParamShape::Gcm | ParamShape::Ccm | ParamShape::ChaCha20Poly1305 | ParamShape::Oaep
     )
 }
+
+/// Returns whether decryption with this mechanism fails for anything but a ciphertext of the key.
+pub fn is_authenticated(mechanism: &Mechanism) -> bool {
+    // The mechanisms with an optional IV are the forms of AES key wrap.
+    detects_wrong_key(mechanism) || matches!(mechanism.params, ParamShape::OptionalIv(_))
+}

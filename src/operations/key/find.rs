@@ -2,10 +2,11 @@
 
 use super::names;
 use super::namesakes::{NAMESAKE_ATTRIBUTES, are_undisputed, is_own, prefer_own, read_source, select_own};
-use super::state::{AttributeReader, read_bytes_attribute};
+use super::state::{AttributeReader, read_attribute, read_bytes_attribute, read_text_attribute};
 use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
 use strongroom_base::format;
+use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_model::object::{AttributeType, Template, Value, text};
@@ -51,7 +52,7 @@ pub fn for_each_class(terms: &[(AttributeType, Value)], classes: &[u64]) -> Vec<
 /// The objects that a name may mean.
 pub struct NameMatches {
     pub objects: Vec<Handle>,
-    /// Whether the name is a unique ID, or a label that no other user has given to an object of any class.
+    /// Whether the name is a unique ID, or a label that only the objects of one key and one user have.
     pub is_undisputed: bool,
 }
 
@@ -112,6 +113,8 @@ pub fn find_by_name(session: &Session, name: &str, classes: &[u64]) -> Result<Ve
 
 /// Returns the key that verifies, encrypts or wraps for `name`. That is `key`, which has this name, unless it is another
 /// user's and a different private key has the name too. `terms` is a search for the name.
+///
+/// Fails if its owner has given the name to another key's private half, which could not read or have made the data.
 pub fn confirm_by_private_key(
     session: &Session,
     name: &str,
@@ -119,7 +122,6 @@ pub fn confirm_by_private_key(
     key: Handle,
 ) -> Result<Handle, Failure> {
     if session.current_user()?.is_none()
-        || is_own(session, key)?
         || read_bytes_attribute(session, key, CKA_UNIQUE_ID)? == name.as_bytes()
     {
         return Ok(key);
@@ -127,25 +129,51 @@ pub fn confirm_by_private_key(
     let searches =
         [terms, &vec![text(CKA_UNIQUE_ID, name)]].map(|terms| for_each_class(terms, &[CKO_PRIVATE_KEY]));
     let mut private_keys = session.find_each(searches.concat())?.concat();
-    private_keys.extend(find_by_other_name(session, name, &[CKO_PRIVATE_KEY])?);
+    let is_own_key = is_own(session, key)?;
+    if private_keys.is_empty() || !is_own_key {
+        private_keys.extend(find_by_other_name(session, name, &[CKO_PRIVATE_KEY])?);
+    }
     let public_value = |key| AttributeReader { session, key }.bytes(CKA_PUBLIC_KEY_INFO);
     let mut candidates = vec![key];
+    let mut has_private_half = false;
+    let mut other_half = None;
     for private in private_keys {
-        if !candidates.contains(&private)
-            && public_value(private) != public_value(key)
-            && !read_source(session, key)?.belongs_with(&read_source(session, private)?)
-        {
+        if public_value(private) == public_value(key) {
+            has_private_half = true;
+        } else if read_source(session, key)?.belongs_with(&read_source(session, private)?) {
+            other_half = Some(private);
+        } else if !is_own_key && !candidates.contains(&private) {
             candidates.push(private);
         }
     }
     match prefer_own(session, name, candidates)?[..] {
-        [only] if only == key => Ok(key),
+        [only] if only == key => match other_half {
+            Some(private) if !has_private_half => Err(build_split_name_error(session, name, private, key)?),
+            _ => Ok(key),
+        },
         [private] => find_paired_key(session, private, CKO_PUBLIC_KEY)?.ok_or_else(|| {
             failure!("Your key {name} has no public key in the token.")
                 .hint("write it to a file with `strongroom key export`, and import that.")
         }),
         ref keys => Err(build_ambiguous_name_error(session, "keys", name, keys)),
     }
+}
+
+fn build_split_name_error(
+    session: &Session,
+    name: &str,
+    private: Handle,
+    other: Handle,
+) -> Result<Failure, Failure> {
+    let private = read_text_attribute(session, private, CKA_UNIQUE_ID)?;
+    let is_secret = read_attribute(session, other, CKA_CLASS)? == Value::Ulong(CKO_SECRET_KEY);
+    let class = if is_secret { "secret" } else { "public" };
+    let other = read_text_attribute(session, other, CKA_UNIQUE_ID)?;
+    Ok(failure!("{name} names two different keys: the private key {private}, and the {class} key {other}.").hint(hint!(
+        "select one by its ID, or rename the latter: `strongroom key set-attribute {other}{option} --name label --value NEW`.",
+        other,
+        option = if is_secret { "" } else { " --class public" }
+    )))
 }
 
 /// Builds the error for a name that matches several keys, with advice on resolving it. `what` is "keys" or "key pairs".
@@ -170,10 +198,13 @@ pub fn build_ambiguous_name_error(session: &Session, what: &str, name: &str, key
         CKO_PUBLIC_KEY => (" --class public", " --class public", ""),
         _ => ("", "", ""),
     };
-    failure.hint(format!(
+    failure.hint(hint!(
         "select one by its ID; `strongroom key list` shows all keys. To make the name unique, delete one with \
          `strongroom key delete ID{delete}`, or rename it with `strongroom key set-attribute ID{rename} --name \
-         label --value NEW`{public_key_advice}."
+         label --value NEW`{public_key_advice}.",
+        delete,
+        rename,
+        public_key_advice
     ))
 }
 

@@ -4,7 +4,8 @@
 //! publish an object: such a name stays ambiguous.
 
 use super::names::argument;
-use cryptoki_sys::CKA_PRIVATE;
+use cryptoki_sys::{CKA_PRIVATE, CKA_PUBLIC_KEY_INFO};
+use strongroom_base::hint::hint;
 use strongroom_base::notices::queue_notice;
 use strongroom_client::admin::Session;
 use strongroom_model::object::attribute::CKA_STRONGROOM_SHARED_WITH;
@@ -14,14 +15,22 @@ use strongroom_model::token::{AttributeResults, Handle, ObjectPage};
 use strongroom_protocol::admin::report::{Failure, failure};
 
 /// What [`are_undisputed`] needs to know about each object.
-pub(super) const NAMESAKE_ATTRIBUTES: [AttributeType; 4] =
-    [CKA_PRIVATE, CKA_STRONGROOM_SHARED_WITH, ObjectSource::ATTRIBUTES[0], ObjectSource::ATTRIBUTES[1]];
+pub(super) const NAMESAKE_ATTRIBUTES: [AttributeType; 5] = [
+    CKA_PRIVATE,
+    CKA_STRONGROOM_SHARED_WITH,
+    CKA_PUBLIC_KEY_INFO,
+    ObjectSource::ATTRIBUTES[0],
+    ObjectSource::ATTRIBUTES[1],
+];
 
-/// Returns whether the caller has stored all these objects, or without a login, whether one user has.
+/// Returns whether the caller has stored all these objects, or without a login, whether one user has, and they
+/// are all of one key.
 pub(super) fn are_undisputed(session: &Session, namesakes: &ObjectPage) -> Result<bool, Failure> {
     let Some(first) = namesakes.rows.first().map(|row| ObjectSource::from_row(row)) else { return Ok(false) };
     let has_same_source = |row: &AttributeResults| ObjectSource::from_row(row).is_stored_by(first.owner());
-    if namesakes.remaining > 0 || !namesakes.rows.iter().all(has_same_source) {
+    let has_same_key = |row: &AttributeResults| row.get(2) == namesakes.rows[0].get(2);
+    if namesakes.remaining > 0 || !namesakes.rows.iter().all(|row| has_same_source(row) && has_same_key(row))
+    {
         return Ok(false);
     }
     // Only its owner can read with whom a private key is shared, which saves the round trip for the caller's name.
@@ -74,10 +83,10 @@ pub fn require_own(session: &Session, name: &str, key: Handle) -> Result<(), Fai
     let source = read_source(session, key)?;
     let failure = failure!("A key {name} already exists, but it was {source}; no key was created.");
     Err(match session.current_user()?.filter(|user| user.name == *source.owner()) {
-        Some(user) => failure.hint(format!(
-            "if you expected this key, adopt it: `strongroom key transfer {} --to {}`. Otherwise delete it.",
-            argument(name),
-            argument(&user.name)
+        Some(user) => failure.hint(hint!(
+            "if you expected this key, adopt it: `strongroom key transfer {name} --to {user}`. Otherwise delete it.",
+            name = argument(name),
+            user = argument(&user.name)
         )),
         None => failure.hint("choose another label."),
     })

@@ -4,6 +4,7 @@ pub use strongroom_model::key_state::{KeyState, STATE_ATTRIBUTES, compute_key_st
 
 use super::names::argument;
 use strongroom_base::error::Error;
+use strongroom_base::hint::{Hint, hint};
 use strongroom_client::admin::Session;
 use strongroom_model::object::attribute::{AttributeType, Value};
 use strongroom_model::token::Handle;
@@ -20,11 +21,12 @@ pub fn read_text_attribute(session: &Session, key: Handle, kind: AttributeType) 
 
 /// Returns advice on ending a key's suspension. If a restore suspended the key as possibly stolen, the text advises
 /// rotating the key before resuming it.
-pub fn format_suspension_advice(key: &str) -> String {
+pub fn format_suspension_advice(key: &str) -> Hint {
     let key = argument(key);
-    format!(
+    hint!(
         "if a restore suspended the key because it may be stolen, its owner should first replace it: `strongroom \
-         key rotate {key} --retire-now`. `strongroom key resume {key}` ends the suspension."
+         key rotate {key} --retire-now`. `strongroom key resume {key}` ends the suspension.",
+        key
     )
 }
 

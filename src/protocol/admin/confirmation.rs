@@ -4,6 +4,7 @@
 use super::report::{CommandResult, Failure, Output};
 use serde_json::{Value, json};
 use strongroom_base::error::{Error, printable};
+use strongroom_base::hint::Hint;
 
 /// The state of a change that is in effect on the host that made it.
 pub struct Confirmation {
@@ -42,17 +43,15 @@ impl Confirmation {
 
     /// Like [`Output::message`], but names the unconfirmed members at the end of the first line, and in the JSON field
     /// `unconfirmed_members`.
-    pub fn message(&self, mut text: String, data: Value) -> Output {
+    pub fn message(&self, text: impl Into<Hint>, data: Value) -> Output {
+        let mut text = text.into();
         if self.is_unknown {
-            text.insert_str(
-                text.find('\n').unwrap_or(text.len()),
-                " It is not known whether other hosts have confirmed this.",
-            );
+            text.append_to_first_line(" It is not known whether other hosts have confirmed this.");
         }
         let Some(names) = &self.unconfirmed else { return Output::message(text, data) };
         if !names.is_empty() {
             let remark = format!(" Not yet confirmed by: {}.", printable(&names.join(", ")));
-            text.insert_str(text.find('\n').unwrap_or(text.len()), &remark);
+            text.append_to_first_line(&remark);
         }
         Output::message(text, data).with("unconfirmed_members", json!(names))
     }

@@ -5,6 +5,7 @@ use super::line_parser::{parse_enrolment_line, parse_trust_line, split_into_word
 use std::fmt;
 use strongroom_base::failure::Failure;
 use strongroom_base::format::{from_hex, hex};
+use strongroom_base::hint::hint;
 use strongroom_base::pasted::JoinedWords;
 use strongroom_crypto::{Hash, Secret, derive};
 use strongroom_model::config::Address;
@@ -89,11 +90,11 @@ fn explain_missing_line(text: &str, words: &JoinedWords) -> Failure {
     let invite = "to add this host to the cluster, run `strongroom cluster invite NAME` on a member.";
     if parse_enrolment_line(text).is_ok() {
         return Failure::usage("This line enrols a client, and cannot add a host; nothing was changed.")
-            .hint(format!("pass it to `strongroom client join` on the client. Or, {invite}"));
+            .hint(hint!("pass it to `strongroom client join` on the client. Or, ") + invite);
     }
     if parse_trust_line(text).is_ok() {
         return Failure::usage("This line is a list of host keys for a client; nothing was changed.")
-            .hint(format!("pass it to `strongroom client trust` on the client. Or, {invite}"));
+            .hint(hint!("pass it to `strongroom client trust` on the client. Or, ") + invite);
     }
     let problem = match words.joined.contains(PREFIX) {
         true => "This join line has a typo, or it was truncated: its checksum is wrong.",

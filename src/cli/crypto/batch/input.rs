@@ -16,6 +16,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Bytes, IsTerminal};
 use std::path::{Path, PathBuf};
 use strongroom_base::format::{hex, parse_hex};
+use strongroom_base::notices::note_skipped;
 use strongroom_base::warning::print_stderr;
 use strongroom_crypto::Hash;
 use strongroom_files::output::is_same_file;
@@ -95,10 +96,10 @@ pub(super) struct InputReader {
 }
 
 impl Inputs {
-    /// Returns whether this file is the list, or one of the files on the command line.
-    pub(super) fn include(&self, file: &Path) -> bool {
+    /// Returns whether this file is the list.
+    pub(super) fn is_list(&self, file: &Path) -> bool {
         match self {
-            Inputs::Files(paths) => paths.iter().any(|path| is_same_file(path, file)),
+            Inputs::Files(_) => false,
             Inputs::FileList(list, _) | Inputs::Digests(list, _) => {
                 is_same_file(if list == "-" { Path::new("/dev/stdin") } else { list }, file)
             }
@@ -130,14 +131,14 @@ impl InputReader {
     pub(super) fn feed(self, batch: &Batch) {
         let mut failure = None;
         if let Some((file, name)) = &self.list {
-            failure = self.feed_list(batch, file).err().map(|error| build_input_read_error(name, &error));
+            failure =
+                self.feed_list(batch, file, name).err().map(|error| build_input_read_error(name, &error));
         } else if let Inputs::Files(paths) = &self.inputs {
             for path in paths {
                 let mut subject = Subject::of_file(path.to_string_lossy());
                 let job = match path.to_str() {
                     Some(_) => self.prepare_job(batch, &mut subject, None),
-                    None => Err(Failure::new("The file's name is not UTF-8.")
-                        .hint("rename it, or sign it by itself.")),
+                    None => Err(build_encoding_error()),
                 };
                 if !batch.queue.push(subject, job, batch.profile.key_type) {
                     break;
@@ -147,21 +148,39 @@ impl InputReader {
         batch.queue.end_input(failure);
     }
 
-    fn feed_list(&self, batch: &Batch, file: &File) -> io::Result<()> {
+    fn feed_list(&self, batch: &Batch, file: &File, name: &str) -> io::Result<()> {
         let mut lines = Lines::new(BufReader::new(file))?;
         // In a list of file names, `#` may begin a name.
         let has_comments = batch.purpose == Purpose::Verify || matches!(self.inputs, Inputs::Digests(..));
+        let mut comments = SkippedLines::default();
+        let mut malformed = SkippedLines::default();
         for number in 1.. {
             let parsed = match lines.read_line()? {
                 None => break,
                 Some(Line::TooLong) => Err(failure!("The line is longer than {MAX_LINE_LENGTH} characters.")),
-                Some(Line::Text(line)) if line.trim().is_empty() => continue,
-                Some(Line::Text(line)) if has_comments && line.trim_start().starts_with('#') => continue,
-                Some(Line::Text(line)) if line.contains('\0') => {
+                Some(Line::Text(line))
+                    if line.trim().is_empty() && (has_comments || !Path::new(&line).exists()) =>
+                {
+                    continue;
+                }
+                Some(Line::Text(line) | Line::Malformed(line))
+                    if has_comments && line.trim_start().starts_with('#') =>
+                {
+                    comments.add(number);
+                    continue;
+                }
+                Some(Line::Malformed(_)) if !matches!(self.inputs, Inputs::Digests(..)) => {
+                    Err(build_encoding_error())
+                }
+                Some(Line::Text(line) | Line::Malformed(line)) if line.contains('\0') => {
                     Err(Failure::new("The line contains a zero byte.")
                         .hint("write one input on each line, without -z or -print0."))
                 }
                 Some(Line::Text(line)) => self.parse_line(batch.purpose, &line),
+                Some(Line::Malformed(line)) => {
+                    malformed.add(number);
+                    self.parse_line(batch.purpose, &line)
+                }
             };
             let (subject, job) = match parsed {
                 Ok((mut subject, signature)) => {
@@ -174,6 +193,8 @@ impl InputReader {
                 break;
             }
         }
+        comments.report(name, "the comment");
+        malformed.report(name, "the invalid characters");
         Ok(())
     }
 
@@ -182,7 +203,7 @@ impl InputReader {
         let has_digests = matches!(self.inputs, Inputs::Digests(..));
         if purpose == Purpose::Sign {
             return Ok((
-                if has_digests { Subject::of_digest_line(line) } else { Subject::of_file(line) },
+                if has_digests { Subject::of_checksum_line(line) } else { Subject::of_file(line) },
                 None,
             ));
         }
@@ -234,6 +255,34 @@ impl InputReader {
         source.spool_to_temporary_file()?;
         let data = source.read_all(MAX_PIPELINED_LENGTH)?.map_or(JobData::Stream(source), JobData::Bytes);
         Ok(Job { data, signature, is_listed_digest: false })
+    }
+}
+
+fn build_encoding_error() -> Failure {
+    Failure::new("The file's name is not UTF-8.").hint("rename it, or sign it by itself.")
+}
+
+/// Counts lines, because a list may be endless.
+#[derive(Default)]
+struct SkippedLines {
+    first: Option<u64>,
+    count: u64,
+}
+
+impl SkippedLines {
+    fn add(&mut self, number: u64) {
+        self.first.get_or_insert(number);
+        self.count += 1;
+    }
+
+    fn report(self, list: &str, what: &str) {
+        match self.first {
+            Some(first) if self.count == 1 => note_skipped(list, format_args!("{what} on line {first}")),
+            Some(first) => {
+                note_skipped(list, format_args!("{what} on each of {} lines, from line {first}", self.count))
+            }
+            None => {}
+        }
     }
 }
 
@@ -312,7 +361,7 @@ impl<R: BufRead> Lines<R> {
         }
     }
 
-    /// Returns the next line, or `None` at the end. Invalid characters become U+FFFD.
+    /// Returns the next line, or `None` at the end.
     pub(super) fn read_line(&mut self) -> io::Result<Option<Line>> {
         let mut units = Vec::new();
         loop {
@@ -330,19 +379,23 @@ impl<R: BufRead> Lines<R> {
         if units.len() > MAX_LINE_LENGTH {
             return Ok(Some(Line::TooLong));
         }
-        let text = match self.encoding {
-            TextEncoding::Utf8 => {
-                String::from_utf8_lossy(&Vec::from_iter(units.iter().map(|unit| *unit as u8))).into_owned()
+        let decoded = match self.encoding {
+            TextEncoding::Utf8 => String::from_utf8(units.iter().map(|unit| *unit as u8).collect())
+                .map_err(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()),
+            TextEncoding::Utf16(_) => {
+                String::from_utf16(&units).map_err(|_| String::from_utf16_lossy(&units))
             }
-            TextEncoding::Utf16(_) => String::from_utf16_lossy(&units),
         };
         // Any line may begin with a byte-order mark, because lists are often concatenated.
-        Ok(Some(Line::Text(text.trim_start_matches('\u{feff}').to_owned())))
+        let unmarked = |text: String| text.trim_start_matches('\u{feff}').to_owned();
+        Ok(Some(decoded.map(unmarked).map_err(unmarked).map_or_else(Line::Malformed, Line::Text)))
     }
 }
 
 pub(super) enum Line {
     Text(String),
+    /// Its invalid characters have become U+FFFD.
+    Malformed(String),
     TooLong,
 }
 

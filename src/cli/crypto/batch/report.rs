@@ -4,15 +4,18 @@ use super::input::{FAILED, Inputs};
 use crate::context::Context;
 use crate::output::{self, CommandResult, Failure, FailureText, Output, failure};
 use crate::progress::Progress;
-use crate::protected_files::open_output;
+use crate::protected_files::{build_lost_input_error, open_output};
 use crate::wording::format_count;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 use std::io::{IsTerminal, Write};
 use std::path::Path;
+use strongroom_base::notices::queue_notice;
 use strongroom_base::text::{escape_json, printable};
-use strongroom_files::output::{FileSensitivity, PendingFile, build_write_error};
+use strongroom_files::output::{
+    FileSensitivity, PendingFile, build_write_error, is_same_file, is_standard_output,
+};
 use strongroom_model::Purpose;
 use strongroom_operations::batch::Batch;
 use strongroom_operations::batch::job::Subject;
@@ -23,7 +26,7 @@ use strongroom_operations::crypto::signature::{self, SignatureFormat};
 const MAX_SUMMARY_LINES: usize = 5;
 
 pub(super) struct BatchReport<'a> {
-    file: Option<(&'a Path, PendingFile)>,
+    file: Option<ResultFile<'a>>,
     as_json: bool,
     /// What an input is: `file` or `digest`.
     noun: &'static str,
@@ -40,10 +43,7 @@ impl<'a> BatchReport<'a> {
         out: Option<&'a Path>,
         inputs: &Inputs,
     ) -> Result<BatchReport<'a>, Failure> {
-        let open = |path| {
-            open_output(context, path, FileSensitivity::Public, inputs.include(path)).map(|file| (path, file))
-        };
-        let file = out.map(open).transpose()?;
+        let file = out.map(|path| ResultFile::open(context, path, inputs)).transpose()?;
         let noun = if matches!(inputs, Inputs::Digests(..)) { "digest" } else { "file" };
         let progress = match inputs {
             Inputs::Files(paths) => {
@@ -82,14 +82,15 @@ impl<'a> BatchReport<'a> {
                 Next::Results(results) => results,
                 Next::End(failure) => return Ok(failure),
             };
+            if let Some(file) = &self.file {
+                results.iter().try_for_each(|(subject, _)| file.check_is_not(subject))?;
+            }
             let text: String = results
                 .into_iter()
                 .map(|(subject, outcome)| self.format_line(batch, &subject, outcome) + "\n")
                 .collect();
             match &mut self.file {
-                Some((path, file)) => {
-                    file.write_all(text.as_bytes()).map_err(|error| build_write_error(path, &error))
-                }
+                Some(file) => file.write(&text),
                 None if shares_terminal => self.progress.suspend(|| output::print_part(text.as_bytes())),
                 None => output::print_part(text.as_bytes()),
             }?;
@@ -153,14 +154,15 @@ impl<'a> BatchReport<'a> {
 
     fn finish(self, purpose: Purpose, written: Result<Option<Failure>, Failure>) -> CommandResult {
         self.progress.finish();
-        self.messages.into_iter().for_each(strongroom_base::notices::queue_notice);
+        self.messages.into_iter().for_each(queue_notice);
         let (stop_cause, inputs) = (written?, format_count(self.count, self.noun));
-        let path = self.file.as_ref().map(|(path, _)| path.display().to_string());
+        let path = self.file.as_ref().map(|file| file.path).filter(|path| !is_standard_output(path));
+        let path = path.map(|path| path.display().to_string());
         // Keep the signatures that were made, but do not replace an existing file with nothing but failures.
-        if let Some((path, file)) = self.file
+        if let Some(file) = self.file
             && self.count > self.failed
         {
-            file.commit().map_err(|error| build_write_error(path, &error))?;
+            file.commit(self.failed == 0 && stop_cause.is_none())?;
         }
         let failure = match stop_cause {
             Some(cause) if self.count == 0 => return Err(cause),
@@ -187,5 +189,53 @@ impl<'a> BatchReport<'a> {
         };
         // On standard output, each JSON line belongs to one input, and those lines have reported the failures.
         Err(if self.as_json && path.is_none() { Failure::reported() } else { failure })
+    }
+}
+
+/// The file of `--out`. A list names its inputs only as it is read, so this may turn out to be one of them.
+struct ResultFile<'a> {
+    path: &'a Path,
+    file: PendingFile,
+    /// The length of what the file held, if anything.
+    former_length: Option<u64>,
+    is_list: bool,
+    /// The results so far, if writing them would destroy the file's contents at once.
+    withheld: String,
+}
+
+impl<'a> ResultFile<'a> {
+    fn open(context: &mut Context, path: &'a Path, inputs: &Inputs) -> Result<ResultFile<'a>, Failure> {
+        let is_list = inputs.is_list(path);
+        let former_length = path.metadata().ok().map(|file| file.len()).filter(|length| *length > 0);
+        let file = open_output(context, path, FileSensitivity::Public, is_list)?;
+        Ok(ResultFile { path, file, former_length, is_list, withheld: String::new() })
+    }
+
+    fn check_is_not(&self, input: &Subject) -> Result<(), Failure> {
+        if let (Some(length), Some(name)) = (self.former_length, input.name.as_ref().map(Path::new))
+            && name.metadata().is_ok_and(|file| file.len() == length)
+            && is_same_file(name, self.path)
+        {
+            return Err(build_lost_input_error(self.path));
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, text: &str) -> Result<(), Failure> {
+        if self.former_length.is_some() && matches!(self.file, PendingFile::InPlace { .. }) {
+            self.withheld += text;
+            return Ok(());
+        }
+        self.file.write_all(text.as_bytes()).map_err(|error| build_write_error(self.path, &error))
+    }
+
+    /// Only a complete result repeats every input of the list, and may replace it.
+    fn commit(mut self, is_complete: bool) -> Result<(), Failure> {
+        if self.is_list && !is_complete {
+            queue_notice(format!("{} is also the list, and was not overwritten.", self.path.display()));
+            return Ok(());
+        }
+        let written = self.file.write_all(self.withheld.as_bytes()).and_then(|()| self.file.commit());
+        written.map_err(|error| build_write_error(self.path, &error))
     }
 }

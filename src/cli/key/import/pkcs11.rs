@@ -12,6 +12,8 @@ use cryptoki_sys::*;
 use module::{Module, ModuleError, SourceSession};
 use std::path::{Path, PathBuf};
 use strongroom_base::format::hex;
+use strongroom_base::hint::hint;
+use strongroom_base::notices::note_skipped;
 use strongroom_client::admin::Session as OwnSession;
 use strongroom_crypto::{Secret, aes, pkcs8};
 use strongroom_keyfile::diagnosis;
@@ -93,8 +95,9 @@ fn log_in<'a>(
         CKR_PIN_INCORRECT | CKR_PIN_LEN_RANGE | CKR_PIN_INVALID => failure!(
             "The PIN of the token {label} is wrong; that token counts this as a failed login."
         )
-        .hint(format!(
-            "try again with that token's user PIN ({SOURCE_PIN_VARIABLE}): too many wrong ones may lock it."
+        .hint(hint!(
+            "try again with that token's user PIN ({SOURCE_PIN_VARIABLE}): too many wrong ones may lock it.",
+            SOURCE_PIN_VARIABLE
         )),
         CKR_PIN_LOCKED => failure!("The PIN of the token {label} is locked.")
             .hint("ask its security officer to set a new PIN with that token's own tools."),
@@ -118,7 +121,28 @@ fn list_source_objects(session: &SourceSession<'_>) -> Result<Vec<(String, Sourc
             originals.push((original.name(), original));
         }
     }
+    note_other_objects(session, &originals);
     Ok(originals)
+}
+
+/// Names the data objects, and the public keys that do not come along with a private key.
+fn note_other_objects(session: &SourceSession<'_>, imported: &[(String, SourceObject)]) {
+    for (class, noun) in [(CKO_PUBLIC_KEY, "public key"), (CKO_DATA, "data object")] {
+        for handle in session.find(class).unwrap_or_default() {
+            let bytes = |kind| session.attribute(handle, kind).ok().flatten().unwrap_or_default();
+            let id = bytes(CKA_ID);
+            let label = String::from_utf8_lossy(&bytes(CKA_LABEL)).into_owned();
+            let is_its_half = |key: &SourceObject| {
+                key.class == CKO_PRIVATE_KEY && key.id == id[..] && (!id.is_empty() || key.label == label)
+            };
+            if class == CKO_DATA || !imported.iter().any(|(_, key)| is_its_half(key)) {
+                note_skipped(
+                    "The source token",
+                    format_args!("the {noun} {}", if label.is_empty() { hex(&id) } else { label }),
+                );
+            }
+        }
+    }
 }
 
 impl SourceObject {
@@ -146,9 +170,12 @@ impl SourceObject {
         };
         let label = quoted(Path::new(&self.label));
         let id = if self.id.is_empty() { String::new() } else { format!(" --id {}", hex(&self.id)) };
-        ImportError::NotExtractable(Failure::new(reason).hint(format!(
+        ImportError::NotExtractable(Failure::new(reason).hint(hint!(
             "this key was imported into the source token, so import its original file: `strongroom key import \
-             {source} --label {label}{id}`."
+             {source} --label {label}{id}`.",
+            source,
+            label,
+            id
         )))
     }
 

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use strongroom_base::codec::{DecodeResult, Field, Fields, Reader, Writer};
 use strongroom_base::error::without_error_logging;
+use strongroom_base::hint::{Hint, hint};
 use strongroom_model::Id;
 use strongroom_model::approval::{Approval, ApproverKey, Fingerprint, Statement};
 
@@ -104,15 +105,16 @@ impl RequestView {
     pub fn describe_as_new(&self) -> Output {
         let (id, Statement { act, .. }) = (self.id(), &self.statement);
         let next = match self.is_approved {
-            true => "It is approved. Run the command itself to carry it out.".to_owned(),
-            false => format!(
-                "It waits for {}.\nEach of them runs: `strongroom quorum approve {id} --approver-key FILE`\nThen run \
+            true => "It is approved. Run the command itself to carry it out.".into(),
+            false => hint!(
+                "It waits for {missing}.\nEach of them runs: `strongroom quorum approve {id} --approver-key FILE`\nThen run \
                  the command itself, with the same arguments.",
-                self.missing.join(", and for ")
+                id,
+                missing = self.missing.join(", and for ")
             ),
         };
-        let text = format!("Request {id} is valid until {}: {act}.\n{next}", self.statement.format_expiry());
-        Output::message(text, self.to_json())
+        let text = format!("Request {id} is valid until {}: {act}.\n", self.statement.format_expiry());
+        Output::message(Hint::from(text) + next, self.to_json())
     }
 }
 

@@ -36,7 +36,7 @@ pub(crate) fn check_list(list: &[u8]) -> Vec<String> {
 
 fn read_lines(list: &[u8]) -> Vec<String> {
     let mut lines = Lines::new(list).unwrap();
-    let text = |line| if let Line::Text(text) = line { Some(text) } else { None };
+    let text = |line| if let Line::Text(text) | Line::Malformed(text) = line { Some(text) } else { None };
     std::iter::from_fn(|| lines.read_line().ok().flatten()).filter_map(text).collect()
 }
 

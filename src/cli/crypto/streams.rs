@@ -1,0 +1,157 @@
+//! Where `strongroom crypto` reads a single input, and where it writes the result.
+
+use super::OperationOptions;
+use crate::context::Context;
+use crate::output::{self, CommandResult, Failure, Output, usage};
+use crate::protected_files::open_output;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value as Json, json};
+use std::io::{self, IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use strongroom_base::warning::print_stderr;
+use strongroom_files::output::{
+    FileSensitivity, PendingFile, build_write_error, is_same_file, is_standard_output,
+};
+use strongroom_files::system::{self, END_OF_INPUT};
+use strongroom_operations::crypto::input::{InputSource, build_input_read_error};
+
+#[derive(clap::Args)]
+pub(crate) struct InputOptions {
+    /// The input file [default: standard input].
+    #[arg(value_name = "FILE", conflicts_with_all = ["data", "data_path"])]
+    pub(super) file: Option<PathBuf>,
+    /// The data as text.
+    #[arg(long, value_name = "TEXT")]
+    pub(super) data: Option<String>,
+    /// A file with the data, as an option instead of FILE.
+    #[arg(long, value_name = "FILE", conflicts_with = "data")]
+    data_path: Option<PathBuf>,
+    /// Decode the value of --data, or each digest of --digests, from base64.
+    #[arg(long, requires = "data")]
+    pub(super) base64: bool,
+}
+
+pub(crate) fn decode_base64_argument(text: &str) -> Result<Vec<u8>, Failure> {
+    STANDARD.decode(text.trim()).map_err(|e| usage!("The input is not valid base64: {e}."))
+}
+
+pub(crate) fn read_input_file(path: &Path) -> Result<Vec<u8>, Failure> {
+    std::fs::read(path).map_err(|error| build_input_read_error(&path.display().to_string(), &error))
+}
+
+impl InputOptions {
+    /// Returns whether the input comes from this file.
+    fn reads(&self, file: &Path) -> bool {
+        let input = self.file.as_deref().or(self.data_path.as_deref()).unwrap_or(Path::new("/dev/stdin"));
+        self.data.is_none() && is_same_file(input, file)
+    }
+
+    pub(crate) fn open(&self) -> Result<InputSource, Failure> {
+        match (&self.data, self.file.as_ref().or(self.data_path.as_ref())) {
+            (Some(text), _) if self.base64 => decode_base64_argument(text).map(InputSource::from),
+            (Some(text), _) => Ok(InputSource::from(text.clone().into_bytes())),
+            (None, Some(path)) => InputSource::open_file(path),
+            (None, None) => {
+                if io::stdin().is_terminal() {
+                    print_stderr(format!(
+                        "Type the data, and end it with {END_OF_INPUT} on a line of its own.\n"
+                    ));
+                }
+                InputSource::new("Standard input".to_owned(), system::standard_input())
+            }
+        }
+    }
+}
+
+/// The maximum number of bytes buffered before output is streamed.
+const MAX_BUFFERED_OUTPUT_BYTES: usize = 12 << 20;
+
+pub(crate) struct OutputSink<'a> {
+    file: Option<(&'a Path, PendingFile)>,
+    /// Output that has not been printed yet. When base64 is streamed, it starts with the bytes that did not fill a
+    /// 3-byte group.
+    buffer: Vec<u8>,
+    /// Whether standard output is base64-encoded.
+    as_text: bool,
+    /// Whether `--json` is set. The result is then buffered completely instead of streamed.
+    as_json: bool,
+    /// Whether a non-empty file is being overwritten.
+    overwrites_file: bool,
+    pub(super) length: u64,
+}
+
+impl<'a> OutputSink<'a> {
+    /// `is_reversible` says whether the input can be made from the result again, so that the result may replace it.
+    pub(crate) fn new(
+        work: &'a OperationOptions,
+        contents: FileSensitivity,
+        is_reversible: bool,
+        context: &mut Context,
+    ) -> Result<OutputSink<'a>, Failure> {
+        let out = work.out.as_deref();
+        let as_json = context.options.json;
+        if out.is_none() && work.data.reads(Path::new("/dev/stdout")) {
+            return Err(Failure::new(
+                "Standard output leads to the input file. After `>`, the shell has emptied that file.",
+            )
+            .hint("write the result to another file."));
+        }
+        let open = |path| {
+            open_output(context, path, contents, is_reversible && work.data.reads(path))
+                .map(|draft| (path, draft))
+        };
+        // Print public results (signatures and ciphertexts) in base64, and secret results (plaintexts) as raw bytes.
+        let as_text = matches!(contents, FileSensitivity::Public);
+        // Do not report overwriting an empty file, such as one created by `mktemp`, because no data is lost.
+        let before = out.and_then(|path| path.metadata().ok());
+        let overwrites_file = before.is_some_and(|before| before.is_file() && before.len() > 0);
+        let file = out.map(open).transpose()?;
+        Ok(OutputSink { file, buffer: Vec::new(), as_text, as_json, overwrites_file, length: 0 })
+    }
+
+    pub(crate) fn write(&mut self, part: &[u8]) -> Result<(), Failure> {
+        self.length += part.len() as u64;
+        if let Some((path, file)) = &mut self.file {
+            return file.write_all(part).map_err(|error| build_write_error(path, &error));
+        }
+        self.buffer.extend_from_slice(part);
+        if self.as_json || self.buffer.len() <= MAX_BUFFERED_OUTPUT_BYTES {
+            return Ok(());
+        }
+        // Chunks can be base64-encoded separately if each is a multiple of 3 bytes.
+        let rest = if self.as_text { self.buffer.len() / 3 * 3 } else { self.buffer.len() };
+        let rest = self.buffer.split_off(rest);
+        let ready = std::mem::replace(&mut self.buffer, rest);
+        output::print_part(&if self.as_text { STANDARD.encode(ready).into_bytes() } else { ready })
+    }
+
+    /// Finishes writing the result and returns the command's output. `name` is the kind of result, such as `signature`;
+    /// it is also the result's key in the JSON `fields`. `remark` is appended to the message "… was written to FILE".
+    pub(crate) fn finish(self, name: &str, mut fields: Json, remark: &str) -> CommandResult {
+        let length = self.length;
+        if let Some((path, file)) = self.file {
+            file.commit().map_err(|error| build_write_error(path, &error))?;
+            if is_standard_output(path) && !self.as_json {
+                // A message would become part of the result.
+                return Ok(Output::silent());
+            }
+            let path = path.display().to_string();
+            let sentence = format!("The {name} was written to {path}{remark}.");
+            let finish = Output::message(sentence, json!({ "file": path, "bytes": length }));
+            return Ok(match self.overwrites_file {
+                true => {
+                    finish.append_line("The existing file was overwritten.").with("overwritten", true.into())
+                }
+                false => finish,
+            });
+        }
+        if self.as_json {
+            fields[name] = STANDARD.encode(&self.buffer).into();
+        }
+        Ok(match self.as_text {
+            true => Output::message(STANDARD.encode(self.buffer), fields),
+            false => Output::bytes(self.buffer, fields),
+        })
+    }
+}
