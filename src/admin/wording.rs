@@ -41,7 +41,7 @@ pub fn advise_on_damaged_token(token: &strongroom_token::Token) -> Hint {
             member. If there is none, run `strongroom backup restore FILE --new-cluster`."
             }
             None => {
-                "Then run `strongroom backup restore FILE`, which needs no login, and repeat the later changes, above \
+                "Then run `strongroom backup restore FILE`, with --audit-key if you have it, and repeat the later changes, above \
             all locks, suspensions and deletions."
             }
         }
@@ -56,7 +56,11 @@ pub fn format_move_aside(token: &Path) -> String {
         }
         aside.set_file_name(format!("previous-token-{number}"));
     }
-    format!("mkdir {aside} && mv {}* {aside}", quoted(token), aside = quoted(&aside))
+    format!(
+        "mkdir {aside} && for f in {file} {file}-wal {file}-shm; do [ ! -e \"$f\" ] || mv \"$f\" {aside}; done",
+        file = quoted(token),
+        aside = quoted(&aside)
+    )
 }
 
 /// Builds the error for a token that cannot be opened or read. The token logs the underlying cause separately.

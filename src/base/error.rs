@@ -119,7 +119,7 @@ codes! {
         "Use a mechanism that hashes or pads, or a larger key.";
     DeviceError = CKR_DEVICE_ERROR:
         "The token's file is damaged, was altered, or cannot be read.",
-        "Run `strongroom verify` on its host, which says what is damaged and how to recover.";
+        "Run `strongroom verify` with its host's configuration, which says what is damaged and how to recover.";
     DeviceMemory = CKR_DEVICE_MEMORY:
         "The disk, the memory or the cluster's etcd is full, or the object is too large for the cluster. Nothing \
          was changed.",

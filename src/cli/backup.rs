@@ -95,7 +95,9 @@ impl Run for List {
         let names: Vec<_> = damaged.filter_map(|row| row["file"].as_str().map(printable)).collect();
         let problem = match names.is_empty() {
             false => format!("These files cannot be restored: {}.", names.join(", ")),
-            true if self.check && rows.is_empty() => "There is no backup.".into(),
+            true if self.check && rows.is_empty() => {
+                "There is no file whose name ends in .strongroom-backup.".into()
+            }
             true => return Ok(output),
         };
         if self.check {
@@ -145,7 +147,7 @@ fn list_own_directory(context: &mut Context, directory: &Path) -> CommandResult 
 fn find_origins(context: &mut Context, sources: &[BackupSource]) -> Result<Vec<BackupOrigin>, Failure> {
     #[cfg(unix)]
     if is_token_missing(context)? {
-        return Ok(vec![BackupOrigin::OtherToken; sources.len()]);
+        return Ok(Vec::new());
     }
     let mut origins = Vec::new();
     for sources in sources.chunks(BACKUPS_PER_REQUEST) {

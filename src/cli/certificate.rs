@@ -22,9 +22,9 @@ use strongroom_keyfile::pem;
 use strongroom_keyfile::read::{self, KeyFileContent};
 use strongroom_model::object::Value;
 use strongroom_model::token::AttributeResults;
-use strongroom_model::x509::{CertificateHead, names, validity_period};
+use strongroom_model::x509::{CertificateHead, names};
 use strongroom_operations::certificate::expiry::{self, Lifetime};
-use strongroom_operations::certificate::validity::{self, ValidityState};
+use strongroom_operations::certificate::validity::{self, ValidityState, expiry_date};
 use strongroom_operations::certificate::{bytes, lookup};
 
 #[derive(clap::Subcommand)]
@@ -98,11 +98,6 @@ struct CertificateRow {
     state: String,
     key_id: String,
     id: String,
-}
-
-/// Returns the certificate's expiry date as YYYY-MM-DD, or nothing if it cannot be read.
-pub(crate) fn expiry_date(der: &[u8]) -> String {
-    validity_period(der).map(|[_, end]| format!("{:.10}", validity::format_time(end))).unwrap_or_default()
 }
 
 /// The attributes from which [`build_certificate_rows`] builds its rows.

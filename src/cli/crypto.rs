@@ -25,7 +25,7 @@ use strongroom_client::admin::Session;
 use strongroom_crypto::Secret;
 use strongroom_files::output::FileSensitivity;
 use strongroom_model::Purpose;
-use strongroom_model::mechanism::{Mechanism, Params};
+use strongroom_model::mechanism::{Mechanism, ParamShape, Params};
 use strongroom_model::token::Role;
 use strongroom_operations::crypto::default_mechanism::{FoundKey, InputKind, MechanismChoice};
 use strongroom_operations::crypto::input::InputSource;
@@ -178,11 +178,12 @@ impl OperationOptions {
         if self.data.base64 && self.data.data.is_some() {
             return Ok((source, None));
         }
-        if !source.looks_like_base64() {
+        let is_authenticated = versions::is_authenticated(mechanism);
+        if !source.looks_like_base64() && (is_authenticated || !self.data.base64) {
             ignored::warn_unless_used(false, "--base64", "the input is binary");
             return Ok((source, None));
         }
-        if !self.data.base64 && !versions::is_authenticated(mechanism) {
+        if !self.data.base64 && !is_authenticated {
             queue_notice(format!(
                 "Warning: the input looks like base64, but was taken as binary, because {} cannot tell which is \
                  right. If `crypto encrypt` printed it, add --base64.",
@@ -190,9 +191,10 @@ impl OperationOptions {
             ));
             return Ok((source, None));
         }
-        let damaged = "The input is text, but not valid base64: it may be truncated, or contain other text.";
+        let damaged = "The input is not valid base64: it may be truncated, or contain other text.";
         match source.decode_base64()? {
-            Some(decoded) if self.data.base64 => Ok((decoded, None)),
+            // No RSA ciphertext is base64 by chance, and trying it would spend a use of a closed key.
+            Some(decoded) if self.data.base64 || mechanism.params == ParamShape::Oaep => Ok((decoded, None)),
             Some(decoded) => Ok((source, Some(decoded))),
             None if self.data.base64 => Err(Failure::new(damaged).hint("copy the whole ciphertext again.")),
             None => {
@@ -269,6 +271,10 @@ fn verify(
     let Some(decoded) = base64_text::decode(supplied) else {
         return verify_signature(context, work, &mut task, supplied, format);
     };
+    // A long pipe can be read only once, and no signature of this length is base64 by chance.
+    if task.source.length().is_none() && supplied.len() >= 40 {
+        return verify_signature(context, work, &mut task, &decoded, format);
+    }
     task.source.spool_to_temporary_file()?;
     verify_signature(context, work, &mut task, supplied, format).or_else(|_| {
         take_reasons();

@@ -124,6 +124,13 @@ impl PendingFile {
     /// Starts writing a file. `contents` sets the permissions of a new file; an existing file keeps its owner and
     /// permissions.
     pub fn with_contents(path: &Path, contents: FileSensitivity, is_input: bool) -> io::Result<PendingFile> {
+        if path.is_symlink() && is_standard_output(path) {
+            // The shell has opened it, perhaps to append.
+            return Ok(PendingFile::InPlace {
+                file: OpenOptions::new().append(true).open(path)?,
+                needs_truncation: false,
+            });
+        }
         let path = real_path(path).unwrap_or_else(|_| path.to_owned());
         let before = std::fs::metadata(&path).ok();
         let needs_truncation = before.as_ref().is_some_and(|before| before.is_file());

@@ -85,6 +85,30 @@ fn ends_within_begin_marker(text: &str) -> bool {
     text.lines().last().is_some_and(|line| line.len() > MARKER_DASHES.len() && BEGIN_MARKER.starts_with(line))
 }
 
+/// Names what looks like a key in the text between the blocks, which is otherwise a comment.
+pub fn note_keys_outside_blocks(path: &Path, bytes: &[u8]) {
+    let text = text(bytes).unwrap_or_default();
+    let text = std::str::from_utf8(&text).unwrap_or_default();
+    if text.matches(END_MARKER).count() > text.matches(BEGIN_MARKER).count() {
+        note_skipped(path.display(), "a PEM block whose BEGIN line is missing or damaged");
+    }
+    let formats = [
+        ("ssh-", "SSH"),
+        ("ecdsa-sha2-", "SSH"),
+        ("---- BEGIN SSH2", "SSH"),
+        ("PuTTY-User-Key", "PuTTY"),
+        ("\"kty\"", "JWK"),
+    ];
+    for (start, format) in formats {
+        if text.lines().any(|line| line.trim_start_matches('{').starts_with(start)) {
+            note_skipped(
+                path.display(),
+                format_args!("what looks like a key in {format} format, beside the PEM blocks"),
+            );
+        }
+    }
+}
+
 /// Names the blocks of a file that `is_used` rejects. It gets each block's index.
 pub fn note_unused_blocks(path: &Path, blocks: &[Pem], is_used: impl Fn(usize) -> bool) {
     for (index, block) in blocks.iter().enumerate().filter(|(index, _)| !is_used(*index)) {

@@ -227,6 +227,7 @@ fn parse_pem(
     passwords: &mut PasswordSource<'_>,
 ) -> Result<Vec<KeyFileItem>, Failure> {
     let blocks = pem::blocks(bytes).ok_or_else(|| unsupported_formats::invalid_pem_error(path, bytes))?;
+    pem::note_keys_outside_blocks(path, bytes);
     let mut items = Vec::new();
     // `openssl ecparam -genkey` writes an EC PARAMETERS block before the key. Skip it, because the key also names its
     // curve.

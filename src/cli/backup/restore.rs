@@ -5,7 +5,7 @@ use super::local::{ANONYMOUS_ACCESS, resolve_backup_path};
 use super::secrets::BackupSecretOptions;
 use crate::backup::restore;
 use crate::context::{Context, Run};
-use crate::output::{CommandResult, Failure, Output, failure, format_timestamp, usage};
+use crate::output::{CommandResult, Failure, Output, failure, format_timestamp, quoted, usage};
 use crate::progress::Progress;
 use crate::wording::format_count;
 use serde::Serialize;
@@ -18,7 +18,7 @@ use strongroom_base::hint::{Hint, hint};
 use strongroom_base::notices::queue_notice;
 use strongroom_keyfile::pem;
 use strongroom_model::backup::{BackupFile, BackupSecret, parse_id};
-use strongroom_model::config::ServiceConfig;
+use strongroom_model::config::{SealConfig, ServiceConfig};
 use strongroom_token::backup::{
     ClusterRestoreMode, MergeCounts, RestoreNotices, RestoreOptions, RestoreOutcome, RestoreScope,
     RestoredKeyNotice, RestoredObject, verify_backup_file,
@@ -118,7 +118,7 @@ impl Run for Restore {
                 token
                     .check_ready()
                     .and_then(|()| token.users().map(drop))
-                    .map_err(|_| build_unusable_token_error(token))?;
+                    .map_err(|error| build_unusable_token_error(token, error))?;
                 Some(context.log_in_officer(false)?)
             }
             false => None,
@@ -133,9 +133,12 @@ impl Run for Restore {
             // Either of the two may be the damaged one.
             Error::DeviceError | Error::EncryptedDataInvalid if is_restorable(file, &secret) => match officer
             {
-                Some(_) => build_unusable_token_error(token).because("The backup is intact."),
+                Some(_) => {
+                    build_unusable_token_error(token, Error::DeviceError).because("The backup is intact.")
+                }
                 None => refused().hint("the backup is intact: check the token's directory and its disk."),
             },
+            Error::TokenNotRecognized if officer.is_none() => refused().hint(advise_on_unusable_seal(token)),
             other => failed(other),
         })?;
         if leaves_cluster {
@@ -180,9 +183,22 @@ fn build_token_mismatch_error(backup: &Path, token: &Path) -> Failure {
 }
 
 /// Builds the error for an existing token that cannot be read, so that nothing can be restored over it.
-fn build_unusable_token_error(token: &Token) -> Failure {
+fn build_unusable_token_error(token: &Token, error: Error) -> Failure {
+    let condition =
+        if error == Error::DeviceError { "" } else { "correct the cause above. If that is not possible: " };
     failure!("The existing token {} cannot be used; nothing was restored.", token.path().display())
-        .hint(advise_on_damaged_token(token))
+        .hint(Hint::from(condition) + advise_on_damaged_token(token))
+}
+
+fn advise_on_unusable_seal(token: &Token) -> Hint {
+    match &token.config().seal {
+        SealConfig::KeyFile(file) => hint!(
+            "correct the cause above. If the seal key is damaged and no other slot uses it, move it aside: `mv -n {file} \
+             {file}.damaged`. Then `strongroom backup restore FILE` makes a new one.",
+            file = quoted(file)
+        ),
+        _ => "correct the cause above, or the slot's `seal` in the configuration.".into(),
+    }
 }
 
 fn is_restorable(backup: &Path, secret: &BackupSecret) -> bool {

@@ -7,7 +7,7 @@ use crate::protected_files::{open_output, reject_protected_output_path};
 use serde_json::{Value as Json, json};
 use std::io::Write;
 use std::path::PathBuf;
-use strongroom_files::output::{FileSensitivity, build_write_error};
+use strongroom_files::output::{FileSensitivity, build_write_error, is_standard_output};
 use strongroom_keyfile::pem;
 use strongroom_operations::certificate::unsigned::{PEM_LABEL, UnsignedCertificate};
 
@@ -24,7 +24,7 @@ pub(crate) struct DocumentOutput {
 
 impl DocumentOutput {
     pub(crate) fn is_standard_output(&self) -> bool {
-        self.path.is_none()
+        self.path.as_deref().is_none_or(is_standard_output)
     }
 
     /// Fails if the output file exists and `--force` is not set. Call this before signing, so that a certificate is not
@@ -67,6 +67,9 @@ impl DocumentOutput {
             .write_all(text.as_bytes())
             .and_then(|()| draft.commit())
             .map_err(|error| build_write_error(path, &error))?;
+        if self.is_standard_output() && !context.options.json {
+            return Ok(Output::silent());
+        }
         let path = path.display().to_string();
         Ok(Output::message(
             format!("The {what} was written to {path}."),

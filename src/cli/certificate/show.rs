@@ -139,11 +139,19 @@ fn describe_unsigned(der: Vec<u8>) -> Option<Output> {
         sha256,
         ..describe_certificate(&unsigned.preview.der)?
     });
+    let output =
+        output.with("public_key_sha256", hex(&Hash::Sha256.digest(&unsigned.preview.public_key_info)).into());
+    let mut shown = Output::record(output.data());
+    let extensions = unsigned.describe_extensions();
+    for (number, extension) in (1..).zip(&extensions) {
+        shown = shown.with(&format!("extension_{number}"), json!(extension));
+    }
+    let digest = json!(unsigned.digest());
     Some(
         output
-            .with("public_key_sha256", hex(&Hash::Sha256.digest(&unsigned.preview.public_key_info)).into())
-            .with("extensions", unsigned.describe_extensions().into())
-            .with("digest", unsigned.digest().into()),
+            .with("extensions", json!(extensions))
+            .with("digest", digest.clone())
+            .shown_as(shown.with("digest", digest)),
     )
 }
 

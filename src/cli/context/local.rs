@@ -127,7 +127,8 @@ impl Context {
         }
         Err(failure!("There is no token yet at {}.", token.path().display()).hint(
             "`strongroom init` creates the token with an officer and a user; `strongroom cluster activate` \
-             creates it with only an officer. If the token's directory was moved, move it back instead.",
+             creates it with only an officer. If the token's directory was moved, move it back instead. If the \
+             token is lost, run `strongroom backup restore FILE`.",
         ))
     }
 

@@ -4,6 +4,7 @@ mod input;
 mod report;
 
 use super::OperationOptions;
+use super::streams::{EMPTIED_INPUT, empty_output_file};
 use crate::context::Context;
 use crate::ignored;
 use crate::output::{CommandResult, Failure, usage};
@@ -14,6 +15,8 @@ use input::{DigestFormat, Inputs};
 use report::BatchReport;
 use std::path::PathBuf;
 use std::sync::Arc;
+use strongroom_base::notices::queue_notice;
+use strongroom_files::output::is_same_file;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::ParamShape;
 use strongroom_operations::batch::hosts::{self, BatchHosts};
@@ -63,6 +66,11 @@ pub(super) fn run(
     inputs: Inputs,
     format: Option<SignatureFormat>,
 ) -> CommandResult {
+    if empty_output_file()
+        .is_some_and(|output| context.input_files.iter().any(|(_, file)| is_same_file(file, output)))
+    {
+        queue_notice(format!("Warning: {EMPTIED_INPUT}"));
+    }
     let reader = inputs.open()?;
     hosts::limit_silence(&*context.session()?);
     let found = work.key(context, purpose);

@@ -40,6 +40,14 @@ pub(crate) fn read_input_file(path: &Path) -> Result<Vec<u8>, Failure> {
     std::fs::read(path).map_err(|error| build_input_read_error(&path.display().to_string(), &error))
 }
 
+pub(super) const EMPTIED_INPUT: &str = "Standard output leads to an input file, which the shell has emptied.";
+
+/// Returns a name of the file to which `>` has redirected the output, if it has.
+pub(super) fn empty_output_file() -> Option<&'static Path> {
+    Some(Path::new("/dev/stdout"))
+        .filter(|path| path.metadata().is_ok_and(|file| file.is_file() && file.len() == 0))
+}
+
 impl InputOptions {
     /// Returns whether the input comes from this file.
     fn reads(&self, file: &Path) -> bool {
@@ -48,6 +56,9 @@ impl InputOptions {
     }
 
     pub(crate) fn open(&self) -> Result<InputSource, Failure> {
+        if empty_output_file().is_some_and(|file| self.reads(file)) {
+            return Err(Failure::new(EMPTIED_INPUT).hint("write the result to another file."));
+        }
         match (&self.data, self.file.as_ref().or(self.data_path.as_ref())) {
             (Some(text), _) if self.base64 => decode_base64_argument(text).map(InputSource::from),
             (Some(text), _) => Ok(InputSource::from(text.clone().into_bytes())),
@@ -91,12 +102,6 @@ impl<'a> OutputSink<'a> {
     ) -> Result<OutputSink<'a>, Failure> {
         let out = work.out.as_deref();
         let as_json = context.options.json;
-        if out.is_none() && work.data.reads(Path::new("/dev/stdout")) {
-            return Err(Failure::new(
-                "Standard output leads to the input file. After `>`, the shell has emptied that file.",
-            )
-            .hint("write the result to another file."));
-        }
         let open = |path| {
             open_output(context, path, contents, is_reversible && work.data.reads(path))
                 .map(|draft| (path, draft))

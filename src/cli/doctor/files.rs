@@ -281,7 +281,7 @@ fn check_single_officer(check: String, token: &Token) -> Option<Finding> {
         token.users().ok()?.into_iter().filter(|user| user.role == Role::Officer).collect();
     let [only] = &officers[..] else { return None };
     let found = format!(
-        "{} is the only officer: if that password is lost, nobody can manage users or backups",
+        "{} is the only officer: if that password is lost, nobody can administer the token",
         only.name
     );
     Some(Finding::warning(check, found, "Create a second one: `strongroom user create NAME --role CO`."))

@@ -22,7 +22,9 @@ use strongroom_model::object::attribute::{
 use strongroom_model::object::restrictions::is_restriction;
 use strongroom_model::object::{AttributeShape, Value};
 use strongroom_model::token::{Handle, Role};
-use strongroom_operations::key::find::{KEY_CLASSES, find_by_name, find_unique_key, warn_duplicate_label};
+use strongroom_operations::key::find::{
+    KEY_CLASSES, find_by_name, find_unique_key, warn_duplicate_label, warn_split_label,
+};
 use strongroom_operations::key::names;
 use strongroom_operations::key::namesakes::read_source;
 use strongroom_operations::key::state::AttributeReader;
@@ -277,6 +279,7 @@ impl Run for SetAttribute {
         name_unchanged_parts(&session, key, &wanted, for_all);
         if wanted.0 == CKA_LABEL {
             warn_duplicate_label(&session, value)?;
+            warn_split_label(&session, value);
         }
         let output = Output::message(
             format!("{name} of {} is {value} now.", self.key),
@@ -301,7 +304,7 @@ fn name_unchanged_parts(
     }
     let remark = match *kind {
         CKA_LABEL | CKA_ID => {
-            " Programs still find it, and any certificate, by the former name. To rename it too, repeat this \
+            " Programs still find it, and any certificate, by the former name. To rename that half, repeat this \
             command with its ID and its --class."
         }
         CKA_STRONGROOM_OWNER | CKA_STRONGROOM_SHARED_WITH | CKA_STRONGROOM_AUDIT_USE => return,

@@ -2,7 +2,6 @@
 //! JSON, `key` is the new version and `old` the previous one.
 
 use super::refusal::build_key_change_error;
-use crate::certificate::expiry_date;
 use crate::output::{CommandResult, Failure, Output, failure};
 use crate::prompt;
 use serde_json::json;
@@ -18,6 +17,7 @@ use strongroom_model::rotation::{NewVersionState, RotationMode, RotationOutcome,
 use strongroom_model::token::Handle;
 use strongroom_model::x509::may_be_ca;
 use strongroom_operations::certificate::lookup::find_certificate_of_key;
+use strongroom_operations::certificate::validity::expiry_date;
 use strongroom_operations::key::approvers::read_approvers;
 use strongroom_operations::key::find::find_private_or_secret;
 use strongroom_operations::key::names::argument;

@@ -67,15 +67,22 @@ pub(super) fn render_hint(hint: Hint) -> String {
 
 /// Renders a host's cause or notice. It may be about any slot, so its commands get no options.
 pub(super) fn render_cause(cause: impl AsRef<str>) -> String {
-    adapt(Hint::parse(cause.as_ref()), IS_SLOT_REMOTE.load(Ordering::Relaxed), &[]).to_string()
+    let is_remote = IS_SLOT_REMOTE.load(Ordering::Relaxed);
+    let mut hint = Hint::parse(cause.as_ref());
+    for part in &mut hint.0 {
+        let text = Hint(vec![part.clone()]).to_string();
+        // A local token writes its commands in full.
+        let is_value = !is_remote && matches!(part, HintPart::Command { form: CommandForm::Short, .. });
+        if is_value || super::is_within_typed_word(&text) {
+            *part = HintPart::Text(text);
+        }
+    }
+    adapt(hint, is_remote, &[]).to_string()
 }
 
 /// Gives commands their current names, marks those that must be typed on a host, and gives `options` to the others.
 fn adapt(mut hint: Hint, is_remote: bool, options: &[(&str, String)]) -> Hint {
     for part in &mut hint.0 {
-        if super::is_within_typed_word(&Hint(vec![part.clone()]).to_string()) {
-            continue;
-        }
         let HintPart::Command { arguments, form, is_on_host } = part else { continue };
         let is_short = *form == CommandForm::Short;
         // A single word may be an option of the configuration.

@@ -78,8 +78,8 @@ impl Subject {
         }
     }
 
-    /// Reads a line that another tool has written. Spaces and quotes at the ends of a name belong to it, unless only the
-    /// name without them is that of a file.
+    /// Reads a line that another tool has written. Spaces and quotes at the ends of a name belong to it if there is
+    /// such a file.
     pub fn of_checksum_line(line: &str) -> Subject {
         let mut subject = Subject::of_digest_line(line);
         let parsed = DigestLine::parse(line);
@@ -87,10 +87,7 @@ impl Subject {
         match subject.name.as_deref() {
             Some(name) if name == literal => {}
             _ if Path::new(&literal).exists() => subject.name = Some(literal),
-            Some(name) if Path::new(name).exists() => {
-                note_skipped(name, "the spaces or quotes around this name")
-            }
-            Some(_) => subject.name = Some(literal),
+            Some(name) => note_skipped(name, "the spaces or quotes around this name"),
             None => {}
         }
         subject

@@ -91,6 +91,7 @@ pub fn read_documents(
                 DocumentKind::from_pem_label(blocks[*index].tag()).is_some_and(|kind| wanted.contains(&kind))
             };
             let used: Vec<_> = (0..blocks.len()).filter(is_wanted).take(limit).collect();
+            pem::note_keys_outside_blocks(path, &bytes);
             pem::note_unused_blocks(path, &blocks, |index| used.is_empty() || used.contains(&index));
             documents
         }

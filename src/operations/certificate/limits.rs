@@ -1,10 +1,10 @@
 //! Finds the limits of its issuers that a new certificate breaks (RFC 5280 §6.1). The result only warns: it is no path
 //! validation, and where verifiers differ, it follows the stricter.
 
-use super::unsigned::UnsignedCertificate;
+use super::unsigned::{UnsignedCertificate, name_oid};
 use super::validity::format_time;
 use der::asn1::Ia5String;
-use der::oid::db::DB;
+use der::oid::ObjectIdentifier;
 use der::oid::db::rfc3280::EMAIL_ADDRESS;
 use std::mem::discriminant;
 use strongroom_model::x509::Certificate;
@@ -12,9 +12,10 @@ use strongroom_model::x509::names::{format_alternative_name, format_name, format
 use x509_cert::ext::pkix::constraints::name::GeneralSubtrees;
 use x509_cert::ext::pkix::name::GeneralName;
 use x509_cert::ext::pkix::{
-    BasicConstraints, CertificatePolicies, ExtendedKeyUsage, NameConstraints, PolicyConstraints,
+    BasicConstraints, CertificatePolicies, ExtendedKeyUsage, KeyUsage, NameConstraints, PolicyConstraints,
     SubjectAltName,
 };
+use x509_cert::name::Name;
 
 /// Describes each broken limit. `chain` begins with the issuer.
 pub fn find_broken_limits(new: &UnsignedCertificate, chain: &[Certificate]) -> Vec<String> {
@@ -38,6 +39,12 @@ fn check_limits(new: &UnsignedCertificate, ca: &Certificate, between: usize) -> 
     if certificate.not_before < ca.not_before {
         faults.push(format!("is not valid before {}", format_time(ca.not_before)));
     }
+    // A root of version 1 has no extensions.
+    if !ca.is_ca() && ca.subject != ca.issuer
+        || ca.decode_extension::<KeyUsage>()?.is_some_and(|usage| !usage.key_cert_sign())
+    {
+        faults.push("may not sign certificates".into());
+    }
     let depth = between + usize::from(certificate.is_ca());
     if let Some(length) =
         ca.decode_extension::<BasicConstraints>()?.and_then(|basic| basic.path_len_constraint)
@@ -56,10 +63,7 @@ fn check_limits(new: &UnsignedCertificate, ca: &Certificate, between: usize) -> 
         (ca.decode_extension()?, certificate.decode_extension()?)
     {
         for usage in uses.iter().filter(|usage| !allowed.contains(usage)) {
-            let name = DB
-                .by_oid(usage)
-                .map_or_else(|| usage.to_string(), |name| name.trim_start_matches("id-kp-").into());
-            faults.push(format!("does not allow the use {name}"));
+            faults.push(format!("does not allow the use {}", name_oid(usage)));
         }
     }
     if let Some(constraints) = ca.decode_extension::<NameConstraints>()? {
@@ -73,6 +77,8 @@ fn check_limits(new: &UnsignedCertificate, ca: &Certificate, between: usize) -> 
 /// Returns the names to which name constraints apply.
 fn list_names(new: &UnsignedCertificate) -> der::Result<Vec<GeneralName>> {
     let mut names = new.preview.decode_extension::<SubjectAltName>()?.unwrap_or_default().0;
+    let mailboxes: Vec<_> = names.iter().filter_map(international_mailbox).collect();
+    names.extend(mailboxes);
     let subject = &new.fields.subject;
     if !subject.is_empty() {
         names.push(GeneralName::DirectoryName(subject.clone()));
@@ -82,7 +88,7 @@ fn list_names(new: &UnsignedCertificate) -> der::Result<Vec<GeneralName>> {
         addresses.filter_map(|one| Ia5String::new(one.value.value()).ok()).map(GeneralName::Rfc822Name),
     );
     // Without a DNS name, OpenSSL takes a common name for one if it has that form.
-    if !new.preview.is_ca() && new.preview.dns_names().next().is_none() {
+    if new.preview.dns_names().next().is_none() {
         let is_host = |name: &&str| {
             name.contains('.') && name.chars().all(|c| c.is_ascii_alphanumeric() || "-._*".contains(c))
         };
@@ -92,13 +98,36 @@ fn list_names(new: &UnsignedCertificate) -> der::Result<Vec<GeneralName>> {
     Ok(names)
 }
 
+/// Constraints on email addresses also apply to an SmtpUTF8Mailbox (RFC 9598 §6).
+fn international_mailbox(name: &GeneralName) -> Option<GeneralName> {
+    const MAILBOX: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.8.9");
+    match name {
+        GeneralName::OtherName(other) if other.type_id == MAILBOX => {
+            Ia5String::new(&other.value.value().escape_ascii().to_string()).ok().map(GeneralName::Rfc822Name)
+        }
+        _ => None,
+    }
+}
+
+fn has_same_form(name: &GeneralName, base: &GeneralName) -> bool {
+    match (name, base) {
+        (GeneralName::OtherName(name), GeneralName::OtherName(base)) => name.type_id == base.type_id,
+        _ => discriminant(name) == discriminant(base),
+    }
+}
+
+/// Returns a name's components from the top, in a form that ignores case and spacing.
+fn normalize(name: &Name) -> Vec<String> {
+    let text =
+        format_name(name).to_lowercase().replace(r"\\", r"\5c").replace(r"\,", r"\2c").replace(r"\ ", " ");
+    let squeeze = |component: &str| Vec::from_iter(component.split_whitespace()).join(" ").replace("= ", "=");
+    text.rsplit_terminator(',').map(squeeze).collect()
+}
+
 fn is_permitted(name: &GeneralName, constraints: &NameConstraints) -> bool {
     let compare = |subtrees: &Option<GeneralSubtrees>| -> Vec<_> {
         let bases = subtrees.iter().flatten().map(|subtree| &subtree.base);
-        bases
-            .filter(|base| discriminant(*base) == discriminant(name))
-            .map(|base| is_within(name, base))
-            .collect()
+        bases.filter(|base| has_same_form(name, base)).map(|base| is_within(name, base)).collect()
     };
     let permitted = compare(&constraints.permitted_subtrees);
     (permitted.is_empty() || permitted.contains(&Some(true)))
@@ -121,7 +150,12 @@ fn is_within(name: &GeneralName, base: &GeneralName) -> Option<bool> {
         }
         (UniformResourceIdentifier(name), UniformResourceIdentifier(base)) => {
             let (_, rest) = name.as_str().split_once("://")?;
-            let host = rest.split(['/', '?', '#']).next()?.rsplit('@').next()?.split(':').next()?;
+            let host = rest
+                .split(['/', '?', '#'])
+                .next()
+                .filter(|authority| !authority.contains('@'))?
+                .split(':')
+                .next()?;
             matches_host(host, base.as_str())
         }
         (IpAddress(address), IpAddress(base)) => {
@@ -130,14 +164,7 @@ fn is_within(name: &GeneralName, base: &GeneralName) -> Option<bool> {
             address.len() == network.len()
                 && (0..address.len()).all(|at| (address[at] ^ network[at]) & mask[at] == 0)
         }
-        (DirectoryName(name), DirectoryName(base)) => {
-            // The text begins with the last component, and a comma within a value is escaped.
-            let [name, base] = [name, base].map(|name| {
-                let text = format_name(name).to_lowercase().replace(r"\\", r"\5c").replace(r"\,", r"\2c");
-                Vec::from_iter(text.split_whitespace()).join(" ")
-            });
-            base.is_empty() || name == base || name.ends_with(&format!(",{base}"))
-        }
+        (DirectoryName(name), DirectoryName(base)) => normalize(name).starts_with(&normalize(base)),
         _ => return None,
     })
 }

@@ -160,7 +160,14 @@ fn find_certificate(session: &Session, name: &str, must_be_only: bool) -> Result
         }
     }
     if !named.is_empty() {
-        return select_only_certificate(name, &named);
+        let found = select_only_certificate(name, &named)?;
+        let der = bytes(session, found, CKA_VALUE)?;
+        if all.iter().any(|one| one.der == der && keys.iter().any(|(_, key)| !one.is_for_key(key))) {
+            queue_notice(format!(
+                "Warning: the certificate {name} is not for the key {name}. That key's ID selects its own certificate."
+            ));
+        }
+        return Ok(found);
     }
     match &keys[..] {
         [] => select_only_certificate(name, &named),
@@ -404,14 +411,14 @@ pub fn chain_of_ca(
     ca: &Certificate,
     given: &[Certificate],
 ) -> Result<Vec<Certificate>, Failure> {
-    if ca.subject == ca.issuer {
-        return Ok(vec![ca.clone()]);
-    }
     let judge = KeyCertificates::new(session, key)?;
     let adopt = |one: &Certificate| {
         StoredCertificate::parse(one.der.clone(), String::new(), Vec::new(), judge.key.clone())
     };
     let Some(first) = adopt(ca) else { return Ok(vec![ca.clone()]) };
+    if first.has_issued(session, &first) {
+        return Ok(vec![ca.clone()]);
+    }
     let mut all = StoredCertificate::load_all(session)?;
     all.extend(given.iter().filter_map(adopt));
     let (chain, _) = follow_issuers(session, &judge, &all, first);

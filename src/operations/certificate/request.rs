@@ -81,7 +81,7 @@ impl CertificateRequest {
         };
         let requested =
             self.extensions.iter().filter_map(|list| list.decode_as::<Extensions>().ok()).flatten();
-        requested.filter(|one| !is_issued(one)).map(|one| super::unsigned::name_extension(&one)).collect()
+        requested.filter(|one| !is_issued(one)).map(|one| super::unsigned::name_oid(&one.extn_id)).collect()
     }
 
     pub fn describe_key(&self) -> String {

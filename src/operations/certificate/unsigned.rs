@@ -7,8 +7,8 @@ use super::file::{self, DocumentKind};
 use super::signer::{
     build_crl_addresses, build_issuer_addresses, build_pss_identifier, ecdsa_signature_oid, rsa_signature_oid,
 };
-use der::oid::AssociatedOid;
 use der::oid::db::DB;
+use der::oid::{AssociatedOid, ObjectIdentifier};
 use der::{Decode, Encode};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -16,6 +16,7 @@ use strongroom_base::format::hex;
 use strongroom_crypto::Hash;
 use strongroom_keyfile::x509::{SignedStructure, TbsCertificate};
 use strongroom_model::x509::Certificate;
+use strongroom_model::x509::names::format_alternative_name;
 use strongroom_protocol::admin::report::Failure;
 use x509_cert::certificate::Version;
 use x509_cert::ext::Extension;
@@ -74,25 +75,39 @@ impl UnsignedCertificate {
         hex(&[Hash::Sha384, Hash::Sha512].into_iter().find(is_used).unwrap_or(Hash::Sha256).digest(&self.der))
     }
 
-    /// Describes what the extensions say beyond the names and usages that every certificate shows.
     pub fn describe_extensions(&self) -> Vec<String> {
-        let is_shown = |one: &&Extension| {
-            [KeyUsage::OID, ExtendedKeyUsage::OID, SubjectAltName::OID].contains(&one.extn_id)
-        };
         let describe = |extension: &Extension| {
-            describe_in_words(extension).unwrap_or_else(|| {
-                format!("{} {}", name_extension(extension), hex(extension.extn_value.as_bytes()))
-            })
+            let value = describe_in_words(extension).unwrap_or_else(|| hex(extension.extn_value.as_bytes()));
+            format!(
+                "{}{}: {value}",
+                name_oid(&extension.extn_id),
+                if extension.critical { " (critical)" } else { "" }
+            )
         };
-        self.fields.extensions.iter().filter(|one| !is_shown(one)).map(describe).collect()
+        self.fields.extensions.iter().map(describe).collect()
     }
 }
 
-pub(super) fn name_extension(extension: &Extension) -> String {
-    match DB.by_oid(&extension.extn_id) {
-        Some(name) => name.trim_start_matches("id-ce-").trim_start_matches("id-pe-").to_owned(),
-        None => extension.extn_id.to_string(),
-    }
+fn describe_name(name: &GeneralName) -> String {
+    let form = match name {
+        GeneralName::DnsName(_) => "DNS",
+        GeneralName::Rfc822Name(_) => "email",
+        GeneralName::UniformResourceIdentifier(_) => "URI",
+        GeneralName::IpAddress(_) => "IP",
+        GeneralName::DirectoryName(_) => "dirName",
+        GeneralName::RegisteredId(_) => "RID",
+        GeneralName::OtherName(_) => "otherName",
+        GeneralName::EdiPartyName(_) => "EDI",
+    };
+    format!("{form}:{:?}", format_alternative_name(name))
+}
+
+/// Names an extension or an extended key usage.
+pub(super) fn name_oid(oid: &ObjectIdentifier) -> String {
+    let name = DB
+        .by_oid(oid)
+        .and_then(|name| ["id-ce-", "id-pe-", "id-kp-"].iter().find_map(|prefix| name.strip_prefix(prefix)));
+    name.map_or_else(|| oid.to_string(), str::to_owned)
 }
 
 fn describe_in_words(extension: &Extension) -> Option<String> {
@@ -108,6 +123,20 @@ fn describe_in_words(extension: &Extension) -> Option<String> {
                 BasicConstraints { path_len_constraint: Some(length), .. } => format!("path length {length}"),
                 _ => "path length unlimited".into(),
             });
+        }
+        KeyUsage::OID => {
+            let usages = KeyUsage::from_der(value).ok()?.0.into_iter();
+            return Some(Vec::from_iter(usages.map(|usage| format!("{usage:?}"))).join(" "));
+        }
+        ExtendedKeyUsage::OID => {
+            return Some(
+                Vec::from_iter(ExtendedKeyUsage::from_der(value).ok()?.0.iter().map(name_oid)).join(" "),
+            );
+        }
+        SubjectAltName::OID => {
+            return Some(
+                Vec::from_iter(SubjectAltName::from_der(value).ok()?.0.iter().map(describe_name)).join(" "),
+            );
         }
         CrlDistributionPoints::OID => {
             let points = CrlDistributionPoints::from_der(value).ok()?.0.into_iter();

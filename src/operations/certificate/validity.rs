@@ -37,6 +37,11 @@ pub fn format_time(unix_seconds: i64) -> String {
     format_timestamp(unix_seconds.try_into().unwrap_or_default())
 }
 
+/// Returns the certificate's expiry date as YYYY-MM-DD, or nothing if it cannot be read.
+pub fn expiry_date(der: &[u8]) -> String {
+    validity_period(der).map(|[_, end]| format!("{:.10}", format_time(end))).unwrap_or_default()
+}
+
 pub fn validity_state(der: &[u8], now: SystemTime) -> ValidityState {
     let ends_soon = |[start, end]: [i64; 2]| {
         end - unix_seconds(now).cast_signed() < EXPIRY_WARNING_SECONDS.min((end - start) / 3)

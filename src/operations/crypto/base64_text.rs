@@ -36,8 +36,12 @@ impl Base64Decoder {
     }
 }
 
-/// Returns `None` if this is not base64.
+/// Returns `None` if this is neither base64 nor the output of `--json`.
 pub fn decode(text: &[u8]) -> Option<Vec<u8>> {
+    if text.starts_with(b"{") {
+        let data = &serde_json::from_slice::<serde_json::Value>(text).ok()?["data"];
+        return STANDARD.decode(data["signature"].as_str().or(data["ciphertext"].as_str())?).ok();
+    }
     let mut decoder = Base64Decoder::default();
     let bytes = decoder.decode(text)?;
     decoder.is_complete().then_some(bytes)
@@ -47,7 +51,10 @@ pub fn decode(text: &[u8]) -> Option<Vec<u8>> {
 pub(super) fn may_begin(head: &[u8]) -> bool {
     /// Random bytes are this many printable ones less than once in a million times.
     const MIN_TEXT_LENGTH: usize = 16;
-    let is_text = head.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
+    let is_text = head
+        .iter()
+        .take(2 * MIN_TEXT_LENGTH)
+        .all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
     match head.len() {
         0 => false,
         1..MIN_TEXT_LENGTH => decode(head).is_some(),

@@ -68,9 +68,13 @@ pub fn build_start_error(session: &Session, key: u64, error: Error) -> Failure {
                 "the key's owner can change its validity period: `strongroom key set-validity KEY --from DATE --until DATE`."
             ),
         ),
-        KeyState::Replaced => {
-            ("is a retired version", hint!("use the newer version: `strongroom key versions KEY`."))
-        }
+        KeyState::Replaced => (
+            "is a retired version",
+            hint!(
+                "use the newer version: `strongroom key versions KEY`. A closed key's approvers can extend this one, with \
+                `key set-validity`."
+            ),
+        ),
         _ if has_logged(|reason| {
             reason.split_once(": ").is_some_and(|(_, cause)| Cause::ClosedKey.is_stated_by(cause))
         }) =>

@@ -2,7 +2,7 @@
 
 use super::names;
 use super::namesakes::{NAMESAKE_ATTRIBUTES, are_undisputed, is_own, prefer_own, read_source, select_own};
-use super::state::{AttributeReader, read_attribute, read_bytes_attribute, read_text_attribute};
+use super::state::{AttributeReader, read_bytes_attribute, read_text_attribute};
 use crate::parameters::{Bytes, hex};
 use cryptoki_sys::*;
 use strongroom_base::format;
@@ -148,7 +148,9 @@ pub fn confirm_by_private_key(
     }
     match prefer_own(session, name, candidates)?[..] {
         [only] if only == key => match other_half {
-            Some(private) if !has_private_half => Err(build_split_name_error(session, name, private, key)?),
+            Some(private) if !has_private_half && !public_value(key).is_empty() => {
+                Err(build_split_name_error(session, name, private, key)?)
+            }
             _ => Ok(key),
         },
         [private] => find_paired_key(session, private, CKO_PUBLIC_KEY)?.ok_or_else(|| {
@@ -163,17 +165,32 @@ fn build_split_name_error(
     session: &Session,
     name: &str,
     private: Handle,
-    other: Handle,
+    public: Handle,
 ) -> Result<Failure, Failure> {
+    let is_label = read_bytes_attribute(session, public, CKA_LABEL)? == name.as_bytes();
     let private = read_text_attribute(session, private, CKA_UNIQUE_ID)?;
-    let is_secret = read_attribute(session, other, CKA_CLASS)? == Value::Ulong(CKO_SECRET_KEY);
-    let class = if is_secret { "secret" } else { "public" };
-    let other = read_text_attribute(session, other, CKA_UNIQUE_ID)?;
-    Ok(failure!("{name} names two different keys: the private key {private}, and the {class} key {other}.").hint(hint!(
-        "select one by its ID, or rename the latter: `strongroom key set-attribute {other}{option} --name label --value NEW`.",
-        other,
-        option = if is_secret { "" } else { " --class public" }
+    let public = read_text_attribute(session, public, CKA_UNIQUE_ID)?;
+    Ok(failure!("{name} names two different keys: the private key {private}, and the public key {public}.").hint(hint!(
+        "select one by its ID, or rename the latter: `strongroom key set-attribute {public} --class public --name \
+         {attribute} --value NEW`.",
+        public,
+        attribute = if is_label { "label" } else { "id" }
     )))
+}
+
+/// Warns if a private key and another key's public half have this label, which nobody can see without a login.
+pub fn warn_split_label(session: &Session, label: &str) {
+    let found =
+        session.find_each(for_each_class(&[text(CKA_LABEL, label)], &[CKO_PRIVATE_KEY, CKO_PUBLIC_KEY]));
+    let public_value = |key| AttributeReader { session, key }.bytes(CKA_PUBLIC_KEY_INFO);
+    if let Ok([private, public]) = found.as_deref()
+        && let ([private], [public]) = (&private[..], &public[..])
+        && public_value(*private) != public_value(*public)
+    {
+        queue_notice(format!(
+            "Warning: {label} now names halves of two different keys. Programs will sign with one, and verify with the other."
+        ));
+    }
 }
 
 /// Builds the error for a name that matches several keys, with advice on resolving it. `what` is "keys" or "key pairs".
