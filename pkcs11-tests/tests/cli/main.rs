@@ -5,6 +5,7 @@ mod batches;
 mod byok;
 mod certificate_renewal;
 mod certificates;
+mod command_rules;
 mod doctor;
 mod getting_started;
 mod import;

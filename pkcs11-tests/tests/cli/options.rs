@@ -4,11 +4,11 @@
 //! `options/cases.txt` has a case for each command and option, and explains its notation. A new command or option
 //! without a case fails [`every_command_and_option_has_a_case`].
 
-mod advice;
-mod cases;
+pub mod advice;
+pub mod cases;
 mod round_trips;
-mod sandbox;
-mod tree;
+pub mod sandbox;
+pub mod tree;
 
 use cases::{Case, CommandRequirement, ExpectedOptionEffect, OptionTrial};
 use sandbox::{Sandbox, ScriptOutput};

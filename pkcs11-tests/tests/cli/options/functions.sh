@@ -32,7 +32,7 @@ with_service() {
 
 # Prints what a certificate or request says, without its random parts.
 describe() {
-    openssl "$1" -in "$2" -noout -text | grep -E 'Algorithm|Subject:|Issuer:|DNS|CA:[TF][RA][UL]|TLS|Signing'
+    openssl "$1" -in "$2" -noout -text | grep -E 'Algorithm|Subject:|Issuer:|DNS|URI|CA:[TF][RA][UL]|TLS|Signing'
     [ "$1" = req ] || openssl x509 -in "$2" -noout -checkend $((100 * 86400))
 }
 
