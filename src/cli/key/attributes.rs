@@ -27,7 +27,7 @@ use strongroom_operations::key::find::{
 };
 use strongroom_operations::key::names;
 use strongroom_operations::key::namesakes::read_source;
-use strongroom_operations::key::state::AttributeReader;
+use strongroom_operations::key::state::{AttributeReader, read_attribute};
 use strongroom_operations::parameters::{find_mechanism as mechanism, hex};
 
 /// The DER tag of PrintableString (X.680 §8.6).
@@ -311,7 +311,9 @@ fn name_unchanged_parts(
         _ => "",
     };
     let differs = |key| AttributeReader { session, key }.value(*kind).is_some_and(|other| other != *value);
-    OtherHalves::find(session, &[key], differs).report(remark);
+    if let Ok(class) = read_attribute(session, key, CKA_CLASS) {
+        OtherHalves::find(session, &[key], &class, differs).report(remark);
+    }
 }
 
 impl SetAttribute {

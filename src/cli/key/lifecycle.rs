@@ -233,7 +233,8 @@ fn set_suspended(session: &Session, key: &str, suspended: bool, only: VersionSco
         );
     }
     let confirmation = Confirmation::wait(&changed, || session.unconfirmed_members()).map_err(explain)?;
-    OtherHalves::find(session, &selected.keys, |_| true).report(" A public key still verifies and encrypts.");
+    OtherHalves::find(session, &selected.keys, &selected.class, |_| true)
+        .report(" A public key still verifies and encrypts.");
     let sentence = hint!(
         "{key} is suspended: it cannot be used until you run `strongroom key resume {quoted_key}`.",
         key,
@@ -280,7 +281,8 @@ fn set_validity(
         })?;
     }
     if !with_public {
-        OtherHalves::find(session, &selected.keys, |_| true).report(" --with-public includes public keys.");
+        OtherHalves::find(session, &selected.keys, &selected.class, |_| true)
+            .report(" --with-public includes public keys.");
     }
     let date = |kind| -> Result<String, Failure> {
         Ok(if let Value::Date(Some(date)) = read_attribute(session, found, kind)? {
@@ -332,9 +334,10 @@ fn delete_key(
     let (destroyed, remaining): (Vec<_>, Vec<_>) = build_version_rows(session, selected.keys[0])?
         .into_iter()
         .partition(|row| selected.keys.contains(&row.handle));
-    let is_public = read_attribute(session, selected.keys[0], CKA_CLASS)? == Value::Ulong(CKO_PUBLIC_KEY);
+    let is_public = selected.class == Value::Ulong(CKO_PUBLIC_KEY);
     let keys = [&selected.keys[..], &public_keys].concat();
-    let halves = OtherHalves::find(session, &selected.keys, |half| !public_keys.contains(&half));
+    let halves =
+        OtherHalves::find(session, &selected.keys, &selected.class, |half| !public_keys.contains(&half));
     let ids = keys
         .iter()
         .map(|key| read_text_attribute(session, *key, CKA_UNIQUE_ID))

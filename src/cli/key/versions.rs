@@ -14,7 +14,7 @@ use strongroom_model::object::attribute::CKA_STRONGROOM_OWNER;
 use strongroom_model::token::Handle;
 use strongroom_operations::crypto::versions::version_label_or_id;
 use strongroom_operations::key::find::find_paired_key;
-use strongroom_operations::key::state::{read_attribute, read_text_attribute};
+use strongroom_operations::key::state::read_text_attribute;
 
 #[derive(Clone, Copy, clap::Args)]
 pub(crate) struct VersionScope {
@@ -26,6 +26,7 @@ pub(crate) struct VersionScope {
 /// The versions of a rotated key that a command applies to, including the version that the user named.
 pub(crate) struct SelectedVersions {
     pub(crate) keys: Vec<Handle>,
+    pub(super) class: Value,
     pub(crate) owner: String,
     labels: Vec<String>,
     /// The labels of the versions that are not selected.
@@ -41,20 +42,23 @@ fn or_if_unsupported<T>(result: Result<T, Error>, otherwise: T) -> Result<T, Err
     }
 }
 
+fn next_text(values: &mut impl Iterator<Item = Result<Value, Error>>) -> Result<String, Error> {
+    let value = values.next().unwrap_or(Err(Error::GeneralError))?;
+    Ok(String::from_utf8_lossy(value.bytes().unwrap_or_default()).into_owned())
+}
+
 impl VersionScope {
     pub(crate) fn select(self, session: &Session, key: Handle) -> Result<SelectedVersions, Failure> {
         if self.only {
             or_if_unsupported(session.change_one_version(), ())?;
         }
-        let keys = or_if_unsupported(session.affected_versions(key), vec![key])?;
-        let mut values = session.attributes(key, [CKA_LABEL, CKA_STRONGROOM_OWNER])?.into_iter();
-        let mut next_text = || {
-            let value = values.next().unwrap_or(Err(Error::GeneralError));
-            value.map(|value| String::from_utf8_lossy(value.bytes().unwrap_or_default()).into_owned())
-        };
-        let (label, owner) = (next_text()?, next_text()?);
+        let overview = session.overview(key, vec![CKA_CLASS, CKA_LABEL, CKA_STRONGROOM_OWNER])?;
+        let keys = or_if_unsupported(overview.affected, vec![key])?;
+        let mut values = overview.attributes.into_iter();
+        let class = values.next().unwrap_or(Err(Error::GeneralError))?;
+        let (label, owner) = (next_text(&mut values)?, next_text(&mut values)?);
         let (mut labels, mut unselected) = (vec![label], Vec::new());
-        for version in session.versions(key)? {
+        for version in overview.versions {
             if version != key {
                 match keys.contains(&version) {
                     true => labels.push(read_text_attribute(session, version, CKA_LABEL)?),
@@ -62,7 +66,7 @@ impl VersionScope {
                 }
             }
         }
-        Ok(SelectedVersions { keys, owner, labels, unselected })
+        Ok(SelectedVersions { keys, class, owner, labels, unselected })
     }
 }
 
@@ -109,10 +113,15 @@ pub(super) fn name_other_versions(session: &Session, key: Handle) {
 pub(super) struct OtherHalves(Vec<String>);
 
 impl OtherHalves {
-    /// Finds the halves of `keys` that `is_left` accepts.
-    pub(super) fn find(session: &Session, keys: &[Handle], is_left: impl Fn(Handle) -> bool) -> OtherHalves {
+    /// Finds the halves that `is_left` accepts. All `keys` have the given class.
+    pub(super) fn find(
+        session: &Session,
+        keys: &[Handle],
+        class: &Value,
+        is_left: impl Fn(Handle) -> bool,
+    ) -> OtherHalves {
         let describe = |key: Handle| -> Result<Vec<String>, Failure> {
-            let (class, halves) = match read_attribute(session, key, CKA_CLASS)? {
+            let (class, halves) = match class {
                 Value::Ulong(CKO_PRIVATE_KEY) => ("public", session.public_keys_of(key)?),
                 Value::Ulong(CKO_PUBLIC_KEY) => {
                     ("private", Vec::from_iter(find_paired_key(session, key, CKO_PRIVATE_KEY)?))
@@ -120,11 +129,9 @@ impl OtherHalves {
                 _ => return Ok(Vec::new()),
             };
             let name = |half| {
-                let label = printable(&read_text_attribute(session, half, CKA_LABEL)?);
-                Ok(format!(
-                    "the {class} key {label} ({})",
-                    read_text_attribute(session, half, CKA_UNIQUE_ID)?
-                ))
+                let mut values = session.attributes(half, [CKA_LABEL, CKA_UNIQUE_ID])?.into_iter();
+                let (label, id) = (next_text(&mut values)?, next_text(&mut values)?);
+                Ok(format!("the {class} key {} ({id})", printable(&label)))
             };
             halves.into_iter().filter(|half| is_left(*half)).map(name).collect()
         };

@@ -15,6 +15,6 @@ mod session;
 pub use connection::Connection;
 pub use failover::Placement;
 pub use opening::{ConnectError, retry_while, retry_while_hung};
-pub use pipeline::{OperationInput, PipelinedOperation};
+pub use pipeline::{KeyOverview, OperationInput, PipelinedOperation};
 pub use retry::{FailedAttempt, retry};
 pub use session::Session;

@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use strongroom_base::error::Result;
 use strongroom_model::Purpose;
 use strongroom_model::mechanism::{Mechanism, Params};
-use strongroom_model::object::Template;
-use strongroom_model::token::{Handle, ObjectPage};
+use strongroom_model::object::{AttributeType, Template};
+use strongroom_model::token::{AttributeResults, Handle, ObjectPage};
 use strongroom_protocol::admin::calls::{CallRequest, Calls};
 
 /// The maximum total length of the requests that await a response. They must fit into the sockets' buffers: the client
@@ -29,6 +29,14 @@ pub struct OperationInput<'a> {
     pub data: &'a [u8],
     /// The signature to verify. Other operations ignore it.
     pub signature: &'a [u8],
+}
+
+/// What a command reads before it changes a key.
+pub struct KeyOverview {
+    /// The versions that a change reaches. A service of an early release does not support the call.
+    pub affected: Result<Vec<Handle>>,
+    pub attributes: AttributeResults,
+    pub versions: Vec<Handle>,
 }
 
 impl PipelinedOperation {
@@ -95,6 +103,20 @@ impl Connection {
         });
         results.into_iter().collect::<Result<()>>()?;
         Ok((found, page))
+    }
+
+    pub(super) fn pipeline_overview(&self, key: Handle, kinds: Vec<AttributeType>) -> Result<KeyOverview> {
+        let group = [
+            CallRequest::affected_versions(key),
+            CallRequest::attributes(key, kinds),
+            CallRequest::versions(key),
+        ];
+        let mut results = self.pipeline([group].into_iter(), |[affected, attributes, versions]| {
+            let (affected, attributes, versions) =
+                (self.receive(affected), self.receive(attributes), self.receive(versions));
+            Ok(KeyOverview { affected, attributes: attributes?, versions: versions? })
+        });
+        results.remove(0)
     }
 
     /// Sends groups of requests, and returns one result for each group. `receive` must read all responses of a group.

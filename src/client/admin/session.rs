@@ -1,6 +1,6 @@
 //! A session for administration calls, on either a local or a remote token.
 
-use super::{ConnectError, Connection, OperationInput, PipelinedOperation, Placement};
+use super::{ConnectError, Connection, KeyOverview, OperationInput, PipelinedOperation, Placement};
 use crate::cluster::HostSelector;
 use std::ops::Deref;
 use std::sync::Arc;
@@ -110,6 +110,18 @@ impl Session {
             Some(connection) => connection
                 .pipeline_searches_and_page(templates, CallRequest::page(listed, kinds, Id::NONE, limit)),
             None => Ok((self.find_each(templates)?, self.page(listed, kinds, Id::NONE, limit)?)),
+        }
+    }
+
+    /// Reads a key's versions and some of its attributes in one round trip.
+    pub fn overview(&self, key: Handle, kinds: Vec<AttributeType>) -> Result<KeyOverview> {
+        match self.connection() {
+            Some(connection) => connection.pipeline_overview(key, kinds),
+            None => Ok(KeyOverview {
+                affected: self.affected_versions(key),
+                attributes: self.attributes(key, kinds)?,
+                versions: self.versions(key)?,
+            }),
         }
     }
 
