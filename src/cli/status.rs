@@ -6,6 +6,7 @@ pub(crate) mod local;
 use crate::context::{Context, Run};
 use crate::output::{CommandResult, Output};
 use serde::Serialize;
+use strongroom_base::hint::Hint;
 use strongroom_model::config::RemoteSlot;
 
 #[derive(clap::Args)]
@@ -40,7 +41,7 @@ fn show_remote_status(context: &mut Context, slot: &RemoteSlot) -> CommandResult
     let location = format!("The token of slot {id} is managed by the service {service}.");
     if !description.initialized {
         let next = "The token does not exist yet.\nNext: create it by running `strongroom init` as the service's account.";
-        return Ok(Output::message(format!("{location} {next}"), description));
+        return Ok(Output::message(Hint::from(location) + " " + next, description));
     }
     let fields = Output::record(&description).render_text();
     Ok(Output::message(format!("{location}\n{}", String::from_utf8_lossy(&fields)), description))

@@ -304,7 +304,7 @@ fn wrong_secrets_and_damaged_files_are_reported_and_change_nothing() {
     assert_fails(
         &site.config,
         &["backup", "restore", &file, "--recovery-key", &recovery],
-        "move its files away",
+        "move its files aside",
     );
     std::fs::write(site.path("token.db"), kept).expect("token");
     // A backup of a different token is rejected, even with `--force`.

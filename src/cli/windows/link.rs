@@ -4,7 +4,6 @@
 //! does not match the certificate.
 
 use super::{machine, os_failure, win32};
-use crate::certificate::expiry_date;
 use crate::context::{Context, Run};
 use crate::output::{CommandResult, Failure, Output, failure};
 use cryptoki_sys::{CKA_LABEL, CKA_PUBLIC_KEY_INFO, CKA_UNIQUE_ID, CKO_PRIVATE_KEY};
@@ -21,6 +20,7 @@ use strongroom_model::x509::names::format_rfc4514;
 use strongroom_operations::certificate::bytes;
 use strongroom_operations::certificate::file::{self, DocumentKind};
 use strongroom_operations::certificate::lookup::find_certificate_of_key;
+use strongroom_operations::certificate::validity::expiry_date;
 use strongroom_operations::key::find::find_unique_key;
 
 #[derive(clap::Args)]
