@@ -13,26 +13,32 @@ fn a_name_verifies_what_it_signs_or_is_refused() {
         let sandbox = fixture().copy();
         sandbox.output("for name in x y; do strongroom key create $name; done");
         let mut history = String::new();
+        let (mut signing, mut free) = (vec!["x", "y"], vec!["z"]);
         for _ in 0..10 {
-            let [name, other] = [(); 2].map(|()| rng.choose(&["x", "y", "z"]));
+            // People rename a key that signs to a name that does not.
+            let [name, other] = [&signing, &free]
+                .map(|names| names.get(rng.next_below(names.len().max(1))).copied().unwrap_or("z"));
             let step = match rng.next_below(8) {
                 0..4 => format!("set-attribute {name} --name label --value {other}"),
                 4 => format!("set-attribute {name} --class public --name label --value {other}"),
                 5 => format!("rotate {name} --retire-now"),
                 6 => format!("delete {name} --yes"),
-                _ => format!("create {name} --skip-existing"),
+                _ => format!("create {other} --skip-existing"),
             };
             history += &format!("{step}\n");
             if !sandbox.run(&format!("strongroom key {step}")).succeeded {
                 continue;
             }
+            (signing, free) = (Vec::new(), Vec::new());
             for name in ["x", "y", "z"] {
                 if !sandbox
                     .run(&format!("strongroom crypto sign {name} data --signature-format der --out sig"))
                     .succeeded
                 {
+                    free.push(name);
                     continue;
                 }
+                signing.push(name);
                 let run = sandbox.run(&format!("strongroom crypto verify {name} data sig"));
                 let is_refused =
                     ["are named", "two different keys"].iter().any(|words| run.stderr.contains(words));
