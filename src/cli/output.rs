@@ -101,12 +101,15 @@ pub(crate) fn print_command_result(outcome: &CommandResult, json: bool) -> ExitC
     #[cfg(unix)]
     strongroom_daemon::service_log::report_suppressed();
     let reasons = reasons();
+    let has_redirected_result = strongroom_files::output::take_redirected_result();
     match outcome {
         Ok(output) => {
-            match json && !output.is_silent() {
-                true => print_json_line(format_args!("{{\"error_code\":0,\"data\":{}}}", output.data())),
-                false => print(&render_for_terminal(output)),
-            };
+            if !has_redirected_result {
+                match json && !output.is_silent() {
+                    true => print_json_line(format_args!("{{\"error_code\":0,\"data\":{}}}", output.data())),
+                    false => print(&render_for_terminal(output)),
+                };
+            }
             for reason in reasons {
                 print_stderr(format_args!("strongroom: {}\n", escape_typed_words(reason)));
             }

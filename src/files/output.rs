@@ -5,6 +5,7 @@ use crate::system::{self, real_path};
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Seek, Write};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use strongroom_base::notices::queue_notice;
 use strongroom_base::path::parent_directory;
 use strongroom_protocol::admin::report::{Failure, failure};
@@ -104,6 +105,14 @@ pub fn is_standard_output(path: &Path) -> bool {
     path == "/dev/stdout"
 }
 
+static HAS_REDIRECTED_RESULT: AtomicBool = AtomicBool::new(false);
+
+/// Returns whether a result has gone to the file behind standard output since the last call. A report that was printed
+/// now would become part of it.
+pub fn take_redirected_result() -> bool {
+    HAS_REDIRECTED_RESULT.swap(false, Ordering::Relaxed)
+}
+
 pub enum PendingFile {
     /// A temporary file in the target's directory, renamed over the target on commit.
     Temporary(NamedTempFile, PathBuf),
@@ -124,16 +133,10 @@ impl PendingFile {
     /// Starts writing a file. `contents` sets the permissions of a new file; an existing file keeps its owner and
     /// permissions.
     pub fn with_contents(path: &Path, contents: FileSensitivity, is_input: bool) -> io::Result<PendingFile> {
-        if path.is_symlink() && is_standard_output(path) {
-            // The shell has opened it, perhaps to append.
-            return Ok(PendingFile::InPlace {
-                file: OpenOptions::new().append(true).open(path)?,
-                needs_truncation: false,
-            });
-        }
+        let is_redirected = path.is_symlink() && path.is_file() && is_standard_output(path);
         let path = real_path(path).unwrap_or_else(|_| path.to_owned());
         let before = std::fs::metadata(&path).ok();
-        let needs_truncation = before.as_ref().is_some_and(|before| before.is_file());
+        let needs_truncation = !is_redirected && before.as_ref().is_some_and(|before| before.is_file());
         let is_narrowed = matches!(contents, FileSensitivity::Plaintext)
             && before.as_ref().is_some_and(|before| system::is_too_open(before, !is_input));
         let open_in_place = || {
@@ -142,7 +145,12 @@ impl PendingFile {
                     "it is also the input, but its directory is not writable, or it has another owner or group",
                 ));
             }
-            let file = contents.options().create(true).open(&path)?;
+            // The shell's own descriptor appends if it should, and leaves the next writer after the result.
+            let file = match is_redirected {
+                true => system::standard_output()?,
+                false => contents.options().create(true).open(&path)?,
+            };
+            HAS_REDIRECTED_RESULT.fetch_or(is_redirected, Ordering::Relaxed);
             if is_narrowed {
                 queue_notice(format!("Warning: whoever has {} open can still read it.", path.display()));
                 system::make_private(&file).map_err(|_| {
@@ -151,7 +159,7 @@ impl PendingFile {
             }
             Ok(PendingFile::InPlace { file, needs_truncation })
         };
-        if before.as_ref().is_some_and(|before| !before.is_file()) {
+        if is_redirected || before.as_ref().is_some_and(|before| !before.is_file()) {
             return open_in_place();
         }
         // Check that the existing file is writable. Otherwise the rename would replace a read-only file, because it

@@ -129,6 +129,10 @@ pub fn standard_input() -> io::Result<File> {
     io::stdin().as_fd().try_clone_to_owned().map(File::from)
 }
 
+pub fn standard_output() -> io::Result<File> {
+    io::stdout().as_fd().try_clone_to_owned().map(File::from)
+}
+
 /// Returns the length of a regular file in bytes, or `None` for a pipe or a device.
 pub fn length(file: &File) -> io::Result<Option<u64>> {
     file.metadata().map(|file| file.is_file().then_some(file.len()))

@@ -74,6 +74,10 @@ pub fn standard_input() -> io::Result<File> {
     io::stdin().as_handle().try_clone_to_owned().map(File::from)
 }
 
+pub fn standard_output() -> io::Result<File> {
+    io::stdout().as_handle().try_clone_to_owned().map(File::from)
+}
+
 /// Returns the length of a disk file, or `None` for a pipe or a device. It seeks instead of reading metadata, because
 /// Windows reports a pipe as a file, and Wine has no metadata for standard input.
 pub fn length(mut file: &File) -> io::Result<Option<u64>> {

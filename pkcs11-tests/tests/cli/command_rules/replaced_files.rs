@@ -91,3 +91,14 @@ fn appending_loses_nothing_and_an_emptied_input_fails() {
         test $(head -c 4 data)$(wc -l <data) = data3; ! strongroom crypto encrypt aes data >data",
     );
 }
+
+#[test]
+fn a_result_in_the_file_behind_standard_output_is_whole_and_private() {
+    for format in ["", "--json"] {
+        fixture().copy().output(&format!(
+            "umask 022; strongroom crypto encrypt aes data --out /dev/stdout {format} >sealed
+            for _ in 1 2; do strongroom crypto decrypt aes sealed --out /dev/stdout {format}; cat ca.pem; done >plain
+            cat data ca.pem data ca.pem | cmp - plain; test $(stat -c %a plain) = 600"
+        ));
+    }
+}
