@@ -178,12 +178,11 @@ impl OperationOptions {
         if self.data.base64 && self.data.data.is_some() {
             return Ok((source, None));
         }
-        let is_authenticated = versions::is_authenticated(mechanism);
-        if !source.looks_like_base64() && (is_authenticated || !self.data.base64) {
+        if !source.looks_like_base64() {
             ignored::warn_unless_used(false, "--base64", "the input is binary");
             return Ok((source, None));
         }
-        if !self.data.base64 && !is_authenticated {
+        if !self.data.base64 && !versions::is_authenticated(mechanism) {
             queue_notice(format!(
                 "Warning: the input looks like base64, but was taken as binary, because {} cannot tell which is \
                  right. If `crypto encrypt` printed it, add --base64.",

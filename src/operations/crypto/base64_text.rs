@@ -51,14 +51,18 @@ pub fn decode(text: &[u8]) -> Option<Vec<u8>> {
 pub(super) fn may_begin(head: &[u8]) -> bool {
     /// Random bytes are this many printable ones less than once in a million times.
     const MIN_TEXT_LENGTH: usize = 16;
+    const DIGITS_PER_BLOCK: usize = 22;
     let is_text = head
         .iter()
         .take(2 * MIN_TEXT_LENGTH)
         .all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace());
+    // Other bytes may have been pasted before it.
+    let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/".contains(byte);
+    let has_block = head.windows(DIGITS_PER_BLOCK).any(|run| run.iter().all(is_digit));
     match head.len() {
         0 => false,
         1..MIN_TEXT_LENGTH => decode(head).is_some(),
-        _ => is_text || Base64Decoder::default().decode(head).is_some(),
+        _ => is_text || has_block || Base64Decoder::default().decode(head).is_some(),
     }
 }
 

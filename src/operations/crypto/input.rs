@@ -140,14 +140,16 @@ impl InputSource {
 
     /// Returns whether the input begins like base64. It consumes nothing.
     pub fn looks_like_base64(&self) -> bool {
+        self.head_matches(base64_text::may_begin)
+    }
+
+    fn head_matches(&self, test: fn(&[u8]) -> bool) -> bool {
         const HEAD_LENGTH: usize = 256;
         match &self.from {
-            InputData::Memory(data) | InputData::Pipe(data, _) => {
-                base64_text::may_begin(&data[..data.len().min(HEAD_LENGTH)])
-            }
+            InputData::Memory(data) | InputData::Pipe(data, _) => test(&data[..data.len().min(HEAD_LENGTH)]),
             InputData::File(file, start, end) => {
                 let mut head = vec![0; (end - start).min(HEAD_LENGTH as u64) as usize];
-                file.read_exact_at(&mut head, *start).is_ok() && base64_text::may_begin(&head)
+                file.read_exact_at(&mut head, *start).is_ok() && test(&head)
             }
         }
     }
@@ -155,7 +157,9 @@ impl InputSource {
     /// Returns the decoded input, or `None` if it is not base64. This input can still be read afterwards.
     pub fn decode_base64(&mut self) -> Result<Option<InputSource>, Failure> {
         self.spool_to_temporary_file()?;
-        if let Some(text) = self.read_all(MAX_BUFFERED_INPUT_BYTES)? {
+        // The output of `--json` is read as it was written: whole, in memory.
+        let is_json = self.head_matches(|head| head.starts_with(b"{"));
+        if let Some(text) = self.read_all(if is_json { usize::MAX } else { MAX_BUFFERED_INPUT_BYTES })? {
             return Ok(base64_text::decode(&text).map(InputSource::from));
         }
         let mut decoder = Base64Decoder::default();

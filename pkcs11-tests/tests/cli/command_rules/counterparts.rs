@@ -87,6 +87,8 @@ fn a_printed_ciphertext_of_any_mode_is_decrypted_or_causes_a_warning() {
         assert_eq!(run.stdout == expected, is_authenticated, "{key}: {}", run.stderr);
         assert_eq!(run.stderr.contains("--base64"), !is_authenticated, "{key}: {}", run.stderr);
         assert_eq!(sandbox.output(&format!("strongroom crypto decrypt {key} --base64 <printed")), expected);
+        let binary = format!("base64 -d printed | strongroom crypto decrypt {key} --base64");
+        assert_eq!(sandbox.output(&binary), expected);
         let in_place =
             sandbox.run(&format!("strongroom crypto decrypt {key} --base64 printed --out printed"));
         assert_eq!(in_place.succeeded, is_authenticated, "{key}");
@@ -137,6 +139,7 @@ fn empty_and_long_data_pass_through_pipes() {
             "head -c {length} /dev/urandom >file
             strongroom crypto encrypt aes file | strongroom crypto decrypt aes | cmp - file
             strongroom crypto encrypt aes file --out /dev/stdout | strongroom crypto decrypt aes --out /dev/stdout | cmp - file
+            strongroom crypto encrypt aes file --json | strongroom crypto decrypt aes | cmp - file
             cat file | strongroom crypto verify site --signature-path <(strongroom crypto sign site file)"
         ));
     }
